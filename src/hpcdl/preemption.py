@@ -5,6 +5,7 @@ Importing this module does not initialise MPI.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import signal
 import threading
@@ -17,7 +18,7 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from hpcdl.api import plan_allreduce
-from hpcdl.comm.reporter import listen, report_stopping
+from hpcdl.comm.reporter import is_listening, listen, report_stopping
 from hpcdl.comm.signals import SIGACTION_BYTES
 from hpcdl.logs import host, logger
 
@@ -37,6 +38,12 @@ _early_signals: set[int] = set()
 def keep_for_later(number: int, frame: FrameType | None) -> None:
     """Record a signal that arrives outside a `preemption` block. The next block treats it as a request to stop."""
     _early_signals.add(number)
+
+
+def keep_until_exit(number: int) -> None:
+    """Keep this signal from ending the process, also in MPI_Finalize, when Python has removed its handlers."""
+    signal.signal(number, keep_for_later)
+    atexit.register(signal.signal, number, signal.SIG_IGN)
 
 
 def ask_to_stop(number: int) -> bool:
@@ -87,6 +94,7 @@ class Preemption:
         self._previous: dict[signal.Signals, tuple[Handler, ctypes.Array[ctypes.c_char]]] = {}
         self._received = 0
         """The first signal that this rank has received, or 0."""
+        self._stopped_by = 0
         self._plan: Plan | None = None  # the persistent all-reduce of signals, while inside the block
 
     def __enter__(self) -> Preemption:
@@ -104,7 +112,7 @@ class Preemption:
             raise RuntimeError("this preemption is already in use: create another one for a nested block")
         ranks = channel(self._comm)
         self.reason = None
-        self._received = 0
+        self._received = self._stopped_by = 0
         install_error = None
         try:
             self._install()
@@ -188,6 +196,7 @@ class Preemption:
         if encoded:
             # The maximum of (size - rank) * CODES + signal: the lowest rank that has received one.
             ranks_from_end, signal_number = divmod(encoded, CODES)
+            self._stopped_by = signal_number
             rank = self._wire.size - ranks_from_end
             hostname = self._wire.bcast(host(), rank)
             self._wire.Barrier()  # over libfabric the name may not leave while its sender saves and calls no MPI
@@ -251,6 +260,10 @@ class Preemption:
         BaseProcess.start = self._start  # type: ignore[method-assign]
         libc = ctypes.CDLL(None)
         for each, (handler, action) in self._previous.items():
+            # At a job's limit SLURM sends SIGTERM twice. A rank killed by the second would end those that save.
+            if each == self._stopped_by and handler == signal.SIG_DFL and is_listening():
+                keep_until_exit(each)
+                continue
             signal.signal(each, signal.SIG_DFL if handler is None else handler)
             # MPICH installs a C handler for SIGUSR1, which Python's signal module cannot restore.
             libc.sigaction(int(each), action, None)

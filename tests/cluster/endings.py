@@ -33,7 +33,7 @@ class Row(NamedTuple):
 STOPS = {"state": REQUEUED, "saved": True, "ends": (75, 75), "statuses": (75, 75, 75)}
 ASKED = Row(**STOPS, signal=SIGUSR1, is_asked=True)
 BY_USR1, BY_TERM = Row(**STOPS, signal=SIGUSR1), Row(**STOPS, signal=SIGTERM)
-CANCELS = Row(CANCELLED, True, (75, 75), (75, 1, 75), SIGTERM, is_cancelled=True, unsaved=("openmpi",))
+CANCELS = Row(CANCELLED, True, (75, 75), (75, 75, 75), SIGTERM, is_cancelled=True)
 SUCCEEDS = Row(COMPLETED, True, (0, 0), (0, 0, 0))
 
 
@@ -42,7 +42,7 @@ def fails(ends, statuses, **more):
 
 
 # A name is TARGET-CAUSE-MOMENT. The moment "launching" is before Python has imported hpcdl, and "starting" after that
-# but before MPI is up. "saving" follows a request to stop.
+# but before MPI is up. "saving" follows a request to stop, and "exiting" the block that SIGTERM has ended.
 TABLE = {
     "all-return-running": SUCCEEDS,
     "all-os_exit-running": SUCCEEDS._replace(statuses=(0, 1, 0)),
@@ -85,6 +85,8 @@ TABLE = {
     "step-USR1-starting": BY_USR1,
     "step-USR1-running": BY_USR1,
     "step-USR1-saving": ASKED,
+    "step-TERM-exiting": BY_TERM,
+    "step-USR1-exiting": BY_TERM,
     "step-USR1-one_node": BY_USR1,
     "step-TERM-one_node": BY_TERM,
     "step-USR1-own_handler": BY_USR1,
@@ -108,6 +110,7 @@ TABLE = {
     "job-limit-running": ASKED,
     "job-limit-saving": Row(TIMEOUT, False, (LOST, LOST), (137, 1, 137), SIGUSR1, is_asked=True, is_cancelled=True),
     "job-shortened-running": ASKED,
+    "job-shortened_by_TERM-running": BY_TERM,
     "job-preempt-starting": ASKED,
     "job-preempt-running": ASKED,
     "job-preempt-saving": ASKED,

@@ -80,6 +80,7 @@ with (own_handler if MOMENT == "own_handler" else hpcdl.preemption)() as stop:
     if CAUSE.startswith("exec"):
         script = "exit" if CAUSE == "exec" else "until [ -e saved-0 -a -e saved-1 ]; do sleep 1; done; exit 1"
         os.execvp("sh", ["sh", "-c", script])
+wait_at("exiting")
 sys.exit(0 if CAUSE == "return" else 75)
 """
 PLAIN = """#!/bin/bash
@@ -132,8 +133,8 @@ def strike(slurm, job, target, cause):
         (job.cwd / f"hpcdl-{number}.stop").touch()
     elif cause == "cancel":
         slurm.on(1, "scancel", number)
-    elif cause == "shortened":
-        slurm.on(1, "scontrol", "update", f"JobId={number}", "EndTime=now+60")
+    elif cause.startswith("shortened"):
+        slurm.on(1, "scontrol", "update", f"JobId={number}", f"EndTime=now+{60 if cause == 'shortened' else 5}")
     elif cause.startswith("preempt"):
         slurm.on(1, "sbatch", "--gres=seat", "--output=/dev/null", "--wrap=true")
         until(lambda: re.search(r"PreemptTime=\d", slurm.on(1, "scontrol", "show", "job", number)), job.logs, "grace")
@@ -142,7 +143,7 @@ def strike(slurm, job, target, cause):
 def play(slurm, folder, name, launcher, text):
     """Run one row with a job file's text, and return what has come of it."""
     target, cause, moment = name.split("-")
-    if cause == "preempt_by_TERM":  # as at a site that does not send the job's own signal
+    if cause.endswith("by_TERM"):  # as in a job file without --signal, or at a site that does not send it
         text = re.sub("(?m)^#SBATCH --signal.*", "", text)
     for file, content in {"sitecustomize.py": SITECUSTOMIZE, "my.py": PROGRAM, "job.sbatch": text}.items():
         (folder / file).write_text(content)
@@ -172,6 +173,8 @@ def play(slurm, folder, name, launcher, text):
         try:
             if moment == "saving" and cause != "limit" and wait_until_at("running"):
                 slurm.on(1, "scancel", "--batch", "--signal=USR1", str(job.number))
+            if moment == "exiting" and wait_until_at("running"):
+                slurm.on(1, "scancel", "--signal=TERM", str(job.number))
             if wait_until_at("at"):
                 strike(slurm, job, target, cause)
                 time.sleep(4 if cause == "file" else 1)  # so that the blow tends to land at its moment
@@ -210,7 +213,8 @@ def expected(name, launcher):
 
 
 IN_CI = ["daemon-KILL-running-openmpi", "job-preempt_by_TERM-running-openmpi", "step-USR1-one_node-mpich"]
-IN_CI += ["job-preempt-starting-srun", "all-os_exit-running-mpich"]
+IN_CI += ["job-preempt-starting-srun", "all-os_exit-running-mpich", "job-cancel-running-openmpi"]
+IN_CI += ["step-TERM-exiting-mpich"]
 
 
 @pytest.mark.exhaustive(but=IN_CI)

@@ -113,15 +113,37 @@ def test_a_released_job_file_is_requeued_and_fails_at_a_crash(slurm, tmp_path, r
     jobs = files_of(release, tmp_path, "jobs") / "jobs"
     is_first = release == RELEASES[0]  # it has no run.sbatch
     text = (jobs / ("train.sbatch" if is_first else "run.sbatch")).read_text()
+    stop = BY_SIGNAL
     if 'run_program "$@"' in text:
         text = text.replace('run_program "$@"', f'{CLEAN_UP}\nrun_program "$@" 2>&1 | tee -a tee.log')
+    elif 'exec "$PYTHON"' in text:  # as its comment says, exec goes
+        text = re.sub(r"(?m)^exec (.*)", rf"{CLEAN_UP}\n\1 2>&1 | tee -a tee.log", text)
+        stop = BY_FILE
     else:  # these launch in the background, and end with exit
         added = (
             f"exec 3>&1 > >(tee -a tee.log) 2>&1; trap 'exec >&3 2>&3; sleep 1; echo cleaned' EXIT\n{TRAINS * is_first}"
         )
         text = text.replace("\n\n", f"\n{added}\n", 1)
     env = variables(PYTHON=python, HPCDL_JOBS=str(JOBS))
-    requeue_then_crash(slurm, tmp_path, text, [] if is_first else ["my.py"], env, BY_SIGNAL)
+    requeue_then_crash(slurm, tmp_path, text, [] if is_first else ["my.py"], env, stop)
+
+
+def test_the_epilog_outlasts_kill_wait_and_the_job_runs_in_a_read_only_folder(slurm, tmp_path):
+    """Each node has another, empty file system there."""
+    (tmp_path / "my.py").write_text(PROGRAM)
+    (folder := tmp_path / "work").mkdir()
+    epilog = f"--epilog '((SLURM_RESTART_COUNT)) || sleep 17; echo copied' {tmp_path}/my.py"
+    (tmp_path / "mine.sbatch").write_text(template("run").replace('start "$@"', f"start {epilog}"))
+    hide = f"srun sh -c 'nsenter -m -t $(cat {slurm.folder}/slurmd.$(uname -n).pid) mount -t tmpfs -r tmpfs {folder}'"
+    options = "--nodes=2", ONE_A_NODE, f"--output={tmp_path}/job-%j.log"
+    slurm.submit(*options, f"--wrap={hide}", cwd=tmp_path, env=variables()).wait("COMPLETED")
+    job = slurm.submit(*options, f"--chdir={folder}", "mine.sbatch", cwd=tmp_path, env=variables(PYTHON=sys.executable))
+    job.wait_for("running on 2")
+    slurm.on(1, "sh", "-c", BY_STEPS.format(job.number))
+    job.wait("PENDING")
+    job.begin_now()
+    job.wait("COMPLETED")
+    assert job.log().count("copied") == 2 and "warning" not in job.log(), job.log()
 
 
 SIZES = {"2": "--ntasks=2", "3": "--ntasks=3", "1": "--ntasks=1", "5": "--ntasks=5 --ntasks-per-node=3"}

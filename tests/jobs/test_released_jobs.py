@@ -216,4 +216,5 @@ def test_what_a_release_has_printed_saves_and_requeues(tmp_path, release):
     with Run(tmp_path, done.stdout.decode(), "wait") as run:
         run.until_ready()
         run.process.send_signal(signal.SIGUSR1)
-        assert (run.status, run.requeued) == (0, ["requeue 7"]), run.log
+        status = 75 if "-m hpcdl start" in done.stdout.decode() else 0
+        assert (run.status, run.requeued) == (status, ["requeue 7"]), run.log

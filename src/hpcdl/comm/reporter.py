@@ -158,6 +158,11 @@ def listen(*, reports: bool) -> None:
             send(_destination, "listening")
 
 
+def is_listening() -> bool:
+    """Return whether this process is a rank of a job, and has called `listen`."""
+    return bool(_destination)
+
+
 def report_stopping(number: int) -> None:
     """Report that the ranks have agreed to stop because of this signal, which may have reached only one of them."""
     if _destination:

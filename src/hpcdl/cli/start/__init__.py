@@ -129,7 +129,10 @@ def _start(arguments: argparse.Namespace) -> int:
             # Another launcher or Python may enter a container, with another network or another release of hpcdl.
             is_this_python = os.path.abspath(shutil.which(variables["PYTHON"]) or "") == os.path.abspath(sys.executable)
             is_certain = is_this_python and not variables.get("LAUNCH", "").split()
-            outcome = run_ranks(supervisor, command, launch.variables, launch.mpi, is_certain=is_certain)
+            at_limit = can_save and arguments.stop_before != 0
+            outcome = run_ranks(
+                supervisor, command, launch.variables, launch.mpi, is_certain=is_certain, requeues_at_limit=at_limit
+            )
     finally:
         epilog_status = _run_epilog(arguments.epilog) if arguments.epilog else 0
     if epilog_status and outcome.status in (0, STOPPED):

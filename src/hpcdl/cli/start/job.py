@@ -57,21 +57,30 @@ def job_id() -> str:
     return os.environ["SLURM_JOB_ID"]
 
 
-def ask() -> Record:
-    """Ask the controller for this job's record."""
+def _squeue(fields: str) -> list[str]:
+    """Return the words of this job's line, for a format of squeue; none if it does not answer."""
     number = os.environ["SLURM_JOB_ID"]  # by ARRAY_TASK it would send the records of the whole array
     unfiltered = {name: value for name, value in os.environ.items() if not name.startswith("SQUEUE_")}
-    answer = output_of("squeue", "-h", "-j", number, "-o", "%A %T %l %L", variables=unfiltered)
+    answer = output_of("squeue", "-h", "-j", number, "-o", f"%A {fields}", variables=unfiltered)
     # The last task of an array, and the first part of a heterogeneous job, share their number with the whole.
     rows = [line.split() for line in answer.splitlines()]
-    row = next((row for row in rows if row[:1] == [number]), rows[0] if len(rows) == 1 else [])
-    state, limit, left = ["", "", "", *row][-3:]
+    return next((row for row in rows if row[:1] == [number]), rows[0] if len(rows) == 1 else [])
+
+
+def ask() -> Record:
+    """Ask the controller for this job's record."""
+    state, limit, left = ["", "", "", *_squeue("%T %l %L")][-3:]
     return Record(state, seconds_of(limit), seconds_of(left))
 
 
 def is_ending() -> bool:
     """Return whether SLURM is ending the job, and so has sent SIGTERM to all its processes."""
     return ask().state not in ("", *ALIVE)
+
+
+def has_timed_out() -> bool:
+    """Return whether SLURM is ending the job because of its time limit."""
+    return _squeue("%r")[-1:] == ["TimeLimit"]
 
 
 def requeue(is_too_late: Callable[[], bool]) -> bool:

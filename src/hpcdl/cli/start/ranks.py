@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from hpcdl.cli.start.outcome import Outcome, Report, decide
 from hpcdl.cli.start.report import Collector
 from hpcdl.cli.start.site import Mpi
 from hpcdl.cli.start.supervisor import KILL_AFTER_S, Supervisor, lasted
-from hpcdl.comm.reporter import STOPPED, VARIABLE
+from hpcdl.comm.reporter import VARIABLE
 
 ENTRY_POINTS = (("-m", "hpcdl"), ("-m", "hpcdl.run"))
 HUNG_AFTER_S = 30.0
@@ -33,11 +34,13 @@ def run_ranks(
     mpi: Mpi,
     *,
     is_certain: bool = False,
+    requeues_at_limit: bool = False,
     patience_s: float | None = None,
 ) -> Outcome:
     """Run the launch command, and return the job's outcome.
 
-    `is_certain` is that of `Report`. `patience_s` replaces PATIENCE_S.
+    `is_certain` is that of `Report`. With `requeues_at_limit`, SLURM's SIGTERM at the time limit is a request to stop,
+    and no cancellation. `patience_s` replaces PATIENCE_S.
     """
     variables, report = dict(variables), Report()
     collector = Collector(report)
@@ -75,12 +78,17 @@ def run_ranks(
         report.is_certain = is_certain and can_report and bool(variables[VARIABLE])
         if report.is_certain:  # importing hpcdl can take long, and only then do the reporters block it
             command = [*command[:python_at], *_shield(signal.SIGUSR1), *command[python_at:]]
-        status = supervisor.run(command, variables, is_hung=is_hung, is_ready=is_ready)
+        # SLURM sends SIGTERM to all processes of a job that it ends, and Open MPI's mpiexec would then kill the ranks.
+        if is_shielded := is_open_mpi and report.is_certain:
+            command = [*_shield(signal.SIGTERM), *command]
+        status = supervisor.run(command, variables, is_hung=is_hung, is_ready=is_ready, blocks_sigterm=is_shielded)
     if is_overdue():  # its status is only its answer to our signal
         status = 128 + signal.SIGKILL
-    outcome = decide(report, status, is_asked=supervisor.is_asked, is_cancelled=supervisor.is_cancelled)
-    if outcome.requeue and job.is_ending():  # SLURM signals the ranks before this process
-        outcome = Outcome(STOPPED)
+    judge = partial(decide, report, status, is_asked=supervisor.is_asked)
+    # Only a requeue depends on the job's state. SLURM signals the ranks before this process, so it is asked.
+    if judge(is_cancelled=False).requeue and (supervisor.is_cancelled or job.is_ending()):
+        supervisor.is_cancelled = not (requeues_at_limit and job.has_timed_out())
+    outcome = judge(is_cancelled=supervisor.is_cancelled)
     if outcome.remark and can_report:
         job.warn(outcome.remark)
     return outcome

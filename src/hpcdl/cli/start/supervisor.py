@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import time
@@ -55,7 +56,7 @@ class Supervisor:
         self.is_asked = False
         """Whether there has been a request to stop."""
         self.is_cancelled = False
-        """Whether SIGTERM, SIGINT or SIGHUP has arrived."""
+        """Whether the job is being ended for good, as SIGTERM, SIGINT or SIGHUP suggest."""
         self._pending: list[int] = []
         self._owes_request = False
         for number in SIGNALS:
@@ -73,11 +74,15 @@ class Supervisor:
         variables: Mapping[str, str],
         is_hung: Callable[[], bool] = lambda: False,
         is_ready: Callable[[], bool] = lambda: True,
+        *,
+        blocks_sigterm: bool = False,
     ) -> int:
         """Run the launcher, and return its status as a shell would. It is ended once `is_hung` is true.
 
         While it runs, forward this process's signals to it. A request to stop, by SIGUSR1 or from `stop_requests`,
         becomes SIGUSR1 as soon as `is_ready` is true. If the job has already been cancelled, start nothing.
+
+        A launcher that `blocks_sigterm` gets SIGHUP in its place, unless SLURM has signalled the ranks too.
         """
         if self.is_cancelled:
             return 128 + signal.SIGTERM
@@ -85,6 +90,7 @@ class Supervisor:
             process = subprocess.Popen(command, env=variables, close_fds=False)
         except OSError as error:
             raise JobError(f"{command[0]} cannot be started: {error.strerror}") from None
+        terminate = signal.SIGHUP if blocks_sigterm else signal.SIGTERM
         while not _has_ended(process, TICK_S):
             requests = [is_requested() for is_requested in self.stop_requests]
             if any(requests):
@@ -93,8 +99,12 @@ class Supervisor:
             if self._owes_request and is_ready():
                 self._owes_request = False
                 process.send_signal(signal.SIGUSR1)
+            if blocks_sigterm and _is_pending(process.pid, signal.SIGTERM):
+                blocks_sigterm = False  # it stays pending
+                if not (is_ready() and job.is_ending()):
+                    process.send_signal(terminate)
             if is_hung():
-                process.terminate()
+                process.send_signal(terminate)
                 if not _has_ended(process, KILL_AFTER_S):
                     process.kill()
                     process.wait()
@@ -113,6 +123,14 @@ class Supervisor:
             has_arrived = (number == signal.SIGTERM and job.is_ending()) or (number == signal.SIGINT and os.isatty(0))
             if not has_arrived:
                 process.send_signal(number)
+
+
+def _is_pending(pid: int, number: int) -> bool:
+    """Return whether a process has received a signal that it blocks."""
+    with suppress(OSError):
+        if found := re.search(rb"ShdPnd:\s*(\w+)", Path(f"/proc/{pid}/status").read_bytes()):
+            return bool(int(found[1], 16) & 1 << (number - 1))
+    return False
 
 
 def _has_ended(process: subprocess.Popen[bytes], timeout_s: float) -> bool:
