@@ -10,7 +10,7 @@ import zlib
 from collections import Counter, defaultdict
 from pathlib import Path
 
-COSTLIEST = 20
+COSTLIEST, LISTED = 20, 30
 
 
 def functions(root):
@@ -42,8 +42,10 @@ def check(root, record):
     # A test skips where the machine lacks something, such as root or a GPU.
     skipped = {case for case in selected - ran if case.partition("[")[0] in every}
     for what, names in ("only skipped", skipped), ("never selected", missing), ("no case has this id", cases["stale"]):
-        for name in sorted(names):
+        for name in sorted(names)[:LISTED]:
             print(f"{what}: {name}")
+        if len(names) > LISTED:
+            print(f"{what}: {len(names) - LISTED:,} more")
     checksum = zlib.crc32("\n".join(sorted(case.replace(str(root), "") for case in selected)).encode())
     print(f"{len(selected):,} cases of {len(every):,} test functions, with the checksum {checksum:08x}")
     return int(bool(missing or cases["stale"]))

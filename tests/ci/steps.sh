@@ -90,7 +90,8 @@ set_up() {  # everything is installed before the first test runs
     ! grep FAILED "$steps"
 }
 
-report() {
+report() {  # the end of the log names all that has failed
+    grep '^failed ' "$TEST_RECORD" | head -n 30
     cat "$steps"
     echo "$SECONDS s in all, and $(awk '{ sum += $6 } END { print sum }' "$steps") CPU s in the steps"
     ! grep -q FAILED "$steps"
