@@ -138,7 +138,8 @@ class Slurm:
             node, _, reason = line.partition(" ")
             if reason.startswith("Kill task failed"):
                 warnings.warn(f"SLURM drained {node}: {reason}", stacklevel=2)
-                self.on(1, "scontrol", "update", f"nodename={node}", "state=resume")
+                with suppress(RuntimeError):  # it was listed for two partitions, or another thread was first
+                    self.on(1, "scontrol", "update", f"nodename={node}", "state=resume")
 
     def _wait_until_idle(self) -> None:
         self.resume_drained()

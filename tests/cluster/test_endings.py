@@ -163,14 +163,19 @@ def play(slurm, folder, name, launcher, text):
         time.sleep(0.5)
         return job.states()[0] not in ("RUNNING", "COMPLETING", "SIGNALING")
 
+    def has_started():
+        time.sleep(1)
+        slurm.resume_drained()
+        return (folder / f"job-{job.number}.log").exists()
+
     def wait_until_at(point):
-        started = folder / f"job-{job.number}.log"
-        until(lambda: have_reached(point) or (started.exists() and has_ended()), job.logs, f"{name}: {point}")
+        until(lambda: have_reached(point) or has_ended(), job.logs, f"{name}: {point}")
         return have_reached(point)
 
     with ONE_SEAT if cause.startswith("preempt") else nullcontext():
         job = slurm.submit_beside(*options, "job.sbatch", "my.py", cwd=folder, env=env)
         try:
+            until(has_started, job.logs, f"{name} has started")
             if moment == "saving" and cause != "limit" and wait_until_at("running"):
                 slurm.on(1, "scancel", "--batch", "--signal=USR1", str(job.number))
             if moment == "exiting" and wait_until_at("running"):
