@@ -134,6 +134,15 @@ def test_the_file_grows_no_longer_than_its_bound_and_says_what_was_left_out(
     assert [event["name"] for event in found[:-1]] == [str(number) for number in range(len(found) - 1)]
 
 
+def test_lines_that_are_sent_again_after_a_late_answer_are_written_once(tmp_path, tracer):
+    writer, sender = tracer(tmp_path / "trace.json"), tracer("", rank=1)
+    for number, answer in enumerate(["silent", {}, "silent", {}], 1):
+        record.begin(record.About("barrier", "0.1"), number, 0, 0)[record.ENDED] = record.now()
+        sender.send(lambda answer=answer, **batch: writer.write(**batch) or answer, last=False)
+    found = complete(json.loads((tmp_path / "trace.json").read_text()), 1, "barrier")
+    assert [event["args"]["number"] for event in found] == [1, 2, 3, 4]
+
+
 def test_clocks_of_two_machines_are_compared_and_the_quickest_answer_counts(
     monkeypatch: pytest.MonkeyPatch, tracer: Callable[..., trace.Tracer]
 ) -> None:

@@ -42,8 +42,10 @@ class Relay:
                 tracer.align(partial(self._client.ask, writer, "time"))
                 tracer.send(partial(self._send, writer), last=last)
 
-    def _send(self, writer: Peer, lines: Sequence[str], rank: int, last: bool) -> object:
-        return self._client.ask(writer, "trace", lines=lines, rank=rank, last=last) if lines or last else None
+    def _send(self, writer: Peer, lines: Sequence[str], rank: int, last: bool, first: int) -> object:
+        if not (lines or last):
+            return None
+        return self._client.ask(writer, "trace", lines=lines, rank=rank, last=last, first=first)
 
     def finish(self) -> None:
         """Send the rest. Rank 0 waits for that of all ranks that it can reach."""

@@ -62,6 +62,8 @@ class Tracer:
         self._lock = threading.Lock()
         self._descriptor, self._place = -1, 0
         self._left_out: dict[int, int] = {}
+        self._first_unsent = 0
+        self._received: dict[int, int] = {}  # by rank: the number of its next line
         if rank == 0:
             self._open_file(file)
         record.copy_to(self._pending)
@@ -85,12 +87,14 @@ class Tracer:
         if (saved := record.traffic.saved_bytes) != self._saved_bytes:
             self._saved_bytes = saved
             self._unsent.append(self._counter(saved))
+        self._first_unsent += max(0, len(self._unsent) - MOST_PENDING)
         del self._unsent[:-MOST_PENDING]
         more = True
         while more:
             lines, more = self._unsent[:BATCH], len(self._unsent) > BATCH
-            if isinstance(write(lines=lines, rank=self.rank, last=last and not more), str):
+            if isinstance(write(lines=lines, rank=self.rank, last=last and not more, first=self._first_unsent), str):
                 return  # rank 0 cannot be reached: they are sent with the next
+            self._first_unsent += len(lines)
             del self._unsent[:BATCH]
 
     def _instant(self, change: spared.Change) -> str:
@@ -150,9 +154,16 @@ class Tracer:
 
     # ---- the file ------------------------------------------------------------------------------------------------
 
-    def write(self, lines: Sequence[str], rank: int, last: bool) -> None:
-        """Put a rank's lines into the file, if there is room."""
+    def write(self, lines: Sequence[str], rank: int, last: bool, first: int | None = None) -> None:
+        """Put a rank's lines into the file, if there is room.
+
+        `first` is the number of the first line. A rank sends lines again if the answer was late; those are skipped.
+        """
         with self._lock:
+            if first is not None:
+                received = self._received.get(rank, 0)
+                self._received[rank] = max(received, first + len(lines))
+                lines = lines[max(0, received - first) :]
             if last:
                 self.ended.add(rank)
             if self._descriptor < 0:

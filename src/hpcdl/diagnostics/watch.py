@@ -128,7 +128,7 @@ class Watch:
             case "time":  # to align the clocks of a trace
                 return tracer.clock() if tracer else {}
             case "trace" if tracer:
-                tracer.write(question["lines"], question["rank"], question["last"])
+                tracer.write(question["lines"], question["rank"], question["last"], question["first"])
             case "state":  # how far has this rank come in an operation?
                 return self._state(*question["operation"])
             case "member":  # does it still watch that communicator?
