@@ -15,7 +15,7 @@ from time import perf_counter
 import torch
 from torch import Tensor
 
-from hpcdl.compress.selection import select
+from hpcdl.compress.selection import select_largest
 
 
 def normal(n: int) -> Tensor:
@@ -33,7 +33,7 @@ VECTORS: dict[str, Callable[[int], Tensor]] = {"normal": normal, "normal to the 
 
 def measure(x: Tensor, k: int, seconds: float) -> dict[str, list[float]]:
     """Milliseconds a call, taking turns for so long."""
-    ways: dict[str, Callable[[], object]] = {"sample": lambda: select(x, k), "topk": lambda: x.abs().topk(k)}
+    ways: dict[str, Callable[[], object]] = {"sample": lambda: select_largest(x, k), "topk": lambda: x.abs().topk(k)}
     times: dict[str, list[float]] = {name: [] for name in ways}
     for way in ways.values():
         way()
@@ -65,7 +65,7 @@ def main() -> None:
         times = measure(x, k, options.seconds / len(cases))
         ours, theirs = times["sample"], times["topk"]
         print(
-            f"| {name} | {density:.1%} | {len(select(x, k)) / len(x):.2%} | {threads} "
+            f"| {name} | {density:.1%} | {len(select_largest(x, k)) / len(x):.2%} | {threads} "
             f"| {median(ours):.1f} ({min(ours):.1f}) | {median(theirs):.1f} ({min(theirs):.1f}) "
             f"| {median(ours) / median(theirs):.2f}, {min(ours) / min(theirs):.2f} |",
             flush=True,

@@ -14,7 +14,15 @@ from hpcdl.compress import DGC, METHODS, Piece, make  # noqa: E402
 from hpcdl.compress.bits import WIDTHS, pack, packed_bytes, unpack  # noqa: E402
 from hpcdl.compress.codecs import Levels, Noise  # noqa: E402
 from hpcdl.compress.dgc import merge  # noqa: E402
-from hpcdl.compress.selection import FEW, ROW, _above, _in_rows, count, draw, select  # noqa: E402
+from hpcdl.compress.selection import (  # noqa: E402
+    MIN_SAMPLED_LENGTH,
+    ROW_LENGTH,
+    _indices_above,
+    _row_search,
+    random_indices,
+    select_largest,
+    selected_count,
+)
 
 
 @given(st.data(), st.sampled_from(WIDTHS), st.integers(0, 70), st.integers(1, 3), st.integers(0, 9))
@@ -36,19 +44,19 @@ def test_what_is_packed_comes_out_again(data: st.DataObject, bits: int, n: int, 
 
 
 def test_the_number_is_rounded_up_and_at_least_one_of_some() -> None:
-    assert [count(0.1, n) for n in (0, 1, 9, 10, 11, 30, 70)] == [0, 1, 1, 1, 2, 3, 7]
-    assert [count(0.001, n) for n in (1, 999, 1000, 1001, 10_000_000)] == [1, 1, 1, 2, 10_000]
-    assert [count(0.07, n) for n in (99, 100, 101)] == [7, 7, 8]
-    assert [count(1, n) for n in (0, 1, 7)] == [0, 1, 7]
+    assert [selected_count(0.1, n) for n in (0, 1, 9, 10, 11, 30, 70)] == [0, 1, 1, 1, 2, 3, 7]
+    assert [selected_count(0.001, n) for n in (1, 999, 1000, 1001, 10_000_000)] == [1, 1, 1, 2, 10_000]
+    assert [selected_count(0.07, n) for n in (99, 100, 101)] == [7, 7, 8]
+    assert [selected_count(1, n) for n in (0, 1, 7)] == [0, 1, 7]
 
 
 @pytest.mark.parametrize("density", [1e-4, 0.007, 0.01, 0.25, 1.0])
-@pytest.mark.parametrize("n", [1, 100, FEW - 1, FEW, (1 << 16) + 17])
+@pytest.mark.parametrize("n", [1, 100, MIN_SAMPLED_LENGTH - 1, MIN_SAMPLED_LENGTH, (1 << 16) + 17])
 @pytest.mark.thorough(but="1-0.0001")
 def test_what_is_chosen_is_the_largest_and_about_as_much_as_asked(n: int, density: float) -> None:
     for power in (1, 5):
-        x, k = torch.randn(n, generator=torch.Generator().manual_seed(n)).pow(power), count(density, n)
-        chosen = select(x, k)
+        x, k = torch.randn(n, generator=torch.Generator().manual_seed(n)).pow(power), selected_count(density, n)
+        chosen = select_largest(x, k)
         assert 0.8 * k <= len(chosen) <= k
         assert set(chosen.tolist()) == set(x.abs().topk(len(chosen)).indices.tolist())
 
@@ -57,14 +65,14 @@ def test_what_is_chosen_is_the_largest_and_about_as_much_as_asked(n: int, densit
 @pytest.mark.thorough(but="100")
 def test_ties_and_zeros_neither_fill_the_wire_nor_stop_it(n: int) -> None:
     k = n // 100
-    assert len(select(torch.zeros(n), k)) <= k
+    assert len(select_largest(torch.zeros(n), k)) <= k
     for equal in torch.ones(n), -torch.ones(n), torch.full((n,), 1e-42):
-        assert len(set(select(equal, k).tolist())) == k
+        assert len(set(select_largest(equal, k).tolist())) == k
     few = torch.zeros(n)
     few[n // 3 : n // 3 + k // 2] = torch.arange(1.0, k // 2 + 1) * -1
-    chosen = set(select(few, k).tolist())
+    chosen = set(select_largest(few, k).tolist())
     assert chosen >= set(range(n // 3, n // 3 + k // 2)) and len(chosen) <= k
-    assert n < FEW or len(chosen) == k // 2  # what is 0 is not sent where nobody has to sort
+    assert n < MIN_SAMPLED_LENGTH or len(chosen) == k // 2  # what is 0 is not sent where nobody has to sort
 
 
 @pytest.mark.parametrize("width", [100, 101, 128])
@@ -73,19 +81,19 @@ def test_a_matrix_with_few_large_columns_is_sampled_fairly(width: int) -> None:
     x = torch.randn(3000, width, generator=torch.Generator().manual_seed(0))
     x[:, 0] *= 1000
     k = x.numel() // 1000
-    chosen = select(x.view(-1), k)
+    chosen = select_largest(x.view(-1), k)
     assert 0.8 * k <= len(chosen) <= k and (chosen % width == 0).all()
 
 
-@pytest.mark.parametrize("n", [1, ROW - 1, ROW, 5 * ROW + 3])
+@pytest.mark.parametrize("n", [1, ROW_LENGTH - 1, ROW_LENGTH, 5 * ROW_LENGTH + 3])
 @pytest.mark.thorough(but="1")
 def test_to_look_through_rows_hides_nothing(n: int) -> None:
     x = torch.randn(2 * n, generator=torch.Generator().manual_seed(n))[::2]  # apart in memory
     x[::3] = 0
     for threshold in (0.0, 0.5, 2.0, 100.0):
         for each in (x, -x):
-            assert sorted(_in_rows(each)(threshold).tolist()) == _above(each, threshold).tolist()
-            assert len(_above(each, threshold)) == int(((each.abs() >= threshold) & (each != 0)).sum())
+            assert sorted(_row_search(each)(threshold).tolist()) == _indices_above(each, threshold).tolist()
+            assert len(_indices_above(each, threshold)) == int(((each.abs() >= threshold) & (each != 0)).sum())
 
 
 @pytest.mark.parametrize(("n", "k"), [(0, 0), (1, 1), (7, 3), (100, 1), (100, 99), (1000, 37)])
@@ -93,7 +101,7 @@ def test_to_look_through_rows_hides_nothing(n: int) -> None:
 def test_drawn_indices_are_distinct_and_each_as_likely(n: int, k: int) -> None:
     random, often, draws = torch.Generator().manual_seed(0), torch.zeros(n), 2000
     for _ in range(draws):
-        indices = draw(n, k, random)
+        indices = random_indices(n, k, random)
         assert len(set(indices.tolist())) == k
         often[indices] += 1
     # The parts differ by one element in length; beside that, five standard deviations of a binomial distribution.

@@ -42,7 +42,7 @@ __all__ = [
 
 METHODS.update(callable_locations(METHODS))
 
-_ABOUT_TORCH = {
+_LAZY_NAMES = {
     "hook": ("Compression",),
     "half": ("Half",),
     "method": ("Memory", "Method", "Piece"),
@@ -52,8 +52,8 @@ _ABOUT_TORCH = {
 
 
 def __getattr__(name: str) -> object:
-    classes = dict(where.split(".")[::-1] for where in METHODS.values())
-    modules = classes | {each: module for module, names in _ABOUT_TORCH.items() for each in names}
+    method_modules = dict(location.split(".")[::-1] for location in METHODS.values())
+    modules = method_modules | {exported: module for module, names in _LAZY_NAMES.items() for exported in names}
     if name in modules:
         return getattr(import_module(f"hpcdl.compress.{modules[name]}"), name)
     return old_name(__name__, name)

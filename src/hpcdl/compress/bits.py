@@ -15,7 +15,7 @@ def packed_bytes(n: int, bits: int) -> int:
 
 def pack(values: Tensor, bits: int) -> Tensor:
     """Each row (the last dimension) of uint8 values below 2**bits, or of booleans, as bytes."""
-    _check(bits)
+    _check_width(bits)
     values = values.view(torch.uint8) if values.dtype is torch.bool else values
     if bits == 8:
         return values.clone()
@@ -26,24 +26,24 @@ def pack(values: Tensor, bits: int) -> Tensor:
     # Not neighbours share a byte, but values that are nbytes apart: each operation then runs along contiguous memory.
     planes = values.reshape(*values.shape[:-1], per_byte, nbytes)
     packed = planes[..., 0, :].clone()
-    for place in range(1, per_byte):
-        packed |= planes[..., place, :] << place * bits
+    for plane in range(1, per_byte):
+        packed |= planes[..., plane, :] << plane * bits
     return packed
 
 
 def unpack(packed: Tensor, n: int, bits: int) -> Tensor:
     """The first n values of each row, as uint8."""
-    _check(bits)
+    _check_width(bits)
     if bits == 8:
         return packed[..., :n].clone()
     per_byte, nbytes = 8 // bits, packed_bytes(n, bits)
     planes = packed.new_empty(*packed.shape[:-1], per_byte, nbytes)
-    for place in range(per_byte):
-        torch.bitwise_right_shift(packed[..., :nbytes], place * bits, out=planes[..., place, :])
+    for plane in range(per_byte):
+        torch.bitwise_right_shift(packed[..., :nbytes], plane * bits, out=planes[..., plane, :])
     planes &= 2**bits - 1
     return planes.view(*packed.shape[:-1], per_byte * nbytes)[..., :n]
 
 
-def _check(bits: int) -> None:
+def _check_width(bits: int) -> None:
     if bits not in WIDTHS:
         raise ValueError(f"bits must be 1, 2, 4 or 8, got {bits!r}")

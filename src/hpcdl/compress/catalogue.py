@@ -32,30 +32,30 @@ def maker(name: str) -> Callable[..., Method]:
     """The class or function of that method. ValueError: there is none."""
     if name not in METHODS:
         raise ValueError(f"{name!r} is not a compression method: there are {', '.join(METHODS)}")
-    module, _, what = METHODS[name].partition(".")
-    found: Callable[..., Method] = getattr(import_module(f"hpcdl.compress.{module}"), what)
-    return found
+    module, _, attribute = METHODS[name].partition(".")
+    factory: Callable[..., Method] = getattr(import_module(f"hpcdl.compress.{module}"), attribute)
+    return factory
 
 
 def defaults(name: str) -> dict[str, Any]:
     """Return the default of each option of that method, a dtype by its name; nothing if it is not in the catalogue."""
-    known = signature(maker(name)).parameters if name in METHODS else {}
-    return storable({option: each.default for option, each in known.items()})
+    parameters = signature(maker(name)).parameters if name in METHODS else {}
+    return storable({option: parameter.default for option, parameter in parameters.items()})
 
 
 def storable(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options with a text in place of each value that is no number."""
-    return {name: each if isinstance(each, int | float | None) else str(each) for name, each in options.items()}
+    return {name: value if isinstance(value, int | float | None) else str(value) for name, value in options.items()}
 
 
 def make(name: str, **options: Any) -> Method:
     """Return the method of that name. Raises ValueError for an unknown name or option, or an invalid value."""
-    kind = maker(name)
-    known = signature(kind).parameters
+    factory = maker(name)
+    parameters = signature(factory).parameters
     for option in options:
-        if option not in known:
-            has = f"its options are {', '.join(known)}" if known else "it has none"
-            raise ValueError(f"{name} has no option {option}: {has}")
-    made = kind(**options)
-    made.options = options
-    return made
+        if option not in parameters:
+            hint = f"its options are {', '.join(parameters)}" if parameters else "it has none"
+            raise ValueError(f"{name} has no option {option}: {hint}")
+    method = factory(**options)
+    method.options = options
+    return method

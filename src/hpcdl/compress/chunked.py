@@ -11,14 +11,14 @@ from torch import Tensor
 
 from hpcdl.arrays.device import device_of
 from hpcdl.compress.bits import WIDTHS, pack, packed_bytes, unpack
-from hpcdl.compress.dense import dense
+from hpcdl.compress.dense import sum_uncompressed
 from hpcdl.compress.method import Piece
-from hpcdl.compress.sparse import Sparsifier, count
+from hpcdl.compress.sparse import Sparsifier, selected_count
 from hpcdl.compress.wire import Wire
 
 VALUE_BITS = (1, 2, 4)
 MAX_CHUNK = 1 << 16
-LEVEL = torch.bfloat16
+LEVEL_DTYPE = torch.bfloat16
 """The type of a chunk's mean magnitudes on the wire. It has float32's range, so it needs no scale."""
 
 
@@ -31,29 +31,32 @@ class Layout(NamedTuple):
     bits: int
 
     @property
-    def low(self) -> int:
+    def low_bits(self) -> int:
         """The bits of an index that are sent as they are."""
         return (self.length // self.k).bit_length() - 1
 
     @property
-    def marks(self) -> int:
+    def bitmap_bits(self) -> int:
         """The length of a chunk's bitmap. The i-th index has a 1 in it, at i plus its other bits (Elias-Fano)."""
-        return self.k + (self.length - 1 >> self.low)
+        return self.k + (self.length - 1 >> self.low_bits)
 
     @property
-    def widths(self) -> list[int]:
+    def field_widths(self) -> list[int]:
         """The fields into which an element's low bits, level and sign are split, as `pack` takes only a few widths."""
-        left, widths = self.low + self.bits, list[int]()
-        while left:
-            widths.append(max(width for width in WIDTHS if width <= left))
-            left -= widths[-1]
+        remaining, widths = self.low_bits + self.bits, list[int]()
+        while remaining:
+            widths.append(max(width for width in WIDTHS if width <= remaining))
+            remaining -= widths[-1]
         return widths
 
     @property
-    def sizes(self) -> list[int]:
+    def section_bytes(self) -> list[int]:
         """The bytes of the chunks' magnitudes, of their bitmaps, and of each field."""
-        levels, marks = self.rows * 2 ** (self.bits - 1) * LEVEL.itemsize, packed_bytes(self.rows * self.marks, 1)
-        return [levels, marks, *(packed_bytes(self.rows * self.k, width) for width in self.widths)]
+        level_bytes, bitmap_bytes = (
+            self.rows * 2 ** (self.bits - 1) * LEVEL_DTYPE.itemsize,
+            packed_bytes(self.rows * self.bitmap_bits, 1),
+        )
+        return [level_bytes, bitmap_bytes, *(packed_bytes(self.rows * self.k, width) for width in self.field_widths)]
 
 
 class Chunks(NamedTuple):
@@ -67,28 +70,28 @@ class Chunks(NamedTuple):
         """Cut n elements into chunks of one length."""
         rows = -(-n // self.chunk)
         length = -(-n // rows)
-        return Layout(rows, length, count(self.density, length), self.bits)
+        return Layout(rows, length, selected_count(self.density, length), self.bits)
 
     def nbytes(self, shape: torch.Size) -> int:
         """Return the length of a payload."""
-        return sum(self.layout(shape.numel()).sizes)
+        return sum(self.layout(shape.numel()).section_bytes)
 
     def encode(self, x: Tensor, draw: object = None) -> Tensor:
         """Return the payload of the largest elements of each chunk."""
         rows, length, k, bits = layout = self.layout(x.numel())
         padding = rows * length - x.numel()
         chunks = (torch.nn.functional.pad(x.view(-1), (0, padding)) if padding else x).view(rows, length)
-        index = _largest(chunks.abs(), k)
+        index = _top_k_indices(chunks.abs(), k)
         values = chunks.gather(1, index)
         magnitudes, level = values.abs(), torch.zeros_like(index)
         for depth in range(bits - 1):  # split each group of magnitudes at its mean
-            level = 2 * level + (magnitudes > _means(magnitudes, level, 2**depth).gather(1, level))
-        marks = torch.zeros(rows, layout.marks, dtype=torch.uint8, device=x.device)
-        marks.scatter_(1, (index >> layout.low) + torch.arange(k, device=x.device), 1)
-        levels = _means(magnitudes, level, 2 ** (bits - 1)).to(LEVEL)
-        parts = [levels.view(-1).view(torch.uint8), pack(marks.view(-1), 1)]
+            level = 2 * level + (magnitudes > _group_means(magnitudes, level, 2**depth).gather(1, level))
+        bitmap = torch.zeros(rows, layout.bitmap_bits, dtype=torch.uint8, device=x.device)
+        bitmap.scatter_(1, (index >> layout.low_bits) + torch.arange(k, device=x.device), 1)
+        levels = _group_means(magnitudes, level, 2 ** (bits - 1)).to(LEVEL_DTYPE)
+        parts = [levels.view(-1).view(torch.uint8), pack(bitmap.view(-1), 1)]
         code = (index << bits | level << 1 | (values < 0)).view(-1)
-        for width in layout.widths:
+        for width in layout.field_widths:
             parts.append(pack((code & 2**width - 1).to(torch.uint8), width))
             code = code >> width
         return torch.cat(parts)
@@ -97,15 +100,15 @@ class Chunks(NamedTuple):
         """Add `weight` times the elements of a payload to a contiguous tensor."""
         n, device = total.numel(), total.device
         rows, length, k, bits = layout = self.layout(n)
-        levels, marks, *fields = payload.to(device).split_with_sizes(layout.sizes)
+        levels, bitmap, *fields = payload.to(device).split_with_sizes(layout.section_bytes)
         code = torch.zeros(rows * k, dtype=torch.int32, device=device)
-        for field, width in reversed([*zip(fields, layout.widths, strict=True)]):
+        for field, width in reversed([*zip(fields, layout.field_widths, strict=True)]):
             code = code << width | unpack(field, len(code), width)
         code, row = code.view(rows, k), torch.arange(rows, device=device)[:, None]
-        ones = _ones(unpack(marks, rows * layout.marks, 1)).view(rows, k)
-        index = ones.sub_(row * layout.marks).sub_(torch.arange(k, device=device)) << layout.low
+        set_bits = _nonzero_indices(unpack(bitmap, rows * layout.bitmap_bits, 1)).view(rows, k)
+        index = set_bits.sub_(row * layout.bitmap_bits).sub_(torch.arange(k, device=device)) << layout.low_bits
         index.add_(code >> bits).add_(row * length)
-        levels = levels.clone().view(LEVEL).view(rows, -1).to(total.dtype)  # a copy, as its address may be odd
+        levels = levels.clone().view(LEVEL_DTYPE).view(rows, -1).to(total.dtype)  # a copy, as its address may be odd
         values = torch.stack([levels, -levels], 2).view(rows, -1).gather(1, (code & 2**bits - 1).long())
         if rows * length > n:
             values.masked_fill_(index >= n, 0)
@@ -113,28 +116,28 @@ class Chunks(NamedTuple):
         total.view(-1).index_add_(0, index.view(-1), values.view(-1), alpha=weight)
 
 
-def _ones(bits: Tensor) -> Tensor:
+def _nonzero_indices(bits: Tensor) -> Tensor:
     """Return the places of the ones in a uint8 vector of zeros and ones. On a CPU, NumPy is several times faster."""
     return torch.from_numpy(np.flatnonzero(bits.numpy().view(bool))) if device_of(bits).is_host else bits.nonzero()
 
 
-def _largest(magnitudes: Tensor, k: int) -> Tensor:
+def _top_k_indices(magnitudes: Tensor, k: int) -> Tensor:
     """Return the places of the k largest numbers of each row, in ascending order."""
     if not device_of(magnitudes).is_host:
         return magnitudes.topk(k, sorted=False).indices.sort().values
     # NumPy's partition is vectorised: with it a CPU takes a third of the time of torch's topk.
     rows = magnitudes.numpy()
-    chosen = rows >= np.partition(rows, -k)[:, -k, None]
-    for tied in np.flatnonzero(np.count_nonzero(chosen, 1) != k):
-        chosen[tied] = False
-        chosen[tied, magnitudes[tied].topk(k, sorted=False).indices.numpy()] = True
-    return torch.from_numpy(np.flatnonzero(chosen).reshape(-1, k) % rows.shape[1])
+    selected = rows >= np.partition(rows, -k)[:, -k, None]
+    for tied_row in np.flatnonzero(np.count_nonzero(selected, 1) != k):
+        selected[tied_row] = False
+        selected[tied_row, magnitudes[tied_row].topk(k, sorted=False).indices.numpy()] = True
+    return torch.from_numpy(np.flatnonzero(selected).reshape(-1, k) % rows.shape[1])
 
 
-def _means(magnitudes: Tensor, group: Tensor, groups: int) -> Tensor:
+def _group_means(magnitudes: Tensor, group_ids: Tensor, group_count: int) -> Tensor:
     """Return the mean magnitude of each group in each row. By masks: a scattered sum is not reproducible on a GPU."""
-    members = [group == each for each in range(groups)]
-    return torch.stack([(magnitudes * (each / each.sum(1, True).clamp(min=1))).sum(1) for each in members], 1)
+    masks = [group_ids == index for index in range(group_count)]
+    return torch.stack([(magnitudes * (mask / mask.sum(1, True).clamp(min=1))).sum(1) for mask in masks], 1)
 
 
 class ChunkedTopK(Sparsifier):
@@ -167,18 +170,18 @@ class ChunkedTopK(Sparsifier):
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
         """Replace each piece by the sum of the ranks' compressed values (a collective call)."""
-        dense([piece for piece in pieces if not piece.is_matrix], wire)
+        sum_uncompressed([piece for piece in pieces if not piece.is_matrix], wire)
         matrices = [piece for piece in pieces if piece.is_matrix and piece.values.numel()]
         if not matrices:
             return
-        encoding, sent = self.encoding(), []
+        encoding, local_payloads = self.encoding(), []
         for piece in matrices:
-            unsent = self.unsent.of(piece).mul_(self.decay).add_(piece.values)
-            sent.append(encoding.encode(unsent))
-            encoding.add(sent[-1], unsent, -1)
-            unsent.nan_to_num_(0, 0, 0)  # the sum shows an overflow; kept, it would spoil all later sums
-        rows = wire.gather(matrices[0].key, torch.cat(sent))
-        for piece, payloads in zip(matrices, rows.split_with_sizes([*map(len, sent)], 1), strict=True):
+            residual = self.unsent.of(piece).mul_(self.decay).add_(piece.values)
+            local_payloads.append(encoding.encode(residual))
+            encoding.add(local_payloads[-1], residual, -1)
+            residual.nan_to_num_(0, 0, 0)  # the sum shows an overflow; kept, it would spoil all later sums
+        gathered = wire.gather(matrices[0].key, torch.cat(local_payloads))
+        for piece, payloads in zip(matrices, gathered.split_with_sizes([*map(len, local_payloads)], 1), strict=True):
             total = piece.values.new_zeros(piece.values.shape)
             for payload in payloads:  # in the order of the ranks, so that all round alike
                 encoding.add(payload, total, 1)

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from hpcdl.compress.bits import pack, unpack
 
-SEEDS_APART = 65_537
+SEED_STRIDE = 65_537
 """So many ranks have random numbers of their own, which no rank has with the next seed."""
 
 
@@ -29,7 +29,7 @@ class Noise:
         if self._generator is not None and self._generator.device == device:
             return
         state = self.state_dict()["state"]
-        self._generator = torch.Generator(device).manual_seed(self._seed * SEEDS_APART + rank)
+        self._generator = torch.Generator(device).manual_seed(self._seed * SEED_STRIDE + rank)
         if state is None:
             return
         if state.shape == self._generator.get_state().shape:
@@ -57,27 +57,31 @@ class Means:
     def __init__(self, block: int) -> None:
         self.block = block
 
-    def encode(self, x: Tensor, real: Tensor) -> Tensor:
+    def encode(self, x: Tensor, valid_counts: Tensor) -> Tensor:
         """Two float32 values a block, then a bit a number."""
-        blocks = x.view(*real.shape, self.block)
-        high = blocks >= 0
-        n_high = high.sum(-1, dtype=torch.float32) - (self.block - real)  # the zeros in a gap are no numbers
+        blocks = x.view(*valid_counts.shape, self.block)
+        non_negative = blocks >= 0
+        non_negative_count = non_negative.sum(-1, dtype=torch.float32) - (
+            self.block - valid_counts
+        )  # the zeros in a gap are no numbers
         means = torch.stack(
             (
-                blocks.clamp(min=0).sum(-1) / n_high.clamp(min=1),
-                blocks.clamp(max=0).sum(-1) / (real - n_high).clamp(min=1),
+                blocks.clamp(min=0).sum(-1) / non_negative_count.clamp(min=1),
+                blocks.clamp(max=0).sum(-1) / (valid_counts - non_negative_count).clamp(min=1),
             ),
             -1,
         )
-        return _payload(means, pack(high.view(x.shape), 1))
+        return _join_payload(means, pack(non_negative.view(x.shape), 1))
 
     def decode(self, payload: Tensor, n: int) -> Tensor:
         """To each number the mean of its kind."""
-        means, codes = _parts(payload, 2 * (n // self.block))
-        high, low = means.view(len(means), -1, 2).unbind(-1)
+        means, codes = _split_payload(payload, 2 * (n // self.block))
+        positive_mean, negative_mean = means.view(len(means), -1, 2).unbind(-1)
         values = unpack(codes, n, 1).float()
         # torch.where takes five times as long. The last bit may be another one, on all ranks the same.
-        values.view(len(codes), -1, self.block).mul_((high - low)[..., None]).add_(low[..., None])
+        values.view(len(codes), -1, self.block).mul_((positive_mean - negative_mean)[..., None]).add_(
+            negative_mean[..., None]
+        )
         return values
 
 
@@ -87,16 +91,16 @@ class Signs:
     def __init__(self, block: int, *, scaled: bool) -> None:
         self.block, self._scaled = block, scaled
 
-    def encode(self, x: Tensor, real: Tensor) -> Tensor:
+    def encode(self, x: Tensor, valid_counts: Tensor) -> Tensor:
         """A float32 value a block if it is scaled, then a bit a number."""
         bits = pack(x >= 0, 1)
         if not self._scaled:
             return bits
-        return _payload(x.view(*real.shape, self.block).abs().sum(-1) / real.clamp(min=1), bits)
+        return _join_payload(x.view(*valid_counts.shape, self.block).abs().sum(-1) / valid_counts.clamp(min=1), bits)
 
     def decode(self, payload: Tensor, n: int) -> Tensor:
         """+ or - the scale."""
-        scales, codes = _parts(payload, n // self.block if self._scaled else 0)
+        scales, codes = _split_payload(payload, n // self.block if self._scaled else 0)
         signs = unpack(codes, n, 1).float().mul_(2).sub_(1)
         if self._scaled:
             signs.view(len(codes), -1, self.block).mul_(scales[..., None])
@@ -116,34 +120,34 @@ class Levels:
         self.levels = 2 ** (bits - 1) - 1
         """How many there are above zero."""
 
-    def encode(self, x: Tensor, real: Tensor) -> Tensor:
+    def encode(self, x: Tensor, valid_counts: Tensor) -> Tensor:
         """A float32 norm a block, then the levels, counted from the lowest."""
-        blocks = x.view(*real.shape, self.block)
+        blocks = x.view(*valid_counts.shape, self.block)
         # Relative to the largest: the squares of what float32 can hold it cannot.
         largest = blocks.abs().amax(-1, keepdim=True)
         ratios = blocks / torch.where(largest > 0, largest, 1)
         norm = torch.linalg.vector_norm(ratios, dim=-1, keepdim=True)
-        exact = ratios.abs().mul_(self.levels / norm.clamp(min=1)).clamp_(max=self.levels)
-        level = exact.floor()
-        level += self._noise.like(exact) < exact.sub_(level)
+        unrounded = ratios.abs().mul_(self.levels / norm.clamp(min=1)).clamp_(max=self.levels)
+        level = unrounded.floor()
+        level += self._noise.like(unrounded) < unrounded.sub_(level)
         codes = level.copysign_(ratios).add_(self.levels).to(torch.uint8)
-        return _payload((norm * largest).squeeze(-1), pack(codes.view(x.shape), self._bits))
+        return _join_payload((norm * largest).squeeze(-1), pack(codes.view(x.shape), self._bits))
 
     def decode(self, payload: Tensor, n: int) -> Tensor:
         """The levels times the norm."""
-        norms, codes = _parts(payload, n // self.block)
+        norms, codes = _split_payload(payload, n // self.block)
         values = unpack(codes, n, self._bits).float().sub_(self.levels)
         values.view(len(codes), -1, self.block).mul_((norms / self.levels)[..., None])
         return values
 
 
-def _payload(scales: Tensor, codes: Tensor) -> Tensor:
+def _join_payload(scales: Tensor, codes: Tensor) -> Tensor:
     """Rows of float32 scales and of codes, as bytes."""
     return torch.cat((scales.reshape(len(codes), -1).contiguous().view(torch.uint8), codes), -1)
 
 
-def _parts(payload: Tensor, scales: int) -> tuple[Tensor, Tensor]:
+def _split_payload(payload: Tensor, scale_count: int) -> tuple[Tensor, Tensor]:
     """The scales and the codes of each row."""
     # A copy, as a row may begin where no float32 may; flat, as a row of none has no stride that would do.
-    own = payload[:, : 4 * scales].clone(memory_format=torch.contiguous_format).view(-1)
-    return own.view(torch.float32).view(len(payload), scales), payload[:, 4 * scales :]
+    scale_bytes = payload[:, : 4 * scale_count].clone(memory_format=torch.contiguous_format).view(-1)
+    return scale_bytes.view(torch.float32).view(len(payload), scale_count), payload[:, 4 * scale_count :]

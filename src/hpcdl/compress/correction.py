@@ -12,12 +12,12 @@ from torch.optim import SGD, Optimizer
 from hpcdl.compress.dgc import DGC, MOMENTUM
 from hpcdl.compress.method import Method
 from hpcdl.compress.sketch import Sketch
-from hpcdl.compress.sparse import count
+from hpcdl.compress.sparse import selected_count
 from hpcdl.compress.wire import Wire
 from hpcdl.torch.ddp.buckets import Slot
 from hpcdl.torch.optim.lars import LARS, layer_rates
 
-FEWEST_BINS, MOST_BINS = 64, 4096
+MIN_BINS, MAX_BINS = 64, 4096
 """Of a layer's sketch, which gives its norm to within about 9 % to 1 %."""
 FEWEST_SENT = 64
 """Of a layer under LARS, which moves small layers as fast as large ones. benchmarks/results/recommended.md has why."""
@@ -35,64 +35,68 @@ def correction_for(method: Method, optimizer: Optimizer | None) -> Correction:
     if optimizer is None or not isinstance(method, DGC):
         return Correction()
     inner = getattr(optimizer, "optimizer", optimizer)  # of a ShardedOptimizer
-    name, first = type(inner).__name__, optimizer.param_groups[0]
+    name, first_group = type(inner).__name__, optimizer.param_groups[0]
     is_linear = isinstance(inner, SGD | LARS)
-    theirs = first["betas"][0] if "betas" in first else first.get("momentum", 0.0)
-    if method.momentum != theirs and (method.momentum != MOMENTUM or (is_linear and not theirs)):
+    optimizer_momentum = first_group["betas"][0] if "betas" in first_group else first_group.get("momentum", 0.0)
+    if method.momentum != optimizer_momentum and (
+        method.momentum != MOMENTUM or (is_linear and not optimizer_momentum)
+    ):
         raise ValueError(
-            f"with optimizer=, DGC uses the optimiser's momentum, but {name} has {theirs:g} and DGC "
+            f"with optimizer=, DGC uses the optimiser's momentum, but {name} has {optimizer_momentum:g} and DGC "
             f"{method.momentum:g}: give both the same"
         )
     if method.nesterov and not is_linear:
         raise ValueError(f"DGC(nesterov=True) needs SGD or LARS, got {name}, which has no Nesterov momentum")
     if isinstance(inner, LARS):  # it keeps the momentum of the decay, and at density 1 all of it
-        method.nesterov |= _common(inner, "nesterov")
+        method.nesterov |= _common_option(inner, "nesterov")
         for group in (inner.defaults, *inner.param_groups):
             group["nesterov"] = method.nesterov
     if isinstance(inner, SGD):
-        return _OfSGD(method, optimizer)
+        return _SGDCorrection(method, optimizer)
     if isinstance(inner, LARS) and method.final_density < 1:
-        return _OfLARS(method, inner)
+        return _LARSCorrection(method, inner)
     # Either the step is not linear in the gradient, or nothing is delayed and LARS gets the whole gradient.
     method.corrects_momentum = False
     return Correction()
 
 
-def _common(optimizer: Optimizer, name: str) -> Any:
+def _common_option(optimizer: Optimizer, name: str) -> Any:
     values = {group[name] for group in optimizer.param_groups}
     if len(values) > 1:
         raise ValueError(f"DGC needs the same {name} in all parameter groups, got {sorted(values)}")
     return values.pop()
 
 
-class _OfSGD(Correction):
+class _SGDCorrection(Correction):
     """DGC follows the groups' momentum, which a schedule may change, and SGD steps without it."""
 
     def __init__(self, method: DGC, optimizer: Optimizer) -> None:
-        if dampening := _common(optimizer, "dampening"):
+        if dampening := _common_option(optimizer, "dampening"):
             raise ValueError(f"DGC needs SGD without dampening, got {dampening:g}")
         self._method, self._optimizer = method, optimizer
-        self._saved: list[dict[str, Any]] = []
-        method.momentum = _common(optimizer, "momentum")
-        method.nesterov |= _common(optimizer, "nesterov")
-        optimizer.register_step_pre_hook(self._suspend)
-        optimizer.register_step_post_hook(self._restore)
+        self._saved_options: list[dict[str, Any]] = []
+        method.momentum = _common_option(optimizer, "momentum")
+        method.nesterov |= _common_option(optimizer, "nesterov")
+        optimizer.register_step_pre_hook(self._suspend_momentum)
+        optimizer.register_step_post_hook(self._restore_momentum)
 
     def prepare(self, slots: Sequence[Slot], wire: Wire) -> None:
-        self._method.momentum = _common(self._optimizer, "momentum")
+        self._method.momentum = _common_option(self._optimizer, "momentum")
 
-    def _suspend(self, *_: object) -> None:
+    def _suspend_momentum(self, *_: object) -> None:
         groups = self._optimizer.param_groups
-        self._saved = [{name: group[name] for name in ("momentum", "nesterov", "weight_decay")} for group in groups]
+        self._saved_options = [
+            {name: group[name] for name in ("momentum", "nesterov", "weight_decay")} for group in groups
+        ]
         for group in groups:  # without momentum the decay would be that much weaker
             group.update(momentum=0.0, nesterov=False, weight_decay=group["weight_decay"] / (1 - group["momentum"]))
 
-    def _restore(self, *_: object) -> None:
-        for group, saved in zip(self._optimizer.param_groups, self._saved, strict=True):
+    def _restore_momentum(self, *_: object) -> None:
+        for group, saved in zip(self._optimizer.param_groups, self._saved_options, strict=True):
             group.update(saved)
 
 
-class _OfLARS(Correction):
+class _LARSCorrection(Correction):
     """Each rank multiplies its gradient by the layer's rate before DGC accumulates it, so steps are exchanged.
 
     The rate needs the norm of the sum of all ranks' gradients, which no rank has. Sketches are linear, so the sum of
@@ -102,21 +106,21 @@ class _OfLARS(Correction):
     def __init__(self, method: DGC, optimizer: LARS) -> None:
         self._method, self._optimizer = method, optimizer
         self._sketches: dict[str, Sketch] = {}
-        method.momentum, method.fewest = _common(optimizer, "momentum"), FEWEST_SENT
+        method.momentum, method.fewest = _common_option(optimizer, "momentum"), FEWEST_SENT
 
     @torch.no_grad()
     def prepare(self, slots: Sequence[Slot], wire: Wire) -> None:
-        self._method.momentum = _common(self._optimizer, "momentum")
-        groups = {each: group for group in self._optimizer.param_groups for each in group["params"]}
+        self._method.momentum = _common_option(self._optimizer, "momentum")
+        groups = {parameter: group for group in self._optimizer.param_groups for parameter in group["params"]}
         slots = [slot for slot in slots if slot.parameter in groups]
         adapted = [slot for slot in slots if groups[slot.parameter]["trust_coefficient"] is not None]
-        norms = dict(zip((slot.name for slot in adapted), self._norms(adapted, wire), strict=True))
+        norms = dict(zip((slot.name for slot in adapted), self._estimate_norms(adapted, wire), strict=True))
         for name, parameter, gradient in slots:
             (rate,) = layer_rates([parameter], lambda name=name: norms[name][None], groups[parameter])  # type: ignore[misc]
             gradient.mul_(rate)
             self._optimizer.expect_step(parameter, rate)
 
-    def _norms(self, slots: Sequence[Slot], wire: Wire) -> list[Tensor]:
+    def _estimate_norms(self, slots: Sequence[Slot], wire: Wire) -> list[Tensor]:
         """Estimate the norm of each gradient's sum over the ranks, to the same bits on all of them.
 
         The ranks' own norms are known exactly, and the sketches only tell how far their gradients agree. So the
@@ -126,11 +130,16 @@ class _OfLARS(Correction):
             return []
         parts = []
         for name, _, gradient in slots:
-            bins = min(max(count(self._method.density, gradient.numel()) // 4, FEWEST_BINS), MOST_BINS)
+            bins = min(max(selected_count(self._method.density, gradient.numel()) // 4, MIN_BINS), MAX_BINS)
             sketch = self._sketches.setdefault(name, Sketch(name))(gradient.reshape(-1), bins)
             parts.append(torch.cat([sketch, torch.stack([gradient.square().sum(), sketch.square().sum()])]))
         norms = []
-        for part in wire.sum(torch.cat(parts)).split_with_sizes([len(each) for each in parts]):
-            sketch, squares, sketched = part[:-2], part[-2], part[-1]
-            norms.append((squares * torch.where(sketched > 0, sketch.square().sum() / sketched, 1.0)).sqrt())
+        for part in wire.sum(torch.cat(parts)).split_with_sizes([len(part) for part in parts]):
+            sketch, squared_norms, squared_sketch_norms = part[:-2], part[-2], part[-1]
+            norms.append(
+                (
+                    squared_norms
+                    * torch.where(squared_sketch_norms > 0, sketch.square().sum() / squared_sketch_norms, 1.0)
+                ).sqrt()
+            )
         return norms

@@ -10,12 +10,12 @@ from hpcdl.compress.method import Piece
 from hpcdl.compress.wire import Wire
 
 
-def dense(pieces: Sequence[Piece], wire: Wire) -> None:
+def sum_uncompressed(pieces: Sequence[Piece], wire: Wire) -> None:
     """Replace each piece by the sum over the ranks; a collective call, unless there is nothing to add."""
-    filled = [piece.values for piece in pieces if piece.values.numel()]
-    if not filled:
+    tensors = [piece.values for piece in pieces if piece.values.numel()]
+    if not tensors:
         return
-    flat = torch.cat([values.reshape(-1) for values in filled])
+    flat = torch.cat([values.reshape(-1) for values in tensors])
     wire.sum(flat)
-    for values, part in zip(filled, flat.split_with_sizes([values.numel() for values in filled]), strict=True):
+    for values, part in zip(tensors, flat.split_with_sizes([values.numel() for values in tensors]), strict=True):
         values.copy_(part.view(values.shape))

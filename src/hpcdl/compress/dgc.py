@@ -95,14 +95,14 @@ def merge(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         raise ValueError("there are no states to merge")
     first, *others = states
     merged: dict[str, Any] = {}
-    for name, mine in first.items():
-        theirs = [other[name] for other in others]
-        if isinstance(mine, Mapping):
-            merged[name] = {key: value.clone() for key, value in mine.items()}
-            for key, value in (pair for each in theirs for pair in each.items()):
+    for name, entry in first.items():
+        other_entries = [other[name] for other in others]
+        if isinstance(entry, Mapping):
+            merged[name] = {key: value.clone() for key, value in entry.items()}
+            for key, value in (pair for other_entry in other_entries for pair in other_entry.items()):
                 merged[name][key] = merged[name][key] + value if key in merged[name] else value.clone()
         else:
-            if any(other != mine for other in theirs):
-                raise ValueError(f"states of one run must have the same {name}, got {[mine, *theirs]}")
-            merged[name] = mine
+            if any(other != entry for other in other_entries):
+                raise ValueError(f"states of one run must have the same {name}, got {[entry, *other_entries]}")
+            merged[name] = entry
     return merged

@@ -16,7 +16,7 @@ from hpcdl.compress.method import Draw as Draw
 from hpcdl.compress.method import Encoding as Encoding
 from hpcdl.compress.method import Method
 from hpcdl.compress.packed import Codec
-from hpcdl.compress.selection import count, draw, select
+from hpcdl.compress.selection import random_indices, select_largest, selected_count
 
 ALIGNMENT = 8
 """Each part of a message starts at a multiple of this many bytes, so that it can be viewed as any dtype."""
@@ -29,21 +29,21 @@ def aligned(nbytes: int) -> int:
     return -(-nbytes // ALIGNMENT) * ALIGNMENT
 
 
-def joined(*parts: Tensor) -> Tensor:
+def concat_aligned(*parts: Tensor) -> Tensor:
     """Return the bytes of these tensors on the host, each padded to `aligned` of its length."""
-    found = []
+    chunks = []
     for part in parts:
         data = part.reshape(-1).cpu().contiguous()
         if len(data):
-            found += [data.view(torch.uint8), data.new_zeros(-data.nbytes % ALIGNMENT, dtype=torch.uint8)]
-    return torch.cat(found) if found else torch.empty(0, dtype=torch.uint8, device=HOST.name)
+            chunks += [data.view(torch.uint8), data.new_zeros(-data.nbytes % ALIGNMENT, dtype=torch.uint8)]
+    return torch.cat(chunks) if chunks else torch.empty(0, dtype=torch.uint8, device=HOST.name)
 
 
-def _number(value: float) -> Tensor:
+def _scale_tensor(value: float) -> Tensor:
     return torch.tensor([value], dtype=torch.float64, device=HOST.name)
 
 
-def _split_number(payload: Tensor) -> tuple[float, Tensor]:
+def _split_scale(payload: Tensor) -> tuple[float, Tensor]:
     return float(payload[:8].view(torch.float64)), payload[8:]
 
 
@@ -60,15 +60,15 @@ class Values:
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Round to the nearest value."""
         if not self._scaled:
-            return joined(x.to(self.dtype))
-        unit = 2.0 ** max(-126, math.frexp(float(x.abs().amax()))[1] - 15)
-        return joined(_number(unit), (x / unit).to(self.dtype))
+            return concat_aligned(x.to(self.dtype))
+        scale = 2.0 ** max(-126, math.frexp(float(x.abs().amax()))[1] - 15)
+        return concat_aligned(_scale_tensor(scale), (x / scale).to(self.dtype))
 
     def decode(self, payload: Tensor, n: int, like: Tensor) -> Tensor:
         """Return the first n elements, with the dtype and device of `like`."""
-        unit, data = _split_number(payload) if self._scaled else (1.0, payload)
+        scale, data = _split_scale(payload) if self._scaled else (1.0, payload)
         values = data[: n * self.dtype.itemsize].view(self.dtype).to(like.device).to(like.dtype)
-        return values * unit if self._scaled else values
+        return values * scale if self._scaled else values
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
         """Add the elements."""
@@ -83,35 +83,37 @@ class Largest:
 
     def _layout(self, n: int) -> tuple[int, int, int]:
         """Return the number of elements, the low bits of an index that are stored as they are, and all index bits."""
-        k = count(self.density, n)
-        low = (n // k).bit_length() - 1
-        return k, low, k * low + k + (n >> low)
+        k = selected_count(self.density, n)
+        low_bits = (n // k).bit_length() - 1
+        return k, low_bits, k * low_bits + k + (n >> low_bits)
 
     def nbytes(self, shape: torch.Size) -> int:
         """Return the bytes of the indices and the values."""
-        k, _, bits = self._layout(shape.numel())
-        return aligned(packed_bytes(bits, 1)) + self.values.nbytes(torch.Size([k]))
+        k, _, index_bits = self._layout(shape.numel())
+        return aligned(packed_bytes(index_bits, 1)) + self.values.nbytes(torch.Size([k]))
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Select the elements; they may be fewer than there is room for."""
-        x, (k, low, length) = x.view(-1), self._layout(x.numel())
-        chosen = np.sort(select(x, k).cpu().numpy())
+        x, (k, low_bits, index_bits) = x.view(-1), self._layout(x.numel())
+        indices = np.sort(select_largest(x, k).cpu().numpy())
         values = x.new_zeros(k)
-        values[: len(chosen)] = x[torch.from_numpy(chosen).to(x.device)]
-        bits = np.zeros(length, np.uint8)
-        bits[: len(chosen) * low] = (chosen[:, None] >> np.arange(low) & 1).reshape(-1)
-        bits[k * low + (chosen >> low) + np.arange(len(chosen))] = 1
-        return joined(torch.from_numpy(np.packbits(bits)), self.values.encode(values, draw))
+        values[: len(indices)] = x[torch.from_numpy(indices).to(x.device)]
+        bits = np.zeros(index_bits, np.uint8)
+        bits[: len(indices) * low_bits] = (indices[:, None] >> np.arange(low_bits) & 1).reshape(-1)
+        bits[k * low_bits + (indices >> low_bits) + np.arange(len(indices))] = 1
+        return concat_aligned(torch.from_numpy(np.packbits(bits)), self.values.encode(values, draw))
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
         """Add each value at its index."""
-        k, low, length = self._layout(total.numel())
-        bits = np.unpackbits(payload.numpy(), count=length)
-        ones = np.flatnonzero(bits[k * low :])
-        n = len(ones)
-        chosen = (ones - np.arange(n)) << low | bits[: n * low].reshape(n, low) @ (1 << np.arange(low))
-        values = self.values.decode(payload[aligned(packed_bytes(length, 1)) :], k, total)[:n]
-        total.view(-1).index_add_(0, torch.from_numpy(chosen).to(total.device), values, alpha=weight)
+        k, low_bits, index_bits = self._layout(total.numel())
+        bits = np.unpackbits(payload.numpy(), count=index_bits)
+        set_bits = np.flatnonzero(bits[k * low_bits :])
+        n = len(set_bits)
+        indices = (set_bits - np.arange(n)) << low_bits | bits[: n * low_bits].reshape(n, low_bits) @ (
+            1 << np.arange(low_bits)
+        )
+        values = self.values.decode(payload[aligned(packed_bytes(index_bits, 1)) :], k, total)[:n]
+        total.view(-1).index_add_(0, torch.from_numpy(indices).to(total.device), values, alpha=weight)
 
 
 class Sampled:
@@ -122,11 +124,13 @@ class Sampled:
 
     def _indices(self, x: Tensor, seeds: Draw) -> Tensor:
         n = x.numel()
-        return draw(n, count(self.density, n), torch.Generator().manual_seed(seeds.shared)).to(x.device)
+        return random_indices(n, selected_count(self.density, n), torch.Generator().manual_seed(seeds.shared)).to(
+            x.device
+        )
 
     def nbytes(self, shape: torch.Size) -> int:
         """Return the bytes of the values."""
-        return self.values.nbytes(torch.Size([count(self.density, shape.numel())]))
+        return self.values.nbytes(torch.Size([selected_count(self.density, shape.numel())]))
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Draw the elements."""
@@ -144,29 +148,29 @@ class LowRank:
     def __init__(self, rank: int, values: Values) -> None:
         self.rank, self.values = rank, values
 
-    def _nbytes(self, rows: int) -> int:
+    def _factor_bytes(self, rows: int) -> int:
         return self.values.nbytes(torch.Size([rows, self.rank]))
 
     def nbytes(self, shape: torch.Size) -> int:
         """Return the bytes of both factors."""
-        return self._nbytes(shape[0]) + self._nbytes(shape.numel() // shape[0])
+        return self._factor_bytes(shape[0]) + self._factor_bytes(shape.numel() // shape[0])
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Find the factors."""
-        matrix, random = x.flatten(1), torch.Generator().manual_seed(draw.own)
-        right = torch.randn(matrix.shape[1], self.rank, generator=random, device=random.device).to(x.device)
+        matrix, generator = x.flatten(1), torch.Generator().manual_seed(draw.own)
+        right = torch.randn(matrix.shape[1], self.rank, generator=generator, device=generator.device).to(x.device)
         for _ in range(POWER_ITERATIONS):
-            unit = right.abs().amax(0).clamp_(min=torch.finfo(right.dtype).tiny)  # products might leave the range
-            left = torch.linalg.qr(matrix @ (right / unit)).Q
+            column_max = right.abs().amax(0).clamp_(min=torch.finfo(right.dtype).tiny)  # products might leave the range
+            left = torch.linalg.qr(matrix @ (right / column_max)).Q
             right = matrix.T @ left
-        return joined(self.values.encode(left, draw), self.values.encode(right, draw))
+        return concat_aligned(self.values.encode(left, draw), self.values.encode(right, draw))
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
         """Add the product of the factors."""
         matrix = total.flatten(1)
-        (n, m), middle = matrix.shape, self._nbytes(len(matrix))
-        left = self.values.decode(payload[:middle], n * self.rank, total).view(n, self.rank)
-        right = self.values.decode(payload[middle:], m * self.rank, total).view(m, self.rank)
+        (n, m), left_bytes = matrix.shape, self._factor_bytes(len(matrix))
+        left = self.values.decode(payload[:left_bytes], n * self.rank, total).view(n, self.rank)
+        right = self.values.decode(payload[left_bytes:], m * self.rank, total).view(m, self.rank)
         matrix.add_(left @ right.T, alpha=weight)
 
 
@@ -176,28 +180,30 @@ class Blocks:
     def __init__(self, codec: Codec, bits: int, scales: int) -> None:
         self.codec, self.bits, self.scales = codec, bits, scales
 
-    def _blocks(self, n: int) -> int:
+    def _block_count(self, n: int) -> int:
         return -(-n // self.codec.block)
 
     def nbytes(self, shape: torch.Size) -> int:
         """Return the bytes of whole blocks."""
-        blocks = self._blocks(shape.numel())
+        blocks = self._block_count(shape.numel())
         return 4 * self.scales * blocks + packed_bytes(blocks * self.codec.block, self.bits)
 
-    def _codec(self, draw: Draw, device: torch.device) -> Codec:
+    def _seeded_codec(self, draw: Draw, device: torch.device) -> Codec:
         return self.codec
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Quantise, with zeros after the last element."""
-        block, blocks = self.codec.block, self._blocks(x.numel())
-        real = x.new_full((1, blocks), block)
-        real[0, -1] -= (gap := blocks * block - x.numel())
-        return self._codec(draw, x.device).encode(torch.nn.functional.pad(x.view(1, -1), (0, gap)), real)[0]
+        block, blocks = self.codec.block, self._block_count(x.numel())
+        valid_counts = x.new_full((1, blocks), block)
+        valid_counts[0, -1] -= (padding := blocks * block - x.numel())
+        return self._seeded_codec(draw, x.device).encode(
+            torch.nn.functional.pad(x.view(1, -1), (0, padding)), valid_counts
+        )[0]
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
         """Add the quantised elements."""
         n = total.numel()
-        values = self.codec.decode(payload.to(total.device)[None], self._blocks(n) * self.codec.block)
+        values = self.codec.decode(payload.to(total.device)[None], self._block_count(n) * self.codec.block)
         total.view(-1).add_(values[0, :n], alpha=weight)
 
 
@@ -207,7 +213,7 @@ class RandomLevels(Blocks):
     def __init__(self, bits: int, block: int) -> None:
         super().__init__(Levels(bits, block, Noise(0)), bits, 1)
 
-    def _codec(self, draw: Draw, device: torch.device) -> Codec:
+    def _seeded_codec(self, draw: Draw, device: torch.device) -> Codec:
         noise = Noise(draw.own)
         noise.begin(0, device)
         return Levels(self.bits, self.codec.block, noise)
@@ -216,8 +222,8 @@ class RandomLevels(Blocks):
 class Ternary:
     """TernGrad's -1, 0 or 1 for each element, times the largest magnitude."""
 
-    def __init__(self, clipped: Callable[[Tensor], Tensor]) -> None:
-        self._clipped = clipped
+    def __init__(self, clip: Callable[[Tensor], Tensor]) -> None:
+        self._clip = clip
 
     def nbytes(self, shape: torch.Size) -> int:
         """Return the bytes of the scale and of two bits for each element."""
@@ -225,15 +231,15 @@ class Ternary:
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Round stochastically."""
-        noise, x = Noise(draw.own), self._clipped(x.view(-1))
+        noise, x = Noise(draw.own), self._clip(x.view(-1))
         noise.begin(0, x.device)
         scale = float(x.abs().amax())
         codes = x.sign().mul_(noise.like(x) * scale < x.abs()).add_(1).to(torch.uint8)
-        return joined(_number(scale), pack(codes, 2))
+        return concat_aligned(_scale_tensor(scale), pack(codes, 2))
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
         """Add the scaled signs."""
-        scale, codes = _split_number(payload)
+        scale, codes = _split_scale(payload)
         total.view(-1).add_(unpack(codes.to(total.device), total.numel(), 2).float().sub_(1), alpha=weight * scale)
 
 
@@ -254,14 +260,14 @@ class Shrunk:
         """Encode, and fit the factor by least squares."""
         payload, decoded = self.unbiased.encode(x, draw).cpu(), torch.zeros_like(x)
         self.unbiased.add(payload, decoded, 1.0, draw)
-        unit = decoded.abs().amax().clamp_(min=torch.finfo(x.dtype).tiny)  # squares might leave the range
-        decoded /= unit
-        product, square = float((decoded * (x / unit)).sum()), float(decoded.square().sum())
-        return joined(_number(product / square if square else 0.0), payload)
+        largest = decoded.abs().amax().clamp_(min=torch.finfo(x.dtype).tiny)  # squares might leave the range
+        decoded /= largest
+        product, squared_norm = float((decoded * (x / largest)).sum()), float(decoded.square().sum())
+        return concat_aligned(_scale_tensor(product / squared_norm if squared_norm else 0.0), payload)
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
         """Add the payload times the factor."""
-        factor, rest = _split_number(payload)
+        factor, rest = _split_scale(payload)
         self.unbiased.add(rest[: self.unbiased.nbytes(total.shape)], total, weight * factor, draw)
 
 
@@ -270,8 +276,8 @@ def encoding_of(method: Method, density: float, dtype: torch.dtype | None) -> En
 
     Raise ValueError if it has none.
     """
-    found: Encoding = method.encoding() if hasattr(method, "encoding") else method.update_encoding(density, dtype)
-    return found
+    encoding: Encoding = method.encoding() if hasattr(method, "encoding") else method.update_encoding(density, dtype)
+    return encoding
 
 
 def is_elementwise(encoding: Encoding) -> bool:

@@ -30,39 +30,42 @@ def communicator(ddp: Any) -> MPI.Intracomm:
     return own_communicator(group.comm, "gradients")
 
 
-def serve(ddp: Any, first: Hook, hook: Hook) -> None:
+def register_hooks(ddp: Any, first_step_hook: Hook, hook: Hook) -> None:
     """Have the hook reduce each bucket; in the first step `first`, as torch makes its buckets anew behind that."""
     names = {parameter: name for name, parameter in ddp.module.named_parameters()}
-    given: list[tuple[Any, Bucket, torch.futures.Future[Tensor]]] = []
-    chosen = first
+    pending: list[tuple[Any, Bucket, torch.futures.Future[Tensor]]] = []
+    active_hook = first_step_hook
 
-    def take(theirs: Any) -> Any:
+    def on_bucket(torch_bucket: Any) -> Any:
         """It comes in the midst of backward, in the order of the buckets; what it gives is awaited at the end."""
-        nonlocal chosen
-        if theirs.index() == 0:
-            given.clear()  # also what a pass has left that raised
-        flat, parameters, gradients = theirs.buffer(), theirs.parameters(), theirs.gradients()
+        nonlocal active_hook
+        if torch_bucket.index() == 0:
+            pending.clear()  # also what a pass has left that raised
+        flat, parameters, gradients = torch_bucket.buffer(), torch_bucket.parameters(), torch_bucket.gradients()
         if flat.is_sparse:
             dist.all_reduce(flat, dist.ReduceOp.AVG, ddp.process_group)
             flat, parameters, gradients = torch.empty(0), [], []
-        slots = [Slot(names[each], each, gradient) for each, gradient in zip(parameters, gradients, strict=True)]
-        bucket = Bucket(theirs.index(), theirs.is_last(), flat, slots)
+        slots = [
+            Slot(names[parameter], parameter, gradient)
+            for parameter, gradient in zip(parameters, gradients, strict=True)
+        ]
+        bucket = Bucket(torch_bucket.index(), torch_bucket.is_last(), flat, slots)
         future = torch.futures.Future[Tensor](devices=None if device_of(flat).is_host else [flat.device])
-        given.append((theirs, bucket, future))
-        chosen(bucket)
+        pending.append((torch_bucket, bucket, future))
+        active_hook(bucket)
         if bucket.is_last:
-            chosen = hook
-            for each, ours, ready in given:
+            active_hook = hook
+            for pending_torch_bucket, pending_bucket, pending_future in pending:
                 if ddp.find_unused_parameters:
-                    _show_what_came(ours)
-                ready.set_result(each.buffer())
+                    _set_unused_gradients(pending_bucket)
+                pending_future.set_result(pending_torch_bucket.buffer())
         return future
 
     # torch reads the annotations of what it calls, and takes none that are strings.
-    ddp.register_comm_hook(None, lambda state, bucket: take(bucket))
+    ddp.register_comm_hook(None, lambda state, bucket: on_bucket(bucket))
 
 
-def _show_what_came(bucket: Bucket) -> None:
+def _set_unused_gradients(bucket: Bucket) -> None:
     """torch leaves the gradient alone of what no rank has used, but what was kept of earlier steps comes only once."""
     for _, parameter, gradient in bucket.slots:
         if (parameter.grad is None or not parameter.grad.any()) and gradient.any():

@@ -37,22 +37,24 @@ class Half(Method):
         if not pieces:
             return
         lengths = [piece.values.numel() for piece in pieces]
-        place = (pieces[0].key, sum(lengths))
-        if place not in self._vectors:
-            self._vectors[place] = pieces[0].values.new_empty(place[1], dtype=self.dtype)
-        vector = self._vectors[place]
-        parts = [part.view(each.values.shape) for part, each in zip(torch.split(vector, lengths), pieces, strict=True)]
-        scales = self._scales(pieces, wire) if self.dtype is torch.float16 else None
-        for number, (piece, part) in enumerate(zip(pieces, parts, strict=True)):
-            part.copy_(piece.values if scales is None else piece.values * scales[number])
+        buffer_key = (pieces[0].key, sum(lengths))
+        if buffer_key not in self._vectors:
+            self._vectors[buffer_key] = pieces[0].values.new_empty(buffer_key[1], dtype=self.dtype)
+        vector = self._vectors[buffer_key]
+        parts = [
+            part.view(piece.values.shape) for part, piece in zip(torch.split(vector, lengths), pieces, strict=True)
+        ]
+        scales = self._float16_scales(pieces, wire) if self.dtype is torch.float16 else None
+        for index, (piece, part) in enumerate(zip(pieces, parts, strict=True)):
+            part.copy_(piece.values if scales is None else piece.values * scales[index])
         wire.sum(vector)
-        for number, (piece, part) in enumerate(zip(pieces, parts, strict=True)):
+        for index, (piece, part) in enumerate(zip(pieces, parts, strict=True)):
             piece.values.copy_(part)
             if scales is not None:
-                piece.values.div_(scales[number])
+                piece.values.div_(scales[index])
 
     @staticmethod
-    def _scales(pieces: Sequence[Piece], wire: Wire) -> Tensor:
+    def _float16_scales(pieces: Sequence[Piece], wire: Wire) -> Tensor:
         return wire.float16_scales(torch.stack([piece.values.abs().amax().float() for piece in pieces]))
 
 

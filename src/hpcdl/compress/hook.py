@@ -98,13 +98,13 @@ class Compression:
             )
         if exchange not in EXCHANGES:
             raise ValueError(f"exchange must be one of {', '.join(EXCHANGES)}, got {exchange!r}")
-        ours = ddp.reducer if isinstance(ddp, DistributedDataParallel) else None
-        self.method, self.scaler = method, scaler or (ours.scaler if ours else None)
-        if isinstance(ours, ExactReducer):
+        reducer = ddp.reducer if isinstance(ddp, DistributedDataParallel) else None
+        self.method, self.scaler = method, scaler or (reducer.scaler if reducer else None)
+        if isinstance(reducer, ExactReducer):
             raise ValueError("same_result adds up whole gradients: leave out either it or Compression")
-        self._comm: Any = ours.comm if ours else foreign.communicator(ddp)
-        self._average = ours.average if ours else True
-        self._inside: MPI.Intracomm | None = None
+        self._comm: Any = reducer.comm if reducer else foreign.communicator(ddp)
+        self._average = reducer.average if reducer else True
+        self._node_comm: MPI.Intracomm | None = None
         self._nodes: list[list[int]] = []
         """What is kept belongs to them, if it is not by parameters."""
         comm = self._comm
@@ -113,33 +113,33 @@ class Compression:
             if len(set(map(len, nodes))) > 1:
                 raise ValueError(f"by_node needs equally many ranks on all nodes, not {[*map(len, nodes)]}: use flat")
             self._nodes = [*map(list, nodes)]
-            self._inside, comm = node_communicators(comm)
+            self._node_comm, comm = node_communicators(comm)
         if algorithm is None:  # MPI's own all-reduce cannot carry payloads
-            algorithm = ours.allreduce.algorithm if ours and ours.allreduce.algorithm != "native" else "auto"
-        self._wire_dtype = wire_dtype or (ours.allreduce.requested_dtype if ours else None)
-        self._between = comm
+            algorithm = reducer.allreduce.algorithm if reducer and reducer.allreduce.algorithm != "native" else "auto"
+        self._wire_dtype = wire_dtype or (reducer.allreduce.requested_dtype if reducer else None)
+        self._exchange_comm = comm
         self.use(algorithm)
         self._correction = correction_for(method, optimizer)
         self.look = False
         """Set this on all ranks to compare the next reduction with the exact sum, which costs a dense all-reduce."""
         self.look_bins: int | None = None
         """If set, `look` compares sketches of this length instead, which estimates the error and sends little."""
-        self._told, self._looked = Told(), [0.0, 0.0, 0.0]
-        self._held: list[Bucket] = []
-        self._recut = False
+        self._stats, self._error_sums = Told(), [0.0, 0.0, 0.0]
+        self._pending: list[Bucket] = []
+        self._needs_recut = False
         """Was a state loaded whose buckets may have been cut at other places?"""
-        if ours:
-            ours.keep_state_by_bucket()
-            ours.hook = self.reduce
+        if reducer:
+            reducer.keep_state_by_bucket()
+            reducer.hook = self.reduce
         else:
-            foreign.serve(ddp, self._add_up, self.reduce)
+            foreign.register_hooks(ddp, self._reduce_uncompressed, self.reduce)
 
     def use(self, algorithm: str | Callable[..., Any]) -> None:
         """Switch to this algorithm (a collective call). Raise ValueError if it does not support the number of ranks."""
         if algorithm != "auto":
-            hpcdl.allreduce(torch.zeros(1, device=HOST.name), self._between, algorithm=algorithm)
-        self.wire = Wire(self._between, algorithm, self._wire_dtype)
-        self._all = Wire(self._comm, algorithm if self._inside is None else "auto")
+            hpcdl.allreduce(torch.zeros(1, device=HOST.name), self._exchange_comm, algorithm=algorithm)
+        self.wire = Wire(self._exchange_comm, algorithm, self._wire_dtype)
+        self._world_wire = Wire(self._comm, algorithm if self._node_comm is None else "auto")
         """For what is not the method's: among all ranks, and in full precision."""
 
     # ---- one bucket ----------------------------------------------------------------------------------------------
@@ -147,128 +147,134 @@ class Compression:
     def reduce(self, bucket: Bucket) -> None:
         """The hook: replace a bucket's gradients by their sum or mean over the ranks."""
         if bucket.index == 0:
-            self._held, self._looked = [], [0.0, 0.0, 0.0]
-        self._held.append(bucket)
+            self._pending, self._error_sums = [], [0.0, 0.0, 0.0]
+        self._pending.append(bucket)
         if not bucket.is_last and (self.scaler or self.method.clip_norm is not None):
             return
-        held, self._held = self._held, []
-        is_finite = self._is_finite(held)
+        buckets, self._pending = self._pending, []
+        is_finite = self._all_finite(buckets)
         scale = self.scaler.get_scale() if self.scaler else 1.0
         divisor = scale * (self._comm.size if self._average else 1)
-        factor = self._shortened(held, divisor) / divisor
-        for each in held:
-            if not is_finite and each.flat.is_floating_point():
-                for slot in each.slots:  # not the gaps between them, which stay zeros
+        factor = self._clip_factor(buckets, divisor) / divisor
+        for pending in buckets:
+            if not is_finite and pending.flat.is_floating_point():
+                for slot in pending.slots:  # not the gaps between them, which stay zeros
                     slot.view.fill_(math.nan)
-            elif not _is_compressed(each.flat):
-                self._add_up(each)
+            elif not _is_compressible(pending.flat):
+                self._reduce_uncompressed(pending)
             else:
-                self._compress(each, factor, scale)
+                self._reduce_compressed(pending, factor, scale)
         if bucket.is_last:
-            self._told.steps += 1
-            self._recut = self._recut and not is_finite
+            self._stats.steps += 1
+            self._needs_recut = self._needs_recut and not is_finite
             if self.look and is_finite:  # else the next one is looked at
-                error, norm, seconds = self._looked
-                self._told.plain_seconds = math.nan if self.look_bins else seconds
-                self._told.error = math.sqrt(error / norm) if norm else 0.0
+                squared_error, squared_norm, seconds = self._error_sums
+                self._stats.plain_seconds = math.nan if self.look_bins else seconds
+                self._stats.error = math.sqrt(squared_error / squared_norm) if squared_norm else 0.0
                 self.look = False
 
-    def _add_up(self, bucket: Bucket) -> None:
+    def _reduce_uncompressed(self, bucket: Bucket) -> None:
         """Without the method."""
-        hpcdl.allreduce(bucket.flat, self._comm, op="mean" if self._average else "sum", algorithm=self._all.algorithm)
+        hpcdl.allreduce(
+            bucket.flat, self._comm, op="mean" if self._average else "sum", algorithm=self._world_wire.algorithm
+        )
 
-    def _compress(self, bucket: Bucket, factor: float, scale: float) -> None:
+    def _reduce_compressed(self, bucket: Bucket, factor: float, scale: float) -> None:
         """Have the method add up what is `factor` times the gradients, and give it the scale that they had."""
-        began, waited, flat = perf_counter(), self.wire.seconds + self._all.seconds, bucket.flat.mul_(factor)
-        sent = _sent_bytes()
-        self._correction.prepare(bucket.slots, self._all)
-        self._told.sent_bytes += _sent_bytes() - sent
-        exact, seen = None, partial(Sketch("error"), bins=self.look_bins or len(flat))
+        start, exchange_before, flat = (
+            perf_counter(),
+            self.wire.seconds + self._world_wire.seconds,
+            bucket.flat.mul_(factor),
+        )
+        bytes_before = _sent_bytes()
+        self._correction.prepare(bucket.slots, self._world_wire)
+        self._stats.sent_bytes += _sent_bytes() - bytes_before
+        exact, sketch = None, partial(Sketch("error"), bins=self.look_bins or len(flat))
         if self.look:
-            between = perf_counter()
-            exact = hpcdl.allreduce(seen(flat), self._comm, algorithm=self._all.algorithm)
-            self._looked[2] += perf_counter() - between
-            began += perf_counter() - between  # which is not the compression's
-        if self._inside is None:
-            self._between_nodes(list(_whole(bucket)), len(flat))
+            phase_start = perf_counter()
+            exact = hpcdl.allreduce(sketch(flat), self._comm, algorithm=self._world_wire.algorithm)
+            self._error_sums[2] += perf_counter() - phase_start
+            start += perf_counter() - phase_start  # which is not the compression's
+        if self._node_comm is None:
+            self._reduce_pieces(list(_whole_pieces(bucket)), len(flat))
         elif self.method.needs_whole:
-            self._by_owners(bucket, self._inside)
+            self._reduce_by_owners(bucket, self._node_comm)
         else:
-            between = perf_counter()
-            hpcdl.reduce_scatter(flat, self._inside)
-            share = hpcdl.share(len(flat), self._inside)
-            in_shared_memory = perf_counter() - between
-            pieces = list(_shares(bucket, share))
-            if self._recut:
-                recut(self.method, bucket, pieces, self._inside)
-            self._between_nodes(pieces, share.stop - share.start)
-            between = perf_counter()
-            hpcdl.allgather(flat, self._inside)
-            self.wire.seconds += perf_counter() - between + in_shared_memory
+            phase_start = perf_counter()
+            hpcdl.reduce_scatter(flat, self._node_comm)
+            shard = hpcdl.share(len(flat), self._node_comm)
+            scatter_seconds = perf_counter() - phase_start
+            pieces = list(_shard_pieces(bucket, shard))
+            if self._needs_recut:
+                recut(self.method, bucket, pieces, self._node_comm)
+            self._reduce_pieces(pieces, shard.stop - shard.start)
+            phase_start = perf_counter()
+            hpcdl.allgather(flat, self._node_comm)
+            self.wire.seconds += perf_counter() - phase_start + scatter_seconds
         if exact is not None:
-            self._looked[0] += float(seen(flat).sub_(exact).square().sum())
-            self._looked[1] += float(exact.square().sum())
+            self._error_sums[0] += float(sketch(flat).sub_(exact).square().sum())
+            self._error_sums[1] += float(exact.square().sum())
         flat.mul_(scale)
-        self._told.seconds += perf_counter() - began
-        self._told.exchange_seconds += self.wire.seconds + self._all.seconds - waited
+        self._stats.seconds += perf_counter() - start
+        self._stats.exchange_seconds += self.wire.seconds + self._world_wire.seconds - exchange_before
 
-    def _by_owners(self, bucket: Bucket, inside: MPI.Intracomm) -> None:
+    def _reduce_by_owners(self, bucket: Bucket, node_comm: MPI.Intracomm) -> None:
         """Deal whole parameters to the ranks of a node, the largest first, each to the rank that has least."""
-        began, loads, mine = perf_counter(), [0] * inside.size, []
-        hpcdl.allreduce(bucket.flat, inside)
-        self.wire.seconds += perf_counter() - began
-        for piece in sorted(_whole(bucket), key=lambda each: -each.values.numel()):
+        start, loads, local_pieces = perf_counter(), [0] * node_comm.size, []
+        hpcdl.allreduce(bucket.flat, node_comm)
+        self.wire.seconds += perf_counter() - start
+        for piece in sorted(_whole_pieces(bucket), key=lambda piece: -piece.values.numel()):
             owner = loads.index(min(loads))
             loads[owner] += piece.values.numel()
-            if owner == inside.rank:
-                mine.append(piece)
+            if owner == node_comm.rank:
+                local_pieces.append(piece)
             else:
                 piece.values.zero_()
-        self._between_nodes(mine, loads[inside.rank])
-        began = perf_counter()
-        hpcdl.allreduce(bucket.flat, inside)
-        self.wire.seconds += perf_counter() - began
+        self._reduce_pieces(local_pieces, loads[node_comm.rank])
+        start = perf_counter()
+        hpcdl.allreduce(bucket.flat, node_comm)
+        self.wire.seconds += perf_counter() - start
 
-    def _between_nodes(self, pieces: list[Piece], n: int) -> None:
+    def _reduce_pieces(self, pieces: list[Piece], elements: int) -> None:
         """Have the method reduce so many numbers, and count what is sent: not what travels inside a node."""
-        sent = _sent_bytes()
+        bytes_before = _sent_bytes()
         self.method.reduce(pieces, self.wire)
-        self._told.sent_bytes += _sent_bytes() - sent
-        self._told.dense_bytes += 2 * (self.wire.size - 1) / self.wire.size * n * 4
+        self._stats.sent_bytes += _sent_bytes() - bytes_before
+        self._stats.dense_bytes += 2 * (self.wire.size - 1) / self.wire.size * elements * 4
 
-    def _shortened(self, buckets: list[Bucket], divisor: float) -> float:
+    def _clip_factor(self, buckets: list[Bucket], divisor: float) -> float:
         """How much shorter this rank's gradient is to be, if the method clips."""
         if self.method.clip_norm is None:
             return 1.0
-        flats = [each.flat for each in buckets if _is_compressed(each.flat)]
-        length = math.hypot(*(float(torch.linalg.vector_norm(each, dtype=torch.float64)) for each in flats)) / divisor
-        most = self.method.clip_norm / math.sqrt(self._comm.size)
-        return most / length if length > most else 1.0
+        flats = [bucket.flat for bucket in buckets if _is_compressible(bucket.flat)]
+        norm = math.hypot(*(float(torch.linalg.vector_norm(flat, dtype=torch.float64)) for flat in flats)) / divisor
+        max_norm = self.method.clip_norm / math.sqrt(self._comm.size)
+        return max_norm / norm if norm > max_norm else 1.0
 
-    def _is_finite(self, buckets: list[Bucket]) -> bool:
+    def _all_finite(self, buckets: list[Bucket]) -> bool:
         """Are all gradients so, on all ranks?"""
         # The sum is the cheapest look; it may overflow where nothing is wrong, and is then looked into.
-        flats = [each.flat for each in buckets if each.flat.is_floating_point()]
-        bad = any(not math.isfinite(each.sum().item()) and not bool(each.isfinite().all()) for each in flats)
-        return not bool(self._all.max(torch.tensor([float(bad)], device=HOST.name)))
+        flats = [bucket.flat for bucket in buckets if bucket.flat.is_floating_point()]
+        has_non_finite = any(not math.isfinite(flat.sum().item()) and not bool(flat.isfinite().all()) for flat in flats)
+        return not bool(self._world_wire.max(torch.tensor([float(has_non_finite)], device=HOST.name)))
 
     # ---- what came of it -----------------------------------------------------------------------------------------
 
     def told(self) -> Told:
         """Return this rank's statistics since the last call."""
-        told, self._told = self._told, Told()
-        return told
+        stats, self._stats = self._stats, Told()
+        return stats
 
     def residual_norm(self) -> float:
         """Return the norm of all ranks' error-feedback residuals (a collective call)."""
-        squares = sum(float(each.square().sum(dtype=torch.float64)) for each in self.method.residuals())
+        squares = sum(float(residual.square().sum(dtype=torch.float64)) for residual in self.method.residuals())
         total = hpcdl.allreduce(torch.tensor([squares], dtype=torch.float64, device=HOST.name), self._comm)
         return math.sqrt(float(total))
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state. It differs between ranks, so each must save it, as `extra` of `save_checkpoint`."""
-        own = {"version": VERSION, "method": self.method.name, "nodes": self._nodes, "recut": self._recut}
-        return own | self.method.state_dict()
+        header = {"version": VERSION, "method": self.method.name, "nodes": self._nodes, "recut": self._needs_recut}
+        return header | self.method.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a `state_dict()`. Raise ValueError if it has a newer format, another method, or another node layout."""
@@ -282,7 +288,7 @@ class Compression:
                 "start the ranks on such nodes, or do not load this state, and lose the residuals"
             )
         self.method.load_state_dict(state)
-        self._recut = state.get("recut", False)
+        self._needs_recut = state.get("recut", False)
 
 
 def _sent_bytes() -> int:
@@ -290,20 +296,20 @@ def _sent_bytes() -> int:
     return traffic.sent_bytes + thread_sent_bytes()
 
 
-def _is_compressed(flat: Tensor) -> bool:
+def _is_compressible(flat: Tensor) -> bool:
     """What has 16 bits or less already is sent as it is."""
     return flat.is_floating_point() and flat.element_size() >= 4
 
 
-def _whole(bucket: Bucket) -> Iterator[Piece]:
+def _whole_pieces(bucket: Bucket) -> Iterator[Piece]:
     for name, parameter, gradient in bucket.slots:
         yield Piece(name, gradient, parameter.ndim > 1)
 
 
-def _shares(bucket: Bucket, share: slice) -> Iterator[Piece]:
+def _shard_pieces(bucket: Bucket, shard: slice) -> Iterator[Piece]:
     """What of each parameter lies in this rank's share of the bucket."""
     for name, parameter, gradient in bucket.slots:
         start = gradient.storage_offset() - bucket.flat.storage_offset()
-        low, high = max(start, share.start), min(start + gradient.numel(), share.stop)
+        low, high = max(start, shard.start), min(start + gradient.numel(), shard.stop)
         if low < high:
             yield Piece(f"{name}[{low - start}:{high - start}]", bucket.flat[low:high], parameter.ndim > 1)

@@ -19,7 +19,7 @@ class Codec(Protocol):
     block: int
     """How many numbers share what is told of them together (a norm, two means)."""
 
-    def encode(self, x: Tensor, real: Tensor) -> Tensor:
+    def encode(self, x: Tensor, valid_counts: Tensor) -> Tensor:
         """float32 rows of whole blocks as uint8 rows, equally long for equally long rows.
 
         Of each block the first `real` numbers count, a float32 value a row and block; behind them there are zeros.
@@ -36,26 +36,26 @@ class Layout:
     """
 
     def __init__(self, pieces: Sequence[Piece], block: int, wire: Wire) -> None:
-        device, blocks = pieces[0].values.device, [-(-each.values.numel() // block) for each in pieces]
-        in_part = -(-sum(blocks) // wire.size)  # blocks
-        self.part = in_part * block
-        real = torch.zeros(wire.size * in_part, device=HOST.name)
-        self.starts, begin = list[int](), 0
-        for piece, number in zip(pieces, blocks, strict=True):
-            self.starts.append(begin * block)
-            real[begin : begin + number] = block
-            if number:
-                real[begin + number - 1] -= number * block - piece.values.numel()
-            begin += number
-        self.real = real.view(wire.size, in_part).to(device)
+        device, block_counts = pieces[0].values.device, [-(-piece.values.numel() // block) for piece in pieces]
+        blocks_per_part = -(-sum(block_counts) // wire.size)  # blocks
+        self.part = blocks_per_part * block
+        valid_counts = torch.zeros(wire.size * blocks_per_part, device=HOST.name)
+        self.starts, first_block = list[int](), 0
+        for piece, block_count in zip(pieces, block_counts, strict=True):
+            self.starts.append(first_block * block)
+            valid_counts[first_block : first_block + block_count] = block
+            if block_count:
+                valid_counts[first_block + block_count - 1] -= block_count * block - piece.values.numel()
+            first_block += block_count
+        self.real = valid_counts.view(wire.size, blocks_per_part).to(device)
         self.mine = slice(wire.rank * self.part, (wire.rank + 1) * self.part)
-        places = torch.arange(block, device=device)
-        self.gaps = (places >= self.real[wire.rank, :, None]).view(-1)
+        offsets = torch.arange(block, device=device)
+        self.gaps = (offsets >= self.real[wire.rank, :, None]).view(-1)
         """Which numbers of this rank's part belong to no piece?"""
 
-    def of_mine(self, number: int, piece: Piece) -> slice:
+    def local_range(self, index: int, piece: Piece) -> slice:
         """What of a piece lies in this rank's part, in the piece's own numbers."""
-        start, n = self.starts[number], piece.values.numel()
+        start, n = self.starts[index], piece.values.numel()
         return slice(min(max(self.mine.start - start, 0), n), min(max(self.mine.stop - start, 0), n))
 
 
@@ -75,76 +75,80 @@ class PackedSum:
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
         """Replace each piece by what came of the sum, the same bits on all ranks (a collective call)."""
-        if not any(each.values.numel() for each in pieces):
+        if not any(piece.values.numel() for piece in pieces):
             return
         layout, codec = self._layout(pieces, wire), self.codec
-        flat = self._given(pieces, layout, wire)
+        flat = self._flatten(pieces, layout, wire)
         rows = flat.view(wire.size, layout.part)
-        sent = codec.encode(rows, layout.real)
+        payloads = codec.encode(rows, layout.real)
         if self.feedback:
-            lost = rows.sub_(codec.decode(sent, layout.part)).view(-1)
+            error = rows.sub_(codec.decode(payloads, layout.part)).view(-1)
             for piece, start in zip(pieces, layout.starts, strict=True):
-                _remember(self.own.of(piece).view(-1), lost[start : start + piece.values.numel()])
+                _store_residual(self.own.of(piece).view(-1), error[start : start + piece.values.numel()])
         del flat, rows
 
         key = pieces[0].key
-        parts = wire.swap(key, sent)
-        total = codec.decode(parts[:1], layout.part)
+        received = wire.swap(key, payloads)
+        total = codec.decode(received[:1], layout.part)
         for rank in range(1, wire.size):
-            total += codec.decode(parts[rank : rank + 1], layout.part)
+            total += codec.decode(received[rank : rank + 1], layout.part)
         total.view(-1).masked_fill_(layout.gaps, 0)
         if self.feedback:
-            for number, piece in enumerate(pieces):
-                mine, place = self._mine(number, piece, layout)
-                total[0, place] += self.summed.of(piece).view(-1)[mine]
-        again = codec.encode(total, layout.real[wire.rank : wire.rank + 1])
+            for index, piece in enumerate(pieces):
+                in_piece, in_part = self._local_slices(index, piece, layout)
+                total[0, in_part] += self.summed.of(piece).view(-1)[in_piece]
+        encoded_sum = codec.encode(total, layout.real[wire.rank : wire.rank + 1])
         if self.feedback:
-            lost = total.sub_(codec.decode(again, layout.part)).view(-1)
-            for number, piece in enumerate(pieces):
-                mine, place = self._mine(number, piece, layout)
-                _remember(self.summed.of(piece).view(-1)[mine], lost[place])
+            error = total.sub_(codec.decode(encoded_sum, layout.part)).view(-1)
+            for index, piece in enumerate(pieces):
+                in_piece, in_part = self._local_slices(index, piece, layout)
+                _store_residual(self.summed.of(piece).view(-1)[in_piece], error[in_part])
 
-        whole = codec.decode(wire.gather(key, again[0]), layout.part).view(-1)
+        result = codec.decode(wire.gather(key, encoded_sum[0]), layout.part).view(-1)
         for piece, start in zip(pieces, layout.starts, strict=True):
-            piece.values.copy_(whole[start : start + piece.values.numel()].view(piece.values.shape))
+            piece.values.copy_(result[start : start + piece.values.numel()].view(piece.values.shape))
 
     def _layout(self, pieces: Sequence[Piece], wire: Wire) -> Layout:
-        key = tuple((each.key, each.values.numel(), each.values.device) for each in pieces), wire.rank, wire.size
+        key = tuple((piece.key, piece.values.numel(), piece.values.device) for piece in pieces), wire.rank, wire.size
         if key not in self._layouts:
             self._layouts[key] = Layout(pieces, self.codec.block, wire)
         return self._layouts[key]
 
-    def _given(self, pieces: Sequence[Piece], layout: Layout, wire: Wire) -> Tensor:
+    def _flatten(self, pieces: Sequence[Piece], layout: Layout, wire: Wire) -> Tensor:
         """The pieces in one vector, with what was not sent of them."""
         flat = torch.zeros(wire.size * layout.part, device=pieces[0].values.device)
-        for number, (piece, start) in enumerate(zip(pieces, layout.starts, strict=True)):
-            place = flat[start : start + piece.values.numel()]
-            place.copy_(piece.values.reshape(-1))
+        for index, (piece, start) in enumerate(zip(pieces, layout.starts, strict=True)):
+            target = flat[start : start + piece.values.numel()]
+            target.copy_(piece.values.reshape(-1))
             if self.feedback:
-                self._settle(piece, layout.of_mine(number, piece))
-                place += self.own.of(piece).view(-1)
+                self._move_orphaned_residual(piece, layout.local_range(index, piece))
+                target += self.own.of(piece).view(-1)
         return flat
 
-    def _settle(self, piece: Piece, mine: slice) -> None:
+    def _move_orphaned_residual(self, piece: Piece, local_range: slice) -> None:
         """What was lost of sums that another rank makes by now, in other buckets or among others, is given as ours."""
         summed = self.summed.of(piece)
-        before, place = self._settled.get(piece.key, (None, mine))
-        if before is summed and place == mine:
+        last_summed, last_range = self._settled.get(piece.key, (None, local_range))
+        if last_summed is summed and last_range == local_range:
             return
-        given, lost = self.own.of(piece).view(-1), summed.view(-1)
-        for others in (slice(0, mine.start), slice(mine.stop, None)):
-            given[others] += lost[others]
-            lost[others] = 0
-        self._settled[piece.key] = summed, mine
+        gradient_residual, sum_residual = self.own.of(piece).view(-1), summed.view(-1)
+        for outside in (slice(0, local_range.start), slice(local_range.stop, None)):
+            gradient_residual[outside] += sum_residual[outside]
+            sum_residual[outside] = 0
+        self._settled[piece.key] = summed, local_range
 
     @staticmethod
-    def _mine(number: int, piece: Piece, layout: Layout) -> tuple[slice, slice]:
+    def _local_slices(index: int, piece: Piece, layout: Layout) -> tuple[slice, slice]:
         """This rank's numbers of a piece: where they are in the piece, and where in the rank's part."""
-        mine = layout.of_mine(number, piece)
-        shift = layout.starts[number] - layout.mine.start
-        return (mine, slice(mine.start + shift, mine.stop + shift)) if mine.start < mine.stop else (mine, slice(0, 0))
+        in_piece = layout.local_range(index, piece)
+        shift = layout.starts[index] - layout.mine.start
+        return (
+            (in_piece, slice(in_piece.start + shift, in_piece.stop + shift))
+            if in_piece.start < in_piece.stop
+            else (in_piece, slice(0, 0))
+        )
 
 
-def _remember(kept: Tensor, lost: Tensor) -> None:
+def _store_residual(residual: Tensor, error: Tensor) -> None:
     # Where numbers were too large for their sum the result says so; kept, it would spoil all later ones.
-    kept.copy_(lost).nan_to_num_(0, 0, 0)
+    residual.copy_(error).nan_to_num_(0, 0, 0)

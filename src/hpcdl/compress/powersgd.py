@@ -8,7 +8,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from hpcdl.compress.dense import dense
+from hpcdl.compress.dense import sum_uncompressed
 from hpcdl.compress.encodings import Encoding, LowRank, Values
 from hpcdl.compress.method import Memory, Method, Piece
 from hpcdl.compress.wire import Wire
@@ -42,56 +42,62 @@ class PowerSGD(Method):
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
         """Replace each piece by a low-rank approximation of the sum."""
-        dense([piece for piece in pieces if not self._pays(piece)], wire)
-        pieces = [piece for piece in pieces if self._pays(piece)]
+        sum_uncompressed([piece for piece in pieces if not self._saves_bytes(piece)], wire)
+        pieces = [piece for piece in pieces if self._saves_bytes(piece)]
         if not pieces:
             return
         # What is left of these in the end is the error.
         matrices = [self.error.of(piece).add_(piece.values).flatten(1) for piece in pieces]
-        shorts = [matrix.float() for matrix in matrices]
-        begun = [self._begin(piece.key, short) for piece, short in zip(pieces, shorts, strict=True)]
+        float32_matrices = [matrix.float() for matrix in matrices]
+        initial_rights = [
+            self._initial_right(piece.key, matrix) for piece, matrix in zip(pieces, float32_matrices, strict=True)
+        ]
         key = pieces[0].key
-        lefts = self._sum("left", key, [short @ right for short, right in zip(shorts, begun, strict=True)], wire)
+        lefts = self._sum_factors(
+            "left", key, [matrix @ right for matrix, right in zip(float32_matrices, initial_rights, strict=True)], wire
+        )
         # Of the same bits, on each rank alike.
         lefts = [torch.linalg.qr(left).Q for left in lefts]
-        own = [short.T @ left for short, left in zip(shorts, lefts, strict=True)]
-        rights = self._sum("right", key, own, wire)
-        for piece, matrix, left, mine, right in zip(pieces, matrices, lefts, own, rights, strict=True):
-            matrix.sub_(left @ mine.T)
+        local_rights = [matrix.T @ left for matrix, left in zip(float32_matrices, lefts, strict=True)]
+        rights = self._sum_factors("right", key, local_rights, wire)
+        for piece, matrix, left, local_right, right in zip(pieces, matrices, lefts, local_rights, rights, strict=True):
+            matrix.sub_(left @ local_right.T)
             piece.values.copy_((left @ right.T).view(piece.values.shape))
             self.right.kept[piece.key] = right.clone()
 
-    def _pays(self, piece: Piece) -> bool:
+    def _saves_bytes(self, piece: Piece) -> bool:
         if not piece.is_matrix or not piece.values.numel():
             return False
         n = len(piece.values)
         m = piece.values.numel() // n
         return self.rank * (n + m) < n * m
 
-    def _begin(self, key: str, matrix: Tensor) -> Tensor:
+    def _initial_right(self, key: str, matrix: Tensor) -> Tensor:
         """The columns to begin with, their largest number 1, as products would leave float32's range otherwise."""
         m = matrix.shape[1]
         if (key, m) not in self._drawn:
-            random = torch.Generator().manual_seed(crc32(f"{self.seed} {key}".encode()))
-            self._drawn[key, m] = torch.randn(m, self.rank, generator=random, device=random.device).to(matrix.device)
-        drawn, last = self._drawn[key, m], self.right.kept.get(key)
-        if last is None or last.shape != drawn.shape:
-            return drawn
-        last = last.to(matrix.device)  # a loaded state is on the host
+            generator = torch.Generator().manual_seed(crc32(f"{self.seed} {key}".encode()))
+            self._drawn[key, m] = torch.randn(m, self.rank, generator=generator, device=generator.device).to(
+                matrix.device
+            )
+        random_columns, previous = self._drawn[key, m], self.right.kept.get(key)
+        if previous is None or previous.shape != random_columns.shape:
+            return random_columns
+        previous = previous.to(matrix.device)  # a loaded state is on the host
         # Behind a gradient of zeros, say, a column is zero, and would stay so for ever.
-        largest = last.abs().amax(0)
-        return torch.where(largest > 0, last / largest, drawn)
+        largest = previous.abs().amax(0)
+        return torch.where(largest > 0, previous / largest, random_columns)
 
-    def _sum(self, side: str, key: str, mine: Sequence[Tensor], wire: Wire) -> list[Tensor]:
+    def _sum_factors(self, side: str, key: str, factors: Sequence[Tensor], wire: Wire) -> list[Tensor]:
         """All of them added up as one vector, which is the same one in each step: its plan is bound once."""
-        lengths = [each.numel() for each in mine]
-        place = (side, key, sum(lengths))
-        if place not in self._vectors:
-            self._vectors[place] = mine[0].new_empty(place[2])
-        vector = self._vectors[place]
-        torch.cat([each.reshape(-1) for each in mine], out=vector)
+        lengths = [factor.numel() for factor in factors]
+        buffer_key = (side, key, sum(lengths))
+        if buffer_key not in self._vectors:
+            self._vectors[buffer_key] = factors[0].new_empty(buffer_key[2])
+        vector = self._vectors[buffer_key]
+        torch.cat([factor.reshape(-1) for factor in factors], out=vector)
         wire.sum(vector)
-        return [part.view(each.shape) for part, each in zip(torch.split(vector, lengths), mine, strict=True)]
+        return [part.view(factor.shape) for part, factor in zip(torch.split(vector, lengths), factors, strict=True)]
 
     def memories(self) -> Iterator[tuple[str, Memory]]:
         """Return the residuals and the right factors."""

@@ -11,13 +11,13 @@ from torch import Tensor
 
 from hpcdl.compress.catalogue import LARGEST_BLOCK
 from hpcdl.compress.codecs import Levels, Means, Noise, Signs
-from hpcdl.compress.dense import dense
+from hpcdl.compress.dense import sum_uncompressed
 from hpcdl.compress.encodings import Blocks, Encoding, RandomLevels, Shrunk, Ternary
 from hpcdl.compress.method import Memory, Method, Piece
 from hpcdl.compress.packed import PackedSum
 from hpcdl.compress.wire import Wire
 
-MOST_RANKS = 127
+MAX_RANKS = 127
 """Of so many ranks an int8 holds the sum of -1, 0 and 1."""
 VOTE_RATE = 0.001
 """Of the default learning rate, as a sign is 1 or -1 everywhere. In 5 epochs of MNIST-5k it gave 88 %, 0.006 75 %."""
@@ -30,8 +30,8 @@ class _Packed(Method):
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
         """Replace each piece by the reduction of the ranks' quantised values (a collective call)."""
-        dense([each for each in pieces if not each.is_matrix], wire)
-        self.sum.reduce([each for each in pieces if each.is_matrix], wire)
+        sum_uncompressed([piece for piece in pieces if not piece.is_matrix], wire)
+        self.sum.reduce([piece for piece in pieces if piece.is_matrix], wire)
 
     def memories(self) -> Iterator[tuple[str, Memory]]:
         """With error feedback, yield by name the residuals of this rank's gradients and of the sums it encodes."""
@@ -58,7 +58,7 @@ class OneBit(_Packed):
     name = "onebit"
 
     def __init__(self, column: int = 512) -> None:
-        self.sum = PackedSum(Means(_checked("column", column)), feedback=True)
+        self.sum = PackedSum(Means(_checked_block_size("column", column)), feedback=True)
 
     def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
         """Return the encoding of an update as one bit per element and two means per block."""
@@ -82,7 +82,7 @@ class QSGD(_Packed):
 
     def __init__(self, bits: int = 8, bucket: int = 512, seed: int = 0) -> None:
         self.bits, self.seed, self._noise = bits, seed, Noise(seed)
-        self.sum = PackedSum(Levels(bits, _checked("bucket", bucket), self._noise), feedback=False)
+        self.sum = PackedSum(Levels(bits, _checked_block_size("bucket", bucket), self._noise), feedback=False)
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
         """Replace each piece by an unbiased estimate of the sum."""
@@ -128,24 +128,24 @@ class TernGrad(Method):
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
         """Replace each piece by the scale times the sum of the ternary values. Raise ValueError above 127 ranks."""
-        if wire.size > MOST_RANKS:
-            raise ValueError(f"terngrad adds up in 8 bits, which allows at most {MOST_RANKS} ranks, got {wire.size}")
-        dense([each for each in pieces if not each.is_matrix], wire)
-        pieces = [each for each in pieces if each.is_matrix and each.values.numel()]
+        if wire.size > MAX_RANKS:
+            raise ValueError(f"terngrad adds up in 8 bits, which allows at most {MAX_RANKS} ranks, got {wire.size}")
+        sum_uncompressed([piece for piece in pieces if not piece.is_matrix], wire)
+        pieces = [piece for piece in pieces if piece.is_matrix and piece.values.numel()]
         if not pieces:
             return
         self._noise.begin(wire.rank, pieces[0].values.device)
-        given = [self.clipped(each.values.reshape(-1).float()) for each in pieces]
-        scales = wire.max(torch.stack([each.abs().amax() for each in given]))
-        lengths = [len(each) for each in given]
-        place = (pieces[0].key, sum(lengths))
-        if place not in self._codes:
-            self._codes[place] = given[0].new_empty(place[1], dtype=torch.int8)
-        codes = self._codes[place]
+        vectors = [self.clipped(piece.values.reshape(-1).float()) for piece in pieces]
+        scales = wire.max(torch.stack([vector.abs().amax() for vector in vectors]))
+        lengths = [len(vector) for vector in vectors]
+        buffer_key = (pieces[0].key, sum(lengths))
+        if buffer_key not in self._codes:
+            self._codes[buffer_key] = vectors[0].new_empty(buffer_key[1], dtype=torch.int8)
+        codes = self._codes[buffer_key]
         parts = torch.split(codes, lengths)
-        for x, scale, part in zip(given, scales, parts, strict=True):
-            chance = x.abs().div_(torch.where(scale > 0, scale, 1))
-            part.copy_(x.sign().mul_(self._noise.like(x) < chance))
+        for x, scale, part in zip(vectors, scales, parts, strict=True):
+            probability = x.abs().div_(torch.where(scale > 0, scale, 1))
+            part.copy_(x.sign().mul_(self._noise.like(x) < probability))
         wire.sum(codes)
         for piece, scale, part in zip(pieces, scales, parts, strict=True):
             piece.values.copy_((part * scale).view(piece.values.shape))
@@ -157,8 +157,8 @@ class TernGrad(Method):
         # Relative to the largest, as squares may leave float32's range. About zero, and not about the mean: a single
         # number, or equal ones, would be cut to nothing.
         largest = x.abs().amax()
-        most = self.clip * largest * (x / torch.where(largest > 0, largest, 1)).square().mean().sqrt()
-        return x.clamp(-most, most)
+        limit = self.clip * largest * (x / torch.where(largest > 0, largest, 1)).square().mean().sqrt()
+        return x.clamp(-limit, limit)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, including that of its random number generator."""
@@ -196,7 +196,7 @@ class SignSGD(_Packed):
     def __init__(self, feedback: bool = False, block: int = 512) -> None:
         self.feedback = self.keeps_residuals = feedback
         self.rate_factor = 1.0 if feedback else VOTE_RATE
-        self.sum = PackedSum(Signs(_checked("block", block), scaled=feedback), feedback=feedback)
+        self.sum = PackedSum(Signs(_checked_block_size("block", block), scaled=feedback), feedback=feedback)
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
         """Replace each piece by the majority's sign, or with feedback by a sum."""
@@ -210,7 +210,7 @@ class SignSGD(_Packed):
         return Blocks(Signs(self.sum.codec.block, scaled=True), 1, 1)
 
 
-def _checked(name: str, block: int) -> int:
+def _checked_block_size(name: str, block: int) -> int:
     """A length of blocks. ValueError: it is none."""
     if type(block) is not int or block < 1:
         raise ValueError(f"{name} must be a positive integer, got {block!r}")

@@ -23,10 +23,10 @@ class Sketch:
         if len(x) <= bins:
             return x.clone()
         if self._signs is None:
-            random = torch.Generator().manual_seed(self._seed)
-            coins = torch.randint(2, x.shape, generator=random, dtype=torch.int8, device=random.device)
-            self._signs = coins.mul_(2).sub_(1).to(x.device)
-        signed, whole = x * self._signs, len(x) // bins * bins
-        sketch = signed[:whole].view(-1, bins).sum(0)
-        sketch[: len(x) - whole] += signed[whole:]
+            generator = torch.Generator().manual_seed(self._seed)
+            random_bits = torch.randint(2, x.shape, generator=generator, dtype=torch.int8, device=generator.device)
+            self._signs = random_bits.mul_(2).sub_(1).to(x.device)
+        signed, rows_end = x * self._signs, len(x) // bins * bins
+        sketch = signed[:rows_end].view(-1, bins).sum(0)
+        sketch[: len(x) - rows_end] += signed[rows_end:]
         return sketch

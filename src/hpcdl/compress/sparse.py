@@ -11,17 +11,17 @@ import torch
 from torch import Tensor
 
 from hpcdl.arrays.device import HOST
-from hpcdl.compress.dense import dense
+from hpcdl.compress.dense import sum_uncompressed
 from hpcdl.compress.encodings import Encoding, Largest, Sampled, Values
 from hpcdl.compress.method import Memory, Method, Piece
-from hpcdl.compress.selection import count as count
-from hpcdl.compress.selection import draw, select
+from hpcdl.compress.selection import random_indices, select_largest
+from hpcdl.compress.selection import selected_count as selected_count
 from hpcdl.compress.wire import Wire
 from hpcdl.logs import logger
 
 VALUE_TYPES = (torch.float32, torch.float16, torch.bfloat16)
 INDEX_BYTES = SCALE_BYTES = 4
-MOST = 2**31 - 1
+MAX_ELEMENTS = 2**31 - 1
 
 
 def payload_bytes(counts: Sequence[int], value_type: torch.dtype) -> int:
@@ -31,59 +31,63 @@ def payload_bytes(counts: Sequence[int], value_type: torch.dtype) -> int:
 
 
 def exchange(
-    pieces: Sequence[Piece], unsent: Sequence[Tensor], counts: Sequence[int], wire: Wire, value_type: torch.dtype
+    pieces: Sequence[Piece], residuals: Sequence[Tensor], counts: Sequence[int], wire: Wire, value_type: torch.dtype
 ) -> list[Tensor]:
     """Take the largest elements out of what is unsent of each piece, as many as it counts, and sum them over the ranks.
 
     `unsent` are vectors; what the rounding to `value_type` loses stays in them. Gives the indices that were sent.
     """
-    total, number = sum(counts), len(counts)
-    payload = torch.zeros(payload_bytes(counts, value_type), dtype=torch.uint8, device=unsent[0].device)
-    index, scale, value = _parts(payload, total, number, value_type)
-    sent, starts = [], [*accumulate(counts, initial=0)]
-    for which, (vector, most, start) in enumerate(zip(unsent, counts, starts, strict=False)):
-        chosen = select(vector, most)
-        sent.append(chosen)
+    total, piece_count = sum(counts), len(counts)
+    payload = torch.zeros(payload_bytes(counts, value_type), dtype=torch.uint8, device=residuals[0].device)
+    indices, scales, entries = _split_payload(payload, total, piece_count, value_type)
+    sent_indices, starts = [], [*accumulate(counts, initial=0)]
+    for piece_index, (residual, budget, start) in enumerate(zip(residuals, counts, starts, strict=False)):
+        chosen = select_largest(residual, budget)
+        sent_indices.append(chosen)
         if not len(chosen):
             continue
-        mine, here = vector[chosen], slice(start, start + len(chosen))
-        index[here] = chosen
-        scale[which] = _unit(mine)
-        value[here] = mine / scale[which]
-        vector.index_add_(0, chosen, value[here].to(vector.dtype) * scale[which], alpha=-1)
-    rows = wire.gather(pieces[0].key, payload)
+        selected, span = residual[chosen], slice(start, start + len(chosen))
+        indices[span] = chosen
+        scales[piece_index] = _power_of_two_scale(selected)
+        entries[span] = selected / scales[piece_index]
+        residual.index_add_(0, chosen, entries[span].to(residual.dtype) * scales[piece_index], alpha=-1)
+    gathered = wire.gather(pieces[0].key, payload)
     lengths = torch.tensor(counts, device=payload.device)
     for values in (piece.values for piece in pieces):
         values.zero_()
     # In the order of the ranks everywhere: another order would round differently.
-    for row in rows:
-        index, scale, value = _parts(row, total, number, value_type)
-        decoded = value.to(unsent[0].dtype) * scale.repeat_interleave(lengths, output_size=total)
-        for piece, most, start in zip(pieces, counts, starts, strict=False):
-            _add_at(piece.values, index[start : start + most], decoded[start : start + most])
-    return sent
+    for row in gathered:
+        indices, scales, entries = _split_payload(row, total, piece_count, value_type)
+        decoded = entries.to(residuals[0].dtype) * scales.repeat_interleave(lengths, output_size=total)
+        for piece, budget, start in zip(pieces, counts, starts, strict=False):
+            _add_at(piece.values, indices[start : start + budget], decoded[start : start + budget])
+    return sent_indices
 
 
-def _parts(payload: Tensor, total: int, number: int, value_type: torch.dtype) -> tuple[Tensor, Tensor, Tensor]:
+def _split_payload(
+    payload: Tensor, total: int, piece_count: int, value_type: torch.dtype
+) -> tuple[Tensor, Tensor, Tensor]:
     """A payload's indices, the pieces' scales, and the values."""
-    index, scale, value = payload.tensor_split([INDEX_BYTES * total, INDEX_BYTES * total + SCALE_BYTES * number])
-    return index.view(torch.int32), scale.view(torch.float32), value.view(value_type)[:total]
+    indices, scales, values = payload.tensor_split(
+        [INDEX_BYTES * total, INDEX_BYTES * total + SCALE_BYTES * piece_count]
+    )
+    return indices.view(torch.int32), scales.view(torch.float32), values.view(value_type)[:total]
 
 
-def _unit(values: Tensor) -> Tensor:
+def _power_of_two_scale(values: Tensor) -> Tensor:
     """The power of two to divide by, which costs no accuracy, so that float16 holds the largest and 2**-28 of it."""
     largest = values.abs().amax().float().clamp_(min=2.0**-100)
     exponent = largest.view(torch.int32) & 0x7F800000
     return exponent.view(torch.float32) * 2.0**-14
 
 
-def _add_at(values: Tensor, index: Tensor, added: Tensor) -> None:
+def _add_at(target: Tensor, index: Tensor, values: Tensor) -> None:
     """Add to a tensor by the places its elements have in a row; padding adds 0 to the first."""
-    added = added.to(values.dtype)  # a module may have been converted since something was kept
-    if values.is_contiguous():
-        values.view(-1).index_add_(0, index, added)
+    values = values.to(target.dtype)  # a module may have been converted since something was kept
+    if target.is_contiguous():
+        target.view(-1).index_add_(0, index, values)
     else:
-        values.add_(added.new_zeros(values.numel()).index_add_(0, index, added).view(values.shape))
+        target.add_(values.new_zeros(target.numel()).index_add_(0, index, values).view(target.shape))
 
 
 class Sparsifier(Method):
@@ -103,11 +107,11 @@ class Sparsifier(Method):
         """Return the error-feedback residuals: the values that have not been sent yet."""
         return iter(self.unsent.kept.values())
 
-    def _send_all(self, piece: Piece) -> None:
+    def _flush_residual(self, piece: Piece) -> None:
         """Have what waits go along with a piece that is sent as it is."""
-        waiting = self.unsent.kept.pop(piece.key, None)
-        if waiting is not None:
-            piece.values.add_(waiting.to(piece.values.device))
+        residual = self.unsent.kept.pop(piece.key, None)
+        if residual is not None:
+            piece.values.add_(residual.to(piece.values.device))
 
 
 class Chooser(Sparsifier):
@@ -126,19 +130,21 @@ class Chooser(Sparsifier):
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
         """Replace each piece by the sum of the elements that the ranks have selected (a collective call)."""
         value_dtype = wire.dtype or self.value_dtype
-        few = [piece for piece in pieces if piece.is_matrix and piece.values.numel() >= 2 * self.fewest]
-        counts = [max(self.fewest, count(self.density, piece.values.numel())) for piece in few]
-        if not self._pays(few, counts, wire, value_dtype):
-            few = []
-        chosen = {piece.key for piece in few}
-        rest = [piece for piece in pieces if piece.key not in chosen]
-        for piece in rest:
+        sparse_pieces = [piece for piece in pieces if piece.is_matrix and piece.values.numel() >= 2 * self.fewest]
+        counts = [max(self.fewest, selected_count(self.density, piece.values.numel())) for piece in sparse_pieces]
+        if not self._saves_bytes(sparse_pieces, counts, wire, value_dtype):
+            sparse_pieces = []
+        sparse_keys = {piece.key for piece in sparse_pieces}
+        dense_pieces = [piece for piece in pieces if piece.key not in sparse_keys]
+        for piece in dense_pieces:
             piece.values.copy_(self.step(piece))
-            self._send_all(piece)
-        dense(rest, wire)
-        if few:
-            unsent = [self.unsent.of(piece).add_(self.step(piece)).view(-1) for piece in few]
-            for piece, indices in zip(few, exchange(few, unsent, counts, wire, value_dtype), strict=True):
+            self._flush_residual(piece)
+        sum_uncompressed(dense_pieces, wire)
+        if sparse_pieces:
+            residuals = [self.unsent.of(piece).add_(self.step(piece)).view(-1) for piece in sparse_pieces]
+            for piece, indices in zip(
+                sparse_pieces, exchange(sparse_pieces, residuals, counts, wire, value_dtype), strict=True
+            ):
                 self.sent(piece, indices)
 
     def step(self, piece: Piece) -> Tensor:
@@ -148,29 +154,31 @@ class Chooser(Sparsifier):
     def sent(self, piece: Piece, indices: Tensor) -> None:
         """A hook for subclasses, called with the indices of the piece's elements that were sent."""
 
-    def _pays(self, pieces: Sequence[Piece], counts: Sequence[int], wire: Wire, value_dtype: torch.dtype) -> bool:
+    def _saves_bytes(
+        self, pieces: Sequence[Piece], counts: Sequence[int], wire: Wire, value_dtype: torch.dtype
+    ) -> bool:
         """Would fewer bytes travel than by a ring all-reduce of float32, or of the wire's type?"""
         lengths = [piece.values.numel() for piece in pieces]
         if self.density == 1 or not lengths:
             return False
-        if max(lengths) > MOST:
+        if max(lengths) > MAX_ELEMENTS:
             raise ValueError(
-                f"a parameter has {max(lengths)} elements, and {self.name} can tell {MOST} apart by 32-bit indices: "
-                "split it, or send gradients as they are"
+                f"a parameter has {max(lengths)} elements, and {self.name} can tell {MAX_ELEMENTS} apart by 32-bit "
+                "indices: split it, or send gradients as they are"
             )
         nbytes = payload_bytes(counts, value_dtype)
         # A gather sends the payload to size - 1 others, a ring 2 n (size - 1) / size elements.
-        twice = 2 * (wire.dtype or torch.float32).itemsize * sum(lengths)
-        pays = nbytes * wire.size < twice
-        if not pays and not self._told and wire.rank == 0:
-            ring = twice * (wire.size - 1) // wire.size
+        twice_dense_bytes = 2 * (wire.dtype or torch.float32).itemsize * sum(lengths)
+        saves_bytes = nbytes * wire.size < twice_dense_bytes
+        if not saves_bytes and not self._told and wire.rank == 0:
+            ring_bytes = twice_dense_bytes * (wire.size - 1) // wire.size
             logger.info(
                 f"{self.name} at density {self.density:g} would have each of {wire.size} ranks send "
-                f"{nbytes * (wire.size - 1)} bytes and a ring all-reduce {ring}, so everything is sent, by a dense "
-                "all-reduce"
+                f"{nbytes * (wire.size - 1)} bytes and a ring all-reduce {ring_bytes}, so everything is sent, by a "
+                "dense all-reduce"
             )
-        self._told |= not pays
-        return pays
+        self._told |= not saves_bytes
+        return saves_bytes
 
     def update_encoding(self, density: float, dtype: torch.dtype | None) -> Encoding:
         """Return the encoding of an update as its largest elements and their coded indices."""
@@ -214,36 +222,36 @@ class RandomK(Sparsifier):
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
         """Replace each piece by the sum of the selected elements over the ranks (a collective call)."""
-        self._agree(wire)
+        self._require_same_seed(wire)
         # The generator takes 32 bits of a seed and no more.
-        random = torch.Generator().manual_seed(crc32(f"{self.seed} {self.calls}".encode()))
+        generator = torch.Generator().manual_seed(crc32(f"{self.seed} {self.calls}".encode()))
         self.calls += 1
-        travelling, drawn = [], []
+        outgoing, selections = [], []
         for piece in pieces:
             if not piece.is_matrix:
-                travelling.append(piece)
+                outgoing.append(piece)
                 continue
             n = piece.values.numel()
-            indices = draw(n, count(self.density, n), random).to(piece.values.device)
-            unsent = self.unsent.of(piece).add_(piece.values).view(-1)
-            travelling.append(Piece(piece.key, unsent[indices], True))
-            drawn.append((piece, indices, travelling[-1].values))
-            unsent.index_fill_(0, indices, 0)
-        dense(travelling, wire)
-        for piece, indices, values in drawn:
+            indices = random_indices(n, selected_count(self.density, n), generator).to(piece.values.device)
+            residual = self.unsent.of(piece).add_(piece.values).view(-1)
+            outgoing.append(Piece(piece.key, residual[indices], True))
+            selections.append((piece, indices, outgoing[-1].values))
+            residual.index_fill_(0, indices, 0)
+        sum_uncompressed(outgoing, wire)
+        for piece, indices, values in selections:
             piece.values.zero_()
             _add_at(piece.values, indices, values)
 
-    def _agree(self, wire: Wire) -> None:
+    def _require_same_seed(self, wire: Wire) -> None:
         """Ask once: what differs would be added up in the wrong places without a word."""
         if self._agreed:
             return
-        mine = torch.tensor([self.seed, -self.seed, self.calls, -self.calls], dtype=torch.float64, device=HOST.name)
-        most_seed, least_seed, most_calls, least_calls = wire.max(mine).abs().long().tolist()
-        if (most_seed, most_calls) != (least_seed, least_calls):
+        bounds = torch.tensor([self.seed, -self.seed, self.calls, -self.calls], dtype=torch.float64, device=HOST.name)
+        max_seed, min_seed, max_calls, min_calls = wire.max(bounds).abs().long().tolist()
+        if (max_seed, max_calls) != (min_seed, min_calls):
             raise ValueError(
-                f"ranks draw other elements: seeds are {least_seed} to {most_seed}, reductions so far {least_calls} to "
-                f"{most_calls}; give all the same seed and each its state of the same step"
+                f"ranks draw other elements: seeds are {min_seed} to {max_seed}, reductions so far {min_calls} to "
+                f"{max_calls}; give all the same seed and each its state of the same step"
             )
         self._agreed = True
 

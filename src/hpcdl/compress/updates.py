@@ -16,7 +16,16 @@ from torch import Tensor
 from hpcdl.arrays.device import HOST
 from hpcdl.compress.catalogue import defaults, make, storable
 from hpcdl.compress.dgc import DGC
-from hpcdl.compress.encodings import Draw, Encoding, Largest, Values, aligned, encoding_of, is_elementwise, joined
+from hpcdl.compress.encodings import (
+    Draw,
+    Encoding,
+    Largest,
+    Values,
+    aligned,
+    concat_aligned,
+    encoding_of,
+    is_elementwise,
+)
 from hpcdl.compress.half import NAMES, Half
 from hpcdl.compress.method import Method
 from hpcdl.compress.wire import Wire
@@ -65,7 +74,7 @@ class UpdateCompression:
     ) -> None:
         self.method = method = make(method) if isinstance(method, str) else method
         self.wire_dtype, self.decay = wire_dtype, getattr(method, "decay", 1.0) if decay is None else decay
-        self._check()
+        self._check_arguments()
         self._dtype = method.dtype if isinstance(method, Half) else wire_dtype
         self._encoding(self._header())
         self.keeps_momentum = isinstance(method, DGC) and method.corrects_momentum
@@ -79,7 +88,7 @@ class UpdateCompression:
         """The bytes sent by `mean` and by the callers of `encode`, their uncompressed size, and the time spent coding.
         """
 
-    def _check(self) -> None:
+    def _check_arguments(self) -> None:
         method, dtype = self.method, self.wire_dtype
         if method is not None and not isinstance(method, Method):
             raise ValueError(f"compress must be a compression method or its name, got {method!r}")
@@ -127,7 +136,7 @@ class UpdateCompression:
     def __str__(self) -> str:
         options = ", ".join(f"{name} {value}" for name, value in self.method.options.items()) if self.method else ""
         words = [f"compressed by {self.method.name}{f' ({options})' if options else ''}"] if self.method else []
-        return " ".join([*words, f"in {_name(self.wire_dtype)}"] if self.wire_dtype else words)
+        return " ".join([*words, f"in {_dtype_name(self.wire_dtype)}"] if self.wire_dtype else words)
 
     # ---- messages ------------------------------------------------------------------------------------------------
 
@@ -143,37 +152,39 @@ class UpdateCompression:
     def encode(self, updates: Tensors, *, sender: int = 0) -> Tensor:
         """Encode the updates as a uint8 vector on the host, and update the residuals. `sender` seeds the rounding."""
         header = self._header(updates)
-        given, velocities = self._given(updates)
-        before = {name: given[name].clone() for name in velocities if self._masks(given[name], header)}
-        message = self._take(given, header, sender)
-        for name, values in before.items():
-            velocities[name].masked_fill_(given[name] != values, 0)
+        pending, velocities = self._add_residuals(updates)
+        before_encoding = {
+            name: pending[name].clone() for name in velocities if self._masks_momentum(pending[name], header)
+        }
+        message = self._encode_and_subtract(pending, header, sender)
+        for name, values in before_encoding.items():
+            velocities[name].masked_fill_(pending[name] != values, 0)
         if header.is_finite:
-            self._keep(given, velocities)
+            self._commit_state(pending, velocities)
         return message
 
     @torch.no_grad()
     def add(self, message: Tensor, totals: Tensors, weight: float = 1.0) -> None:
         """Decode a message and add it, times `weight`, to `totals`, which has the updates' names and shapes."""
-        began, header = perf_counter(), _header_of(message)
-        for name, total, encoding, where in self._parts(totals, header):
+        start, header = perf_counter(), _header_of(message)
+        for name, total, encoding, span in self._message_layout(totals, header):
             work = total.to(_work_dtype(total)).contiguous()
             if header.is_finite:
-                encoding.add(message[where], work, weight, _draw(header, name, ""))
+                encoding.add(message[span], work, weight, _seeds(header, name, ""))
             else:
                 work.fill_(math.nan)
             if work is not total:
                 total.copy_(work)
-        self.seconds += perf_counter() - began
+        self.seconds += perf_counter() - start
 
     @torch.no_grad()
     def mean_of(self, rows: Tensor, totals: Tensors) -> None:
         """Overwrite the tensors with the mean of the messages in these rows, added in their order."""
-        sums = {name: _zeros(each) for name, each in totals.items()}
+        sums = {name: _work_zeros(total) for name, total in totals.items()}
         for row in rows:
             self.add(row, sums)
-        for name, each in totals.items():
-            each.copy_(sums[name].div_(len(rows)))
+        for name, total in totals.items():
+            total.copy_(sums[name].div_(len(rows)))
 
     @torch.no_grad()
     def mean(self, updates: Tensors, wire: Wire) -> None:
@@ -181,42 +192,47 @@ class UpdateCompression:
 
         If any rank's updates are not finite, all results are NaN, and no rank's state changes.
         """
-        before, size = self._state(), wire.size
-        sliced = self._header(updates, uses_method=is_elementwise(self._encoding(self._header())))
+        saved_state, size = self._state(), wire.size
+        sliced_header = self._header(updates, uses_method=is_elementwise(self._encoding(self._header())))
         # A gather sends a whole message to each other rank, the sliced exchange two slices.
-        if size * self.nbytes(updates) <= 2 * self._nbytes(updates, sliced):
+        if size * self.nbytes(updates) <= 2 * self._nbytes(updates, sliced_header):
             rows = wire.gather("updates", self.encode(updates, sender=wire.rank))
             self.mean_of(rows, updates)
             self.sent_bytes += (size - 1) * rows.shape[1]
         else:
-            rows = self._sliced_mean(updates, wire, sliced)
+            rows = self._sliced_mean(updates, wire, sliced_header)
             self.sent_bytes += 2 * (size - 1) * rows.shape[1]
-        self.dense_bytes += 2 * (size - 1) / size * sum(each.nbytes for each in updates.values())
+        self.dense_bytes += 2 * (size - 1) / size * sum(update.nbytes for update in updates.values())
         if not all(_header_of(row).is_finite for row in rows):
-            self.restore(before)
+            self.restore(saved_state)
 
     def _sliced_mean(self, updates: Tensors, wire: Wire, header: Header) -> Tensor:
         """Each rank sums one slice of every tensor and encodes it again; that error joins its residual too."""
-        size, rank, (given, velocities) = wire.size, wire.rank, self._given(updates)
-        padded = {name: _in_slices(each, size) for name, each in given.items()}
+        size, rank, (pending, velocities) = wire.size, wire.rank, self._add_residuals(updates)
+        padded = {name: _split_evenly(tensor, size) for name, tensor in pending.items()}
 
-        def slices(tensors: Tensors, number: int) -> dict[str, Tensor]:
-            return {name: each[number] for name, each in tensors.items()}
+        def slices(tensors: Tensors, index: int) -> dict[str, Tensor]:
+            return {name: tensor[index] for name, tensor in tensors.items()}
 
-        sent = torch.stack([self._take(slices(padded, to), header, f"{rank} to {to}") for to in range(size)])
-        received, sums = wire.swap("updates", sent), {name: torch.zeros_like(each[0]) for name, each in padded.items()}
+        sent = torch.stack(
+            [self._encode_and_subtract(slices(padded, peer), header, f"{rank} to {peer}") for peer in range(size)]
+        )
+        received, sums = (
+            wire.swap("updates", sent),
+            {name: torch.zeros_like(tensor[0]) for name, tensor in padded.items()},
+        )
         for row in received:
             self.add(row, sums)
         header = header._replace(is_finite=all(map(is_finite, sums.values())))
-        rows = wire.gather("updates", self._take(sums, header, rank))
-        means = {name: torch.zeros_like(each) for name, each in padded.items()}
-        for number, row in enumerate(rows):
-            self.add(row, slices(means, number))
-        for name, each in updates.items():
+        rows = wire.gather("updates", self._encode_and_subtract(sums, header, rank))
+        means = {name: torch.zeros_like(tensor) for name, tensor in padded.items()}
+        for index, row in enumerate(rows):
+            self.add(row, slices(means, index))
+        for name, update in updates.items():
             padded[name][rank] += sums[name]
-            given[name] = padded[name].view(-1)[: each.numel()].view(each.shape)
-            each.copy_(means[name].view(-1)[: each.numel()].view(each.shape).div_(size))
-        self._keep(given, velocities)
+            pending[name] = padded[name].view(-1)[: update.numel()].view(update.shape)
+            update.copy_(means[name].view(-1)[: update.numel()].view(update.shape).div_(size))
+        self._commit_state(pending, velocities)
         return rows
 
     def _header(self, updates: Tensors | None = None, *, uses_method: bool = True) -> Header:
@@ -231,64 +247,64 @@ class UpdateCompression:
 
     def _encoding_for(self, x: Tensor, header: Header) -> Encoding:
         dtype = _work_dtype(x)
-        whole = Values(dtype if dtype.is_complex else self._dtype or dtype)
+        dense = Values(dtype if dtype.is_complex else self._dtype or dtype)
         if x.ndim < 2 or dtype.is_complex or isinstance(encoding := self._encoding(header), Values):
-            return whole
+            return dense
         if isinstance(encoding, Largest) and encoding.density == 1:  # also where its values have fewer bits
-            return whole
-        return encoding if encoding.nbytes(x.shape) < whole.nbytes(x.shape) else whole
+            return dense
+        return encoding if encoding.nbytes(x.shape) < dense.nbytes(x.shape) else dense
 
-    def _parts(self, tensors: Tensors, header: Header) -> Iterator[tuple[str, Tensor, Encoding, slice]]:
+    def _message_layout(self, tensors: Tensors, header: Header) -> Iterator[tuple[str, Tensor, Encoding, slice]]:
         """Yield each tensor that has elements, with its encoding and its bytes in a message."""
         start = HEADER.size
-        for name, each in tensors.items():
-            if each.numel():
-                nbytes = (encoding := self._encoding_for(each, header)).nbytes(each.shape)
-                yield name, each, encoding, slice(start, start + nbytes)
+        for name, tensor in tensors.items():
+            if tensor.numel():
+                nbytes = (encoding := self._encoding_for(tensor, header)).nbytes(tensor.shape)
+                yield name, tensor, encoding, slice(start, start + nbytes)
                 start += aligned(nbytes)
 
     def _nbytes(self, like: Tensors, header: Header) -> int:
-        return aligned(max((where.stop for *_, where in self._parts(like, header)), default=HEADER.size))
+        return aligned(max((span.stop for *_, span in self._message_layout(like, header)), default=HEADER.size))
 
-    def _take(self, given: Tensors, header: Header, sender: object) -> Tensor:
+    def _encode_and_subtract(self, tensors: Tensors, header: Header, sender: object) -> Tensor:
         """Return the message of these tensors, and subtract from them what it stands for."""
-        began, parts = perf_counter(), [torch.frombuffer(bytearray(HEADER.pack(*header)), dtype=torch.uint8)]
-        for name, each, encoding, where in self._parts(given, header):
+        start, parts = perf_counter(), [torch.frombuffer(bytearray(HEADER.pack(*header)), dtype=torch.uint8)]
+        for name, tensor, encoding, span in self._message_layout(tensors, header):
             if header.is_finite:
-                draw, x = _draw(header, name, sender), each if isinstance(encoding, Values) else each.float()
-                parts.append(encoding.encode(x, draw).cpu())
-                encoding.add(parts[-1], each, -1.0, draw)
+                seeds, x = _seeds(header, name, sender), tensor if isinstance(encoding, Values) else tensor.float()
+                parts.append(encoding.encode(x, seeds).cpu())
+                encoding.add(parts[-1], tensor, -1.0, seeds)
             else:
-                parts.append(parts[0].new_zeros(where.stop - where.start))
-        self.seconds += perf_counter() - began
-        return joined(*parts)
+                parts.append(parts[0].new_zeros(span.stop - span.start))
+        self.seconds += perf_counter() - start
+        return concat_aligned(*parts)
 
     # ---- error feedback ------------------------------------------------------------------------------------------
 
-    def _given(self, updates: Tensors) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+    def _add_residuals(self, updates: Tensors) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Return what there is to send, and DGC's new velocities, all in new tensors."""
-        given, velocities, method = {}, {}, self.method
+        pending, velocities, method = {}, {}, self.method
         for name, update in updates.items():
-            given[name] = x = update.to(_work_dtype(update), memory_format=torch.contiguous_format, copy=True)
+            pending[name] = x = update.to(_work_dtype(update), memory_format=torch.contiguous_format, copy=True)
             if isinstance(method, DGC) and method.momentum and self.keeps_momentum:
-                velocities[name] = velocity = _kept(self._velocities, name, x).mul(method.momentum).add_(x)
+                velocities[name] = velocity = _stored_or_zeros(self._velocities, name, x).mul(method.momentum).add_(x)
                 x.add_(velocity, alpha=method.momentum) if method.nesterov else x.copy_(velocity)
             if name in self.residuals:
-                x.add_(_kept(self.residuals, name, x), alpha=self.decay)
-        return given, velocities
+                x.add_(_stored_or_zeros(self.residuals, name, x), alpha=self.decay)
+        return pending, velocities
 
-    def _masks(self, x: Tensor, header: Header) -> bool:
+    def _masks_momentum(self, x: Tensor, header: Header) -> bool:
         masking = isinstance(self.method, DGC) and self.method.masking
         return masking and bool(x.numel()) and not isinstance(self._encoding_for(x, header), Values)
 
-    def _keep(self, residuals: Tensors, velocities: Tensors) -> None:
+    def _commit_state(self, residuals: Tensors, velocities: Tensors) -> None:
         if self.keeps_residuals:
             self.residuals = {**self.residuals, **residuals}
         self._velocities, self._messages = {**self._velocities, **velocities}, self._messages + 1
 
     def residual_squares(self) -> float:
         """Return the squared norm of the residuals."""
-        return sum(float(each.abs().square().sum(dtype=torch.float64)) for each in self.residuals.values())
+        return sum(float(residual.abs().square().sum(dtype=torch.float64)) for residual in self.residuals.values())
 
     # ---- checkpoints ---------------------------------------------------------------------------------------------
 
@@ -297,7 +313,7 @@ class UpdateCompression:
         method = self.method
         # A method that was not made by name has not recorded its options.
         options = defaults(method.name) | storable(method.options) if method and "options" in vars(method) else {}
-        return {"method": method and method.name, "options": options, "wire_dtype": _name(self.wire_dtype)}
+        return {"method": method and method.name, "options": options, "wire_dtype": _dtype_name(self.wire_dtype)}
 
     def _state(self) -> dict[str, Any]:
         return {"messages": self._messages, "residuals": dict(self.residuals), "velocities": dict(self._velocities)}
@@ -325,8 +341,10 @@ class UpdateCompression:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load a `state_dict()`. Raise ValueError if it has a newer format or another method."""
         version_of(state, "the state of UpdateCompression")
-        if state["method"] != (own := self.method and self.method.name):
-            raise ValueError(f"the state is of the compression {state['method']}, not of {own}: resume with that one")
+        if state["method"] != (method_name := self.method and self.method.name):
+            raise ValueError(
+                f"the state is of the compression {state['method']}, not of {method_name}: resume with that one"
+            )
         self.restore(copy.deepcopy(dict(state)))
 
 
@@ -336,18 +354,18 @@ Compress: TypeAlias = UpdateCompression | Method | str | None
 
 def on_host(state: dict[str, Any]) -> dict[str, Any]:
     """Return a state of UpdateCompression with its tensors on the host."""
-    return state | {kind: {name: each.cpu() for name, each in state[kind].items()} for kind in KEPT}
+    return state | {kind: {name: tensor.cpu() for name, tensor in state[kind].items()} for kind in KEPT}
 
 
 def _header_of(message: Tensor) -> Header:
     return Header(*HEADER.unpack(message[: HEADER.size].numpy().tobytes()))
 
 
-def _draw(header: Header, name: str, sender: object) -> Draw:
+def _seeds(header: Header, name: str, sender: object) -> Draw:
     return Draw(crc32(name.encode(), header.seed), crc32(f"{name} {sender}".encode(), header.seed))
 
 
-def _name(dtype: torch.dtype | None) -> str | None:
+def _dtype_name(dtype: torch.dtype | None) -> str | None:
     return None if dtype is None else str(dtype).removeprefix("torch.")
 
 
@@ -355,17 +373,17 @@ def _work_dtype(x: Tensor) -> torch.dtype:
     return torch.promote_types(x.dtype, torch.float32)
 
 
-def _zeros(like: Tensor) -> Tensor:
+def _work_zeros(like: Tensor) -> Tensor:
     return like.new_zeros(like.shape, dtype=_work_dtype(like))
 
 
-def _kept(tensors: Tensors, name: str, like: Tensor) -> Tensor:
+def _stored_or_zeros(tensors: Tensors, name: str, like: Tensor) -> Tensor:
     """Return what is kept of a tensor, which may have moved or been converted; zeros if it is new or was replaced."""
-    found = tensors.get(name)
-    return found.to(like) if found is not None and found.shape == like.shape else torch.zeros_like(like)
+    stored = tensors.get(name)
+    return stored.to(like) if stored is not None and stored.shape == like.shape else torch.zeros_like(like)
 
 
-def _in_slices(x: Tensor, count: int) -> Tensor:
+def _split_evenly(x: Tensor, count: int) -> Tensor:
     """Cut a tensor into equal slices, padded with zeros. Those of a matrix are matrices of one row."""
     length = -(-x.numel() // count)
     padded = torch.nn.functional.pad(x.view(-1), (0, count * length - x.numel()))

@@ -48,12 +48,12 @@ class Wire(NarrowSums):
         if self.dtype and x.dtype in (torch.float32, torch.float64) and x.numel():
             narrow, scale = run(self._narrowing(x), self._timed)
             return x.copy_(self.sum(narrow, algorithm)).div_(scale)
-        is_short = x.dtype in SHORT_TYPES
-        chosen: Any = self._relayed if is_short else self.algorithm
-        if chosen == "auto":
+        is_16_bit = x.dtype in SHORT_TYPES
+        schedule: Any = self._relayed if is_16_bit else self.algorithm
+        if schedule == "auto":
             # Unless they are relayed, all algorithms but direct send partial sums in float32.
-            chosen = preferred("direct", "auto") if is_short and algorithm == "auto" else algorithm
-        self._timed(lambda: hpcdl.allreduce(x, self.comm, algorithm=chosen))
+            schedule = preferred("direct", "auto") if is_16_bit and algorithm == "auto" else algorithm
+        self._timed(lambda: hpcdl.allreduce(x, self.comm, algorithm=schedule))
         return x
 
     def sum_to_shares(self, x: Tensor) -> Tensor:
@@ -82,28 +82,28 @@ class Wire(NarrowSums):
 
     def swap(self, key: Hashable, pieces: Tensor) -> Tensor:
         """Run an all-to-all: send row r of `pieces` to rank r, and return a tensor whose row r came from rank r."""
-        both, plan = self._plan(("swap", key), pieces, (2, *pieces.shape), _plan_swap)
-        both[0].copy_(pieces)
+        buffers, plan = self._plan(("swap", key), pieces, (2, *pieces.shape), _plan_swap)
+        buffers[0].copy_(pieces)
         self._timed(plan)
-        return both[1]
+        return buffers[1]
 
     def _plan(
         self,
         key: Hashable,
         like: Tensor,
         shape: tuple[int, ...],
-        make: Callable[[Tensor, MPI.Intracomm, Any], Plan],
+        make_plan: Callable[[Tensor, MPI.Intracomm, Any], Plan],
     ) -> tuple[Tensor, Plan]:
-        whole = (key, shape, like.dtype, like.device)
-        if whole not in self._bound:
+        cache_key = (key, shape, like.dtype, like.device)
+        if cache_key not in self._bound:
             buffer = torch.zeros(shape, dtype=like.dtype, device=like.device)
-            self._bound[whole] = buffer, make(buffer, self.comm, self._relayed)
-        return self._bound[whole]
+            self._bound[cache_key] = buffer, make_plan(buffer, self.comm, self._relayed)
+        return self._bound[cache_key]
 
     def _timed(self, call: Callable[[], object]) -> None:
-        began = perf_counter()
+        start = perf_counter()
         call()
-        self.seconds += perf_counter() - began
+        self.seconds += perf_counter() - start
 
     def close(self) -> None:
         """Free the persistent plans."""
@@ -116,5 +116,5 @@ def _plan_gather(rows: Tensor, comm: MPI.Intracomm, algorithm: Any) -> Plan:
     return hpcdl.plan_allgather(rows, comm, algorithm=algorithm)
 
 
-def _plan_swap(both: Tensor, comm: MPI.Intracomm, algorithm: Any) -> Plan:
-    return hpcdl.plan_alltoall(both[0], comm, algorithm=algorithm, out=both[1])
+def _plan_swap(buffers: Tensor, comm: MPI.Intracomm, algorithm: Any) -> Plan:
+    return hpcdl.plan_alltoall(buffers[0], comm, algorithm=algorithm, out=buffers[1])

@@ -29,9 +29,9 @@ def kept(method: Any) -> Tensor:
 
 @pytest.mark.exhaustive(only="np2")
 def test_some_of_anything_is_sent_and_no_more_than_the_density_says() -> None:
-    assert [sparse.count(density, n) for density, n in ((1e-8, 9), (0.07, 100), (0.071, 100), (1, 5), (0.1, 0))] == [
-        *(1, 7, 8, 5, 0)
-    ]
+    assert [
+        sparse.selected_count(density, n) for density, n in ((1e-8, 9), (0.07, 100), (0.071, 100), (1, 5), (0.1, 0))
+    ] == [*(1, 7, 8, 5, 0)]
 
 
 @TYPES
@@ -152,7 +152,7 @@ def test_velocity_is_what_is_sent_and_masked_where_it_was(comm: MPI.Intracomm, m
             gone = left != v[number]
             assert not left[gone].any()  # whole elements go
             n = left.numel()
-            assert int(gone.sum()) <= (sparse.count(0.1, n) if piece.is_matrix else n)
+            assert int(gone.sum()) <= (sparse.selected_count(0.1, n) if piece.is_matrix else n)
             assert torch.equal(sum(comm.allgather(v[number] - left)), piece.values)
             if masking and piece.is_matrix and n:
                 # What is 0 may have been sent too.
