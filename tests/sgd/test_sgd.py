@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from limits import HANG_S
 
 from hpcdl.sgd import Asynchronous, Backup, Pace, asked, deal, dropped, matching
-from hpcdl.sgd.federated.clients import play
+from hpcdl.sgd.federated.clients import assign_clients
 from hpcdl.sgd.server.order import Order
 from hpcdl.testing import run_ranks
 
@@ -111,7 +111,7 @@ def test_rounds_ask_so_many_clients_and_all_in_time_who_drop_out_as_often_as_the
 @pytest.mark.parametrize("ranks", [1, 3, 8])
 def test_ranks_have_about_as_much_to_play(ranks: int) -> None:
     sizes = {client: 1 + client * client % 37 for client in range(40)}
-    played = play(sizes, ranks)
+    played = assign_clients(sizes, ranks)
     assert sorted(client for mine in played for client in mine) == list(range(40))
     loads = [sum(sizes[client] for client in mine) for mine in played]
     assert max(loads) - min(loads) <= max(sizes.values())

@@ -53,7 +53,7 @@ __all__ = [
     "staleness_aware",
 ]
 
-_ABOUT_TORCH = {
+_LAZY_NAMES = {
     "sgd.averaging.base": ("LocalSGD",),
     "sgd.averaging.elastic": ("ElasticAveraging",),
     "sgd.diloco.streaming": ("DiLoCo",),
@@ -69,7 +69,7 @@ _ABOUT_TORCH = {
 
 
 def __getattr__(name: str) -> object:
-    for module, names in _ABOUT_TORCH.items():
+    for module, names in _LAZY_NAMES.items():
         if name in names:
             return getattr(import_module(f"hpcdl.{module}"), name)
     return old_name(__name__, name)

@@ -34,8 +34,8 @@ def require_unwrapped(model: nn.Module) -> None:
 
 def require_separate_meshes(wire: MPI.Intracomm, model: nn.Module) -> None:
     """Raise ValueError on all ranks if two of them run the model's passes together (a collective call)."""
-    own = dist.get_rank() if (mesh := mesh_ranks(model.parameters())) else None
-    ranks = wire.allgather(own)
+    global_rank = dist.get_rank() if (mesh := mesh_ranks(model.parameters())) else None
+    ranks = wire.allgather(global_rank)
     with raise_on_all_ranks(wire, ValueError):
         if len(mesh.intersection(ranks)) > 1:
             raise ValueError(
@@ -46,8 +46,8 @@ def require_separate_meshes(wire: MPI.Intracomm, model: nn.Module) -> None:
 
 def require_unsharded(model: nn.Module) -> None:
     """Raise ValueError if the model has a DTensor."""
-    for name, each in whole_tensors_of(model).items():
-        if is_dtensor(each):
+    for name, tensor in whole_tensors_of(model).items():
+        if is_dtensor(tensor):
             raise ValueError(
                 f"{name} is a DTensor, whose ranks must take every step together, but a server lets each worker go "
                 "on by itself: pass an unsharded model, or use LocalSGD or DiLoCo between the meshes"
@@ -62,8 +62,8 @@ def shards_state(model: nn.Module) -> dict[str, Any]:
 def check_shards(state: dict[str, Any], model: nn.Module) -> None:
     """Raise ValueError if the state is of other shards than this rank holds."""
     if difference := first_other_part(state.get("shards", {}), shards_state(model).get("shards", {})):
-        name, saved, own = difference
+        name, saved, held = difference
         raise ValueError(
-            f"the state is of {saved} of {name!r}, and this rank has {own}: with a sharded model, save and load "
+            f"the state is of {saved} of {name!r}, and this rank has {held}: with a sharded model, save and load "
             "each rank's own state, on the same mesh"
         )

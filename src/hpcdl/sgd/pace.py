@@ -13,19 +13,19 @@ import numpy as np
 if TYPE_CHECKING:
     from torch import nn
 
-SHORTEST_S, LONGEST_S = 5e-5, 1e-3
+MIN_SLEEP_S, MAX_SLEEP_S = 5e-5, 1e-3
 """Of the sleeps between two looks at what has arrived: the longer nothing comes, the longer."""
 
 
-def until(done: Callable[[], bool], meanwhile: Callable[[], bool] = lambda: False) -> None:
+def poll_until(done: Callable[[], bool], meanwhile: Callable[[], bool] = lambda: False) -> None:
     """Look again and again, with longer and longer sleeps while nothing happens in what is done meanwhile."""
-    pause_s = SHORTEST_S
+    pause_s = MIN_SLEEP_S
     while not done():
         if meanwhile():
-            pause_s = SHORTEST_S
+            pause_s = MIN_SLEEP_S
         else:
             time.sleep(pause_s)
-            pause_s = min(2 * pause_s, LONGEST_S)
+            pause_s = min(2 * pause_s, MAX_SLEEP_S)
 
 
 @dataclass(frozen=True)
@@ -65,9 +65,9 @@ class Pace:
 
     def wait(self, rank: int, step: int, began: float, share: float = 1.0) -> None:
         """Sleep until the fraction `share` of the step has passed since `began`, a `time.perf_counter()`."""
-        left = began + share * self.late(rank, step) - time.perf_counter()
-        if left > 0:
-            time.sleep(left)
+        remaining_s = began + share * self.late(rank, step) - time.perf_counter()
+        if remaining_s > 0:
+            time.sleep(remaining_s)
 
     def hold(self, model: nn.Module, rank: int, *, passes: int = 1) -> None:
         """Install hooks that make each forward and backward pass of `model` last at least 1 / `passes` of a step.
@@ -77,16 +77,18 @@ class Pace:
         """
         from torch.autograd.graph import register_multi_grad_hook
 
-        began, count = 0.0, 0
+        began, passes_done = 0.0, 0
 
-        def begin(*_: object) -> None:
+        def on_forward(*_: object) -> None:
             nonlocal began
             began = time.perf_counter()
 
-        def end(*_: object) -> None:
-            nonlocal count
-            self.wait(rank, count // passes, began, 1 / passes)
-            count += 1
+        def on_gradients(*_: object) -> None:
+            nonlocal passes_done
+            self.wait(rank, passes_done // passes, began, 1 / passes)
+            passes_done += 1
 
-        model.register_forward_pre_hook(begin)
-        register_multi_grad_hook([each for each in model.parameters() if each.requires_grad], end, mode="all")
+        model.register_forward_pre_hook(on_forward)
+        register_multi_grad_hook(
+            [parameter for parameter in model.parameters() if parameter.requires_grad], on_gradients, mode="all"
+        )

@@ -66,9 +66,9 @@ class Wire:
 
 def send_to_a_server(wire: Any) -> None:
     torch = pytest.importorskip("torch")
-    from hpcdl.sgd.server.messages import Header, Line
+    from hpcdl.sgd.server.messages import Header, Link
 
-    Line(wire, 1, 10, torch.float32).send(Header())
+    Link(wire, 1, 10, torch.float32).send(Header())
 
 
 CALLERS: dict[str, Callable[[Any], object]] = {

@@ -16,7 +16,7 @@ from training import WIDTH, data, flat, loss_of, network  # noqa: E402
 
 from hpcdl.sgd import DelayCompensation, Pace, backup_workers, parameter_server, staleness_aware  # noqa: E402
 from hpcdl.sgd.server import messages  # noqa: E402
-from hpcdl.sgd.server.messages import Header, Kind, Line  # noqa: E402
+from hpcdl.sgd.server.messages import Header, Kind, Link  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
 from hpcdl.torch.optim.light import light  # noqa: E402
 
@@ -106,14 +106,14 @@ def test_wherever_a_loss_and_an_optimiser_leave_tensors_nothing_is_lost(comm: MP
 
 
 def test_what_the_first_server_hears_first_is_in_the_others_parts_too(comm: MPI.Intracomm, monkeypatch: Any) -> None:
-    send = Line.send
+    send = Link.send
 
-    def late(line: Line, header: Header, packed_bytes: int | None = None) -> None:
+    def late(line: Link, header: Header, packed_bytes: int | None = None) -> None:
         if line.peer > 0 and header.kind & Kind.PUSH:
             time.sleep(0.02)
         send(line, header, packed_bytes)
 
-    monkeypatch.setattr(Line, "send", late)
+    monkeypatch.setattr(Link, "send", late)
     test_one_worker_is_plain_sgd_bit_for_bit(comm, "momentum", torch.float64)
 
 
@@ -266,9 +266,9 @@ def test_a_silent_worker_is_given_up_named_and_received_to_the_end(comm, steps, 
     def now(server):
         while comm.iprobe(source=1):
             ticks.append(comm.recv(source=1))
-        if server.order.late and not released:
+        if server.policy.late and not released:
             released.append(comm.send(None, 1))
-        return 0.005 * len(ticks) + 2 * (1 not in server.order.workers)
+        return 0.005 * len(ticks) + 2 * (1 not in server.policy.workers)
 
     def loss(step: int) -> tuple[Tensor, int] | None:
         if comm.rank == 2 and step == 3:
@@ -445,14 +445,14 @@ class Awkward(nn.Module):
 
 
 @pytest.mark.ranks(2, 3)
-@pytest.mark.parametrize("most_bytes", [messages.MOST_BYTES, 100])
+@pytest.mark.parametrize("most_bytes", [messages.MAX_BYTES, 100])
 @pytest.mark.thorough(but="1073741824")
 @pytest.mark.exhaustive(only="np2")
 def test_all_ranks_end_with_the_plain_loops_awkward_model(
     comm: MPI.Intracomm, monkeypatch: Any, most_bytes: int
 ) -> None:
     """The ranks start with different models. A small limit stands for messages of more than 2 GiB."""
-    monkeypatch.setattr(messages, "MOST_BYTES", most_bytes)
+    monkeypatch.setattr(messages, "MAX_BYTES", most_bytes)
     model, plain = Awkward(comm.rank), Awkward(0)
     parameter_server(model, lambda step: model(step, 0), RULES["adam"], comm, samples=5 * BATCH, servers=comm.size - 1)
     optimizer = RULES["adam"](plain)
@@ -475,7 +475,7 @@ def test_no_count_that_is_passed_to_mpi_exceeds_the_limit(comm: MPI.Intracomm, m
             counts.append(len(message[0]) // message[1].size)
             return super().Isend(message, *rest)
 
-    monkeypatch.setattr(messages, "MOST_BYTES", 100)
+    monkeypatch.setattr(messages, "MAX_BYTES", 100)
     model = line(width=1000)
     parameter_server(model, lambda step: (model.weight.sum(), 1), whole, Counting(comm), samples=3)
     assert len(counts) > 80 and max(counts) <= 100

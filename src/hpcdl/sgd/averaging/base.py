@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 def tensors_of(model: nn.Module) -> dict[str, Tensor]:
     """The parameters and buffers, by name; of a DTensor this rank's shard."""
-    return {name: local(each) for name, each in whole_tensors_of(model).items()}
+    return {name: local(tensor) for name, tensor in whole_tensors_of(model).items()}
 
 
 def is_averaged(tensor: Tensor) -> bool:
@@ -37,7 +37,7 @@ def is_averaged(tensor: Tensor) -> bool:
 
 def parameters_in(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return those that are no buffers."""
-    return {name: each for name, each in tensors.items() if isinstance(each, nn.Parameter)}
+    return {name: tensor for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)}
 
 
 def difference(one: Tensor, other: Tensor) -> Tensor:
@@ -65,51 +65,51 @@ class Averaging:
     ) -> None:
         from hpcdl.comm.channel import channel
 
-        self._own = channel(comm)
+        self._channel = channel(comm)
         self.model, self.comm, self.every, self.algorithm = model, comm, every, algorithm
-        self.rank, self.size = self._own.rank, self._own.size
+        self.rank, self.size = self._channel.rank, self._channel.size
         self.steps = 0
-        with raise_on_all_ranks(self._own.wire, ValueError):
+        with raise_on_all_ranks(self._channel.wire, ValueError):
             if type(every) is not int or every < 1:
                 raise ValueError(f"every must be a positive number of steps, got {every!r}")
-            self._check()
-        named = "a function" if callable(algorithm) else algorithm  # which may not be picklable
-        require_equal(self._own.wire, type(self).__name__, settings | {"every": every, "algorithm": named})
-        require_same_parts(self._own.wire, whole_tensors_of(model).items())
-        self._share_start()
-        self._names: set[str] = set()
+            self._check_arguments()
+        algorithm_name = "a function" if callable(algorithm) else algorithm  # which may not be picklable
+        require_equal(self._channel.wire, type(self).__name__, settings | {"every": every, "algorithm": algorithm_name})
+        require_same_parts(self._channel.wire, whole_tensors_of(model).items())
+        self._broadcast_initial_model()
+        self._averaged_names: set[str] = set()
         """Of all that was averaged once: whoever has changed it since must still average it."""
-        self._come("begin")
+        self._check_ranks_agree("begin")
 
-    def _share_start(self) -> None:
+    def _broadcast_initial_model(self) -> None:
         """Give all ranks the model of rank 0."""
         broadcast_parameters(self.model, self.comm)
 
-    def _check(self) -> None:
+    def _check_arguments(self) -> None:
         """ValueError: something is wrong with further arguments."""
 
-    def _averaged(self) -> tuple[dict[str, Tensor], int]:
+    def _averaged_tensors(self) -> tuple[dict[str, Tensor], int]:
         """What is averaged of the model as it is now, by name, and a digest of the names, types and shapes."""
-        every = tensors_of(self.model)
-        self._names.update(name for name, each in every.items() if is_averaged(each))
-        tensors = {name: each for name, each in every.items() if name in self._names}
-        kinds = [(name, each.dtype, each.shape, each.device.type) for name, each in tensors.items()]
-        return tensors, crc32(repr(kinds).encode())
+        all_tensors = tensors_of(self.model)
+        self._averaged_names.update(name for name, tensor in all_tensors.items() if is_averaged(tensor))
+        tensors = {name: tensor for name, tensor in all_tensors.items() if name in self._averaged_names}
+        layout = [(name, tensor.dtype, tensor.shape, tensor.device.type) for name, tensor in tensors.items()]
+        return tensors, crc32(repr(layout).encode())
 
     def never_averaged(self) -> set[str]:
         """Return every name of the parameters that have always been frozen, and so are the same on all ranks."""
-        averaged = {id(each) for each in self._averaged()[0].values()}
-        named = self.model.named_parameters(remove_duplicate=False)
-        return {name for name, each in named if id(local(each)) not in averaged}
+        averaged_ids = {id(tensor) for tensor in self._averaged_tensors()[0].values()}
+        parameters = self.model.named_parameters(remove_duplicate=False)
+        return {name for name, parameter in parameters if id(local(parameter)) not in averaged_ids}
 
-    def _come(self, what: str) -> dict[str, Tensor]:
+    def _check_ranks_agree(self, action: str) -> dict[str, Tensor]:
         """Have all ranks come for the same, with as many steps behind them and the same model; what is averaged."""
         from hpcdl.comm.agreement import agree
         from hpcdl.runtime.plan import finish
 
-        tensors, digest = self._averaged()
-        call = f"{type(self).__name__}: {what} after {self.steps} steps, of {len(tensors)} tensors"
-        finish(agree(self._own, f"{call} (names, types and shapes: {digest:08x})"), self._wait)
+        tensors, digest = self._averaged_tensors()
+        call = f"{type(self).__name__}: {action} after {self.steps} steps, of {len(tensors)} tensors"
+        finish(agree(self._channel, f"{call} (names, types and shapes: {digest:08x})"), self._wait)
         return tensors
 
     def _wait(self, awaited: Awaited) -> None:
@@ -130,13 +130,13 @@ class Averaging:
         """Average the ranks' models now (a collective call)."""
         self.settle()
 
-    def _meet(self, tensors: dict[str, Tensor]) -> None:
+    def _apply_consensus(self, tensors: dict[str, Tensor]) -> None:
         """Have the model be what stands for all ranks: their mean."""
         grouped_allreduce(list(tensors.values()), self.comm, op="mean", algorithm=self.algorithm)
 
     def settle(self) -> None:
         """Permanently replace every rank's model by the consensus model, such as the mean (a collective call)."""
-        self._meet(self._come("settle"))
+        self._apply_consensus(self._check_ranks_agree("settle"))
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
@@ -145,17 +145,17 @@ class Averaging:
         That is the mean of the ranks' models, or the centre for ElasticAveraging. Entering the context is a collective
         call; leaving it restores this rank's model.
         """
-        tensors = self._come("consensus")
-        whole = whole_tensors_of(self.model)
-        before = [(whole[name], each.detach().clone()) for name, each in tensors.items()]
-        self._meet(tensors)
+        tensors = self._check_ranks_agree("consensus")
+        unsharded = whole_tensors_of(self.model)
+        saved = [(unsharded[name], tensor.detach().clone()) for name, tensor in tensors.items()]
+        self._apply_consensus(tensors)
         try:
             yield
         finally:
             reshard(self.model)
             with torch.no_grad():
-                for each, own in before:
-                    local(each).copy_(own)
+                for tensor, local_values in saved:
+                    local(tensor).copy_(local_values)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's averaging state, for a checkpoint."""
@@ -194,7 +194,7 @@ class CompressedAveraging(Averaging):
     def _compressed_mean(self, updates: dict[str, Tensor]) -> None:
         assert self.compression is not None
         if self._wire is None or self._wire.algorithm != self.algorithm:
-            self._wire = Wire(self._own.other("updates"), self.algorithm)
+            self._wire = Wire(self._channel.other("updates"), self.algorithm)
         self.compression.mean(updates, self._wire)
 
     def state_dict(self) -> dict[str, Any]:
@@ -249,12 +249,12 @@ class LocalSGD(CompressedAveraging):
         wire_dtype: torch.dtype | None = None,
     ) -> None:
         super().__init__(model, comm, every=every, algorithm=algorithm, compress=compress, wire_dtype=wire_dtype)
-        self._anchor(self._averaged()[0])
+        self._save_start(self._averaged_tensors()[0])
 
-    def _anchor(self, tensors: dict[str, Tensor]) -> None:
+    def _save_start(self, tensors: dict[str, Tensor]) -> None:
         """Keep the parameters, which are the same on all ranks, as the start of the next updates."""
-        self._known = parameters_in(tensors) if self.compression else {}
-        self._start = {name: each.detach().clone() for name, each in self._known.items()}
+        self._known_parameters = parameters_in(tensors) if self.compression else {}
+        self._start = {name: parameter.detach().clone() for name, parameter in self._known_parameters.items()}
 
     @torch.no_grad()
     def average(self) -> None:
@@ -262,24 +262,24 @@ class LocalSGD(CompressedAveraging):
         if self.compression is None:
             self.settle()
             return
-        tensors = self._come("average")
+        tensors = self._check_ranks_agree("average")
         starts = {
-            name: self._start[name].to(each)
-            for name, each in tensors.items()
-            if name in self._start and self._known.get(name, each) is each
+            name: self._start[name].to(tensor)
+            for name, tensor in tensors.items()
+            if name in self._start and self._known_parameters.get(name, tensor) is tensor
         }
         updates = {name: difference(tensors[name], start) for name, start in starts.items()}
         self._compressed_mean(updates)
         for name, update in updates.items():
             tensors[name].copy_(update.add_(starts[name]))
-        if rest := {name: each for name, each in tensors.items() if name not in updates}:
-            self._meet(rest)
-        self._anchor(tensors)
+        if rest := {name: tensor for name, tensor in tensors.items() if name not in updates}:
+            self._apply_consensus(rest)
+        self._save_start(tensors)
 
     def settle(self) -> None:
         """Give all ranks the exact mean of their models (a collective call). Residuals stay for later averages."""
         super().settle()
-        self._anchor(self._averaged()[0])
+        self._save_start(self._averaged_tensors()[0])
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, for a checkpoint. With compression it includes the last average."""
@@ -288,5 +288,5 @@ class LocalSGD(CompressedAveraging):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a `state_dict()`. Raise ValueError if it has a newer format or another compression."""
         super().load_state_dict(state)
-        self._start = {name: each.clone() for name, each in state.get("start", {}).items()}
-        self._names.update(self._start)
+        self._start = {name: start.clone() for name, start in state.get("start", {}).items()}
+        self._averaged_names.update(self._start)

@@ -50,7 +50,7 @@ class ElasticAveraging(CompressedAveraging):
         self.moving_rate = moving_rate
         self.centre: dict[str, Tensor] = {}
         """The centre's parameters by name, the same on all ranks."""
-        self._known: dict[str, Tensor] = {}
+        self._known_parameters: dict[str, Tensor] = {}
         """The parameters that it is the centre of."""
         options: dict[str, Any] = {"algorithm": algorithm, "compress": compress, "wire_dtype": wire_dtype}
         super().__init__(model, comm, every=every, moving_rate=moving_rate, **options)
@@ -62,52 +62,54 @@ class ElasticAveraging(CompressedAveraging):
         """The fraction of the distance by which a rank moves towards the centre."""
         return self.moving_rate / self.size
 
-    def _check(self) -> None:
-        reach, most = self.alpha * (1 + self.size), 2 * self.size / (1 + self.size)
-        if not 0 < reach < 2:
+    def _check_arguments(self) -> None:
+        contraction, max_rate = self.alpha * (1 + self.size), 2 * self.size / (1 + self.size)
+        if not 0 < contraction < 2:
             raise ValueError(
                 f"moving_rate {self.moving_rate:g} on {self.size} ranks is alpha = {self.alpha:g}, and alpha (1 + "
-                f"ranks) = {reach:g}: the ranks converge to the centre only if that is above 0 and below 2; use a "
-                f"moving_rate above 0 and below {most:.4g}"
+                f"ranks) = {contraction:g}: the ranks converge to the centre only if that is above 0 and below 2; "
+                f"use a moving_rate above 0 and below {max_rate:.4g}"
             )
 
-    def _come(self, what: str) -> dict[str, Tensor]:
+    def _check_ranks_agree(self, action: str) -> dict[str, Tensor]:
         """A parameter that is new, or in the place of another one, has the ranks' mean for its centre."""
-        tensors = super()._come(what)
+        tensors = super()._check_ranks_agree(action)
         parameters = parameters_in(tensors)
         kept = {
-            name: self.centre[name].to(each)
-            for name, each in parameters.items()
-            if name in self.centre and self._known.get(name, each) is each
+            name: self.centre[name].to(parameter)
+            for name, parameter in parameters.items()
+            if name in self.centre and self._known_parameters.get(name, parameter) is parameter
         }
-        new = {name: each.detach().clone() for name, each in parameters.items() if name not in kept}
+        new = {name: parameter.detach().clone() for name, parameter in parameters.items() if name not in kept}
         if new:
             grouped_allreduce(list(new.values()), self.comm, op="mean", algorithm=self.algorithm)
-        self.centre, self._known = kept | new, parameters
+        self.centre, self._known_parameters = kept | new, parameters
         return tensors
 
     @torch.no_grad()
     def average(self) -> None:
         """Move the ranks and the centre towards each other once (a collective call)."""
-        tensors = self._come("average")
+        tensors = self._check_ranks_agree("average")
         if self.compression:
-            pulls = {name: difference(tensors[name], centre).mul_(self.alpha) for name, centre in self.centre.items()}
-            means = {name: each.clone() for name, each in pulls.items()}
+            moves = {name: difference(tensors[name], centre).mul_(self.alpha) for name, centre in self.centre.items()}
+            means = {name: move.clone() for name, move in moves.items()}
             self._compressed_mean(means)
             for name, centre in self.centre.items():
-                tensors[name].sub_(pulls[name] - self.compression.residuals.pop(name, 0))
+                tensors[name].sub_(moves[name] - self.compression.residuals.pop(name, 0))
                 centre.add_(means[name], alpha=self.size)
             return
-        mine, centres = [tensors[name] for name in self.centre], list(self.centre.values())
-        distances = list(torch._foreach_sub(mine, centres))
+        parameters, centres = [tensors[name] for name in self.centre], list(self.centre.values())
+        distances = list(torch._foreach_sub(parameters, centres))
         torch._foreach_mul_(distances, self.alpha)
-        torch._foreach_sub_(mine, distances)
+        torch._foreach_sub_(parameters, distances)
         grouped_allreduce(distances, self.comm, algorithm=self.algorithm)
         torch._foreach_add_(centres, distances)
 
     @torch.no_grad()
-    def _meet(self, tensors: dict[str, Tensor]) -> None:
-        super()._meet({name: each for name, each in tensors.items() if name not in self.centre})  # the statistics
+    def _apply_consensus(self, tensors: dict[str, Tensor]) -> None:
+        super()._apply_consensus(
+            {name: tensor for name, tensor in tensors.items() if name not in self.centre}
+        )  # the statistics
         for name, centre in self.centre.items():
             tensors[name].copy_(centre)
 
@@ -120,4 +122,4 @@ class ElasticAveraging(CompressedAveraging):
         super().load_state_dict(state)
         saved = centre_by_name(state["centre"], self.model) if isinstance(state["centre"], list) else state["centre"]
         self.centre = {name: centre.clone() for name, centre in saved.items()}
-        self._names.update(self.centre)
+        self._averaged_names.update(self.centre)

@@ -16,16 +16,16 @@ from hpcdl.diagnostics.record import ENDED, About, begin, now
 from hpcdl.errors import MismatchError, RankEndedError
 from hpcdl.sgd.averaging.base import CompressedAveraging, difference, parameters_in
 from hpcdl.sgd.averaging.pairs import matching
-from hpcdl.sgd.pace import until
+from hpcdl.sgd.pace import poll_until
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.comm.meeting import Awaited
 
-PATIENT_S = 1.0
+SUSPECT_AFTER_S = 1.0
 """Then a partner that has not come is suspected to have ended."""
-MESSAGE_BYTES = 1 << 30
+MAX_MESSAGE_BYTES = 1 << 30
 """At most: MPI counts them in 31 bits."""
 
 
@@ -61,20 +61,20 @@ class Gossip(CompressedAveraging):
         barrier(self.comm)  # a rank still in the first check would refuse the gossip of a faster partner
         if self.compression:
             self.compression.keeps_momentum = self.compression.keeps_residuals = False
-        self._restart()
+        self._reset_references()
 
-    def _restart(self) -> None:
+    def _reset_references(self) -> None:
         """Take the parameters, which are the same on all ranks, for the reference of every pair."""
         needed = self.compression and not self.compression.only_rounds
-        parameters = parameters_in(self._averaged()[0]) if needed else {}
-        self._start = {name: each.detach().to(HOST.name, copy=True) for name, each in parameters.items()}
+        parameters = parameters_in(self._averaged_tensors()[0]) if needed else {}
+        self._start = {name: parameter.detach().to(HOST.name, copy=True) for name, parameter in parameters.items()}
         self._references: dict[int, dict[str, Tensor]] = {}
         """Those of the partners that this rank has met since then. Their tensors are replaced, never changed."""
 
     def settle(self) -> None:
         """Give all ranks the exact mean of their models (a collective call)."""
         super().settle()
-        self._restart()
+        self._reset_references()
 
     @torch.no_grad()
     def average(self) -> None:
@@ -82,7 +82,7 @@ class Gossip(CompressedAveraging):
         partner = matching(self.size, self.steps, self.seed)[self.rank]
         if partner == self.rank:
             return
-        operation = begin(About(f"gossip with rank {partner} after {self.steps} steps", self._own.key), 0, 0, None)
+        operation = begin(About(f"gossip with rank {partner} after {self.steps} steps", self._channel.key), 0, 0, None)
         try:
             self._average_with(partner)
         finally:
@@ -93,22 +93,22 @@ class Gossip(CompressedAveraging):
         partner = matching(self.size, self.steps + 1, self.seed)[self.rank]
         if partner == self.rank:
             return values
-        mine = torch.tensor(values, dtype=torch.float64, device=HOST.name)
-        return (mine + self._exchanged(partner, [mine])[0]).tolist()
+        local_values = torch.tensor(values, dtype=torch.float64, device=HOST.name)
+        return (local_values + self._exchange(partner, [local_values])[0]).tolist()
 
     def _average_with(self, partner: int) -> None:
-        tensors, digest = self._averaged()
+        tensors, digest = self._averaged_tensors()
         references = self._references_with(partner, tensors)
         if self.compression:  # its length depends on DGC's epoch
             digest += self.compression.nbytes({name: tensors[name] for name in references}) << 32
-        mine = torch.tensor([self.steps, digest], device=HOST.name)
-        (theirs,) = self._exchanged(partner, [mine])
-        if not mine.equal(theirs):
-            self._come(f"average with rank {partner}")
+        header = torch.tensor([self.steps, digest], device=HOST.name)
+        (partner_header,) = self._exchange(partner, [header])
+        if not header.equal(partner_header):
+            self._check_ranks_agree(f"average with rank {partner}")
             raise MismatchError(
                 f"rank {partner} has not arrived to average with rank {self.rank} after {self.steps} steps"
             )
-        self._average_exactly(partner, [each for name, each in tensors.items() if name not in references])
+        self._average_uncompressed(partner, [tensor for name, tensor in tensors.items() if name not in references])
         if self.compression:
             self._average_compressed(partner, parameters_in(tensors), references)
 
@@ -116,30 +116,34 @@ class Gossip(CompressedAveraging):
         """Return the reference of each parameter that is to be compressed. A new layer has none yet."""
         parameters = parameters_in(tensors) if self.compression else {}
         if self.compression and self.compression.only_rounds:
-            return {name: each.new_zeros(()) for name, each in parameters.items()}
-        kept = self._references.get(partner, self._start)
+            return {name: parameter.new_zeros(()) for name, parameter in parameters.items()}
+        stored = self._references.get(partner, self._start)
         return {
-            name: kept[name].to(each.device)
-            for name, each in parameters.items()
-            if name in kept and kept[name].shape == each.shape
+            name: stored[name].to(parameter.device)
+            for name, parameter in parameters.items()
+            if name in stored and stored[name].shape == parameter.shape
         }
 
     def _average_compressed(self, partner: int, parameters: dict[str, Tensor], references: dict[str, Tensor]) -> None:
         compression = self.compression
         assert compression is not None
-        updates = {name: difference(parameters[name], each) for name, each in references.items()}
+        updates = {name: difference(parameters[name], reference) for name, reference in references.items()}
         message = compression.encode(updates, sender=self.rank)
-        mine, theirs = ({name: torch.zeros_like(each) for name, each in updates.items()} for _ in range(2))
-        compression.add(message, mine, 0.5)
-        compression.add(self._exchanged(partner, [message])[0], theirs, 0.5)
+        local_half, partner_half = (
+            {name: torch.zeros_like(update) for name, update in updates.items()} for _ in range(2)
+        )
+        compression.add(message, local_half, 0.5)
+        compression.add(self._exchange(partner, [message])[0], partner_half, 0.5)
         compression.sent_bytes += len(message)
         compression.dense_bytes += sum(parameters[name].nbytes for name in updates)
         for name in updates:
-            parameters[name].add_(theirs[name] - mine[name])
+            parameters[name].add_(partner_half[name] - local_half[name])
         if not compression.only_rounds:
-            moved = {name: each + (mine[name] + theirs[name]) for name, each in references.items()}
+            new_references = {
+                name: reference + (local_half[name] + partner_half[name]) for name, reference in references.items()
+            }
             self._references[partner] = {
-                name: each.to(HOST.name, copy=True) for name, each in (parameters | moved).items()
+                name: tensor.to(HOST.name, copy=True) for name, tensor in (parameters | new_references).items()
             }
 
     def own_state_dict(self) -> dict[str, Any]:
@@ -149,23 +153,30 @@ class Gossip(CompressedAveraging):
 
     def shared_state_dict(self) -> dict[str, Any]:
         """Return a state for any number of ranks, which start from the model of `consensus()` and call `settle()`."""
-        own = self.own_state_dict()
-        return {name: each for name, each in self.state_dict().items() if name not in own}
+        local_state = self.own_state_dict()
+        return {name: value for name, value in self.state_dict().items() if name not in local_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a `state_dict()`. Raise ValueError if it has a newer format or another compression."""
         super().load_state_dict(state)
         self._start, self._references = dict(state.get("start", {})), dict(state.get("references", {}))
 
-    def _average_exactly(self, partner: int, tensors: list[Tensor]) -> None:
-        alike: dict[torch.dtype, list[Tensor]] = {}
-        for each in tensors:
-            alike.setdefault(each.dtype, []).append(each)
-        own = [torch.cat([each.flatten().to(group[0].device) for each in group]).cpu() for group in alike.values()]
-        for members, one, other in zip(alike.values(), own, self._exchanged(partner, own), strict=True):
-            pieces = torch.split(_mean(one, other).to(members[0].device), [each.numel() for each in members])
-            for each, piece in zip(members, pieces, strict=True):
-                each.copy_(piece.view(each.shape))
+    def _average_uncompressed(self, partner: int, tensors: list[Tensor]) -> None:
+        by_dtype: dict[torch.dtype, list[Tensor]] = {}
+        for tensor in tensors:
+            by_dtype.setdefault(tensor.dtype, []).append(tensor)
+        vectors = [
+            torch.cat([tensor.flatten().to(group[0].device) for tensor in group]).cpu() for group in by_dtype.values()
+        ]
+        for tensors_of_dtype, local_vector, partner_vector in zip(
+            by_dtype.values(), vectors, self._exchange(partner, vectors), strict=True
+        ):
+            pieces = torch.split(
+                _pair_mean(local_vector, partner_vector).to(tensors_of_dtype[0].device),
+                [tensor.numel() for tensor in tensors_of_dtype],
+            )
+            for tensor, piece in zip(tensors_of_dtype, pieces, strict=True):
+                tensor.copy_(piece.view(tensor.shape))
 
     def _wait(self, awaited: Awaited) -> None:
         """Wait for the other ranks, and meanwhile tell whoever wants to gossip that this one is there."""
@@ -173,27 +184,27 @@ class Gossip(CompressedAveraging):
 
         status = MPI.Status()
 
-        def tell() -> bool:
-            asked = self._own.wire.Iprobe(MPI.ANY_SOURCE, self._tag, status)
-            if asked:
-                self._exchanged(status.source, [torch.tensor([-1, -1], device=HOST.name)])
-            return asked
+        def answer_gossip() -> bool:
+            has_request = self._channel.wire.Iprobe(MPI.ANY_SOURCE, self._tag, status)
+            if has_request:
+                self._exchange(status.source, [torch.tensor([-1, -1], device=HOST.name)])
+            return has_request
 
-        until(awaited.Test, tell)
+        poll_until(awaited.Test, answer_gossip)
 
-    def _exchanged(self, partner: int, mine: list[Tensor]) -> list[Tensor]:
+    def _exchange(self, partner: int, outgoing: list[Tensor]) -> list[Tensor]:
         """Send mine, and give theirs of the same kinds; asleep until they are there."""
-        requests, wire, theirs = [], self._own.wire, [torch.empty_like(each) for each in mine]
-        for own, other in zip(mine, theirs, strict=True):
-            for sent, received in zip(_bytes(own), _bytes(other), strict=True):
+        requests, wire, incoming = [], self._channel.wire, [torch.empty_like(tensor) for tensor in outgoing]
+        for source, target in zip(outgoing, incoming, strict=True):
+            for sent, received in zip(_byte_chunks(source), _byte_chunks(target), strict=True):
                 requests.append(wire.Irecv(received, partner, self._tag))
                 requests.append(wire.Isend(sent, partner, self._tag))
-        suspicious = time.monotonic() + PATIENT_S
+        suspect_after = time.monotonic() + SUSPECT_AFTER_S
 
-        def look() -> bool:
+        def check_partner() -> bool:
             # What it has sent ahead of its end may still be on its way.
-            self._own.check_errors()
-            if time.monotonic() > suspicious and self._own.has_ended(partner):
+            self._channel.check_errors()
+            if time.monotonic() > suspect_after and self._channel.has_ended(partner):
                 raise RankEndedError(
                     f"rank {partner} has ended its program, and will not average with rank {self.rank} after "
                     f"{self.steps} steps: all ranks must take the same number"
@@ -202,20 +213,20 @@ class Gossip(CompressedAveraging):
 
         try:
             for request in requests:
-                until(request.Test, look)
+                poll_until(request.Test, check_partner)
         except BaseException as error:
-            self._own.interrupt(error, requests)  # MPI may still write to what they hold
+            self._channel.interrupt(error, requests)  # MPI may still write to what they hold
             raise
-        return theirs
+        return incoming
 
 
-def _bytes(tensor: Tensor) -> list[np.ndarray[tuple[int, ...], np.dtype[np.uint8]]]:
+def _byte_chunks(tensor: Tensor) -> list[np.ndarray[tuple[int, ...], np.dtype[np.uint8]]]:
     """Its memory, in pieces of one message each."""
-    whole = tensor.view(torch.uint8).numpy()  # NumPy has no bfloat16
-    return [whole[start : start + MESSAGE_BYTES] for start in range(0, len(whole), MESSAGE_BYTES)]
+    data = tensor.view(torch.uint8).numpy()  # NumPy has no bfloat16
+    return [data[start : start + MAX_MESSAGE_BYTES] for start in range(0, len(data), MAX_MESSAGE_BYTES)]
 
 
-def _mean(one: Tensor, other: Tensor) -> Tensor:
+def _pair_mean(one: Tensor, other: Tensor) -> Tensor:
     """Both partners get the same bits, as adding commutes; 16 bits are added in 32, where no sum overflows."""
     if one.itemsize == 2:
         return (one.float() + other.float()).div_(2)

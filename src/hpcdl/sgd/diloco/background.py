@@ -49,15 +49,15 @@ def background_of(comm: MPI.Intracomm | None) -> Background:
     """Return the one background of a communicator. The first call is collective."""
     channel(comm)  # which refuses what is no intracommunicator
     comm = MPI.COMM_WORLD if comm is None else comm
-    found = comm.Get_attr(_KEYVAL)
-    if not isinstance(found, Background):
-        comm.Set_attr(_KEYVAL, found := Background(comm))
-    return found
+    background = comm.Get_attr(_KEYVAL)
+    if not isinstance(background, Background):
+        comm.Set_attr(_KEYVAL, background := Background(comm))
+    return background
 
 
-def _freed(comm: MPI.Comm, keyval: int, background: Background) -> None:
+def _on_comm_freed(comm: MPI.Comm, keyval: int, background: Background) -> None:
     if comm != MPI.COMM_WORLD and comm != MPI.COMM_SELF:  # these end with MPI, where nothing may be collective
         background.close()
 
 
-_KEYVAL = MPI.Comm.Create_keyval(delete_fn=_freed)
+_KEYVAL = MPI.Comm.Create_keyval(delete_fn=_on_comm_freed)

@@ -21,18 +21,18 @@ class Fragments:
         A short vector stays with the tensor before it, such as a bias with its weight. Buffers join the last run, and
         count for nothing, as the large ones are constant.
         """
-        new = {name: each for name, each in tensors.items() if name not in self.numbers}
-        parameters = {name: each for name, each in new.items() if isinstance(each, nn.Parameter)}
-        total, before, number = sum(each.numel() for each in parameters.values()), 0, 0
-        for name, each in new.items():
-            if name in parameters and each.numel():
-                if each.ndim > 1 or 8 * self.count * each.numel() > total:
-                    number = (2 * before + each.numel()) * self.count // (2 * total)
-                before += each.numel()
-            self.numbers[name] = number
+        unassigned = {name: tensor for name, tensor in tensors.items() if name not in self.numbers}
+        parameters = {name: tensor for name, tensor in unassigned.items() if isinstance(tensor, nn.Parameter)}
+        total, assigned, fragment = sum(parameter.numel() for parameter in parameters.values()), 0, 0
+        for name, tensor in unassigned.items():
+            if name in parameters and tensor.numel():
+                if tensor.ndim > 1 or 8 * self.count * tensor.numel() > total:
+                    fragment = (2 * assigned + tensor.numel()) * self.count // (2 * total)
+                assigned += tensor.numel()
+            self.numbers[name] = fragment
 
     def due(self, step: int) -> int | None:
         """Return the fragment to send after a step, counted from 1. They are spread evenly over the interval."""
-        place = (step - 1) % self.every + 1
-        number = -(-place * self.count // self.every)
-        return number - 1 if number * self.every // self.count == place else None
+        step_in_interval = (step - 1) % self.every + 1
+        fragment = -(-step_in_interval * self.count // self.every)
+        return fragment - 1 if fragment * self.every // self.count == step_in_interval else None

@@ -21,7 +21,7 @@ from hpcdl.compress.updates import UpdateCompression
 from hpcdl.sgd.averaging.base import Averaging, tensors_of
 from hpcdl.sgd.diloco import defaults
 from hpcdl.sgd.diloco.fragments import Fragments
-from hpcdl.sgd.diloco.outer import OuterOptimizer, host_copy, wide
+from hpcdl.sgd.diloco.outer import OuterOptimizer, host_copy, outer_dtype
 from hpcdl.sgd.models import check_shards, whole_tensors_of
 from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.objects import check_consistent
@@ -84,16 +84,16 @@ class DiLoCo(Averaging):
 
         self._background = background_of(comm)
         self._background.drain()
-        aside = self._background.comm
-        with raise_on_all_ranks(aside, ValueError):
-            _check(every, fragments, delay, outer_lr, outer_momentum, mixing)
+        background_comm = self._background.comm
+        with raise_on_all_ranks(background_comm, ValueError):
+            _check_options(every, fragments, delay, outer_lr, outer_momentum, mixing)
             self.compression = UpdateCompression.of(compress, wire_dtype)
         self.fragments, self.delay = defaults.fragments_and_delay(every, fragments, delay)
         self.outer_lr, self.outer_momentum, self.mixing = outer_lr, outer_momentum, mixing
         self._fragments = Fragments(self.fragments, every)
-        self._outer = OuterOptimizer(aside, outer_lr, outer_momentum, self.compression)
+        self._outer = OuterOptimizer(background_comm, outer_lr, outer_momentum, self.compression)
         self._exchanges: deque[Exchange] = deque()
-        self._known: dict[str, tuple[nn.Parameter | None, torch.Size, torch.dtype]] = {}
+        self._fingerprints: dict[str, tuple[nn.Parameter | None, torch.Size, torch.dtype]] = {}
         """The tensors for which the outer state is kept. A buffer may be replaced, a parameter may not."""
         self._consensus: tuple[list[int], dict[str, Tensor]] | None = None
         """The checksums of this rank's tensors, and their consensus; kept until the next step."""
@@ -102,16 +102,18 @@ class DiLoCo(Averaging):
         settings |= {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
         settings["compression"] = self.compression.settings() if self.compression else None
         # The ranks compare their calls where the thread does, so that one that settles meets one that sends.
-        super().__init__(model, aside, every=every, algorithm=algorithm, **settings)
+        super().__init__(model, background_comm, every=every, algorithm=algorithm, **settings)
         self.comm = comm
-        hpcdl.allreduce(np.zeros(1), aside, algorithm=algorithm)  # which refuses one that cannot serve these ranks
+        hpcdl.allreduce(
+            np.zeros(1), background_comm, algorithm=algorithm
+        )  # which refuses one that cannot serve these ranks
         with _outside_autograd():
-            self._outer.values = {name: host_copy(each) for name, each in self._track().items()}
+            self._outer.values = {name: host_copy(tensor) for name, tensor in self._track_tensors().items()}
 
-    def _share_start(self) -> None:
+    def _broadcast_initial_model(self) -> None:
         """Send the model only if the ranks' differ."""
         if check_consistent(self.model, self.comm):
-            super()._share_start()
+            super()._broadcast_initial_model()
 
     @property
     def outer_parameters(self) -> dict[str, Tensor]:
@@ -134,25 +136,25 @@ class DiLoCo(Averaging):
         self.steps += 1
         self._consensus = None
         has_merged = self._merge_due()
-        if (number := self._fragments.due(self.steps)) is not None:
+        if (fragment := self._fragments.due(self.steps)) is not None:
             with _outside_autograd():
-                self._send(number)
+                self._send_fragment(fragment)
         return self._merge_due() or has_merged
 
-    def _send(self, number: int) -> None:
+    def _send_fragment(self, fragment: int) -> None:
         self._drop_replaced()
-        tensors, digest = self._track(), self._averaged()[1]
-        members = {name: each for name, each in tensors.items() if self._fragments.numbers[name] == number}
+        tensors, digest = self._track_tensors(), self._averaged_tensors()[1]
+        members = {name: tensor for name, tensor in tensors.items() if self._fragments.numbers[name] == fragment}
         trained = {
-            name: each.dtype
-            for name, each in members.items()
-            if isinstance(each, nn.Parameter) and each.requires_grad and name in self._outer.values
+            name: tensor.dtype
+            for name, tensor in members.items()
+            if isinstance(tensor, nn.Parameter) and tensor.requires_grad and name in self._outer.values
         }
-        call = f"{type(self).__name__}: fragment {number} after {self.steps} steps, with {len(trained)} trained of "
+        call = f"{type(self).__name__}: fragment {fragment} after {self.steps} steps, with {len(trained)} trained of "
         call += f"{len(tensors)} tensors (names, types and shapes: {digest:08x})"
-        exchange = Exchange(self.steps, {name: host_copy(each) for name, each in members.items()})
-        earlier = self._exchanges[-1].future if self._exchanges else None
-        task = partial(self._exchange, call, exchange.sent, trained, earlier)
+        exchange = Exchange(self.steps, {name: host_copy(tensor) for name, tensor in members.items()})
+        previous = self._exchanges[-1].future if self._exchanges else None
+        task = partial(self._run_exchange, call, exchange.sent, trained, previous)
         if self.delay:
             exchange.future = self._background.submit(task)
         else:
@@ -160,22 +162,22 @@ class DiLoCo(Averaging):
             task()
         self._exchanges.append(exchange)
 
-    def _exchange(
-        self, call: str, sent: dict[str, Tensor], trained: dict[str, torch.dtype], earlier: Future[None] | None
+    def _run_exchange(
+        self, call: str, sent: dict[str, Tensor], trained: dict[str, torch.dtype], previous: Future[None] | None
     ) -> None:
         """Update a fragment's outer state, which nobody else touches meanwhile. Remove from `sent` what is constant."""
         from hpcdl.comm.agreement import agree
         from hpcdl.runtime.plan import finish
 
-        if earlier is not None:
-            earlier.result()  # after an error the other ranks may not come
-        finish(agree(self._own, call))
+        if previous is not None:
+            previous.result()  # after an error the other ranks may not come
+        finish(agree(self._channel, call))
         parameters = {name: sent[name] for name in trained}
         self._outer.step(parameters, trained, self.algorithm)
         if self.mixing is None:  # were it taken out of the model, the rank would learn it again and send it twice
-            self._outer.return_unsent(parameters)
-        others = {name: each for name, each in sent.items() if name not in trained}
-        for name in others.keys() - self._outer.average(others, self.algorithm):
+            self._outer.take_back_residuals(parameters)
+        untrained = {name: tensor for name, tensor in sent.items() if name not in trained}
+        for name in untrained.keys() - self._outer.average(untrained, self.algorithm):
             del sent[name]
 
     def _merge_due(self) -> bool:
@@ -191,14 +193,14 @@ class DiLoCo(Averaging):
         for name, sent in exchange.sent.items():
             tensor = tensors[name]
             with torch.inference_mode(tensor.is_inference()), torch.no_grad():
-                own, shared = tensor.detach().to(sent.dtype), self._outer.values[name].to(tensor.device)
+                value, outer_value = tensor.detach().to(sent.dtype), self._outer.values[name].to(tensor.device)
                 if not isinstance(tensor, nn.Parameter):
-                    own = _merged_buffer(own, sent.to(tensor.device), shared)
+                    value = _merged_buffer(value, sent.to(tensor.device), outer_value)
                 elif self.mixing is None:
-                    own.sub_(sent.to(tensor.device)).add_(shared)
+                    value.sub_(sent.to(tensor.device)).add_(outer_value)
                 else:
-                    own.lerp_(shared, 1 - self.mixing)
-                tensor.detach().copy_(own)
+                    value.lerp_(outer_value, 1 - self.mixing)
+                tensor.detach().copy_(value)
 
     def _wait_for(self, exchange: Exchange) -> None:
         if exchange.future is not None:
@@ -213,50 +215,50 @@ class DiLoCo(Averaging):
 
     # ---- a model that changes ----------------------------------------------------------------------------------------
 
-    def _track(self) -> dict[str, Tensor]:
+    def _track_tensors(self) -> dict[str, Tensor]:
         """Return the tensors that are averaged, after giving each new one a fragment."""
-        tensors = self._averaged()[0]
-        self._known = {name: _identity(each) for name, each in tensors.items()}
+        tensors = self._averaged_tensors()[0]
+        self._fingerprints = {name: _fingerprint(tensor) for name, tensor in tensors.items()}
         whole = whole_tensors_of(self.model)  # all shards of a tensor must be due after the same step
         self._fragments.assign({name: whole[name] for name in tensors})
         return tensors
 
     def _drop_replaced(self) -> None:
         """Forget the outer state of the tensors that are gone, or have another in their place."""
-        now = {name: _identity(each) for name, each in tensors_of(self.model).items()}
-        for name, known in list(self._known.items()):
-            if name not in now or now[name][0] is not known[0] or now[name][1:] != known[1:]:
+        current = {name: _fingerprint(tensor) for name, tensor in tensors_of(self.model).items()}
+        for name, known in list(self._fingerprints.items()):
+            if name not in current or current[name][0] is not known[0] or current[name][1:] != known[1:]:
                 self.wait()
                 self._outer.reset(name)
-                del self._known[name]
-                for kept in (self._outer.values, *(each.sent for each in self._exchanges)):
-                    kept.pop(name, None)
+                del self._fingerprints[name]
+                for table in (self._outer.values, *(exchange.sent for exchange in self._exchanges)):
+                    table.pop(name, None)
 
     # ---- the consensus -----------------------------------------------------------------------------------------------
 
-    def _come(self, what: str) -> dict[str, Tensor]:
+    def _check_ranks_agree(self, action: str) -> dict[str, Tensor]:
         self.wait()
         self._drop_replaced()
-        return super()._come(what)
+        return super()._check_ranks_agree(action)
 
-    def _meet(self, tensors: dict[str, Tensor]) -> None:
+    def _apply_consensus(self, tensors: dict[str, Tensor]) -> None:
         """Have the model be the ranks' mean, with the exchanges under way merged and all that is unsent."""
         # An evaluation, a checkpoint and the end of a run often follow one step, and the mean is the whole model.
-        checksums = read([checksum(each) for each in tensors.values()])
+        checksums = read([checksum(tensor) for tensor in tensors.values()])
         is_stale = self._consensus is None or self._consensus[0] != checksums or [*self._consensus[1]] != [*tensors]
         if hpcdl.allreduce(np.array([is_stale]), self.comm)[0]:
             for exchange in () if self._is_in_consensus else self._exchanges:
                 self._merge(exchange, tensors)
-            for name, each in () if self._is_in_consensus else tensors.items():
-                if (unsent := self._outer.unsent(name)) is not None:
-                    each.detach().sub_(unsent.to(each.device))
-            super()._meet(tensors)
-            self._consensus = checksums, {name: host_copy(each) for name, each in tensors.items()}
+            for name, tensor in () if self._is_in_consensus else tensors.items():
+                if (residual := self._outer.residual(name)) is not None:
+                    tensor.detach().sub_(residual.to(tensor.device))
+            super()._apply_consensus(tensors)
+            self._consensus = checksums, {name: host_copy(tensor) for name, tensor in tensors.items()}
             return
         assert self._consensus is not None
-        for name, each in tensors.items():
-            with torch.inference_mode(each.is_inference()):
-                each.detach().copy_(self._consensus[1][name])
+        for name, tensor in tensors.items():
+            with torch.inference_mode(tensor.is_inference()):
+                tensor.detach().copy_(self._consensus[1][name])
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
@@ -275,9 +277,9 @@ class DiLoCo(Averaging):
     def settle(self) -> None:
         """Permanently replace the model by the consensus (a collective call). No exchange or residual remains."""
         super().settle()
-        self._start_alike()
+        self._clear_pending()
 
-    def _start_alike(self) -> None:
+    def _clear_pending(self) -> None:
         self._exchanges.clear()
         self._consensus = None
         if self.compression:
@@ -297,9 +299,9 @@ class DiLoCo(Averaging):
         state = super().state_dict() | {"every": self.every, "fragments": self.fragments}
         state |= {"numbers": dict(self._fragments.numbers), "velocities": _copies(outer.velocities)}
         state["outer"] = _copies(dict(sorted(outer.values.items())))
-        state["parameters"] = [name for name in state["outer"] if self._known[name][0] is not None]
+        state["parameters"] = [name for name in state["outer"] if self._fingerprints[name][0] is not None]
         if not self._is_in_consensus:
-            exchanges = [{"step": each.step, "sent": _copies(each.sent)} for each in self._exchanges]
+            exchanges = [{"step": exchange.step, "sent": _copies(exchange.sent)} for exchange in self._exchanges]
             compression = self.compression.state_dict() if self.compression else None
             state["own"] = {"exchanges": exchanges, "compression": compression}
         return state
@@ -307,26 +309,34 @@ class DiLoCo(Averaging):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a `state_dict()`. Raise ValueError if it has a newer format, another model or other fragments."""
         version_of(state, "the state of DiLoCo")
-        tensors, own = tensors_of(self.model), state.get("own")
+        tensors, local_state = tensors_of(self.model), state.get("own")
         self._check_state(state, tensors)
         self.wait()
-        self._start_alike()
+        self._clear_pending()
         super().load_state_dict(state)
-        shapes = {name: each.shape for name, each in tensors.items()}
-        fits = {name for name, each in state["outer"].items() if shapes.get(name) == each.shape}
+        shapes = {name: tensor.shape for name, tensor in tensors.items()}
+        matching_names = {name for name, tensor in state["outer"].items() if shapes.get(name) == tensor.shape}
 
-        def loaded(saved: Mapping[str, Tensor]) -> dict[str, Tensor]:
-            return {name: host_copy(each).to(wide(tensors[name].dtype)) for name, each in saved.items() if name in fits}
+        def to_outer(saved: Mapping[str, Tensor]) -> dict[str, Tensor]:
+            return {
+                name: host_copy(tensor).to(outer_dtype(tensors[name].dtype))
+                for name, tensor in saved.items()
+                if name in matching_names
+            }
 
         with _outside_autograd():
             self._fragments.numbers = dict(state["numbers"])
-            self._names.update(state["numbers"])
-            self._known = {name: _identity(each) for name, each in tensors.items() if name in fits}
-            self._outer.values, self._outer.velocities = loaded(state["outer"]), loaded(state["velocities"])
-            if own:
-                self._exchanges.extend(Exchange(each["step"], loaded(each["sent"])) for each in own["exchanges"])
-            if own and self.compression and own["compression"]:
-                self.compression.load_state_dict(own["compression"])
+            self._averaged_names.update(state["numbers"])
+            self._fingerprints = {
+                name: _fingerprint(tensor) for name, tensor in tensors.items() if name in matching_names
+            }
+            self._outer.values, self._outer.velocities = to_outer(state["outer"]), to_outer(state["velocities"])
+            if local_state:
+                self._exchanges.extend(
+                    Exchange(exchange["step"], to_outer(exchange["sent"])) for exchange in local_state["exchanges"]
+                )
+            if local_state and self.compression and local_state["compression"]:
+                self.compression.load_state_dict(local_state["compression"])
 
     def _check_state(self, state: dict[str, Any], tensors: Mapping[str, Tensor]) -> None:
         if "outer" not in state:
@@ -343,7 +353,7 @@ class DiLoCo(Averaging):
             raise ValueError("the state holds updates that compression has not sent yet: pass the same compress")
 
 
-def _check(every: Any, fragments: Any, delay: Any, outer_lr: Any, outer_momentum: Any, mixing: Any) -> None:
+def _check_options(every: Any, fragments: Any, delay: Any, outer_lr: Any, outer_momentum: Any, mixing: Any) -> None:
     if type(every) is not int or every < 1:
         raise ValueError(f"every must be a positive number of steps, got {every!r}")
     for name, value, least in (("fragments", fragments, 1), ("delay", delay, 0)):
@@ -356,21 +366,21 @@ def _check(every: Any, fragments: Any, delay: Any, outer_lr: Any, outer_momentum
             raise ValueError(f"{name} must be at least 0 and below 1, got {value!r}")
 
 
-def _merged_buffer(own: Tensor, sent: Tensor, shared: Tensor) -> Tensor:
+def _merged_buffer(current: Tensor, sent: Tensor, mean: Tensor) -> Tensor:
     """Return the mean plus what has changed since it was sent; the mean alone where a variance would turn negative."""
-    moved = own - sent + shared
-    is_mean = own == sent  # also for an infinity
-    if not own.is_complex():
-        is_mean |= (moved < 0) & (own >= 0) & (shared >= 0)
-    return torch.where(is_mean, shared, moved)
+    moved = current - sent + mean
+    takes_mean = current == sent  # also for an infinity
+    if not current.is_complex():
+        takes_mean |= (moved < 0) & (current >= 0) & (mean >= 0)
+    return torch.where(takes_mean, mean, moved)
 
 
-def _identity(tensor: Tensor) -> tuple[nn.Parameter | None, torch.Size, torch.dtype]:
-    return tensor if isinstance(tensor, nn.Parameter) else None, tensor.shape, wide(tensor.dtype)
+def _fingerprint(tensor: Tensor) -> tuple[nn.Parameter | None, torch.Size, torch.dtype]:
+    return tensor if isinstance(tensor, nn.Parameter) else None, tensor.shape, outer_dtype(tensor.dtype)
 
 
 def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    return {name: each.clone() for name, each in tensors.items()}
+    return {name: tensor.clone() for name, tensor in tensors.items()}
 
 
 @contextmanager

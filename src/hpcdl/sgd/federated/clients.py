@@ -14,7 +14,7 @@ from hpcdl.data import part
 
 Numbers: TypeAlias = NDArray[np.int64]
 
-SKEWS = {"sizes": 1.0, "labels": 0.3, "sorted": 2.0}
+DEFAULT_SKEWS = {"sizes": 1.0, "labels": 0.3, "sorted": 2.0}
 """With what each is taken if nothing is said."""
 DEAL, ASK, DROP = 1, 2, 3
 """What a stream of random numbers is for."""
@@ -25,10 +25,12 @@ def parse_skew(text: str) -> tuple[str, float]:
     kind, _, number = text.partition(":")
     if kind == "none" and not number:
         return kind, 0.0
-    if kind not in SKEWS:
-        raise ValueError(f"skew {text!r} must be one of none, {', '.join(f'{name}[:NUMBER]' for name in SKEWS)}")
+    if kind not in DEFAULT_SKEWS:
+        raise ValueError(
+            f"skew {text!r} must be one of none, {', '.join(f'{name}[:NUMBER]' for name in DEFAULT_SKEWS)}"
+        )
     try:
-        value = float(number) if number else SKEWS[kind]
+        value = float(number) if number else DEFAULT_SKEWS[kind]
     except ValueError:
         raise ValueError(f"skew {text!r}: {number} is not a number") from None
     if not 0 < value < float("inf") or (kind == "sorted" and value != int(value)):
@@ -50,32 +52,36 @@ def deal(labels: Sequence[int] | Numbers, clients: int, *, skew: str = "none", s
       (McMahan et al., section 3).
     """
     kind, value = parse_skew(skew)
-    known = np.asarray(labels, dtype=np.int64)
-    n = len(known)
+    label_array = np.asarray(labels, dtype=np.int64)
+    n = len(label_array)
     if not 1 <= clients <= n:
         raise ValueError(f"clients must be from 1 to the number of samples ({n}), got {clients}")
-    random = np.random.default_rng([seed, DEAL])
-    order = random.permutation(n)
+    generator = np.random.default_rng([seed, DEAL])
+    order = generator.permutation(n)
     if kind == "none":
         return [order[part(n, client, clients)] for client in range(clients)]
     if kind == "sizes":
-        shares = random.dirichlet(np.full(clients, value))
-        return _cut(order, 1 + _whole(shares, n - clients))
+        shares = generator.dirichlet(np.full(clients, value))
+        return _split_by_lengths(order, 1 + _apportion(shares, n - clients))
     if kind == "labels":
-        dealt: list[list[Numbers]] = [[] for _ in range(clients)]
-        for label in np.unique(known):
-            alike = order[known[order] == label]
-            pieces = _cut(alike, _whole(random.dirichlet(np.full(clients, value)), len(alike)))
-            for client, piece in zip(dealt, pieces, strict=True):
+        pieces_by_client: list[list[Numbers]] = [[] for _ in range(clients)]
+        for label in np.unique(label_array):
+            label_samples = order[label_array[order] == label]
+            pieces = _split_by_lengths(
+                label_samples, _apportion(generator.dirichlet(np.full(clients, value)), len(label_samples))
+            )
+            for client, piece in zip(pieces_by_client, pieces, strict=True):
                 client.append(piece)
-        return [np.concatenate(pieces) for pieces in dealt]
-    each = int(value)
-    if clients * each > n:
-        raise ValueError(f"skew {skew}: {n} samples are too few for {clients} clients with {each} pieces each")
-    in_order = order[np.argsort(known[order], kind="stable")]
-    pieces = [in_order[part(n, piece, clients * each)] for piece in range(clients * each)]
-    drawn = random.permutation(clients * each).reshape(clients, each)
-    return [np.concatenate([pieces[piece] for piece in mine]) for mine in drawn]
+        return [np.concatenate(pieces) for pieces in pieces_by_client]
+    shards_per_client = int(value)
+    if clients * shards_per_client > n:
+        raise ValueError(
+            f"skew {skew}: {n} samples are too few for {clients} clients with {shards_per_client} pieces each"
+        )
+    by_label = order[np.argsort(label_array[order], kind="stable")]
+    pieces = [by_label[part(n, piece, clients * shards_per_client)] for piece in range(clients * shards_per_client)]
+    assignment = generator.permutation(clients * shards_per_client).reshape(clients, shards_per_client)
+    return [np.concatenate([pieces[piece] for piece in shard_ids]) for shard_ids in assignment]
 
 
 def asked(clients: int, fraction: float, number: int, seed: int = 0) -> list[int]:
@@ -86,42 +92,42 @@ def asked(clients: int, fraction: float, number: int, seed: int = 0) -> list[int
 
 def dropped(chosen: Sequence[int], drop_out: float, number: int, seed: int = 0) -> list[int]:
     """Return the sampled clients that drop out of this round, each with the probability `drop_out`."""
-    luck = np.random.default_rng([seed, DROP, number]).random(len(chosen))
-    return [client for client, drawn in zip(chosen, luck, strict=True) if drawn < drop_out]
+    draws = np.random.default_rng([seed, DROP, number]).random(len(chosen))
+    return [client for client, draw in zip(chosen, draws, strict=True) if draw < drop_out]
 
 
-def batches(length: int, size: int | None, *, drop_last: bool = False) -> list[slice]:
+def batches(length: int, batch_size: int | None, *, drop_last: bool = False) -> list[slice]:
     """A client's samples in batches of this size, or all at once.
 
     One that would be alone in the last batch goes with the one before it: batch normalisation cannot learn from one.
     `drop_last` leaves out a short last batch, unless it is the only one.
     """
-    size = size or max(1, length)
-    if drop_last and length > size:
-        length -= length % size
-    starts = range(0, length - (1 < size < length), size)
+    batch_size = batch_size or max(1, length)
+    if drop_last and length > batch_size:
+        length -= length % batch_size
+    starts = range(0, length - (1 < batch_size < length), batch_size)
     return [slice(*ends) for ends in pairwise([*starts, length])]
 
 
-def play(sizes: dict[int, int], ranks: int) -> list[list[int]]:
+def assign_clients(sizes: dict[int, int], ranks: int) -> list[list[int]]:
     """Which rank plays which clients, so that they have about as much to do: the largest first, to whom has least."""
-    played: list[list[int]] = [[] for _ in range(ranks)]
+    assigned: list[list[int]] = [[] for _ in range(ranks)]
     load = [0] * ranks
     for client in sorted(sizes, key=lambda client: (-sizes[client], client)):
         rank = load.index(min(load))
-        played[rank].append(client)
+        assigned[rank].append(client)
         load[rank] += sizes[client]
-    return played
+    return assigned
 
 
-def _whole(shares: NDArray[np.float64], n: int) -> Numbers:
+def _apportion(shares: NDArray[np.float64], n: int) -> Numbers:
     """Whole numbers in these proportions, n in all."""
     ends = np.rint(np.cumsum(shares) * n).astype(np.int64)
     ends[-1] = n
     return np.diff(ends, prepend=0)
 
 
-def _cut(order: Numbers, lengths: Numbers) -> list[Numbers]:
+def _split_by_lengths(order: Numbers, lengths: Numbers) -> list[Numbers]:
     return np.split(order, np.cumsum(lengths)[:-1])
 
 

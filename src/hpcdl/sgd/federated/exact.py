@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.errors import FaultyRankError, HpcdlError
 from hpcdl.sgd.averaging.base import tensors_of
-from hpcdl.sgd.federated.clients import Numbers, play
+from hpcdl.sgd.federated.clients import Numbers, assign_clients
 from hpcdl.sgd.federated.rounds import FederatedAveraging, Work, change_of
 from hpcdl.sgd.models import whole_tensors_of
 from hpcdl.torch.checksums import checksum, read
@@ -68,121 +68,140 @@ class ExactFederatedAveraging(FederatedAveraging):
         self.outcomes: dict[int, tuple[float, ...]] = {}
         """The result of `train` for each client of the last round, on all ranks."""
 
-    def _add_up(self, work: Work, changes: dict[str, Tensor]) -> tuple[float, float]:
+    def _train_and_sum(self, work: Work, changes: dict[str, Tensor]) -> tuple[float, float]:
         """Deal out the clients that no member has trained, until the members' sums are complete."""
         among, sums = self._among or Everybody(self._ranks, self.algorithm), BinnedSums(changes)
-        clients, owners = [*work.sizes], dict[int, int]()
-        audited = [clients[at] for at in audited_parts(self.audit, len(clients), self.seed, work.number)]
-        mine, hashes = dict[int, tuple[float, ...]](), dict[int, list[int]]()
+        clients, owners = [*work.client_sizes], dict[int, int]()
+        audited = [clients[index] for index in audited_parts(self.audit, len(clients), self.seed, work.number)]
+        local_outcomes, checksums = dict[int, tuple[float, ...]](), dict[int, list[int]]()
         if self.uploads:
             self.uploads.begin(clients)
         while True:
             members = among.members
-            played = play({each: work.sizes[each] for each in clients if owners.get(each) not in members}, len(members))
+            assigned = assign_clients(
+                {total: work.client_sizes[total] for total in clients if owners.get(total) not in members}, len(members)
+            )
             if self.uploads and not self._among:  # a client stays with its residual
-                played = self.uploads.played
-            owners |= {client: member for member, some in zip(members, played, strict=True) for client in some}
-            with self._together(), self.around(dealt := played[members.index(among.rank)]):
-                for client in dealt:
-                    with self._client(work, client):
-                        mine[client] = work.train(client)
+                assigned = self.uploads.clients_by_rank
+            owners |= {
+                client: member
+                for member, member_clients in zip(members, assigned, strict=True)
+                for client in member_clients
+            }
+            with self._shared_errors(), self.around(local_clients := assigned[members.index(among.rank)]):
+                for client in local_clients:
+                    with self._lend_model(work, client):
+                        local_outcomes[client] = work.train(client)
                         if client in audited:
-                            hashes[client] = self._hashes(changes)
-                        self._add(work, client, mine[client][1], changes, sums)
+                            checksums[client] = self._checksums(changes)
+                        self._add_change(work, client, local_outcomes[client][1], changes, sums)
                 self._done_at = perf_counter()
             if (
-                all(self._is_confirmed(work, among, each, owners[each], hashes.get(each), changes) for each in audited)
+                all(
+                    self._audit_passes(work, among, client, owners[client], checksums.get(client), changes)
+                    for client in audited
+                )
                 and self._share_residuals(among, owners)
-                and (told := try_gather(among, (mine, sums.tops))) is not None
+                and (gathered := try_gather(among, (local_outcomes, sums.tops))) is not None
             ):
-                for _, tops in told:
+                for _, tops in gathered:
                     sums.align(tops)
                 if among.reduce(sums.words, "sum"):
                     break
-        for name, each in changes.items():
-            sums.total(name, each)
-        self.outcomes = dict(sorted(pair for outcomes, _ in told for pair in outcomes.items()))
-        return sum(each[0] for each in self.outcomes.values()), sum(each[1] for each in self.outcomes.values())
+        for name, audited_client in changes.items():
+            sums.total(name, audited_client)
+        self.outcomes = dict(sorted(pair for outcomes, _ in gathered for pair in outcomes.items()))
+        return sum(outcome[0] for outcome in self.outcomes.values()), sum(
+            outcome[1] for outcome in self.outcomes.values()
+        )
 
-    def _together(self) -> AbstractContextManager[None]:
+    def _shared_errors(self) -> AbstractContextManager[None]:
         return nullcontext() if self._among else raise_on_all_ranks(self._wire, HpcdlError)
 
-    def _named(self, work: Work, client: int) -> AbstractContextManager[None]:
-        return nullcontext() if self._among else super()._named(work, client)
+    def _error_context(self, work: Work, client: int) -> AbstractContextManager[None]:
+        return nullcontext() if self._among else super()._error_context(work, client)
 
     @contextmanager
-    def _client(self, work: Work, client: int) -> Iterator[None]:
+    def _lend_model(self, work: Work, client: int) -> Iterator[None]:
         """Inside, nothing depends on the clients that this rank has trained before."""
-        with super()._client(work, client), keeping_random_states():
+        with super()._lend_model(work, client), keeping_random_states():
             seed_all(crc32(f"{self.seed} client {client} {work.number}".encode()))
             self.model.zero_grad()
-            earlier = self._unrestored(work)
+            versions_before = self._unrestored_versions(work)
             yield
-            if changed := sorted(self._unrestored(work).items() - earlier.items()):
+            if changed := sorted(self._unrestored_versions(work).items() - versions_before.items()):
                 raise ValueError(
                     f"{changed[0][0]} is frozen or new, and a client's training has changed it, so the result would "
                     "depend on the number of ranks: make it a buffer that exists from the start"
                 )
 
-    def _unrestored(self, work: Work) -> dict[str, int]:
+    def _unrestored_versions(self, work: Work) -> dict[str, int]:
         """Return how often each tensor of the state dict that is not restored after a client was written to."""
         state = self.model.state_dict(keep_vars=True)
         tensors = whole_tensors_of(self.model).items()
-        return {name: version(each) for name, each in tensors if name in state and name not in work.before}
+        return {name: version(tensor) for name, tensor in tensors if name in state and name not in work.initial}
 
-    def _add(self, work: Work, client: int, weight: float, like: Mapping[str, Tensor], sums: BinnedSums) -> None:
+    def _add_change(self, work: Work, client: int, weight: float, like: Mapping[str, Tensor], sums: BinnedSums) -> None:
         """Add the change that a client has made to the model, as the server receives it."""
         tensors, uploads = tensors_of(self.model), self.uploads
         with torch.no_grad():
-            changes = {name: change_of(tensors[name], work.before[name]) for name in like}
-            if uploads and (uploaded := {name: changes.pop(name) for name in work.uploaded}) and weight:
+            changes = {name: change_of(tensors[name], work.initial[name]) for name in like}
+            if uploads and (uploaded := {name: changes.pop(name) for name in work.compressed_names}) and weight:
                 uploads.send(client, uploaded)
                 changes |= uploads.received(client, uploaded)
         for name, change in changes.items():
-            sums.add(name, change, weight / max(1, work.seen))
+            sums.add(name, change, weight / max(1, work.total_samples))
 
     def _share_residuals(self, among: Among, owners: Mapping[int, int]) -> bool:
         """Where ranks may fail, give all the clients' new residuals, one by one. Return False if a rank was lost."""
         for client, owner in sorted(owners.items()) if self.uploads and self._among else ():
             assert self.uploads
-            new = self.uploads.new
-            if (told := try_gather(among, new.get(client) if owner == among.rank else None)) is None:
+            new_states = self.uploads.new_states
+            if (gathered := try_gather(among, new_states.get(client) if owner == among.rank else None)) is None:
                 return False
-            new.update((client, state) for state in told if state)
+            new_states.update((client, state) for state in gathered if state)
         return True
 
     # ---- the audit -----------------------------------------------------------------------------------------------
 
-    def _hashes(self, names: Mapping[str, Tensor]) -> list[int]:
+    def _checksums(self, names: Mapping[str, Tensor]) -> list[int]:
         tensors = tensors_of(self.model)
         return read([checksum(tensors[name]) for name in names])
 
-    def _is_confirmed(
-        self, work: Work, among: Among, client: int, owner: int, own: list[int] | None, names: Mapping[str, Tensor]
+    def _audit_passes(
+        self,
+        work: Work,
+        among: Among,
+        client: int,
+        owner: int,
+        owner_checksums: list[int] | None,
+        names: Mapping[str, Tensor],
     ) -> bool:
         """Return whether a second rank comes to a client's model too. If not, all train it, to see who errs."""
         members = among.members
 
-        def rows(trains: bool, known: list[int] | None) -> dict[int, list[int]] | None:
-            with self._together(), self.around([client] * trains):
+        def gather_checksums(trains: bool, checksums: list[int] | None) -> dict[int, list[int]] | None:
+            with self._shared_errors(), self.around([client] * trains):
                 if trains:
-                    with self._client(work, client):
+                    with self._lend_model(work, client):
                         work.train(client)
-                        known = self._hashes(names)
-            told = try_gather(among, known)
-            return None if told is None else {rank: row for rank, row in zip(members, told, strict=True) if row}
+                        checksums = self._checksums(names)
+            gathered = try_gather(among, checksums)
+            return None if gathered is None else {rank: row for rank, row in zip(members, gathered, strict=True) if row}
 
-        two = rows(members.index(among.rank) in auditors(members.index(owner), len(members), work.number), own)
-        if two is None or len({*map(tuple, two.values())}) < 2:
-            return two is not None
-        if (every := rows(True, None)) is None:
+        pair = gather_checksums(
+            members.index(among.rank) in auditors(members.index(owner), len(members), work.number), owner_checksums
+        )
+        if pair is None or len({*map(tuple, pair.values())}) < 2:
+            return pair is not None
+        if (from_all := gather_checksums(True, None)) is None:
             return False
-        found, error = faulty_ranks(two, every), None
-        if among.rank in found:
-            others = "" if len(found) < len(every) else ", or another one,"
+        faulty, error = faulty_ranks(pair, from_all), None
+        if among.rank in faulty:
+            others = "" if len(faulty) < len(from_all) else ", or another one,"
             error = FaultyRankError(
                 f"rank {among.rank} on {gethostname()}{others} has silent data corruption: in round {work.number + 1} "
-                f"{[*names][found[among.rank]]} of client {client} differed"
+                f"{[*names][faulty[among.rank]]} of client {client} differed"
             )
         among.part(error)
         return False

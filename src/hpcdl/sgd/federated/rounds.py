@@ -18,7 +18,7 @@ from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.errors import HpcdlError
 from hpcdl.sgd.averaging.base import is_averaged, parameters_in, tensors_of
-from hpcdl.sgd.federated.clients import Numbers, asked, batches, dropped, play
+from hpcdl.sgd.federated.clients import Numbers, asked, assign_clients, batches, dropped
 from hpcdl.sgd.federated.uploads import Uploads
 from hpcdl.sgd.models import check_shards, require_separate_meshes, require_unwrapped, shards_state, whole_tensors_of
 from hpcdl.sgd.pace import Pace
@@ -56,11 +56,11 @@ class Work(NamedTuple):
     """What the clients of a round have to do."""
 
     number: int
-    sizes: dict[int, int]  # of the clients that report
-    seen: int  # the samples of all their batches
+    client_sizes: dict[int, int]  # of the clients that report
+    total_samples: int  # the samples of all their batches
     train: Callable[[int], tuple[float, ...]]  # one client; returns its loss and its weight first
-    before: dict[str, Tensor]  # the model, without its frozen parameters
-    uploaded: list[str]  # the names of the tensors whose changes are compressed
+    initial: dict[str, Tensor]  # the model, without its frozen parameters
+    compressed_names: list[str]  # the names of the tensors whose changes are compressed
 
 
 class FederatedAveraging:
@@ -115,17 +115,19 @@ class FederatedAveraging:
         """`learning` are further options of each client's `Learner`, such as `clip_norm`."""
         from hpcdl.comm.channel import channel
 
-        own = channel(comm)
-        with raise_on_all_ranks(own.wire, ValueError):
-            _check(clients, fraction, local_epochs, batch_size, drop_out)
+        comm_channel = channel(comm)
+        with raise_on_all_ranks(comm_channel.wire, ValueError):
+            _check_arguments(clients, fraction, local_epochs, batch_size, drop_out)
             require_unwrapped(model)
             self.compression = compression = UpdateCompression.of(compress, wire_dtype, algorithm)
         settings = (fraction, local_epochs, batch_size, drop_out, drop_last, seed, algorithm, [*map(len, clients)])
-        require_equal(own.wire, "FederatedAveraging", (*settings, compression.settings()) if compression else settings)
+        require_equal(
+            comm_channel.wire, "FederatedAveraging", (*settings, compression.settings()) if compression else settings
+        )
         self.model, self.clients, self._loss, self._optimizer = model, clients, loss, optimizer
         self.fraction, self.local_epochs, self.batch_size, self.drop_out = fraction, local_epochs, batch_size, drop_out
-        self.seed, self.pace, self._learning = seed, pace or Pace(), learning
-        self.rank, self.size = own.rank, own.size
+        self.seed, self.pace, self._learner_options = seed, pace or Pace(), learning
+        self.rank, self.size = comm_channel.rank, comm_channel.size
         self.rounds = self.steps = 0
         """The rounds run so far, and the optimiser steps that this rank has taken in them."""
         self.weight = 0.0
@@ -136,12 +138,14 @@ class FederatedAveraging:
         """When this rank had trained its last client."""
         self.around: Callable[[list[int]], AbstractContextManager[object]] = nullcontext
         """Takes this rank's clients, and returns a context manager for their training. All ranks enter it together."""
-        require_same_parts(own.wire, whole_tensors_of(model).items())
-        require_separate_meshes(own.wire, model)
+        require_same_parts(comm_channel.wire, whole_tensors_of(model).items())
+        require_separate_meshes(comm_channel.wire, model)
         broadcast_parameters(model, comm)
-        self._wire = own.wire
+        self._wire = comm_channel.wire
         self._comm, self.algorithm, self.drop_last = comm, algorithm, drop_last
-        self.uploads = Uploads(compression, [*map(len, clients)], own.other("uploads")) if compression else None
+        self.uploads = (
+            Uploads(compression, [*map(len, clients)], comm_channel.other("uploads")) if compression else None
+        )
 
     def __iter__(self) -> Iterator[Round]:
         """Run rounds indefinitely, and yield the outcome of each."""
@@ -153,23 +157,25 @@ class FederatedAveraging:
     ) -> dict[int, list[int]]:
         """Return each reporting client's batch sizes in round `number`. `batch_size` overrides the configured one."""
         return {
-            client: ([cut.stop - cut.start for cut in self._cuts(client, batch_size)] * self.local_epochs)[:max_steps]
-            for client in self._reporting(number)[2]
+            client: ([span.stop - span.start for span in self._batch_slices(client, batch_size)] * self.local_epochs)[
+                :max_steps
+            ]
+            for client in self._sample_clients(number)[2]
         }
 
-    def _reporting(self, number: int) -> tuple[list[int], list[int], list[int]]:
+    def _sample_clients(self, round_number: int) -> tuple[list[int], list[int], list[int]]:
         """Return the clients that are sampled in this round, those of them that drop out, and the others."""
-        chosen = asked(len(self.clients), self.fraction, number, self.seed)
-        lost = dropped(chosen, self.drop_out, number, self.seed)
-        return chosen, lost, sorted({*chosen} - {*lost})
+        sampled = asked(len(self.clients), self.fraction, round_number, self.seed)
+        dropouts = dropped(sampled, self.drop_out, round_number, self.seed)
+        return sampled, dropouts, sorted({*sampled} - {*dropouts})
 
-    def _cuts(self, client: int, batch_size: int | None = None) -> list[slice]:
+    def _batch_slices(self, client: int, batch_size: int | None = None) -> list[slice]:
         return batches(len(self.clients[client]), batch_size or self.batch_size, drop_last=self.drop_last)
 
-    def _batches(self, client: int, number: int) -> list[Numbers]:
-        seeds = ([self.seed, client, number, epoch, 4] for epoch in range(self.local_epochs))
+    def _batches(self, client: int, round_number: int) -> list[Numbers]:
+        seeds = ([self.seed, client, round_number, epoch, 4] for epoch in range(self.local_epochs))
         orders = (np.random.default_rng(seed).permutation(self.clients[client]) for seed in seeds)
-        return [order[cut] for order in orders for cut in self._cuts(client)]
+        return [order[span] for order in orders for span in self._batch_slices(client)]
 
     def round(self, *, max_steps: int | None = None, train: Train | None = None) -> Round:
         """Run one round (a collective call), in which no client takes more than `max_steps` steps.
@@ -178,96 +184,106 @@ class FederatedAveraging:
         such as the number of valid targets. That count is then the client's weight.
         """
         number, self.rounds = self.rounds, self.rounds + 1
-        chosen, lost, reporting = self._reporting(number)
-        sizes = {client: len(self.clients[client]) for client in reporting}
+        sampled, dropouts, reporting = self._sample_clients(number)
+        client_sizes = {client: len(self.clients[client]) for client in reporting}
         planned = self.batch_sizes(number, max_steps).values()
-        seen = sum(map(sum, planned))
+        total_samples = sum(map(sum, planned))
         tensors = tensors_of(self.model)
-        frozen = {name for name, each in tensors.items() if isinstance(each, nn.Parameter) and not each.requires_grad}
-        before = {name: each.detach().clone() for name, each in tensors.items() if name not in frozen}
-        changes = {name: torch.zeros_like(before[name]) for name, each in tensors.items() if is_averaged(each)}
+        frozen = {
+            name for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter) and not tensor.requires_grad
+        }
+        initial = {name: tensor.detach().clone() for name, tensor in tensors.items() if name not in frozen}
+        changes = {name: torch.zeros_like(initial[name]) for name, tensor in tensors.items() if is_averaged(tensor)}
         uploads = self.uploads
-        uploaded = [name for name in parameters_in(tensors) if uploads and name in changes]
+        compressed_names = [name for name in parameters_in(tensors) if uploads and name in changes]
 
         def train_one(client: int) -> tuple[float, ...]:
-            return (train or self._train)(client, self._batches(client, number)[:max_steps])
+            return (train or self._train_client)(client, self._batches(client, number)[:max_steps])
 
-        total, self.weight = self._add_up(Work(number, sizes, seen, train_one, before, uploaded), changes)
+        loss_sum, self.weight = self._train_and_sum(
+            Work(number, client_sizes, total_samples, train_one, initial, compressed_names), changes
+        )
         tensors = tensors_of(self.model)  # a module may have replaced a buffer
         finite = holds_on_all_shards(all(map(is_finite, changes.values())), self.model.parameters())
         if finite and self.weight:
             with torch.no_grad():
                 for name, change in changes.items():
-                    tensors[name].add_(change, alpha=seen / self.weight)
+                    tensors[name].add_(change, alpha=total_samples / self.weight)
             if uploads:
                 uploads.commit()
         self.waited_s += time.perf_counter() - self._done_at
-        loss = total / self.weight if self.weight and finite else math.nan
-        return Round(number, tuple(chosen), tuple(lost), sum(sizes.values()), max(map(len, planned), default=0), loss)
+        loss = loss_sum / self.weight if self.weight and finite else math.nan
+        return Round(
+            number, tuple(sampled), tuple(dropouts), sum(client_sizes.values()), max(map(len, planned), default=0), loss
+        )
 
-    def _add_up(self, work: Work, changes: dict[str, Tensor]) -> tuple[float, float]:
+    def _train_and_sum(self, work: Work, changes: dict[str, Tensor]) -> tuple[float, float]:
         """Train the clients, and add to zeros each one's change times its weight over `work.seen` (a collective call).
 
         Return the sums of their losses and of their weights.
         """
-        uploads, before, seen = self.uploads, work.before, work.seen
-        whole = {name: each for name, each in changes.items() if name not in work.uploaded}
+        uploads, initial, total_samples = self.uploads, work.initial, work.total_samples
+        uncompressed = {name: change for name, change in changes.items() if name not in work.compressed_names}
         # The loss, the weight, and with compression each client's weight.
         sums = torch.zeros(2 + len(self.clients) * bool(uploads), dtype=torch.float64, device=HOST.name)
-        mine = uploads.begin([*work.sizes]) if uploads else play(work.sizes, self.size)[self.rank]
-        with raise_on_all_ranks(self._wire, HpcdlError), self.around(mine):
-            for client in mine:
-                with self._client(work, client):
+        local_clients = (
+            uploads.begin([*work.client_sizes]) if uploads else assign_clients(work.client_sizes, self.size)[self.rank]
+        )
+        with raise_on_all_ranks(self._wire, HpcdlError), self.around(local_clients):
+            for client in local_clients:
+                with self._lend_model(work, client):
                     loss, weight = work.train(client)
                     sums[:2] += sums.new_tensor([loss, weight])
                     tensors = tensors_of(self.model)
                     if uploads and weight:
-                        sums[2 + client] = weight / max(1, seen)
-                        uploads.send(client, {name: tensors[name].detach() - before[name] for name in work.uploaded})
+                        sums[2 + client] = weight / max(1, total_samples)
+                        uploads.send(
+                            client, {name: tensors[name].detach() - initial[name] for name in work.compressed_names}
+                        )
                     with torch.no_grad():
-                        for name, change in whole.items():
+                        for name, change in uncompressed.items():
                             # Their sum is rounded less than that of the parameters, and where nobody reports it is 0.
-                            change.add_(change_of(tensors[name], before[name]), alpha=weight / max(1, seen))
+                            change.add_(change_of(tensors[name], initial[name]), alpha=weight / max(1, total_samples))
             self._done_at = time.perf_counter()
-        self._exchange(whole, sums)
-        total, weight, *weights = sums.tolist()
+        self._sum_over_ranks(uncompressed, sums)
+        loss_sum, weight, *weights = sums.tolist()
         if uploads:
-            uploads.add({name: changes[name] for name in work.uploaded}, weights, self.algorithm)
-        return total, weight
+            uploads.add({name: changes[name] for name in work.compressed_names}, weights, self.algorithm)
+        return loss_sum, weight
 
     @contextmanager
-    def _client(self, work: Work, client: int) -> Iterator[None]:
+    def _lend_model(self, work: Work, client: int) -> Iterator[None]:
         """Lend the model to a client, and restore it afterwards."""
         try:
-            with self._named(work, client):
+            with self._error_context(work, client):
                 yield
         finally:
             tensors = tensors_of(self.model)  # a module may have replaced a buffer
             with torch.no_grad():
-                for name, values in work.before.items():
+                for name, values in work.initial.items():
                     tensors[name].copy_(values)
 
-    def _named(self, work: Work, client: int) -> AbstractContextManager[None]:
+    def _error_context(self, work: Work, client: int) -> AbstractContextManager[None]:
         """Return a context that names the round and the client in an error."""
-        return _failing(work, client)
+        return _naming_client_in_errors(work, client)
 
-    def _exchange(self, changes: dict[str, Tensor], sums: Tensor) -> None:
+    def _sum_over_ranks(self, changes: dict[str, Tensor], sums: Tensor) -> None:
         """Sum the weighted changes of each rank's clients, and their losses and weights, over the ranks."""
         grouped_allreduce([*changes.values(), sums], self._comm, algorithm=self.algorithm)
 
-    def _train(self, client: int, own: list[Numbers]) -> tuple[float, float]:
+    def _train_client(self, client: int, client_batches: list[Numbers]) -> tuple[float, float]:
         """Train a client on its batches. Return the sum of its samples' losses, and their number."""
-        learner, total = Learner(self.model, self._optimizer(self.model), self._loss, **self._learning), 0.0
+        learner, loss_sum = Learner(self.model, self._optimizer(self.model), self._loss, **self._learner_options), 0.0
         self.model.train()
-        for some in own:
+        for batch in client_batches:
             began = time.perf_counter()
             learner.optimizer.zero_grad()
-            loss = float(learner.backward(some))
+            loss = float(learner.backward(batch))
             self.pace.wait(self.rank, self.steps, began)
             learner.update(loss)
-            total += loss * len(some)
+            loss_sum += loss * len(batch)
             self.steps += 1
-        return total, sum(map(len, own))
+        return loss_sum, sum(map(len, client_batches))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that a checkpoint needs, so that a resumed run samples the same clients."""
@@ -296,22 +312,24 @@ class FederatedAveraging:
 
 
 @contextmanager
-def _failing(work: Work, client: int) -> Iterator[None]:
+def _naming_client_in_errors(work: Work, client: int) -> Iterator[None]:
     try:
         yield
     except Exception as error:
         raise HpcdlError(
             f"round {work.number} has failed, and the model is unchanged: client {client} of "
-            f"{work.sizes[client]} samples: {type(error).__name__}: {error}"
+            f"{work.client_sizes[client]} samples: {type(error).__name__}: {error}"
         ) from error
 
 
-def change_of(now: Tensor, before: Tensor) -> Tensor:
+def change_of(current: Tensor, before: Tensor) -> Tensor:
     """Return the difference; that of a buffer is 0 where it is unchanged, also in a mask of infinities."""
-    return now - before if isinstance(now, nn.Parameter) else torch.where(now == before, 0, now - before)
+    return (
+        current - before if isinstance(current, nn.Parameter) else torch.where(current == before, 0, current - before)
+    )
 
 
-def _check(
+def _check_arguments(
     clients: Sequence[Numbers], fraction: float, local_epochs: int, batch_size: int | None, drop_out: float
 ) -> None:
     """ValueError: an argument is wrong."""

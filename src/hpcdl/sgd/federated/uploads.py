@@ -13,7 +13,7 @@ from hpcdl.arrays.device import HOST
 from hpcdl.comm.waits import waiting
 from hpcdl.compress.updates import UpdateCompression, on_host
 from hpcdl.compress.wire import Wire
-from hpcdl.sgd.federated.clients import play
+from hpcdl.sgd.federated.clients import assign_clients
 from hpcdl.torch.grouped import grouped_allreduce
 
 if TYPE_CHECKING:
@@ -25,35 +25,37 @@ class Uploads:
 
     def __init__(self, compression: UpdateCompression, sizes: Sequence[int], comm: MPI.Intracomm) -> None:
         self.compression, self._comm = compression, comm
-        self._homes = [set(each) for each in play(dict(enumerate(sizes)), comm.size)]
+        self._resident_clients = [set(clients) for clients in assign_clients(dict(enumerate(sizes)), comm.size)]
         self.states: dict[int, dict[str, Any]] = {}
         """Of each of this rank's clients that has reported, as `UpdateCompression.state_dict` returns it."""
-        self.new: dict[int, dict[str, Any]] = {}
+        self.new_states: dict[int, dict[str, Any]] = {}
         """The states that this round's clients have after `commit`."""
-        self.played: list[list[int]] = []
+        self.clients_by_rank: list[list[int]] = []
         """This round's clients, by the rank that has their states."""
         self._messages: dict[int, Tensor] = {}
 
     def begin(self, reporting: Sequence[int]) -> list[int]:
         """Begin a round of these clients, and return those that this rank simulates."""
-        self.played = [[client for client in reporting if client in home] for home in self._homes]
-        self.new, self._messages = {}, {}
-        return self.played[self._comm.rank]
+        self.clients_by_rank = [
+            [client for client in reporting if client in residents] for residents in self._resident_clients
+        ]
+        self.new_states, self._messages = {}, {}
+        return self.clients_by_rank[self._comm.rank]
 
     def send(self, client: int, changes: Mapping[str, Tensor]) -> None:
         """Encode a client's changes."""
-        sender, counted = self.compression.another(), self.compression
+        sender, counters = self.compression.another(), self.compression
         if client in self.states:
             sender.restore(self.states[client])
         self._messages[client] = message = sender.encode(changes, sender=client)
-        self.new[client] = on_host(sender.state_dict())  # those of many clients would fill a GPU
-        counted.sent_bytes += len(message)
-        counted.dense_bytes += sum(each.nbytes for each in changes.values())
-        counted.seconds += sender.seconds
+        self.new_states[client] = on_host(sender.state_dict())  # those of many clients would fill a GPU
+        counters.sent_bytes += len(message)
+        counters.dense_bytes += sum(change.nbytes for change in changes.values())
+        counters.seconds += sender.seconds
 
     def received(self, client: int, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return what the message that a client has sent on this rank stands for, instead of keeping it for `add`."""
-        changes = {name: torch.zeros_like(each) for name, each in like.items()}
+        changes = {name: torch.zeros_like(tensor) for name, tensor in like.items()}
         self.compression.add(self._messages.pop(client), changes)
         return changes
 
@@ -63,41 +65,43 @@ class Uploads:
         They are gathered and added in the order of the clients, unless a sum of dense vectors sends fewer bytes.
         """
         comm, compression, nbytes = self._comm, self.compression, self.compression.nbytes(totals)
-        most, messages = max(map(len, self.played)), self._messages
-        gathers = comm.size * most * nbytes <= 2 * sum(each.nbytes for each in totals.values())
+        max_clients, messages = max(map(len, self.clients_by_rank)), self._messages
+        use_gather = comm.size * max_clients * nbytes <= 2 * sum(total.nbytes for total in totals.values())
         with closing(Wire(comm, algorithm)) as wire:
-            if gathers and most:
-                own = torch.zeros(most, nbytes, dtype=torch.uint8, device=HOST.name)
-                for row, client in zip(own, self.played[comm.rank], strict=False):
+            if use_gather and max_clients:
+                local_rows = torch.zeros(max_clients, nbytes, dtype=torch.uint8, device=HOST.name)
+                for row, client in zip(local_rows, self.clients_by_rank[comm.rank], strict=False):
                     row.copy_(messages.get(client, row))
-                rows = wire.gather("uploads", own.view(-1)).view(comm.size, most, nbytes)
+                rows = wire.gather("uploads", local_rows.view(-1)).view(comm.size, max_clients, nbytes)
                 messages = {
-                    client: rows[rank, number]
-                    for rank, played in enumerate(self.played)
-                    for number, client in enumerate(played)
+                    client: rows[rank, index]
+                    for rank, clients in enumerate(self.clients_by_rank)
+                    for index, client in enumerate(clients)
                 }
             for client in sorted(messages):
                 if weights[client]:
                     compression.add(messages[client], totals, weights[client])
-        if not gathers:
+        if not use_gather:
             grouped_allreduce(list(totals.values()), comm, algorithm=algorithm)
 
     def commit(self) -> None:
         """The round has changed the model, so the clients keep their new residuals."""
-        self.states = self.states | self.new
-        self.new, self._messages = {}, {}
+        self.states = self.states | self.new_states
+        self.new_states, self._messages = {}, {}
 
     def gathered(self, states: Mapping[int, dict[str, Any]]) -> dict[int, dict[str, Any]]:
         """Return the states of all ranks' clients, given this rank's (a collective call)."""
         from mpi4py.util import pkl5
 
         with waiting(self._comm, "allgather"):
-            every = pkl5.Intracomm(self._comm).allgather(dict(states))
-        return dict(sorted(pair for each in every for pair in each.items()))
+            states_by_rank = pkl5.Intracomm(self._comm).allgather(dict(states))
+        return dict(sorted(pair for rank_states in states_by_rank for pair in rank_states.items()))
 
     def load(self, states: Mapping[int, dict[str, Any]]) -> None:
         """Keep those of the states that are of this rank's clients. Raise ValueError for another compression's."""
-        loaded = {client: self.compression.another() for client in states if client in self._homes[self._comm.rank]}
+        loaded = {
+            client: self.compression.another() for client in states if client in self._resident_clients[self._comm.rank]
+        }
         for client, sender in loaded.items():
             sender.load_state_dict(states[client])
         self.states = {client: sender.state_dict() for client, sender in loaded.items()}

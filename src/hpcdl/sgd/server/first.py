@@ -8,13 +8,13 @@ from dataclasses import astuple, dataclass
 from time import perf_counter, process_time
 from typing import Any
 
-from hpcdl.sgd.pace import until
+from hpcdl.sgd.pace import poll_until
 from hpcdl.sgd.server.flat import Flat
-from hpcdl.sgd.server.messages import STATE_TAG, Header, Kind, Line, server_lost
+from hpcdl.sgd.server.messages import STATE_TAG, Header, Kind, Link, server_lost
 from hpcdl.sgd.server.order import Order
 from hpcdl.sgd.server.servers import Push, Server
 from hpcdl.sgd.server.serving import FINISHED, Report, Serving
-from hpcdl.sgd.server.shard import Shard, States, joined
+from hpcdl.sgd.server.shard import Shard, States, join_states
 
 
 @dataclass
@@ -41,7 +41,7 @@ class Updates:
     compressing_s: float = 0.0
 
     def __add__(self, other: Updates) -> Updates:
-        return Updates(*(mine + theirs for mine, theirs in zip(astuple(self), astuple(other), strict=True)))
+        return Updates(*(left + right for left, right in zip(astuple(self), astuple(other), strict=True)))
 
 
 class First(Server):
@@ -52,85 +52,98 @@ class First(Server):
     """
 
     def __init__(
-        self, flat: Flat, shard: Shard, order: Order, lines: Sequence[Line], others: Sequence[Line], serving: Serving
+        self,
+        flat: Flat,
+        shard: Shard,
+        policy: Order,
+        links: Sequence[Link],
+        server_links: Sequence[Link],
+        serving: Serving,
     ) -> None:
-        super().__init__(flat, shard, order, lines, serving.timeout_s)
-        self.others, self.serving = others, serving
-        self.counted = serving.seen
+        super().__init__(flat, shard, policy, links, serving.timeout_s)
+        self.server_links, self.serving = server_links, serving
+        self.accepted_samples = serving.seen
         self.last_lr = shard.lr
         """The learning rate of the last update."""
         self.states: States = {}
         """The optimiser state that `gather` was last asked for."""
         self.worker_states: dict[int, dict[str, Any]] = {}
         """The last state that `gather_workers` has of each worker."""
-        self._asked: set[int] = set()
+        self._state_requests: set[int] = set()
         """The workers whose state is still to come."""
         self._has_worker_states = False
         self._buffers = self._gathered_buffers = flat.read_buffers()
-        self._new = Updates()
+        self._unreported = Updates()
         """The updates that `advance` has not returned yet."""
-        self._before = (0, self._began, 0.0, 0.0)
+        self._last_totals = (0, self._began, 0.0, 0.0)
         """The late gradients, the time, and the workers' time and waits, at the last update."""
-        self._gathered = False
-        self._pause_if: Callable[[Updates], bool] = lambda new: True
-        self._left_at: tuple[float, float] | None = None
-        self._away_s = self._away_cpu_s = 0.0
+        self._is_gathered = False
+        self._pause_if: Callable[[Updates], bool] = lambda updates: True
+        self._paused_at: tuple[float, float] | None = None
+        self._paused_s = self._paused_cpu_s = 0.0
         """The time that the caller has spent between two calls of `advance`."""
-        for worker in order.workers:
-            order.hear(worker, self.now())
+        for worker in policy.workers:
+            policy.hear(worker, self.now())
 
     def now(self) -> float:
         """Return a time that stands still while the caller works: messages may be waiting to be read."""
-        return (self._left_at[0] if self._left_at else time.monotonic()) - self._away_s
+        return (self._paused_at[0] if self._paused_at else time.monotonic()) - self._paused_s
 
     def advance(self) -> Updates | None:
         """Serve until there is an update, and return all since the last call. Return None if no worker is left."""
-        self._come_back()
-        self.paused, self._pause_if = False, lambda new: True
-        until(lambda: bool(self._new.count) or not self.order.workers, self.serve)
-        new, self._new = self._new, Updates()
-        self.paused, self._left_at = True, (time.monotonic(), process_time())
-        self._gathered &= not new.count
-        self._has_worker_states &= not new.count
-        return new if new.count else None
+        self._end_pause()
+        self.paused, self._pause_if = False, lambda updates: True
+        poll_until(lambda: bool(self._unreported.count) or not self.policy.workers, self.serve)
+        updates, self._unreported = self._unreported, Updates()
+        self.paused, self._paused_at = True, (time.monotonic(), process_time())
+        self._is_gathered &= not updates.count
+        self._has_worker_states &= not updates.count
+        return updates if updates.count else None
 
-    def _come_back(self) -> None:
-        if self._left_at:
-            self._away_s += time.monotonic() - self._left_at[0]
-            self._away_cpu_s += process_time() - self._left_at[1]
-            self._left_at = None
+    def _end_pause(self) -> None:
+        if self._paused_at:
+            self._paused_s += time.monotonic() - self._paused_at[0]
+            self._paused_cpu_s += process_time() - self._paused_at[1]
+            self._paused_at = None
 
     def serve_ahead(self, limit: Callable[[Updates], bool]) -> None:
         """Serve once without changing the gathered model, unless the updates since `advance` have reached `limit`."""
-        if self._gathered:
-            self.paused, self._pause_if = bool(self._new.count) and limit(self._new), limit
+        if self._is_gathered:
+            self.paused, self._pause_if = bool(self._unreported.count) and limit(self._unreported), limit
             self.serve()
 
     def gather(self, *, states: bool = False) -> None:
         """Put the parameters and buffers of the update that `advance` last returned into the model."""
-        if not self._gathered:
-            self._collect_shards(states)
-            self._gathered, self._gathered_buffers = True, self._buffers
+        if not self._is_gathered:
+            self._gather_shards(states)
+            self._is_gathered, self._gathered_buffers = True, self._buffers
         self.flat.write_buffers(self._gathered_buffers)
-        self.flat.hand_over()
+        self.flat.bind_parameters()
 
     def gather_workers(self) -> None:
         """Collect the workers' states, once for each update. A worker answers between two steps, or is dropped."""
         if self._has_worker_states or self._deadline:
             return
-        self._has_worker_states, end = True, time.monotonic() + self.timeout_s
-        for worker in self.order.workers:
-            self.lines[worker].send_object(self._pushes[worker] - (worker in self._discarded), STATE_TAG)
-            self._asked.add(worker)
-        until(lambda: self._asked.isdisjoint(self.order.workers) or time.monotonic() > end, self._receive_states)
-        for worker in sorted(self._asked):
+        self._has_worker_states, deadline = True, time.monotonic() + self.timeout_s
+        for worker in self.policy.workers:
+            self.links[worker].send_object(self._push_counts[worker] - (worker in self._discarded), STATE_TAG)
+            self._state_requests.add(worker)
+        poll_until(
+            lambda: self._state_requests.isdisjoint(self.policy.workers) or time.monotonic() > deadline,
+            self._receive_states,
+        )
+        for worker in sorted(self._state_requests):
             self._drop_silent(worker)
 
     def _receive_states(self) -> bool:
-        answered = [each for each in self._asked if self.lines[each].has_object(STATE_TAG) or self.lines[each].lost]
+        answered = [
+            worker
+            for worker in self._state_requests
+            if self.links[worker].has_object(STATE_TAG) or self.links[worker].lost
+        ]
         for worker in answered:
-            self._asked.remove(worker)
-            if (state := self.lines[worker].receive_object(STATE_TAG)) is not None:
+            self._state_requests.remove(worker)
+            if (state := self.links[worker].receive_object(STATE_TAG)) is not None:
                 self.worker_states[worker] = state
         return bool(answered)
 
@@ -141,76 +154,79 @@ class First(Server):
             self._drop_silent(worker)
         return absent
 
-    def _awaited(self) -> set[int]:
-        return super()._awaited() | self._asked
+    def _awaited_workers(self) -> set[int]:
+        return super()._awaited_workers() | self._state_requests
 
     def _drop_silent(self, worker: int) -> None:
         self.leave(worker, f"was silent for {self.timeout_s:g} s")
 
-    def _collect_shards(self, states: bool) -> None:
-        for line in self.others:
-            line.send(Header(Kind.FETCH | (Kind.STATE if states else Kind(0)), number=self.received))
-        slices, values = self.flat.slices(1 + len(self.others)), self.flat.values
-        values[slices[0]].copy_(self.shard.gathered())
+    def _gather_shards(self, states: bool) -> None:
+        for link in self.server_links:
+            link.send(Header(Kind.FETCH | (Kind.STATE if states else Kind(0)), number=self.received))
+        slices, values = self.flat.slices(1 + len(self.server_links)), self.flat.values
+        values[slices[0]].copy_(self.shard.to_vector())
         shards = [self.shard.states()] if states else []
-        for line, where in zip(self.others, slices[1:], strict=True):
-            line.wait(lambda line=line: line.arrived() or line.lost)  # type: ignore[misc]
-            shards += [line.receive_object()] if states else []
-            if line.lost:
-                raise server_lost(line.peer)
-            values[where].copy_(line.received)
-            line.next()
-        self.states = joined(shards, self.flat.shapes)
+        for link, span in zip(self.server_links, slices[1:], strict=True):
+            link.wait(lambda link=link: link.has_message() or link.lost)  # type: ignore[misc]
+            shards += [link.receive_object()] if states else []
+            if link.lost:
+                raise server_lost(link.peer)
+            values[span].copy_(link.received)
+            link.post_receive()
+        self.states = join_states(shards, self.flat.shapes)
 
     def serve(self) -> bool:
         """Serve the workers, and drop those that are silent."""
-        happened = super().serve()
-        for line in self.others:
-            line.arrived()  # MPI reports a failed rank to whoever tests a request
-            if line.lost:
-                raise server_lost(line.peer)
-        for worker in () if self.paused else self.order.silent(self.now(), self.timeout_s):
+        progressed = super().serve()
+        for link in self.server_links:
+            link.has_message()  # MPI reports a failed rank to whoever tests a request
+            if link.lost:
+                raise server_lost(link.peer)
+        for worker in () if self.paused else self.policy.silent(self.now(), self.timeout_s):
             self._drop_silent(worker)
-        return self._receive_states() or happened
+        return self._receive_states() or progressed
 
-    def leave(self, worker: int, why: str) -> None:
+    def leave(self, worker: int, reason: str) -> None:
         """Tell the other servers and the caller, and continue without the worker."""
-        if worker in self.order.workers and why != FINISHED:
-            for line in self.others:
-                line.send(Header(Kind.DROP, number=worker))
-            self.serving.on_leave(worker, why)
-        super().leave(worker, why)
+        if worker in self.policy.workers and reason != FINISHED:
+            for link in self.server_links:
+                link.send(Header(Kind.DROP, number=worker))
+            self.serving.on_leave(worker, reason)
+        super().leave(worker, reason)
 
-    def fill(self, line: Line) -> None:
+    def write_reply(self, link: Link) -> None:
         """Write the shard and the buffers into the next message."""
-        super().fill(line)
-        line.sent_extra[len(self.flat.parameters) :].copy_(self._buffers)
+        super().write_reply(link)
+        link.sent_extra[len(self.flat.parameters) :].copy_(self._buffers)
 
-    def updated(self, pushes: Sequence[Push], lr: float) -> None:
+    def after_update(self, pushes: Sequence[Push], lr: float) -> None:
         """Take over the workers' buffers, add the update to the sums, and pause if the caller wants it."""
         if pushes:
-            self._buffers = self.flat.mean_buffers([each.buffers for each in pushes])
-        new, self.last_lr = self._new, lr
-        new.count += 1
-        for each in pushes:
-            new.samples += each.header.samples
-            new.loss += each.header.loss
-            new.weight += each.header.weight
-            new.skipped += each.header.skipped
-            new.sent_bytes += each.header.sent_bytes
-            new.dense_bytes += each.header.dense_bytes
-            new.compressing_s += each.header.compressing_s
+            self._buffers = self.flat.mean_buffers([push.buffers for push in pushes])
+        updates, self.last_lr = self._unreported, lr
+        updates.count += 1
+        for push in pushes:
+            updates.samples += push.header.samples
+            updates.loss += push.header.loss
+            updates.weight += push.header.weight
+            updates.skipped += push.header.skipped
+            updates.sent_bytes += push.header.sent_bytes
+            updates.dense_bytes += push.header.dense_bytes
+            updates.compressing_s += push.header.compressing_s
         worked_s, waited_s = map(sum, zip(*self.times.values(), strict=True))
-        before, self._before = self._before, (sum(self.order.late.values()), perf_counter(), worked_s, waited_s)
-        new.late += self._before[0] - before[0]
-        new.seconds += self._before[1] - before[1]
-        new.worked_s += worked_s - before[2]
-        new.waited_s += waited_s - before[3]
-        self.paused = self._pause_if(new)
+        last, self._last_totals = (
+            self._last_totals,
+            (sum(self.policy.late.values()), perf_counter(), worked_s, waited_s),
+        )
+        updates.late += self._last_totals[0] - last[0]
+        updates.seconds += self._last_totals[1] - last[1]
+        updates.worked_s += worked_s - last[2]
+        updates.waited_s += waited_s - last[3]
+        self.paused = self._pause_if(updates)
 
     def report(self) -> Report:
         """Return what the server has seen up to the last update; the caller's work is not in its CPU time."""
-        self._come_back()
+        self._end_pause()
         report = super().report()
-        seconds = self._before[1] - self._began if self.order.version else report.seconds
-        return report._replace(seconds=seconds, cpu_s=report.cpu_s - self._away_cpu_s)
+        seconds = self._last_totals[1] - self._began if self.policy.version else report.seconds
+        return report._replace(seconds=seconds, cpu_s=report.cpu_s - self._paused_cpu_s)

@@ -21,100 +21,111 @@ class Flat:
     """
 
     def __init__(self, model: nn.Module, *, whole: bool = False) -> None:
-        named = {name: each for name, each in model.named_parameters() if each.requires_grad}
-        if not named:
+        trainable = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+        if not trainable:
             raise ValueError("the model has no parameter that requires a gradient: there is nothing to train")
         require_unsharded(model)
-        first_name, first = next(iter(named.items()))
-        for name, each in named.items():
-            if (each.dtype, each.device) != (first.dtype, first.device):
+        first_name, first = next(iter(trainable.items()))
+        for name, parameter in trainable.items():
+            if (parameter.dtype, parameter.device) != (first.dtype, first.device):
                 raise ValueError(
                     f"trainable parameters must have one dtype and device, as they are sent as one vector, got "
-                    f"{first.dtype} on {first.device} ({first_name}) and {each.dtype} on {each.device} ({name})"
+                    f"{first.dtype} on {first.device} ({first_name}) and "
+                    f"{parameter.dtype} on {parameter.device} ({name})"
                 )
         require_unwrapped(model)
-        self.model, self.names, self.parameters = model, list(named), list(named.values())
-        self.shapes = [each.shape for each in self.parameters]
-        self._whole, self._borders = whole, [*accumulate((shape.numel() for shape in self.shapes), initial=0)]
-        self.values = torch.cat([each.detach().flatten() for each in self.parameters])
+        self.model, self.names, self.parameters = model, list(trainable), list(trainable.values())
+        self.shapes = [parameter.shape for parameter in self.parameters]
+        self._whole_parameters, self._offsets = (
+            whole,
+            [*accumulate((shape.numel() for shape in self.shapes), initial=0)],
+        )
+        self.values = torch.cat([parameter.detach().flatten() for parameter in self.parameters])
         saved = model.state_dict().keys()
-        self._buffers = {
-            name: (each.shape, each.dtype)
-            for name, each in model.named_buffers()
-            if name in saved and each.layout == torch.strided
+        self._buffer_specs = {
+            name: (parameter.shape, parameter.dtype)
+            for name, parameter in model.named_buffers()
+            if name in saved and parameter.layout == torch.strided
         }
-        self.buffer_bytes = sum(shape.numel() * dtype.itemsize for shape, dtype in self._buffers.values())
+        self.buffer_bytes = sum(shape.numel() * dtype.itemsize for shape, dtype in self._buffer_specs.values())
 
     def slices(self, count: int) -> list[slice]:
         """Return the shard of the vector that each of `count` servers holds."""
         if not 1 <= count <= len(self.values):
             raise ValueError(f"servers must be from 1 to the number of parameters ({len(self.values)}), got {count}")
-        even = [part(len(self.values), number, count) for number in range(count)]
-        if not self._whole:
+        even = [part(len(self.values), server, count) for server in range(count)]
+        if not self._whole_parameters:
             return even
-        borders, chosen = sorted(set(self._borders)), [0]
-        if count >= len(borders):
+        offsets, boundaries = sorted(set(self._offsets)), [0]
+        if count >= len(offsets):
             raise ValueError(
-                f"servers must be at most the number of parameter tensors ({len(borders) - 1}), as compression and "
+                f"servers must be at most the number of parameter tensors ({len(offsets) - 1}), as compression and "
                 f"LARS need whole ones, got {count}"
             )
-        for number, each in enumerate(even[1:], 1):
-            possible = range(chosen[-1] + 1, len(borders) - count + number)  # each later server gets a tensor
-            chosen.append(min(possible, key=lambda at: abs(borders[at] - each.start)))
-        return [slice(borders[one], borders[other]) for one, other in pairwise([*chosen, -1])]
+        for server, even_slice in enumerate(even[1:], 1):
+            candidates = range(boundaries[-1] + 1, len(offsets) - count + server)  # each later server gets a tensor
+            boundaries.append(min(candidates, key=lambda index: abs(offsets[index] - even_slice.start)))
+        return [slice(offsets[first], offsets[last]) for first, last in pairwise([*boundaries, -1])]
 
-    def named(self, shard: Tensor, where: slice, used: Tensor | None = None) -> dict[str, Tensor]:
+    def named(self, shard: Tensor, span: slice, used: Tensor | None = None) -> dict[str, Tensor]:
         """Return views of a shard of whole parameters by their names, without those that `used` has a zero for."""
         flags = [1] * len(self.names) if used is None else used.tolist()
         return {
-            name: shard[start - where.start : stop - where.start].view(shape)
+            name: shard[start - span.start : stop - span.start].view(shape)
             for name, shape, (start, stop), flag in zip(
-                self.names, self.shapes, pairwise(self._borders), flags, strict=True
+                self.names, self.shapes, pairwise(self._offsets), flags, strict=True
             )
-            if flag and where.start <= start < stop <= where.stop
+            if flag and span.start <= start < stop <= span.stop
         }
 
-    def hand_over(self) -> None:
+    def bind_parameters(self) -> None:
         """Make the model's parameters views of the vector. Raise RuntimeError if it has new trainable ones."""
-        known = {id(each) for each in self.parameters}
-        for name, each in self.model.named_parameters():
-            if each.requires_grad and id(each) not in known:
+        known_ids = {id(parameter) for parameter in self.parameters}
+        for name, parameter in self.model.named_parameters():
+            if parameter.requires_grad and id(parameter) not in known_ids:
                 raise RuntimeError(
                     f"{name} requires a gradient, but was missing or frozen when the run began: servers hold the "
                     "parameters of the beginning, so unfreeze or replace layers between two runs"
                 )
         pieces = torch.split(self.values, [shape.numel() for shape in self.shapes])
-        for each, piece, shape in zip(self.parameters, pieces, self.shapes, strict=True):
-            each.grad = None  # which must be of the parameter's type
-            each.data = piece.view(shape)
+        for parameter, piece, shape in zip(self.parameters, pieces, self.shapes, strict=True):
+            parameter.grad = None  # which must be of the parameter's type
+            parameter.data = piece.view(shape)
 
     def gradient(self) -> Tensor:
         """Return the parameters' gradients as one vector, with zeros for those that have none."""
-        none = self.values.new_zeros(1)
-        found = [none.expand(each.numel()) if each.grad is None else each.grad.to_dense() for each in self.parameters]
-        return torch.cat([each.flatten() for each in found])
+        zero = self.values.new_zeros(1)
+        gradients = [
+            zero.expand(parameter.numel()) if parameter.grad is None else parameter.grad.to_dense()
+            for parameter in self.parameters
+        ]
+        return torch.cat([gradient.flatten() for gradient in gradients])
 
     def used(self) -> Tensor:
         """Return one byte for each parameter, on the host: whether it has a gradient."""
-        return torch.tensor([each.grad is not None for each in self.parameters], dtype=torch.uint8, device=HOST.name)
+        return torch.tensor(
+            [parameter.grad is not None for parameter in self.parameters], dtype=torch.uint8, device=HOST.name
+        )
 
     def read_buffers(self) -> Tensor:
         """Return a copy of the model's persistent buffers, as bytes on the host."""
-        found = [as_bytes(self._buffer(name).to(dtype)).cpu() for name, (_, dtype) in self._buffers.items()]
-        return torch.cat(found) if found else torch.empty(0, dtype=torch.uint8, device=HOST.name)
+        chunks = [
+            as_bytes(self._checked_buffer(name).to(dtype)).cpu() for name, (_, dtype) in self._buffer_specs.items()
+        ]
+        return torch.cat(chunks) if chunks else torch.empty(0, dtype=torch.uint8, device=HOST.name)
 
     @torch.no_grad()
     def write_buffers(self, data: Tensor) -> None:
         """Set the model's persistent buffers to what `read_buffers` returned."""
-        for name, value in zip(self._buffers, self._unpacked(data), strict=True):
-            self._buffer(name).copy_(value)
+        for name, value in zip(self._buffer_specs, self._unpack_buffers(data), strict=True):
+            self._checked_buffer(name).copy_(value)
 
-    def mean_buffers(self, several: Sequence[Tensor]) -> Tensor:
+    def mean_buffers(self, worker_buffers: Sequence[Tensor]) -> Tensor:
         """Return the mean of several workers' buffers. Integers, such as counters, are those of the first."""
-        if len(several) == 1 or not self._buffers:
-            return several[0].clone()
+        if len(worker_buffers) == 1 or not self._buffer_specs:
+            return worker_buffers[0].clone()
         means = []
-        for values in zip(*map(self._unpacked, several), strict=True):
+        for values in zip(*map(self._unpack_buffers, worker_buffers), strict=True):
             mean = values[0]
             if mean.is_floating_point():  # a constant is not rounded
                 stacked = torch.stack(values)
@@ -122,8 +133,8 @@ class Flat:
             means.append(as_bytes(mean))
         return torch.cat(means)
 
-    def _buffer(self, name: str) -> Tensor:
-        buffer, (shape, _) = self.model.get_buffer(name), self._buffers[name]
+    def _checked_buffer(self, name: str) -> Tensor:
+        buffer, (shape, _) = self.model.get_buffer(name), self._buffer_specs[name]
         if buffer.shape != shape:
             raise RuntimeError(
                 f"buffer {name} must keep its shape {tuple(shape)}, got {tuple(buffer.shape)}: if it is a cache, "
@@ -131,9 +142,9 @@ class Flat:
             )
         return buffer
 
-    def _unpacked(self, data: Tensor) -> list[Tensor]:
+    def _unpack_buffers(self, data: Tensor) -> list[Tensor]:
         values, start = [], 0
-        for shape, dtype in self._buffers.values():
+        for shape, dtype in self._buffer_specs.values():
             values.append(value := torch.empty(shape, dtype=dtype, device=HOST.name))
             as_bytes(value).copy_(data[start : start + value.nbytes])
             start += value.nbytes

@@ -20,13 +20,13 @@ from hpcdl.arrays.device import HOST
 from hpcdl.comm.pending import keep_alive, release_completed
 from hpcdl.comm.waits import waiting, waiting_for
 from hpcdl.errors import RankFailedError
-from hpcdl.sgd.pace import until
+from hpcdl.sgd.pace import poll_until
 from hpcdl.torch.objects import as_bytes
 
 Result = TypeVar("Result")
 
 TAG, OBJECT_TAG, STATE_TAG, STOP_TAG = 0, 1, 2, 3
-MOST_BYTES = 1 << 30
+MAX_BYTES = 1 << 30
 """The largest count that is passed to MPI, which takes it as a 32-bit integer."""
 BLOCK_BYTES = 1024
 """A longer message is counted in blocks of this size."""
@@ -37,16 +37,16 @@ class Kind(IntFlag):
 
     PUSH = 1  # it contains a gradient
     FETCH = 2  # the sender wants parameters
-    BYE = 4  # it is the last one
+    LAST = 4  # it is the last one
     DROP = 8  # from the first server to the others: a worker is dropped
-    ENOUGH = 16  # the sender was asked to stop, and so shall all ranks
+    STOP = 16  # the sender was asked to stop, and so shall all ranks
     STATE = 32  # with FETCH, from the first server to the others: it wants the optimiser's state too
 
 
-class Parting(IntEnum):
+class Attendance(IntEnum):
     """Who is there at the end."""
 
-    WELL = 0  # all ranks
+    COMPLETE = 0  # all ranks
     LOST = 1  # all but those that MPI knows to have failed
     ABSENT = 2  # a rank does not answer
 
@@ -58,7 +58,7 @@ class Header(NamedTuple):
     version: int = 0  # of the parameters that a gradient was computed from, or that the message contains
     samples: int = 0
     number: int = 0  # the worker to drop, the gradients that a shard must have received, or the final status
-    filled: int = 0  # whether anything follows the header; an answer without is the end
+    has_payload: int = 0  # whether anything follows the header; an answer without is the end
     epoch_samples: int = 0  # the length of an epoch, once the worker knows it
     discarded: int = 0  # in an answer: whether the worker's last gradient came too late
     skipped: int = 0  # the steps whose gradients overflowed under loss scaling
@@ -75,7 +75,7 @@ class Header(NamedTuple):
 HEADER = Struct("10q6d")  # a multiple of 16 bytes, so that elements of any type are aligned after it
 
 
-class Line:
+class Link:
     """One end of a connection between a server and another rank: a receive is posted, and a send may be under way.
 
     Once MPI knows the other rank to have failed, it is `lost`, and nothing is sent or received any more.
@@ -97,111 +97,113 @@ class Line:
         A stall is reported with the peer's `role`, and with what it does if the watchdog knows `job`, the same ranks.
         """
         self.comm, self.peer, self.lost = comm, peer, False
-        self._job, self._role = job or comm, role
-        self._start = start = HEADER.size + -(-extra_bytes // 16) * 16
+        self._job_comm, self._role = job or comm, role
+        self._payload_start = start = HEADER.size + -(-extra_bytes // 16) * 16
         vector, extra = slice(start, start + length * dtype.itemsize), slice(HEADER.size, HEADER.size + extra_bytes)
         size = max(vector.stop, start + packed_bytes)
-        self._type = MPI.BYTE
-        if size > MOST_BYTES:
-            size, self._type = -(-size // BLOCK_BYTES) * BLOCK_BYTES, _block()
+        self._datatype = MPI.BYTE
+        if size > MAX_BYTES:
+            size, self._datatype = -(-size // BLOCK_BYTES) * BLOCK_BYTES, _block_type()
         received, sent = (torch.zeros(size, dtype=torch.uint8, device=HOST.name) for _ in range(2))
         self.received, self.sent = received[vector].view(dtype), sent[vector].view(dtype)
         """The vector in the message that has arrived, and in the last one that was sent."""
         self.received_extra, self.sent_extra = received[extra], sent[extra]
         self.received_packed, self.sent_packed = received[start:], sent[start:]
         self._vector_bytes = self.sent.nbytes
-        self._in, self._out = received.numpy().data, sent.numpy().data
-        self._receive = keep_alive(comm.Recv_init([self._in, self._type], peer, TAG))
-        self._leaving: MPI.Request = MPI.REQUEST_NULL
-        self._receive.Start()
+        self._receive_bytes, self._send_bytes = received.numpy().data, sent.numpy().data
+        self._receive_request = keep_alive(comm.Recv_init([self._receive_bytes, self._datatype], peer, TAG))
+        self._send_request: MPI.Request = MPI.REQUEST_NULL
+        self._receive_request.Start()
         self.stop: Callable[[], bool] = lambda: False
         """Whether this rank was asked to stop. `wait` then tells the other one, which may not be reading messages."""
-        self._has_told = False
-        self._peer_stops: bool | None = None
+        self._stop_flag_sent = False
+        self._peer_stop_flag: bool | None = None
 
-    def arrived(self) -> bool:
+    def has_message(self) -> bool:
         """Return whether a message has arrived. It can be read until `next` is called."""
-        return bool(self._tried(self._receive.Test))
+        return bool(self._unless_lost(self._receive_request.Test))
 
     @property
     def header(self) -> Header:
         """The header of the message that has arrived."""
-        return Header(*HEADER.unpack_from(self._in))
+        return Header(*HEADER.unpack_from(self._receive_bytes))
 
-    def next(self) -> None:
+    def post_receive(self) -> None:
         """Post the receive of the next message."""
-        self._tried(self._receive.Start)
+        self._unless_lost(self._receive_request.Start)
 
     def wait(self, done: Callable[[], bool], meanwhile: Callable[[], bool] = lambda: False) -> None:
         """Poll for what the other rank is to do. The watchdog reports it if nothing happens for long."""
         if done():
             return
-        with waiting_for(self._job, [self.peer], self._role) as wait:
+        with waiting_for(self._job_comm, [self.peer], self._role) as wait:
 
-            def attend() -> bool:
+            def between_polls() -> bool:
                 if self.stop():
-                    self.tell_stop(True)
-                if happened := meanwhile():
+                    self.send_stop_flag(True)
+                if progressed := meanwhile():
                     wait.restart()
-                return happened
+                return progressed
 
-            until(done, attend)
+            poll_until(done, between_polls)
 
-    def tell_stop(self, stops: bool) -> None:
+    def send_stop_flag(self, stops: bool) -> None:
         """Tell the other rank whether this one was asked to stop, unless that is done: it expects one such message."""
-        if not self._has_told:
-            self._has_told = True
+        if not self._stop_flag_sent:
+            self._stop_flag_sent = True
             self.send_object(stops, STOP_TAG)
 
-    def peer_stops(self, *, waits: bool = False) -> bool:
+    def peer_stop_flag(self, *, waits: bool = False) -> bool:
         """Return what the other rank has said by `tell_stop`; False if nothing has come yet."""
-        if self._peer_stops is None and (waits or self.has_object(STOP_TAG)):
-            self._peer_stops = bool(self.receive_object(STOP_TAG))
-        return bool(self._peer_stops)
+        if self._peer_stop_flag is None and (waits or self.has_object(STOP_TAG)):
+            self._peer_stop_flag = bool(self.receive_object(STOP_TAG))
+        return bool(self._peer_stop_flag)
 
-    def has_room(self) -> bool:
+    def can_send(self) -> bool:
         """Return whether the last send is complete, so that another message can be written."""
-        return self.lost or bool(self._tried(self._leaving.Test))
+        return self.lost or bool(self._unless_lost(self._send_request.Test))
 
-    def room(self) -> Tensor:
+    def send_buffer(self) -> Tensor:
         """Wait for the last send, and return where the next message's vector is to be written.
 
         A server does not wait here: a worker that asks again has received its last answer.
         """
-        self.wait(self.has_room)
+        self.wait(self.can_send)
         return self.sent
 
     def send(self, header: Header, packed_bytes: int | None = None) -> None:
         """Send the header and, if the message is filled, the extra bytes and the vector or so many packed bytes."""
-        self.room()
-        HEADER.pack_into(self._out, 0, *header)
-        end = self._start + (self._vector_bytes if packed_bytes is None else packed_bytes)
-        units = -(-(end if header.filled else HEADER.size) // self._type.size)
-        message = [self._out[: units * self._type.size], self._type]
-        self._leaving = self._tried(lambda: keep_alive(self.comm.Isend(message, self.peer, TAG))) or MPI.REQUEST_NULL
+        self.send_buffer()
+        HEADER.pack_into(self._send_bytes, 0, *header)
+        end = self._payload_start + (self._vector_bytes if packed_bytes is None else packed_bytes)
+        units = -(-(end if header.has_payload else HEADER.size) // self._datatype.size)
+        message = [self._send_bytes[: units * self._datatype.size], self._datatype]
+        self._send_request = (
+            self._unless_lost(lambda: keep_alive(self.comm.Isend(message, self.peer, TAG))) or MPI.REQUEST_NULL
+        )
 
     def send_object(self, value: object, tag: int = OBJECT_TAG) -> None:
         """Send a Python object of any size, which a message has announced. This blocks."""
-        with waiting_for(self._job, [self.peer], self._role):
-            self._tried(lambda: pkl5.Comm(self.comm).send(value, self.peer, tag))
+        with waiting_for(self._job_comm, [self.peer], self._role):
+            self._unless_lost(lambda: pkl5.Comm(self.comm).send(value, self.peer, tag))
 
     def has_object(self, tag: int) -> bool:
         """Return whether an object with this tag is waiting to be received."""
-        return bool(self._tried(lambda: self.comm.Iprobe(self.peer, tag)))
+        return bool(self._unless_lost(lambda: self.comm.Iprobe(self.peer, tag)))
 
     def receive_object(self, tag: int = OBJECT_TAG) -> Any:
         """Receive that object; None if the other rank has failed."""
-        with waiting_for(self._job, [self.peer], self._role):
-            return self._tried(lambda: pkl5.Comm(self.comm).recv(None, self.peer, tag))
+        with waiting_for(self._job_comm, [self.peer], self._role):
+            return self._unless_lost(lambda: pkl5.Comm(self.comm).recv(None, self.peer, tag))
 
     def close(self) -> None:
         """Cancel the receive. After an error a request is dropped without being freed: Open MPI would abort."""
-        self.has_room()
-        for call in (self._receive.Cancel, self._receive.Wait, self._receive.Free):
-            self._tried(call)
+        self.can_send()
+        for call in (self._receive_request.Cancel, self._receive_request.Wait, self._receive_request.Free):
+            self._unless_lost(call)
         release_completed()  # the buffers are as large as the parameters
 
-    def _tried(self, call: Callable[[], Result]) -> Result | None:
+    def _unless_lost(self, call: Callable[[], Result]) -> Result | None:
         """Return the result of an MPI call, or None if the other rank has failed."""
         try:
             return None if self.lost else call()
@@ -211,7 +213,7 @@ class Line:
 
 
 @cache
-def _block() -> MPI.Datatype:
+def _block_type() -> MPI.Datatype:
     return MPI.BYTE.Create_contiguous(BLOCK_BYTES).Commit()
 
 
@@ -220,9 +222,9 @@ def broadcast(tensor: Tensor, comm: MPI.Comm) -> None:
     """Overwrite a tensor of any size and device with that of rank 0, by MPI's own calls."""
     host = tensor.detach().cpu().contiguous()
     data = as_bytes(host).numpy()
-    for start in range(0, len(data), MOST_BYTES):
+    for start in range(0, len(data), MAX_BYTES):
         with waiting(comm, "Bcast"):
-            comm.Bcast(data[start : start + MOST_BYTES], 0)
+            comm.Bcast(data[start : start + MAX_BYTES], 0)
     tensor.copy_(host)
 
 

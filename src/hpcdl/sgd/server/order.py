@@ -69,8 +69,8 @@ class Order:
 
     def leave(self, worker: int) -> None:
         """Remove a worker that has finished or been dropped, so that no decision waits for it."""
-        self.workers = [each for each in self.workers if each != worker]
-        self.waiting = [each for each in self.waiting if each != worker]
+        self.workers = [other for other in self.workers if other != worker]
+        self.waiting = [other for other in self.waiting if other != worker]
 
     def hear(self, worker: int, now: float) -> None:
         """Record a message from or to `worker` at the time `now`, which restarts its time-out."""
@@ -80,7 +80,9 @@ class Order:
         """Return the workers without contact for more than `timeout_s`, except those waiting for the server's reply."""
         waiting = set(self.waiting)
         return [
-            each for each in self.workers if each not in waiting and now - self._last_contact.get(each, now) > timeout_s
+            worker
+            for worker in self.workers
+            if worker not in waiting and now - self._last_contact.get(worker, now) > timeout_s
         ]
 
 
@@ -189,10 +191,10 @@ class Backup(Order):
         if version != self.version or worker in self._contributed:
             self.late[worker] += 1
             return False
-        counts = super().push(worker, version)
-        if counts:
+        accepted = super().push(worker, version)
+        if accepted:
             self._contributed.add(worker)
-        return counts
+        return accepted
 
     @property
     def full(self) -> bool:
@@ -234,13 +236,13 @@ def asynchronous(bound: float, softsync: int | None, warm: int) -> Callable[[ran
     They apply gradients as these arrive. See `parameter_server` for the staleness `bound`, `softsync` and `warm`.
     """
 
-    def order(workers: range, first: bool) -> Order:
+    def make_policy(workers: range, is_first: bool) -> Order:
         """Create the policy of one parameter server."""
         group = softsync_group(softsync, len(workers))
         # Only the first server enforces the staleness bound, because workers fetch from it before the others.
-        return Asynchronous(workers, group=group, bound=bound if first else math.inf, warm=warm)
+        return Asynchronous(workers, group=group, bound=bound if is_first else math.inf, warm=warm)
 
-    return order
+    return make_policy
 
 
 def with_backups(backups: int) -> Callable[[range, bool], Order]:
@@ -248,4 +250,4 @@ def with_backups(backups: int) -> Callable[[range, bool], Order]:
 
     Such a parameter server updates synchronously, but does not wait for the `backups` slowest workers of a step.
     """
-    return lambda workers, first: Backup(workers, backups=backups)
+    return lambda workers, is_first: Backup(workers, backups=backups)

@@ -16,8 +16,8 @@ class Pushes:
     """Encodes a worker's gradients, one message for each server's shard."""
 
     def __init__(self, compression: UpdateCompression, flat: Flat, shards: Sequence[slice], rank: int) -> None:
-        self.compression, self._flat, self._shards, self._rank = compression, flat, shards, rank
-        self._before: dict[str, Any] | None = None
+        self.compression, self._flat, self._spans, self._rank = compression, flat, shards, rank
+        self._state_before_push: dict[str, Any] | None = None
         """The state before the last push, until that is answered."""
         self._unanswered: list[tuple[Tensor, list[Tensor]]] = []
         """Of each push since the last answer, the parameters that it has and its messages."""
@@ -25,29 +25,35 @@ class Pushes:
     def encode(self, gradient: Tensor, used: Tensor) -> tuple[list[Tensor], dict[str, Any]]:
         """Return the messages of the parameters that `used` marks, and the header's fields about them."""
         compression, seconds = self.compression, self.compression.seconds
-        self._before = compression.state_dict()
-        shards = [self._flat.named(gradient[where], where, used) for where in self._shards]
+        self._state_before_push = compression.state_dict()
+        shards = [self._flat.named(gradient[span], span, used) for span in self._spans]
         messages = [compression.encode(shard, sender=self._rank) for shard in shards]
         self._unanswered.append((used, messages))
-        sent, dense = sum(map(len, messages)), gradient.nbytes
-        compression.sent_bytes += sent
-        compression.dense_bytes += dense
-        return messages, {"sent_bytes": sent, "dense_bytes": dense, "compressing_s": compression.seconds - seconds}
+        sent_bytes, dense_bytes = sum(map(len, messages)), gradient.nbytes
+        compression.sent_bytes += sent_bytes
+        compression.dense_bytes += dense_bytes
+        return messages, {
+            "sent_bytes": sent_bytes,
+            "dense_bytes": dense_bytes,
+            "compressing_s": compression.seconds - seconds,
+        }
 
     def answered(self, *, discarded: bool) -> None:
         """The first server has read all pushes. A discarded one gives back what it took from the residual."""
-        if discarded and self._before is not None:
-            self.compression.restore(self._before)
-        self._before, self._unanswered = None, []
+        if discarded and self._state_before_push is not None:
+            self.compression.restore(self._state_before_push)
+        self._state_before_push, self._unanswered = None, []
 
-    def state_dict(self, unused: int) -> dict[str, Any]:
+    def state_dict(self, unapplied: int) -> dict[str, Any]:
         """Return the compression's state for a checkpoint whose model lacks the last `unused` pushes."""
-        if not unused or self._before is None:
+        if not unapplied or self._state_before_push is None:
             return self.compression.state_dict()
-        residuals = dict(self._before["residuals"])
-        for used, messages in self._unanswered[-unused:-1]:
-            for where, message in zip(self._shards, messages, strict=True):
-                sent = self._flat.named(torch.zeros_like(self._flat.values[where]), where, used)
-                self.compression.add(message, sent)
-                residuals |= {name: each + residuals.get(name, each.new_zeros(())) for name, each in sent.items()}
-        return self._before | {"residuals": residuals}
+        residuals = dict(self._state_before_push["residuals"])
+        for used, messages in self._unanswered[-unapplied:-1]:
+            for span, message in zip(self._spans, messages, strict=True):
+                decoded = self._flat.named(torch.zeros_like(self._flat.values[span]), span, used)
+                self.compression.add(message, decoded)
+                residuals |= {
+                    name: values + residuals.get(name, values.new_zeros(())) for name, values in decoded.items()
+                }
+        return self._state_before_push | {"residuals": residuals}

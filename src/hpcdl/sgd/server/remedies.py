@@ -42,7 +42,7 @@ class DelayCompensation:
         square = gradient * gradient
         strength: Tensor | float = self.strength
         if self.decay is not None:
-            before = torch.zeros_like(square) if self._mean_square is None else self._mean_square
-            self._mean_square = self.decay * before + (1 - self.decay) * square
+            mean_square = torch.zeros_like(square) if self._mean_square is None else self._mean_square
+            self._mean_square = self.decay * mean_square + (1 - self.decay) * square
             strength = self.strength / torch.sqrt(self._mean_square + EPSILON)
         return gradient + strength * square * (now - then)

@@ -101,39 +101,39 @@ def _run_first_server(first: First, serving: Serving) -> None:
     Call `serving.on_pass` every `serving.every` samples, and at the end for any samples not yet reported.
     """
     every = serving.every or serving.samples
-    number = serving.seen // every  # of the last progress report
+    report_number = serving.seen // every  # of the last progress report
     seen = serving.seen
     updates = 0
     sums = Updates()  # since the last progress report
 
     def is_due(extra_samples: int = 0) -> bool:
         """Return whether the next progress report is due, counting `extra_samples` on top of those seen."""
-        return seen + extra_samples >= min((number + 1) * every, serving.samples)
+        return seen + extra_samples >= min((report_number + 1) * every, serving.samples)
 
     def serve() -> None:
         """Serve the workers from within `on_pass`, but not beyond the point at which the next report is due."""
-        first.serve_ahead(lambda new: is_due(new.samples))
+        first.serve_ahead(lambda latest: is_due(latest.samples))
 
     def report_progress(*, stops: bool = False) -> None:
         """Gather the parameters into the model, and call `on_pass` with the statistics since the last report.
 
         Stop the run if it returns True. `stops` marks the final report after a stop request.
         """
-        nonlocal number, sums
+        nonlocal report_number, sums
         first.gather()
-        number += 1
+        report_number += 1
         loss = sums.loss / sums.weight if sums.weight else math.nan
         waited = sums.waited_s / sums.worked_s if sums.worked_s else 0.0
         lr = first.shard.lr
-        progress = Passed(number, sums.samples, loss, sums.seconds, waited, updates, lr, sums.late, stops, serve)
+        progress = Passed(report_number, sums.samples, loss, sums.seconds, waited, updates, lr, sums.late, stops, serve)
         sums = Updates()
         first.stopping |= bool(serving.on_pass(progress))
 
     # `advance` serves the workers, and returns the statistics of the updates made since its last call.
-    while not first.stopping and (new := first.advance()):
-        seen += new.samples
-        updates += new.count
-        sums += new
+    while not first.stopping and (latest := first.advance()):
+        seen += latest.samples
+        updates += latest.count
+        sums += latest
         while not first.stopping and is_due():
             first.stopping = seen >= serving.samples
             report_progress()

@@ -12,9 +12,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hpcdl.sgd.pace import until
+from hpcdl.sgd.pace import poll_until
 from hpcdl.sgd.server.flat import Flat
-from hpcdl.sgd.server.messages import Header, Kind, Line, server_lost
+from hpcdl.sgd.server.messages import Header, Kind, Link, server_lost
 from hpcdl.sgd.server.order import Order
 from hpcdl.sgd.server.serving import FINISHED, Report
 from hpcdl.sgd.server.shard import Gradient, Shard
@@ -34,14 +34,14 @@ class Server:
     Call `serve` repeatedly to run it.
     """
 
-    def __init__(self, flat: Flat, shard: Shard, order: Order, lines: Sequence[Line], timeout_s: float) -> None:
+    def __init__(self, flat: Flat, shard: Shard, policy: Order, links: Sequence[Link], timeout_s: float) -> None:
         """Create a server for `shard`, a part of the flattened model `flat`.
 
         `order` is its scheduling policy, and `lines` are its connections to the workers. `timeout_s` limits how long it
         waits for an unresponsive worker.
         """
-        self.flat, self.shard, self.order, self.timeout_s = flat, shard, order, timeout_s
-        self.lines = {line.peer: line for line in lines}
+        self.flat, self.shard, self.policy, self.timeout_s = flat, shard, policy, timeout_s
+        self.links = {link.peer: link for link in links}
         self.stopping = False
         """Whether the run is over: gradients are discarded, and workers are sent the signal to exit."""
         self.paused = False
@@ -52,20 +52,20 @@ class Server:
         """The workers that left before the end, each with the reason."""
         self.received = 0
         """The number of gradients received, accepted or not. Every server receives its shard of each gradient."""
-        self.counted = 0
+        self.accepted_samples = 0
         """The number of samples in the accepted gradients."""
         self.epoch_samples = 0
         """The length of an epoch, if a worker has reported it."""
         self.not_finite: tuple[int, int] | None = None
         self.times: dict[int, tuple[float, float]] = {}
         """For each worker: its elapsed seconds, and how many of them it spent waiting."""
-        self._group: list[Push] = []
+        self._pending: list[Push] = []
         """The gradients accepted for the next update."""
-        self._pushes = Counter[int]()
+        self._push_counts = Counter[int]()
         """The number of gradients received from each worker."""
         self._discarded: set[int] = set()
         """The workers whose last gradient was discarded and that have not been notified yet."""
-        self._round_robin = deque(lines)
+        self._round_robin = deque(links)
         self._disconnected: set[int] = set()
         """The workers that have failed or sent their last message."""
         self._deadline: float | None = None
@@ -81,129 +81,131 @@ class Server:
 
         When the run is stopping, answer all of them. Return whether any message was read or sent.
         """
-        happened, now = False, self.now()
+        progressed, now = False, self.now()
         for _ in range(len(self._round_robin)):
             if self.paused:
-                return happened
-            line = self._round_robin[0]  # the connection to one worker
+                return progressed
+            link = self._round_robin[0]  # the connection to one worker
             self._round_robin.rotate(-1)  # if the server pauses, it resumes with the next worker
-            if line.arrived():
-                self._read(line, now)
-                line.next()  # post the next receive
-                happened = True
-            if line.lost and line.peer not in self._disconnected:
-                self._disconnected.add(line.peer)
-                self.leave(line.peer, "was lost")
+            if link.has_message():
+                self._read(link, now)
+                link.post_receive()  # post the next receive
+                progressed = True
+            if link.lost and link.peer not in self._disconnected:
+                self._disconnected.add(link.peer)
+                self.leave(link.peer, "was lost")
         if self.paused:
-            return happened
-        to_answer = list(self.order.waiting) if self.stopping else self.order.ready()
+            return progressed
+        to_answer = list(self.policy.waiting) if self.stopping else self.policy.ready()
         for worker in to_answer:
-            self._send_parameters(self.lines[worker])
-            self.order.answer(worker)
-            self.order.hear(worker, now)  # restart its time-out
-            happened = True
-        return happened
+            self._send_parameters(self.links[worker])
+            self.policy.answer(worker)
+            self.policy.hear(worker, now)  # restart its time-out
+            progressed = True
+        return progressed
 
-    def _read(self, line: Line, now: float) -> None:
+    def _read(self, link: Link, now: float) -> None:
         """Handle a worker's message, which may combine a gradient with a request for parameters or a sign-off.
 
         `line` is the connection to that worker. The scheduling policy `order` decides whether to accept the gradient,
         and queues the request, which `serve` answers later.
         """
-        worker, header = line.peer, line.header
-        self.order.hear(worker, now)
-        self.stop_requested |= bool(header.kind & Kind.ENOUGH)  # the worker was asked to stop the run
+        worker, header = link.peer, link.header
+        self.policy.hear(worker, now)
+        self.stop_requested |= bool(header.kind & Kind.STOP)  # the worker was asked to stop the run
         self.epoch_samples = self.epoch_samples or header.epoch_samples
         if header.kind & Kind.PUSH:
             self.received += 1
-            self._pushes[worker] += 1
+            self._push_counts[worker] += 1
             self.times[worker] = header.seconds, header.waited_s
-            staleness = self.order.version - header.version
-            if not self.stopping and self.order.push(worker, header.version):
-                self._accept(self._decode(line, staleness))
+            staleness = self.policy.version - header.version
+            if not self.stopping and self.policy.push(worker, header.version):
+                self._accept(self._decode(link, staleness))
             else:
                 self._discarded.add(worker)
-        if header.kind & Kind.BYE:
+        if header.kind & Kind.LAST:
             self._disconnected.add(worker)
             self.leave(worker, FINISHED)
         elif header.kind & Kind.FETCH:
-            if worker in self.order.workers:
-                self.order.ask(worker)
+            if worker in self.policy.workers:
+                self.policy.ask(worker)
             else:
-                line.send(self._empty_reply(worker))  # the worker was dropped; this makes it exit
+                link.send(self._empty_reply(worker))  # the worker was dropped; this makes it exit
 
-    def _decode(self, line: Line, staleness: int) -> Push:
+    def _decode(self, link: Link, staleness: int) -> Push:
         """Unpack the gradient in the message just received on `line`, which `Worker._encode` has written.
 
         Decompress it and apply delay compensation, if these are configured.
         """
-        values, header, extra = line.received, line.header, line.received_extra.clone()
+        values, header, extra = link.received, link.header, link.received_extra.clone()
         # The extra bytes are one flag per parameter (whether it has a gradient), followed by the model's buffers.
         used, buffers = extra[: len(self.flat.parameters)], extra[len(self.flat.parameters) :]
         if self.shard.compression:
             values = torch.zeros_like(values)
-            named = self.flat.named(values, self.shard.where, used * bool(header.weight))  # views to decompress into
-            self.shard.compression.add(line.received_packed, named)
+            named = self.flat.named(values, self.shard.span, used * bool(header.weight))  # views to decompress into
+            self.shard.compression.add(link.received_packed, named)
         if self.shard.compensate:  # the worker computed it from the last parameters that it was sent
-            values = self.shard.compensate(values, self.shard.gathered(), line.sent)
-        return Push(Gradient(line.peer, values, header.weight, staleness, used), header, buffers)
+            values = self.shard.compensate(values, self.shard.to_vector(), link.sent)
+        return Push(Gradient(link.peer, values, header.weight, staleness, used), header, buffers)
 
     def _accept(self, push: Push) -> None:
         """Add a gradient to the pending group, and update the parameters if the group is complete.
 
         Also count its samples, and record the first loss that is NaN or infinite.
         """
-        self._group.append(push)
+        self._pending.append(push)
         gradient = push.gradient
-        self.counted += push.header.samples
+        self.accepted_samples += push.header.samples
         if not math.isfinite(push.header.loss) and self.not_finite is None:
-            self.not_finite = self.order.version, gradient.worker
+            self.not_finite = self.policy.version, gradient.worker
         if not self._update():  # copy the gradient: the next message will overwrite the receive buffer
-            self._group[-1] = push._replace(gradient=gradient._replace(values=gradient.values.clone()))
+            self._pending[-1] = push._replace(gradient=gradient._replace(values=gradient.values.clone()))
 
     def _update(self) -> bool:
         """Apply the pending gradients in one optimiser step, if the policy has enough. Return whether it had."""
-        if self.stopping or not self.order.full:
+        if self.stopping or not self.policy.full:
             return False
         # Sort by rank, so that the rounding of the sum does not depend on the order of arrival.
-        pushes, self._group = sorted(self._group, key=lambda each: each.gradient.worker), []
-        pushes = [each for each in pushes if each.header.samples]  # a worker may push without any samples
+        pushes, self._pending = sorted(self._pending, key=lambda push: push.gradient.worker), []
+        pushes = [push for push in pushes if push.header.samples]  # a worker may push without any samples
         lr = self.shard.lr
         if pushes:
-            self.shard.learn([each.gradient for each in pushes])
-        self.order.update()
-        self.updated(pushes, lr)
+            self.shard.apply_gradients([push.gradient for push in pushes])
+        self.policy.update()
+        self.after_update(pushes, lr)
         return True
 
-    def updated(self, pushes: Sequence[Push], lr: float) -> None:
+    def after_update(self, pushes: Sequence[Push], lr: float) -> None:
         """A hook for subclasses, called after each update with the gradients and the learning rate that it used."""
 
-    def leave(self, worker: int, why: str) -> None:
+    def leave(self, worker: int, reason: str) -> None:
         """Remove a worker from the run, and record the reason unless it finished at the regular end.
 
         If it is waiting for parameters, send it an empty reply, which makes it exit. Then try an update, which may have
         been waiting only for this worker.
         """
-        if worker not in self.order.workers:
+        if worker not in self.policy.workers:
             return
-        if worker in self.order.waiting:
-            self.lines[worker].send(Header())
-        self.order.leave(worker)
-        if why != FINISHED or not self.stopping:
-            self.left[worker] = why
+        if worker in self.policy.waiting:
+            self.links[worker].send(Header())
+        self.policy.leave(worker)
+        if reason != FINISHED or not self.stopping:
+            self.left[worker] = reason
         self._update()
 
-    def _send_parameters(self, line: Line) -> None:
+    def _send_parameters(self, link: Link) -> None:
         """Reply with the shard's parameters, version and learning rate, or with the exit signal if the run is over.
 
         `line` is the connection to the requester. A header that is not marked `filled` has no payload, and is that
         signal.
         """
         if self.stopping:
-            line.send(self._empty_reply(line.peer))
+            link.send(self._empty_reply(link.peer))
         else:
-            self.fill(line)
-            line.send(self._empty_reply(line.peer)._replace(version=self.order.version, lr=self.shard.lr, filled=1))
+            self.write_reply(link)
+            link.send(
+                self._empty_reply(link.peer)._replace(version=self.policy.version, lr=self.shard.lr, has_payload=1)
+            )
 
     def _empty_reply(self, worker: int) -> Header:
         """Return a reply header without a payload. It notifies the worker, once, if its last gradient was discarded."""
@@ -211,23 +213,23 @@ class Server:
         self._discarded.discard(worker)
         return header
 
-    def fill(self, line: Line) -> None:
+    def write_reply(self, link: Link) -> None:
         """Write this server's shard of the parameters into the next message on `line`, a connection to another rank.
 
         `room()` returns the connection's send buffer, and `gathered(out)` concatenates the shard's tensors into `out`.
         """
-        self.shard.gathered(line.room())
+        self.shard.to_vector(link.send_buffer())
 
     def report(self) -> Report:
         """Return this server's statistics for the run so far."""
-        order = self.order
+        policy = self.policy
         return Report(
-            order.version,
-            self.counted,
+            policy.version,
+            self.accepted_samples,
             perf_counter() - self._began,
             process_time() - self._cpu_s,
-            staleness=dict(sorted(order.staleness.items())),
-            late=dict(sorted(order.late.items())),
+            staleness=dict(sorted(policy.staleness.items())),
+            late=dict(sorted(policy.late.items())),
             left=self.left,
             not_finite=self.not_finite,
         )
@@ -237,26 +239,26 @@ class Server:
 
         Return the workers that did not send one.
         """
-        self._deadline = end = self._deadline or time.monotonic() + self.timeout_s
+        self._deadline = deadline = self._deadline or time.monotonic() + self.timeout_s
         self.stopping, self.paused = True, False
-        until(lambda: not self._awaited() or time.monotonic() > end, self.serve)
-        return tuple(sorted(self._awaited()))
+        poll_until(lambda: not self._awaited_workers() or time.monotonic() > deadline, self.serve)
+        return tuple(sorted(self._awaited_workers()))
 
-    def _awaited(self) -> set[int]:
+    def _awaited_workers(self) -> set[int]:
         """Return the workers that have neither failed nor sent their last message."""
-        return self.lines.keys() - self._disconnected
+        return self.links.keys() - self._disconnected
 
 
 class Further(Server):
     """A secondary server. The first server fetches its shard, notifies it of dropped workers, and ends its run."""
 
     def __init__(
-        self, flat: Flat, shard: Shard, order: Order, lines: Sequence[Line], first: Line, timeout_s: float
+        self, flat: Flat, shard: Shard, policy: Order, links: Sequence[Link], first_link: Link, timeout_s: float
     ) -> None:
         """Create a secondary server. `first` is its connection to the first server; see `Server` for the rest."""
-        super().__init__(flat, shard, order, lines, timeout_s)
-        self.first = first
-        self._end: Header | None = None
+        super().__init__(flat, shard, policy, links, timeout_s)
+        self.first_link = first_link
+        self._last_header: Header | None = None
         """The first server's last message, once it has arrived."""
         self._request: tuple[Header, float] | None = None
         """The first server's request for this shard, and when it arrived."""
@@ -266,26 +268,26 @@ class Further(Server):
 
         Return whether any message was handled. Raise RankFailedError if the first server has failed.
         """
-        happened = super().serve()
-        if self._end is not None:
-            return happened
-        if self.first.lost:
-            raise server_lost(self.first.peer)
-        if self.first.arrived():
-            header, happened = self.first.header, True
-            self.first.next()
+        progressed = super().serve()
+        if self._last_header is not None:
+            return progressed
+        if self.first_link.lost:
+            raise server_lost(self.first_link.peer)
+        if self.first_link.has_message():
+            header, progressed = self.first_link.header, True
+            self.first_link.post_receive()
             if header.kind & Kind.DROP:
                 self.leave(header.number, "was dropped by the first server")
             if header.kind & Kind.FETCH:
                 self._request = header, self.now()
-            if header.kind & Kind.BYE:
-                self._end = header
-        if self._request and self._has_caught_up(*self._request) and self.first.has_room():
-            self._send_parameters(self.first)
+            if header.kind & Kind.LAST:
+                self._last_header = header
+        if self._request and self._has_caught_up(*self._request) and self.first_link.can_send():
+            self._send_parameters(self.first_link)
             if self._request[0].kind & Kind.STATE:
-                self.first.send_object(self.shard.states())
+                self.first_link.send_object(self.shard.states())
             self._request = None
-        return happened
+        return progressed
 
     def _has_caught_up(self, request: Header, since: float) -> bool:
         """Return whether to answer the first server's request for this shard, which arrived at the time `since`.
@@ -294,8 +296,8 @@ class Further(Server):
         (`request.number`), unless a worker was dropped or the request has timed out.
         """
         # A shard of a failed or silent worker's last gradient may never arrive.
-        dropped = any(each != FINISHED for each in self.left.values())
-        return self.received >= request.number or dropped or self.now() - since > self.timeout_s
+        has_dropped_worker = any(reason != FINISHED for reason in self.left.values())
+        return self.received >= request.number or has_dropped_worker or self.now() - since > self.timeout_s
 
     def run(self) -> tuple[Report, Header]:
         """Run a secondary parameter server. Return its statistics, and the primary's message that ended the run.
@@ -304,6 +306,6 @@ class Further(Server):
         them. `serve` handles the workers' and the primary's messages, and stores the latter's last one in `_end`.
         """
         # Call `serve` in a loop until then. If nothing happens for long, the hang watchdog names the primary.
-        self.first.wait(lambda: self._end is not None, self.serve)
-        assert self._end is not None
-        return self.report(), self._end
+        self.first_link.wait(lambda: self._last_header is not None, self.serve)
+        assert self._last_header is not None
+        return self.report(), self._last_header

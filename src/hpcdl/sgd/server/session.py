@@ -16,7 +16,7 @@ from hpcdl.comm.waits import waiting
 from hpcdl.compress.updates import UpdateCompression
 from hpcdl.sgd.server.first import First
 from hpcdl.sgd.server.flat import Flat
-from hpcdl.sgd.server.messages import Header, Kind, Line, Parting, broadcast, server_lost
+from hpcdl.sgd.server.messages import Attendance, Header, Kind, Link, broadcast, server_lost
 from hpcdl.sgd.server.order import Order
 from hpcdl.sgd.server.servers import Further
 from hpcdl.sgd.server.serving import Report, Serving
@@ -26,7 +26,7 @@ from hpcdl.survive import ending
 from hpcdl.survive.pulse import has_ulfm
 from hpcdl.torch.objects import as_bytes
 
-PARTING_S = 0.5
+LINGER_S = 0.5
 """How long a rank stays when not all can be waited for, so that its last output is read before it ends."""
 
 
@@ -50,16 +50,21 @@ class Session:
             serving.check(comm.size)
             compression = UpdateCompression.of(serving.compress, serving.wire_dtype)
             self._flat = flat = Flat(model, whole=serving.whole_parameters or compression is not None)
-            slices, decisions = flat.slices(serving.servers), order(workers, rank == 0)
-        rest = [each for each in model.parameters() if not each.requires_grad] + list(model.buffers())
-        rest = [each for each in rest if each.layout == torch.strided]
+            slices, policy = flat.slices(serving.servers), order(workers, rank == 0)
+        other_tensors = [parameter for parameter in model.parameters() if not parameter.requires_grad] + list(
+            model.buffers()
+        )
+        other_tensors = [tensor for tensor in other_tensors if tensor.layout == torch.strided]
         sizes = f"{len(flat.values)} parameters of {flat.values.dtype}"
         require_equal(
-            comm, "model", f"{sizes} and {sum(each.nbytes for each in rest)} bytes of other tensors", ValueError
+            comm,
+            "model",
+            f"{sizes} and {sum(tensor.nbytes for tensor in other_tensors)} bytes of other tensors",
+            ValueError,
         )
         require_equal(comm, "compression and shards", (compression and compression.settings(), slices), ValueError)
-        for each in (flat.values, *rest):
-            broadcast(each, comm)
+        for tensor in (flat.values, *other_tensors):
+            broadcast(tensor, comm)
         with raise_on_all_ranks(comm, ValueError):
             if rank not in workers:
                 shard = Shard(Pieces(flat, slices[rank]), optimizer, serving, compression)
@@ -67,33 +72,37 @@ class Session:
         if self._survives:  # from here on, an exception ends only its own rank
             ending.group_opened(flat)
         with waiting(comm, "Dup"):
-            self._private = comm.Dup()  # no message can be taken for one of the caller's
-        self._lines: list[Line] = []
+            self._private_comm = comm.Dup()  # no message can be taken for one of the caller's
+        self._links: list[Link] = []
 
-        def line(peer: int, server: int) -> Line:
+        def connect(peer: int, server: int) -> Link:
             # A gradient comes with a byte for each parameter, and for the first server with the buffers.
             extra = len(flat.parameters) + (flat.buffer_bytes if server == 0 else 0)
-            where = slices[server]
-            packed = compression.max_nbytes(flat.named(flat.values[where], where)) if compression else 0
+            span = slices[server]
+            packed = compression.max_nbytes(flat.named(flat.values[span], span)) if compression else 0
             sizes, role = (
-                (where.stop - where.start, flat.values.dtype, extra, packed),
+                (span.stop - span.start, flat.values.dtype, extra, packed),
                 "a worker" if peer in workers else "a server",
             )
-            self._lines.append(Line(self._private, peer, *sizes, job=comm, role=role))
-            return self._lines[-1]
+            self._links.append(Link(self._private_comm, peer, *sizes, job=comm, role=role))
+            return self._links[-1]
 
         self.role: First | Further | Worker
         if rank in workers:
             self.role = Worker(
-                flat, [(line(n, n), where) for n, where in enumerate(slices)], rank, serving, compression
+                flat,
+                [(connect(server, server), span) for server, span in enumerate(slices)],
+                rank,
+                serving,
+                compression,
             )
         elif rank == 0:
-            others = [line(server, server) for server in range(1, serving.servers)]
-            self.role = First(flat, shard, decisions, [line(each, 0) for each in workers], others, serving)
+            server_links = [connect(server, server) for server in range(1, serving.servers)]
+            self.role = First(flat, shard, policy, [connect(worker, 0) for worker in workers], server_links, serving)
         else:
-            first = line(0, rank)
+            first_link = connect(0, rank)
             self.role = Further(
-                flat, shard, decisions, [line(each, rank) for each in workers], first, serving.timeout_s
+                flat, shard, policy, [connect(worker, rank) for worker in workers], first_link, serving.timeout_s
             )
 
     @property
@@ -110,59 +119,65 @@ class Session:
         first, flat = self.first, self._flat
         first.gather()
         absent = first.collect()
-        here = [line for line in self._lines if line.peer not in absent]
-        parting = Parting.ABSENT if absent else Parting.LOST if any(line.lost for line in here) else Parting.WELL
-        for line in here:
-            line.send(Header(Kind.BYE, parting, number=status))
-        for line in here:
-            line.room()
-            line.peer_stops(waits=True)  # so that no message is left behind
+        present = [link for link in self._links if link.peer not in absent]
+        attendance = (
+            Attendance.ABSENT
+            if absent
+            else Attendance.LOST
+            if any(link.lost for link in present)
+            else Attendance.COMPLETE
+        )
+        for link in present:
+            link.send(Header(Kind.LAST, attendance, number=status))
+        for link in present:
+            link.send_buffer()
+            link.peer_stop_flag(waits=True)  # so that no message is left behind
         # No broadcast, as ranks may have failed.
         model = as_bytes(flat.values.cpu()).numpy(), flat.read_buffers().numpy()
-        for line in here:
-            line.send_object((*model, result))
-        self._close(parting)
+        for link in present:
+            link.send_object((*model, result))
+        self._close(attendance)
         return absent
 
     def is_asked_to_stop(self) -> bool:
         """On rank 0, return whether another rank was asked to stop, without serving any."""
-        return self.first.stop_requested or any(line.peer_stops() for line in self._lines)
+        return self.first.stop_requested or any(link.peer_stop_flag() for link in self._links)
 
     def follow(self, compute: Compute, stop: Callable[[], bool] = lambda: False) -> tuple[Report, Any]:
         """Work or serve until rank 0 ends the run. Return this rank's report, and rank 0's result.
 
         `stop` is asked while this rank waits for rank 0, which hears of it by `is_asked_to_stop`.
         """
-        role, flat, to_first = self.role, self._flat, self._lines[0]
+        role, flat, first_link = self.role, self._flat, self._links[0]
         assert not isinstance(role, First)
-        to_first.stop = stop
-        report, end = role.run(compute) if isinstance(role, Worker) else role.run()
-        to_first.tell_stop(False)
-        received = to_first.receive_object()
-        if to_first.lost:
-            raise server_lost(to_first.peer)
+        first_link.stop = stop
+        report, last_header = role.run(compute) if isinstance(role, Worker) else role.run()
+        first_link.send_stop_flag(False)
+        received = first_link.receive_object()
+        if first_link.lost:
+            raise server_lost(first_link.peer)
         values, buffers, result = received
         flat.values.copy_(torch.from_numpy(values).view(flat.values.dtype))
         flat.write_buffers(torch.from_numpy(buffers))
-        flat.hand_over()
+        flat.bind_parameters()
         if isinstance(role, Further):
             role.collect()
-        for line in self._lines if isinstance(role, Worker) else ():
-            line.room()
-        self._close(Parting(end.version))
-        return report._replace(status=end.number), result
+        for link in self._links if isinstance(role, Worker) else ():
+            link.send_buffer()
+        self._close(Attendance(last_header.version))
+        return report._replace(status=last_header.number), result
 
-    def _close(self, parting: Parting) -> None:
-        for line in self._lines:
-            line.close()
-        if parting is Parting.WELL:
-            self._private.Free()
+    def _close(self, attendance: Attendance) -> None:
+        for link in self._links:
+            link.close()
+        if attendance is Attendance.COMPLETE:
+            self._private_comm.Free()
         elif self._survives:
             ending.skip_finalize()
-            if parting is Parting.LOST:
+            if attendance is Attendance.LOST:
                 with suppress(MPI.Exception):  # it reports the failed ranks again
-                    self._private.Agree(0)  # no rank ends while another still waits for its last message
+                    self._private_comm.Agree(0)  # no rank ends while another still waits for its last message
             else:
-                time.sleep(PARTING_S)
+                time.sleep(LINGER_S)
         if self._survives:
             ending.group_closed(self._flat)

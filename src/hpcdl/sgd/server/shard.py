@@ -25,19 +25,19 @@ class Pieces(nn.Module):
     A parameter that the shard ends in is cut. Its piece has as many dimensions as it has, as weight decay goes by them.
     """
 
-    def __init__(self, flat: Flat, where: slice) -> None:
+    def __init__(self, flat: Flat, span: slice) -> None:
         super().__init__()
         self.parts = nn.ParameterList()
         self.origins: list[tuple[int, slice]] = []
         """For each piece, the position of its parameter and the elements that it has of it."""
-        self._whole, self.where = flat.parameters, where
+        self._model_parameters, self.span = flat.parameters, span
         lo = 0
         for index, shape in enumerate(flat.shapes):
             hi = lo + shape.numel()
-            start, stop = max(lo, where.start), min(hi, where.stop)
+            start, stop = max(lo, span.start), min(hi, span.stop)
             if start < stop:
-                here = shape if stop - start == hi - lo else (*(1,) * (len(shape) - 1), stop - start)
-                self.parts.append(nn.Parameter(flat.values[start:stop].to(HOST.name, copy=True).view(here)))
+                piece_shape = shape if stop - start == hi - lo else (*(1,) * (len(shape) - 1), stop - start)
+                self.parts.append(nn.Parameter(flat.values[start:stop].to(HOST.name, copy=True).view(piece_shape)))
                 self.origins.append((index, slice(start - lo, stop - lo)))
             lo = hi
 
@@ -46,20 +46,20 @@ class Pieces(nn.Module):
         pieces, states = {}, dict(optimizer.state)
         optimizer.state.clear()
         for piece, (index, elements) in zip(self.parts, self.origins, strict=True):
-            pieces[whole := self._whole[index]] = piece
-            for name, value in states.get(whole, {}).items():
+            pieces[parameter := self._model_parameters[index]] = piece
+            for name, value in states.get(parameter, {}).items():
                 if isinstance(value, Tensor):
-                    value = value.flatten()[elements].view(piece.shape) if value.shape == whole.shape else value
-                optimizer.state[piece][name] = _on_host(value)
+                    value = value.flatten()[elements].view(piece.shape) if value.shape == parameter.shape else value
+                optimizer.state[piece][name] = _host_copy(value)
         for group in optimizer.param_groups:
-            kept = [number for number, each in enumerate(group["params"]) if each in pieces]
+            kept = [position for position, parameter in enumerate(group["params"]) if parameter in pieces]
             if "param_names" in group:
-                group["param_names"] = [group["param_names"][number] for number in kept]
-            group["params"] = [pieces[group["params"][number]] for number in kept]
+                group["param_names"] = [group["param_names"][position] for position in kept]
+            group["params"] = [pieces[group["params"][position]] for position in kept]
         return optimizer
 
 
-def joined(shards: Sequence[States], shapes: Sequence[torch.Size]) -> States:
+def join_states(shards: Sequence[States], shapes: Sequence[torch.Size]) -> States:
     """Return the optimiser state of whole parameters, given that of each server's pieces."""
     states: States = {}
     for index, shape in enumerate(shapes):
@@ -95,46 +95,50 @@ class Shard(Learner):
         super().__init__(pieces, optimizer(pieces), clip_norm=serving.clip_update_norm)
         self.scheduler = serving.scheduler(self.optimizer)
         self.rate, self.compensate = serving.rate, serving.compensate
-        self._pieces, self.where, self.compression = pieces, pieces.where, compression
+        self._pieces, self.span, self.compression = pieces, pieces.span, compression
 
-    def _indexed(self) -> Iterator[tuple[int, Tensor]]:
+    def _indexed_pieces(self) -> Iterator[tuple[int, Tensor]]:
         return zip((index for index, _ in self._pieces.origins), self._pieces.parts, strict=True)
 
-    def gathered(self, out: Tensor | None = None) -> Tensor:
+    def to_vector(self, out: Tensor | None = None) -> Tensor:
         """Return the current parameters as one vector, in `out` or in new memory."""
-        return torch.cat([each.detach().flatten() for each in self._pieces.parts], out=out)
+        return torch.cat([part.detach().flatten() for part in self._pieces.parts], out=out)
 
     def states(self) -> States:
         """Return a copy of the optimiser's state."""
-        found = {index: self.optimizer.state.get(piece) for index, piece in self._indexed()}
+        by_index = {index: self.optimizer.state.get(piece) for index, piece in self._indexed_pieces()}
         return {
-            index: {name: _on_host(each) for name, each in state.items()} for index, state in found.items() if state
+            index: {name: _host_copy(value) for name, value in state.items()}
+            for index, state in by_index.items()
+            if state
         }
 
-    def learn(self, gradients: Sequence[Gradient]) -> None:
+    def apply_gradients(self, gradients: Sequence[Gradient]) -> None:
         """Take one step along the weighted mean of the gradients, which is summed in the memory of the first.
 
         Gradients of equal weight are added as they are, and the sum is divided by their number. With `rate`, a stale
         one weighs less among the others, and the learning rate is multiplied by the mean of their factors.
         """
-        count, whole = len(gradients), sum(each.weight for each in gradients)
-        weights, factor = [each.weight * count / (whole or 1) for each in gradients], 1.0
-        if self.rate and whole:
-            weights = [weight * self.rate(each.staleness) for weight, each in zip(weights, gradients, strict=True)]
-            factor = sum(weights) / count
-            weights = [weight / factor for weight in weights]
+        count, total_weight = len(gradients), sum(gradient.weight for gradient in gradients)
+        weights, rate_factor = [gradient.weight * count / (total_weight or 1) for gradient in gradients], 1.0
+        if self.rate and total_weight:
+            weights = [
+                weight * self.rate(gradient.staleness) for weight, gradient in zip(weights, gradients, strict=True)
+            ]
+            rate_factor = sum(weights) / count
+            weights = [weight / rate_factor for weight in weights]
         total = gradients[0].values.mul_(weights[0])
-        for weight, each in zip(weights[1:], gradients[1:], strict=True):
-            total.add_(each.values, alpha=weight)
+        for weight, gradient in zip(weights[1:], gradients[1:], strict=True):
+            total.add_(gradient.values, alpha=weight)
         if count > 1:
             total.div_(count)
-        masks = [None if each.used is None else each.used.tolist() for each in gradients]
-        values = torch.split(total, [each.numel() for each in self._pieces.parts])
-        for (index, piece), value in zip(self._indexed(), values, strict=True):
+        masks = [None if gradient.used is None else gradient.used.tolist() for gradient in gradients]
+        values = torch.split(total, [part.numel() for part in self._pieces.parts])
+        for (index, piece), value in zip(self._indexed_pieces(), values, strict=True):
             used = any(mask is None or mask[index] for mask in masks)
             piece.grad = value.view(piece.shape) if used else None
-        self.update(0.0, rate=factor)
+        self.update(0.0, rate=rate_factor)
 
 
-def _on_host(value: Any) -> Any:
+def _host_copy(value: Any) -> Any:
     return value.to(HOST.name, copy=True) if isinstance(value, Tensor) else value

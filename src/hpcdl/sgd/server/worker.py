@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from hpcdl.compress.updates import UpdateCompression, on_host
 from hpcdl.sgd.server.flat import Flat
-from hpcdl.sgd.server.messages import STATE_TAG, Header, Kind, Line, server_lost
+from hpcdl.sgd.server.messages import STATE_TAG, Header, Kind, Link, server_lost
 from hpcdl.sgd.server.pushes import Pushes
 from hpcdl.sgd.server.serving import Report, Serving
 
@@ -38,10 +38,10 @@ def backward_of(loss: Loss) -> Compute:
     """Return the function that runs the backward pass of that loss."""
 
     def compute(step: int) -> Computed | None:
-        found = loss(step)
-        if found is None or not found[1]:
-            return found and Computed()
-        value, samples = found
+        result = loss(step)
+        if result is None or not result[1]:
+            return result and Computed()
+        value, samples = result
         value.backward()  # type: ignore[no-untyped-call]
         return Computed(samples, samples, value.item() * samples)
 
@@ -57,111 +57,113 @@ class Worker:
     def __init__(
         self,
         flat: Flat,
-        lines: Sequence[tuple[Line, slice]],
+        links: Sequence[tuple[Link, slice]],
         rank: int,
         serving: Serving,
         compression: UpdateCompression | None,
     ) -> None:
-        self.flat, self.lines, self.rank, self.serving = flat, lines, rank, serving
-        self._pushes = compression and Pushes(compression, flat, [where for _, where in lines], rank)
-        self._pushed = 0
+        self.flat, self.links, self.rank, self.serving = flat, links, rank, serving
+        self._pushes = compression and Pushes(compression, flat, [span for _, span in links], rank)
+        self._push_count = 0
         self.steps = self.samples = 0
         self.lr = self.waited_s = 0.0
-        self.versions = [0] * len(lines)
+        self.versions = [0] * len(links)
         """For each server, the version of the parameters that were fetched from it."""
         self._began, self._cpu_s = perf_counter(), process_time()
-        self._held: Tensor | None = None
+        self._accumulated: Tensor | None = None
         """The sum of the gradients that are not pushed yet."""
-        self._used, self._since, self._sums = flat.used(), self.versions, Computed()
+        self._used, self._base_versions, self._sums = flat.used(), self.versions, Computed()
         """The parameters that these are of, the versions that the first was computed from, and their sums."""
 
     def run(self, compute: Compute) -> tuple[Report, Header]:
         """Work until there is nothing to do or a server says so. Return the report, and rank 0's last message."""
-        going = self._fetch(Kind(0))
+        running = self._fetch(Kind(0))
         for step in count():
-            if not going or not self._step(compute, step):
+            if not running or not self._accumulate_gradient(compute, step):
                 break
             push, fetch = (step + 1) % self.serving.n_push == 0, (step + 1) % self.serving.n_fetch == 0
             if fetch:
-                going = self._fetch(Kind.PUSH if push else Kind(0))
+                running = self._fetch(Kind.PUSH if push else Kind(0))
             else:
-                self._descend()
+                self._local_update()
                 if push:
                     self._send(Kind.PUSH)
-        self._send(Kind.BYE | (Kind.PUSH if going and self._held is not None else Kind(0)))
-        end = self._answer(self.lines[0][0])
-        self.lines[0][0].next()
-        return Report(self.steps, self.samples, perf_counter() - self._began, process_time() - self._cpu_s), end
+        self._send(Kind.LAST | (Kind.PUSH if running and self._accumulated is not None else Kind(0)))
+        last_header = self._wait_for_reply(self.links[0][0])
+        self.links[0][0].post_receive()
+        return Report(self.steps, self.samples, perf_counter() - self._began, process_time() - self._cpu_s), last_header
 
-    def _step(self, compute: Compute, step: int) -> bool:
+    def _accumulate_gradient(self, compute: Compute, step: int) -> bool:
         """Compute one gradient and add it to those that are to be pushed. Return False if there is none."""
-        self._attend()
+        self._answer_state_request()
         began = perf_counter()
         self.flat.model.zero_grad()
-        done = compute(self.versions[0] if self.serving.by_version else step)
-        if done is None:
+        computed = compute(self.versions[0] if self.serving.by_version else step)
+        if computed is None:
             return False
         if self.serving.pace is not None:
             self.serving.pace.wait(self.rank, step, began)
         if self.serving.clip_norm:
             nn.utils.clip_grad_norm_(self.flat.model.parameters(), self.serving.clip_norm)
         gradient, sums = self.flat.gradient(), self._sums
-        if self._held is None:
-            self._held, self._used, self._since = gradient, self.flat.used(), list(self.versions)
+        if self._accumulated is None:
+            self._accumulated, self._used, self._base_versions = gradient, self.flat.used(), list(self.versions)
         else:
-            self._held += gradient
+            self._accumulated += gradient
             self._used |= self.flat.used()
         self.steps += 1
-        self.samples += done.samples
-        added = {name: getattr(sums, name) + getattr(done, name) for name in ("samples", "weight", "loss", "skipped")}
-        self._sums = done._replace(**added)
+        self.samples += computed.samples
+        added = {
+            name: getattr(sums, name) + getattr(computed, name) for name in ("samples", "weight", "loss", "skipped")
+        }
+        self._sums = computed._replace(**added)
         return True
 
     @torch.no_grad()
-    def _descend(self) -> None:
-        for each in self.flat.parameters:
-            if each.grad is not None:
-                each.add_(each.grad, alpha=-self.lr)
+    def _local_update(self) -> None:
+        for parameter in self.flat.parameters:
+            if parameter.grad is not None:
+                parameter.add_(parameter.grad, alpha=-self.lr)
 
     def _encode(self, gradient: Tensor, header: Header) -> tuple[Header, list[int | None]]:
         """Write the gradient into the next message to each server, which `Server._decode` reads.
 
         Return the header with what it says about compression, and the length of each compressed message.
         """
-        lengths: list[int | None] = [None] * len(self.lines)
+        lengths: list[int | None] = [None] * len(self.links)
         if self._pushes:  # with a weight of 0, what it took from the residual would be lost
             messages, fields = self._pushes.encode(gradient, self._used * bool(header.weight))
             header, lengths = header._replace(**fields), [*map(len, messages)]
-        for number, (line, where) in enumerate(self.lines):
+        for server, (link, span) in enumerate(self.links):
             if self._pushes:
-                line.sent_packed[: lengths[number]].copy_(messages[number])
+                link.sent_packed[: lengths[server]].copy_(messages[server])
             else:
-                line.sent.copy_(gradient[where])
-            line.sent_extra.copy_(self._used if number else torch.cat([self._used, self.flat.read_buffers()]))
+                link.sent.copy_(gradient[span])
+            link.sent_extra.copy_(self._used if server else torch.cat([self._used, self.flat.read_buffers()]))
         return header, lengths
 
     def _send(self, kind: Kind, *, fetch: bool = False) -> None:
         """Send a message of this kind to all servers, and ask the first one for parameters if `fetch`."""
-        for line, _ in self.lines:
-            line.wait(line.has_room, self._attend)
+        for link, _ in self.links:
+            link.wait(link.can_send, self._answer_state_request)
         if self.serving.stop():
-            kind |= Kind.ENOUGH
+            kind |= Kind.STOP
         header = Header(seconds=perf_counter() - self._began, waited_s=self.waited_s)
-        lengths: list[int | None] = [None] * len(self.lines)
-        if kind & Kind.PUSH and self._held is not None:
-            header, lengths = self._encode(self._held, header._replace(filled=1, **self._sums._asdict()))
-            self._held, self._sums, self._pushed = None, Computed(), self._pushed + 1
-        for number, (line, _) in enumerate(self.lines):
-            if asked := kind | Kind.FETCH if fetch and number == 0 else kind:
-                line.send(header._replace(kind=asked, version=self._since[number]), lengths[number])
+        lengths: list[int | None] = [None] * len(self.links)
+        if kind & Kind.PUSH and self._accumulated is not None:
+            header, lengths = self._encode(self._accumulated, header._replace(has_payload=1, **self._sums._asdict()))
+            self._accumulated, self._sums, self._push_count = None, Computed(), self._push_count + 1
+        for server, (link, _) in enumerate(self.links):
+            if message_kind := kind | Kind.FETCH if fetch and server == 0 else kind:
+                link.send(header._replace(kind=message_kind, version=self._base_versions[server]), lengths[server])
 
-    def _attend(self) -> bool:
+    def _answer_state_request(self) -> bool:
         """Send this worker's state if the first server asks for it. Return whether it did."""
-        line = self.lines[0][0]
-        if not line.has_object(STATE_TAG) or (used := line.receive_object(STATE_TAG)) is None:
+        link = self.links[0][0]
+        if not link.has_object(STATE_TAG) or (applied := link.receive_object(STATE_TAG)) is None:
             return False
-        own = {"compression": on_host(self._pushes.state_dict(self._pushed - used))} if self._pushes else {}
-        line.send_object(own | self.serving.worker_state(), STATE_TAG)
+        state = {"compression": on_host(self._pushes.state_dict(self._push_count - applied))} if self._pushes else {}
+        link.send_object(state | self.serving.worker_state(), STATE_TAG)
         return True
 
     def _fetch(self, kind: Kind) -> bool:
@@ -171,33 +173,35 @@ class Worker:
         """
         self._send(kind, fetch=True)
         began = perf_counter()
-        going = self._take(0)
-        if going:
-            for line, _ in self.lines[1:]:
-                line.send(Header(Kind.FETCH))
-            answers = [self._take(number) for number in range(1, len(self.lines))]  # all, also after a refusal
-            going = all(answers)
-        if going:
-            self.flat.hand_over()
+        running = self._receive_shard(0)
+        if running:
+            for link, _ in self.links[1:]:
+                link.send(Header(Kind.FETCH))
+            replies = [self._receive_shard(server) for server in range(1, len(self.links))]  # all, also after a refusal
+            running = all(replies)
+        if running:
+            self.flat.bind_parameters()
         self.waited_s += perf_counter() - began
-        return going
+        return running
 
-    def _take(self, number: int) -> bool:
-        line, where = self.lines[number]
-        answer = self._answer(line)
-        if self._pushes and number == 0:
-            self._pushes.answered(discarded=bool(answer.discarded))
-        if answer.filled:
-            self.flat.values[where].copy_(line.received)
-            self.versions[number], self.lr = answer.version, answer.lr
-            if number == 0 and self._held is None:  # else the buffers hold statistics that are still to be pushed
-                self.flat.write_buffers(line.received_extra[len(self.flat.parameters) :])
-        line.next()
-        return bool(answer.filled)
+    def _receive_shard(self, server: int) -> bool:
+        link, span = self.links[server]
+        reply = self._wait_for_reply(link)
+        if self._pushes and server == 0:
+            self._pushes.answered(discarded=bool(reply.discarded))
+        if reply.has_payload:
+            self.flat.values[span].copy_(link.received)
+            self.versions[server], self.lr = reply.version, reply.lr
+            if (
+                server == 0 and self._accumulated is None
+            ):  # else the buffers hold statistics that are still to be pushed
+                self.flat.write_buffers(link.received_extra[len(self.flat.parameters) :])
+        link.post_receive()
+        return bool(reply.has_payload)
 
-    def _answer(self, line: Line) -> Header:
+    def _wait_for_reply(self, link: Link) -> Header:
         """Wait for a server's next message."""
-        line.wait(lambda: line.arrived() or line.lost, self._attend)
-        if line.lost:
-            raise server_lost(line.peer)
-        return line.header
+        link.wait(lambda: link.has_message() or link.lost, self._answer_state_request)
+        if link.lost:
+            raise server_lost(link.peer)
+        return link.header
