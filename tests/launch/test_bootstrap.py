@@ -15,7 +15,7 @@ from limits import HANG_S
 
 from hpcdl.launch import bootstrap
 from hpcdl.launch.bootstrap import exchange, guard, interface, mpich, pmi_server, process
-from hpcdl.launch.bootstrap.exchange import consult
+from hpcdl.launch.bootstrap.exchange import report_to_rank_0
 from hpcdl.launch.bootstrap.pmi_server import Job, JobEndedError
 
 pytestmark = pytest.mark.real_start
@@ -41,7 +41,7 @@ def test_what_earlier_attempts_left_in_the_store_is_not_taken_for_an_answer():
     def call(attempt, rank, timeout_s):
         with suppress(TimeoutError):
             report = {"from": [attempt, rank]}
-            return consult(store, rank, 3, report, lambda reports: [{"all": reports}] * 3, timeout_s)
+            return report_to_rank_0(store, rank, 3, report, lambda reports: [{"all": reports}] * 3, timeout_s)
 
     for attempt in range(12):
         ranks = rng.sample(range(3), rng.choice((1, 2, 3)) if attempt % 2 else 3)
@@ -70,14 +70,14 @@ def test_the_timeout_does_not_count_the_time_that_rank_0_takes_to_answer(monkeyp
     real = exchange.poll
     monkeypatch.setattr(exchange, "poll", poll)
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(consult, store, 0, 2, {}, decide, HANG_S)
-        assert consult(store, 1, 2, {"rank": 1}, decide, 0) == {"rank": 1}
+        pool.submit(report_to_rank_0, store, 0, 2, {}, decide, HANG_S)
+        assert report_to_rank_0(store, 1, 2, {"rank": 1}, decide, 0) == {"rank": 1}
 
 
 @pytest.mark.parametrize(("rank", "missing"), [(0, "1, 2"), (2, "0")])
 def test_a_rank_that_waits_in_vain_names_the_missing(rank, missing):
     with pytest.raises(TimeoutError, match=f"missing are {missing}$"):
-        consult(Store(), rank, 3, {}, list, 0.01)
+        report_to_rank_0(Store(), rank, 3, {}, list, 0.01)
 
 
 def test_the_mapping_puts_each_rank_on_its_node_and_is_short_for_whole_nodes():
@@ -236,19 +236,19 @@ FRESH = {"failure": "", "host": "node", "problem": "", "running": False, "world"
 
 
 def test_a_rank_whose_mpi_cannot_start_is_named_to_all():
-    answers = bootstrap._answers(
+    answers = bootstrap._decide_actions(
         [FRESH | {"library": "MPICH Version: 5", "node": "a", "failure": each} for each in ("", "no transport")]
     )
     assert answers == [{"do": "refuse", "why": "MPI_Init fails on rank 1 (node): no transport"}] * 2
 
 
 def test_ranks_that_differ_in_the_world_size_are_refused():
-    assert "is 2 on rank 0 and 3 on rank 1" in bootstrap._answers([FRESH, FRESH | {"size": 3}])[1]["why"]
+    assert "is 2 on rank 0 and 3 on rank 1" in bootstrap._decide_actions([FRESH, FRESH | {"size": 3}])[1]["why"]
 
 
 @pytest.mark.parametrize(("library", "nodes"), [("Open MPI v5.0.3", "ab"), ("Open MPI v4.1.6", "aa")])
 def test_an_open_mpi_that_cannot_be_started_is_refused_with_the_remedy(library, nodes):
-    answers = bootstrap._answers([FRESH | {"node": node, "library": library} for node in nodes])
+    answers = bootstrap._decide_actions([FRESH | {"node": node, "library": library} for node in nodes])
     assert [each["do"] for each in answers] == ["refuse"] * 2
     assert library in answers[0]["why"] and "by hpcdl run" in answers[0]["why"]
 

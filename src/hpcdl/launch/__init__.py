@@ -84,7 +84,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except UsageError as error:
         options, problem = Options(), str(error)
         if not launcher.is_rank():
-            _refuse(problem, 0)
+            _exit_with_usage_error(problem, 0)
     from mpi4py import MPI
 
     from hpcdl.comm.channel import channel
@@ -98,45 +98,45 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if reporter.has_reporter() or "HPCDL_STOPPED" in os.environ:
         signal.signal(signal.SIGUSR1, keep_for_later)
         atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)
-    if alone := started_alone(world.size, vendor=MPI.get_vendor()[0]):
-        _refuse(alone, 0)
-    own = channel(world)
-    problem = problem or _disagreement(options, own) or script.missing(options)
+    if alone_message := started_alone(world.size, vendor=MPI.get_vendor()[0]):
+        _exit_with_usage_error(alone_message, 0)
+    world_channel = channel(world)
+    problem = problem or _options_mismatch(options, world_channel) or script.missing(options)
     if problem := next(filter(None, watched(world).allgather(problem)), None):
-        _refuse(problem, world.rank)
+        _exit_with_usage_error(problem, world.rank)
     try:
-        log_folder = logs.attempt_folder(world, own.node, options)
+        log_folder = logs.attempt_folder(world, world_channel.node, options)
     except UsageError as error:
-        _refuse(str(error), world.rank)
-    reporter.listen(reports=world.rank == own.node[0])
-    _run(world, own.node, options, log_folder)
+        _exit_with_usage_error(str(error), world.rank)
+    reporter.listen(reports=world.rank == world_channel.node[0])
+    _run(world, world_channel.node, options, log_folder)
 
 
-def _disagreement(options: Options, own: Channel) -> str | None:
+def _options_mismatch(options: Options, world_channel: Channel) -> str | None:
     """Say how the options contradict the ranks. With HPCDL_NODES they may describe the simulated or the real nodes."""
-    problem = disagreement(options, own.nodes, own.rank)
+    problem = disagreement(options, world_channel.nodes, world_channel.rank)
     if not problem or not settings.NODES:
         return problem
-    problem = disagreement(options, group_by(peer.host for peer in own.peers), own.rank)
+    problem = disagreement(options, group_by(peer.host for peer in world_channel.peers), world_channel.rank)
     return problem and f"{problem} (the nodes of HPCDL_NODES={settings.NODES} do not match the options either)"
 
 
-def _refuse(problem: str, rank: int) -> NoReturn:
+def _exit_with_usage_error(problem: str, rank: int) -> NoReturn:
     if rank == 0:
         print(f"hpcdl run: {problem}", file=sys.stderr, flush=True)
     sys.exit(2)
 
 
-def _run(world: MPI.Intracomm, members: Sequence[int], options: Options, log_folder: str) -> None:
+def _run(world: MPI.Intracomm, node_ranks: Sequence[int], options: Options, log_folder: str) -> None:
     """Run the program on this rank; `members` are the ranks of its node."""
     if isinstance(sys.stdout, TextIOWrapper):  # logs are up to date, and ranks do not mix in a line
         sys.stdout.reconfigure(line_buffering=True, write_through=False)
     os.environ.pop("HPCDL_REPLACE_GLOO", None)  # --backend decides here
     prepare(world, options)
-    logs.redirect(options, log_folder, world.rank, members.index(world.rank))
+    logs.redirect(options, log_folder, world.rank, node_ranks.index(world.rank))
     ending, node = Ending(world), None
     if world.size > 1 and options.spawn == "once":
-        node = connect(world, members, ending)
+        node = connect(world, node_ranks, ending)
     children.track(world.rank, node)
     obstacle = _backend_obstacle(world)
     if find_spec("torch"):
@@ -144,7 +144,7 @@ def _run(world: MPI.Intracomm, members: Sequence[int], options: Options, log_fol
         after_import("torch", partial(_patch_torch, options.backend, world.rank, node, obstacle))
         sys.path.append(os.path.join(os.path.dirname(os.path.dirname(__file__)), "horovod", "path"))
     if options.pass_local_rank:
-        options.program.insert(1, f"--local-rank={members.index(world.rank)}")
+        options.program.insert(1, f"--local-rank={node_ranks.index(world.rank)}")
     if options.kind == "stdin":  # which launchers connect to rank 0 only
         options.source = watched(world).bcast(sys.stdin.buffer.read() if world.rank == 0 else None)
         watched(world).Barrier()  # as in master(): the program may never call MPI
@@ -166,9 +166,9 @@ def _backend_obstacle(world: MPI.Intracomm) -> str:
 
 
 def _patch_torch(backend: str, rank: int, node: Parent | Copy | None, obstacle: str) -> None:
-    from hpcdl.launch.torch_patches import take
+    from hpcdl.launch.torch_patches import patch_torch
 
-    take(backend, rank, node, obstacle)
+    patch_torch(backend, rank, node, obstacle)
 
 
 __getattr__ = old_names(__name__)

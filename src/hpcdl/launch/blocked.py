@@ -10,7 +10,7 @@ from types import FrameType
 
 from hpcdl.diagnostics.record import thread_frames
 
-COMMUNICATING = (
+COMMUNICATING_MODULES = (
     *("torch.distributed.distributed_c10d", "torch.distributed.rendezvous"),
     *("hpcdl.api", "hpcdl.runtime.", "hpcdl.comm.", "hpcdl.horovod", "hpcdl.preemption", "hpcdl.survive"),
     *("hpcdl.torch.backend", "hpcdl.torch.checkpoint", "hpcdl.torch.objects", "mpi4py."),
@@ -22,34 +22,36 @@ MPI_CALLS = (
 """How the names of mpi4py's blocking methods begin, in lower case."""
 
 
-class Blocked:
+class BlockDetector:
     """Samples the main thread's stack. mpi4py's methods are compiled and cannot be wrapped, so there is no hook."""
 
     def __init__(self) -> None:
-        self._place: tuple[FrameType, int] | None = None
+        self._site: tuple[FrameType, int] | None = None
         self._since = 0.0
 
-    def seconds(self) -> float:
+    def blocked_seconds(self) -> float:
         """Take a sample. Return for how long the samples have shown the same communication call."""
-        place = _communication(thread_frames().get(threading.main_thread().ident or 0))
-        if place is None or place != self._place:
-            self._place, self._since = place, time.monotonic()
+        site = _communication_site(thread_frames().get(threading.main_thread().ident or 0))
+        if site is None or site != self._site:
+            self._site, self._since = site, time.monotonic()
             return 0.0
         return time.monotonic() - self._since
 
     def reset(self) -> None:
         """Forget the samples, and the frame that they keep alive."""
-        self._place = None
+        self._site = None
 
 
-def _communication(top: FrameType | None) -> tuple[FrameType, int] | None:
+def _communication_site(top: FrameType | None) -> tuple[FrameType, int] | None:
     """Return the outermost frame that communicates, with its instruction if it is the program's own."""
-    found, frame = None, top
+    site, frame = None, top
     while frame:
-        if frame.f_code.co_name != "<module>" and str(frame.f_globals.get("__name__")).startswith(COMMUNICATING):
-            found = frame, -1
+        if frame.f_code.co_name != "<module>" and str(frame.f_globals.get("__name__")).startswith(
+            COMMUNICATING_MODULES
+        ):
+            site = frame, -1
         frame = frame.f_back
-    return found or ((top, top.f_lasti) if top and _calls_mpi(top) else None)
+    return site or ((top, top.f_lasti) if top and _calls_mpi(top) else None)
 
 
 def _calls_mpi(frame: FrameType) -> bool:
@@ -58,16 +60,17 @@ def _calls_mpi(frame: FrameType) -> bool:
     if not any(name.lower().startswith(MPI_CALLS) for name in frame.f_code.co_names):
         return False
     names = [
-        each.argval
-        for each in dis.get_instructions(frame.f_code)
-        if each.opname in ("LOAD_ATTR", "LOAD_METHOD") and any(start <= each.offset < end for start, end in spans)
+        instruction.argval
+        for instruction in dis.get_instructions(frame.f_code)
+        if instruction.opname in ("LOAD_ATTR", "LOAD_METHOD")
+        and any(start <= instruction.offset < end for start, end in spans)
     ]
     MPI = sys.modules["mpi4py.MPI"]
-    if not any(name.lower().startswith(MPI_CALLS) and _is_method(MPI, name) for name in names):
+    if not any(name.lower().startswith(MPI_CALLS) and _is_mpi_method(MPI, name) for name in names):
         return False
     values = [*frame.f_globals.values(), *frame.f_locals.values()]
     return any(value is MPI or value is sys.modules["mpi4py"] or issubclass(type(value), MPI.Comm) for value in values)
 
 
-def _is_method(MPI: object, name: str) -> bool:
+def _is_mpi_method(MPI: object, name: str) -> bool:
     return any(hasattr(getattr(MPI, kind), name) for kind in ("Intracomm", "Request", "Win", "File"))

@@ -27,23 +27,23 @@ class Origin(NamedTuple):
 
     pid: int
     rank: int
-    suspect: bool = False
+    may_be_redundant: bool = False
     """Whether the rank is a copy that runs the parent's code."""
-    siblings: bool = False
+    has_siblings: bool = False
 
 
 _origin = Origin(0, 0)
-_own_work: list[None] = []
+_helper_blocks: list[None] = []
 
 
 @contextmanager
-def own_work() -> Iterator[None]:
+def starting_helpers() -> Iterator[None]:
     """Mark children that start in this block as this rank's own helpers."""
-    _own_work.append(None)
+    _helper_blocks.append(None)
     try:
         yield
     finally:
-        _own_work.pop()
+        _helper_blocks.pop()
 
 
 def in_child() -> bool:
@@ -57,27 +57,31 @@ def track(rank: int, node: Parent | Copy | None) -> None:
     _origin = Origin(os.getpid(), rank)
     copy = node if isinstance(node, Copy) and node.connected else None
 
-    def note() -> None:
+    def update_origin() -> None:
         global _origin
         if copy and not in_child():
             dist: Any = sys.modules.get("torch.distributed")
-            independent = _own_work or copy.resumed or (hasattr(dist, "is_initialized") and dist.is_initialized())
-            others = [each for each in [*vars(process)["_children"]] if "Manager" not in each.name and each.is_alive()]
-            _origin = _origin._replace(suspect=not independent, siblings=any(not each.daemon for each in others))
+            independent = _helper_blocks or copy.resumed or (hasattr(dist, "is_initialized") and dist.is_initialized())
+            live_children = [
+                child for child in [*vars(process)["_children"]] if "Manager" not in child.name and child.is_alive()
+            ]
+            _origin = _origin._replace(
+                may_be_redundant=not independent, has_siblings=any(not child.daemon for child in live_children)
+            )
 
-    def preparation(name: str) -> dict[str, Any]:
-        note()
-        return prepared(name) | {"hpcdl.run": _Entry()}
+    def preparation_data(name: str) -> dict[str, Any]:
+        update_origin()
+        return original_preparation_data(name) | {"hpcdl.run": _ChildSetup()}
 
-    os.register_at_fork(before=note)
+    os.register_at_fork(before=update_origin)
     if node:
-        prepared = spawn.get_preparation_data
-        spawn.get_preparation_data = preparation
+        original_preparation_data = spawn.get_preparation_data
+        spawn.get_preparation_data = preparation_data
     if copy:
         signal.signal(SUPERFLUOUS, lambda *_: _stand_by(copy))
 
 
-class _Entry:
+class _ChildSetup:
     """Is unpickled in a new interpreter, before sys.path is set and the program is imported."""
 
     def __reduce__(self) -> Any:
@@ -98,12 +102,12 @@ def enter(*origin: Any) -> None:
     after_import("torch", patch)
 
 
-def asked_numbers(given: dict[str, Any]) -> tuple[int, int]:
+def requested_rank_and_size(arguments: dict[str, Any]) -> tuple[int, int]:
     """Return the rank and world size that the arguments of init_process_group ask for; -1 where they do not say."""
-    query = dict(pair.partition("=")[::2] for pair in str(given.get("init_method")).partition("?")[2].split("&"))
+    query = dict(pair.partition("=")[::2] for pair in str(arguments.get("init_method")).partition("?")[2].split("&"))
     numbers = []
     for name in ("rank", "world_size"):
-        number = given.get(name, -1)
+        number = arguments.get(name, -1)
         if not isinstance(number, int) or number < 0:
             text = query.get(name) or os.environ.get(name.upper(), "")
             number = int(text) if text.isdecimal() else -1
@@ -111,23 +115,23 @@ def asked_numbers(given: dict[str, Any]) -> tuple[int, int]:
     return numbers[0], numbers[1]
 
 
-def without_mpi(given: dict[str, Any]) -> dict[str, Any]:
+def without_mpi(arguments: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of init_process_group with gloo in place of a backend that needs the MPI ranks."""
-    needs_mpi = str(given.get("backend")).lower().removeprefix("cpu:") in ("mpi", "ccl", "hpcdl")
-    return given | {"backend": "gloo", "pg_options": None} if needs_mpi else given
+    needs_mpi = str(arguments.get("backend")).lower().removeprefix("cpu:") in ("mpi", "ccl", "hpcdl")
+    return arguments | {"backend": "gloo", "pg_options": None} if needs_mpi else arguments
 
 
-def init_process_group(original: Any, given: dict[str, Any]) -> Any:
+def init_process_group(original: Any, arguments: dict[str, Any]) -> Any:
     """Make a child's process group, unless the parent's children make the same one."""
-    rank, size = asked_numbers(given)
+    rank, size = requested_rank_and_size(arguments)
     # A rank's only child may take the rank's place in a group, as under torchrun.
-    if _origin.suspect and size != 1 and (rank != _origin.rank or _origin.siblings):
+    if _origin.may_be_redundant and size != 1 and (rank != _origin.rank or _origin.has_siblings):
         with suppress(ProcessLookupError):
             while True:  # a signal that another thread of the copy takes does not wake its main thread
                 os.kill(_origin.pid, SUPERFLUOUS)
                 time.sleep(0.5)
         os._exit(0)
-    return original(**without_mpi(given))
+    return original(**without_mpi(arguments))
 
 
 def _stand_by(copy: Copy) -> None:

@@ -17,7 +17,7 @@ from hpcdl.diagnostics.ends import report, report_to_console, wait_until_read
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-MOST_IN_TURN = 10
+MAX_STAGGERED_RANKS = 10
 STOPPING_S = 30.0
 """How long the other ranks may take to exit with status 75 too."""
 
@@ -26,7 +26,7 @@ class Ending(AbstractContextManager[None]):
     """A context around the program that passes its failure on to the job. Making one is a collective call."""
 
     def __init__(self, world: MPI.Intracomm) -> None:
-        self.world, self._leaving, self._pid = world, watched(world).Dup(), os.getpid()
+        self.world, self._exit_comm, self._pid = world, watched(world).Dup(), os.getpid()
         self._rank = world.rank
         self.before_failure: Callable[[Any], None] = lambda code: None
         """Is called with the exit code before this rank waits for the others to exit."""
@@ -38,7 +38,7 @@ class Ending(AbstractContextManager[None]):
             self.exit_with(STOPPED)  # spawned workers have stopped in time, and the job script must learn of it
             raise SystemExit(STOPPED)
         elif error is not None:
-            self._report_at_top(trace)
+            self._install_excepthook(trace)
 
     def exit_with(self, code: Any) -> None:
         """Return if this rank may exit with the code of a SystemExit; else abort the job."""
@@ -48,7 +48,7 @@ class Ending(AbstractContextManager[None]):
         if self._has_peers() and not self._all_exit(code):
             with suppress(OSError, ValueError):
                 sys.stdout.flush()
-            time.sleep(0.1 * min(self.world.rank, MOST_IN_TURN))  # often all do: then one of them says it
+            time.sleep(0.1 * min(self.world.rank, MAX_STAGGERED_RANKS))  # often all do: then one of them says it
             status = code if isinstance(code, int) else 1
             reason = "" if isinstance(code, int) else f"{code}\n"
             who = f"rank {self.world.rank} of {self.world.size}"
@@ -74,31 +74,31 @@ class Ending(AbstractContextManager[None]):
         """Return whether all ranks exit with a status soon. Then no abort is needed, which could truncate files."""
         if not isinstance(code, int):
             return False
-        request, until = self._leaving.Ibarrier(), time.monotonic() + (STOPPING_S if code == STOPPED else 1)
+        request, deadline = self._exit_comm.Ibarrier(), time.monotonic() + (STOPPING_S if code == STOPPED else 1)
         while not request.Test():
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 return False
             time.sleep(0.01)
         return True
 
-    def _report_at_top(self, trace: TracebackType | None) -> None:
+    def _install_excepthook(self, trace: TracebackType | None) -> None:
         """Have python report the exception without our frames, and end the job even if the program has its own hook."""
         while trace and trace.tb_frame.f_globals.get("__package__") == __package__:
             trace = trace.tb_next
-        hook = sys.excepthook
+        program_hook = sys.excepthook
 
-        def show(kind: type[BaseException], error: BaseException, _: object) -> None:
-            sys.excepthook = hook
+        def excepthook(kind: type[BaseException], error: BaseException, _: object) -> None:
+            sys.excepthook = program_hook
             if isinstance(error, FileExistsError) and self._has_peers():
                 sys.stderr.write(
                     "hpcdl run: every rank runs the script, including its code before torch.multiprocessing.spawn, so "
                     "another rank may have created this: pass exist_ok=True, or create it on rank 0 only\n"
                 )
             try:
-                hook(kind, error.with_traceback(trace), trace)
+                program_hook(kind, error.with_traceback(trace), trace)
             finally:
                 if self._has_peers():
                     self.abort(f"rank {self.world.rank} of {self.world.size} raised {kind.__name__}, and ends the job")
                 report_to_console(f"rank {self._rank} raised {kind.__name__}: {error}\n")
 
-        sys.excepthook = show
+        sys.excepthook = excepthook

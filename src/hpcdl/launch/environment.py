@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 CONNECT_S = 2.0
 
-_reserved: list[socket.socket] = []
+_reserved_ports: list[socket.socket] = []
 
 
 def prepare(world: MPI.Intracomm, options: Options) -> None:
@@ -41,12 +41,12 @@ def prepare(world: MPI.Intracomm, options: Options) -> None:
         if value is not None:
             os.environ[name] = value
     address, port = master(world)
-    launcher, own = classify().by, channel(world)
+    launcher, world_channel = classify().by, channel(world)
     run_id = watched(world).bcast(options.run_id or str(uuid.uuid4()))
     os.environ.update(
         rank_variables(world),
-        GROUP_RANK=str(own.nodes.index(own.node)),
-        GROUP_WORLD_SIZE=str(len(own.nodes)),
+        GROUP_RANK=str(world_channel.nodes.index(world_channel.node)),
+        GROUP_WORLD_SIZE=str(len(world_channel.nodes)),
         ROLE_NAME=options.role,
         ROLE_RANK=str(world.rank),
         ROLE_WORLD_SIZE=str(world.size),
@@ -64,9 +64,14 @@ def prepare(world: MPI.Intracomm, options: Options) -> None:
         os.environ[OWN_RUN_ID] = run_id
     if "SLURM_JOB_ID" in os.environ and launcher != SRUN:
         # Lightning and Ignite read these, but under mpiexec they describe its daemons.
-        true = {"PROCID": world.rank, "NTASKS": world.size, "LOCALID": hpcdl.local_rank(), "NNODES": len(own.nodes)}
-        true |= {"NTASKS_PER_NODE": hpcdl.local_size(), "NODEID": own.nodes.index(own.node)}
-        os.environ.update({f"SLURM_{name}": str(value) for name, value in true.items()})
+        slurm_values = {
+            "PROCID": world.rank,
+            "NTASKS": world.size,
+            "LOCALID": hpcdl.local_rank(),
+            "NNODES": len(world_channel.nodes),
+        }
+        slurm_values |= {"NTASKS_PER_NODE": hpcdl.local_size(), "NODEID": world_channel.nodes.index(world_channel.node)}
+        os.environ.update({f"SLURM_{name}": str(value) for name, value in slurm_values.items()})
 
 
 def rank_variables(world: MPI.Intracomm) -> dict[str, str]:
@@ -81,15 +86,15 @@ def master(world: MPI.Intracomm) -> tuple[str, str]:
 
     They are rank 0's MASTER_ADDR and MASTER_PORT if set; otherwise an address that all hosts reach, and a free port.
     """
-    own = [os.environ.get(name, "") for name in ("MASTER_ADDR", "MASTER_PORT")]
-    address, port = watched(world).bcast(own)
+    configured = [os.environ.get(name, "") for name in ("MASTER_ADDR", "MASTER_PORT")]
+    address, port = watched(world).bcast(configured)
     if world.rank == 0 and not port:
         # Binding reserves the port. This socket does not listen, so torch's store can, any number of times.
-        _reserved.append(bind("", reuse=True))
-        port = str(_reserved[-1].getsockname()[1])
+        _reserved_ports.append(bind("", reuse=True))
+        port = str(_reserved_ports[-1].getsockname()[1])
     one_node = hpcdl.local_size(world) == world.size
     address = address or reachable(world)
-    numeric = _resolved(world, address)
+    numeric = _resolve_on_all_nodes(world, address)
     if world.rank == 0:
         confine(address, numeric, one_node=one_node)
     port = watched(world).bcast(port)
@@ -98,16 +103,16 @@ def master(world: MPI.Intracomm) -> tuple[str, str]:
     return address, port
 
 
-def _resolved(world: MPI.Intracomm, host: str) -> str | None:
+def _resolve_on_all_nodes(world: MPI.Intracomm, host: str) -> str | None:
     """Return the one address that a host has for all nodes; None if they know it by several. A collective call."""
     if ":" in host or host.replace(".", "").isdecimal():
         return host
-    own: set[str] = set()
+    local_addresses: set[str] = set()
     with suppress(OSError, UnicodeError):
         if hpcdl.local_rank(world) == 0:
-            own = {str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
-    found = set[str]().union(*watched(world).allgather(own))
-    return found.pop() if len(found) == 1 else None
+            local_addresses = {str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+    all_addresses = set[str]().union(*watched(world).allgather(local_addresses))
+    return all_addresses.pop() if len(all_addresses) == 1 else None
 
 
 def reachable(world: MPI.Intracomm) -> str:
@@ -115,27 +120,29 @@ def reachable(world: MPI.Intracomm) -> str:
     if hpcdl.local_size(world) == world.size:
         return "127.0.0.1"
     with ExitStack() as stack:
-        own = addresses(ipv6=False)
-        servers = bind_all(own) if world.rank == 0 else {}
-        for server in servers.values():
-            stack.enter_context(server).listen(1024)  # it accepts nobody, so it holds no connection
-        known: list[str]
-        known, port = watched(world).bcast((own, port_of(servers)))
-        reached = set(known)
+        local_addresses = addresses(ipv6=False)
+        listeners = bind_all(local_addresses) if world.rank == 0 else {}
+        for listener in listeners.values():
+            stack.enter_context(listener).listen(1024)  # it accepts nobody, so it holds no connection
+        candidates: list[str]
+        candidates, port = watched(world).bcast((local_addresses, port_of(listeners)))
+        reached = set(candidates)
         if hpcdl.local_rank(world) == 0:  # one of each host does
-            reached = {address for address in known if _answers(address, port)}
-        everybody = watched(world).allgather(reached)
-    good = [address for address in known if all(address in each for each in everybody)]
-    if not good:
-        tried, host = ", ".join(known), watched(world).bcast(socket.gethostname())
+            reached = {address for address in candidates if _accepts_connection(address, port)}
+        reached_by_rank = watched(world).allgather(reached)
+    common = [
+        address for address in candidates if all(address in addresses_reached for addresses_reached in reached_by_rank)
+    ]
+    if not common:
+        tried, host = ", ".join(candidates), watched(world).bcast(socket.gethostname())
         raise OSError(
             f"not all hosts reach rank 0's host {host} at one of its addresses ({tried}): "
             "set MASTER_ADDR to one that they reach"
         )
-    return good[0]
+    return common[0]
 
 
-def _answers(address: str, port: int) -> bool:
+def _accepts_connection(address: str, port: int) -> bool:
     with suppress(OSError), socket.create_connection((address, port), CONNECT_S):
         return True
     return False

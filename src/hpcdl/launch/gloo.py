@@ -17,7 +17,7 @@ from torch import distributed as dist
 
 from hpcdl.errors import HpcdlError, VariableError
 from hpcdl.launch import bootstrap
-from hpcdl.launch.bootstrap.exchange import Message, consult
+from hpcdl.launch.bootstrap.exchange import Message, report_to_rank_0
 from hpcdl.launch.private import discard_group, process_groups, set_backend_name
 from hpcdl.switches import switch
 
@@ -26,9 +26,9 @@ NAME, REPLACE_GLOO = "hpcdl", "HPCDL_REPLACE_GLOO"
 
 def replaces(backend: object) -> bool:
     """Return whether HPCDL_REPLACE_GLOO asks for hpcdl in place of this backend."""
-    named = str(backend).lower()
-    by_device = (named == "undefined" or "cpu:gloo" in named.split(",")) and not torch.accelerator.is_available()
-    is_gloo = by_device or {each.rpartition(":")[2] for each in named.split(",")} == {"gloo"}
+    name = str(backend).lower()
+    by_device = (name == "undefined" or "cpu:gloo" in name.split(",")) and not torch.accelerator.is_available()
+    is_gloo = by_device or {entry.rpartition(":")[2] for entry in name.split(",")} == {"gloo"}
     return bool(switch(os.environ, REPLACE_GLOO)) and is_gloo
 
 
@@ -52,17 +52,17 @@ def start_mpi(store: Any, rank: int, size: int, timeout_s: float) -> None:
 class Replacement:
     """One call of torch's function that makes a process group, with its arguments by name."""
 
-    def __init__(self, make_group: Callable[..., Any], given: dict[str, Any]) -> None:
+    def __init__(self, make_group: Callable[..., Any], arguments: dict[str, Any]) -> None:
         """Read the arguments, without communicating."""
-        self._make_group, self._given = make_group, given
-        self._made: Any = None
-        self._named, self._applies = given["backend"], replaces(given["backend"])
-        self._rank, self._size = given["group_rank"], given["group_size"]
-        self._is_subgroup = bool(given["global_ranks_in_group"])
-        self._is_default = not dist.is_initialized() and given.get("group_desc") is not None
+        self._make_group, self._arguments = make_group, arguments
+        self._result: Any = None
+        self._requested_backend, self._applies = arguments["backend"], replaces(arguments["backend"])
+        self._rank, self._size = arguments["group_rank"], arguments["group_size"]
+        self._is_subgroup = bool(arguments["global_ranks_in_group"])
+        self._is_default = not dist.is_initialized() and arguments.get("group_desc") is not None
         if self._is_default and self._applies:
-            self._store = dist.PrefixStore(given["group_name"], given["store"])  # type: ignore[attr-defined]
-            self._timeout_s = given["timeout"].total_seconds()
+            self._store = dist.PrefixStore(arguments["group_name"], arguments["store"])  # type: ignore[attr-defined]
+            self._timeout_s = arguments["timeout"].total_seconds()
 
     def make(self, check: Callable[[], None]) -> Any:
         """Return what torch's function returns for hpcdl, or None if the group is to be made as it was asked for.
@@ -70,28 +70,37 @@ class Replacement:
         `check` raises if the backend does not work in this process. Rank 0 says which backend the default group has.
         """
         if not self._is_default:  # a group with a store of its own may reach beyond MPI's world
-            return self._make() if self._applies and self._is_subgroup and is_default_ours() else None
+            return self._make_hpcdl_group() if self._applies and self._is_subgroup and is_default_ours() else None
         if not self._applies:
-            note = f"{REPLACE_GLOO} does not apply, since the default group ({self._named}) is not gloo's alone"
-        elif why := self._start() or self._on_all_ranks(process_groups, check) or self._on_all_ranks(self._make):
-            note = f"this process group stays with gloo in spite of {REPLACE_GLOO}: {' '.join(why.split())}"
-            self._made = None
+            note = (
+                f"{REPLACE_GLOO} does not apply, since the default group ({self._requested_backend}) "
+                "is not gloo's alone"
+            )
+        elif (
+            reason := self._try_start_mpi()
+            or self._run_and_agree(process_groups, check)
+            or self._run_and_agree(self._make_hpcdl_group)
+        ):
+            note = f"this process group stays with gloo in spite of {REPLACE_GLOO}: {' '.join(reason.split())}"
+            self._result = None
             with suppress(AttributeError):  # then the ranks have not got as far as making a group
-                discard_group(self._given["group_name"])
+                discard_group(self._arguments["group_name"])
         else:
             note = f"collectives of torch.distributed run over hpcdl, in place of gloo ({REPLACE_GLOO})"
         if self._rank == 0 and switch(os.environ, REPLACE_GLOO):
-            _say_once(note)
-        return self._made
+            _print_once(note)
+        return self._result
 
-    def _make(self) -> Any:
-        ours = self._given | {"backend": dist.Backend(NAME), "backend_options": None}
-        group, store = self._made = self._make_group(**ours)
+    def _make_hpcdl_group(self) -> Any:
+        arguments = self._arguments | {"backend": dist.Backend(NAME), "backend_options": None}
+        group, store = self._result = self._make_group(**arguments)
         if store is not None:  # a member
-            set_backend_name(group, self._named)  # frameworks choose their device by it, Ignite whether to synchronise
-        return self._made
+            set_backend_name(
+                group, self._requested_backend
+            )  # frameworks choose their device by it, Ignite whether to synchronise
+        return self._result
 
-    def _start(self) -> str:
+    def _try_start_mpi(self) -> str:
         """Start MPI. Return why it cannot start, which holds for all ranks, or an empty string."""
         try:
             start_mpi(self._store, self._rank, self._size, self._timeout_s)
@@ -101,7 +110,7 @@ class Replacement:
             return str(error)
         return ""
 
-    def _on_all_ranks(self, *actions: Callable[[], object]) -> str:
+    def _run_and_agree(self, *actions: Callable[[], object]) -> str:
         """Run the actions, and return the first rank's failure on all ranks, or an empty string."""
         failure = ""
         try:
@@ -112,15 +121,19 @@ class Replacement:
         except Exception as error:
             failure = f"{error.__cause__ or error!r} on rank {self._rank}, with torch {torch.__version__}"
         try:
-            return str(consult(self._store, self._rank, self._size, {"why": failure}, _first, self._timeout_s)["why"])
+            return str(
+                report_to_rank_0(
+                    self._store, self._rank, self._size, {"why": failure}, _first_failure, self._timeout_s
+                )["why"]
+            )
         except TimeoutError as error:
             raise dist.DistBackendError(str(error)) from None
 
 
-def _first(reports: Sequence[Message]) -> list[Message]:
+def _first_failure(reports: Sequence[Message]) -> list[Message]:
     return [next((report for report in reports if report["why"]), reports[0])] * len(reports)
 
 
 @cache
-def _say_once(text: str) -> None:
+def _print_once(text: str) -> None:
     print(f"hpcdl: {text}", file=sys.stderr, flush=True)

@@ -27,7 +27,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from hpcdl.comm.waits import watched
-from hpcdl.launch.blocked import Blocked
+from hpcdl.launch.blocked import BlockDetector
 from hpcdl.launch.ending import Ending
 
 if TYPE_CHECKING:
@@ -69,17 +69,17 @@ class Member:
         """Their ranks in COMM_WORLD."""
         self.departed: set[int] = set()
         """Those whose workers of the present call have ended."""
-        self.across: MPI.Intracomm | None = None
+        self.world_comm: MPI.Intracomm | None = None
         """A communicator of all ranks, if there are several nodes."""
         self.resumed = False
         """Whether the copies have returned from a spawn call because the program communicates."""
         self.gate = threading.Event()
         """Is set when all workers of the node have reached init_process_group."""
-        self.meetings = 0
+        self.gate_openings = 0
         """How often that has happened."""
         self.stop_worker: Callable[[], None] = lambda: None
 
-    def _start(self, listen: Callable[[], None], finish: Callable[[Any], None]) -> None:
+    def _start_listening(self, listen: Callable[[], None], finish: Callable[[Any], None]) -> None:
         self.ending.before_failure = finish
         atexit.register(lambda: finish(0) if os.getpid() == self.pid else None)
         if self.links:
@@ -93,19 +93,19 @@ class Parent(Member):
         super().__init__(0, size, links, ending)
         self.spawning = False
         """Whether a spawn call is being prepared or its workers run."""
-        self.served = False
+        self.has_spawned = False
         """Whether the waiting copies have seen a spawn call of the parent."""
         self.worker_done: Callable[[int, int], None] = lambda index, code: None
         self.join_workers: Callable[[], None] = lambda: None
-        self._states, self._at_gate = [RUNNING] * len(links), 0
+        self._states, self._workers_at_gate = [RUNNING] * len(links), 0
         self._changed = threading.Condition()
-        self._start(self._listen, self._finish)
+        self._start_listening(self._listen, self._finish)
         self._finish_before_finalize()
 
-    def gather(self) -> bool:
+    def wait_for_copies(self) -> bool:
         """Wait for the copies to reach a spawn call. Return False if one of them has taken another path."""
         with self._changed:
-            self._at_gate = 0
+            self._workers_at_gate = 0
             for index, link in enumerate(self.links):
                 if self._states[index] in (RUNNING, BLOCKED):
                     self._states[index] = RUNNING
@@ -116,7 +116,7 @@ class Parent(Member):
     def resume(self, *, communicating: bool) -> None:
         """Let the waiting copies return from their spawn call."""
         with self._changed:
-            self.resumed, self.served = self.resumed or communicating, False
+            self.resumed, self.has_spawned = self.resumed or communicating, False
             for index, link in enumerate(self.links):
                 if self._states[index] == WAITING:
                     self._states[index] = RUNNING
@@ -125,15 +125,15 @@ class Parent(Member):
     def reach_gate(self) -> None:
         """Count a worker that has reached init_process_group."""
         with self._changed:
-            self._at_gate += 1
-            if self._at_gate == self.size:
+            self._workers_at_gate += 1
+            if self._workers_at_gate == self.size:
                 for link in self.links:
                     link.send(OPEN)
-                self.meetings += 1
+                self.gate_openings += 1
                 self.gate.set()
 
     def _listen(self) -> None:
-        indices, blocked = {link.connection: index for index, link in enumerate(self.links)}, Blocked()
+        indices, detector = {link.connection: index for index, link in enumerate(self.links)}, BlockDetector()
         while indices:
             for connection in wait([*indices], SAMPLE_S if WAITING in self._states else None):
                 assert isinstance(connection, Connection)
@@ -153,9 +153,9 @@ class Parent(Member):
                         self._changed.notify_all()
             with self._changed:
                 if self.spawning or WAITING not in self._states:
-                    blocked.reset()
-                elif blocked.seconds() >= (NEEDED_S if self.served else ABSENT_S):
-                    self.resume(communicating=self.served)
+                    detector.reset()
+                elif detector.blocked_seconds() >= (NEEDED_S if self.has_spawned else ABSENT_S):
+                    self.resume(communicating=self.has_spawned)
 
     def _finish(self, code: Any) -> None:
         self.join_workers()
@@ -169,12 +169,12 @@ class Parent(Member):
         finalize = MPI.Finalize
 
         @wraps(finalize)
-        def finishing() -> None:
-            if self.served and not self.spawning:
+        def finish_and_finalize() -> None:
+            if self.has_spawned and not self.spawning:
                 self._finish(0)
             finalize()
 
-        MPI.Finalize = finishing
+        MPI.Finalize = finish_and_finalize
 
 
 class Copy(Member):
@@ -182,14 +182,14 @@ class Copy(Member):
 
     def __init__(self, index: int, size: int, links: Sequence[Link], ending: Ending) -> None:
         super().__init__(index, size, links, ending)
-        self.serve: Callable[[Any], None] = lambda job: None
+        self.run_worker: Callable[[Any], None] = lambda job: None
         """Runs a worker."""
         self.stopping = False
         """Whether the parent has asked to stop the worker of the latest job."""
         self._inbox: SimpleQueue[tuple[str, Any]] = SimpleQueue()
-        self._called = self._waiting = False
-        self._start(self._listen, lambda code: self.send(GONE))
-        self._handlers = _record_atexit()
+        self._is_awaited = self._waiting = False
+        self._start_listening(self._listen, lambda code: self.send(GONE))
+        self._exit_handlers = _record_atexit()
 
     def send(self, kind: str, value: Any = None) -> None:
         """Send a message to the parent."""
@@ -207,7 +207,7 @@ class Copy(Member):
         or has ended without such a call. A `superfluous` copy exits in the second case too.
         """
         calls: list[str] = []
-        handlers, self._waiting = [*self._handlers], True
+        handlers, self._waiting = [*self._exit_handlers], True
         self.send(WAITING)
         while True:
             try:
@@ -219,32 +219,32 @@ class Copy(Member):
                     self._exit(value, handlers)
                 self._inbox.put((kind, value))
             if kind in (END, RESUME):
-                self._waiting, self._called = False, self._called and kind == RESUME
+                self._waiting, self._is_awaited = False, self._is_awaited and kind == RESUME
                 self.resumed = self.resumed or bool(value)
                 return calls
             calls.append(kind)
             if kind == JOB:
-                self.serve(value)
+                self.run_worker(value)
 
     def _listen(self) -> None:
-        connection, blocked = self.links[0].connection, Blocked()
+        connection, detector = self.links[0].connection, BlockDetector()
         with suppress(EOFError, OSError):
             while True:
-                if not connection.poll(SAMPLE_S if self._called else None):
-                    if not self._waiting and blocked.seconds() >= ABSENT_S:
-                        self._called = False
+                if not connection.poll(SAMPLE_S if self._is_awaited else None):
+                    if not self._waiting and detector.blocked_seconds() >= ABSENT_S:
+                        self._is_awaited = False
                         self.send(BLOCKED)
                     continue
                 kind, value = connection.recv()
-                blocked.reset()
-                self._called = kind == CALL
+                detector.reset()
+                self._is_awaited = kind == CALL
                 if kind == STOP:
                     self.stopping = True
                     self.stop_worker()
                 elif kind == LEFT:
                     self.departed.add(value)
                 elif kind == OPEN:
-                    self.meetings += 1
+                    self.gate_openings += 1
                     self.gate.set()
                 elif kind != CALL:
                     if kind == JOB:
@@ -277,33 +277,35 @@ def _record_atexit() -> list[Any]:
     """Return a list that collects the atexit handlers of the program, but not those of python, torch and hpcdl."""
     handlers: list[Any] = []
     register: Any = atexit.register
-    library = sysconfig.get_path("stdlib")
+    stdlib_path = sysconfig.get_path("stdlib")
 
     @wraps(register)
-    def recording(handler: Any, /, *args: Any, **named: Any) -> Any:
+    def record_and_register(handler: Any, /, *args: Any, **kwargs: Any) -> Any:
         caller = sys._getframe(1)
         package = str(caller.f_globals.get("__name__")).partition(".")[0]
-        standard = package in sys.stdlib_module_names and caller.f_code.co_filename.startswith((library, "<frozen"))
-        if not standard and package not in ("hpcdl", "torch", "mpi4py"):
+        is_stdlib = package in sys.stdlib_module_names and caller.f_code.co_filename.startswith(
+            (stdlib_path, "<frozen")
+        )
+        if not is_stdlib and package not in ("hpcdl", "torch", "mpi4py"):
             handlers.append(handler)
-        return register(handler, *args, **named)
+        return register(handler, *args, **kwargs)
 
-    atexit.register = recording
+    atexit.register = record_and_register
     return handlers
 
 
-def connect(world: MPI.Intracomm, members: Sequence[int], ending: Ending) -> Parent | Copy:
+def connect(world: MPI.Intracomm, node_ranks: Sequence[int], ending: Ending) -> Parent | Copy:
     """Connect the ranks of each node; `members` are those of this one. A collective call."""
     # mpi4py holds the GIL in its first reduction of objects, so Blocked could not see a parent that waits there.
     watched(world).allreduce(0)
-    comm = watched(world).Split(members[0], world.rank)
+    comm = watched(world).Split(node_ranks[0], world.rank)
     index, size = comm.rank, comm.size
-    links = _links(comm) if size > 1 else []
+    links = _open_links(comm) if size > 1 else []
     member = Copy(index, size, links, ending) if index else Parent(size, links, ending)
     member.pids, member.ranks = comm.allgather(os.getpid()), comm.allgather(world.rank)
     comm.Free()
     if size < world.size:
-        member.across = watched(world).Dup()
+        member.world_comm = watched(world).Dup()
     return member
 
 
@@ -317,7 +319,7 @@ def _accept_rank(listener: socket.socket, token: bytes) -> socket.socket:
         connection.close()
 
 
-def _links(comm: MPI.Comm) -> list[Link]:
+def _open_links(comm: MPI.Comm) -> list[Link]:
     """Return the parent's links by local rank, or a copy's one link; none if a rank cannot reach the parent."""
     name, comm = f"hpcdl-{uuid.uuid4().hex}", watched(comm)
     process = multiprocessing.current_process()
@@ -327,30 +329,30 @@ def _links(comm: MPI.Comm) -> list[Link]:
     )
     process.authkey, token = key, comm.bcast(secrets.token_bytes(16))
     with ExitStack() as stack:
-        own, reached = stack.enter_context(socket.socket(socket.AF_UNIX)), False
+        sock, reached = stack.enter_context(socket.socket(socket.AF_UNIX)), False
         with suppress(OSError):
             if comm.rank == 0:
-                own.bind(address)
+                sock.bind(address)
                 if not address.startswith("\0"):
                     stack.callback(os.unlink, address)
-                own.listen(socket.SOMAXCONN)
+                sock.listen(socket.SOMAXCONN)
                 reached = True
         comm.Barrier()
         with suppress(OSError):
             if comm.rank > 0:
-                own.connect(address)
-                own.sendall(token)
+                sock.connect(address)
+                sock.sendall(token)
                 reached = True
         if not all(comm.allgather(reached)):  # as between containers: only spawn calls need the links
             return []
         if comm.rank > 0:
-            connection = Connection(own.detach())
+            connection = Connection(sock.detach())
             answer_challenge(connection, key)
             connection.send(comm.rank)
             return [Link(connection)]
         links = {}
         for _ in range(comm.size - 1):
-            connection = Connection(_accept_rank(own, token).detach())
+            connection = Connection(_accept_rank(sock, token).detach())
             deliver_challenge(connection, key)
             links[connection.recv()] = Link(connection)
         return [links[rank] for rank in sorted(links)]

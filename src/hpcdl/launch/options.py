@@ -12,11 +12,13 @@ from dataclasses import dataclass, field
 
 from hpcdl.comm.cores import usable_cores
 
-MOST_RANKS = 4096
+MAX_RANKS = 4096
 """The limit on ranks that hpcdl run starts on one machine."""
 
 ESCAPED = "--escaped"
-HOSTS = "mpiexec -n RANKS -hosts A:2,B:2 hpcdl run SCRIPT (Open MPI: --host A:2,B:2), or srun; see hpcdl job"
+MULTI_HOST_ADVICE = (
+    "mpiexec -n RANKS -hosts A:2,B:2 hpcdl run SCRIPT (Open MPI: --host A:2,B:2), or srun; see hpcdl job"
+)
 STREAMS = {1: "stdout", 2: "stderr"}
 _EQUIVALENTS = {
     "--output-filename --prefix-output-with-timestamp -prefix-timestamp": (
@@ -121,7 +123,7 @@ class Options:
     slots: int | None = None
     master_addr: str | None = None
     master_port: str | None = None
-    usual_port: str = "29500"
+    default_port: str = "29500"
     """Where the launchers of several nodes meet if no port is named."""
     join_s: float = 600.0
     last_call_s: float = 30.0
@@ -160,7 +162,7 @@ def parse(arguments: Sequence[str]) -> Options:
         if re.fullmatch(r"-[rt][0-9].*", words[0]):  # as argparse reads -t3
             words[:1] = words[0][:2], words[0][2:]
         spelled, equals, value = words.pop(0).partition("=")
-        flag = _flag(spelled)
+        flag = _canonical_flag(spelled)
         if flag in SWITCHES and equals:
             raise UsageError(f"{spelled} takes no value, got {value!r}")
         if flag in VALUED and not equals:
@@ -169,42 +171,42 @@ def parse(arguments: Sequence[str]) -> Options:
             value = words.pop(0)
         given[flag] = value
     if "--attempt" not in given:  # else the launcher has passed them on as options
-        given = _from_variables(given) | given
-    _apply(given, options)
-    passed = {flag: value for flag, value in given.items() if flag not in ("--module", "--no-python")}
+        given = _options_from_environment(given) | given
+    _store_options(given, options)
+    forwarded = {flag: value for flag, value in given.items() if flag not in ("--module", "--no-python")}
     if options.per_node:
-        passed["--nproc-per-node"] = str(options.per_node)  # a rank may see fewer cores or GPUs than we do
-    options.flags = [f"{flag}={value}" if flag in VALUED else flag for flag, value in passed.items()]
-    _program(words, given, options)
+        forwarded["--nproc-per-node"] = str(options.per_node)  # a rank may see fewer cores or GPUs than we do
+    options.flags = [f"{flag}={value}" if flag in VALUED else flag for flag, value in forwarded.items()]
+    _store_program(words, given, options)
     return options
 
 
-def _from_variables(given: dict[str, str]) -> dict[str, str]:
+def _options_from_environment(given: dict[str, str]) -> dict[str, str]:
     """Return the options that are not given and have a PET_ variable."""
-    found = {}
+    defaults = {}
     for name in OF_TORCHRUN.split():
         flag, variable = f"--{name}", f"PET_{name.upper().replace('-', '_')}"
         if flag in given or not (value := os.environ.get(variable)):
             continue
-        if (flag in SWITCHES or name == "virtual-local-rank") and not _number(variable, value, 0):
+        if (flag in SWITCHES or name == "virtual-local-rank") and not _parse_integer(variable, value, 0):
             continue
         if flag in REFUSED:
             raise UsageError(f"{variable} is not supported: {REFUSED[flag]}")
         try:
             if "--duplicate" not in flag:  # which need other options
-                _apply({flag: value}, Options())
+                _store_options({flag: value}, Options())
         except UsageError as error:
             raise UsageError(f"{variable}: {error}") from None
-        found[flag] = value
-    return found
+        defaults[flag] = value
+    return defaults
 
 
-def _flag(spelled: str) -> str:
+def _canonical_flag(spelled: str) -> str:
     """Return the full name of an option; like torchrun, accept underscores and unique prefixes."""
     flag = SHORT.get(spelled, spelled.replace("_", "-"))
     known = [*VALUED, *SWITCHES, *REFUSED]
     if flag not in known:
-        matches = [each for each in known if each.startswith(flag)] if flag.startswith("--") else []
+        matches = [candidate for candidate in known if candidate.startswith(flag)] if flag.startswith("--") else []
         if len(matches) > 1:
             raise UsageError(f"{spelled} is ambiguous: it could be {', '.join(matches)}")
         if not matches:
@@ -218,7 +220,7 @@ def _flag(spelled: str) -> str:
     return flag
 
 
-def _apply(given: dict[str, str], options: Options) -> None:
+def _store_options(given: dict[str, str], options: Options) -> None:
     """Check the values and store them."""
 
     def choice(flag: str, *choices: str, advice: str = "") -> str:
@@ -226,17 +228,17 @@ def _apply(given: dict[str, str], options: Options) -> None:
             raise UsageError(f"{flag} must be {' or '.join(choices)}, got {value!r}{advice}")
         return value
 
-    def number(flag: str, least: int) -> int | None:
-        return _number(flag, given[flag], least) if flag in given else None
+    def number(flag: str, minimum: int) -> int | None:
+        return _parse_integer(flag, given[flag], minimum) if flag in given else None
 
     options.backend, options.spawn = choice("--backend", "hpcdl", "gloo"), choice("--spawn", "once", "each")
     if choice("--rdzv-backend", "static", "c10d", advice=": the ranks find each other through mpiexec") == "c10d":
-        options.usual_port = "29400"
+        options.default_port = "29400"
     for setting in filter(None, given.get("--rdzv-conf", "").split(",")):
-        key, _, value = (each.strip() for each in setting.partition("="))
+        key, _, value = (text.strip() for text in setting.partition("="))
         if key not in ("join_timeout", "timeout", "last_call_timeout"):
             raise UsageError(f"--rdzv-conf takes join_timeout, timeout and last_call_timeout, got {key!r}: omit it")
-        seconds = _number(f"{key} of --rdzv-conf", value, 0)
+        seconds = _parse_integer(f"{key} of --rdzv-conf", value, 0)
         setattr(options, "last_call_s" if key == "last_call_timeout" else "join_s", min(seconds, 10**8))
     choice("--start-method", "spawn", advice=": mpiexec starts each rank as a new process")
     options.help, options.verbose = "--help" in given, "--verbose" in given
@@ -247,16 +249,18 @@ def _apply(given: dict[str, str], options: Options) -> None:
     options.max_restarts, options.attempt = number("--max-restarts", 0) or 0, number("--attempt", 0)
     options.run_id, options.role = given.get("--rdzv-id", ""), given.get("--role", "default")
     if "--nproc-per-node" in given:
-        options.per_node = _per_node(given["--nproc-per-node"])
+        options.per_node = _ranks_per_node(given["--nproc-per-node"])
     if "--nnodes" in given:
-        least, _, most = given["--nnodes"].partition(":")
-        first = _number("--nnodes", least, 1)
-        options.nodes = range(first, _number("--nnodes", most or least, first) + 1)
+        minimum, _, maximum = given["--nnodes"].partition(":")
+        min_nodes = _parse_integer("--nnodes", minimum, 1)
+        options.nodes = range(min_nodes, _parse_integer("--nnodes", maximum or minimum, min_nodes) + 1)
     if "--hosts" in given:
         host, _, slots = given["--hosts"].partition(":")
         if "," in given["--hosts"] or host not in ("localhost", "127.0.0.1", socket.gethostname()):
-            raise UsageError(f"-H {given['--hosts']} must name only this machine; for other hosts use {HOSTS}")
-        options.slots = _number("the slots of -H", slots or "1", 1)
+            raise UsageError(
+                f"-H {given['--hosts']} must name only this machine; for other hosts use {MULTI_HOST_ADVICE}"
+            )
+        options.slots = _parse_integer("the slots of -H", slots or "1", 1)
     if "--standalone" in given or options.slots:
         if options.nodes and 1 not in options.nodes:
             raise UsageError(f"--standalone and -H localhost mean one node, got --nnodes {given['--nnodes']}")
@@ -265,19 +269,21 @@ def _apply(given: dict[str, str], options: Options) -> None:
         options.mpi_args = shlex.split(given.get("--mpi-args", ""))
     except ValueError as error:
         raise UsageError(f"--mpi-args {given['--mpi-args']!r}: {error}") from None
-    _master(given, options)
+    _store_master(given, options)
     choice(
         "--logs-specs", "default", advice=": torchrun's plugins need its agent; use --log-dir, --tee and --redirects"
     )
-    options.logs = _logs(given)
+    options.logs = _parse_logs(given)
 
 
-def _logs(given: dict[str, str]) -> Logs:
+def _parse_logs(given: dict[str, str]) -> Logs:
     logs = Logs(given.get("--log-dir", ""), given.get("--log-run-folder", ""))
     logs.prefix_template = given.get("--log-line-prefix-template", "")
-    logs.redirects, logs.tee = (_streams(flag, given.get(flag, "0")) for flag in ("--redirects", "--tee"))
+    logs.redirects, logs.tee = (_parse_streams(flag, given.get(flag, "0")) for flag in ("--redirects", "--tee"))
     if ranks := given.get("--local-ranks-filter"):
-        logs.local_ranks = {_number("each rank of --local-ranks-filter", each.strip(), 0) for each in ranks.split(",")}
+        logs.local_ranks = {
+            _parse_integer("each rank of --local-ranks-filter", rank.strip(), 0) for rank in ranks.split(",")
+        }
     for bit, name in STREAMS.items():
         if text := given.get(flag := f"--duplicate-{name}-filters"):
             if logs.dir == os.devnull or not any(value & bit for value in logs.tee.values()):
@@ -286,7 +292,7 @@ def _logs(given: dict[str, str]) -> Logs:
     return logs
 
 
-def _streams(flag: str, text: str) -> dict[int | None, int]:
+def _parse_streams(flag: str, text: str) -> dict[int | None, int]:
     if re.fullmatch(r"[0-3]", text):
         return {None: int(text)}
     if not re.fullmatch(r"([0-9]{1,18}:[0-3],)*[0-9]{1,18}:[0-3]", text):
@@ -297,31 +303,31 @@ def _streams(flag: str, text: str) -> dict[int | None, int]:
     return {int(rank): int(value) for rank, value in (pair.split(":") for pair in text.split(","))}
 
 
-def _master(given: dict[str, str], options: Options) -> None:
+def _store_master(given: dict[str, str], options: Options) -> None:
     address, port = given.get("--master-addr"), given.get("--master-port")
     if endpoint := given.get("--rdzv-endpoint"):  # which wins in torchrun too
-        found = re.fullmatch(r"(\[.+\]|[^:]+)(?::(.*))?", endpoint)
-        if not found:
+        match = re.fullmatch(r"(\[.+\]|[^:]+)(?::(.*))?", endpoint)
+        if not match:
             raise UsageError(f"--rdzv-endpoint must be HOST or HOST:PORT, got {endpoint!r}")
-        address, port = found[1], found[2] or port
+        address, port = match[1], match[2] or port
     if "--standalone" in given:
         address, port = address or "", port or "0"
     options.master_addr = address and address.strip("[]")
     if port is not None:
-        if _number("the master port", port, 0) > 65535:
+        if _parse_integer("the master port", port, 0) > 65535:
             raise UsageError(f"the master port must be at most 65535, got {port}")
         options.master_port = str(int(port) or "")  # 0 asks for a free one
 
 
-def _number(name: str, text: str, least: int) -> int:
-    if not re.fullmatch(r"[0-9]{1,18}", text) or int(text) < least:
-        raise UsageError(f"{name} must be an integer of at least {least}, got {text!r}")
+def _parse_integer(name: str, text: str, minimum: int) -> int:
+    if not re.fullmatch(r"[0-9]{1,18}", text) or int(text) < minimum:
+        raise UsageError(f"{name} must be an integer of at least {minimum}, got {text!r}")
     return int(text)
 
 
-def _per_node(text: str) -> int:
+def _ranks_per_node(text: str) -> int:
     if text not in ("auto", "cpu", "gpu", "xpu"):
-        return _number("--nproc-per-node (unless auto, cpu, gpu or xpu)", text, 1)
+        return _parse_integer("--nproc-per-node (unless auto, cpu, gpu or xpu)", text, 1)
     if text != "cpu":
         try:
             import torch
@@ -336,36 +342,36 @@ def _per_node(text: str) -> int:
     return usable_cores()
 
 
-def _program(words: list[str], given: dict[str, str], options: Options) -> None:
+def _store_program(words: list[str], given: dict[str, str], options: Options) -> None:
     """Store what is to be run: `words` are those after our options."""
     if "--module" in given and ("--no-python" in given or "--run-path" in given):
         raise UsageError("-m excludes --no-python and --run-path")
-    literal = words[:1] == ["--"]
-    words = words[literal:]
+    starts_with_dashes = words[:1] == ["--"]
+    words = words[starts_with_dashes:]
     # torchrun's parser drops the first `--`, before or right after the program. A command for horovodrun keeps it.
-    separated = not literal and words[1:2] == ["--"]
+    drops_dashes = not starts_with_dashes and words[1:2] == ["--"]
     if "--module" in given:
         options.kind = "module"
     elif words and _is_python(words[0]):
-        separated = False
-        _python(words, options)
-    elif words[:1] == ["-c"] and not literal:
-        options.kind, words, separated = "code", words[1:], False
+        drops_dashes = False
+        _take_interpreter(words, options)
+    elif words[:1] == ["-c"] and not starts_with_dashes:
+        options.kind, words, drops_dashes = "code", words[1:], False
     elif "--no-python" in given and "--run-path" not in given:
         options.kind = "executable"
     elif words and options.total and not words[0].endswith((".py", ".pyc", ".pyz")) and shutil.which(words[0]):
-        options.kind, separated = "executable", False  # horovodrun takes a command
+        options.kind, drops_dashes = "executable", False  # horovodrun takes a command
     if options.kind == "path" and words[:1] == ["-"]:
         options.kind = "stdin"
-    options.program = [words[0], *words[2:]] if separated else words
+    options.program = [words[0], *words[2:]] if drops_dashes else words
 
 
 def _is_python(word: str) -> bool:
-    named = re.fullmatch(r"python[0-9.]*t?", os.path.basename(word))
-    return bool(named) and (bool(shutil.which(word)) if os.sep in word else not os.path.isfile(word))
+    matches = re.fullmatch(r"python[0-9.]*t?", os.path.basename(word))
+    return bool(matches) and (bool(shutil.which(word)) if os.sep in word else not os.path.isfile(word))
 
 
-def _python(words: list[str], options: Options) -> None:
+def _take_interpreter(words: list[str], options: Options) -> None:
     """Remove the interpreter and its options from the front of `words`."""
     name = words.pop(0)
     python = ["" if name in ("python", "python3") else name, *options.python[1:]]
@@ -373,10 +379,10 @@ def _python(words: list[str], options: Options) -> None:
         word = words.pop(0)
         if word == "--":
             break
-        found = re.fullmatch(r"-([bBdEIOPqsSuv]*)(?:([cmWX])(.*))?", word, re.DOTALL)
-        if not found:
+        match = re.fullmatch(r"-([bBdEIOPqsSuv]*)(?:([cmWX])(.*))?", word, re.DOTALL)
+        if not match:
             raise UsageError(f"python's option {word} is not supported on ranks")
-        switches, letter, value = found.groups()
+        switches, letter, value = match.groups()
         python += [f"-{switches}"] if switches else []
         words[:0] = [value] if value else []
         if letter in ("W", "X") and words:
@@ -400,7 +406,9 @@ def disagreement(options: Options, nodes: Sequence[Sequence[int]], rank: int) ->
         )
     if options.nodes and len(nodes) not in options.nodes:
         asked = f"{options.nodes[0]} node{'s' * (options.nodes[0] > 1)}"
-        return f"--nnodes, --standalone or -H asks for {asked}, but {started}: for several nodes use {HOSTS}"
+        return (
+            f"--nnodes, --standalone or -H asks for {asked}, but {started}: for several nodes use {MULTI_HOST_ADVICE}"
+        )
     if options.node_rank not in (None, node):
         return f"--node-rank is {options.node_rank} on node {node}: omit it, since mpiexec numbers the nodes"
     if options.slots and size > options.slots:

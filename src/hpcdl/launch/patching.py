@@ -17,10 +17,10 @@ def after_import(name: str, action: Callable[[], None]) -> None:
     if name in sys.modules:
         action()
     else:
-        sys.meta_path.insert(0, _Finder(name, action))
+        sys.meta_path.insert(0, _ImportHook(name, action))
 
 
-class _Finder:
+class _ImportHook:
     def __init__(self, name: str, action: Callable[[], None]) -> None:
         self.name, self.action, self.active = name, action, True
 
@@ -46,9 +46,11 @@ class _Finder:
         return spec
 
 
-def around(original: Any, ours: Callable[[Any, dict[str, Any]], Any]) -> Any:
+def around(original: Any, wrapper: Callable[[Any, dict[str, Any]], Any]) -> Any:
     """Return a function like `original` that calls `ours(original, arguments by name)`."""
-    return wraps(original)(lambda *args, **named: ours(original, signature(original).bind(*args, **named).arguments))
+    return wraps(original)(
+        lambda *args, **kwargs: wrapper(original, signature(original).bind(*args, **kwargs).arguments)
+    )
 
 
 def replace(package: str, name: str, new: object) -> None:

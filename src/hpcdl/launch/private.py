@@ -32,11 +32,11 @@ def set_backend_name(group: Any, name: str) -> None:
 def discard_group(name: str) -> None:
     """Make torch forget a process group that has no ranks yet, however far it has got with registering it."""
     world = _c10d()._world
-    for group in [group for group, known in world.pg_names.items() if known == name]:
+    for group in [group for group, group_name in world.pg_names.items() if group_name == name]:
         for table in (world.pg_names, world.pg_map, world.pg_backend_config, world.pg_to_tag):
             table.pop(group, None)
         for tagged in world.tags_to_pg.values():
-            tagged[:] = [each for each in tagged if each is not group]
+            tagged[:] = [other for other in tagged if other is not group]
         group.shutdown()
     _c10d()._unregister_process_group(name)
 

@@ -17,7 +17,7 @@ from types import ModuleType
 
 from hpcdl.launch.options import Options
 
-_replaced: list[ModuleType] = []
+_replaced_main: list[ModuleType] = []
 """The earlier __main__, whose code is still running."""
 
 
@@ -27,11 +27,11 @@ def missing(options: Options) -> str | None:
     if options.kind == "executable" and not shutil.which(options.program[0]):
         return f"{host} has no executable {options.program[0]}"
     if options.kind == "path" and not os.path.exists(path := options.program[0]) and not pkgutil.get_importer(path):
-        return f"{host} has no file {os.path.abspath(path)}{_hint(*options.program)}"
+        return f"{host} has no file {os.path.abspath(path)}{_command_hint(*options.program)}"
     return None
 
 
-def _hint(name: str, *arguments: str) -> str:
+def _command_hint(name: str, *arguments: str) -> str:
     """Return the remedy if what was taken for a script is a launcher or another command."""
     if name in ("torchrun", "horovodrun"):
         return f": hpcdl run replaces {name} and takes its options, as in {shlex.join(['hpcdl', 'run', *arguments])}"
@@ -48,24 +48,26 @@ def run(options: Options) -> None:
     if kind == "executable":
         target = shutil.which(target) or target
         if not _is_python_script(target):
-            _execute([target, *arguments])
+            _run_executable([target, *arguments])
             return
     main = ModuleType("__main__")
     vars(main).update(__builtins__=builtins, __loader__=BuiltinImporter)
     if sys.version_info < (3, 14):
         main.__annotations__ = {}
-    _replaced.append(sys.modules["__main__"])
+    _replaced_main.append(sys.modules["__main__"])
     sys.modules["__main__"] = sys.modules["__mp_main__"] = main  # multiprocessing has made the alias for the old one
     flag = {"module": "-m", "code": "-c"}.get(kind)
     sys.argv = [flag or target, *arguments]
-    interpreter = sys.orig_argv[: sys.orig_argv.index("-m")] if _replaced[0].__spec__ and "-m" in sys.orig_argv else []
+    interpreter = (
+        sys.orig_argv[: sys.orig_argv.index("-m")] if _replaced_main[0].__spec__ and "-m" in sys.orig_argv else []
+    )
     sys.orig_argv = [*(interpreter or [sys.executable]), *filter(None, [flag]), target, *arguments]
-    as_main = vars(runpy)["_run_module_as_main"]  # what python calls; the public functions restore __main__
+    run_module_as_main = vars(runpy)["_run_module_as_main"]  # what python calls; the public functions restore __main__
     if kind == "module":
-        _search_first(os.getcwd())
-        as_main(target)
+        _set_first_import_path(os.getcwd())
+        run_module_as_main(target)
     elif kind in ("code", "stdin"):
-        _search_first("")
+        _set_first_import_path("")
         if kind == "stdin":
             vars(main).update(__file__="<stdin>", __cached__=None)
         source, name = (target, "<string>") if kind == "code" else (options.source, "<stdin>")
@@ -73,14 +75,14 @@ def run(options: Options) -> None:
     else:
         path = os.getcwd() if target == "." else os.path.join(os.getcwd(), target)  # python does not normalise it
         if pkgutil.get_importer(path):  # a directory or a zip file
-            _search_first(path, always=True)
-            as_main("__main__", False)
+            _set_first_import_path(path, always=True)
+            run_module_as_main("__main__", False)
         else:
-            _search_first(os.path.dirname(os.path.realpath(path)))
+            _set_first_import_path(os.path.dirname(os.path.realpath(path)))
             _run_file(path, main)
 
 
-def _search_first(folder: str, always: bool = False) -> None:
+def _set_first_import_path(folder: str, always: bool = False) -> None:
     """Replace the entry of sys.path that python has added for hpcdl run itself."""
     if not (sys.flags.isolated or getattr(sys.flags, "safe_path", False)):
         sys.path[0] = folder
@@ -110,12 +112,12 @@ def _is_python_script(path: str) -> bool:
     return name.startswith("python") and folder == os.path.dirname(sys.executable)
 
 
-def _execute(command: list[str]) -> None:
+def _run_executable(command: list[str]) -> None:
     """Run another executable as a child process, and exit with its status."""
     if os.environ["RANK"] == "0":
         print(f"hpcdl: {command[0]} gets torchrun's variables, but its collectives are torch's own", file=sys.stderr)
     process = subprocess.Popen(command)
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
-        signal.signal(number, lambda *_: None)  # launchers signal the whole process group of a rank
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(signum, lambda *_: None)  # launchers signal the whole process group of a rank
     status = process.wait()
     sys.exit(128 - status if status < 0 else status)

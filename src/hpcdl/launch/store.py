@@ -29,29 +29,29 @@ def confine(host: str, address: str | None, *, one_node: bool) -> None:
     """Have the stores that env:// and tcp:// start on this master host listen only at its address, if that is known."""
     patched = bool(_addresses)
     if one_node:  # programs often set MASTER_ADDR themselves
-        _addresses.update({"localhost": LOOPBACK[0]} | {each: each for each in LOOPBACK})
+        _addresses.update({"localhost": LOOPBACK[0]} | {loopback: loopback for loopback in LOOPBACK})
     if address:
         _addresses.setdefault(host, address)
     if _addresses and not patched:
         after_import("torch", lambda: wrap_store_creation(_create_store))
 
 
-def _create_store(original: Any, given: dict[str, Any]) -> Any:
+def _create_store(original: Any, arguments: dict[str, Any]) -> Any:
     rendezvous = sys.modules["torch.distributed.rendezvous"]
-    host = given["hostname"]
-    if given["rank"] != 0 or host not in _addresses or uses_agent_store():
-        return original(**given)
+    host = arguments["hostname"]
+    if arguments["rank"] != 0 or host not in _addresses or uses_agent_store():
+        return original(**arguments)
     try:
-        descriptor, port = listening_descriptor(_addresses[host], given["port"])
+        descriptor, port = listening_descriptor(_addresses[host], arguments["port"])
     except (OSError, OverflowError):  # torch shares the server that this process has on the port, or says what is wrong
-        return original(**given)
+        return original(**arguments)
     return rendezvous.TCPStore(
         host,
         port,
-        given["world_size"],
+        arguments["world_size"],
         is_master=True,
-        timeout=given["timeout"],
+        timeout=arguments["timeout"],
         multi_tenant=True,
         master_listen_fd=descriptor,
-        use_libuv=given.get("use_libuv", True),
+        use_libuv=arguments.get("use_libuv", True),
     )

@@ -18,7 +18,7 @@ from typing import Any
 from hpcdl.comm.launch import LAUNCHERS, TORCHRUN, Launch, classify
 from hpcdl.errors import HpcdlError
 from hpcdl.launch.bootstrap import interface, mpich, open_mpi, process
-from hpcdl.launch.bootstrap.exchange import Message, consult
+from hpcdl.launch.bootstrap.exchange import Message, report_to_rank_0
 from hpcdl.launch.bootstrap.probe import Probe, try_mpi
 from hpcdl.launch.bootstrap.process import running_mpi, world_name
 
@@ -36,7 +36,7 @@ def has_launcher() -> bool:
         return False
     if MPI and MPI.COMM_WORLD.size > 1:
         return True
-    launch = _launcher(but="HPCDL_DETECT")
+    launch = _detect_launcher(ignoring="HPCDL_DETECT")
     if launch.by not in LAUNCHERS or parent_process():
         return False
     return launch.size != 1 or bool(MPI)  # srun's only task may start workers, as Lightning does
@@ -48,24 +48,24 @@ def start_mpi(store: Any, rank: int, size: int, timeout_s: float, tried: str = "
     Raise RefusedError if they cannot be, and TimeoutError if some do not call it in time. `tried` names the
     library if this call only agrees on the outcome of starting it.
     """
-    is_worker = parent_process() or _launcher(but="HPCDL_DETECT").by == TORCHRUN
-    found = Probe()
+    is_worker = parent_process() or _detect_launcher(ignoring="HPCDL_DETECT").by == TORCHRUN
+    probe = Probe()
     cause = None
     try:
         if has_launcher() or (size == 1 and not is_worker):
             import_module("mpi4py.MPI")
         elif not running_mpi():
-            found = try_mpi()
+            probe = try_mpi()
     except (ImportError, RuntimeError) as error:
         cause = error
         problem = f"mpi4py cannot load MPI ({' '.join(str(error).split())}): hpcdl doctor gives the remedy"
     else:
-        problem = _problem(rank, size, tried) or ("" if running_mpi() else interface.adopt())
+        problem = _local_problem(rank, size, tried) or ("" if running_mpi() else interface.adopt())
     report = {"problem": problem, "running": bool(running_mpi()), "world": world_name(), "pid": os.getpid()}
-    report |= {"node": _node(), "size": size, "no_ucx": interface.is_hidden_from_ucx()}
-    report |= {"library": found.library, "failure": found.failure, "host": socket.gethostname()}
+    report |= {"node": _node_identity(), "size": size, "no_ucx": interface.is_hidden_from_ucx()}
+    report |= {"library": probe.library, "failure": probe.failure, "host": socket.gethostname()}
     try:
-        answer = consult(store, rank, size, report, _answers, timeout_s)
+        answer = report_to_rank_0(store, rank, size, report, _decide_actions, timeout_s)
     except TimeoutError:
         if problem:
             raise RefusedError(problem) from None
@@ -85,21 +85,21 @@ def start_mpi(store: Any, rank: int, size: int, timeout_s: float, tried: str = "
         start_mpi(store, rank, size, timeout_s, answer["library"])
 
 
-def _answers(reports: Sequence[Message]) -> list[Message]:
+def _decide_actions(reports: Sequence[Message]) -> list[Message]:
     """On rank 0: decide what each rank is to do."""
     size = len(reports)
-    if why := _refusal(reports):
-        return [{"do": "refuse", "why": why}] * size
+    if reason := _world_problem(reports):
+        return [{"do": "refuse", "why": reason}] * size
     if reports[0]["running"]:
         return [{"do": "nothing"}] * size
     library, nodes = reports[0]["library"], [report["node"] for report in reports]
-    above = _launcher(but="HPCDL_DETECT TORCHELASTIC_RUN_ID")
+    outer_launch = _detect_launcher(ignoring="HPCDL_DETECT TORCHELASTIC_RUN_ID")
     is_mpich = library.startswith("MPICH Version")
-    inherits_pmix = not is_mpich and above.pmi == "pmix" and above.size == size  # through torchrun
+    inherits_pmix = not is_mpich and outer_launch.pmi == "pmix" and outer_launch.size == size  # through torchrun
     for rank, report in enumerate(reports):
         if report["failure"] and not inherits_pmix:
-            why = f"MPI_Init fails on rank {rank} ({report['host']}): {report['failure']}"
-            return [{"do": "refuse", "why": why}] * size
+            reason = f"MPI_Init fails on rank {rank} ({report['host']}): {report['failure']}"
+            return [{"do": "refuse", "why": reason}] * size
     try:
         if is_mpich:
             no_ucx = any(report["no_ucx"] for report in reports)
@@ -108,12 +108,14 @@ def _answers(reports: Sequence[Message]) -> list[Message]:
         if size == 1 or inherits_pmix or not library.startswith("Open MPI"):
             return [{"do": "try", "library": library or "this MPI"}] * size
         invitations = open_mpi.invite(library, nodes, [report["pid"] for report in reports])
-        return [{"do": "open_mpi", "library": library} | each for each in invitations]
+        return [{"do": "open_mpi", "library": library} | invitation for invitation in invitations]
     except (OSError, ValueError, HpcdlError) as error:
-        return [{"do": "refuse", "why": f"MPI cannot be started from torch's store: {error}. {_use_run(size)}"}] * size
+        return [
+            {"do": "refuse", "why": f"MPI cannot be started from torch's store: {error}. {_hpcdl_run_advice(size)}"}
+        ] * size
 
 
-def _refusal(reports: Sequence[Message]) -> str:
+def _world_problem(reports: Sequence[Message]) -> str:
     """Say why the processes that have sent these reports cannot be one world; empty if they can."""
     for rank, report in enumerate(reports):
         if report["problem"]:
@@ -129,7 +131,7 @@ def _refusal(reports: Sequence[Message]) -> str:
     return ""
 
 
-def _problem(rank: int, size: int, tried: str) -> str:
+def _local_problem(rank: int, size: int, tried: str) -> str:
     """Say why this process cannot have this place in MPI's world; empty if it can."""
     if process.has_finalized():
         return "MPI has been finalised, and starts only once in a process"
@@ -147,23 +149,23 @@ def _problem(rank: int, size: int, tried: str) -> str:
             "ranks, and new processes or gloo for another world"
         )
     if tried:
-        return f"{text}: {tried} cannot be started from torch's store, as pip's MPICH can. {_use_run(size)}"
+        return f"{text}: {tried} cannot be started from torch's store, as pip's MPICH can. {_hpcdl_run_advice(size)}"
     return (
         f"{text}: this process, or the one that it was forked from, has already started MPI alone, and MPI starts only "
-        f"once. Import mpi4py.MPI and call hpcdl only after init_process_group. {_use_run(size, 'Or start')}"
+        f"once. Import mpi4py.MPI and call hpcdl only after init_process_group. {_hpcdl_run_advice(size, 'Or start')}"
     )
 
 
-def _use_run(size: int, verb: str = "Start") -> str:
+def _hpcdl_run_advice(size: int, verb: str = "Start") -> str:
     return f"{verb} the processes by hpcdl run in place of torchrun, or by mpiexec -n {size} python -m hpcdl.run SCRIPT"
 
 
-def _launcher(but: str) -> Launch:
+def _detect_launcher(ignoring: str) -> Launch:
     """Return who has started this process, judged without these variables. MPI itself does not read them."""
-    return classify({name: value for name, value in os.environ.items() if name not in but.split()})
+    return classify({name: value for name, value in os.environ.items() if name not in ignoring.split()})
 
 
-def _node() -> str:
+def _node_identity() -> str:
     """Return what is equal on processes that share a host, its loopback interface, /dev/shm and process IDs."""
     parts: list[object] = [socket.gethostname()]
     with suppress(OSError), open("/proc/sys/kernel/random/boot_id") as boot:

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 Message: TypeAlias = dict[str, Any]
 
 PREFIX = "hpcdl-start"
-SHORTEST_NAP_S, LONGEST_NAP_S, POLLS_PER_S = 5e-4, 0.05, 10_000
+MIN_SLEEP_S, MAX_SLEEP_S, POLLS_PER_S = 5e-4, 0.05, 10_000
 """A waiting rank sleeps a tenth of what it has waited, within these bounds; longer if the ranks together would
 otherwise poll the store more often than this."""
 DECIDE_S, READ_S = 300.0, 10.0
@@ -32,11 +32,11 @@ def poll(is_done: Callable[[], object], ranks: int, timeout_s: float) -> bool:
         waited_s = time.monotonic() - began
         if waited_s >= timeout_s:
             return False
-        time.sleep(max(SHORTEST_NAP_S, min(waited_s / 10, LONGEST_NAP_S), ranks / POLLS_PER_S))
+        time.sleep(max(MIN_SLEEP_S, min(waited_s / 10, MAX_SLEEP_S), ranks / POLLS_PER_S))
     return True
 
 
-def consult(
+def report_to_rank_0(
     store: Any,
     rank: int,
     size: int,
@@ -46,53 +46,55 @@ def consult(
 ) -> Message:
     """Return this rank's item of `decide(all reports)`, which rank 0 calls. Raise TimeoutError if ranks are missing."""
     if rank == 0:
-        return _lead(store, size, report, decide, timeout_s)
-    name, leader = secrets.token_hex(8), ""
+        return _answer_reports(store, size, report, decide, timeout_s)
+    reply_id, exchange_id = secrets.token_hex(8), ""
 
     def is_answered() -> bool:
-        nonlocal leader
-        if store.check([f"{PREFIX}/{name}"]):
+        nonlocal exchange_id
+        if store.check([f"{PREFIX}/{reply_id}"]):
             return True
-        if store.check([PREFIX]) and (announced := store.get(PREFIX).decode()) != leader:
-            leader = announced
-            store.set(f"{PREFIX}/{leader}/{rank}", json.dumps([name, report]))
-            store.add(f"{PREFIX}/{leader}/reported", 1)
+        if store.check([PREFIX]) and (announced := store.get(PREFIX).decode()) != exchange_id:
+            exchange_id = announced
+            store.set(f"{PREFIX}/{exchange_id}/{rank}", json.dumps([reply_id, report]))
+            store.add(f"{PREFIX}/{exchange_id}/reported", 1)
         return False
 
     def is_received() -> bool:
-        key = f"{PREFIX}/{leader}/received"
-        return bool(store.check([key])) and name in store.get(key).decode()
+        key = f"{PREFIX}/{exchange_id}/received"
+        return bool(store.check([key])) and reply_id in store.get(key).decode()
 
     # The timeout is for the ranks to come, and may be shorter than the start of a launcher.
     if not poll(is_answered, size, timeout_s) and not (is_received() and poll(is_answered, size, DECIDE_S)):
-        raise _late(store, leader, rank, size, timeout_s)
-    answer: Message = json.loads(store.get(f"{PREFIX}/{name}"))
-    store.add(f"{PREFIX}/{leader}/read", 1)
+        raise _timeout_error(store, exchange_id, rank, size, timeout_s)
+    answer: Message = json.loads(store.get(f"{PREFIX}/{reply_id}"))
+    store.add(f"{PREFIX}/{exchange_id}/read", 1)
     return answer
 
 
-def _lead(
+def _answer_reports(
     store: Any, size: int, report: Message, decide: Callable[[Sequence[Message]], Sequence[Message]], timeout_s: float
 ) -> Message:
-    leader = secrets.token_hex(8)
-    store.set(PREFIX, leader)
-    keys = [f"{PREFIX}/{leader}/{rank}" for rank in range(1, size)]
+    exchange_id = secrets.token_hex(8)
+    store.set(PREFIX, exchange_id)
+    keys = [f"{PREFIX}/{exchange_id}/{rank}" for rank in range(1, size)]
     # A rank that tries again after a timeout counts twice, so the keys are checked too.
     if keys and not poll(
-        lambda: store.add(f"{PREFIX}/{leader}/reported", 0) >= len(keys) and store.check(keys), 1, timeout_s
+        lambda: store.add(f"{PREFIX}/{exchange_id}/reported", 0) >= len(keys) and store.check(keys), 1, timeout_s
     ):
-        raise _late(store, leader, 0, size, timeout_s)
+        raise _timeout_error(store, exchange_id, 0, size, timeout_s)
     received = [json.loads(store.get(key)) for key in keys]
-    store.set(f"{PREFIX}/{leader}/received", " ".join(name for name, _ in received))
-    own, *answers = decide([report, *(each for _, each in received)])
-    for (name, _), answer in zip(received, answers, strict=True):
-        store.set(f"{PREFIX}/{name}", json.dumps(answer))
-    poll(lambda: store.add(f"{PREFIX}/{leader}/read", 0) >= len(keys), 1, READ_S)
-    return own
+    store.set(f"{PREFIX}/{exchange_id}/received", " ".join(reply_id for reply_id, _ in received))
+    root_answer, *answers = decide([report, *(peer_report for _, peer_report in received)])
+    for (reply_id, _), answer in zip(received, answers, strict=True):
+        store.set(f"{PREFIX}/{reply_id}", json.dumps(answer))
+    poll(lambda: store.add(f"{PREFIX}/{exchange_id}/read", 0) >= len(keys), 1, READ_S)
+    return root_answer
 
 
-def _late(store: Any, leader: str, rank: int, size: int, timeout_s: float) -> TimeoutError:
-    missing = [each for each in range(1, size) if leader and not store.check([f"{PREFIX}/{leader}/{each}"])] or [0]
+def _timeout_error(store: Any, exchange_id: str, rank: int, size: int, timeout_s: float) -> TimeoutError:
+    missing = [
+        peer for peer in range(1, size) if exchange_id and not store.check([f"{PREFIX}/{exchange_id}/{peer}"])
+    ] or [0]
     return TimeoutError(
         f"rank {rank} has waited {timeout_s:g} s for all {size} ranks to call init_process_group: "
         f"missing are {', '.join(map(str, missing))}"

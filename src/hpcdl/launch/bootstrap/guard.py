@@ -21,9 +21,9 @@ def main(pid: int, limit_s: float, files: str, server: int | None) -> None:
         events.register(server, getattr(select, "POLLRDHUP", select.POLLHUP))
     ready = dict(events.poll(1000 * limit_s))
     if 0 not in ready and os.getppid() == pid:
-        why = "another rank has ended" if ready else f"it has not returned within {limit_s:g} s"
+        reason = "another rank has ended" if ready else f"it has not returned within {limit_s:g} s"
         with suppress(OSError):
-            os.write(2, f"hpcdl: ending process {pid} in MPI_Init, since {why}\n".encode())
+            os.write(2, f"hpcdl: ending process {pid} in MPI_Init, since {reason}\n".encode())
         os.kill(pid, signal.SIGKILL)
         os.read(0, 1)
     for file in [file for pattern in files.split() for file in glob.glob(pattern)]:

@@ -29,13 +29,13 @@ def rdma_ports(name: str) -> list[str]:
     """Return the RDMA ports behind a network interface as UCX names them, such as mlx5_0:1."""
     folder = SYSFS / "net" / name
     # The kernel counts an interface's port from 0, and an adapter's from 1.
-    number = int(_read(folder / "dev_port") or 0) + 1
+    number = int(_read_or_empty(folder / "dev_port") or 0) + 1
     ports = []
     for adapter in sorted(folder.glob("device/infiniband/*")):
         numbers = [port.name for port in adapter.glob("ports/*")]
         ports.append(f"{adapter.name}:{numbers[0] if len(numbers) == 1 else number}")
     for file in sorted(SYSFS.glob("infiniband/*/ports/*/gid_attrs/ndevs/0")):  # RoCE, also on a bond or in software
-        if _read(file) == name:
+        if _read_or_empty(file) == name:
             ports.append(f"{file.parents[4].name}:{file.parents[2].name}")
     for link in sorted(folder.glob("lower_*")):  # what a bond or a VLAN is made of
         ports += rdma_ports(link.name.removeprefix("lower_"))
@@ -45,7 +45,7 @@ def rdma_ports(name: str) -> list[str]:
 def is_hidden_from_ucx() -> bool:
     """Return whether UCX would not find an interface that MPI is to use. It lists those of sysfs, except bridges."""
     folders = [SYSFS / "net" / name for name in os.environ[GLOO].split(",")] if mpi_variables() else []
-    return any(not each.exists() or (each / "bridge").exists() for each in folders)
+    return any(not folder.exists() or (folder / "bridge").exists() for folder in folders)
 
 
 def adopt() -> str:
@@ -53,14 +53,14 @@ def adopt() -> str:
     from hpcdl import settings
 
     if names := os.environ.get(GLOO):
-        known = [name for _, name in socket.if_nameindex()]
-        if not {*names.split(",")} <= {*known}:
-            return f"{GLOO}={names} must name network interfaces of {socket.gethostname()}: {', '.join(known)}"
+        interfaces = [name for _, name in socket.if_nameindex()]
+        if not {*names.split(",")} <= {*interfaces}:
+            return f"{GLOO}={names} must name network interfaces of {socket.gethostname()}: {', '.join(interfaces)}"
         settings.INTERFACE = settings.INTERFACE or names
     return ""
 
 
-def _read(file: Path) -> str:
+def _read_or_empty(file: Path) -> str:
     try:
         return file.read_text().strip()
     except OSError:  # also for an entry of sysfs that is not in use

@@ -24,15 +24,15 @@ CONNECT_S, JOIN_S = 10.0, 120.0
 
 def invite(nodes: Sequence[str]) -> Message:
     """Start the server for ranks on these nodes, and return what they need to join."""
-    wanted = LOOPBACK[:1] if len({*nodes}) == 1 else addresses()
-    if not (listeners := bind_all(wanted)):
-        raise OSError(f"rank 0 cannot listen on {' or '.join(wanted)}")
+    listen_addresses = LOOPBACK[:1] if len({*nodes}) == 1 else addresses()
+    if not (listeners := bind_all(listen_addresses)):
+        raise OSError(f"rank 0 cannot listen on {' or '.join(listen_addresses)}")
     job = {"name": f"hpcdl_{secrets.token_hex(8)}", "token": secrets.token_hex(16)}
     with ExitStack() as stack:
         for listener in listeners.values():
             listen(stack.enter_context(listener), JOIN_S)
         port, descriptors = port_of(listeners), [listener.fileno() for listener in listeners.values()]
-        command = process.python(pmi_server.__file__, *descriptors)
+        command = process.isolated_python(pmi_server.__file__, *descriptors)
         server = process.start_helper(command, pass_fds=descriptors, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
     assert server.stdin is not None
     # Arguments would show the token to other users. The pipe stays open: its end says that this process has died.
@@ -71,14 +71,14 @@ def join(invitation: Message, rank: int, size: int) -> None:
 
 def mapping(nodes: Sequence[str]) -> str:
     """Return PMI_process_mapping for ranks on these nodes: blocks of (first node, nodes, ranks on each)."""
-    numbers = {node: number for number, node in enumerate(dict.fromkeys(nodes))}
+    node_numbers = {node: number for number, node in enumerate(dict.fromkeys(nodes))}
     blocks: list[list[int]] = []
     for node, ranks in groupby(nodes):
         count = len([*ranks])
-        if blocks and (blocks[-1][0] + blocks[-1][1], blocks[-1][2]) == (numbers[node], count):
+        if blocks and (blocks[-1][0] + blocks[-1][1], blocks[-1][2]) == (node_numbers[node], count):
             blocks[-1][1] += 1
         else:
-            blocks.append([numbers[node], 1, count])
+            blocks.append([node_numbers[node], 1, count])
     return f"(vector,{','.join('({},{},{})'.format(*block) for block in blocks)})"
 
 
@@ -96,9 +96,9 @@ def shared_files(name: str) -> str:
     return " ".join(patterns)
 
 
-def _connect(known: Sequence[str], port: int) -> socket.socket:
+def _connect(candidates: Sequence[str], port: int) -> socket.socket:
     errors = []
-    for address in known:
+    for address in candidates:
         try:
             return socket.create_connection((address, port), CONNECT_S)
         except OSError as error:

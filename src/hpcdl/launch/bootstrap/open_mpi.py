@@ -28,31 +28,38 @@ def invite(library: str, nodes: Sequence[str], pids: Sequence[int]) -> list[Mess
     if sys.platform != "linux":
         raise HpcdlError("with Open MPI that needs Linux")
     try:
-        launcher, kind = mpiexec()
+        launcher, vendor = mpiexec()
     except UsageError as error:
         raise HpcdlError(str(error)) from None
-    if kind != OPEN_MPI:
+    if vendor != OPEN_MPI:
         raise HpcdlError(f"{launcher[0]} is not the mpiexec of {library}; name that in the variable MPIEXEC")
     size = len(pids)
-    command = [*launcher, "--host", f"localhost:{size}", "-n", str(size), *process.python(placeholder.__file__, *pids)]
+    command = [
+        *launcher,
+        "--host",
+        f"localhost:{size}",
+        "-n",
+        str(size),
+        *process.isolated_python(placeholder.__file__, *pids),
+    ]
     streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    started = process.start_helper(command, env=process.without_launcher(), **streams)
-    assert started.stdout is not None
-    limit, name = threading.Timer(START_S, started.terminate), secrets.token_hex(8)
-    limit.start()
-    found, said = {}, []
+    child = process.start_helper(command, env=process.without_launcher(), **streams)
+    assert child.stdout is not None
+    timer, name = threading.Timer(START_S, child.terminate), secrets.token_hex(8)
+    timer.start()
+    invitations, output = {}, []
     try:
-        for line in started.stdout:
+        for line in child.stdout:
             if line.startswith(b"{"):
                 variables = json.loads(line)
-                found[int(variables["PMIX_RANK"])] = {"name": name, "variables": variables}
+                invitations[int(variables["PMIX_RANK"])] = {"name": name, "variables": variables}
             else:
-                said.append(line.decode(errors="replace"))
-            if len(found) == size:
-                return [found[rank] for rank in range(size)]
+                output.append(line.decode(errors="replace"))
+            if len(invitations) == size:
+                return [invitations[rank] for rank in range(size)]
     finally:
-        limit.cancel()
-    raise HpcdlError(f"{launcher[0]} has ended with status {started.wait()}: {''.join(said).strip()}")
+        timer.cancel()
+    raise HpcdlError(f"{launcher[0]} has ended with status {child.wait()}: {''.join(output).strip()}")
 
 
 def join(invitation: Message) -> None:

@@ -24,10 +24,12 @@ def start_time(pid: int) -> bytes | None:
 
 def main(pids: list[int]) -> None:
     """Print one line, and wait."""
-    started = {pid: start_time(pid) for pid in pids}
-    given = {name: value for name, value in os.environ.items() if name.startswith(("PMIX_", "OMPI_", "PRTE_", "OPAL_"))}
-    os.write(1, f"{json.dumps(given)}\n".encode())
-    for pid, began in started.items():
+    start_times = {pid: start_time(pid) for pid in pids}
+    variables = {
+        name: value for name, value in os.environ.items() if name.startswith(("PMIX_", "OMPI_", "PRTE_", "OPAL_"))
+    }
+    os.write(1, f"{json.dumps(variables)}\n".encode())
+    for pid, began in start_times.items():
         while began and start_time(pid) == began:
             time.sleep(POLL_S)
 

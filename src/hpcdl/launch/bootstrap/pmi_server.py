@@ -39,28 +39,32 @@ def admit(
     `parent` is a descriptor that becomes readable when rank 0 ends, which it may before it has connected.
     """
     ranks: dict[int, socket.socket] = {}
-    strangers: dict[socket.socket, tuple[float, bytes]] = {}  # the oldest first, with its deadline and what it has sent
+    unverified: dict[
+        socket.socket, tuple[float, bytes]
+    ] = {}  # the oldest first, with its deadline and what it has sent
     selector, deadline = selectors.DefaultSelector(), time.monotonic() + limit_s
 
-    def drop(stranger: socket.socket) -> None:
-        del strangers[stranger]
-        selector.unregister(stranger)
-        stranger.close()
+    def drop(client: socket.socket) -> None:
+        del unverified[client]
+        selector.unregister(client)
+        client.close()
 
-    def read(stranger: socket.socket) -> None:
-        until, text = strangers[stranger]
-        text += (more := _receive(stranger))
-        if more and b"\n" not in text and len(text) < LINE_BYTES:
-            strangers[stranger] = until, text
+    def read(client: socket.socket) -> None:
+        expiry, text = unverified[client]
+        text += (data := _receive(client))
+        if data and b"\n" not in text and len(text) < LINE_BYTES:
+            unverified[client] = expiry, text
             return
-        said, _, number = text.removesuffix(b"\n").partition(b" ")
-        is_rank = more and hmac.compare_digest(said, token.encode()) and number.isdigit() and int(number) < size
-        if is_rank and int(number) not in ranks:
-            del strangers[stranger]
-            ranks[int(number)] = stranger
-            selector.modify(stranger, selectors.EVENT_READ, int(number))
+        sent_token, _, rank_text = text.removesuffix(b"\n").partition(b" ")
+        is_rank = (
+            data and hmac.compare_digest(sent_token, token.encode()) and rank_text.isdigit() and int(rank_text) < size
+        )
+        if is_rank and int(rank_text) not in ranks:
+            del unverified[client]
+            ranks[int(rank_text)] = client
+            selector.modify(client, selectors.EVENT_READ, int(rank_text))
         else:
-            drop(stranger)
+            drop(client)
 
     for listener in listeners:
         listener.setblocking(False)
@@ -69,24 +73,24 @@ def admit(
     problem = ""
     while len(ranks) < size and not problem:
         ready = {key.fileobj: key.data for key, _ in selector.select(0.1)}
-        if left := [rank for rank in ready.values() if rank is not None]:  # a rank sends nothing before READY
-            problem = f"rank {left[0]} has ended"
-        for stranger in [each for each in strangers if each in ready]:
-            read(stranger)
-        for listener in [each for each in listeners if each in ready]:
+        if ended := [rank for rank in ready.values() if rank is not None]:  # a rank sends nothing before READY
+            problem = f"rank {ended[0]} has ended"
+        for client in [client for client in unverified if client in ready]:
+            read(client)
+        for listener in [listener for listener in listeners if listener in ready]:
             with suppress(OSError):
-                stranger = listener.accept()[0]
-                stranger.settimeout(SEND_S)
-                selector.register(stranger, selectors.EVENT_READ)
-                strangers[stranger] = time.monotonic() + STRANGER_S, b""
-        for stranger, (until, _) in [*strangers.items()]:
-            if len(strangers) > MOST_STRANGERS or time.monotonic() > until:
-                drop(stranger)
+                client = listener.accept()[0]
+                client.settimeout(SEND_S)
+                selector.register(client, selectors.EVENT_READ)
+                unverified[client] = time.monotonic() + STRANGER_S, b""
+        for client, (expiry, _) in [*unverified.items()]:
+            if len(unverified) > MOST_STRANGERS or time.monotonic() > expiry:
+                drop(client)
         if time.monotonic() > deadline and (missing := [str(rank) for rank in range(size) if rank not in ranks]):
             problem = f"these ranks have not connected to rank 0 within {limit_s:g} s: {', '.join(missing[:20])}"
     selector.close()
-    for each in (*listeners, *strangers):
-        each.close()
+    for sock in (*listeners, *unverified):
+        sock.close()
     for connection in ranks.values():
         with suppress(OSError):
             connection.sendall(f"{problem}\n".encode() if problem else READY)
@@ -119,8 +123,8 @@ class Job:
         if command in self.constants:
             return {rank: self.constants[command]}
         if command == "get":
-            found = f"rc=0 value={self.values[key]}" if key in self.values else "rc=-1 msg=key_not_found"
-            return {rank: f"get_result {found}"}
+            result = f"rc=0 value={self.values[key]}" if key in self.values else "rc=-1 msg=key_not_found"
+            return {rank: f"get_result {result}"}
         if command == "put":
             fits = 0 < len(key) < KEY_BYTES and 0 < len(value) < VALUE_BYTES
             if not fits or len(self.values) >= KEYS_PER_RANK * self.size:
@@ -152,17 +156,17 @@ def serve(connections: Sequence[socket.socket], job: Job) -> None:
         while selector.get_map():
             for key, _ in selector.select():
                 rank = key.data
-                if not (more := _receive(connections[rank])):
+                if not (data := _receive(connections[rank])):
                     if rank not in job.finalized and (rank not in job.started or job.waiting):
                         raise JobEndedError
                     job.finalized.add(rank)  # no barrier can complete now
                     selector.unregister(key.fileobj)
-                *lines, unread[rank] = (unread[rank] + more).split(b"\n")
+                *lines, unread[rank] = (unread[rank] + data).split(b"\n")
                 if max(map(len, (*lines, unread[rank]))) >= LINE_BYTES:
                     raise JobEndedError
                 for line in lines:
-                    for to, reply in job.replies(rank, line.decode("latin-1")).items():
-                        connections[to].sendall(f"cmd={reply}\n".encode("latin-1"))
+                    for peer, reply in job.replies(rank, line.decode("latin-1")).items():
+                        connections[peer].sendall(f"cmd={reply}\n".encode("latin-1"))
 
 
 def _receive(connection: socket.socket) -> bytes:

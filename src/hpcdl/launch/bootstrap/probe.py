@@ -43,27 +43,27 @@ class Probe(NamedTuple):
 def try_mpi() -> Probe:
     """Load MPI, and initialise it alone. Raise RuntimeError if there is no MPI library."""
     try:
-        done = _run()
+        result = _run_probe()
     except subprocess.TimeoutExpired as error:
-        library = _library((error.stdout or b"").decode(errors="replace"))
+        library = _library_name((error.stdout or b"").decode(errors="replace"))
         return Probe(library, f"it has not returned within {LIMIT_S} s" if library else "")
     except OSError:
         return Probe()
-    output, errors = done.stdout.decode(errors="replace"), done.stderr.decode(errors="replace")
-    library = _library(output)
-    if done.returncode == 0:
+    output, errors = result.stdout.decode(errors="replace"), result.stderr.decode(errors="replace")
+    library = _library_name(output)
+    if result.returncode == 0:
         return Probe(library)
     if library:
-        return Probe(library, _reason(output, errors) or f"status {done.returncode}")
+        return Probe(library, _failure_reason(output, errors) or f"status {result.returncode}")
     if raised := re.findall(r"(?m)^\w+Error: (.*)", errors):
         raise RuntimeError(raised[-1])
     return Probe()
 
 
-def _run() -> subprocess.CompletedProcess[bytes]:
+def _run_probe() -> subprocess.CompletedProcess[bytes]:
     with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         # Started alone, Open MPI would leave a file in /dev/shm.
-        environ = _environment() | {"OMPI_MCA_btl_sm_backing_directory": folder}
+        environ = _probe_environment() | {"OMPI_MCA_btl_sm_backing_directory": folder}
         return subprocess.run(
             [sys.executable, "-c", PROGRAM],
             env=environ,
@@ -74,7 +74,7 @@ def _run() -> subprocess.CompletedProcess[bytes]:
         )
 
 
-def _environment() -> dict[str, str]:
+def _probe_environment() -> dict[str, str]:
     """Return the variables with which this rank would start MPI, except those of its place in the job."""
     environ = {name: value for name, value in process.without_launcher().items() if not name.startswith("MPI4PY_RC_")}
     environ |= interface.mpi_variables()
@@ -88,13 +88,13 @@ def _environment() -> dict[str, str]:
     return environ
 
 
-def _library(output: str) -> str:
+def _library_name(output: str) -> str:
     return " ".join(output.partition("\n")[0].partition(",")[0].split())
 
 
-def _reason(output: str, errors: str) -> str:
+def _failure_reason(output: str, errors: str) -> str:
     """Return what a failed MPI_Init has printed about the cause, as one line."""
-    if found := re.search(r"UCX +ERROR .*", output + errors):
-        return " ".join(found[0].split())
+    if match := re.search(r"UCX +ERROR .*", output + errors):
+        return " ".join(match[0].split())
     words = [word for word in errors.split() if word.strip("-*")]  # Open MPI frames its messages
     return shorten(" ".join(words), REASON_CHARACTERS)

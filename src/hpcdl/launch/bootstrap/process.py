@@ -27,7 +27,7 @@ INITIALIZE_S = 300
 LINGER_S = 1.0
 """How long a rank that exits keeps MPI moving for the others."""
 
-_name, _pid = "", 0
+_world_name, _initializing_pid = "", 0
 _helpers: list[subprocess.Popen[bytes]] = []
 
 
@@ -45,12 +45,12 @@ def has_finalized() -> bool:
 
 def world_name() -> str:
     """Return the random name of the world that `initialize` has joined; empty if it has not."""
-    return _name
+    return _world_name
 
 
 def is_inherited() -> bool:
     """Return whether the running MPI may be a forked copy of another process's."""
-    return os.getpid() != _pid if _name else parent_process() is not None
+    return os.getpid() != _initializing_pid if _world_name else parent_process() is not None
 
 
 def without_launcher() -> dict[str, str]:
@@ -64,7 +64,7 @@ def start_helper(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
     return _helpers[-1]
 
 
-def python(file: str | None, *arguments: object) -> list[str]:
+def isolated_python(file: str | None, *arguments: object) -> list[str]:
     """Return the command for a program that needs only the standard library."""
     return [sys.executable, "-I", "-S", str(file), *map(str, arguments)]
 
@@ -74,23 +74,27 @@ def initialize(name: str, variables: Mapping[str, str], server: int | None = Non
 
     `server` is the connection to the PMI server, and `files` the patterns of MPI's files in /dev/shm.
     """
-    global _name, _pid
+    global _world_name, _initializing_pid
     import mpi4py
 
     # MPI_Finalize waits for all ranks, so torchrun would not see that one has exited with an error.
     mpi4py.rc.finalize = False
     connections = [] if server is None else [server]
-    command = python(guard.__file__, os.getpid(), INITIALIZE_S, files, *connections)
+    command = isolated_python(guard.__file__, os.getpid(), INITIALIZE_S, files, *connections)
     with subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=connections, start_new_session=True):
         # UCX would take SIGHUP, which torchrun passes on to end its workers, for a request to debug.
-        ours = {"UCX_DEBUG_SIGNO": os.environ.get("UCX_DEBUG_SIGNO", "0"), **interface.mpi_variables(), **variables}
-        with _environment(ours), _keeping_handler(signal.SIGUSR1):
+        init_variables = {
+            "UCX_DEBUG_SIGNO": os.environ.get("UCX_DEBUG_SIGNO", "0"),
+            **interface.mpi_variables(),
+            **variables,
+        }
+        with _launcher_variables_replaced(init_variables), _keeping_handler(signal.SIGUSR1):
             from mpi4py import MPI
 
             if not MPI.Is_initialized():  # mpi4py.rc.initialize is off
                 MPI.Init_thread()
         watched(MPI.COMM_WORLD).Barrier()  # after this, all ranks have opened the files that the guard removes
-        _name, _pid = name, os.getpid()
+        _world_name, _initializing_pid = name, os.getpid()
         hpcdl.local_size()  # registers hpcdl's exit handler, which must run after ours: it makes waiting ranks raise
         from hpcdl.diagnostics.watch import watch  # which would have started MPI
 
@@ -106,7 +110,7 @@ def initialize(name: str, variables: Mapping[str, str], server: int | None = Non
 
 
 @contextmanager
-def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+def _launcher_variables_replaced(variables: Mapping[str, str]) -> Iterator[None]:
     """Show MPI these variables in place of a launcher's. They go again, since the children of a rank are no ranks."""
     hidden = {name: os.environ.pop(name) for name in [*os.environ] if name.startswith(LAUNCHER_VARIABLES)}
     hidden |= {name: os.environ[name] for name in variables if name in os.environ}
@@ -120,14 +124,14 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 
 @contextmanager
-def _keeping_handler(number: int) -> Iterator[None]:
+def _keeping_handler(signum: int) -> Iterator[None]:
     """Restore a signal's handler, also one in C. MPICH takes SIGUSR1 for its launcher's notice of a failed rank."""
     sigaction, saved = ctypes.CDLL(None).sigaction, ctypes.create_string_buffer(512)  # room for any struct sigaction
-    sigaction(number, None, saved)
+    sigaction(signum, None, saved)
     try:
         yield
     finally:
-        sigaction(number, saved, None)
+        sigaction(signum, saved, None)
 
 
 @cache
@@ -136,14 +140,14 @@ def _linger() -> None:
 
     The watchdogs say who exits. A barrier would send to ranks that have gone, which crashes MPICH over TCP.
     """
-    if os.getpid() == _pid and (MPI := running_mpi()) and MPI.COMM_WORLD.size > 1:
+    if os.getpid() == _initializing_pid and (MPI := running_mpi()) and MPI.COMM_WORLD.size > 1:
         from hpcdl.comm.pump import pump
         from hpcdl.diagnostics.watch import watch
 
-        until = time.monotonic() + LINGER_S
+        deadline = time.monotonic() + LINGER_S
         for _ in watch().exits.until_all_exit(counts_of(MPI.COMM_WORLD)):
             for _ in range(10):
                 pump()
                 time.sleep(1e-3)
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 break

@@ -11,7 +11,7 @@ from types import FrameType
 
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom)
 
-_reached = 0
+_caught_up_line = 0
 
 
 def is_main_guard(statement: ast.stmt) -> bool:
@@ -25,13 +25,13 @@ def script_line() -> int:
     return frame.f_lineno if frame else 0
 
 
-def catch_up(line: int) -> None:
+def run_definitions_up_to(line: int) -> None:
     """Run the definitions and imports between this rank's place in the script and the parent's line."""
-    global _reached
+    global _caught_up_line
     frame = _script_frame()
-    if frame is None or line <= (start := max(_reached, frame.f_lineno)):
+    if frame is None or line <= (start := max(_caught_up_line, frame.f_lineno)):
         return
-    _reached, code = line, frame.f_code
+    _caught_up_line, code = line, frame.f_code
     flags = code.co_flags & __future__.annotations.compiler_flag
     for outer in ast.parse("".join(linecache.getlines(code.co_filename, frame.f_globals))).body:
         for statement in outer.body if isinstance(outer, ast.If) and is_main_guard(outer) else [outer]:

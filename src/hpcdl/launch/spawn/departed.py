@@ -14,37 +14,37 @@ STUCK_S = 3.0
 """A worker may end before its peers have finished their last collective, but not so long before they make progress."""
 
 
-class Departed:
+class DepartureMonitor:
     """Samples this rank's process groups."""
 
     def __init__(self) -> None:
-        self._since: dict[tuple[object, int], float] = {}
+        self._stuck_since: dict[tuple[object, int], float] = {}
 
     def check(self, ranks: Collection[int]) -> None:
         """Abort what has waited too long for these ranks of COMM_WORLD, whose workers have ended."""
-        earlier, self._since, now = self._since, {}, time.monotonic()
+        previous, self._stuck_since, now = self._stuck_since, {}, time.monotonic()
         groups = [group for group in process_groups() if group.name() == "hpcdl"]
         for group in groups:
             for lane in (group._lane, *group._messages):
                 task = next(iter(lane.tasks.copy()), None)
                 if task is None or not task.operation[WAITS]:
                     continue
-                self._since[task, lane.moves] = since = earlier.get((task, lane.moves), now)
+                self._stuck_since[task, lane.moves] = since = previous.get((task, lane.moves), now)
                 if now - since < STUCK_S:
                     continue
-                gone = _members(group.comm, ranks)
+                departed = _translate_ranks(group.comm, ranks)
                 # A collective needs every member; a message may be for any one that is left.
-                if gone and (lane is group._lane or len(gone) == group.size() - 1):
+                if departed and (lane is group._lane or len(departed) == group.size() - 1):
                     lane.abort(
-                        f"the spawned worker that was rank {gone[0]} of this process group has ended, but this one "
+                        f"the spawned worker that was rank {departed[0]} of this process group has ended, but this one "
                         "still waits for it: all workers must make the same calls, for example as many training steps"
                     )
 
 
-def _members(comm: MPI.Comm, ranks: Collection[int]) -> list[int]:
+def _translate_ranks(comm: MPI.Comm, ranks: Collection[int]) -> list[int]:
     """Return the ranks in `comm` of those ranks of COMM_WORLD that are its members."""
-    world, own = MPI.COMM_WORLD.Get_group(), comm.Get_group()
-    found = world.Translate_ranks(sorted(ranks), own)
+    world, group = MPI.COMM_WORLD.Get_group(), comm.Get_group()
+    translated = world.Translate_ranks(sorted(ranks), group)
     world.Free()
-    own.Free()
-    return [rank for rank in found if rank != MPI.UNDEFINED]
+    group.Free()
+    return [rank for rank in translated if rank != MPI.UNDEFINED]

@@ -23,56 +23,56 @@ import numpy as np
 import torch
 
 from hpcdl.diagnostics.record import thread_frames
-from hpcdl.launch.spawn.definitions import catch_up, is_main_guard
+from hpcdl.launch.spawn.definitions import is_main_guard, run_definitions_up_to
 from hpcdl.launch.spawn.pickling import Globals, Job
 
-MOST_BYTES = 2**20
+MAX_GLOBAL_BYTES = 2**20
 """Larger globals are data sets rather than settings or counters, and are left as they are."""
 
 
-class Fresh:
+class ModuleState:
     """The state of the program's modules on one rank, from one spawn call to the next."""
 
     def __init__(self) -> None:
         self._calls = 0
-        self._left: Globals = {}
+        self._after_worker: Globals = {}
         """The globals as the last worker left them."""
-        self._found: Globals = {}
+        self._to_restore: Globals = {}
         """Those that it changed, as it found them."""
 
     def changes(self, modules: Sequence[str]) -> Globals:
         """Return the globals that the program has changed since the last worker, for the ranks that still wait."""
-        now = _plain_globals(modules) if self._calls else {}
-        return {key: value for key, value in now.items() if value != self._left.get(key)}
+        current = _plain_globals(modules) if self._calls else {}
+        return {key: value for key, value in current.items() if value != self._after_worker.get(key)}
 
     @contextmanager
-    def worker(self, job: Job) -> Iterator[None]:
+    def isolate_worker(self, job: Job) -> Iterator[None]:
         """Give a worker the globals without earlier workers' changes, new random numbers, and its own logging."""
         modules = job.modules
-        now, alone = _plain_globals(modules), not _has_threads(modules)
-        for (module, name), value in (self._found | job.changes).items():
+        current, is_only_thread = _plain_globals(modules), not _has_threads(modules)
+        for (module, name), value in (self._to_restore | job.changes).items():
             if (
                 module in modules
                 and module in sys.modules
-                and now.get((module, name)) == self._left.get((module, name))
+                and current.get((module, name)) == self._after_worker.get((module, name))
             ):
                 with suppress(AttributeError):  # its class is defined where this rank has not been
                     setattr(sys.modules[module], name, pickle.loads(value))
-        catch_up(job.line)
+        run_definitions_up_to(job.line)
         if self._calls and not _called_on_import(modules, "seed"):
             _reseed(self._calls)
         before = _plain_globals(modules)
         try:
-            with _own_logging(modules):
+            with _isolated_logging(modules):
                 yield
         finally:
-            self.passed(modules)
-            if alone:  # else a thread of the parent may have made the changes
-                self._found = {key: value for key, value in before.items() if value != self._left.get(key)}
+            self.count_call(modules)
+            if is_only_thread:  # else a thread of the parent may have made the changes
+                self._to_restore = {key: value for key, value in before.items() if value != self._after_worker.get(key)}
 
-    def passed(self, modules: Sequence[str]) -> None:
+    def count_call(self, modules: Sequence[str]) -> None:
         """Count a call whose changes are not to be undone."""
-        self._calls, self._left, self._found = self._calls + 1, _plain_globals(modules), {}
+        self._calls, self._after_worker, self._to_restore = self._calls + 1, _plain_globals(modules), {}
 
 
 def _reseed(calls: int) -> None:
@@ -93,14 +93,14 @@ def _has_threads(modules: Sequence[str]) -> bool:
     return False
 
 
-class _Small(io.BytesIO):
+class _LimitedBuffer(io.BytesIO):
     def write(self, data: Any, /) -> int:
-        if self.tell() + len(data) > MOST_BYTES:
+        if self.tell() + len(data) > MAX_GLOBAL_BYTES:
             raise pickle.PicklingError
         return super().write(data)
 
 
-class _Plain(pickle.Pickler):
+class _PlainDataPickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, type | Namespace | SimpleNamespace | PurePath) or dataclasses.is_dataclass(value):
             return NotImplemented
@@ -109,17 +109,17 @@ class _Plain(pickle.Pickler):
 
 def _plain_globals(modules: Sequence[str]) -> Globals:
     """Pickle the globals that are numbers, text, paths, or small containers, namespaces and dataclasses of them."""
-    found = {}
+    pickled = {}
     for module in modules:
         for name, value in [*getattr(sys.modules.get(module), "__dict__", {}).items()]:
             if not name.startswith("__") and not issubclass(type(value), type):
-                file = _Small()
-                pickler = _Plain(file)
+                file = _LimitedBuffer()
+                pickler = _PlainDataPickler(file)
                 pickler.fast = True  # without the memo, equal values have equal bytes
                 with suppress(Exception):
                     pickler.dump(value)
-                    found[module, name] = file.getvalue()
-    return found
+                    pickled[module, name] = file.getvalue()
+    return pickled
 
 
 def _called_on_import(modules: Sequence[str], word: str) -> bool:
@@ -145,27 +145,27 @@ def _top_level_calls(module: str) -> list[str]:
 
 
 @contextmanager
-def _own_logging(modules: Sequence[str]) -> Iterator[None]:
+def _isolated_logging(modules: Sequence[str]) -> Iterator[None]:
     """Let the worker's basicConfig take effect although the parent has called it, and close its handlers afterwards."""
-    root, configure = logging.root, logging.basicConfig
+    root, original_basic_config = logging.root, logging.basicConfig
     before = {logger: ([*logger.handlers], logger.level) for logger in _loggers()}
 
     def basic_config(**settings: Any) -> None:
         if settings.get("force") or not _called_on_import(modules, "basicconfig"):
             root.handlers = [handler for handler in root.handlers if handler not in before[root][0]]
-        configure(**settings)
+        original_basic_config(**settings)
 
     logging.basicConfig = basic_config
     try:
         yield
     finally:
-        logging.basicConfig = configure
+        logging.basicConfig = original_basic_config
         for logger in _loggers():
             handlers, level = before.get(logger, ([], logging.NOTSET))
             # A library sets up its logger once, perhaps when the worker imports it.
-            library = logger.name not in modules and logger.name.partition(".")[0] in sys.modules
+            is_library = logger.name not in modules and logger.name.partition(".")[0] in sys.modules
             for handler in [*logger.handlers]:
-                if handler not in handlers and (not library or isinstance(handler, logging.FileHandler)):
+                if handler not in handlers and (not is_library or isinstance(handler, logging.FileHandler)):
                     logger.removeHandler(handler)
                     handler.close()
             if logger is root:
@@ -175,4 +175,4 @@ def _own_logging(modules: Sequence[str]) -> Iterator[None]:
 
 def _loggers() -> list[logging.Logger]:
     named = [*logging.root.manager.loggerDict.values()]
-    return [logging.root, *(each for each in named if isinstance(each, logging.Logger))]
+    return [logging.root, *(logger for logger in named if isinstance(logger, logging.Logger))]

@@ -28,7 +28,7 @@ class Job(NamedTuple):
 
     payload: bytes
     """The function and the arguments."""
-    own: tuple[int, ...]
+    local_positions: tuple[int, ...]
     """Their positions that every rank fills from its own call."""
     error_file: str
     variables: dict[str, str | None]
@@ -44,7 +44,7 @@ class Job(NamedTuple):
     """Where the parent is in the script."""
 
 
-class _Starting:
+class _StandInPopen:
     """Stands for the Popen of a starting process: multiprocessing pickles its locks and queues only for one."""
 
     def __init__(self, share: bool) -> None:
@@ -56,19 +56,19 @@ class _Starting:
 
 def dumps(value: object, *, share: bool = True) -> bytes:
     """Pickle a value for one rank. Without `share` it is a trial, which keeps no file descriptors for the receiver."""
-    context.set_spawning_popen(_Starting(share))  # type: ignore[arg-type]
+    context.set_spawning_popen(_StandInPopen(share))  # type: ignore[arg-type]
     try:
         return bytes(ForkingPickler.dumps(value))
     finally:
         context.set_spawning_popen(None)
 
 
-def name_of(position: int) -> str:
+def position_name(position: int) -> str:
     """Name a position in [fn, *args]."""
     return f"args[{position - 1}]" if position else "fn"
 
 
-def local_code(items: Sequence[object]) -> tuple[int, ...]:
+def local_code_positions(items: Sequence[object]) -> tuple[int, ...]:
     """Return the positions of items that hold lambdas or local definitions, of which each rank has its own.
 
     Raise TypeError, naming the item, if anything else cannot be pickled.
@@ -80,8 +80,9 @@ def local_code(items: Sequence[object]) -> tuple[int, ...]:
         except Exception as error:
             if "<lambda>" not in str(error) and "<locals>" not in str(error):
                 raise TypeError(
-                    f"spawn cannot send {name_of(position)} ({type(item).__name__}) to its workers: {error}. Create it "
-                    "in the worker; take queues and locks from torch.multiprocessing.get_context('spawn')"
+                    f"spawn cannot send {position_name(position)} ({type(item).__name__}) to its workers: "
+                    f"{error}. Create it in the worker; take queues and locks from "
+                    "torch.multiprocessing.get_context('spawn')"
                 ) from error
             positions.append(position)
     return tuple(positions)
@@ -93,21 +94,38 @@ def modules_of(fn: object) -> tuple[str, ...]:
 
 
 def pack(
-    items: Sequence[object], own: tuple[int, ...], error_file: str, before: Mapping[str, str], changes: Globals
+    items: Sequence[object],
+    local_positions: tuple[int, ...],
+    error_file: str,
+    initial_environment: Mapping[str, str],
+    changes: Globals,
 ) -> Job:
     """Make a job of [fn, *args]; `before` is the environment as the program found it."""
-    payload = dumps([None if position in own else item for position, item in enumerate(items)])
+    payload = dumps([None if position in local_positions else item for position, item in enumerate(items)])
     changed = {
-        name: os.environ.get(name) for name in {*before, *os.environ} if os.environ.get(name) != before.get(name)
+        name: os.environ.get(name)
+        for name in {*initial_environment, *os.environ}
+        if os.environ.get(name) != initial_environment.get(name)
     }
     return Job(
-        payload, own, error_file, changed, os.getcwd(), sys.path, sys.argv, modules_of(items[0]), changes, script_line()
+        payload,
+        local_positions,
+        error_file,
+        changed,
+        os.getcwd(),
+        sys.path,
+        sys.argv,
+        modules_of(items[0]),
+        changes,
+        script_line(),
     )
 
 
-def adopt(job: Job, before: Mapping[str, str]) -> None:
+def adopt_parent_state(job: Job, initial_environment: Mapping[str, str]) -> None:
     """Take over the parent's variables, directory, path and arguments; `before` is this rank's first environment."""
-    set_environment({name: value for name, value in {**before, **job.variables}.items() if value is not None})
+    set_environment(
+        {name: value for name, value in {**initial_environment, **job.variables}.items() if value is not None}
+    )
     os.chdir(job.folder)
     sys.path[:], sys.argv = job.path, job.argv
 
@@ -119,22 +137,22 @@ def set_environment(variables: Mapping[str, str]) -> None:
     os.environ.update({name: value for name, value in variables.items() if os.environ.get(name) != value})
 
 
-def unpack(job: Job, own_items: Sequence[object]) -> tuple[list[Any], list[Any]]:
+def unpack(job: Job, local_items: Sequence[object]) -> tuple[list[Any], list[Any]]:
     """Return [fn, *args], and the queues and pipes among them, for `close`."""
     unpickler = pickle.Unpickler(io.BytesIO(job.payload))
     items = unpickler.load()
-    for position in job.own:
-        items[position] = own_items[position]
+    for position in job.local_positions:
+        items[position] = local_items[position]
     loaded: list[Any] = [*unpickler.memo.copy().values()]
-    queues = [each for each in loaded if issubclass(type(each), Queue)]
-    inner = [id(getattr(queue, end)) for queue in queues for end in ("_reader", "_writer")]
-    return items, [*queues, *(each for each in loaded if type(each) is Connection and id(each) not in inner)]
+    queues = [obj for obj in loaded if issubclass(type(obj), Queue)]
+    queue_end_ids = [id(getattr(queue, end)) for queue in queues for end in ("_reader", "_writer")]
+    return items, [*queues, *(obj for obj in loaded if type(obj) is Connection and id(obj) not in queue_end_ids)]
 
 
-def close(channels: Sequence[Any]) -> None:
+def close_channels(channels: Sequence[Any]) -> None:
     """Flush and close a worker's queues and pipes, as the exit of its process would."""
-    until = time.monotonic() + FLUSH_S
+    deadline = time.monotonic() + FLUSH_S
     for channel in channels:
         channel.close()
         if feeder := getattr(channel, "_thread", None):
-            feeder.join(max(0.0, until - time.monotonic()))
+            feeder.join(max(0.0, deadline - time.monotonic()))

@@ -29,7 +29,7 @@ from hpcdl.launch import children
 from hpcdl.launch.ending import STOPPING_S
 from hpcdl.launch.node import DONE, JOB, LEFT, SKIP, STOP, Copy, Parent
 from hpcdl.launch.spawn import pickling as carry
-from hpcdl.launch.spawn.fresh import Fresh
+from hpcdl.launch.spawn.fresh import ModuleState
 from hpcdl.launch.spawn.worker import Worker, process_state_kept
 
 TERMINATE_S = 10
@@ -41,20 +41,20 @@ class Spawner:
 
     def __init__(self, node: Parent | Copy) -> None:
         self.node = node
-        self._made: deque[str] = deque()
+        self._parent_calls: deque[str] = deque()
         """On a copy that has resumed: the calls that the parent has made and that this rank has yet to pass."""
         self._items: list[Any] = []
-        self._fresh = Fresh()
+        self._module_state = ModuleState()
         if isinstance(node, Copy):
-            node.serve = self._serve
+            node.run_worker = self._run_job
 
-    def __call__(self, original: Any, given: dict[str, Any]) -> Any:
-        node, count = self.node, given.get("nprocs", 1)
-        if self._made and not children.in_child():
-            return self._pass(original, given)
+    def __call__(self, original: Any, arguments: dict[str, Any]) -> Any:
+        node, count = self.node, arguments.get("nprocs", 1)
+        if self._parent_calls and not children.in_child():
+            return self._skip_call(original, arguments)
         busy = Worker.current is not None or (isinstance(node, Parent) and node.spawning)
         if children.in_child() or busy or dist.is_initialized():  # helpers of a rank or of a worker
-            return original(**given)
+            return original(**arguments)
         if not node.connected:
             raise OSError(
                 "the ranks of this node cannot reach each other over a Unix socket, so they cannot run the workers of "
@@ -65,47 +65,47 @@ class Spawner:
                 f"the program spawns {count} processes after its {node.size} ranks on this node have communicated: "
                 f"pass nprocs={node.size} to run them on the ranks, or hpcdl run --spawn each to start them on each"
             )
-        self._items = [given["fn"], *given.get("args", ())]
+        self._items = [arguments["fn"], *arguments.get("args", ())]
         if isinstance(node, Parent):
-            return self._lead(node, original, given)
-        self._made.extend(node.wait())
-        if self._made:
-            return self._pass(original, given)
-        with children.own_work():  # the parent has not come, so the call is this rank's own
-            return original(**given)
+            return self._spawn_as_parent(node, original, arguments)
+        self._parent_calls.extend(node.wait())
+        if self._parent_calls:
+            return self._skip_call(original, arguments)
+        with children.starting_helpers():  # the parent has not come, so the call is this rank's own
+            return original(**arguments)
 
-    def _pass(self, original: Any, given: dict[str, Any]) -> Any:
+    def _skip_call(self, original: Any, arguments: dict[str, Any]) -> Any:
         """On a copy, pass a call that the parent has made. Helpers that the ranks did not run are started here too."""
-        if self._made.popleft() == SKIP:
-            return original(**given)
-        return None if given.get("join", True) else _context([], [])
+        if self._parent_calls.popleft() == SKIP:
+            return original(**arguments)
+        return None if arguments.get("join", True) else _process_context([], [])
 
-    def _serve(self, job: carry.Job) -> None:
+    def _run_job(self, job: carry.Job) -> None:
         node = self.node
         assert isinstance(node, Copy)
         worker = Worker(node)
         node.stop_worker = worker.stop
         worker.stopping = node.stopping
         with process_state_kept():
-            carry.adopt(job, node.environment)
-            worker.run(job, self._items, lambda status: node.send(DONE, status), self._fresh)
+            carry.adopt_parent_state(job, node.environment)
+            worker.run(job, self._items, lambda status: node.send(DONE, status), self._module_state)
 
-    def _lead(self, node: Parent, original: Any, given: dict[str, Any]) -> Any:
+    def _spawn_as_parent(self, node: Parent, original: Any, arguments: dict[str, Any]) -> Any:
         """Make the call as the parent."""
-        count, method = given.get("nprocs", 1), given.get("start_method", "spawn")
+        count, method = arguments.get("nprocs", 1), arguments.get("start_method", "spawn")
         torch.multiprocessing.get_context(method)  # raises for an unknown one
         on_ranks = count == node.size and method != "fork"
         node.spawning, team = True, None
         try:
-            own = carry.local_code(self._items) if on_ranks else ()
-            if own and node.served:  # the copies must advance to this very call
+            local_positions = carry.local_code_positions(self._items) if on_ranks else ()
+            if local_positions and node.has_spawned:  # the copies must advance to this very call
                 node.resume(communicating=False)
-            if not node.gather():
+            if not node.wait_for_copies():
                 node.resume(communicating=False)
             elif on_ranks:
-                team = Team(node, self._items, own, given.get("daemon", False), self._fresh)
+                team = Team(node, self._items, local_positions, arguments.get("daemon", False), self._module_state)
             else:
-                node.served = True
+                node.has_spawned = True
                 for link in node.links:
                     link.send(SKIP)
                 reason = "start_method is fork" if count == node.size else f"this node has {node.size} ranks"
@@ -117,13 +117,13 @@ class Spawner:
         finally:
             node.spawning = team is not None
         if team is None:
-            return original(**given)
-        if own:
-            names = ", ".join(map(carry.name_of, own))
+            return original(**arguments)
+        if local_positions:
+            names = ", ".join(map(carry.position_name, local_positions))
             warnings.warn(
                 f"spawn cannot pickle the lambda or local code in {names}: each rank uses its own", stacklevel=2
             )
-        return team.run() if given.get("join", True) else team.start()
+        return team.run() if arguments.get("join", True) else team.start()
 
 
 class Process:
@@ -132,15 +132,15 @@ class Process:
     def __init__(self, team: Team, index: int, pid: int, stop: Callable[[], None]) -> None:
         self.pid, self.name, self.daemon = pid, f"SpawnProcess-{index + 1}", team.daemon
         self.exitcode: int | None = None
-        self.sentinel, self._alive = os.pipe()
+        self.sentinel, self._sentinel_writer = os.pipe()
         weakref.finalize(self, os.close, self.sentinel).atexit = False
         self.team, self.index, self.stop, self._ended = team, index, stop, threading.Event()
 
     def end(self, status: int) -> None:
         """Record the exit code."""
         self.exitcode = status
-        os.write(self._alive, b".")  # closing is not enough, since forked children may hold it too
-        os.close(self._alive)
+        os.write(self._sentinel_writer, b".")  # closing is not enough, since forked children may hold it too
+        os.close(self._sentinel_writer)
         self._ended.set()
 
     def is_alive(self) -> bool:
@@ -164,30 +164,43 @@ class Process:
 class Team:
     """The workers of one call, as the parent sees them. The first runs in the parent's own process."""
 
-    def __init__(self, node: Parent, items: Sequence[Any], own: tuple[int, ...], daemon: bool, fresh: Fresh) -> None:
-        self.node, self.items, self.daemon, self._fresh = node, items, daemon, fresh
+    def __init__(
+        self,
+        node: Parent,
+        items: Sequence[Any],
+        local_positions: tuple[int, ...],
+        daemon: bool,
+        module_state: ModuleState,
+    ) -> None:
+        self.node, self.items, self.daemon, self._module_state = node, items, daemon, module_state
         self._worker, self._lock, self._threaded = Worker(node), threading.Lock(), False
         folder = tempfile.mkdtemp(prefix="hpcdl-spawn-")
         weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
         self.error_files = [os.path.join(folder, str(index)) for index in range(node.size)]
         # CUDA cannot open a process's own IPC handles, so the first worker gets the parent's objects themselves.
-        first = tuple(range(len(items))) if torch.cuda.is_initialized() else own  # type: ignore[no-untyped-call]
-        changes = fresh.changes(carry.modules_of(items[0]))
+        first_local_positions = tuple(range(len(items))) if torch.cuda.is_initialized() else local_positions  # type: ignore[no-untyped-call]
+        changes = module_state.changes(carry.modules_of(items[0]))
         self._job, *jobs = [
-            carry.pack(items, own if index else first, file, node.environment, changes if index else {})
+            carry.pack(
+                items,
+                local_positions if index else first_local_positions,
+                file,
+                node.environment,
+                changes if index else {},
+            )
             for index, file in enumerate(self.error_files)
         ]
         stops = [self._worker.stop, *(lambda link=link: link.send(STOP) for link in node.links)]
         self.processes = [Process(self, index, node.pids[index], stop) for index, stop in enumerate(stops)]
         node.gate.clear()
         node.departed = set()
-        node.served, node.worker_done, node.join_workers = True, self._done, self._join_at_exit
+        node.has_spawned, node.worker_done, node.join_workers = True, self._on_worker_done, self._join_at_exit
         for link, job in zip(node.links, jobs, strict=True):
             link.send(JOB, job)
 
     def run(self) -> None:
         """Run the first worker on this thread and join all. Raise what torch raises for a failed one."""
-        context, errors = _context(self.processes, self.error_files), []
+        context, errors = _process_context(self.processes, self.error_files), []
 
         def join() -> None:
             try:
@@ -198,8 +211,8 @@ class Team:
 
         joiner = threading.Thread(target=join, name="hpcdl spawn", daemon=True)
         joiner.start()
-        with process_state_kept(), _interrupts_repeated():
-            self._run_first()
+        with process_state_kept(), _reraising_interrupt():
+            self._run_first_worker()
         joiner.join()
         if errors:
             raise errors[0]
@@ -207,44 +220,44 @@ class Team:
     def start(self) -> Any:
         """Run the first worker on a new thread, and return the ProcessContext."""
         self._threaded = True
-        self._fresh.passed(self._job.modules)
-        threading.Thread(target=self._run_first, name="hpcdl worker", daemon=True).start()
-        return _context(self.processes, self.error_files)
+        self._module_state.count_call(self._job.modules)
+        threading.Thread(target=self._run_first_worker, name="hpcdl worker", daemon=True).start()
+        return _process_context(self.processes, self.error_files)
 
     def terminate(self, process: Process) -> None:
         """Interrupt a worker until it ends; abort the job if it does not."""
-        if any(each.exitcode == STOPPED for each in self.processes):  # it may be writing the checkpoint
+        if any(peer.exitcode == STOPPED for peer in self.processes):  # it may be writing the checkpoint
             process.join(STOPPING_S)
-        until = time.monotonic() + TERMINATE_S
-        while process.is_alive() and time.monotonic() < until:
+        deadline = time.monotonic() + TERMINATE_S
+        while process.is_alive() and time.monotonic() < deadline:
             process.stop()
             process.join(TERMINATE_S / 4)
             if process.index == 0 and self._threaded and process.is_alive():  # a sleeping thread unwinds when it wakes
                 self._worker.abandon()
-                self._done(0, -signal.SIGTERM.value)
+                self._on_worker_done(0, -signal.SIGTERM.value)
         if process.is_alive():
             self.node.ending.abort(
-                f"{self._failures()}hpcdl run: worker {process.index} of spawn is blocked and cannot be terminated "
-                "without its rank, so the job ends"
+                f"{self._failure_report()}hpcdl run: worker {process.index} of spawn is blocked and cannot be "
+                "terminated without its rank, so the job ends"
             )
 
-    def _run_first(self) -> None:
-        fresh = (
-            None if self._threaded else self._fresh
+    def _run_first_worker(self) -> None:
+        module_state = (
+            None if self._threaded else self._module_state
         )  # beside a running parent, no change is known to be the worker's
-        self._worker.run(self._job, self.items, lambda status: self._done(0, status), fresh)
+        self._worker.run(self._job, self.items, lambda status: self._on_worker_done(0, status), module_state)
 
-    def _done(self, index: int, status: int) -> None:
+    def _on_worker_done(self, index: int, status: int) -> None:
         with self._lock:
             if self.processes[index].is_alive():
-                if sum(each.is_alive() for each in self.processes) == 1:
+                if sum(process.is_alive() for process in self.processes) == 1:
                     self.node.spawning = False
                 self.node.departed.add(self.node.ranks[index])
                 for link in self.node.links:
                     link.send(LEFT, self.node.ranks[index])
                 self.processes[index].end(status)
 
-    def _failures(self) -> str:
+    def _failure_report(self) -> str:
         text = ""
         for process, name in zip(self.processes, self.error_files, strict=True):
             if process.exitcode:
@@ -255,28 +268,28 @@ class Team:
 
     def _join_at_exit(self) -> None:
         """Like multiprocessing, terminate daemons and wait for the others; but not for the peers of a failed one."""
-        while alive := [each for each in self.processes if each.is_alive()]:
-            if self.daemon or any(each.exitcode for each in self.processes):
+        while alive := [process for process in self.processes if process.is_alive()]:
+            if self.daemon or any(process.exitcode for process in self.processes):
                 self.terminate(alive[0])
             alive[0].join(0.1)
 
 
 @contextmanager
-def _interrupts_repeated() -> Iterator[None]:
+def _reraising_interrupt() -> Iterator[None]:
     """Raise KeyboardInterrupt after the block if Ctrl-C came during it: the first worker has taken the parent's."""
     received: list[int] = []
 
-    def interrupt(number: int, frame: Any) -> None:
-        received.append(number)
+    def interrupt(signum: int, frame: Any) -> None:
+        received.append(signum)
         raise KeyboardInterrupt
 
-    on_main = threading.current_thread() is threading.main_thread()
-    if on_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+    on_main_thread = threading.current_thread() is threading.main_thread()
+    if on_main_thread and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, interrupt)
     yield
     if received:
         raise KeyboardInterrupt
 
 
-def _context(processes: Sequence[Process], error_files: Sequence[str]) -> Any:
+def _process_context(processes: Sequence[Process], error_files: Sequence[str]) -> Any:
     return ProcessContext(processes, error_files)  # type: ignore[no-untyped-call]

@@ -29,10 +29,10 @@ from hpcdl.launch import children
 from hpcdl.launch.node import ABSENT_S, SAMPLE_S, Copy, Parent
 from hpcdl.launch.private import default_group_getter, process_groups, set_default_group_getter, set_group_count
 from hpcdl.launch.spawn import pickling as carry
-from hpcdl.launch.spawn.departed import Departed
-from hpcdl.launch.spawn.fresh import Fresh
+from hpcdl.launch.spawn.departed import DepartureMonitor
+from hpcdl.launch.spawn.fresh import ModuleState
 
-STOP = signal.SIGRTMIN + 5 if hasattr(signal, "SIGRTMIN") else signal.SIGVTALRM
+STOP_SIGNAL = signal.SIGRTMIN + 5 if hasattr(signal, "SIGRTMIN") else signal.SIGVTALRM
 """The signal that interrupts a worker on the main thread."""
 
 GROUPS_PER_CALL = 100_000
@@ -57,18 +57,22 @@ class Worker:
         self.node = node
         self.stopping = False
         self._thread: threading.Thread | None = None
-        self._met = self._interrupted = False
+        self._has_passed_gate = self._interrupted = False
         self._ended = threading.Event()
 
     def run(
-        self, job: carry.Job, own_items: Sequence[object], report: Callable[[int], None], fresh: Fresh | None
+        self,
+        job: carry.Job,
+        local_items: Sequence[object],
+        report: Callable[[int], None],
+        module_state: ModuleState | None,
     ) -> None:
         """Run the job on this thread and call `report` with the exit code."""
         discard_group()
         channels: list[Any] = []
-        status, hook = -signal.SIGTERM.value, sys.excepthook
+        status, excepthook = -signal.SIGTERM.value, sys.excepthook
         if threading.current_thread() is threading.main_thread():
-            signal.signal(STOP, self._on_signal)
+            signal.signal(STOP_SIGNAL, self._on_signal)
 
         def exit_worker(status: int) -> Any:
             if os.getpid() == self.node.pid and threading.current_thread() is self._thread:
@@ -77,47 +81,47 @@ class Worker:
 
         Worker.current, os._exit = self, exit_worker
         threading.Thread(target=self._watch_peers, name="hpcdl peers", daemon=True).start()
-        state = fresh.worker(job) if fresh else nullcontext()
-        with state, suppress(Terminated), children.own_work():
+        isolation = module_state.isolate_worker(job) if module_state else nullcontext()
+        with isolation, suppress(Terminated), children.starting_helpers():
             try:
                 self._thread = threading.current_thread()
                 if not self.stopping:
-                    status = self._call(job, own_items, channels)
+                    status = self._call_function(job, local_items, channels)
             finally:
                 self._thread = None
         self._ended.set()
-        os._exit, sys.excepthook = _exit, hook  # init_process_group wraps the hook
-        carry.close(channels)
+        os._exit, sys.excepthook = _exit, excepthook  # init_process_group wraps the hook
+        carry.close_channels(channels)
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError):
                 stream.flush()
-        with _leaving:
-            current = Worker.current is self  # a terminated thread may wake up long after its call
-            if current:
+        with _group_lock:
+            is_current = Worker.current is self  # a terminated thread may wake up long after its call
+            if is_current:
                 Worker.current = None
-                _set_group_aside()
+                _hide_default_group()
             report(status)
             # Workers that wait for this one in gloo or NCCL only notice a closed group.
-            if current and (status or self._interrupted):
+            if is_current and (status or self._interrupted):
                 discard_group(abort=True)
 
-    def _call(self, job: carry.Job, own_items: Sequence[object], channels: list[Any]) -> int:
+    def _call_function(self, job: carry.Job, local_items: Sequence[object], channels: list[Any]) -> int:
         try:
-            (fn, *args), channels[:] = carry.unpack(job, own_items)
+            (fn, *args), channels[:] = carry.unpack(job, local_items)
             threads = threading.enumerate()
             fn(self.node.index, *args)
             if threading.current_thread() is threading.main_thread():  # else the parent may have started them
                 _join_threads(threads)
-        except Terminated as end:
-            return int(end.status)
+        except Terminated as stop:
+            return int(stop.status)
         except KeyboardInterrupt:  # no failure, as in torch: the others may be saving their state
             self._interrupted = True
-        except SystemExit as end:
+        except SystemExit as stop:
             if os.getpid() != self.node.pid:
                 raise
-            if end.code is None or isinstance(end.code, int):
-                return (end.code or 0) % 256
-            print(end.code, file=sys.stderr)
+            if stop.code is None or isinstance(stop.code, int):
+                return (stop.code or 0) % 256
+            print(stop.code, file=sys.stderr)
             return 1
         except BaseException:
             text = traceback.format_exc()
@@ -132,10 +136,10 @@ class Worker:
         return 0
 
     def _watch_peers(self) -> None:
-        departed = Departed()
+        monitor = DepartureMonitor()
         while not self._ended.wait(SAMPLE_S):
             if self.node.departed and Worker.current is self:
-                departed.check({*self.node.departed})
+                monitor.check({*self.node.departed})
 
     def stop(self) -> None:
         """Interrupt the worker, from any thread."""
@@ -144,30 +148,30 @@ class Worker:
         if thread is None or thread.ident is None:
             return
         if thread is threading.main_thread():
-            signal.pthread_kill(thread.ident, STOP)
+            signal.pthread_kill(thread.ident, STOP_SIGNAL)
         else:
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident), ctypes.py_object(Terminated))
-        with _leaving:
+        with _group_lock:
             if self._thread:  # DistributedDataParallel waits in C++, where only a failed collective wakes it
                 _abort_groups()
 
     def abandon(self) -> None:
         """Free the rank for the next call, although the worker's thread has not ended yet."""
-        with _leaving:
+        with _group_lock:
             if Worker.current is self:
                 Worker.current = None
-                _set_group_aside()
+                _hide_default_group()
                 discard_group(abort=True)
 
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+    def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         if self._thread and self.stopping:
             raise Terminated
 
-    def meet(self) -> None:
+    def wait_for_peers(self) -> None:
         """Wait for all workers before their first rendezvous, in which torch cannot be interrupted if one fails."""
-        if self._met:
+        if self._has_passed_gate:
             return
-        self._met = True
+        self._has_passed_gate = True
         self.node.reach_gate()
         while not self.node.gate.wait(0.1):
             if self.node.departed and not self.node.gate.wait(ABSENT_S):
@@ -175,32 +179,34 @@ class Worker:
                     "init_process_group waits for all spawned workers, but one has ended without calling it"
                 )
         # A store can outlive its worker. Keys are prefixed by the group's number, so new numbers avoid the old keys.
-        set_group_count((self.node.meetings - 1) * GROUPS_PER_CALL)
-        if self.node.across:  # else a fast node could find the store of the previous spawn call
-            request = self.node.across.Ibarrier()
+        set_group_count((self.node.gate_openings - 1) * GROUPS_PER_CALL)
+        if self.node.world_comm:  # else a fast node could find the store of the previous spawn call
+            request = self.node.world_comm.Ibarrier()
             while not request.Test():
                 time.sleep(0.001)
 
 
-def _join_threads(earlier: Sequence[threading.Thread]) -> None:
+def _join_threads(existing: Sequence[threading.Thread]) -> None:
     """Wait for the threads that a worker has started, as its process would: one may be writing a checkpoint."""
-    until = time.monotonic() + THREADS_S
+    deadline = time.monotonic() + THREADS_S
     for thread in threading.enumerate():
-        code = getattr(thread, "_target", None) or type(thread)
-        pooled = str(getattr(code, "__module__", "")).startswith("concurrent.futures")  # those end only at exit
-        if thread not in earlier and not thread.daemon and not pooled:
-            thread.join(max(0.0, until - time.monotonic()))
+        target = getattr(thread, "_target", None) or type(thread)
+        is_pool_thread = str(getattr(target, "__module__", "")).startswith(
+            "concurrent.futures"
+        )  # those end only at exit
+        if thread not in existing and not thread.daemon and not is_pool_thread:
+            thread.join(max(0.0, deadline - time.monotonic()))
 
 
 # A worker's process group ends with its process. Here it is hidden instead, and destroyed when the next one is made:
 # a program that goes on using it after the spawn call, which python would not allow, gets it back.
-_aside: list[Any] = []
-_leaving = threading.RLock()
+_hidden_group: list[Any] = []
+_group_lock = threading.RLock()
 
 
-def _set_group_aside() -> None:
+def _hide_default_group() -> None:
     if dist.is_initialized():
-        _aside[:], c10d.GroupMember.WORLD = [c10d.GroupMember.WORLD], None
+        _hidden_group[:], c10d.GroupMember.WORLD = [c10d.GroupMember.WORLD], None
         set_default_group_getter(_default_group)
 
 
@@ -209,8 +215,8 @@ _get_default_group = default_group_getter()
 
 def _default_group() -> Any:
     """Return the default group, which may be one that a worker has left."""
-    if _aside and not dist.is_initialized():
-        c10d.GroupMember.WORLD = _aside.pop()
+    if _hidden_group and not dist.is_initialized():
+        c10d.GroupMember.WORLD = _hidden_group.pop()
     return _get_default_group()
 
 
@@ -222,9 +228,9 @@ def _abort_groups() -> None:
 
 def discard_group(*, abort: bool = False) -> None:
     """Destroy the process group that a worker has left, if any; with `abort`, without finishing its collectives."""
-    with _leaving:
-        if _aside:
-            c10d.GroupMember.WORLD = _aside.pop()
+    with _group_lock:
+        if _hidden_group:
+            c10d.GroupMember.WORLD = _hidden_group.pop()
             if abort:
                 _abort_groups()
             dist.destroy_process_group()
@@ -246,11 +252,11 @@ def process_state_kept() -> Iterator[None]:
         for owner, name in ((sys, "stdout"), (sys, "stderr"), (sys, "argv"), (builtins, "print")):
             undo.callback(setattr, owner, name, getattr(owner, name))
         if threading.current_thread() is threading.main_thread():
-            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
-                undo.callback(_restore_handler, number, signal.getsignal(number))
+            for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+                undo.callback(_restore_handler, signum, signal.getsignal(signum))
         yield
 
 
-def _restore_handler(number: int, handler: Any) -> None:
-    if handler is not None and signal.getsignal(number) is not handler:
-        signal.signal(number, handler)
+def _restore_handler(signum: int, handler: Any) -> None:
+    if handler is not None and signal.getsignal(signum) is not handler:
+        signal.signal(signum, handler)

@@ -14,7 +14,7 @@ from typing import NoReturn
 from hpcdl.comm.launch import classify, under_launcher
 from hpcdl.comm.reporter import STOPPED, release_signal
 from hpcdl.errors import VariableError
-from hpcdl.launch.options import MOST_RANKS, Options, UsageError, escape
+from hpcdl.launch.options import MAX_RANKS, Options, UsageError, escape
 from hpcdl.launch.script import missing
 from hpcdl.launch.torchrun import nodes, supervisor
 from hpcdl.launch.torchrun.logs import new_run_folder
@@ -29,31 +29,31 @@ def is_rank() -> bool:
 def launch_if_asked(options: Options) -> None:
     """Return only if this process is to run the program itself. Raise UsageError if the ranks cannot be started."""
     python = [_interpreter(options), *options.python[1:], "-m", "hpcdl.run"]
-    is_new, on_several = options.attempt is None, options.nodes and options.nodes[-1] > 1 and options.master_addr
+    is_new, is_multi_node = options.attempt is None, options.nodes and options.nodes[-1] > 1 and options.master_addr
     tasks = nodes.tasks_as_launchers(options) if is_new else None
-    asked = options.per_node or options.total or options.max_restarts or options.mpi_args
-    if not tasks and (not is_new or is_rank() or not (asked or (options.nodes and options.nodes[0] > 1))):
+    asks_for_ranks = options.per_node or options.total or options.max_restarts or options.mpi_args
+    if not tasks and (not is_new or is_rank() or not (asks_for_ranks or (options.nodes and options.nodes[0] > 1))):
         if options.python:
-            _become([*python, *options.words()])
+            _exec([*python, *options.words()])
         return
     release_signal()  # mpiexec would inherit the mask
-    if tasks or options.node_rank or on_several or (options.nodes and options.nodes[0] > 1):
-        sys.exit(_launch_with_others(options, python, range(tasks, tasks + 1) if tasks else options.nodes))
-    count = _ranks_here(options)
+    if tasks or options.node_rank or is_multi_node or (options.nodes and options.nodes[0] > 1):
+        sys.exit(_launch_multi_node(options, python, range(tasks, tasks + 1) if tasks else options.nodes))
+    count = _prepare_local_ranks(options)
     words, vendor = supervisor.mpiexec()
     if not os.environ.get("MPIEXEC"):  # torchrun starts more ranks than cores; under SLURM, Hydra would use all nodes
         words += ["--oversubscribe"] if vendor == supervisor.OPEN_MPI else ["-ppn", str(count)] * bool(vendor)
-    start = [*words, *options.mpi_args, "-n", str(count), *python]
-    sys.exit(_attempts(options, lambda attempt: [*start, f"--attempt={attempt}", *escape(options.words())]))
+    command = [*words, *options.mpi_args, "-n", str(count), *python]
+    sys.exit(_run_with_restarts(options, lambda attempt: [*command, f"--attempt={attempt}", *escape(options.words())]))
 
 
-def _ranks_here(options: Options) -> int:
+def _prepare_local_ranks(options: Options) -> int:
     """Return how many ranks this node is to have, and make the folder for their logs."""
     count = options.per_node or options.total or 1
     if options.total not in (None, count):
         raise UsageError(f"-np {options.total} contradicts --nproc-per-node {count} on one node")
-    if count > (options.slots or MOST_RANKS):
-        raise UsageError(f"at most {options.slots or MOST_RANKS} ranks can be started on this machine, got {count}")
+    if count > (options.slots or MAX_RANKS):
+        raise UsageError(f"at most {options.slots or MAX_RANKS} ranks can be started on this machine, got {count}")
     if problem := missing(options):
         raise UsageError(problem)
     if folder := new_run_folder(options):
@@ -61,7 +61,7 @@ def _ranks_here(options: Options) -> int:
     return count
 
 
-def _attempts(options: Options, command: Callable[[int], list[str]]) -> int:
+def _run_with_restarts(options: Options, command: Callable[[int], list[str]]) -> int:
     """Run mpiexec until the ranks succeed or may not be restarted, and return its last status."""
     attempt = 0
     while True:
@@ -75,41 +75,41 @@ def _attempts(options: Options, command: Callable[[int], list[str]]) -> int:
         print(f"hpcdl run: the ranks ended with status {status}; {restart}", file=sys.stderr, flush=True)
 
 
-def _launch_with_others(options: Options, python: list[str], count: range | None) -> int:
+def _launch_multi_node(options: Options, python: list[str], node_range: range | None) -> int:
     """Be one of the launchers of so many nodes, and return the job's status."""
     try:
-        if count is None or (options.node_rank or 0) >= count[-1]:
+        if node_range is None or (options.node_rank or 0) >= node_range[-1]:
             raise UsageError(f"--node-rank {options.node_rank} needs --nnodes {(options.node_rank or 0) + 1} or more")
         if options.total:
             raise UsageError("-np counts the ranks of one mpiexec: with --nnodes, pass --nproc-per-node")
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # while the others are awaited
-        return _with_others(options, python, count)
+        return _rendezvous_and_run(options, python, node_range)
     except (UsageError, VariableError) as error:  # under srun too, this process is no rank that could agree on it
         print(f"hpcdl run: {error}", file=sys.stderr, flush=True)
         return 2
 
 
-def _with_others(options: Options, python: list[str], count: range) -> int:
+def _rendezvous_and_run(options: Options, python: list[str], node_range: range) -> int:
     ranks, problem = 0, None
     try:
-        ranks = _ranks_here(options)
+        ranks = _prepare_local_ranks(options)
     except UsageError as error:
-        if count[-1] == 1:
+        if node_range[-1] == 1:
             raise
         problem = str(error)  # which all launchers are to report
     order = classify().rank if options.node_rank is None else options.node_rank
-    node, members = Node(socket.gethostname(), ranks, order, [count[0], count[-1]], problem), []
+    node, members = Node(socket.gethostname(), ranks, order, [node_range[0], node_range[-1]], problem), []
     nodes.prepare_environment(python, escape(options.words()))
-    if count[-1] > 1:
+    if node_range[-1] > 1:
         rendezvous = Rendezvous(options, node)
         if not (listeners := rendezvous.listeners()):
             return nodes.follow(rendezvous.join())
-        members = rendezvous.gather(listeners, count)
-    first = nodes.First(ranks, members)
+        members = rendezvous.gather(listeners, node_range)
+    first = nodes.FirstLauncher(ranks, members)
     try:
         with first.serving() as mpiexec:
-            start = [*mpiexec, *options.mpi_args, *nodes.AGENT, "rank"]
-            status = _attempts(options, lambda attempt: [*start, str(attempt)])
+            command = [*mpiexec, *options.mpi_args, *nodes.AGENT, "rank"]
+            status = _run_with_restarts(options, lambda attempt: [*command, str(attempt)])
     except UsageError as error:
         first.end(refused=str(error))
         raise
@@ -125,6 +125,6 @@ def _interpreter(options: Options) -> str:
     return name or sys.executable
 
 
-def _become(command: list[str]) -> NoReturn:
+def _exec(command: list[str]) -> NoReturn:
     sys.stdout.flush()
     os.execvp(command[0], command)

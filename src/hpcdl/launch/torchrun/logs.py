@@ -41,18 +41,18 @@ def new_run_folder(options: Options) -> str:
     return os.path.abspath(folder)
 
 
-def attempt_folder(world: MPI.Intracomm, members: Sequence[int], options: Options) -> str:
+def attempt_folder(world: MPI.Intracomm, node_ranks: Sequence[int], options: Options) -> str:
     """Return the folder for this node's logs of this attempt, or "". A collective call; all ranks raise UsageError."""
     folder, problem = options.logs.run_folder, None
     try:
-        if not folder and world.rank == members[0]:
+        if not folder and world.rank == node_ranks[0]:
             folder = new_run_folder(options)
     except UsageError as error:
         problem = str(error)
     folders, problems = zip(*watched(world).allgather((folder, problem)), strict=True)
     if any(problems):
         raise UsageError(next(filter(None, problems)))
-    return os.path.join(folders[members[0]], f"attempt_{options.attempt or 0}") if folders[members[0]] else ""
+    return os.path.join(folders[node_ranks[0]], f"attempt_{options.attempt or 0}") if folders[node_ranks[0]] else ""
 
 
 def redirect(options: Options, folder: str, rank: int, local_rank: int) -> None:
@@ -67,7 +67,7 @@ def redirect(options: Options, folder: str, rank: int, local_rank: int) -> None:
             print(f"hpcdl run: {rank_folder}: {error.strerror}; rank {rank} writes no logs", file=sys.stderr)
             folder = rank_folder = ""
     selected = not logs.local_ranks or local_rank in logs.local_ranks
-    teed, redirected = (each.get(local_rank, each.get(None, 0)) for each in (logs.tee, logs.redirects))
+    teed, redirected = (by_rank.get(local_rank, by_rank.get(None, 0)) for by_rank in (logs.tee, logs.redirects))
     template = options.logs.prefix_template or os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE")
     names = {"role_name": options.role, "rank": rank, "local_rank": local_rank, "hostname": os.uname().nodename}
     prefix = Template(template or "[${role_name}${local_rank}]:").safe_substitute(names)

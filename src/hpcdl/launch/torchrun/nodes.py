@@ -28,7 +28,7 @@ from hpcdl.launch.options import Options, UsageError
 from hpcdl.launch.torchrun import agent, supervisor
 from hpcdl.launch.torchrun.rendezvous import SECRET, Link, Member
 
-OF_A_RANK = re.compile(r"(PMI|PMIX|OMPI|PRTE|ORTE|MPI_LOCAL|HYDRA_PROXY|HYDI)(?!_MCA_|_ALLOW_RUN)[_A-Z]")
+RANK_VARIABLES = re.compile(r"(PMI|PMIX|OMPI|PRTE|ORTE|MPI_LOCAL|HYDRA_PROXY|HYDI)(?!_MCA_|_ALLOW_RUN)[_A-Z]")
 """The variables by which an outer srun or mpiexec has made this process a rank of its own."""
 REPEATED_S = 2.0
 """srun sends a signal to every launcher. Within this time, one from another node is taken for the same."""
@@ -41,26 +41,26 @@ def tasks_as_launchers(options: Options, environ: Mapping[str, str] = os.environ
     if launch.by not in LAUNCHERS or not launch.size or not options.per_node or options.total:
         return None
     if launch.by == SRUN:
-        is_alone = environ.get("SLURM_STEP_NUM_NODES", "1") == str(launch.size)
+        is_one_per_node = environ.get("SLURM_STEP_NUM_NODES", "1") == str(launch.size)
     else:
-        is_alone = "1" in (environ.get("OMPI_COMM_WORLD_LOCAL_SIZE"), environ.get("MPI_LOCALNRANKS"))
+        is_one_per_node = "1" in (environ.get("OMPI_COMM_WORLD_LOCAL_SIZE"), environ.get("MPI_LOCALNRANKS"))
     # With one rank a node they are the ranks, unless srun has not connected them.
-    has_more_to_do = options.per_node > 1 or options.max_restarts or (launch.size > 1 and not launch.pmi)
-    return launch.size if is_alone and has_more_to_do and launch.size in (options.nodes or (1,)) else None
+    needs_launcher = options.per_node > 1 or options.max_restarts or (launch.size > 1 and not launch.pmi)
+    return launch.size if is_one_per_node and needs_launcher and launch.size in (options.nodes or (1,)) else None
 
 
 def prepare_environment(python: Sequence[str], words: Sequence[str]) -> None:
     """Make this process's environment the one for MPI's launcher or daemon, and so for this node's ranks."""
-    for name in [*filter(OF_A_RANK.match, os.environ)]:
+    for name in [*filter(RANK_VARIABLES.match, os.environ)]:
         del os.environ[name]
     os.environ[agent.RANK_COMMAND] = json.dumps([os.getcwd(), python, words])
 
 
-class First:
+class FirstLauncher:
     """The launcher that runs mpiexec."""
 
     def __init__(self, ranks: int, members: Sequence[Member]) -> None:
-        self._ranks, self._members = ranks, {each.address: each for each in members}
+        self._ranks, self._members = ranks, {member.address: member for member in members}
         self._address = members[0].link.connection.getsockname()[0] if members else "localhost"
         self._agents: dict[str, Link] = {}
         self.lost: list[str] = []
@@ -81,18 +81,18 @@ class First:
                 listener.listen(socket.SOMAXCONN)
                 threading.Thread(target=self._serve_agents, args=(listener,), daemon=True).start()
             for member in self._members.values():
-                threading.Thread(target=self._listen, args=(member,), daemon=True).start()
-            yield self._mpiexec(str(script))
+                threading.Thread(target=self._listen_to_member, args=(member,), daemon=True).start()
+            yield self._mpiexec_command(str(script))
 
-    def _mpiexec(self, ssh: str) -> list[str]:
-        counts = {self._address: self._ranks} | {name: each.node.ranks for name, each in self._members.items()}
+    def _mpiexec_command(self, ssh: str) -> list[str]:
+        counts = {self._address: self._ranks} | {name: member.node.ranks for name, member in self._members.items()}
         hosts = ",".join(f"{name}:{count}" for name, count in counts.items())
         words, vendor = supervisor.mpiexec()
         if vendor == supervisor.OPEN_MPI:
             # Each setting under its name in Open MPI 5, and in 4.
-            for prefix, plm, own in ("PRTE", "ssh", "prte"), ("OMPI", "rsh", "orte"):
+            for prefix, plm, runtime in ("PRTE", "ssh", "prte"), ("OMPI", "rsh", "orte"):
                 settings = {"plm": plm, f"plm_{plm}_agent": ssh, f"plm_{plm}_no_tree_spawn": "1", "ras": "^slurm"}
-                settings[f"{own}_leave_session_attached"] = "1"
+                settings[f"{runtime}_leave_session_attached"] = "1"
                 os.environ.update({f"{prefix}_MCA_{name}": value for name, value in settings.items()})
             words += ["--host", hosts, "--map-by", "slot:OVERSUBSCRIBE", "--wdir", "/"]
         elif vendor in (supervisor.HYDRA, supervisor.INTEL):
@@ -115,7 +115,7 @@ class First:
                     self._agents[member.address] = link
                     member.link.send(run=request["run"])
 
-    def _listen(self, member: Member) -> None:
+    def _listen_to_member(self, member: Member) -> None:
         while message := member.link.receive():
             if "exit" in message:
                 self._agents[member.address].send(**message)
@@ -141,20 +141,20 @@ def follow(link: Link) -> int:
     os.environ.pop(SECRET, None)
     signals, daemon = SimpleQueue[int](), None
 
-    def report(process: subprocess.Popen[bytes]) -> None:
+    def report_exit(process: subprocess.Popen[bytes]) -> None:
         status = process.wait()
         if process is daemon:  # and not that of an earlier attempt
             link.send(exit=128 - status if status < 0 else status)
 
-    def pass_on() -> None:
+    def forward_signals() -> None:
         while True:
             link.send(signal=signals.get())
 
-    threading.Thread(target=pass_on, daemon=True).start()
+    threading.Thread(target=forward_signals, daemon=True).start()
     while "run" in (message := link.receive()):
-        supervisor.handle_signals(lambda number, _: signals.put(number))
+        supervisor.handle_signals(lambda signum, _: signals.put(signum))
         daemon = supervisor.start(["/bin/sh", "-c", message["run"]], stdin=subprocess.DEVNULL)
-        threading.Thread(target=report, args=(daemon,), daemon=True).start()
+        threading.Thread(target=report_exit, args=(daemon,), daemon=True).start()
     if daemon:
         supervisor.stop(daemon, patience_s=5.0 if message else 0.0)
     if "refused" in message:

@@ -25,9 +25,9 @@ from hpcdl.launch.options import Options, UsageError
 
 SECRET, SECRET_FILE = "HPCDL_LAUNCH_SECRET", "~/.hpcdl-launch-secret"
 GREETING_S, RETRY_S = 5.0, 0.2
-STRANGER_S = 70.0
+STALE_SECRET_S = 70.0
 """For how long another secret is taken for the work of NFS, whose clients cache a directory for up to a minute."""
-MOST_GREETING_BYTES = 1 << 16
+MAX_GREETING_BYTES = 1 << 16
 KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 9}
 """A host that has not answered for two minutes is lost."""
 
@@ -39,7 +39,7 @@ class Node(NamedTuple):
     ranks: int
     order: int | None
     """Its --node-rank, or else its place among the tasks of srun or mpiexec."""
-    nodes: list[int]
+    node_range: list[int]
     """The least and the most of its --nnodes."""
     problem: str | None
 
@@ -57,12 +57,14 @@ class Link:
 
     def receive(self, timeout_s: float | None = None) -> dict[str, Any]:
         """Return the next message; an empty one if the connection has ended, or none has come in time."""
-        until = None if timeout_s is None else time.monotonic() + timeout_s
+        deadline = None if timeout_s is None else time.monotonic() + timeout_s
         with suppress(OSError, ValueError, RecursionError):
             while b"\n" not in self._buffer:
-                self.connection.settimeout(until and max(1e-3, until - time.monotonic()))
-                is_over = until is not None and (time.monotonic() > until or len(self._buffer) > MOST_GREETING_BYTES)
-                if is_over or not (data := self.connection.recv(1 << 16)):
+                self.connection.settimeout(deadline and max(1e-3, deadline - time.monotonic()))
+                gives_up = deadline is not None and (
+                    time.monotonic() > deadline or len(self._buffer) > MAX_GREETING_BYTES
+                )
+                if gives_up or not (data := self.connection.recv(1 << 16)):
                     return {}
                 self._buffer += data
             self.connection.settimeout(None)
@@ -92,58 +94,64 @@ class Rendezvous:
     def __init__(self, options: Options, node: Node) -> None:
         self._options, self._node = options, node
         self._host = options.master_addr or os.environ.get("MASTER_ADDR", "")
-        port = os.environ.get("MASTER_PORT", options.usual_port) if options.master_port is None else options.master_port
+        port = (
+            os.environ.get("MASTER_PORT", options.default_port) if options.master_port is None else options.master_port
+        )
         if not self._host or not port.isdecimal() or not 0 < int(port) < 65536:
             raise UsageError(
                 "launchers on several nodes need the first node's address and a port other than 0: pass "
                 "--rdzv-endpoint HOST:PORT, or --master-addr and --master-port"
             )
-        self._port, self._where = int(port), f"{self._host}:{port}"
-        self._until = time.monotonic() + options.join_s
+        self._port, self._endpoint = int(port), f"{self._host}:{port}"
+        self._deadline = time.monotonic() + options.join_s
 
     def listeners(self) -> list[socket.socket]:
         """Return the listening sockets if this is the first launcher: node 0, or else that of the endpoint."""
-        rank, bound, taken = self._options.node_rank, list[socket.socket](), False
-        if rank:
+        node_rank, bound, port_in_use = self._options.node_rank, list[socket.socket](), False
+        if node_rank:
             return []
 
-        def add(candidates: list[str]) -> None:
-            nonlocal taken
+        def listen_at(candidates: list[str]) -> None:
+            nonlocal port_in_use
             for address in candidates:
                 try:
                     bound.append(bind(address, self._port, reuse=True))
                     listen(bound[-1], GREETING_S)
                 except OSError as error:
-                    taken |= error.errno == errno.EADDRINUSE
+                    port_in_use |= error.errno == errno.EADDRINUSE
 
-        named: list[str] = []
+        resolved: list[str] = []
         with suppress(OSError, UnicodeError):
-            named = [*{str(each[4][0]) for each in socket.getaddrinfo(self._host, None, type=socket.SOCK_STREAM)}]
-        add(named)
+            resolved = [*{str(info[4][0]) for info in socket.getaddrinfo(self._host, None, type=socket.SOCK_STREAM)}]
+        listen_at(resolved)
         # Many hosts resolve their own name to a loopback address, and a container may know itself by no such name.
-        is_loopback = all(each.getsockname()[0].startswith(("127.", "::1")) for each in bound)
-        if is_loopback and (bound or rank == 0) and not taken:
-            add([each for each in addresses() if each not in named])
-        if taken or (rank == 0 and not bound):
-            why = "the port is in use: choose another, and start one launcher a node" if taken else "no such address"
-            raise UsageError(f"{self._node.host} cannot listen at {self._where}: {why}")
+        is_loopback = all(listener.getsockname()[0].startswith(("127.", "::1")) for listener in bound)
+        if is_loopback and (bound or node_rank == 0) and not port_in_use:
+            listen_at([address for address in addresses() if address not in resolved])
+        if port_in_use or (node_rank == 0 and not bound):
+            reason = (
+                "the port is in use: choose another, and start one launcher a node"
+                if port_in_use
+                else "no such address"
+            )
+            raise UsageError(f"{self._node.host} cannot listen at {self._endpoint}: {reason}")
         return bound
 
-    def gather(self, listeners: list[socket.socket], count: range) -> list[Member]:
+    def gather(self, listeners: list[socket.socket], node_range: range) -> list[Member]:
         """Wait until enough nodes have joined, and return the others in order. Close the listeners."""
         members: list[Member] = []
-        until, key = self._until, self._key()
+        deadline, key = self._deadline, self._key()
         with ExitStack() as stack:
-            for each in listeners:
-                stack.enter_context(each)
-            while len(members) + 1 < count[-1] and (left_s := until - time.monotonic()) > 0:
-                for listener in select.select(listeners, [], [], min(left_s, 3600))[0][:1]:
+            for sock in listeners:
+                stack.enter_context(sock)
+            while len(members) + 1 < node_range[-1] and (remaining_s := deadline - time.monotonic()) > 0:
+                for listener in select.select(listeners, [], [], min(remaining_s, 3600))[0][:1]:
                     if member := self._admit(listener, key):
                         members.append(member)
-                        if len(members) + 1 == count[0]:
-                            until = time.monotonic() + self._options.last_call_s
-        members.sort(key=lambda each: (each.node.order is None, each.node.order))
-        if problem := self._problem(members, count):
+                        if len(members) + 1 == node_range[0]:
+                            deadline = time.monotonic() + self._options.last_call_s
+        members.sort(key=lambda peer: (peer.node.order is None, peer.node.order))
+        if problem := self._job_problem(members, node_range):
             for member in members:
                 member.link.send(refused=problem)
             raise UsageError(problem)
@@ -152,60 +160,66 @@ class Rendezvous:
     def _admit(self, listener: socket.socket, key: bytes) -> Member | None:
         with ExitStack() as stack, suppress(OSError, TypeError):
             connection, (address, *_) = listener.accept()
-            link, ours = Link(stack.enter_context(connection)), secrets.token_hex(16)
-            if theirs := link.receive(GREETING_S).get("challenge"):
-                link.send(challenge=ours, proof=_proof(key, "first", theirs))
+            link, challenge = Link(stack.enter_context(connection)), secrets.token_hex(16)
+            if peer_challenge := link.receive(GREETING_S).get("challenge"):
+                link.send(challenge=challenge, proof=_proof(key, "first", peer_challenge))
                 answer = link.receive(GREETING_S)
-                if hmac.compare_digest(answer.get("proof", ""), _proof(key, "other", ours)):
+                if hmac.compare_digest(answer.get("proof", ""), _proof(key, "other", challenge)):
                     link.keep_alive()
                     member = Member(Node(*answer["node"]), address, link)
                     stack.pop_all()
                     return member
         return None
 
-    def _problem(self, members: list[Member], count: range) -> str | None:
-        nodes = [self._node, *(each.node for each in members)]
-        for each in nodes:
-            if each.problem:
-                return each.problem
-            if each.nodes != self._node.nodes:
-                ours, theirs = (":".join(map(str, dict.fromkeys(one.nodes))) for one in (self._node, each))
-                return f"--nnodes is {ours} on {self._node.host} and {theirs} on {each.host}: pass the same on all"
-        if len(nodes) < count[0]:
+    def _job_problem(self, members: list[Member], node_range: range) -> str | None:
+        nodes = [self._node, *(node.node for node in members)]
+        for member in nodes:
+            if member.problem:
+                return member.problem
+            if member.node_range != self._node.node_range:
+                first_range, other_range = (
+                    ":".join(map(str, dict.fromkeys(launcher.node_range))) for launcher in (self._node, member)
+                )
+                return (
+                    f"--nnodes is {first_range} on {self._node.host} and {other_range} on {member.host}: "
+                    "pass the same on all"
+                )
+        if len(nodes) < node_range[0]:
             return (
-                f"only {len(nodes)} of {count[0]} nodes have come to {self._where} within {self._options.join_s:g} s "
-                f"({', '.join(each.host for each in nodes[:20])}): start the same command on each"
+                f"only {len(nodes)} of {node_range[0]} nodes have come to {self._endpoint} within "
+                f"{self._options.join_s:g} s ({', '.join(node.host for node in nodes[:20])}): "
+                "start the same command on each"
             )
-        own = {each.link.connection.getsockname()[0] for each in members}
-        if len(own | {each.address for each in members}) < len(own) + len(members):
+        local_addresses = {member.link.connection.getsockname()[0] for member in members}
+        if len(local_addresses | {member.address for member in members}) < len(local_addresses) + len(members):
             return "two launchers run on one host: start one a node, and give it all ranks by --nproc-per-node"
-        orders = [each.order for each in nodes]
+        orders = [node.order for node in nodes]
         if self._options.node_rank is not None and orders != [*range(len(nodes))]:
             return f"--node-rank must be 0 to {len(nodes) - 1}, once each, got {', '.join(map(str, orders))}"
         return None
 
     def join(self) -> Link:
         """Return the connection to the first launcher, once that listens."""
-        why, until = "nothing answers there", self._until
-        while time.monotonic() < until:
+        reason, deadline = "nothing answers there", self._deadline
+        while time.monotonic() < deadline:
             with ExitStack() as stack, suppress(OSError, TypeError, UnicodeError):
                 link = Link(stack.enter_context(socket.create_connection((self._host, self._port), GREETING_S)))
-                link.send(challenge=(ours := secrets.token_hex(16)))
+                link.send(challenge=(challenge := secrets.token_hex(16)))
                 # The first launcher greets one at a time.
-                if answer := link.receive(max(GREETING_S, until - time.monotonic())):
+                if answer := link.receive(max(GREETING_S, deadline - time.monotonic())):
                     key = self._key()
-                    if hmac.compare_digest(answer.get("proof", ""), _proof(key, "first", ours)):
+                    if hmac.compare_digest(answer.get("proof", ""), _proof(key, "first", challenge)):
                         link.send(proof=_proof(key, "other", answer.get("challenge")), node=self._node)
                         link.keep_alive()
                         stack.pop_all()
                         return link
-                    until = min(until, time.monotonic() + (0 if os.environ.get(SECRET) else STRANGER_S))
-                    why = (
+                    deadline = min(deadline, time.monotonic() + (0 if os.environ.get(SECRET) else STALE_SECRET_S))
+                    reason = (
                         f"the launcher there has another --rdzv-id or another secret. Unless the nodes share "
                         f"{SECRET_FILE}, set {SECRET} to the same random text on all"
                     )
             time.sleep(RETRY_S)
-        raise UsageError(f"{self._node.host} cannot join the job at {self._where}: {why}")
+        raise UsageError(f"{self._node.host} cannot join the job at {self._endpoint}: {reason}")
 
     def _key(self) -> bytes:
         return os.fsencode(f"{os.environ.get(SECRET) or _stored_secret()} {self._options.run_id}")
@@ -220,12 +234,12 @@ def _stored_secret() -> str:
     path = Path(os.path.expanduser(SECRET_FILE))
     try:
         if not path.exists():
-            new = path.with_name(f"{path.name}.{secrets.token_hex(8)}")
-            with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+            temporary = path.with_name(f"{path.name}.{secrets.token_hex(8)}")
+            with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
                 file.write(secrets.token_hex(32))
             with suppress(FileExistsError):  # another job was first
-                os.link(new, path)
-            new.unlink()
+                os.link(temporary, path)
+            temporary.unlink()
         if path.stat().st_mode & 0o077 or not (secret := path.read_text(errors="replace").strip()):
             raise UsageError(f"{path} is empty or open to other users: remove it, or set {SECRET}")
     except OSError as error:

@@ -20,7 +20,7 @@ from hpcdl.launch.options import UsageError
 
 __all__ = ["HYDRA", "INTEL", "OPEN_MPI", "handle_signals", "mpiexec", "signalled", "start", "stop", "supervise"]
 
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+TERMINATING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 PR_SET_PDEATHSIG = 1
 
 signalled: dict[int, float] = {}
@@ -29,16 +29,16 @@ signalled: dict[int, float] = {}
 
 def mpiexec() -> tuple[list[str], str]:
     """Return the launcher with its usual options, and whose it is: $MPIEXEC, the one beside python, or on PATH."""
-    if named := shlex.split(os.environ.get("MPIEXEC", "")):
-        if not (found := shutil.which(named[0])):
-            raise UsageError(f"MPIEXEC names {named[0]}, which was not found")
-    elif not (found := shutil.which("mpiexec", path=str(Path(sys.executable).parent)) or shutil.which("mpiexec")):
+    if configured := shlex.split(os.environ.get("MPIEXEC", "")):
+        if not (executable := shutil.which(configured[0])):
+            raise UsageError(f"MPIEXEC names {configured[0]}, which was not found")
+    elif not (executable := shutil.which("mpiexec", path=str(Path(sys.executable).parent)) or shutil.which("mpiexec")):
         raise UsageError("no mpiexec was found beside python or on PATH: name it in the variable MPIEXEC")
-    version = subprocess.run([found, "--version"], capture_output=True, text=True, stdin=subprocess.DEVNULL).stdout
+    version = subprocess.run([executable, "--version"], capture_output=True, text=True, stdin=subprocess.DEVNULL).stdout
     if "Open MPI" in version or "OpenRTE" in version:
         # torchrun and horovodrun run as root, and bind no rank to a single core.
-        return named or [found, "--allow-run-as-root", "--bind-to", "none"], OPEN_MPI
-    return named or [found], INTEL if "Intel" in version else HYDRA if "HYDRA" in version else ""
+        return configured or [executable, "--allow-run-as-root", "--bind-to", "none"], OPEN_MPI
+    return configured or [executable], INTEL if "Intel" in version else HYDRA if "HYDRA" in version else ""
 
 
 def start(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
@@ -49,20 +49,20 @@ def start(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
 
 def stop(process: subprocess.Popen[bytes], patience_s: float) -> None:
     """End a child of `start` with its process group, unless it exits within that time."""
-    for seconds, number in (patience_s, signal.SIGTERM), (10.0, signal.SIGKILL):
+    for seconds, signum in (patience_s, signal.SIGTERM), (10.0, signal.SIGKILL):
         try:
             process.wait(seconds)
             return
         except subprocess.TimeoutExpired:
             with suppress(ProcessLookupError):
-                os.killpg(process.pid, number)
+                os.killpg(process.pid, signum)
 
 
 def handle_signals(handler: Callable[[int, object], None]) -> None:
     """Call the handler for the signals that a launcher passes on."""
-    for number in (*ENDING, signal.SIGUSR1, signal.SIGUSR2):
-        if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
-            signal.signal(number, handler)
+    for signum in (*TERMINATING_SIGNALS, signal.SIGUSR1, signal.SIGUSR2):
+        if signal.getsignal(signum) != signal.SIG_IGN:  # as under nohup
+            signal.signal(signum, handler)
 
 
 def supervise(command: list[str]) -> tuple[int, bool]:
@@ -70,12 +70,12 @@ def supervise(command: list[str]) -> tuple[int, bool]:
     received: list[int] = []
     process = start(command)
 
-    def forward(number: int, _: object) -> None:
-        signalled[number] = time.monotonic()
-        if number in ENDING:
-            received.append(number)
+    def forward(signum: int, _: object) -> None:
+        signalled[signum] = time.monotonic()
+        if signum in TERMINATING_SIGNALS:
+            received.append(signum)
         # Hydra dies of SIGHUP and SIGQUIT without telling the ranks.
-        process.send_signal(signal.SIGTERM if number in (signal.SIGHUP, signal.SIGQUIT) else number)
+        process.send_signal(signal.SIGTERM if signum in (signal.SIGHUP, signal.SIGQUIT) else signum)
 
     handle_signals(forward)
     status = process.wait()

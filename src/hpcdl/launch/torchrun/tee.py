@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 PARTIAL_S = 0.1
 """How long an unfinished line waits for its end before it is shown."""
-LONGEST_LINE = 1 << 20
+MAX_LINE_BYTES = 1 << 20
 
 
 class Stream(NamedTuple):
@@ -75,7 +75,7 @@ class Copier:
         self._log.write(data)
         for piece in data.splitlines(keepends=True):
             self._line += piece
-            if piece.endswith((b"\n", b"\r")) or len(self._line) > LONGEST_LINE:
+            if piece.endswith((b"\n", b"\r")) or len(self._line) > MAX_LINE_BYTES:
                 self.end_line()
         if self._line and self.due is None:
             self.due = time.monotonic() + PARTIAL_S
@@ -100,24 +100,24 @@ def copy(streams: list[Stream]) -> None:
     for pipe in copiers:
         pipes.register(pipe, select.POLLIN)
     while copiers:
-        unfinished = any(each.due is not None for each in copiers.values())
+        unfinished = any(copier.due is not None for copier in copiers.values())
         for pipe, _ in pipes.poll(PARTIAL_S * 1000 if unfinished else None):
             if data := os.read(pipe, 1 << 16):
                 copiers[pipe].take(data)
             else:
                 pipes.unregister(pipe)
                 copiers.pop(pipe).end_line()
-        for each in copiers.values():
-            if each.due is not None and each.due <= time.monotonic():
-                each.show()
+        for copier in copiers.values():
+            if copier.due is not None and copier.due <= time.monotonic():
+                copier.show()
 
 
 def main() -> None:
     """Return at once, and copy in a process that is no child of the rank: a program may wait for all its children."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
-        signal.signal(number, signal.SIG_IGN)  # SLURM signals every process of a job; the rank may still print
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(signum, signal.SIG_IGN)  # SLURM signals every process of a job; the rank may still print
     if os.fork() == 0:
-        copy([Stream(*each) for each in json.loads(sys.argv[1])])
+        copy([Stream(*fields) for fields in json.loads(sys.argv[1])])
 
 
 if __name__ == "__main__":
