@@ -52,11 +52,10 @@ class Layout(NamedTuple):
     @property
     def section_bytes(self) -> list[int]:
         """The bytes of the chunks' magnitudes, of their bitmaps, and of each field."""
-        level_bytes, bitmap_bytes = (
-            self.rows * 2 ** (self.bits - 1) * LEVEL_DTYPE.itemsize,
-            packed_bytes(self.rows * self.bitmap_bits, 1),
-        )
-        return [level_bytes, bitmap_bytes, *(packed_bytes(self.rows * self.k, width) for width in self.field_widths)]
+        level_bytes = self.rows * 2 ** (self.bits - 1) * LEVEL_DTYPE.itemsize
+        bitmap_bytes = packed_bytes(self.rows * self.bitmap_bits, 1)
+        field_bytes = [packed_bytes(self.rows * self.k, width) for width in self.field_widths]
+        return [level_bytes, bitmap_bytes, *field_bytes]
 
 
 class Chunks(NamedTuple):
@@ -80,7 +79,8 @@ class Chunks(NamedTuple):
         """Return the payload of the largest elements of each chunk."""
         rows, length, k, bits = layout = self.layout(x.numel())
         padding = rows * length - x.numel()
-        chunks = (torch.nn.functional.pad(x.view(-1), (0, padding)) if padding else x).view(rows, length)
+        padded = torch.nn.functional.pad(x.view(-1), (0, padding)) if padding else x
+        chunks = padded.view(rows, length)
         index = _top_k_indices(chunks.abs(), k)
         values = chunks.gather(1, index)
         magnitudes, level = values.abs(), torch.zeros_like(index)
@@ -118,7 +118,9 @@ class Chunks(NamedTuple):
 
 def _nonzero_indices(bits: Tensor) -> Tensor:
     """Return the places of the ones in a uint8 vector of zeros and ones. On a CPU, NumPy is several times faster."""
-    return torch.from_numpy(np.flatnonzero(bits.numpy().view(bool))) if device_of(bits).is_host else bits.nonzero()
+    if device_of(bits).is_host:
+        return torch.from_numpy(np.flatnonzero(bits.numpy().view(bool)))
+    return bits.nonzero()
 
 
 def _top_k_indices(magnitudes: Tensor, k: int) -> Tensor:
@@ -137,7 +139,8 @@ def _top_k_indices(magnitudes: Tensor, k: int) -> Tensor:
 def _group_means(magnitudes: Tensor, group_ids: Tensor, group_count: int) -> Tensor:
     """Return the mean magnitude of each group in each row. By masks: a scattered sum is not reproducible on a GPU."""
     masks = [group_ids == index for index in range(group_count)]
-    return torch.stack([(magnitudes * (mask / mask.sum(1, True).clamp(min=1))).sum(1) for mask in masks], 1)
+    weights = (mask / mask.sum(1, keepdim=True).clamp(min=1) for mask in masks)
+    return torch.stack([(magnitudes * weight).sum(1) for weight in weights], 1)
 
 
 class ChunkedTopK(Sparsifier):

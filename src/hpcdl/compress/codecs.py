@@ -61,27 +61,21 @@ class Means:
         """Two float32 values a block, then a bit a number."""
         blocks = x.view(*valid_counts.shape, self.block)
         non_negative = blocks >= 0
-        non_negative_count = non_negative.sum(-1, dtype=torch.float32) - (
-            self.block - valid_counts
-        )  # the zeros in a gap are no numbers
-        means = torch.stack(
-            (
-                blocks.clamp(min=0).sum(-1) / non_negative_count.clamp(min=1),
-                blocks.clamp(max=0).sum(-1) / (valid_counts - non_negative_count).clamp(min=1),
-            ),
-            -1,
-        )
+        padding = self.block - valid_counts
+        non_negative_count = non_negative.sum(-1, dtype=torch.float32) - padding
+        non_negative_mean = blocks.clamp(min=0).sum(-1) / non_negative_count.clamp(min=1)
+        negative_mean = blocks.clamp(max=0).sum(-1) / (valid_counts - non_negative_count).clamp(min=1)
+        means = torch.stack((non_negative_mean, negative_mean), -1)
         return _join_payload(means, pack(non_negative.view(x.shape), 1))
 
     def decode(self, payload: Tensor, n: int) -> Tensor:
         """To each number the mean of its kind."""
         means, codes = _split_payload(payload, 2 * (n // self.block))
-        positive_mean, negative_mean = means.view(len(means), -1, 2).unbind(-1)
+        non_negative_mean, negative_mean = means.view(len(means), -1, 2).unbind(-1)
         values = unpack(codes, n, 1).float()
         # torch.where takes five times as long. The last bit may be another one, on all ranks the same.
-        values.view(len(codes), -1, self.block).mul_((positive_mean - negative_mean)[..., None]).add_(
-            negative_mean[..., None]
-        )
+        blocks = values.view(len(codes), -1, self.block)
+        blocks.mul_((non_negative_mean - negative_mean)[..., None]).add_(negative_mean[..., None])
         return values
 
 
@@ -96,7 +90,8 @@ class Signs:
         bits = pack(x >= 0, 1)
         if not self._scaled:
             return bits
-        return _join_payload(x.view(*valid_counts.shape, self.block).abs().sum(-1) / valid_counts.clamp(min=1), bits)
+        mean_magnitudes = x.view(*valid_counts.shape, self.block).abs().sum(-1) / valid_counts.clamp(min=1)
+        return _join_payload(mean_magnitudes, bits)
 
     def decode(self, payload: Tensor, n: int) -> Tensor:
         """+ or - the scale."""

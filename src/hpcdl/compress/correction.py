@@ -38,9 +38,8 @@ def correction_for(method: Method, optimizer: Optimizer | None) -> Correction:
     name, first_group = type(inner).__name__, optimizer.param_groups[0]
     is_linear = isinstance(inner, SGD | LARS)
     optimizer_momentum = first_group["betas"][0] if "betas" in first_group else first_group.get("momentum", 0.0)
-    if method.momentum != optimizer_momentum and (
-        method.momentum != MOMENTUM or (is_linear and not optimizer_momentum)
-    ):
+    is_explicit = method.momentum != MOMENTUM
+    if method.momentum != optimizer_momentum and (is_explicit or (is_linear and not optimizer_momentum)):
         raise ValueError(
             f"with optimizer=, DGC uses the optimiser's momentum, but {name} has {optimizer_momentum:g} and DGC "
             f"{method.momentum:g}: give both the same"
@@ -136,10 +135,6 @@ class _LARSCorrection(Correction):
         norms = []
         for part in wire.sum(torch.cat(parts)).split_with_sizes([len(part) for part in parts]):
             sketch, squared_norms, squared_sketch_norms = part[:-2], part[-2], part[-1]
-            norms.append(
-                (
-                    squared_norms
-                    * torch.where(squared_sketch_norms > 0, sketch.square().sum() / squared_sketch_norms, 1.0)
-                ).sqrt()
-            )
+            agreement = torch.where(squared_sketch_norms > 0, sketch.square().sum() / squared_sketch_norms, 1.0)
+            norms.append((squared_norms * agreement).sqrt())
         return norms

@@ -94,7 +94,8 @@ class Largest:
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Select the elements; they may be fewer than there is room for."""
-        x, (k, low_bits, index_bits) = x.view(-1), self._layout(x.numel())
+        x = x.view(-1)
+        k, low_bits, index_bits = self._layout(x.numel())
         indices = np.sort(select_largest(x, k).cpu().numpy())
         values = x.new_zeros(k)
         values[: len(indices)] = x[torch.from_numpy(indices).to(x.device)]
@@ -109,9 +110,9 @@ class Largest:
         bits = np.unpackbits(payload.numpy(), count=index_bits)
         set_bits = np.flatnonzero(bits[k * low_bits :])
         n = len(set_bits)
-        indices = (set_bits - np.arange(n)) << low_bits | bits[: n * low_bits].reshape(n, low_bits) @ (
-            1 << np.arange(low_bits)
-        )
+        high_parts = set_bits - np.arange(n)
+        low_parts = bits[: n * low_bits].reshape(n, low_bits) @ (1 << np.arange(low_bits))
+        indices = high_parts << low_bits | low_parts
         values = self.values.decode(payload[aligned(packed_bytes(index_bits, 1)) :], k, total)[:n]
         total.view(-1).index_add_(0, torch.from_numpy(indices).to(total.device), values, alpha=weight)
 
@@ -124,9 +125,8 @@ class Sampled:
 
     def _indices(self, x: Tensor, seeds: Draw) -> Tensor:
         n = x.numel()
-        return random_indices(n, selected_count(self.density, n), torch.Generator().manual_seed(seeds.shared)).to(
-            x.device
-        )
+        generator = torch.Generator().manual_seed(seeds.shared)
+        return random_indices(n, selected_count(self.density, n), generator).to(x.device)
 
     def nbytes(self, shape: torch.Size) -> int:
         """Return the bytes of the values."""
@@ -168,7 +168,8 @@ class LowRank:
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
         """Add the product of the factors."""
         matrix = total.flatten(1)
-        (n, m), left_bytes = matrix.shape, self._factor_bytes(len(matrix))
+        n, m = matrix.shape
+        left_bytes = self._factor_bytes(n)
         left = self.values.decode(payload[:left_bytes], n * self.rank, total).view(n, self.rank)
         right = self.values.decode(payload[left_bytes:], m * self.rank, total).view(m, self.rank)
         matrix.add_(left @ right.T, alpha=weight)
@@ -195,10 +196,10 @@ class Blocks:
         """Quantise, with zeros after the last element."""
         block, blocks = self.codec.block, self._block_count(x.numel())
         valid_counts = x.new_full((1, blocks), block)
-        valid_counts[0, -1] -= (padding := blocks * block - x.numel())
-        return self._seeded_codec(draw, x.device).encode(
-            torch.nn.functional.pad(x.view(1, -1), (0, padding)), valid_counts
-        )[0]
+        padding = blocks * block - x.numel()
+        valid_counts[0, -1] -= padding
+        padded = torch.nn.functional.pad(x.view(1, -1), (0, padding))
+        return self._seeded_codec(draw, x.device).encode(padded, valid_counts)[0]
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
         """Add the quantised elements."""

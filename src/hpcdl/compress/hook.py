@@ -175,21 +175,19 @@ class Compression:
 
     def _reduce_uncompressed(self, bucket: Bucket) -> None:
         """Without the method."""
-        hpcdl.allreduce(
-            bucket.flat, self._comm, op="mean" if self._average else "sum", algorithm=self._world_wire.algorithm
-        )
+        op = "mean" if self._average else "sum"
+        hpcdl.allreduce(bucket.flat, self._comm, op=op, algorithm=self._world_wire.algorithm)
 
     def _reduce_compressed(self, bucket: Bucket, factor: float, scale: float) -> None:
         """Have the method add up what is `factor` times the gradients, and give it the scale that they had."""
-        start, exchange_before, flat = (
-            perf_counter(),
-            self.wire.seconds + self._world_wire.seconds,
-            bucket.flat.mul_(factor),
-        )
+        start = perf_counter()
+        exchange_before = self.wire.seconds + self._world_wire.seconds
+        flat = bucket.flat.mul_(factor)
         bytes_before = _sent_bytes()
         self._correction.prepare(bucket.slots, self._world_wire)
         self._stats.sent_bytes += _sent_bytes() - bytes_before
-        exact, sketch = None, partial(Sketch("error"), bins=self.look_bins or len(flat))
+        sketch = partial(Sketch("error"), bins=self.look_bins or len(flat))
+        exact = None
         if self.look:
             phase_start = perf_counter()
             exact = hpcdl.allreduce(sketch(flat), self._comm, algorithm=self._world_wire.algorithm)
@@ -220,7 +218,8 @@ class Compression:
 
     def _reduce_by_owners(self, bucket: Bucket, node_comm: MPI.Intracomm) -> None:
         """Deal whole parameters to the ranks of a node, the largest first, each to the rank that has least."""
-        start, loads, local_pieces = perf_counter(), [0] * node_comm.size, []
+        start = perf_counter()
+        loads, local_pieces = [0] * node_comm.size, []
         hpcdl.allreduce(bucket.flat, node_comm)
         self.wire.seconds += perf_counter() - start
         for piece in sorted(_whole_pieces(bucket), key=lambda piece: -piece.values.numel()):

@@ -36,8 +36,9 @@ class Layout:
     """
 
     def __init__(self, pieces: Sequence[Piece], block: int, wire: Wire) -> None:
-        device, block_counts = pieces[0].values.device, [-(-piece.values.numel() // block) for piece in pieces]
-        blocks_per_part = -(-sum(block_counts) // wire.size)  # blocks
+        device = pieces[0].values.device
+        block_counts = [-(-piece.values.numel() // block) for piece in pieces]
+        blocks_per_part = -(-sum(block_counts) // wire.size)
         self.part = blocks_per_part * block
         valid_counts = torch.zeros(wire.size * blocks_per_part, device=HOST.name)
         self.starts, first_block = list[int](), 0
@@ -141,12 +142,10 @@ class PackedSum:
     def _local_slices(index: int, piece: Piece, layout: Layout) -> tuple[slice, slice]:
         """This rank's numbers of a piece: where they are in the piece, and where in the rank's part."""
         in_piece = layout.local_range(index, piece)
+        if in_piece.start >= in_piece.stop:
+            return in_piece, slice(0, 0)
         shift = layout.starts[index] - layout.mine.start
-        return (
-            (in_piece, slice(in_piece.start + shift, in_piece.stop + shift))
-            if in_piece.start < in_piece.stop
-            else (in_piece, slice(0, 0))
-        )
+        return in_piece, slice(in_piece.start + shift, in_piece.stop + shift)
 
 
 def _store_residual(residual: Tensor, error: Tensor) -> None:

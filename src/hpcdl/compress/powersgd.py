@@ -53,9 +53,8 @@ class PowerSGD(Method):
             self._initial_right(piece.key, matrix) for piece, matrix in zip(pieces, float32_matrices, strict=True)
         ]
         key = pieces[0].key
-        lefts = self._sum_factors(
-            "left", key, [matrix @ right for matrix, right in zip(float32_matrices, initial_rights, strict=True)], wire
-        )
+        local_lefts = [matrix @ right for matrix, right in zip(float32_matrices, initial_rights, strict=True)]
+        lefts = self._sum_factors("left", key, local_lefts, wire)
         # Of the same bits, on each rank alike.
         lefts = [torch.linalg.qr(left).Q for left in lefts]
         local_rights = [matrix.T @ left for matrix, left in zip(float32_matrices, lefts, strict=True)]
@@ -77,9 +76,8 @@ class PowerSGD(Method):
         m = matrix.shape[1]
         if (key, m) not in self._drawn:
             generator = torch.Generator().manual_seed(crc32(f"{self.seed} {key}".encode()))
-            self._drawn[key, m] = torch.randn(m, self.rank, generator=generator, device=generator.device).to(
-                matrix.device
-            )
+            columns = torch.randn(m, self.rank, generator=generator, device=generator.device)
+            self._drawn[key, m] = columns.to(matrix.device)
         random_columns, previous = self._drawn[key, m], self.right.kept.get(key)
         if previous is None or previous.shape != random_columns.shape:
             return random_columns

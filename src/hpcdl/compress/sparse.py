@@ -53,8 +53,8 @@ def exchange(
         residual.index_add_(0, chosen, entries[span].to(residual.dtype) * scales[piece_index], alpha=-1)
     gathered = wire.gather(pieces[0].key, payload)
     lengths = torch.tensor(counts, device=payload.device)
-    for values in (piece.values for piece in pieces):
-        values.zero_()
+    for piece in pieces:
+        piece.values.zero_()
     # In the order of the ranks everywhere: another order would round differently.
     for row in gathered:
         indices, scales, entries = _split_payload(row, total, piece_count, value_type)
@@ -68,9 +68,8 @@ def _split_payload(
     payload: Tensor, total: int, piece_count: int, value_type: torch.dtype
 ) -> tuple[Tensor, Tensor, Tensor]:
     """A payload's indices, the pieces' scales, and the values."""
-    indices, scales, values = payload.tensor_split(
-        [INDEX_BYTES * total, INDEX_BYTES * total + SCALE_BYTES * piece_count]
-    )
+    indices_end = INDEX_BYTES * total
+    indices, scales, values = payload.tensor_split([indices_end, indices_end + SCALE_BYTES * piece_count])
     return indices.view(torch.int32), scales.view(torch.float32), values.view(value_type)[:total]
 
 
@@ -142,9 +141,8 @@ class Chooser(Sparsifier):
         sum_uncompressed(dense_pieces, wire)
         if sparse_pieces:
             residuals = [self.unsent.of(piece).add_(self.step(piece)).view(-1) for piece in sparse_pieces]
-            for piece, indices in zip(
-                sparse_pieces, exchange(sparse_pieces, residuals, counts, wire, value_dtype), strict=True
-            ):
+            sent_indices = exchange(sparse_pieces, residuals, counts, wire, value_dtype)
+            for piece, indices in zip(sparse_pieces, sent_indices, strict=True):
                 self.sent(piece, indices)
 
     def step(self, piece: Piece) -> Tensor:

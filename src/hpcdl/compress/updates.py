@@ -134,9 +134,14 @@ class UpdateCompression:
             self.method.begin_epoch(epoch)
 
     def __str__(self) -> str:
-        options = ", ".join(f"{name} {value}" for name, value in self.method.options.items()) if self.method else ""
-        words = [f"compressed by {self.method.name}{f' ({options})' if options else ''}"] if self.method else []
-        return " ".join([*words, f"in {_dtype_name(self.wire_dtype)}"] if self.wire_dtype else words)
+        words = []
+        if self.method:
+            words.append(f"compressed by {self.method.name}")
+            if options := ", ".join(f"{name} {value}" for name, value in self.method.options.items()):
+                words.append(f"({options})")
+        if self.wire_dtype:
+            words.append(f"in {_dtype_name(self.wire_dtype)}")
+        return " ".join(words)
 
     # ---- messages ------------------------------------------------------------------------------------------------
 
@@ -208,7 +213,8 @@ class UpdateCompression:
 
     def _sliced_mean(self, updates: Tensors, wire: Wire, header: Header) -> Tensor:
         """Each rank sums one slice of every tensor and encodes it again; that error joins its residual too."""
-        size, rank, (pending, velocities) = wire.size, wire.rank, self._add_residuals(updates)
+        size, rank = wire.size, wire.rank
+        pending, velocities = self._add_residuals(updates)
         padded = {name: _split_evenly(tensor, size) for name, tensor in pending.items()}
 
         def slices(tensors: Tensors, index: int) -> dict[str, Tensor]:
@@ -217,10 +223,8 @@ class UpdateCompression:
         sent = torch.stack(
             [self._encode_and_subtract(slices(padded, peer), header, f"{rank} to {peer}") for peer in range(size)]
         )
-        received, sums = (
-            wire.swap("updates", sent),
-            {name: torch.zeros_like(tensor[0]) for name, tensor in padded.items()},
-        )
+        received = wire.swap("updates", sent)
+        sums = {name: torch.zeros_like(tensor[0]) for name, tensor in padded.items()}
         for row in received:
             self.add(row, sums)
         header = header._replace(is_finite=all(map(is_finite, sums.values())))
@@ -259,7 +263,8 @@ class UpdateCompression:
         start = HEADER.size
         for name, tensor in tensors.items():
             if tensor.numel():
-                nbytes = (encoding := self._encoding_for(tensor, header)).nbytes(tensor.shape)
+                encoding = self._encoding_for(tensor, header)
+                nbytes = encoding.nbytes(tensor.shape)
                 yield name, tensor, encoding, slice(start, start + nbytes)
                 start += aligned(nbytes)
 
@@ -268,10 +273,12 @@ class UpdateCompression:
 
     def _encode_and_subtract(self, tensors: Tensors, header: Header, sender: object) -> Tensor:
         """Return the message of these tensors, and subtract from them what it stands for."""
-        start, parts = perf_counter(), [torch.frombuffer(bytearray(HEADER.pack(*header)), dtype=torch.uint8)]
+        start = perf_counter()
+        parts = [torch.frombuffer(bytearray(HEADER.pack(*header)), dtype=torch.uint8)]
         for name, tensor, encoding, span in self._message_layout(tensors, header):
             if header.is_finite:
-                seeds, x = _seeds(header, name, sender), tensor if isinstance(encoding, Values) else tensor.float()
+                seeds = _seeds(header, name, sender)
+                x = tensor if isinstance(encoding, Values) else tensor.float()
                 parts.append(encoding.encode(x, seeds).cpu())
                 encoding.add(parts[-1], tensor, -1.0, seeds)
             else:
@@ -288,7 +295,10 @@ class UpdateCompression:
             pending[name] = x = update.to(_work_dtype(update), memory_format=torch.contiguous_format, copy=True)
             if isinstance(method, DGC) and method.momentum and self.keeps_momentum:
                 velocities[name] = velocity = _stored_or_zeros(self._velocities, name, x).mul(method.momentum).add_(x)
-                x.add_(velocity, alpha=method.momentum) if method.nesterov else x.copy_(velocity)
+                if method.nesterov:
+                    x.add_(velocity, alpha=method.momentum)
+                else:
+                    x.copy_(velocity)
             if name in self.residuals:
                 x.add_(_stored_or_zeros(self.residuals, name, x), alpha=self.decay)
         return pending, velocities
@@ -300,7 +310,8 @@ class UpdateCompression:
     def _commit_state(self, residuals: Tensors, velocities: Tensors) -> None:
         if self.keeps_residuals:
             self.residuals = {**self.residuals, **residuals}
-        self._velocities, self._messages = {**self._velocities, **velocities}, self._messages + 1
+        self._velocities = {**self._velocities, **velocities}
+        self._messages += 1
 
     def residual_squares(self) -> float:
         """Return the squared norm of the residuals."""
