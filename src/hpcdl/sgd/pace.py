@@ -89,6 +89,5 @@ class Pace:
             passes_done += 1
 
         model.register_forward_pre_hook(on_forward)
-        register_multi_grad_hook(
-            [parameter for parameter in model.parameters() if parameter.requires_grad], on_gradients, mode="all"
-        )
+        trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        register_multi_grad_hook(trainable, on_gradients, mode="all")

@@ -63,7 +63,8 @@ class ElasticAveraging(CompressedAveraging):
         return self.moving_rate / self.size
 
     def _check_arguments(self) -> None:
-        contraction, max_rate = self.alpha * (1 + self.size), 2 * self.size / (1 + self.size)
+        contraction = self.alpha * (1 + self.size)
+        max_rate = 2 * self.size / (1 + self.size)
         if not 0 < contraction < 2:
             raise ValueError(
                 f"moving_rate {self.moving_rate:g} on {self.size} ranks is alpha = {self.alpha:g}, and alpha (1 + "
@@ -107,9 +108,8 @@ class ElasticAveraging(CompressedAveraging):
 
     @torch.no_grad()
     def _apply_consensus(self, tensors: dict[str, Tensor]) -> None:
-        super()._apply_consensus(
-            {name: tensor for name, tensor in tensors.items() if name not in self.centre}
-        )  # the statistics
+        buffers = {name: tensor for name, tensor in tensors.items() if name not in self.centre}
+        super()._apply_consensus(buffers)
         for name, centre in self.centre.items():
             tensors[name].copy_(centre)
 

@@ -129,9 +129,8 @@ class Gossip(CompressedAveraging):
         assert compression is not None
         updates = {name: difference(parameters[name], reference) for name, reference in references.items()}
         message = compression.encode(updates, sender=self.rank)
-        local_half, partner_half = (
-            {name: torch.zeros_like(update) for name, update in updates.items()} for _ in range(2)
-        )
+        local_half = {name: torch.zeros_like(update) for name, update in updates.items()}
+        partner_half = {name: torch.zeros_like(update) for name, update in updates.items()}
         compression.add(message, local_half, 0.5)
         compression.add(self._exchange(partner, [message])[0], partner_half, 0.5)
         compression.sent_bytes += len(message)
@@ -168,14 +167,11 @@ class Gossip(CompressedAveraging):
         vectors = [
             torch.cat([tensor.flatten().to(group[0].device) for tensor in group]).cpu() for group in by_dtype.values()
         ]
-        for tensors_of_dtype, local_vector, partner_vector in zip(
-            by_dtype.values(), vectors, self._exchange(partner, vectors), strict=True
-        ):
-            pieces = torch.split(
-                _pair_mean(local_vector, partner_vector).to(tensors_of_dtype[0].device),
-                [tensor.numel() for tensor in tensors_of_dtype],
-            )
-            for tensor, piece in zip(tensors_of_dtype, pieces, strict=True):
+        partner_vectors = self._exchange(partner, vectors)
+        for group, vector, partner_vector in zip(by_dtype.values(), vectors, partner_vectors, strict=True):
+            mean = _pair_mean(vector, partner_vector).to(group[0].device)
+            pieces = torch.split(mean, [tensor.numel() for tensor in group])
+            for tensor, piece in zip(group, pieces, strict=True):
                 tensor.copy_(piece.view(tensor.shape))
 
     def _wait(self, awaited: Awaited) -> None:
@@ -194,7 +190,8 @@ class Gossip(CompressedAveraging):
 
     def _exchange(self, partner: int, outgoing: list[Tensor]) -> list[Tensor]:
         """Send mine, and give theirs of the same kinds; asleep until they are there."""
-        requests, wire, incoming = [], self._channel.wire, [torch.empty_like(tensor) for tensor in outgoing]
+        requests, wire = [], self._channel.wire
+        incoming = [torch.empty_like(tensor) for tensor in outgoing]
         for source, target in zip(outgoing, incoming, strict=True):
             for sent, received in zip(_byte_chunks(source), _byte_chunks(target), strict=True):
                 requests.append(wire.Irecv(received, partner, self._tag))

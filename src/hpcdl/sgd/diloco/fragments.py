@@ -23,7 +23,8 @@ class Fragments:
         """
         unassigned = {name: tensor for name, tensor in tensors.items() if name not in self.numbers}
         parameters = {name: tensor for name, tensor in unassigned.items() if isinstance(tensor, nn.Parameter)}
-        total, assigned, fragment = sum(parameter.numel() for parameter in parameters.values()), 0, 0
+        total = sum(parameter.numel() for parameter in parameters.values())
+        assigned = fragment = 0
         for name, tensor in unassigned.items():
             if name in parameters and tensor.numel():
                 if tensor.ndim > 1 or 8 * self.count * tensor.numel() > total:

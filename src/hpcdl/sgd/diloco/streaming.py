@@ -104,9 +104,8 @@ class DiLoCo(Averaging):
         # The ranks compare their calls where the thread does, so that one that settles meets one that sends.
         super().__init__(model, background_comm, every=every, algorithm=algorithm, **settings)
         self.comm = comm
-        hpcdl.allreduce(
-            np.zeros(1), background_comm, algorithm=algorithm
-        )  # which refuses one that cannot serve these ranks
+        # This raises now if the algorithm does not support the number of ranks.
+        hpcdl.allreduce(np.zeros(1), background_comm, algorithm=algorithm)
         with _outside_autograd():
             self._outer.values = {name: host_copy(tensor) for name, tensor in self._track_tensors().items()}
 
@@ -247,11 +246,12 @@ class DiLoCo(Averaging):
         checksums = read([checksum(tensor) for tensor in tensors.values()])
         is_stale = self._consensus is None or self._consensus[0] != checksums or [*self._consensus[1]] != [*tensors]
         if hpcdl.allreduce(np.array([is_stale]), self.comm)[0]:
-            for exchange in () if self._is_in_consensus else self._exchanges:
-                self._merge(exchange, tensors)
-            for name, tensor in () if self._is_in_consensus else tensors.items():
-                if (residual := self._outer.residual(name)) is not None:
-                    tensor.detach().sub_(residual.to(tensor.device))
+            if not self._is_in_consensus:
+                for exchange in self._exchanges:
+                    self._merge(exchange, tensors)
+                for name, tensor in tensors.items():
+                    if (residual := self._outer.residual(name)) is not None:
+                        tensor.detach().sub_(residual.to(tensor.device))
             super()._apply_consensus(tensors)
             self._consensus = checksums, {name: host_copy(tensor) for name, tensor in tensors.items()}
             return
@@ -376,7 +376,8 @@ def _merged_buffer(current: Tensor, sent: Tensor, mean: Tensor) -> Tensor:
 
 
 def _fingerprint(tensor: Tensor) -> tuple[nn.Parameter | None, torch.Size, torch.dtype]:
-    return tensor if isinstance(tensor, nn.Parameter) else None, tensor.shape, outer_dtype(tensor.dtype)
+    parameter = tensor if isinstance(tensor, nn.Parameter) else None
+    return parameter, tensor.shape, outer_dtype(tensor.dtype)
 
 
 def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

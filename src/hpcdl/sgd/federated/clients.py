@@ -67,9 +67,8 @@ def deal(labels: Sequence[int] | Numbers, clients: int, *, skew: str = "none", s
         pieces_by_client: list[list[Numbers]] = [[] for _ in range(clients)]
         for label in np.unique(label_array):
             label_samples = order[label_array[order] == label]
-            pieces = _split_by_lengths(
-                label_samples, _apportion(generator.dirichlet(np.full(clients, value)), len(label_samples))
-            )
+            shares = generator.dirichlet(np.full(clients, value))
+            pieces = _split_by_lengths(label_samples, _apportion(shares, len(label_samples)))
             for client, piece in zip(pieces_by_client, pieces, strict=True):
                 client.append(piece)
         return [np.concatenate(pieces) for pieces in pieces_by_client]
@@ -105,7 +104,8 @@ def batches(length: int, batch_size: int | None, *, drop_last: bool = False) -> 
     batch_size = batch_size or max(1, length)
     if drop_last and length > batch_size:
         length -= length % batch_size
-    starts = range(0, length - (1 < batch_size < length), batch_size)
+    merges_last_sample = 1 < batch_size < length
+    starts = range(0, length - 1 if merges_last_sample else length, batch_size)
     return [slice(*ends) for ends in pairwise([*starts, length])]
 
 

@@ -78,17 +78,14 @@ class ExactFederatedAveraging(FederatedAveraging):
             self.uploads.begin(clients)
         while True:
             members = among.members
-            assigned = assign_clients(
-                {total: work.client_sizes[total] for total in clients if owners.get(total) not in members}, len(members)
-            )
+            untrained = {client: work.client_sizes[client] for client in clients if owners.get(client) not in members}
+            assigned = assign_clients(untrained, len(members))
             if self.uploads and not self._among:  # a client stays with its residual
                 assigned = self.uploads.clients_by_rank
-            owners |= {
-                client: member
-                for member, member_clients in zip(members, assigned, strict=True)
-                for client in member_clients
-            }
-            with self._shared_errors(), self.around(local_clients := assigned[members.index(among.rank)]):
+            for member, member_clients in zip(members, assigned, strict=True):
+                owners |= dict.fromkeys(member_clients, member)
+            local_clients = assigned[members.index(among.rank)]
+            with self._shared_errors(), self.around(local_clients):
                 for client in local_clients:
                     with self._lend_model(work, client):
                         local_outcomes[client] = work.train(client)
@@ -108,12 +105,12 @@ class ExactFederatedAveraging(FederatedAveraging):
                     sums.align(tops)
                 if among.reduce(sums.words, "sum"):
                     break
-        for name, audited_client in changes.items():
-            sums.total(name, audited_client)
+        for name, change in changes.items():
+            sums.total(name, change)
         self.outcomes = dict(sorted(pair for outcomes, _ in gathered for pair in outcomes.items()))
-        return sum(outcome[0] for outcome in self.outcomes.values()), sum(
-            outcome[1] for outcome in self.outcomes.values()
-        )
+        loss_sum = sum(outcome[0] for outcome in self.outcomes.values())
+        weight_sum = sum(outcome[1] for outcome in self.outcomes.values())
+        return loss_sum, weight_sum
 
     def _shared_errors(self) -> AbstractContextManager[None]:
         return nullcontext() if self._among else raise_on_all_ranks(self._wire, HpcdlError)
@@ -154,10 +151,12 @@ class ExactFederatedAveraging(FederatedAveraging):
 
     def _share_residuals(self, among: Among, owners: Mapping[int, int]) -> bool:
         """Where ranks may fail, give all the clients' new residuals, one by one. Return False if a rank was lost."""
-        for client, owner in sorted(owners.items()) if self.uploads and self._among else ():
-            assert self.uploads
+        if not (self.uploads and self._among):
+            return True
+        for client, owner in sorted(owners.items()):
             new_states = self.uploads.new_states
-            if (gathered := try_gather(among, new_states.get(client) if owner == among.rank else None)) is None:
+            gathered = try_gather(among, new_states.get(client) if owner == among.rank else None)
+            if gathered is None:
                 return False
             new_states.update((client, state) for state in gathered if state)
         return True
@@ -181,7 +180,7 @@ class ExactFederatedAveraging(FederatedAveraging):
         members = among.members
 
         def gather_checksums(trains: bool, checksums: list[int] | None) -> dict[int, list[int]] | None:
-            with self._shared_errors(), self.around([client] * trains):
+            with self._shared_errors(), self.around([client] if trains else []):
                 if trains:
                     with self._lend_model(work, client):
                         work.train(client)
@@ -189,11 +188,12 @@ class ExactFederatedAveraging(FederatedAveraging):
             gathered = try_gather(among, checksums)
             return None if gathered is None else {rank: row for rank, row in zip(members, gathered, strict=True) if row}
 
-        pair = gather_checksums(
-            members.index(among.rank) in auditors(members.index(owner), len(members), work.number), owner_checksums
-        )
-        if pair is None or len({*map(tuple, pair.values())}) < 2:
-            return pair is not None
+        is_auditor = members.index(among.rank) in auditors(members.index(owner), len(members), work.number)
+        pair = gather_checksums(is_auditor, owner_checksums)
+        if pair is None:
+            return False
+        if len({*map(tuple, pair.values())}) < 2:
+            return True
         if (from_all := gather_checksums(True, None)) is None:
             return False
         faulty, error = faulty_ranks(pair, from_all), None

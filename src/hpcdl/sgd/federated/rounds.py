@@ -156,12 +156,12 @@ class FederatedAveraging:
         self, number: int, max_steps: int | None = None, batch_size: int | None = None
     ) -> dict[int, list[int]]:
         """Return each reporting client's batch sizes in round `number`. `batch_size` overrides the configured one."""
-        return {
-            client: ([span.stop - span.start for span in self._batch_slices(client, batch_size)] * self.local_epochs)[
-                :max_steps
-            ]
-            for client in self._sample_clients(number)[2]
-        }
+        sizes = {}
+        _, _, reporting = self._sample_clients(number)
+        for client in reporting:
+            epoch = [span.stop - span.start for span in self._batch_slices(client, batch_size)]
+            sizes[client] = (epoch * self.local_epochs)[:max_steps]
+        return sizes
 
     def _sample_clients(self, round_number: int) -> tuple[list[int], list[int], list[int]]:
         """Return the clients that are sampled in this round, those of them that drop out, and the others."""
@@ -200,9 +200,8 @@ class FederatedAveraging:
         def train_one(client: int) -> tuple[float, ...]:
             return (train or self._train_client)(client, self._batches(client, number)[:max_steps])
 
-        loss_sum, self.weight = self._train_and_sum(
-            Work(number, client_sizes, total_samples, train_one, initial, compressed_names), changes
-        )
+        work = Work(number, client_sizes, total_samples, train_one, initial, compressed_names)
+        loss_sum, self.weight = self._train_and_sum(work, changes)
         tensors = tensors_of(self.model)  # a module may have replaced a buffer
         finite = holds_on_all_shards(all(map(is_finite, changes.values())), self.model.parameters())
         if finite and self.weight:
@@ -213,9 +212,8 @@ class FederatedAveraging:
                 uploads.commit()
         self.waited_s += time.perf_counter() - self._done_at
         loss = loss_sum / self.weight if self.weight and finite else math.nan
-        return Round(
-            number, tuple(sampled), tuple(dropouts), sum(client_sizes.values()), max(map(len, planned), default=0), loss
-        )
+        steps = max(map(len, planned), default=0)
+        return Round(number, tuple(sampled), tuple(dropouts), sum(client_sizes.values()), steps, loss)
 
     def _train_and_sum(self, work: Work, changes: dict[str, Tensor]) -> tuple[float, float]:
         """Train the clients, and add to zeros each one's change times its weight over `work.seen` (a collective call).
@@ -226,9 +224,10 @@ class FederatedAveraging:
         uncompressed = {name: change for name, change in changes.items() if name not in work.compressed_names}
         # The loss, the weight, and with compression each client's weight.
         sums = torch.zeros(2 + len(self.clients) * bool(uploads), dtype=torch.float64, device=HOST.name)
-        local_clients = (
-            uploads.begin([*work.client_sizes]) if uploads else assign_clients(work.client_sizes, self.size)[self.rank]
-        )
+        if uploads:
+            local_clients = uploads.begin([*work.client_sizes])
+        else:
+            local_clients = assign_clients(work.client_sizes, self.size)[self.rank]
         with raise_on_all_ranks(self._wire, HpcdlError), self.around(local_clients):
             for client in local_clients:
                 with self._lend_model(work, client):
@@ -273,7 +272,8 @@ class FederatedAveraging:
 
     def _train_client(self, client: int, client_batches: list[Numbers]) -> tuple[float, float]:
         """Train a client on its batches. Return the sum of its samples' losses, and their number."""
-        learner, loss_sum = Learner(self.model, self._optimizer(self.model), self._loss, **self._learner_options), 0.0
+        learner = Learner(self.model, self._optimizer(self.model), self._loss, **self._learner_options)
+        loss_sum = 0.0
         self.model.train()
         for batch in client_batches:
             began = time.perf_counter()
@@ -324,9 +324,9 @@ def _naming_client_in_errors(work: Work, client: int) -> Iterator[None]:
 
 def change_of(current: Tensor, before: Tensor) -> Tensor:
     """Return the difference; that of a buffer is 0 where it is unchanged, also in a mask of infinities."""
-    return (
-        current - before if isinstance(current, nn.Parameter) else torch.where(current == before, 0, current - before)
-    )
+    if isinstance(current, nn.Parameter):
+        return current - before
+    return torch.where(current == before, 0, current - before)
 
 
 def _check_arguments(

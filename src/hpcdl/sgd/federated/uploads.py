@@ -99,9 +99,8 @@ class Uploads:
 
     def load(self, states: Mapping[int, dict[str, Any]]) -> None:
         """Keep those of the states that are of this rank's clients. Raise ValueError for another compression's."""
-        loaded = {
-            client: self.compression.another() for client in states if client in self._resident_clients[self._comm.rank]
-        }
+        residents = self._resident_clients[self._comm.rank]
+        loaded = {client: self.compression.another() for client in states if client in residents}
         for client, sender in loaded.items():
             sender.load_state_dict(states[client])
         self.states = {client: sender.state_dict() for client, sender in loaded.items()}

@@ -96,9 +96,10 @@ class First(Server):
         poll_until(lambda: bool(self._unreported.count) or not self.policy.workers, self.serve)
         updates, self._unreported = self._unreported, Updates()
         self.paused, self._paused_at = True, (time.monotonic(), process_time())
-        self._is_gathered &= not updates.count
-        self._has_worker_states &= not updates.count
-        return updates if updates.count else None
+        if not updates.count:
+            return None
+        self._is_gathered = self._has_worker_states = False
+        return updates
 
     def _end_pause(self) -> None:
         if self._paused_at:
@@ -126,7 +127,8 @@ class First(Server):
             return
         self._has_worker_states, deadline = True, time.monotonic() + self.timeout_s
         for worker in self.policy.workers:
-            self.links[worker].send_object(self._push_counts[worker] - (worker in self._discarded), STATE_TAG)
+            applied_pushes = self._push_counts[worker] - (worker in self._discarded)
+            self.links[worker].send_object(applied_pushes, STATE_TAG)
             self._state_requests.add(worker)
         poll_until(
             lambda: self._state_requests.isdisjoint(self.policy.workers) or time.monotonic() > deadline,
@@ -168,7 +170,8 @@ class First(Server):
         shards = [self.shard.states()] if states else []
         for link, span in zip(self.server_links, slices[1:], strict=True):
             link.wait(lambda link=link: link.has_message() or link.lost)  # type: ignore[misc]
-            shards += [link.receive_object()] if states else []
+            if states:
+                shards.append(link.receive_object())
             if link.lost:
                 raise server_lost(link.peer)
             values[span].copy_(link.received)
@@ -182,8 +185,9 @@ class First(Server):
             link.has_message()  # MPI reports a failed rank to whoever tests a request
             if link.lost:
                 raise server_lost(link.peer)
-        for worker in () if self.paused else self.policy.silent(self.now(), self.timeout_s):
-            self._drop_silent(worker)
+        if not self.paused:
+            for worker in self.policy.silent(self.now(), self.timeout_s):
+                self._drop_silent(worker)
         return self._receive_states() or progressed
 
     def leave(self, worker: int, reason: str) -> None:
@@ -214,14 +218,13 @@ class First(Server):
             updates.dense_bytes += push.header.dense_bytes
             updates.compressing_s += push.header.compressing_s
         worked_s, waited_s = map(sum, zip(*self.times.values(), strict=True))
-        last, self._last_totals = (
-            self._last_totals,
-            (sum(self.policy.late.values()), perf_counter(), worked_s, waited_s),
-        )
-        updates.late += self._last_totals[0] - last[0]
-        updates.seconds += self._last_totals[1] - last[1]
-        updates.worked_s += worked_s - last[2]
-        updates.waited_s += waited_s - last[3]
+        late, now = sum(self.policy.late.values()), perf_counter()
+        last_late, last_time, last_worked_s, last_waited_s = self._last_totals
+        self._last_totals = late, now, worked_s, waited_s
+        updates.late += late - last_late
+        updates.seconds += now - last_time
+        updates.worked_s += worked_s - last_worked_s
+        updates.waited_s += waited_s - last_waited_s
         self.paused = self._pause_if(updates)
 
     def report(self) -> Report:

@@ -36,10 +36,8 @@ class Flat:
         require_unwrapped(model)
         self.model, self.names, self.parameters = model, list(trainable), list(trainable.values())
         self.shapes = [parameter.shape for parameter in self.parameters]
-        self._whole_parameters, self._offsets = (
-            whole,
-            [*accumulate((shape.numel() for shape in self.shapes), initial=0)],
-        )
+        self._whole_parameters = whole
+        self._offsets = [*accumulate((shape.numel() for shape in self.shapes), initial=0)]
         self.values = torch.cat([parameter.detach().flatten() for parameter in self.parameters])
         saved = model.state_dict().keys()
         self._buffer_specs = {
@@ -70,13 +68,13 @@ class Flat:
     def named(self, shard: Tensor, span: slice, used: Tensor | None = None) -> dict[str, Tensor]:
         """Return views of a shard of whole parameters by their names, without those that `used` has a zero for."""
         flags = [1] * len(self.names) if used is None else used.tolist()
-        return {
-            name: shard[start - span.start : stop - span.start].view(shape)
-            for name, shape, (start, stop), flag in zip(
-                self.names, self.shapes, pairwise(self._offsets), flags, strict=True
-            )
-            if flag and span.start <= start < stop <= span.stop
-        }
+        views = {}
+        for name, shape, (start, stop), flag in zip(
+            self.names, self.shapes, pairwise(self._offsets), flags, strict=True
+        ):
+            if flag and span.start <= start < stop <= span.stop:
+                views[name] = shard[start - span.start : stop - span.start].view(shape)
+        return views
 
     def bind_parameters(self) -> None:
         """Make the model's parameters views of the vector. Raise RuntimeError if it has new trainable ones."""
@@ -103,9 +101,8 @@ class Flat:
 
     def used(self) -> Tensor:
         """Return one byte for each parameter, on the host: whether it has a gradient."""
-        return torch.tensor(
-            [parameter.grad is not None for parameter in self.parameters], dtype=torch.uint8, device=HOST.name
-        )
+        has_gradient = [parameter.grad is not None for parameter in self.parameters]
+        return torch.tensor(has_gradient, dtype=torch.uint8, device=HOST.name)
 
     def read_buffers(self) -> Tensor:
         """Return a copy of the model's persistent buffers, as bytes on the host."""
@@ -145,7 +142,8 @@ class Flat:
     def _unpack_buffers(self, data: Tensor) -> list[Tensor]:
         values, start = [], 0
         for shape, dtype in self._buffer_specs.values():
-            values.append(value := torch.empty(shape, dtype=dtype, device=HOST.name))
+            value = torch.empty(shape, dtype=dtype, device=HOST.name)
+            values.append(value)
             as_bytes(value).copy_(data[start : start + value.nbytes])
             start += value.nbytes
         return values

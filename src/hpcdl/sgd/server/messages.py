@@ -99,7 +99,8 @@ class Link:
         self.comm, self.peer, self.lost = comm, peer, False
         self._job_comm, self._role = job or comm, role
         self._payload_start = start = HEADER.size + -(-extra_bytes // 16) * 16
-        vector, extra = slice(start, start + length * dtype.itemsize), slice(HEADER.size, HEADER.size + extra_bytes)
+        extra = slice(HEADER.size, HEADER.size + extra_bytes)
+        vector = slice(start, start + length * dtype.itemsize)
         size = max(vector.stop, start + packed_bytes)
         self._datatype = MPI.BYTE
         if size > MAX_BYTES:
@@ -175,12 +176,13 @@ class Link:
         """Send the header and, if the message is filled, the extra bytes and the vector or so many packed bytes."""
         self.send_buffer()
         HEADER.pack_into(self._send_bytes, 0, *header)
-        end = self._payload_start + (self._vector_bytes if packed_bytes is None else packed_bytes)
-        units = -(-(end if header.has_payload else HEADER.size) // self._datatype.size)
+        nbytes = HEADER.size
+        if header.has_payload:
+            nbytes = self._payload_start + (self._vector_bytes if packed_bytes is None else packed_bytes)
+        units = -(-nbytes // self._datatype.size)
         message = [self._send_bytes[: units * self._datatype.size], self._datatype]
-        self._send_request = (
-            self._unless_lost(lambda: keep_alive(self.comm.Isend(message, self.peer, TAG))) or MPI.REQUEST_NULL
-        )
+        request = self._unless_lost(lambda: keep_alive(self.comm.Isend(message, self.peer, TAG)))
+        self._send_request = request or MPI.REQUEST_NULL
 
     def send_object(self, value: object, tag: int = OBJECT_TAG) -> None:
         """Send a Python object of any size, which a message has announced. This blocks."""

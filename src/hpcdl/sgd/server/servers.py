@@ -203,9 +203,8 @@ class Server:
             link.send(self._empty_reply(link.peer))
         else:
             self.write_reply(link)
-            link.send(
-                self._empty_reply(link.peer)._replace(version=self.policy.version, lr=self.shard.lr, has_payload=1)
-            )
+            header = self._empty_reply(link.peer)
+            link.send(header._replace(version=self.policy.version, lr=self.shard.lr, has_payload=1))
 
     def _empty_reply(self, worker: int) -> Header:
         """Return a reply header without a payload. It notifies the worker, once, if its last gradient was discarded."""

@@ -51,17 +51,11 @@ class Session:
             compression = UpdateCompression.of(serving.compress, serving.wire_dtype)
             self._flat = flat = Flat(model, whole=serving.whole_parameters or compression is not None)
             slices, policy = flat.slices(serving.servers), order(workers, rank == 0)
-        other_tensors = [parameter for parameter in model.parameters() if not parameter.requires_grad] + list(
-            model.buffers()
-        )
-        other_tensors = [tensor for tensor in other_tensors if tensor.layout == torch.strided]
+        frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
+        other_tensors = [tensor for tensor in (*frozen, *model.buffers()) if tensor.layout == torch.strided]
         sizes = f"{len(flat.values)} parameters of {flat.values.dtype}"
-        require_equal(
-            comm,
-            "model",
-            f"{sizes} and {sum(tensor.nbytes for tensor in other_tensors)} bytes of other tensors",
-            ValueError,
-        )
+        other_bytes = sum(tensor.nbytes for tensor in other_tensors)
+        require_equal(comm, "model", f"{sizes} and {other_bytes} bytes of other tensors", ValueError)
         require_equal(comm, "compression and shards", (compression and compression.settings(), slices), ValueError)
         for tensor in (flat.values, *other_tensors):
             broadcast(tensor, comm)
@@ -80,30 +74,24 @@ class Session:
             extra = len(flat.parameters) + (flat.buffer_bytes if server == 0 else 0)
             span = slices[server]
             packed = compression.max_nbytes(flat.named(flat.values[span], span)) if compression else 0
-            sizes, role = (
-                (span.stop - span.start, flat.values.dtype, extra, packed),
-                "a worker" if peer in workers else "a server",
-            )
-            self._links.append(Link(self._private_comm, peer, *sizes, job=comm, role=role))
-            return self._links[-1]
+            role = "a worker" if peer in workers else "a server"
+            length = span.stop - span.start
+            link = Link(self._private_comm, peer, length, flat.values.dtype, extra, packed, job=comm, role=role)
+            self._links.append(link)
+            return link
 
         self.role: First | Further | Worker
         if rank in workers:
-            self.role = Worker(
-                flat,
-                [(connect(server, server), span) for server, span in enumerate(slices)],
-                rank,
-                serving,
-                compression,
-            )
+            shard_links = [(connect(server, server), span) for server, span in enumerate(slices)]
+            self.role = Worker(flat, shard_links, rank, serving, compression)
         elif rank == 0:
             server_links = [connect(server, server) for server in range(1, serving.servers)]
-            self.role = First(flat, shard, policy, [connect(worker, 0) for worker in workers], server_links, serving)
+            worker_links = [connect(worker, 0) for worker in workers]
+            self.role = First(flat, shard, policy, worker_links, server_links, serving)
         else:
             first_link = connect(0, rank)
-            self.role = Further(
-                flat, shard, policy, [connect(worker, rank) for worker in workers], first_link, serving.timeout_s
-            )
+            worker_links = [connect(worker, rank) for worker in workers]
+            self.role = Further(flat, shard, policy, worker_links, first_link, serving.timeout_s)
 
     @property
     def first(self) -> First:
@@ -120,13 +108,12 @@ class Session:
         first.gather()
         absent = first.collect()
         present = [link for link in self._links if link.peer not in absent]
-        attendance = (
-            Attendance.ABSENT
-            if absent
-            else Attendance.LOST
-            if any(link.lost for link in present)
-            else Attendance.COMPLETE
-        )
+        if absent:
+            attendance = Attendance.ABSENT
+        elif any(link.lost for link in present):
+            attendance = Attendance.LOST
+        else:
+            attendance = Attendance.COMPLETE
         for link in present:
             link.send(Header(Kind.LAST, attendance, number=status))
         for link in present:
@@ -162,8 +149,9 @@ class Session:
         flat.bind_parameters()
         if isinstance(role, Further):
             role.collect()
-        for link in self._links if isinstance(role, Worker) else ():
-            link.send_buffer()
+        if isinstance(role, Worker):
+            for link in self._links:
+                link.send_buffer()  # waits for the last send
         self._close(Attendance(last_header.version))
         return report._replace(status=last_header.number), result
 

@@ -46,7 +46,8 @@ class Pieces(nn.Module):
         pieces, states = {}, dict(optimizer.state)
         optimizer.state.clear()
         for piece, (index, elements) in zip(self.parts, self.origins, strict=True):
-            pieces[parameter := self._model_parameters[index]] = piece
+            parameter = self._model_parameters[index]
+            pieces[parameter] = piece
             for name, value in states.get(parameter, {}).items():
                 if isinstance(value, Tensor):
                     value = value.flatten()[elements].view(piece.shape) if value.shape == parameter.shape else value
@@ -66,9 +67,10 @@ def join_states(shards: Sequence[States], shapes: Sequence[torch.Size]) -> State
         pieces = [shard[index] for shard in shards if index in shard]
         if pieces:
             states[index] = dict(pieces[0])
-        for name, value in pieces[0].items() if len(pieces) > 1 else ():
-            if isinstance(value, Tensor) and value.ndim:
-                states[index][name] = torch.cat([piece[name].flatten() for piece in pieces]).view(shape)
+        if len(pieces) > 1:
+            for name, value in pieces[0].items():
+                if isinstance(value, Tensor) and value.ndim:
+                    states[index][name] = torch.cat([piece[name].flatten() for piece in pieces]).view(shape)
     return states
 
 
@@ -120,7 +122,8 @@ class Shard(Learner):
         one weighs less among the others, and the learning rate is multiplied by the mean of their factors.
         """
         count, total_weight = len(gradients), sum(gradient.weight for gradient in gradients)
-        weights, rate_factor = [gradient.weight * count / (total_weight or 1) for gradient in gradients], 1.0
+        weights = [gradient.weight * count / (total_weight or 1) for gradient in gradients]
+        rate_factor = 1.0
         if self.rate and total_weight:
             weights = [
                 weight * self.rate(gradient.staleness) for weight, gradient in zip(weights, gradients, strict=True)

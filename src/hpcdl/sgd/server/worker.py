@@ -81,7 +81,8 @@ class Worker:
         for step in count():
             if not running or not self._accumulate_gradient(compute, step):
                 break
-            push, fetch = (step + 1) % self.serving.n_push == 0, (step + 1) % self.serving.n_fetch == 0
+            push = (step + 1) % self.serving.n_push == 0
+            fetch = (step + 1) % self.serving.n_fetch == 0
             if fetch:
                 running = self._fetch(Kind.PUSH if push else Kind(0))
             else:
@@ -89,8 +90,9 @@ class Worker:
                 if push:
                     self._send(Kind.PUSH)
         self._send(Kind.LAST | (Kind.PUSH if running and self._accumulated is not None else Kind(0)))
-        last_header = self._wait_for_reply(self.links[0][0])
-        self.links[0][0].post_receive()
+        first_link, _ = self.links[0]
+        last_header = self._wait_for_reply(first_link)
+        first_link.post_receive()
         return Report(self.steps, self.samples, perf_counter() - self._began, process_time() - self._cpu_s), last_header
 
     def _accumulate_gradient(self, compute: Compute, step: int) -> bool:
@@ -154,7 +156,8 @@ class Worker:
             header, lengths = self._encode(self._accumulated, header._replace(has_payload=1, **self._sums._asdict()))
             self._accumulated, self._sums, self._push_count = None, Computed(), self._push_count + 1
         for server, (link, _) in enumerate(self.links):
-            if message_kind := kind | Kind.FETCH if fetch and server == 0 else kind:
+            message_kind = kind | Kind.FETCH if fetch and server == 0 else kind
+            if message_kind:
                 link.send(header._replace(kind=message_kind, version=self._base_versions[server]), lengths[server])
 
     def _answer_state_request(self) -> bool:
@@ -192,9 +195,8 @@ class Worker:
         if reply.has_payload:
             self.flat.values[span].copy_(link.received)
             self.versions[server], self.lr = reply.version, reply.lr
-            if (
-                server == 0 and self._accumulated is None
-            ):  # else the buffers hold statistics that are still to be pushed
+            # With accumulated gradients, the buffers hold statistics that are still to be pushed.
+            if server == 0 and self._accumulated is None:
                 self.flat.write_buffers(link.received_extra[len(self.flat.parameters) :])
         link.post_receive()
         return bool(reply.has_payload)
