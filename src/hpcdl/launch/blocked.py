@@ -46,12 +46,13 @@ def _communication_site(top: FrameType | None) -> tuple[FrameType, int] | None:
     """Return the outermost frame that communicates, with its instruction if it is the program's own."""
     site, frame = None, top
     while frame:
-        if frame.f_code.co_name != "<module>" and str(frame.f_globals.get("__name__")).startswith(
-            COMMUNICATING_MODULES
-        ):
+        module = str(frame.f_globals.get("__name__"))
+        if frame.f_code.co_name != "<module>" and module.startswith(COMMUNICATING_MODULES):
             site = frame, -1
         frame = frame.f_back
-    return site or ((top, top.f_lasti) if top and _calls_mpi(top) else None)
+    if site is None and top and _calls_mpi(top):
+        return top, top.f_lasti
+    return site
 
 
 def _calls_mpi(frame: FrameType) -> bool:

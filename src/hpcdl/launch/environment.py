@@ -69,8 +69,9 @@ def prepare(world: MPI.Intracomm, options: Options) -> None:
             "NTASKS": world.size,
             "LOCALID": hpcdl.local_rank(),
             "NNODES": len(world_channel.nodes),
+            "NTASKS_PER_NODE": hpcdl.local_size(),
+            "NODEID": world_channel.nodes.index(world_channel.node),
         }
-        slurm_values |= {"NTASKS_PER_NODE": hpcdl.local_size(), "NODEID": world_channel.nodes.index(world_channel.node)}
         os.environ.update({f"SLURM_{name}": str(value) for name, value in slurm_values.items()})
 
 

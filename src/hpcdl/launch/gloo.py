@@ -95,9 +95,8 @@ class Replacement:
         arguments = self._arguments | {"backend": dist.Backend(NAME), "backend_options": None}
         group, store = self._result = self._make_group(**arguments)
         if store is not None:  # a member
-            set_backend_name(
-                group, self._requested_backend
-            )  # frameworks choose their device by it, Ignite whether to synchronise
+            # Frameworks choose their device by the name, and Ignite whether to synchronise.
+            set_backend_name(group, self._requested_backend)
         return self._result
 
     def _try_start_mpi(self) -> str:
@@ -121,11 +120,9 @@ class Replacement:
         except Exception as error:
             failure = f"{error.__cause__ or error!r} on rank {self._rank}, with torch {torch.__version__}"
         try:
-            return str(
-                report_to_rank_0(
-                    self._store, self._rank, self._size, {"why": failure}, _first_failure, self._timeout_s
-                )["why"]
-            )
+            report = {"why": failure}
+            answer = report_to_rank_0(self._store, self._rank, self._size, report, _first_failure, self._timeout_s)
+            return str(answer["why"])
         except TimeoutError as error:
             raise dist.DistBackendError(str(error)) from None
 

@@ -116,7 +116,8 @@ class Parent(Member):
     def resume(self, *, communicating: bool) -> None:
         """Let the waiting copies return from their spawn call."""
         with self._changed:
-            self.resumed, self.has_spawned = self.resumed or communicating, False
+            self.resumed = self.resumed or communicating
+            self.has_spawned = False
             for index, link in enumerate(self.links):
                 if self._states[index] == WAITING:
                     self._states[index] = RUNNING
@@ -219,7 +220,8 @@ class Copy(Member):
                     self._exit(value, handlers)
                 self._inbox.put((kind, value))
             if kind in (END, RESUME):
-                self._waiting, self._is_awaited = False, self._is_awaited and kind == RESUME
+                self._waiting = False
+                self._is_awaited = self._is_awaited and kind == RESUME
                 self.resumed = self.resumed or bool(value)
                 return calls
             calls.append(kind)
@@ -283,9 +285,8 @@ def _record_atexit() -> list[Any]:
     def record_and_register(handler: Any, /, *args: Any, **kwargs: Any) -> Any:
         caller = sys._getframe(1)
         package = str(caller.f_globals.get("__name__")).partition(".")[0]
-        is_stdlib = package in sys.stdlib_module_names and caller.f_code.co_filename.startswith(
-            (stdlib_path, "<frozen")
-        )
+        file = caller.f_code.co_filename
+        is_stdlib = package in sys.stdlib_module_names and file.startswith((stdlib_path, "<frozen"))
         if not is_stdlib and package not in ("hpcdl", "torch", "mpi4py"):
             handlers.append(handler)
         return register(handler, *args, **kwargs)
@@ -324,9 +325,8 @@ def _open_links(comm: MPI.Comm) -> list[Link]:
     name, comm = f"hpcdl-{uuid.uuid4().hex}", watched(comm)
     process = multiprocessing.current_process()
     # With one key, the ranks can use each other's managers and fetch each other's file descriptors.
-    address, key = comm.bcast(
-        (f"\0{name}" if sys.platform == "linux" else os.path.join(tempfile.gettempdir(), name), bytes(process.authkey))
-    )
+    address = f"\0{name}" if sys.platform == "linux" else os.path.join(tempfile.gettempdir(), name)
+    address, key = comm.bcast((address, bytes(process.authkey)))
     process.authkey, token = key, comm.bcast(secrets.token_bytes(16))
     with ExitStack() as stack:
         sock, reached = stack.enter_context(socket.socket(socket.AF_UNIX)), False

@@ -44,7 +44,8 @@ def _command_hint(name: str, *arguments: str) -> str:
 
 def run(options: Options) -> None:
     """Run the program. Its module remains `__main__` afterwards, for its threads and atexit handlers."""
-    kind, (target, *arguments) = options.kind, options.program
+    kind = options.kind
+    target, *arguments = options.program
     if kind == "executable":
         target = shutil.which(target) or target
         if not _is_python_script(target):
@@ -58,9 +59,9 @@ def run(options: Options) -> None:
     sys.modules["__main__"] = sys.modules["__mp_main__"] = main  # multiprocessing has made the alias for the old one
     flag = {"module": "-m", "code": "-c"}.get(kind)
     sys.argv = [flag or target, *arguments]
-    interpreter = (
-        sys.orig_argv[: sys.orig_argv.index("-m")] if _replaced_main[0].__spec__ and "-m" in sys.orig_argv else []
-    )
+    interpreter = []
+    if _replaced_main[0].__spec__ and "-m" in sys.orig_argv:
+        interpreter = sys.orig_argv[: sys.orig_argv.index("-m")]
     sys.orig_argv = [*(interpreter or [sys.executable]), *filter(None, [flag]), target, *arguments]
     run_module_as_main = vars(runpy)["_run_module_as_main"]  # what python calls; the public functions restore __main__
     if kind == "module":

@@ -110,9 +110,8 @@ def _decide_actions(reports: Sequence[Message]) -> list[Message]:
         invitations = open_mpi.invite(library, nodes, [report["pid"] for report in reports])
         return [{"do": "open_mpi", "library": library} | invitation for invitation in invitations]
     except (OSError, ValueError, HpcdlError) as error:
-        return [
-            {"do": "refuse", "why": f"MPI cannot be started from torch's store: {error}. {_hpcdl_run_advice(size)}"}
-        ] * size
+        reason = f"MPI cannot be started from torch's store: {error}. {_hpcdl_run_advice(size)}"
+        return [{"do": "refuse", "why": reason}] * size
 
 
 def _world_problem(reports: Sequence[Message]) -> str:

@@ -77,10 +77,12 @@ def _answer_reports(
     exchange_id = secrets.token_hex(8)
     store.set(PREFIX, exchange_id)
     keys = [f"{PREFIX}/{exchange_id}/{rank}" for rank in range(1, size)]
+
     # A rank that tries again after a timeout counts twice, so the keys are checked too.
-    if keys and not poll(
-        lambda: store.add(f"{PREFIX}/{exchange_id}/reported", 0) >= len(keys) and store.check(keys), 1, timeout_s
-    ):
+    def have_all_reported() -> object:
+        return store.add(f"{PREFIX}/{exchange_id}/reported", 0) >= len(keys) and store.check(keys)
+
+    if keys and not poll(have_all_reported, 1, timeout_s):
         raise _timeout_error(store, exchange_id, 0, size, timeout_s)
     received = [json.loads(store.get(key)) for key in keys]
     store.set(f"{PREFIX}/{exchange_id}/received", " ".join(reply_id for reply_id, _ in received))
@@ -92,10 +94,10 @@ def _answer_reports(
 
 
 def _timeout_error(store: Any, exchange_id: str, rank: int, size: int, timeout_s: float) -> TimeoutError:
-    missing = [
-        peer for peer in range(1, size) if exchange_id and not store.check([f"{PREFIX}/{exchange_id}/{peer}"])
-    ] or [0]
+    missing = []
+    if exchange_id:
+        missing = [peer for peer in range(1, size) if not store.check([f"{PREFIX}/{exchange_id}/{peer}"])]
     return TimeoutError(
         f"rank {rank} has waited {timeout_s:g} s for all {size} ranks to call init_process_group: "
-        f"missing are {', '.join(map(str, missing))}"
+        f"missing are {', '.join(map(str, missing or [0]))}"
     )

@@ -34,14 +34,8 @@ def invite(library: str, nodes: Sequence[str], pids: Sequence[int]) -> list[Mess
     if vendor != OPEN_MPI:
         raise HpcdlError(f"{launcher[0]} is not the mpiexec of {library}; name that in the variable MPIEXEC")
     size = len(pids)
-    command = [
-        *launcher,
-        "--host",
-        f"localhost:{size}",
-        "-n",
-        str(size),
-        *process.isolated_python(placeholder.__file__, *pids),
-    ]
+    program = process.isolated_python(placeholder.__file__, *pids)
+    command = [*launcher, "--host", f"localhost:{size}", "-n", str(size), *program]
     streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     child = process.start_helper(command, env=process.without_launcher(), **streams)
     assert child.stdout is not None

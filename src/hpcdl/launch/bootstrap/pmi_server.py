@@ -39,9 +39,8 @@ def admit(
     `parent` is a descriptor that becomes readable when rank 0 ends, which it may before it has connected.
     """
     ranks: dict[int, socket.socket] = {}
-    unverified: dict[
-        socket.socket, tuple[float, bytes]
-    ] = {}  # the oldest first, with its deadline and what it has sent
+    # Connections that have not sent the token, the oldest first, each with its deadline and its bytes so far.
+    unverified: dict[socket.socket, tuple[float, bytes]] = {}
     selector, deadline = selectors.DefaultSelector(), time.monotonic() + limit_s
 
     def drop(client: socket.socket) -> None:
@@ -51,14 +50,14 @@ def admit(
 
     def read(client: socket.socket) -> None:
         expiry, text = unverified[client]
-        text += (data := _receive(client))
+        data = _receive(client)
+        text += data
         if data and b"\n" not in text and len(text) < LINE_BYTES:
             unverified[client] = expiry, text
             return
         sent_token, _, rank_text = text.removesuffix(b"\n").partition(b" ")
-        is_rank = (
-            data and hmac.compare_digest(sent_token, token.encode()) and rank_text.isdigit() and int(rank_text) < size
-        )
+        has_token = data and hmac.compare_digest(sent_token, token.encode())
+        is_rank = has_token and rank_text.isdigit() and int(rank_text) < size
         if is_rank and int(rank_text) not in ranks:
             del unverified[client]
             ranks[int(rank_text)] = client

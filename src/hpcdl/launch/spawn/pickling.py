@@ -123,9 +123,8 @@ def pack(
 
 def adopt_parent_state(job: Job, initial_environment: Mapping[str, str]) -> None:
     """Take over the parent's variables, directory, path and arguments; `before` is this rank's first environment."""
-    set_environment(
-        {name: value for name, value in {**initial_environment, **job.variables}.items() if value is not None}
-    )
+    variables = {**initial_environment, **job.variables}
+    set_environment({name: value for name, value in variables.items() if value is not None})
     os.chdir(job.folder)
     sys.path[:], sys.argv = job.path, job.argv
 

@@ -178,7 +178,8 @@ class Team:
         weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
         self.error_files = [os.path.join(folder, str(index)) for index in range(node.size)]
         # CUDA cannot open a process's own IPC handles, so the first worker gets the parent's objects themselves.
-        first_local_positions = tuple(range(len(items))) if torch.cuda.is_initialized() else local_positions  # type: ignore[no-untyped-call]
+        uses_cuda = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+        first_local_positions = tuple(range(len(items))) if uses_cuda else local_positions
         changes = module_state.changes(carry.modules_of(items[0]))
         self._job, *jobs = [
             carry.pack(
@@ -242,9 +243,8 @@ class Team:
             )
 
     def _run_first_worker(self) -> None:
-        module_state = (
-            None if self._threaded else self._module_state
-        )  # beside a running parent, no change is known to be the worker's
+        # While the parent runs too, a change cannot be attributed to the worker, so none is undone.
+        module_state = None if self._threaded else self._module_state
         self._worker.run(self._job, self.items, lambda status: self._on_worker_done(0, status), module_state)
 
     def _on_worker_done(self, index: int, status: int) -> None:

@@ -191,9 +191,8 @@ def _join_threads(existing: Sequence[threading.Thread]) -> None:
     deadline = time.monotonic() + THREADS_S
     for thread in threading.enumerate():
         target = getattr(thread, "_target", None) or type(thread)
-        is_pool_thread = str(getattr(target, "__module__", "")).startswith(
-            "concurrent.futures"
-        )  # those end only at exit
+        module = str(getattr(target, "__module__", ""))
+        is_pool_thread = module.startswith("concurrent.futures")  # those end only at exit
         if thread not in existing and not thread.daemon and not is_pool_thread:
             thread.join(max(0.0, deadline - time.monotonic()))
 

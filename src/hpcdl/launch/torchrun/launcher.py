@@ -29,20 +29,26 @@ def is_rank() -> bool:
 def launch_if_asked(options: Options) -> None:
     """Return only if this process is to run the program itself. Raise UsageError if the ranks cannot be started."""
     python = [_interpreter(options), *options.python[1:], "-m", "hpcdl.run"]
-    is_new, is_multi_node = options.attempt is None, options.nodes and options.nodes[-1] > 1 and options.master_addr
+    is_new = options.attempt is None  # else hpcdl run has started this process
+    may_have_several_nodes = options.nodes and options.nodes[-1] > 1 and options.master_addr
+    needs_several_nodes = options.nodes and options.nodes[0] > 1
     tasks = nodes.tasks_as_launchers(options) if is_new else None
     asks_for_ranks = options.per_node or options.total or options.max_restarts or options.mpi_args
-    if not tasks and (not is_new or is_rank() or not (asks_for_ranks or (options.nodes and options.nodes[0] > 1))):
+    starts_ranks = tasks or (is_new and not is_rank() and (asks_for_ranks or needs_several_nodes))
+    if not starts_ranks:
         if options.python:
             _exec([*python, *options.words()])
         return
     release_signal()  # mpiexec would inherit the mask
-    if tasks or options.node_rank or is_multi_node or (options.nodes and options.nodes[0] > 1):
+    if tasks or options.node_rank or may_have_several_nodes or needs_several_nodes:
         sys.exit(_launch_multi_node(options, python, range(tasks, tasks + 1) if tasks else options.nodes))
     count = _prepare_local_ranks(options)
     words, vendor = supervisor.mpiexec()
     if not os.environ.get("MPIEXEC"):  # torchrun starts more ranks than cores; under SLURM, Hydra would use all nodes
-        words += ["--oversubscribe"] if vendor == supervisor.OPEN_MPI else ["-ppn", str(count)] * bool(vendor)
+        if vendor == supervisor.OPEN_MPI:
+            words.append("--oversubscribe")
+        elif vendor:
+            words += ["-ppn", str(count)]
     command = [*words, *options.mpi_args, "-n", str(count), *python]
     sys.exit(_run_with_restarts(options, lambda attempt: [*command, f"--attempt={attempt}", *escape(options.words())]))
 

@@ -98,7 +98,9 @@ class FirstLauncher:
         elif vendor in (supervisor.HYDRA, supervisor.INTEL):
             launcher = "-bootstrap" if vendor == supervisor.INTEL else "-launcher"
             words += [launcher, "ssh", f"{launcher}-exec", ssh, "-localhost", self._address, "-hosts", hosts]
-            words += ["-genvnone", "-wdir", "/", *["-rmk", "user"] * (vendor == supervisor.HYDRA)]
+            words += ["-genvnone", "-wdir", "/"]
+            if vendor == supervisor.HYDRA:
+                words += ["-rmk", "user"]
         else:
             raise UsageError(f"one launcher a node needs the mpiexec of MPICH, Intel MPI or Open MPI, got {words[0]}")
         return [*words, "-n", str(sum(counts.values()))]

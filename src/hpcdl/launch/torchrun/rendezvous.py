@@ -94,9 +94,9 @@ class Rendezvous:
     def __init__(self, options: Options, node: Node) -> None:
         self._options, self._node = options, node
         self._host = options.master_addr or os.environ.get("MASTER_ADDR", "")
-        port = (
-            os.environ.get("MASTER_PORT", options.default_port) if options.master_port is None else options.master_port
-        )
+        port = options.master_port
+        if port is None:
+            port = os.environ.get("MASTER_PORT", options.default_port)
         if not self._host or not port.isdecimal() or not 0 < int(port) < 65536:
             raise UsageError(
                 "launchers on several nodes need the first node's address and a port other than 0: pass "
@@ -129,11 +129,9 @@ class Rendezvous:
         if is_loopback and (bound or node_rank == 0) and not port_in_use:
             listen_at([address for address in addresses() if address not in resolved])
         if port_in_use or (node_rank == 0 and not bound):
-            reason = (
-                "the port is in use: choose another, and start one launcher a node"
-                if port_in_use
-                else "no such address"
-            )
+            reason = "no such address"
+            if port_in_use:
+                reason = "the port is in use: choose another, and start one launcher a node"
             raise UsageError(f"{self._node.host} cannot listen at {self._endpoint}: {reason}")
         return bound
 
@@ -172,16 +170,16 @@ class Rendezvous:
         return None
 
     def _job_problem(self, members: list[Member], node_range: range) -> str | None:
-        nodes = [self._node, *(node.node for node in members)]
-        for member in nodes:
-            if member.problem:
-                return member.problem
-            if member.node_range != self._node.node_range:
+        nodes = [self._node, *(member.node for member in members)]
+        for node in nodes:
+            if node.problem:
+                return node.problem
+            if node.node_range != self._node.node_range:
                 first_range, other_range = (
-                    ":".join(map(str, dict.fromkeys(launcher.node_range))) for launcher in (self._node, member)
+                    ":".join(map(str, dict.fromkeys(bounds))) for bounds in (self._node.node_range, node.node_range)
                 )
                 return (
-                    f"--nnodes is {first_range} on {self._node.host} and {other_range} on {member.host}: "
+                    f"--nnodes is {first_range} on {self._node.host} and {other_range} on {node.host}: "
                     "pass the same on all"
                 )
         if len(nodes) < node_range[0]:

@@ -38,7 +38,8 @@ def mpiexec() -> tuple[list[str], str]:
     if "Open MPI" in version or "OpenRTE" in version:
         # torchrun and horovodrun run as root, and bind no rank to a single core.
         return configured or [executable, "--allow-run-as-root", "--bind-to", "none"], OPEN_MPI
-    return configured or [executable], INTEL if "Intel" in version else HYDRA if "HYDRA" in version else ""
+    vendor = INTEL if "Intel" in version else HYDRA if "HYDRA" in version else ""
+    return configured or [executable], vendor
 
 
 def start(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
