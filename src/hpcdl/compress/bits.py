@@ -1,4 +1,4 @@
-"""Small unsigned integers and booleans packed into bytes, by operations that every device has."""
+"""Packing of small unsigned integers and booleans into bytes, with operations that every device supports."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ WIDTHS = (1, 2, 4, 8)
 
 
 def packed_bytes(n: int, bits: int) -> int:
-    """How many bytes n integers of so many bits take."""
+    """Return the bytes that `n` integers of `bits` bits take."""
     return -(-n * bits // 8)
 
 
 def pack(values: Tensor, bits: int) -> Tensor:
-    """Each row (the last dimension) of uint8 values below 2**bits, or of booleans, as bytes."""
+    """Pack the last dimension of booleans, or of uint8 values below 2**bits, into bytes."""
     _check_width(bits)
     values = values.view(torch.uint8) if values.dtype is torch.bool else values
     if bits == 8:
@@ -23,7 +23,7 @@ def pack(values: Tensor, bits: int) -> Tensor:
     nbytes = packed_bytes(n, bits)
     if n < nbytes * per_byte:
         values = torch.nn.functional.pad(values, (0, nbytes * per_byte - n))
-    # Not neighbours share a byte, but values that are nbytes apart: each operation then runs along contiguous memory.
+    # A byte holds values that are `nbytes` apart, so that each operation runs along contiguous memory.
     planes = values.reshape(*values.shape[:-1], per_byte, nbytes)
     packed = planes[..., 0, :].clone()
     for plane in range(1, per_byte):
@@ -32,7 +32,7 @@ def pack(values: Tensor, bits: int) -> Tensor:
 
 
 def unpack(packed: Tensor, n: int, bits: int) -> Tensor:
-    """The first n values of each row, as uint8."""
+    """Invert `pack`: return the first `n` values of each row, as uint8."""
     _check_width(bits)
     if bits == 8:
         return packed[..., :n].clone()

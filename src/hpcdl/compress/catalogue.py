@@ -1,4 +1,4 @@
-"""The methods by name."""
+"""The compression methods by name."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ METHODS = {
     "fp16": "half.fp16",
     "bf16": "half.bf16",
 }
-"""What makes each of them, by the name that `make` and hpcdl train --compress take."""
+"""Each method's factory, by the name that `make` and hpcdl train --compress take."""
 
 
 def maker(name: str) -> Callable[..., Method]:
-    """The class or function of that method. ValueError: there is none."""
+    """Import and return the class or function that creates a method. Raise ValueError for an unknown name."""
     if name not in METHODS:
         raise ValueError(f"{name!r} is not a compression method: there are {', '.join(METHODS)}")
     module, _, attribute = METHODS[name].partition(".")
@@ -38,13 +38,13 @@ def maker(name: str) -> Callable[..., Method]:
 
 
 def defaults(name: str) -> dict[str, Any]:
-    """Return the default of each option of that method, a dtype by its name; nothing if it is not in the catalogue."""
+    """Return a method's default options in `storable` form; none if the name is not in the catalogue."""
     parameters = signature(maker(name)).parameters if name in METHODS else {}
     return storable({option: parameter.default for option, parameter in parameters.items()})
 
 
 def storable(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options with a text in place of each value that is no number."""
+    """Return the options with each value as a string, except numbers and None."""
     return {name: value if isinstance(value, int | float | None) else str(value) for name, value in options.items()}
 
 

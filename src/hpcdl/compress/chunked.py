@@ -32,12 +32,12 @@ class Layout(NamedTuple):
 
     @property
     def low_bits(self) -> int:
-        """The bits of an index that are sent as they are."""
+        """The number of an index's low bits that are sent verbatim."""
         return (self.length // self.k).bit_length() - 1
 
     @property
     def bitmap_bits(self) -> int:
-        """The length of a chunk's bitmap. The i-th index has a 1 in it, at i plus its other bits (Elias-Fano)."""
+        """The length of a chunk's Elias-Fano bitmap, in which the i-th index sets bit i + (its high bits)."""
         return self.k + (self.length - 1 >> self.low_bits)
 
     @property
@@ -59,14 +59,14 @@ class Layout(NamedTuple):
 
 
 class Chunks(NamedTuple):
-    """The encoding of a matrix."""
+    """The `Encoding` of `ChunkedTopK`."""
 
     density: float
     bits: int
     chunk: int
 
     def layout(self, n: int) -> Layout:
-        """Cut n elements into chunks of one length."""
+        """Return how `n` elements are split into chunks of equal length."""
         rows = -(-n // self.chunk)
         length = -(-n // rows)
         return Layout(rows, length, selected_count(self.density, length), self.bits)
@@ -76,7 +76,10 @@ class Chunks(NamedTuple):
         return sum(self.layout(shape.numel()).section_bytes)
 
     def encode(self, x: Tensor, draw: object = None) -> Tensor:
-        """Return the payload of the largest elements of each chunk."""
+        """Return the payload of each chunk's largest elements: mean magnitudes, index bitmaps, then packed codes.
+
+        An element's code holds, from the top, its index's low bits, its magnitude's level and its sign.
+        """
         rows, length, k, bits = layout = self.layout(x.numel())
         padding = rows * length - x.numel()
         padded = torch.nn.functional.pad(x.view(-1), (0, padding)) if padding else x
@@ -97,7 +100,7 @@ class Chunks(NamedTuple):
         return torch.cat(parts)
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: object = None) -> None:
-        """Add `weight` times the elements of a payload to a contiguous tensor."""
+        """Decode a payload of `encode`, and add `weight` times its elements to the contiguous tensor `total`."""
         n, device = total.numel(), total.device
         rows, length, k, bits = layout = self.layout(n)
         levels, bitmap, *fields = payload.to(device).split_with_sizes(layout.section_bytes)
@@ -117,14 +120,14 @@ class Chunks(NamedTuple):
 
 
 def _nonzero_indices(bits: Tensor) -> Tensor:
-    """Return the places of the ones in a uint8 vector of zeros and ones. On a CPU, NumPy is several times faster."""
+    """Return the indices of the ones in a uint8 vector of bits. On a CPU, NumPy is several times faster."""
     if device_of(bits).is_host:
         return torch.from_numpy(np.flatnonzero(bits.numpy().view(bool)))
     return bits.nonzero()
 
 
 def _top_k_indices(magnitudes: Tensor, k: int) -> Tensor:
-    """Return the places of the k largest numbers of each row, in ascending order."""
+    """Return the indices of the k largest values of each row, in ascending order."""
     if not device_of(magnitudes).is_host:
         return magnitudes.topk(k, sorted=False).indices.sort().values
     # NumPy's partition is vectorised: with it a CPU takes a third of the time of torch's topk.
@@ -137,7 +140,7 @@ def _top_k_indices(magnitudes: Tensor, k: int) -> Tensor:
 
 
 def _group_means(magnitudes: Tensor, group_ids: Tensor, group_count: int) -> Tensor:
-    """Return the mean magnitude of each group in each row. By masks: a scattered sum is not reproducible on a GPU."""
+    """Return each row's mean magnitude per group. It uses masks, as a scatter-add is not reproducible on a GPU."""
     masks = [group_ids == index for index in range(group_count)]
     weights = (mask / mask.sum(1, keepdim=True).clamp(min=1) for mask in masks)
     return torch.stack([(magnitudes * weight).sum(1) for weight in weights], 1)
@@ -182,10 +185,10 @@ class ChunkedTopK(Sparsifier):
             residual = self.unsent.of(piece).mul_(self.decay).add_(piece.values)
             local_payloads.append(encoding.encode(residual))
             encoding.add(local_payloads[-1], residual, -1)
-            residual.nan_to_num_(0, 0, 0)  # the sum shows an overflow; kept, it would spoil all later sums
+            residual.nan_to_num_(0, 0, 0)  # the sum reports an overflow; in the residual it would persist
         gathered = wire.gather(matrices[0].key, torch.cat(local_payloads))
         for piece, payloads in zip(matrices, gathered.split_with_sizes([*map(len, local_payloads)], 1), strict=True):
             total = piece.values.new_zeros(piece.values.shape)
-            for payload in payloads:  # in the order of the ranks, so that all round alike
+            for payload in payloads:  # in rank order, so that all ranks get the same bits
                 encoding.add(payload, total, 1)
             piece.values.copy_(total)

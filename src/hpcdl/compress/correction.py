@@ -1,4 +1,4 @@
-"""Where DGC meets the optimiser: whose momentum it keeps, and how LARS's trust ratio gets ahead of that momentum."""
+"""DGC's momentum correction: how it takes over the optimiser's momentum, and applies LARS's trust ratio first."""
 
 from __future__ import annotations
 
@@ -18,20 +18,23 @@ from hpcdl.torch.ddp.buckets import Slot
 from hpcdl.torch.optim.lars import LARS, layer_rates
 
 MIN_BINS, MAX_BINS = 64, 4096
-"""Of a layer's sketch, which gives its norm to within about 9 % to 1 %."""
-FEWEST_SENT = 64
-"""Of a layer under LARS, which moves small layers as fast as large ones. benchmarks/results/recommended.md has why."""
+"""The bounds on the length of a layer's sketch, which estimates its norm to within about 9 % to 1 %."""
+FEWEST_SENT = 64  # measured in benchmarks/results/recommended.md
+"""The fewest elements sent per layer under LARS, which moves small layers as fast as large ones."""
 
 
 class Correction:
-    """What a method needs of the optimiser before each reduction; here nothing."""
+    """Adapts gradients to the optimiser before each compressed reduction. This base class does nothing."""
 
     def prepare(self, slots: Sequence[Slot], wire: Wire) -> None:
-        """Turn this rank's terms of a bucket's gradients into what the method is to add up (a collective call)."""
+        """Transform this rank's gradients of a bucket in place, before the method sums them (a collective call)."""
 
 
 def correction_for(method: Method, optimizer: Optimizer | None) -> Correction:
-    """Divide the work between a method and an optimiser. Raise ValueError if their options contradict each other."""
+    """Decide whether DGC or the optimiser applies the momentum, and configure both. Other methods need nothing.
+
+    Raise ValueError if their options contradict each other.
+    """
     if optimizer is None or not isinstance(method, DGC):
         return Correction()
     inner = getattr(optimizer, "optimizer", optimizer)  # of a ShardedOptimizer
@@ -46,7 +49,7 @@ def correction_for(method: Method, optimizer: Optimizer | None) -> Correction:
         )
     if method.nesterov and not is_linear:
         raise ValueError(f"DGC(nesterov=True) needs SGD or LARS, got {name}, which has no Nesterov momentum")
-    if isinstance(inner, LARS):  # it keeps the momentum of the decay, and at density 1 all of it
+    if isinstance(inner, LARS):  # LARS keeps the weight decay's momentum, and at density 1 all momentum
         method.nesterov |= _common_option(inner, "nesterov")
         for group in (inner.defaults, *inner.param_groups):
             group["nesterov"] = method.nesterov
@@ -60,6 +63,7 @@ def correction_for(method: Method, optimizer: Optimizer | None) -> Correction:
 
 
 def _common_option(optimizer: Optimizer, name: str) -> Any:
+    """Return an option's value. Raise ValueError if it differs between parameter groups."""
     values = {group[name] for group in optimizer.param_groups}
     if len(values) > 1:
         raise ValueError(f"DGC needs the same {name} in all parameter groups, got {sorted(values)}")
@@ -80,14 +84,16 @@ class _SGDCorrection(Correction):
         optimizer.register_step_post_hook(self._restore_momentum)
 
     def prepare(self, slots: Sequence[Slot], wire: Wire) -> None:
+        """Copy the optimiser's current momentum to DGC."""
         self._method.momentum = _common_option(self._optimizer, "momentum")
 
     def _suspend_momentum(self, *_: object) -> None:
+        """Before SGD's step, turn off its momentum, which DGC has already applied."""
         groups = self._optimizer.param_groups
         self._saved_options = [
             {name: group[name] for name in ("momentum", "nesterov", "weight_decay")} for group in groups
         ]
-        for group in groups:  # without momentum the decay would be that much weaker
+        for group in groups:  # momentum would have amplified the weight decay by 1 / (1 - momentum)
             group.update(momentum=0.0, nesterov=False, weight_decay=group["weight_decay"] / (1 - group["momentum"]))
 
     def _restore_momentum(self, *_: object) -> None:
@@ -109,6 +115,7 @@ class _LARSCorrection(Correction):
 
     @torch.no_grad()
     def prepare(self, slots: Sequence[Slot], wire: Wire) -> None:
+        """Multiply each gradient by its layer's LARS rate, and tell the optimiser that the rate is applied."""
         self._method.momentum = _common_option(self._optimizer, "momentum")
         groups = {parameter: group for group in self._optimizer.param_groups for parameter in group["params"]}
         slots = [slot for slot in slots if slot.parameter in groups]

@@ -1,4 +1,4 @@
-"""What does not pay to compress: all pieces of a call side by side in one vector, added up as they are."""
+"""The uncompressed sum of pieces that are not worth compressing."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hpcdl.compress.wire import Wire
 
 
 def sum_uncompressed(pieces: Sequence[Piece], wire: Wire) -> None:
-    """Replace each piece by the sum over the ranks; a collective call, unless there is nothing to add."""
+    """Replace each piece by its sum over the ranks, in one all-reduce (a collective call, unless all are empty)."""
     tensors = [piece.values for piece in pieces if piece.values.numel()]
     if not tensors:
         return

@@ -1,4 +1,4 @@
-"""Deep Gradient Compression: of a thousand elements one is sent, and momentum is kept for the others."""
+"""Deep Gradient Compression: top-k sparsification with momentum correction."""
 
 from __future__ import annotations
 
@@ -87,9 +87,9 @@ class DGC(Chooser):
 
 
 def merge(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """The state of a rank that takes over from others: what all of them remember, added up.
+    """Return the sum of several ranks' states, to resume on fewer ranks. Raise ValueError if their settings differ.
 
-    For fewer ranks than before. The division by the ranks' number is inside what is remembered, so nothing is scaled.
+    The stored tensors are already divided by the number of ranks, so nothing is rescaled.
     """
     if not states:
         raise ValueError("there are no states to merge")

@@ -1,4 +1,4 @@
-"""One tensor as bytes that any rank can decode alone: each compression method in the form that updates need."""
+"""The `Encoding` of each compression method: one tensor as a payload that any rank can decode alone."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def aligned(nbytes: int) -> int:
 
 
 def concat_aligned(*parts: Tensor) -> Tensor:
-    """Return the bytes of these tensors on the host, each padded to `aligned` of its length."""
+    """Concatenate the tensors' bytes on the host, padding each to a multiple of `ALIGNMENT`."""
     chunks = []
     for part in parts:
         data = part.reshape(-1).cpu().contiguous()
@@ -44,6 +44,7 @@ def _scale_tensor(value: float) -> Tensor:
 
 
 def _split_scale(payload: Tensor) -> tuple[float, Tensor]:
+    """Return the float64 at the start of a payload, and the remaining bytes."""
     return float(payload[:8].view(torch.float64)), payload[8:]
 
 
@@ -71,7 +72,7 @@ class Values:
         return values * scale if self._scaled else values
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
-        """Add the elements."""
+        """Decode the payload, and add `weight` times its elements to `total`."""
         total.view(-1).add_(self.decode(payload, total.numel(), total), alpha=weight)
 
 
@@ -82,7 +83,7 @@ class Largest:
         self.density, self.values = density, values
 
     def _layout(self, n: int) -> tuple[int, int, int]:
-        """Return the number of elements, the low bits of an index that are stored as they are, and all index bits."""
+        """Return for `n` elements how many are sent, each index's verbatim low bits, and the bits of all indices."""
         k = selected_count(self.density, n)
         low_bits = (n // k).bit_length() - 1
         return k, low_bits, k * low_bits + k + (n >> low_bits)
@@ -93,7 +94,10 @@ class Largest:
         return aligned(packed_bytes(index_bits, 1)) + self.values.nbytes(torch.Size([k]))
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
-        """Select the elements; they may be fewer than there is room for."""
+        """Return the largest elements' indices (all low bits, then a bitmap of the high bits) and their values.
+
+        Fewer than k elements may be selected; the payload has the same length.
+        """
         x = x.view(-1)
         k, low_bits, index_bits = self._layout(x.numel())
         indices = np.sort(select_largest(x, k).cpu().numpy())
@@ -105,7 +109,7 @@ class Largest:
         return concat_aligned(torch.from_numpy(np.packbits(bits)), self.values.encode(values, draw))
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
-        """Add each value at its index."""
+        """Decode the indices, and add `weight` times each value to `total` at its index."""
         k, low_bits, index_bits = self._layout(total.numel())
         bits = np.unpackbits(payload.numpy(), count=index_bits)
         set_bits = np.flatnonzero(bits[k * low_bits :])
@@ -133,11 +137,11 @@ class Sampled:
         return self.values.nbytes(torch.Size([selected_count(self.density, shape.numel())]))
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
-        """Draw the elements."""
+        """Return the values at the random indices, which the receiver derives from the same seed."""
         return self.values.encode(x.view(-1)[self._indices(x, draw)], draw)
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:
-        """Add each value at its index."""
+        """Add `weight` times each value to `total` at its random index."""
         indices = self._indices(total, draw)
         total.view(-1).index_add_(0, indices, self.values.decode(payload, len(indices), total), alpha=weight)
 
@@ -156,11 +160,11 @@ class LowRank:
         return self._factor_bytes(shape[0]) + self._factor_bytes(shape.numel() // shape[0])
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
-        """Find the factors."""
+        """Return the left and right factors that power iteration finds from a random start."""
         matrix, generator = x.flatten(1), torch.Generator().manual_seed(draw.own)
         right = torch.randn(matrix.shape[1], self.rank, generator=generator, device=generator.device).to(x.device)
         for _ in range(POWER_ITERATIONS):
-            column_max = right.abs().amax(0).clamp_(min=torch.finfo(right.dtype).tiny)  # products might leave the range
+            column_max = right.abs().amax(0).clamp_(min=torch.finfo(right.dtype).tiny)  # products might overflow
             left = torch.linalg.qr(matrix @ (right / column_max)).Q
             right = matrix.T @ left
         return concat_aligned(self.values.encode(left, draw), self.values.encode(right, draw))
@@ -190,10 +194,11 @@ class Blocks:
         return 4 * self.scales * blocks + packed_bytes(blocks * self.codec.block, self.bits)
 
     def _seeded_codec(self, draw: Draw, device: torch.device) -> Codec:
+        """Return the codec for encoding. A stochastic subclass seeds it from `draw`."""
         return self.codec
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
-        """Quantise, with zeros after the last element."""
+        """Pad the tensor with zeros to whole blocks, and quantise it."""
         block, blocks = self.codec.block, self._block_count(x.numel())
         valid_counts = x.new_full((1, blocks), block)
         padding = blocks * block - x.numel()
@@ -231,7 +236,7 @@ class Ternary:
         return 8 + aligned(packed_bytes(shape.numel(), 2))
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
-        """Round stochastically."""
+        """Clip, and round stochastically. Return the scale, followed by two bits per element."""
         noise, x = Noise(draw.own), self._clip(x.view(-1))
         noise.begin(0, x.device)
         scale = float(x.abs().amax())
@@ -261,7 +266,7 @@ class Shrunk:
         """Encode, and fit the factor by least squares."""
         payload, decoded = self.unbiased.encode(x, draw).cpu(), torch.zeros_like(x)
         self.unbiased.add(payload, decoded, 1.0, draw)
-        largest = decoded.abs().amax().clamp_(min=torch.finfo(x.dtype).tiny)  # squares might leave the range
+        largest = decoded.abs().amax().clamp_(min=torch.finfo(x.dtype).tiny)  # squares might overflow
         decoded /= largest
         product, squared_norm = float((decoded * (x / largest)).sum()), float(decoded.square().sum())
         return concat_aligned(_scale_tensor(product / squared_norm if squared_norm else 0.0), payload)

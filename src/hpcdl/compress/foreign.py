@@ -1,4 +1,4 @@
-"""torch's own DistributedDataParallel, as Compression wants it."""
+"""Connects `Compression` to torch's own DistributedDataParallel."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def communicator(ddp: Any) -> MPI.Intracomm:
-    """What its gradients may travel on. ValueError: its group is no MPI's."""
+    """Return a private communicator for the wrapper's gradients. Raise ValueError unless its backend is hpcdl."""
     from hpcdl.torch.backend.group import ProcessGroupHpcdl
 
     group: Any = ddp.process_group
@@ -31,16 +31,16 @@ def communicator(ddp: Any) -> MPI.Intracomm:
 
 
 def register_hooks(ddp: Any, first_step_hook: Hook, hook: Hook) -> None:
-    """Have the hook reduce each bucket; in the first step `first`, as torch makes its buckets anew behind that."""
+    """Have `hook` reduce each bucket, but `first_step_hook` in the first step, after which torch rebuilds them."""
     names = {parameter: name for name, parameter in ddp.module.named_parameters()}
     pending: list[tuple[Any, Bucket, torch.futures.Future[Tensor]]] = []
     active_hook = first_step_hook
 
     def on_bucket(torch_bucket: Any) -> Any:
-        """It comes in the midst of backward, in the order of the buckets; what it gives is awaited at the end."""
+        """Pass one of torch's buckets to the active hook. All futures complete with the last bucket of the pass."""
         nonlocal active_hook
         if torch_bucket.index() == 0:
-            pending.clear()  # also what a pass has left that raised
+            pending.clear()  # a backward pass that raised may have left some
         flat, parameters, gradients = torch_bucket.buffer(), torch_bucket.parameters(), torch_bucket.gradients()
         if flat.is_sparse:
             dist.all_reduce(flat, dist.ReduceOp.AVG, ddp.process_group)
@@ -61,12 +61,12 @@ def register_hooks(ddp: Any, first_step_hook: Hook, hook: Hook) -> None:
                 pending_future.set_result(pending_torch_bucket.buffer())
         return future
 
-    # torch reads the annotations of what it calls, and takes none that are strings.
+    # torch inspects the hook's annotations and rejects strings, so give it a lambda.
     ddp.register_comm_hook(None, lambda state, bucket: on_bucket(bucket))
 
 
 def _set_unused_gradients(bucket: Bucket) -> None:
-    """torch leaves the gradient alone of what no rank has used, but what was kept of earlier steps comes only once."""
+    """Set `.grad` of unused parameters whose sum is not zero. torch skips them, which would lose a sent residual."""
     for _, parameter, gradient in bucket.slots:
         if (parameter.grad is None or not parameter.grad.any()) and gradient.any():
             parameter.grad = gradient.as_strided(parameter.shape, parameter.stride())

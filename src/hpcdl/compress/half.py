@@ -55,6 +55,7 @@ class Half(Method):
 
     @staticmethod
     def _float16_scales(pieces: Sequence[Piece], wire: Wire) -> Tensor:
+        """Return for each piece a power of two, the same on all ranks, that keeps its sum within float16's range."""
         return wire.float16_scales(torch.stack([piece.values.abs().amax().float() for piece in pieces]))
 
 

@@ -1,4 +1,4 @@
-"""Compressed gradients: a function that adds up the buckets of DistributedDataParallel, hpcdl's or torch's."""
+"""The hook that sums the gradient buckets of DistributedDataParallel, hpcdl's or torch's, with compression."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ class Compression:
         self._average = reducer.average if reducer else True
         self._node_comm: MPI.Intracomm | None = None
         self._nodes: list[list[int]] = []
-        """What is kept belongs to them, if it is not by parameters."""
+        """With "by_node", the ranks of each node. The method's state is valid only for this layout."""
         comm = self._comm
         if exchange == "by_node":
             nodes = channel(comm).nodes
@@ -124,10 +124,10 @@ class Compression:
         """Set this on all ranks to compare the next reduction with the exact sum, which costs a dense all-reduce."""
         self.look_bins: int | None = None
         """If set, `look` compares sketches of this length instead, which estimates the error and sends little."""
-        self._stats, self._error_sums = Told(), [0.0, 0.0, 0.0]
+        self._stats, self._error_sums = Told(), [0.0, 0.0, 0.0]  # for `look`: error**2, norm**2, seconds
         self._pending: list[Bucket] = []
         self._needs_recut = False
-        """Was a state loaded whose buckets may have been cut at other places?"""
+        """Whether a loaded state may have split the buckets differently."""
         if reducer:
             reducer.keep_state_by_bucket()
             reducer.hook = self.reduce
@@ -140,7 +140,7 @@ class Compression:
             hpcdl.allreduce(torch.zeros(1, device=HOST.name), self._exchange_comm, algorithm=algorithm)
         self.wire = Wire(self._exchange_comm, algorithm, self._wire_dtype)
         self._world_wire = Wire(self._comm, algorithm if self._node_comm is None else "auto")
-        """For what is not the method's: among all ranks, and in full precision."""
+        """For everything but the method's messages: among all ranks, and in full precision."""
 
     # ---- one bucket ----------------------------------------------------------------------------------------------
 
@@ -158,7 +158,7 @@ class Compression:
         factor = self._clip_factor(buckets, divisor) / divisor
         for pending in buckets:
             if not is_finite and pending.flat.is_floating_point():
-                for slot in pending.slots:  # not the gaps between them, which stay zeros
+                for slot in pending.slots:  # the gaps between slots must stay zero
                     slot.view.fill_(math.nan)
             elif not _is_compressible(pending.flat):
                 self._reduce_uncompressed(pending)
@@ -167,19 +167,21 @@ class Compression:
         if bucket.is_last:
             self._stats.steps += 1
             self._needs_recut = self._needs_recut and not is_finite
-            if self.look and is_finite:  # else the next one is looked at
+            if self.look and is_finite:  # otherwise the next step is compared
                 squared_error, squared_norm, seconds = self._error_sums
                 self._stats.plain_seconds = math.nan if self.look_bins else seconds
                 self._stats.error = math.sqrt(squared_error / squared_norm) if squared_norm else 0.0
                 self.look = False
 
     def _reduce_uncompressed(self, bucket: Bucket) -> None:
-        """Without the method."""
         op = "mean" if self._average else "sum"
         hpcdl.allreduce(bucket.flat, self._comm, op=op, algorithm=self._world_wire.algorithm)
 
     def _reduce_compressed(self, bucket: Bucket, factor: float, scale: float) -> None:
-        """Have the method add up what is `factor` times the gradients, and give it the scale that they had."""
+        """Sum a bucket with the method, multiplying by `factor` before and by the loss scale after. Update the stats.
+
+        With "by_node", the node's ranks first sum without compression. If `look` is set, also measure the error.
+        """
         start = perf_counter()
         exchange_before = self.wire.seconds + self._world_wire.seconds
         flat = bucket.flat.mul_(factor)
@@ -192,7 +194,7 @@ class Compression:
             phase_start = perf_counter()
             exact = hpcdl.allreduce(sketch(flat), self._comm, algorithm=self._world_wire.algorithm)
             self._error_sums[2] += perf_counter() - phase_start
-            start += perf_counter() - phase_start  # which is not the compression's
+            start += perf_counter() - phase_start  # exclude the exact sum from the compression's time
         if self._node_comm is None:
             self._reduce_pieces(list(_whole_pieces(bucket)), len(flat))
         elif self.method.needs_whole:
@@ -217,7 +219,10 @@ class Compression:
         self._stats.exchange_seconds += self.wire.seconds + self._world_wire.seconds - exchange_before
 
     def _reduce_by_owners(self, bucket: Bucket, node_comm: MPI.Intracomm) -> None:
-        """Deal whole parameters to the ranks of a node, the largest first, each to the rank that has least."""
+        """Reduce by node for a method that needs whole parameters: one rank of each node compresses each of them.
+
+        Parameters are assigned largest first, each to the least loaded rank.
+        """
         start = perf_counter()
         loads, local_pieces = [0] * node_comm.size, []
         hpcdl.allreduce(bucket.flat, node_comm)
@@ -235,14 +240,14 @@ class Compression:
         self.wire.seconds += perf_counter() - start
 
     def _reduce_pieces(self, pieces: list[Piece], elements: int) -> None:
-        """Have the method reduce so many numbers, and count what is sent: not what travels inside a node."""
+        """Have the method sum the pieces, and count the bytes sent and those that a ring all-reduce would send."""
         bytes_before = _sent_bytes()
         self.method.reduce(pieces, self.wire)
         self._stats.sent_bytes += _sent_bytes() - bytes_before
         self._stats.dense_bytes += 2 * (self.wire.size - 1) / self.wire.size * elements * 4
 
     def _clip_factor(self, buckets: list[Bucket], divisor: float) -> float:
-        """How much shorter this rank's gradient is to be, if the method clips."""
+        """Return the factor that clips this rank's gradient, divided by `divisor`, to its share of `clip_norm`."""
         if self.method.clip_norm is None:
             return 1.0
         flats = [bucket.flat for bucket in buckets if _is_compressible(bucket.flat)]
@@ -251,13 +256,13 @@ class Compression:
         return max_norm / norm if norm > max_norm else 1.0
 
     def _all_finite(self, buckets: list[Bucket]) -> bool:
-        """Are all gradients so, on all ranks?"""
-        # The sum is the cheapest look; it may overflow where nothing is wrong, and is then looked into.
+        """Return whether these buckets are finite on all ranks (a collective call)."""
+        # The sum is the cheapest test, but finite elements can overflow it; only then is each one tested.
         flats = [bucket.flat for bucket in buckets if bucket.flat.is_floating_point()]
         has_non_finite = any(not math.isfinite(flat.sum().item()) and not bool(flat.isfinite().all()) for flat in flats)
         return not bool(self._world_wire.max(torch.tensor([float(has_non_finite)], device=HOST.name)))
 
-    # ---- what came of it -----------------------------------------------------------------------------------------
+    # ---- statistics and state ------------------------------------------------------------------------------------
 
     def told(self) -> Told:
         """Return this rank's statistics since the last call."""
@@ -296,17 +301,18 @@ def _sent_bytes() -> int:
 
 
 def _is_compressible(flat: Tensor) -> bool:
-    """What has 16 bits or less already is sent as it is."""
+    """Return whether a bucket is float32 or float64. Others are sent uncompressed."""
     return flat.is_floating_point() and flat.element_size() >= 4
 
 
 def _whole_pieces(bucket: Bucket) -> Iterator[Piece]:
+    """Yield one piece for each parameter of the bucket."""
     for name, parameter, gradient in bucket.slots:
         yield Piece(name, gradient, parameter.ndim > 1)
 
 
 def _shard_pieces(bucket: Bucket, shard: slice) -> Iterator[Piece]:
-    """What of each parameter lies in this rank's share of the bucket."""
+    """Yield the part of each parameter's gradient that lies in this rank's shard of the bucket."""
     for name, parameter, gradient in bucket.slots:
         start = gradient.storage_offset() - bucket.flat.storage_offset()
         low, high = max(start, shard.start), min(start + gradient.numel(), shard.stop)

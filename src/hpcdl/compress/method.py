@@ -57,7 +57,7 @@ class Memory:
         """Return the piece's residual, in its shape."""
         if piece.key not in self.kept:
             self.kept[piece.key] = torch.zeros_like(piece.values, memory_format=torch.contiguous_format)
-        elif self.kept[piece.key].device != piece.values.device:  # as it came from a checkpoint
+        elif self.kept[piece.key].device != piece.values.device:  # a loaded state is on the host
             self.kept[piece.key] = self.kept[piece.key].to(piece.values.device)
         return self.kept[piece.key]
 

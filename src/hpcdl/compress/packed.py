@@ -1,4 +1,4 @@
-"""The exchange of packed gradients: each rank adds up one part of them for all, and hands it out packed again."""
+"""The sum of quantised gradients: each rank sums one part of the vector, and distributes it quantised again."""
 
 from __future__ import annotations
 
@@ -14,32 +14,33 @@ from hpcdl.compress.wire import Wire
 
 
 class Codec(Protocol):
-    """What makes blocks of numbers small; rows are worked on side by side, a row a payload."""
+    """Quantises rows of elements in blocks. Each row becomes one payload."""
 
     block: int
-    """How many numbers share what is told of them together (a norm, two means)."""
+    """The number of elements that share their scales, such as a norm or two means."""
 
     def encode(self, x: Tensor, valid_counts: Tensor) -> Tensor:
-        """float32 rows of whole blocks as uint8 rows, equally long for equally long rows.
+        """Encode float32 rows of whole blocks as uint8 rows, whose length depends only on the input's.
 
-        Of each block the first `real` numbers count, a float32 value a row and block; behind them there are zeros.
+        `valid_counts` holds, for each row and block, how many elements are data (as float32). The rest are zero
+        padding.
         """
 
     def decode(self, payload: Tensor, n: int) -> Tensor:
-        """What n numbers a row have become; what stands behind the real ones means nothing."""
+        """Return `n` float32 elements per row. The values in the padding are meaningless."""
 
 
 class Layout:
-    """Where pieces lie in one flat vector of whole blocks, cut into a part for each rank.
+    """The positions of pieces in one flat vector of whole blocks, which is split into one part per rank.
 
-    Each piece begins a block: what becomes of it does not depend on the pieces that travel with it.
+    Each piece starts a new block, so its quantisation does not depend on the other pieces.
     """
 
     def __init__(self, pieces: Sequence[Piece], block: int, wire: Wire) -> None:
         device = pieces[0].values.device
         block_counts = [-(-piece.values.numel() // block) for piece in pieces]
         blocks_per_part = -(-sum(block_counts) // wire.size)
-        self.part = blocks_per_part * block
+        self.part = blocks_per_part * block  # the elements of each rank's part
         valid_counts = torch.zeros(wire.size * blocks_per_part, device=HOST.name)
         self.starts, first_block = list[int](), 0
         for piece, block_count in zip(pieces, block_counts, strict=True):
@@ -48,34 +49,33 @@ class Layout:
             if block_count:
                 valid_counts[first_block + block_count - 1] -= block_count * block - piece.values.numel()
             first_block += block_count
-        self.real = valid_counts.view(wire.size, blocks_per_part).to(device)
+        self.real = valid_counts.view(wire.size, blocks_per_part).to(device)  # the codec's `valid_counts`
         self.mine = slice(wire.rank * self.part, (wire.rank + 1) * self.part)
         offsets = torch.arange(block, device=device)
         self.gaps = (offsets >= self.real[wire.rank, :, None]).view(-1)
-        """Which numbers of this rank's part belong to no piece?"""
+        """A mask of the padding in this rank's part."""
 
     def local_range(self, index: int, piece: Piece) -> slice:
-        """What of a piece lies in this rank's part, in the piece's own numbers."""
+        """Return the range of a piece's elements that lies in this rank's part."""
         start, n = self.starts[index], piece.values.numel()
         return slice(min(max(self.mine.start - start, 0), n), min(max(self.mine.stop - start, 0), n))
 
 
 class PackedSum:
-    """Adds up pieces over the ranks: encode, all-to-all, decode and add in the order of ranks, encode, all-gather.
+    """Sums pieces over the ranks: encode, all-to-all, decode and add in rank order, encode, all-gather.
 
-    With `feedback`, what a rank's own numbers lose by the first encoding and what the sum loses by the second is
-    remembered, and given again to the same encoding in the next call.
+    With `feedback`, the errors of both encodings are kept as residuals, and added to their inputs in the next call.
     """
 
     def __init__(self, codec: Codec, *, feedback: bool) -> None:
         self.codec, self.feedback = codec, feedback
         self.own, self.summed = Memory(), Memory()
-        """What was lost of this rank's pieces, and of the sum of its part: zeros elsewhere."""
+        """The residuals of this rank's gradients, and of the sum of its part (zero outside that part)."""
         self._layouts: dict[Hashable, Layout] = {}
         self._settled: dict[str, tuple[Tensor, slice]] = {}
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
-        """Replace each piece by what came of the sum, the same bits on all ranks (a collective call)."""
+        """Replace each piece by the quantised sum, with the same bits on all ranks (a collective call)."""
         if not any(piece.values.numel() for piece in pieces):
             return
         layout, codec = self._layout(pieces, wire), self.codec
@@ -110,13 +110,14 @@ class PackedSum:
             piece.values.copy_(result[start : start + piece.values.numel()].view(piece.values.shape))
 
     def _layout(self, pieces: Sequence[Piece], wire: Wire) -> Layout:
+        """Return the cached `Layout` of these pieces on these ranks."""
         key = tuple((piece.key, piece.values.numel(), piece.values.device) for piece in pieces), wire.rank, wire.size
         if key not in self._layouts:
             self._layouts[key] = Layout(pieces, self.codec.block, wire)
         return self._layouts[key]
 
     def _flatten(self, pieces: Sequence[Piece], layout: Layout, wire: Wire) -> Tensor:
-        """The pieces in one vector, with what was not sent of them."""
+        """Return the pieces as one padded vector, plus their residuals if there is error feedback."""
         flat = torch.zeros(wire.size * layout.part, device=pieces[0].values.device)
         for index, (piece, start) in enumerate(zip(pieces, layout.starts, strict=True)):
             target = flat[start : start + piece.values.numel()]
@@ -127,7 +128,10 @@ class PackedSum:
         return flat
 
     def _move_orphaned_residual(self, piece: Piece, local_range: slice) -> None:
-        """What was lost of sums that another rank makes by now, in other buckets or among others, is given as ours."""
+        """Move the sum's residual outside `local_range` into the gradient's residual, so that it is still sent.
+
+        This rank's range changes when buckets are rebuilt, or a state is loaded on other ranks.
+        """
         summed = self.summed.of(piece)
         last_summed, last_range = self._settled.get(piece.key, (None, local_range))
         if last_summed is summed and last_range == local_range:
@@ -140,7 +144,7 @@ class PackedSum:
 
     @staticmethod
     def _local_slices(index: int, piece: Piece, layout: Layout) -> tuple[slice, slice]:
-        """This rank's numbers of a piece: where they are in the piece, and where in the rank's part."""
+        """Return where a piece overlaps this rank's part: as a slice of the piece, and as a slice of the part."""
         in_piece = layout.local_range(index, piece)
         if in_piece.start >= in_piece.stop:
             return in_piece, slice(0, 0)
@@ -149,5 +153,5 @@ class PackedSum:
 
 
 def _store_residual(residual: Tensor, error: Tensor) -> None:
-    # Where numbers were too large for their sum the result says so; kept, it would spoil all later ones.
+    # The result reports an overflow. In the residual it would persist, so it is dropped there.
     residual.copy_(error).nan_to_num_(0, 0, 0)

@@ -1,4 +1,4 @@
-"""PowerSGD: a matrix of gradients travels as two thin ones."""
+"""PowerSGD: each gradient matrix is sent as two low-rank factors."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class PowerSGD(Method):
         pieces = [piece for piece in pieces if self._saves_bytes(piece)]
         if not pieces:
             return
-        # What is left of these in the end is the error.
+        # These are the residuals: the approximation is subtracted from them below.
         matrices = [self.error.of(piece).add_(piece.values).flatten(1) for piece in pieces]
         float32_matrices = [matrix.float() for matrix in matrices]
         initial_rights = [
@@ -55,7 +55,7 @@ class PowerSGD(Method):
         key = pieces[0].key
         local_lefts = [matrix @ right for matrix, right in zip(float32_matrices, initial_rights, strict=True)]
         lefts = self._sum_factors("left", key, local_lefts, wire)
-        # Of the same bits, on each rank alike.
+        # All ranks have the same sums, so they compute the same orthonormal bases.
         lefts = [torch.linalg.qr(left).Q for left in lefts]
         local_rights = [matrix.T @ left for matrix, left in zip(float32_matrices, lefts, strict=True)]
         rights = self._sum_factors("right", key, local_rights, wire)
@@ -65,6 +65,7 @@ class PowerSGD(Method):
             self.right.kept[piece.key] = right.clone()
 
     def _saves_bytes(self, piece: Piece) -> bool:
+        """Return whether a piece is a matrix whose factors are smaller than it is."""
         if not piece.is_matrix or not piece.values.numel():
             return False
         n = len(piece.values)
@@ -72,7 +73,7 @@ class PowerSGD(Method):
         return self.rank * (n + m) < n * m
 
     def _initial_right(self, key: str, matrix: Tensor) -> Tensor:
-        """The columns to begin with, their largest number 1, as products would leave float32's range otherwise."""
+        """Return the power iteration's start: the last right factor, scaled against overflow, or random columns."""
         m = matrix.shape[1]
         if (key, m) not in self._drawn:
             generator = torch.Generator().manual_seed(crc32(f"{self.seed} {key}".encode()))
@@ -82,12 +83,12 @@ class PowerSGD(Method):
         if previous is None or previous.shape != random_columns.shape:
             return random_columns
         previous = previous.to(matrix.device)  # a loaded state is on the host
-        # Behind a gradient of zeros, say, a column is zero, and would stay so for ever.
+        # A zero column, as after a zero gradient, would stay zero for ever, so it is replaced.
         largest = previous.abs().amax(0)
         return torch.where(largest > 0, previous / largest, random_columns)
 
     def _sum_factors(self, side: str, key: str, factors: Sequence[Tensor], wire: Wire) -> list[Tensor]:
-        """All of them added up as one vector, which is the same one in each step: its plan is bound once."""
+        """Sum the factors over the ranks as one vector. Its buffer is reused, so that its plan is bound only once."""
         lengths = [factor.numel() for factor in factors]
         buffer_key = (side, key, sum(lengths))
         if buffer_key not in self._vectors:

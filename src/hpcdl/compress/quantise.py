@@ -1,4 +1,4 @@
-"""Methods that send every number of a gradient, in a few bits."""
+"""Methods that quantise every element of a gradient to a few bits."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from hpcdl.compress.packed import PackedSum
 from hpcdl.compress.wire import Wire
 
 MAX_RANKS = 127
-"""Of so many ranks an int8 holds the sum of -1, 0 and 1."""
+"""The most ranks whose sum of -1, 0 and 1 fits into an int8."""
 VOTE_RATE = 0.001
-"""Of the default learning rate, as a sign is 1 or -1 everywhere. In 5 epochs of MNIST-5k it gave 88 %, 0.006 75 %."""
+"""signSGD's factor for the default learning rate. In 5 epochs of MNIST-5k it gave 88 %, and 0.006 gave 75 %."""
 
 
 class _Packed(Method):
-    """A method that packs matrices for a `PackedSum`, and has the others added up as they are."""
+    """The base class of methods that sum matrices by a `PackedSum`, and vectors uncompressed."""
 
     sum: PackedSum
 
@@ -154,8 +154,8 @@ class TernGrad(Method):
         """Return the vector, clipped at `clip` standard deviations."""
         if self.clip is None:
             return x
-        # Relative to the largest, as squares may leave float32's range. About zero, and not about the mean: a single
-        # number, or equal ones, would be cut to nothing.
+        # Divide by the largest magnitude, as squares may overflow. Measure the deviation about zero: about the mean,
+        # a single element, or equal ones, would be clipped to zero.
         largest = x.abs().amax()
         limit = self.clip * largest * (x / torch.where(largest > 0, largest, 1)).square().mean().sqrt()
         return x.clamp(-limit, limit)
@@ -211,7 +211,7 @@ class SignSGD(_Packed):
 
 
 def _checked_block_size(name: str, block: int) -> int:
-    """A length of blocks. ValueError: it is none."""
+    """Return `block` if it is a valid block size, else raise ValueError about the option `name`."""
     if type(block) is not int or block < 1:
         raise ValueError(f"{name} must be a positive integer, got {block!r}")
     if block > LARGEST_BLOCK:

@@ -9,29 +9,30 @@ from functools import partial
 import torch
 from torch import Tensor
 
-# Below this, sorting is as fast as looking at a sample.
+# For shorter vectors, an exact top-k is as fast as sampling.
 MIN_SAMPLED_LENGTH = 1 << 14
-# So many of a sample lie above the threshold: it is known to an eighth then, and lands within the bounds below.
+# With this many samples above it, the threshold's count is accurate to an eighth, which is usually enough.
 SAMPLES_ABOVE_THRESHOLD = 64
 MAX_ROUNDS = 10
-# What is longer than 32 MiB, malloc gets from the system anew each time, and page by page: 40 ms for 10 million
-# elements, as long as all the rest.
+# malloc maps blocks above 32 MiB anew each time. For 10 million elements the page faults take 40 ms,
+# as long as all the rest, so long vectors are searched in chunks.
 CHUNK_LENGTH = 1 << 22
-# To find the largest of a row takes a third of the time of comparing each of its elements with the threshold.
+# Finding a row's maximum takes a third of the time of comparing each element with the threshold.
 ROW_LENGTH = 64
 
 
 def selected_count(density: float, n: int) -> int:
-    """How many of n elements are sent: rounded up, so that it is never none of some."""
-    # 0.07 * 100 is above 7 in floating point, and yet 7 are meant.
+    """Return how many of `n` elements are sent at this density, rounded up."""
+    # In floating point 0.07 * 100 is above 7, but must give 7.
     return min(n, math.ceil(density * n * (1 - 1e-12)))
 
 
 def select_largest(x: Tensor, k: int) -> Tensor:
-    """The indices of about k elements of a vector with the largest magnitudes, and never more than k.
+    """Return the indices of about k, and at most k, elements of a vector with the largest magnitudes.
 
-    A sample tells the threshold; sorting all would take longer than sending them. It is lowered where fewer than 0.8 k
-    lie above it, and what is above k is cut off exactly. (Lin et al., Deep Gradient Compression, 2018, section 3.)
+    An exact top-k would take longer than sending everything, so a threshold is estimated from a sample. It is lowered
+    while fewer than 0.8 k elements reach it, and any excess over k is removed exactly (Lin et al. 2018, Deep Gradient
+    Compression, section 3).
     """
     n = len(x)
     if k >= n:
@@ -39,7 +40,7 @@ def select_largest(x: Tensor, k: int) -> Tensor:
     if n < MIN_SAMPLED_LENGTH:
         return x.abs().topk(k, sorted=False).indices
     sample_size = min(max(n // 100, SAMPLES_ABOVE_THRESHOLD * n // k), n // 10)
-    # Odd, so that it does not meet the same columns of a matrix in each row.
+    # An odd stride avoids sampling the same columns in each row of a matrix.
     sample = x[:: n // sample_size | 1].abs()
     threshold = float(sample.topk(max(1, k * len(sample) // n), sorted=False).values.min())
     find = _row_search(x) if 2 * ROW_LENGTH * k <= n else partial(_indices_above, x)
@@ -48,12 +49,12 @@ def select_largest(x: Tensor, k: int) -> Tensor:
         if len(indices) >= 0.8 * k or not threshold:
             break
         threshold *= 0.8
-    # A threshold alone would take all of what is equal.
+    # Many elements may tie at the threshold.
     return indices if len(indices) <= k else indices[x[indices].abs().topk(k, sorted=False).indices]
 
 
 def _indices_above(x: Tensor, threshold: float) -> Tensor:
-    """Where x is not 0 and as large as the threshold."""
+    """Return the indices of the non-zero elements whose magnitude is at least `threshold`."""
     indices = []
     for start in range(0, max(1, len(x)), CHUNK_LENGTH):
         chunk = x[start : start + CHUNK_LENGTH]
@@ -62,7 +63,7 @@ def _indices_above(x: Tensor, threshold: float) -> Tensor:
 
 
 def _row_search(x: Tensor) -> Callable[[float], Tensor]:
-    """What `_above` gives for a threshold that few elements reach: only the rows with such a one are looked through."""
+    """Return a faster `_indices_above(x, threshold)` for high thresholds, which skips rows with a smaller maximum."""
     rows_end = len(x) // ROW_LENGTH * ROW_LENGTH
     rows, tail = x[:rows_end].view(-1, ROW_LENGTH), x[rows_end:]
     row_max = torch.maximum(rows.amax(1), rows.amin(1).neg_())
@@ -77,7 +78,7 @@ def _row_search(x: Tensor) -> Callable[[float], Tensor]:
 
 
 def random_indices(n: int, k: int, generator: torch.Generator) -> Tensor:
-    """k random indices below n in rising order: one of each k-th part, as a permutation of n would cost more than k."""
+    """Return k ascending random indices below n, one from each of k equal ranges. A permutation would cost O(n)."""
     bounds = torch.arange(k + 1, device=generator.device) * n // max(k, 1)
     uniform = torch.rand(k, dtype=torch.float64, generator=generator, device=generator.device)
     return bounds[:-1] + (uniform * bounds.diff()).long()

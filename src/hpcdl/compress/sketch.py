@@ -1,4 +1,4 @@
-"""Count sketches: short vectors that keep the norm of long ones, and that add up over ranks as those would."""
+"""Count sketches: short linear summaries of vectors that preserve their norm, and can be summed over ranks."""
 
 from __future__ import annotations
 

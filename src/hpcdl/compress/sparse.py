@@ -1,4 +1,4 @@
-"""Sparse gradients: few elements are sent, of each the value and where it belongs; the rest waits."""
+"""Sparsification: a few elements of each gradient are sent, and the rest stay in a residual."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MAX_ELEMENTS = 2**31 - 1
 
 
 def payload_bytes(counts: Sequence[int], value_type: torch.dtype) -> int:
-    """What one rank sends to each other in `exchange`."""
+    """Return the length of one rank's payload in `exchange`, for these numbers of elements per piece."""
     nbytes = sum(counts) * (INDEX_BYTES + value_type.itemsize) + len(counts) * SCALE_BYTES
     return -(-nbytes // INDEX_BYTES) * INDEX_BYTES  # so that the next rank's indices are aligned
 
@@ -33,9 +33,10 @@ def payload_bytes(counts: Sequence[int], value_type: torch.dtype) -> int:
 def exchange(
     pieces: Sequence[Piece], residuals: Sequence[Tensor], counts: Sequence[int], wire: Wire, value_type: torch.dtype
 ) -> list[Tensor]:
-    """Take the largest elements out of what is unsent of each piece, as many as it counts, and sum them over the ranks.
+    """Replace each piece by the sum of the ranks' largest residual elements, and return the indices this rank sent.
 
-    `unsent` are vectors; what the rounding to `value_type` loses stays in them. Gives the indices that were sent.
+    Up to `counts[i]` elements are taken out of the vector `residuals[i]`. The error of rounding them to `value_type`
+    stays in it. This is a collective call.
     """
     total, piece_count = sum(counts), len(counts)
     payload = torch.zeros(payload_bytes(counts, value_type), dtype=torch.uint8, device=residuals[0].device)
@@ -55,7 +56,7 @@ def exchange(
     lengths = torch.tensor(counts, device=payload.device)
     for piece in pieces:
         piece.values.zero_()
-    # In the order of the ranks everywhere: another order would round differently.
+    # Add in rank order, so that all ranks get the same bits.
     for row in gathered:
         indices, scales, entries = _split_payload(row, total, piece_count, value_type)
         decoded = entries.to(residuals[0].dtype) * scales.repeat_interleave(lengths, output_size=total)
@@ -67,22 +68,22 @@ def exchange(
 def _split_payload(
     payload: Tensor, total: int, piece_count: int, value_type: torch.dtype
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """A payload's indices, the pieces' scales, and the values."""
+    """Return views of a payload's `total` indices, its scale for each piece, and its `total` values."""
     indices_end = INDEX_BYTES * total
     indices, scales, values = payload.tensor_split([indices_end, indices_end + SCALE_BYTES * piece_count])
     return indices.view(torch.int32), scales.view(torch.float32), values.view(value_type)[:total]
 
 
 def _power_of_two_scale(values: Tensor) -> Tensor:
-    """The power of two to divide by, which costs no accuracy, so that float16 holds the largest and 2**-28 of it."""
+    """Return a divisor with which float16 holds the largest value and 2**-28 of it. A power of two is exact."""
     largest = values.abs().amax().float().clamp_(min=2.0**-100)
     exponent = largest.view(torch.int32) & 0x7F800000
     return exponent.view(torch.float32) * 2.0**-14
 
 
 def _add_at(target: Tensor, index: Tensor, values: Tensor) -> None:
-    """Add to a tensor by the places its elements have in a row; padding adds 0 to the first."""
-    values = values.to(target.dtype)  # a module may have been converted since something was kept
+    """Add `values` to `target` at flat indices. A payload's padding adds 0 at index 0."""
+    values = values.to(target.dtype)  # the module's dtype may have changed since the residual was made
     if target.is_contiguous():
         target.view(-1).index_add_(0, index, values)
     else:
@@ -107,7 +108,7 @@ class Sparsifier(Method):
         return iter(self.unsent.kept.values())
 
     def _flush_residual(self, piece: Piece) -> None:
-        """Have what waits go along with a piece that is sent as it is."""
+        """Move a piece's whole residual into its values, before it is sent uncompressed."""
         residual = self.unsent.kept.pop(piece.key, None)
         if residual is not None:
             piece.values.add_(residual.to(piece.values.device))
@@ -155,7 +156,7 @@ class Chooser(Sparsifier):
     def _saves_bytes(
         self, pieces: Sequence[Piece], counts: Sequence[int], wire: Wire, value_dtype: torch.dtype
     ) -> bool:
-        """Would fewer bytes travel than by a ring all-reduce of float32, or of the wire's type?"""
+        """Return whether the sparse exchange sends fewer bytes than a ring all-reduce. If not, log that once."""
         lengths = [piece.values.numel() for piece in pieces]
         if self.density == 1 or not lengths:
             return False
@@ -221,7 +222,7 @@ class RandomK(Sparsifier):
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
         """Replace each piece by the sum of the selected elements over the ranks (a collective call)."""
         self._require_same_seed(wire)
-        # The generator takes 32 bits of a seed and no more.
+        # The generator uses only 32 bits of a seed.
         generator = torch.Generator().manual_seed(crc32(f"{self.seed} {self.calls}".encode()))
         self.calls += 1
         outgoing, selections = [], []
@@ -241,7 +242,7 @@ class RandomK(Sparsifier):
             _add_at(piece.values, indices, values)
 
     def _require_same_seed(self, wire: Wire) -> None:
-        """Ask once: what differs would be added up in the wrong places without a word."""
+        """Raise ValueError if the ranks would draw different indices. Only the first call communicates."""
         if self._agreed:
             return
         bounds = torch.tensor([self.seed, -self.seed, self.calls, -self.calls], dtype=torch.float64, device=HOST.name)

@@ -89,6 +89,7 @@ class UpdateCompression:
         """
 
     def _check_arguments(self) -> None:
+        """Raise ValueError if the method, the wire's dtype or the decay is invalid, or if they conflict."""
         method, dtype = self.method, self.wire_dtype
         if method is not None and not isinstance(method, Method):
             raise ValueError(f"compress must be a compression method or its name, got {method!r}")
@@ -212,7 +213,10 @@ class UpdateCompression:
             self.restore(saved_state)
 
     def _sliced_mean(self, updates: Tensors, wire: Wire, header: Header) -> Tensor:
-        """Each rank sums one slice of every tensor and encodes it again; that error joins its residual too."""
+        """Average by all-to-all and all-gather, and return the gathered messages.
+
+        Each rank sums one slice of every tensor and encodes that sum; this error also goes into its residual.
+        """
         size, rank = wire.size, wire.rank
         pending, velocities = self._add_residuals(updates)
         padded = {name: _split_evenly(tensor, size) for name, tensor in pending.items()}
@@ -240,16 +244,19 @@ class UpdateCompression:
         return rows
 
     def _header(self, updates: Tensors | None = None, *, uses_method: bool = True) -> Header:
+        """Return the header of the next message. Without `updates`, it serves only to compute lengths."""
         finite = updates is None or all(map(is_finite, updates.values()))
         seed = 0 if updates is None else crc32(f"{getattr(self.method, 'seed', 0)} {self._messages}".encode())
         return Header(finite, uses_method, seed, getattr(self.method, "density", 1.0))
 
     def _encoding(self, header: Header) -> Encoding:
+        """Return the encoding of matrices in a message with this header."""
         if self.method is None or self.only_rounds or not header.uses_method:
             return Values(self._dtype or torch.float32)
         return encoding_of(self.method, header.density, self._dtype)
 
     def _encoding_for(self, x: Tensor, header: Header) -> Encoding:
+        """Return a tensor's encoding: the method's for a real matrix that it shrinks, and otherwise plain values."""
         dtype = _work_dtype(x)
         dense = Values(dtype if dtype.is_complex else self._dtype or dtype)
         if x.ndim < 2 or dtype.is_complex or isinstance(encoding := self._encoding(header), Values):
@@ -259,7 +266,7 @@ class UpdateCompression:
         return encoding if encoding.nbytes(x.shape) < dense.nbytes(x.shape) else dense
 
     def _message_layout(self, tensors: Tensors, header: Header) -> Iterator[tuple[str, Tensor, Encoding, slice]]:
-        """Yield each tensor that has elements, with its encoding and its bytes in a message."""
+        """Yield each non-empty tensor's name, the tensor, its encoding, and its byte range in a message."""
         start = HEADER.size
         for name, tensor in tensors.items():
             if tensor.numel():
@@ -272,7 +279,7 @@ class UpdateCompression:
         return aligned(max((span.stop for *_, span in self._message_layout(like, header)), default=HEADER.size))
 
     def _encode_and_subtract(self, tensors: Tensors, header: Header, sender: object) -> Tensor:
-        """Return the message of these tensors, and subtract from them what it stands for."""
+        """Return the message of these tensors, and subtract its decoded values from them, which leaves the error."""
         start = perf_counter()
         parts = [torch.frombuffer(bytearray(HEADER.pack(*header)), dtype=torch.uint8)]
         for name, tensor, encoding, span in self._message_layout(tensors, header):
@@ -289,7 +296,7 @@ class UpdateCompression:
     # ---- error feedback ------------------------------------------------------------------------------------------
 
     def _add_residuals(self, updates: Tensors) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Return what there is to send, and DGC's new velocities, all in new tensors."""
+        """Return the updates with DGC's momentum and the residuals applied, and the new velocities. Change no state."""
         pending, velocities, method = {}, {}, self.method
         for name, update in updates.items():
             pending[name] = x = update.to(_work_dtype(update), memory_format=torch.contiguous_format, copy=True)
@@ -304,10 +311,12 @@ class UpdateCompression:
         return pending, velocities
 
     def _masks_momentum(self, x: Tensor, header: Header) -> bool:
+        """Return whether DGC clears the momentum of this tensor's sent elements."""
         masking = isinstance(self.method, DGC) and self.method.masking
         return masking and bool(x.numel()) and not isinstance(self._encoding_for(x, header), Values)
 
     def _commit_state(self, residuals: Tensors, velocities: Tensors) -> None:
+        """Store the residuals and velocities that result from a message, and count it."""
         if self.keeps_residuals:
             self.residuals = {**self.residuals, **residuals}
         self._velocities = {**self._velocities, **velocities}
@@ -373,6 +382,7 @@ def _header_of(message: Tensor) -> Header:
 
 
 def _seeds(header: Header, name: str, sender: object) -> Draw:
+    """Derive a tensor's seeds from the message's: one that the receiver can derive too, and one for this sender."""
     return Draw(crc32(name.encode(), header.seed), crc32(f"{name} {sender}".encode(), header.seed))
 
 
@@ -389,13 +399,13 @@ def _work_zeros(like: Tensor) -> Tensor:
 
 
 def _stored_or_zeros(tensors: Tensors, name: str, like: Tensor) -> Tensor:
-    """Return what is kept of a tensor, which may have moved or been converted; zeros if it is new or was replaced."""
+    """Return `tensors[name]` with the dtype and device of `like`; zeros if it is missing or has another shape."""
     stored = tensors.get(name)
     return stored.to(like) if stored is not None and stored.shape == like.shape else torch.zeros_like(like)
 
 
 def _split_evenly(x: Tensor, count: int) -> Tensor:
-    """Cut a tensor into equal slices, padded with zeros. Those of a matrix are matrices of one row."""
+    """Split a tensor into `count` equal slices, padded with zeros. Those of a matrix are matrices of one row."""
     length = -(-x.numel() // count)
     padded = torch.nn.functional.pad(x.view(-1), (0, count * length - x.numel()))
     return padded.view(count, 1, length) if x.ndim > 1 else padded.view(count, length)

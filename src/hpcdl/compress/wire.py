@@ -1,4 +1,4 @@
-"""What compressed gradients travel by: sums, gathered payloads and exchanged pieces, on one communicator."""
+"""The collectives of compression methods on one communicator: sums, all-gathers and all-to-alls of payloads."""
 
 from __future__ import annotations
 
@@ -94,6 +94,7 @@ class Wire(NarrowSums):
         shape: tuple[int, ...],
         make_plan: Callable[[Tensor, MPI.Intracomm, Any], Plan],
     ) -> tuple[Tensor, Plan]:
+        """Return the buffer and persistent plan for this key, shape, dtype and device, created at first use."""
         cache_key = (key, shape, like.dtype, like.device)
         if cache_key not in self._bound:
             buffer = torch.zeros(shape, dtype=like.dtype, device=like.device)
@@ -101,6 +102,7 @@ class Wire(NarrowSums):
         return self._bound[cache_key]
 
     def _timed(self, call: Callable[[], object]) -> None:
+        """Run `call`, and add its duration to `seconds`."""
         start = perf_counter()
         call()
         self.seconds += perf_counter() - start
