@@ -65,7 +65,7 @@ _LAZY_NAMES = {
     "sgd.server.remedies": ("DelayCompensation", "staleness_aware"),
     "sgd.server.roles": ("backup_workers", "parameter_server"),
 }
-"""What each module is asked for."""
+"""The names that need torch, by the module from which they are imported on first use."""
 
 
 def __getattr__(name: str) -> object:

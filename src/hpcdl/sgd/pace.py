@@ -1,4 +1,4 @@
-"""Time that ranks sleep away: while they wait, and on purpose, so that what slow ranks cost can be seen."""
+"""Sleeping: between polls while a rank waits, and on purpose, to simulate stragglers."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
     from torch import nn
 
 MIN_SLEEP_S, MAX_SLEEP_S = 5e-5, 1e-3
-"""Of the sleeps between two looks at what has arrived: the longer nothing comes, the longer."""
+"""The bounds of the sleep between two polls."""
 
 
 def poll_until(done: Callable[[], bool], meanwhile: Callable[[], bool] = lambda: False) -> None:
-    """Look again and again, with longer and longer sleeps while nothing happens in what is done meanwhile."""
+    """Call `meanwhile` until `done()`. While it returns False, meaning idle, sleep with exponential back-off."""
     pause_s = MIN_SLEEP_S
     while not done():
         if meanwhile():

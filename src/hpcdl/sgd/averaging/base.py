@@ -1,4 +1,4 @@
-"""Ranks that train each on its own, and average their parameters now and then."""
+"""Local SGD, and the base classes of modes in which ranks train independently and average periodically."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ if TYPE_CHECKING:
 
 
 def tensors_of(model: nn.Module) -> dict[str, Tensor]:
-    """The parameters and buffers, by name; of a DTensor this rank's shard."""
+    """Return the parameters and buffers by name; for a DTensor, this rank's shard."""
     return {name: local(tensor) for name, tensor in whole_tensors_of(model).items()}
 
 
 def is_averaged(tensor: Tensor) -> bool:
-    """Is it a parameter that wants a gradient, or a buffer of floating point, such as running statistics?"""
+    """Return whether a tensor is a trainable parameter or a floating-point buffer, such as running statistics."""
     return tensor.requires_grad if isinstance(tensor, nn.Parameter) else tensor.is_floating_point()
 
 
 def parameters_in(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return those that are no buffers."""
+    """Return the tensors that are parameters, without the buffers."""
     return {name: tensor for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)}
 
 
@@ -73,12 +73,12 @@ class Averaging:
             if type(every) is not int or every < 1:
                 raise ValueError(f"every must be a positive number of steps, got {every!r}")
             self._check_arguments()
-        algorithm_name = "a function" if callable(algorithm) else algorithm  # which may not be picklable
+        algorithm_name = "a function" if callable(algorithm) else algorithm  # a function may not pickle
         require_equal(self._channel.wire, type(self).__name__, settings | {"every": every, "algorithm": algorithm_name})
         require_same_parts(self._channel.wire, whole_tensors_of(model).items())
         self._broadcast_initial_model()
         self._averaged_names: set[str] = set()
-        """Of all that was averaged once: whoever has changed it since must still average it."""
+        """The tensors that were ever averaged. One that is frozen later may have diverged, and so stays included."""
         self._check_ranks_agree("begin")
 
     def _broadcast_initial_model(self) -> None:
@@ -86,10 +86,10 @@ class Averaging:
         broadcast_parameters(self.model, self.comm)
 
     def _check_arguments(self) -> None:
-        """ValueError: something is wrong with further arguments."""
+        """A hook in which a subclass raises ValueError for its invalid arguments."""
 
     def _averaged_tensors(self) -> tuple[dict[str, Tensor], int]:
-        """What is averaged of the model as it is now, by name, and a digest of the names, types and shapes."""
+        """Return the current model's averaged tensors by name, and a digest of their names, dtypes and shapes."""
         all_tensors = tensors_of(self.model)
         self._averaged_names.update(name for name, tensor in all_tensors.items() if is_averaged(tensor))
         tensors = {name: tensor for name, tensor in all_tensors.items() if name in self._averaged_names}
@@ -103,7 +103,7 @@ class Averaging:
         return {name for name, parameter in parameters if id(local(parameter)) not in averaged_ids}
 
     def _check_ranks_agree(self, action: str) -> dict[str, Tensor]:
-        """Have all ranks come for the same, with as many steps behind them and the same model; what is averaged."""
+        """Run the check on the action, the step count and the model's layout, and return the averaged tensors."""
         from hpcdl.comm.agreement import agree
         from hpcdl.runtime.plan import finish
 
@@ -113,7 +113,7 @@ class Averaging:
         return tensors
 
     def _wait(self, awaited: Awaited) -> None:
-        """Wait for the other ranks."""
+        """Block until the check's request completes. A subclass may do other work meanwhile."""
         from hpcdl.runtime.plan import wait
 
         wait(awaited)
@@ -131,7 +131,7 @@ class Averaging:
         self.settle()
 
     def _apply_consensus(self, tensors: dict[str, Tensor]) -> None:
-        """Have the model be what stands for all ranks: their mean."""
+        """Overwrite the tensors with the consensus model, by default the ranks' mean (a collective call)."""
         grouped_allreduce(list(tensors.values()), self.comm, op="mean", algorithm=self.algorithm)
 
     def settle(self) -> None:
@@ -192,6 +192,7 @@ class CompressedAveraging(Averaging):
         super().__init__(model, comm, compression=self.compression and self.compression.settings(), **settings)
 
     def _compressed_mean(self, updates: dict[str, Tensor]) -> None:
+        """Replace the updates by the mean of all ranks' compressed updates (a collective call)."""
         assert self.compression is not None
         if self._wire is None or self._wire.algorithm != self.algorithm:
             self._wire = Wire(self._channel.other("updates"), self.algorithm)
@@ -252,7 +253,7 @@ class LocalSGD(CompressedAveraging):
         self._save_start(self._averaged_tensors()[0])
 
     def _save_start(self, tensors: dict[str, Tensor]) -> None:
-        """Keep the parameters, which are the same on all ranks, as the start of the next updates."""
+        """With compression, copy the parameters: they are equal on all ranks, and the next updates start from them."""
         self._known_parameters = parameters_in(tensors) if self.compression else {}
         self._start = {name: parameter.detach().clone() for name, parameter in self._known_parameters.items()}
 

@@ -1,4 +1,4 @@
-"""Elastic averaging: ranks that go their own ways, each on a spring to a common centre."""
+"""Elastic averaging SGD: ranks train independently, and are pulled towards a shared centre."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class ElasticAveraging(CompressedAveraging):
         self.centre: dict[str, Tensor] = {}
         """The centre's parameters by name, the same on all ranks."""
         self._known_parameters: dict[str, Tensor] = {}
-        """The parameters that it is the centre of."""
+        """The parameter objects that `centre` belongs to, to detect replaced ones."""
         options: dict[str, Any] = {"algorithm": algorithm, "compress": compress, "wire_dtype": wire_dtype}
         super().__init__(model, comm, every=every, moving_rate=moving_rate, **options)
         if self.compression:
@@ -63,6 +63,7 @@ class ElasticAveraging(CompressedAveraging):
         return self.moving_rate / self.size
 
     def _check_arguments(self) -> None:
+        """Raise ValueError unless `moving_rate` makes the ranks' mean converge to the centre."""
         contraction = self.alpha * (1 + self.size)
         max_rate = 2 * self.size / (1 + self.size)
         if not 0 < contraction < 2:
@@ -73,7 +74,7 @@ class ElasticAveraging(CompressedAveraging):
             )
 
     def _check_ranks_agree(self, action: str) -> dict[str, Tensor]:
-        """A parameter that is new, or in the place of another one, has the ranks' mean for its centre."""
+        """Run the check, then start the centre of each new or replaced parameter at the ranks' mean."""
         tensors = super()._check_ranks_agree(action)
         parameters = parameters_in(tensors)
         kept = {
@@ -108,6 +109,7 @@ class ElasticAveraging(CompressedAveraging):
 
     @torch.no_grad()
     def _apply_consensus(self, tensors: dict[str, Tensor]) -> None:
+        """Set the parameters to the centre, and the buffers to the ranks' mean (a collective call)."""
         buffers = {name: tensor for name, tensor in tensors.items() if name not in self.centre}
         super()._apply_consensus(buffers)
         for name, centre in self.centre.items():

@@ -1,4 +1,4 @@
-"""Gossip: every rank averages with one other, chosen by chance, and nobody waits for all."""
+"""Gossip SGD: each rank averages with one random partner, without a global synchronisation."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from hpcdl.comm.meeting import Awaited
 
 SUSPECT_AFTER_S = 1.0
-"""Then a partner that has not come is suspected to have ended."""
+"""How long a rank waits before it checks whether its partner has ended."""
 MAX_MESSAGE_BYTES = 1 << 30
-"""At most: MPI counts them in 31 bits."""
+"""MPI's counts have 31 bits."""
 
 
 class Gossip(CompressedAveraging):
@@ -64,12 +64,12 @@ class Gossip(CompressedAveraging):
         self._reset_references()
 
     def _reset_references(self) -> None:
-        """Take the parameters, which are the same on all ranks, for the reference of every pair."""
+        """Make the current parameters, which are equal on all ranks, the reference of every pair."""
         needed = self.compression and not self.compression.only_rounds
         parameters = parameters_in(self._averaged_tensors()[0]) if needed else {}
         self._start = {name: parameter.detach().to(HOST.name, copy=True) for name, parameter in parameters.items()}
         self._references: dict[int, dict[str, Tensor]] = {}
-        """Those of the partners that this rank has met since then. Their tensors are replaced, never changed."""
+        """The references of the partners met since the last reset. Their tensors are replaced, never modified."""
 
     def settle(self) -> None:
         """Give all ranks the exact mean of their models (a collective call)."""
@@ -97,6 +97,7 @@ class Gossip(CompressedAveraging):
         return (local_values + self._exchange(partner, [local_values])[0]).tolist()
 
     def _average_with(self, partner: int) -> None:
+        """Average with `partner`, after comparing step counts and model layouts. Raise MismatchError if they differ."""
         tensors, digest = self._averaged_tensors()
         references = self._references_with(partner, tensors)
         if self.compression:  # its length depends on DGC's epoch
@@ -125,6 +126,7 @@ class Gossip(CompressedAveraging):
         }
 
     def _average_compressed(self, partner: int, parameters: dict[str, Tensor], references: dict[str, Tensor]) -> None:
+        """Exchange compressed differences from the pair's reference, and update the parameters and the reference."""
         compression = self.compression
         assert compression is not None
         updates = {name: difference(parameters[name], reference) for name, reference in references.items()}
@@ -161,6 +163,7 @@ class Gossip(CompressedAveraging):
         self._start, self._references = dict(state.get("start", {})), dict(state.get("references", {}))
 
     def _average_uncompressed(self, partner: int, tensors: list[Tensor]) -> None:
+        """Replace the tensors by their mean with the partner's, exchanged as one vector per dtype."""
         by_dtype: dict[torch.dtype, list[Tensor]] = {}
         for tensor in tensors:
             by_dtype.setdefault(tensor.dtype, []).append(tensor)
@@ -175,7 +178,7 @@ class Gossip(CompressedAveraging):
                 tensor.copy_(piece.view(tensor.shape))
 
     def _wait(self, awaited: Awaited) -> None:
-        """Wait for the other ranks, and meanwhile tell whoever wants to gossip that this one is there."""
+        """Wait for the check. Meanwhile answer gossip with an invalid header, so that its sender joins the check."""
         from mpi4py import MPI
 
         status = MPI.Status()
@@ -189,7 +192,7 @@ class Gossip(CompressedAveraging):
         poll_until(awaited.Test, answer_gossip)
 
     def _exchange(self, partner: int, outgoing: list[Tensor]) -> list[Tensor]:
-        """Send mine, and give theirs of the same kinds; asleep until they are there."""
+        """Send tensors to `partner`, and return its matching tensors. Raise RankEndedError if it has ended."""
         requests, wire = [], self._channel.wire
         incoming = [torch.empty_like(tensor) for tensor in outgoing]
         for source, target in zip(outgoing, incoming, strict=True):
@@ -199,7 +202,8 @@ class Gossip(CompressedAveraging):
         suspect_after = time.monotonic() + SUSPECT_AFTER_S
 
         def check_partner() -> bool:
-            # What it has sent ahead of its end may still be on its way.
+            """Raise if the job has failed or the partner has ended. Return False, so that the polling backs off."""
+            # Allow time first: a message that the partner sent before it ended may still be in transit.
             self._channel.check_errors()
             if time.monotonic() > suspect_after and self._channel.has_ended(partner):
                 raise RankEndedError(
@@ -212,19 +216,19 @@ class Gossip(CompressedAveraging):
             for request in requests:
                 poll_until(request.Test, check_partner)
         except BaseException as error:
-            self._channel.interrupt(error, requests)  # MPI may still write to what they hold
+            self._channel.interrupt(error, requests)  # MPI may still write to their buffers
             raise
         return incoming
 
 
 def _byte_chunks(tensor: Tensor) -> list[np.ndarray[tuple[int, ...], np.dtype[np.uint8]]]:
-    """Its memory, in pieces of one message each."""
+    """Return views of a tensor's bytes, each short enough for one message."""
     data = tensor.view(torch.uint8).numpy()  # NumPy has no bfloat16
     return [data[start : start + MAX_MESSAGE_BYTES] for start in range(0, len(data), MAX_MESSAGE_BYTES)]
 
 
 def _pair_mean(one: Tensor, other: Tensor) -> Tensor:
-    """Both partners get the same bits, as adding commutes; 16 bits are added in 32, where no sum overflows."""
+    """Return the mean, with the same bits on both partners. 16-bit values are added in float32, against overflow."""
     if one.itemsize == 2:
         return (one.float() + other.float()).div_(2)
     return (one + other).div_(2)

@@ -1,4 +1,4 @@
-"""Where DiLoCo's exchanges run while the caller computes. Importing this starts MPI."""
+"""The thread on which DiLoCo's exchanges run while the caller computes. Importing this starts MPI."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ class Background(Jobs):
 
 
 def background_of(comm: MPI.Intracomm | None) -> Background:
-    """Return the one background of a communicator. The first call is collective."""
-    channel(comm)  # which refuses what is no intracommunicator
+    """Return a communicator's `Background`, which is cached on it. The first call is collective."""
+    channel(comm)  # raises unless it is an intracommunicator
     comm = MPI.COMM_WORLD if comm is None else comm
     background = comm.Get_attr(_KEYVAL)
     if not isinstance(background, Background):
@@ -56,7 +56,7 @@ def background_of(comm: MPI.Intracomm | None) -> Background:
 
 
 def _on_comm_freed(comm: MPI.Comm, keyval: int, background: Background) -> None:
-    if comm != MPI.COMM_WORLD and comm != MPI.COMM_SELF:  # these end with MPI, where nothing may be collective
+    if comm != MPI.COMM_WORLD and comm != MPI.COMM_SELF:  # MPI_Finalize frees these, too late for collectives
         background.close()
 
 

@@ -16,10 +16,10 @@ class Fragments:
         """The fragment of each tensor, by its name."""
 
     def assign(self, tensors: Mapping[str, Tensor]) -> None:
-        """Cut the tensors that have no fragment yet into runs of about equal size, in the model's order.
+        """Assign the tensors that have no fragment yet to consecutive runs of about equal size, in the model's order.
 
         A short vector stays with the tensor before it, such as a bias with its weight. Buffers join the last run, and
-        count for nothing, as the large ones are constant.
+        their size is ignored, as the large ones are constant.
         """
         unassigned = {name: tensor for name, tensor in tensors.items() if name not in self.numbers}
         parameters = {name: tensor for name, tensor in unassigned.items() if isinstance(tensor, nn.Parameter)}

@@ -30,9 +30,9 @@ def host_copy(tensor: Tensor) -> Tensor:
 
 
 class OuterOptimizer:
-    """The shared values of a model's tensors, and how the ranks' own values change them.
+    """The outer values of a model's tensors, and their update from the ranks' local values.
 
-    `values` and `velocities` have the same bits on all ranks. The residuals of `compression` are each rank's own.
+    `values` and `velocities` have the same bits on all ranks. The residuals of `compression` differ between ranks.
     """
 
     def __init__(self, comm: MPI.Intracomm, lr: float, momentum: float, compression: UpdateCompression | None) -> None:
@@ -42,11 +42,11 @@ class OuterOptimizer:
         self._wires: dict[object, Wire] = {}
 
     def step(self, local_tensors: Mapping[str, Tensor], dtypes: Mapping[str, torch.dtype], algorithm: Any) -> None:
-        """Take a Nesterov step along the mean of what the ranks have moved (a collective call).
+        """Take a Nesterov step along the mean of the ranks' pseudo-gradients, outer minus local (a collective call).
 
-        `mine` are this rank's parameters, and `dtypes` their types in the model.
+        `dtypes` are the parameters' dtypes in the model.
         """
-        # A 16-bit parameter has started from the rounded value, and that rounding is no progress.
+        # A 16-bit parameter started from the rounded outer value, and that rounding must not count as an update.
         deltas = {
             name: self.values[name].to(dtypes[name]).to(tensor.dtype) - tensor for name, tensor in local_tensors.items()
         }
@@ -64,9 +64,9 @@ class OuterOptimizer:
             self.values[name].sub_(delta, alpha=self.lr)
 
     def average(self, local_tensors: Mapping[str, Tensor], algorithm: Any) -> Collection[str]:
-        """Make the ranks' uncompressed mean the shared value of each tensor (a collective call). Return their names.
+        """Set each outer value to the ranks' uncompressed mean, and return the names that were set (a collective call).
 
-        A tensor that has its shared value on all ranks, such as a constant mask, is left out.
+        A tensor that equals its outer value on all ranks, such as a constant mask, is skipped.
         """
         if not local_tensors:
             return ()
@@ -83,6 +83,7 @@ class OuterOptimizer:
         return means.keys()
 
     def _allreduce_mean(self, tensors: Iterable[Tensor], algorithm: Any) -> None:
+        """Replace the tensors by their mean over the ranks, with one all-reduce per batch of them."""
         for batch in batches(tensors):
             flat = torch.cat([tensor.view(-1) for tensor in batch])
             hpcdl.allreduce(flat, self.comm, op="mean", algorithm=algorithm)
@@ -94,7 +95,7 @@ class OuterOptimizer:
         return self.compression.residuals.get(name) if self.compression else None
 
     def take_back_residuals(self, local_tensors: Mapping[str, Tensor]) -> None:
-        """Take the residuals back: add each to this rank's parameter, which then is what the others know of it."""
+        """Remove the residuals and add them to the local tensors, which then equal what the other ranks received."""
         for name, tensor in local_tensors.items():
             if self.compression and (residual := self.compression.residuals.pop(name, None)) is not None:
                 tensor.add_(residual, alpha=self.compression.decay)

@@ -1,4 +1,4 @@
-"""DiLoCo for a training loop of one's own."""
+"""Streaming DiLoCo for a user's training loop: fragments of the model are exchanged in the background."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class Exchange:
-    """A fragment that was sent after `step` and is not merged yet. `sent` is what this rank has told of its tensors."""
+    """A fragment that was sent after `step` and is not merged yet. `sent` holds this rank's values as sent."""
 
     step: int
     sent: dict[str, Tensor]
@@ -101,7 +101,7 @@ class DiLoCo(Averaging):
         settings: dict[str, Any] = {"fragments": self.fragments, "delay": self.delay, "mixing": mixing}
         settings |= {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
         settings["compression"] = self.compression.settings() if self.compression else None
-        # The ranks compare their calls where the thread does, so that one that settles meets one that sends.
+        # Run the check on the thread's communicator, so that it detects a rank that settles while another sends.
         super().__init__(model, background_comm, every=every, algorithm=algorithm, **settings)
         self.comm = comm
         # This raises now if the algorithm does not support the number of ranks.
@@ -110,7 +110,7 @@ class DiLoCo(Averaging):
             self._outer.values = {name: host_copy(tensor) for name, tensor in self._track_tensors().items()}
 
     def _broadcast_initial_model(self) -> None:
-        """Send the model only if the ranks' differ."""
+        """Broadcast rank 0's model only if the ranks' models differ."""
         if check_consistent(self.model, self.comm):
             super()._broadcast_initial_model()
 
@@ -122,7 +122,7 @@ class DiLoCo(Averaging):
 
     def begin_epoch(self, epoch: int) -> None:
         """Notify the compression method of the start of an epoch, counted from 0."""
-        if self.compression and self._exchanges:  # those must not see it, however long they take
+        if self.compression and self._exchanges:  # pending exchanges must keep the old epoch
             self._background.submit(partial(self.compression.begin_epoch, epoch))
         elif self.compression:
             self._background.drain()
@@ -141,6 +141,7 @@ class DiLoCo(Averaging):
         return self._merge_due() or has_merged
 
     def _send_fragment(self, fragment: int) -> None:
+        """Copy a fragment's tensors to the host and start their exchange, in the background unless `delay` is 0."""
         self._drop_replaced()
         tensors, digest = self._track_tensors(), self._averaged_tensors()[1]
         members = {name: tensor for name, tensor in tensors.items() if self._fragments.numbers[name] == fragment}
@@ -164,22 +165,26 @@ class DiLoCo(Averaging):
     def _run_exchange(
         self, call: str, sent: dict[str, Tensor], trained: dict[str, torch.dtype], previous: Future[None] | None
     ) -> None:
-        """Update a fragment's outer state, which nobody else touches meanwhile. Remove from `sent` what is constant."""
+        """Update a fragment's outer values, which nothing else accesses meanwhile. Remove constants from `sent`.
+
+        `call` describes the exchange for the check, and `trained` has the dtype of each trained parameter.
+        """
         from hpcdl.comm.agreement import agree
         from hpcdl.runtime.plan import finish
 
         if previous is not None:
-            previous.result()  # after an error the other ranks may not come
+            previous.result()  # after its error, other ranks may not take part
         finish(agree(self._channel, call))
         parameters = {name: sent[name] for name in trained}
         self._outer.step(parameters, trained, self.algorithm)
-        if self.mixing is None:  # were it taken out of the model, the rank would learn it again and send it twice
+        if self.mixing is None:  # keep the error in the model, or the rank would relearn it and send it twice
             self._outer.take_back_residuals(parameters)
         untrained = {name: tensor for name, tensor in sent.items() if name not in trained}
         for name in untrained.keys() - self._outer.average(untrained, self.algorithm):
             del sent[name]
 
     def _merge_due(self) -> bool:
+        """Wait for and merge the exchanges that are `delay` steps old. Return whether there were any."""
         has_merged = False
         while self._exchanges and self._exchanges[0].step + self.delay <= self.steps:
             self._wait_for(self._exchanges[0])
@@ -189,6 +194,7 @@ class DiLoCo(Averaging):
         return has_merged
 
     def _merge(self, exchange: Exchange, tensors: Mapping[str, Tensor]) -> None:
+        """Apply a finished exchange to the model: the new outer values plus the local changes since, or `mixing`."""
         for name, sent in exchange.sent.items():
             tensor = tensors[name]
             with torch.inference_mode(tensor.is_inference()), torch.no_grad():
@@ -202,6 +208,7 @@ class DiLoCo(Averaging):
                 tensor.detach().copy_(value)
 
     def _wait_for(self, exchange: Exchange) -> None:
+        """Wait for an exchange, and raise its exception if it failed."""
         if exchange.future is not None:
             self._background.wait(exchange.future)
             exchange.future.result()
@@ -223,7 +230,7 @@ class DiLoCo(Averaging):
         return tensors
 
     def _drop_replaced(self) -> None:
-        """Forget the outer state of the tensors that are gone, or have another in their place."""
+        """Discard the outer state of tensors that were removed, replaced or converted."""
         current = {name: _fingerprint(tensor) for name, tensor in tensors_of(self.model).items()}
         for name, known in list(self._fingerprints.items()):
             if name not in current or current[name][0] is not known[0] or current[name][1:] != known[1:]:
@@ -236,13 +243,14 @@ class DiLoCo(Averaging):
     # ---- the consensus -----------------------------------------------------------------------------------------------
 
     def _check_ranks_agree(self, action: str) -> dict[str, Tensor]:
+        """Finish the pending exchanges, then run the check."""
         self.wait()
         self._drop_replaced()
         return super()._check_ranks_agree(action)
 
     def _apply_consensus(self, tensors: dict[str, Tensor]) -> None:
-        """Have the model be the ranks' mean, with the exchanges under way merged and all that is unsent."""
-        # An evaluation, a checkpoint and the end of a run often follow one step, and the mean is the whole model.
+        """Set the tensors to the ranks' mean, including pending exchanges and residuals (a collective call)."""
+        # The mean sends the whole model, so it is cached: an evaluation and a checkpoint often follow one step.
         checksums = read([checksum(tensor) for tensor in tensors.values()])
         is_stale = self._consensus is None or self._consensus[0] != checksums or [*self._consensus[1]] != [*tensors]
         if hpcdl.allreduce(np.array([is_stale]), self.comm)[0]:
@@ -280,6 +288,7 @@ class DiLoCo(Averaging):
         self._clear_pending()
 
     def _clear_pending(self) -> None:
+        """Discard the pending exchanges, the cached consensus and the residuals."""
         self._exchanges.clear()
         self._consensus = None
         if self.compression:
@@ -339,6 +348,7 @@ class DiLoCo(Averaging):
                 self.compression.load_state_dict(local_state["compression"])
 
     def _check_state(self, state: dict[str, Any], tensors: Mapping[str, Tensor]) -> None:
+        """Raise ValueError unless a saved state fits this model, these fragments and this compression."""
         if "outer" not in state:
             raise ValueError("the state is not DiLoCo's: it has no outer parameters")
         check_shards(state, self.model)
@@ -354,6 +364,7 @@ class DiLoCo(Averaging):
 
 
 def _check_options(every: Any, fragments: Any, delay: Any, outer_lr: Any, outer_momentum: Any, mixing: Any) -> None:
+    """Raise ValueError if an option of `DiLoCo` has a wrong type or is out of range."""
     if type(every) is not int or every < 1:
         raise ValueError(f"every must be a positive number of steps, got {every!r}")
     for name, value, least in (("fragments", fragments, 1), ("delay", delay, 0)):
@@ -367,7 +378,7 @@ def _check_options(every: Any, fragments: Any, delay: Any, outer_lr: Any, outer_
 
 
 def _merged_buffer(current: Tensor, sent: Tensor, mean: Tensor) -> Tensor:
-    """Return the mean plus what has changed since it was sent; the mean alone where a variance would turn negative."""
+    """Return the mean plus the change since `sent`; only the mean where that would make a variance negative."""
     moved = current - sent + mean
     takes_mean = current == sent  # also for an infinity
     if not current.is_complex():
@@ -376,6 +387,7 @@ def _merged_buffer(current: Tensor, sent: Tensor, mean: Tensor) -> Tensor:
 
 
 def _fingerprint(tensor: Tensor) -> tuple[nn.Parameter | None, torch.Size, torch.dtype]:
+    """Return what must stay the same for a tensor's outer state to be valid. A buffer's identity may change."""
     parameter = tensor if isinstance(tensor, nn.Parameter) else None
     return parameter, tensor.shape, outer_dtype(tensor.dtype)
 
@@ -386,6 +398,6 @@ def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 @contextmanager
 def _outside_autograd() -> Iterator[None]:
-    """Tensors that are made inside may be changed in place later, on any thread."""
+    """Create tensors that any thread may later modify in place: no gradients, and no inference mode."""
     with torch.inference_mode(False), torch.no_grad():
         yield

@@ -15,13 +15,13 @@ from hpcdl.data import part
 Numbers: TypeAlias = NDArray[np.int64]
 
 DEFAULT_SKEWS = {"sizes": 1.0, "labels": 0.3, "sorted": 2.0}
-"""With what each is taken if nothing is said."""
+"""The default parameter of each kind of skew."""
 DEAL, ASK, DROP = 1, 2, 3
-"""What a stream of random numbers is for."""
+"""Seed components that give each purpose a separate random stream."""
 
 
 def parse_skew(text: str) -> tuple[str, float]:
-    """A kind of skew and its number, such as labels:0.3; ValueError if it is none."""
+    """Parse a skew such as labels:0.3 into its kind and its parameter. Raise ValueError if it is invalid."""
     kind, _, number = text.partition(":")
     if kind == "none" and not number:
         return kind, 0.0
@@ -96,10 +96,10 @@ def dropped(chosen: Sequence[int], drop_out: float, number: int, seed: int = 0) 
 
 
 def batches(length: int, batch_size: int | None, *, drop_last: bool = False) -> list[slice]:
-    """A client's samples in batches of this size, or all at once.
+    """Return slices that split `length` samples into batches; one batch if `batch_size` is None.
 
-    One that would be alone in the last batch goes with the one before it: batch normalisation cannot learn from one.
-    `drop_last` leaves out a short last batch, unless it is the only one.
+    A single leftover sample joins the previous batch, as batch normalisation needs two. `drop_last` omits an incomplete
+    last batch, unless it is the only one.
     """
     batch_size = batch_size or max(1, length)
     if drop_last and length > batch_size:
@@ -110,7 +110,7 @@ def batches(length: int, batch_size: int | None, *, drop_last: bool = False) -> 
 
 
 def assign_clients(sizes: dict[int, int], ranks: int) -> list[list[int]]:
-    """Which rank plays which clients, so that they have about as much to do: the largest first, to whom has least."""
+    """Return each rank's clients, balanced by size: the largest first, each to the least loaded rank."""
     assigned: list[list[int]] = [[] for _ in range(ranks)]
     load = [0] * ranks
     for client in sorted(sizes, key=lambda client: (-sizes[client], client)):
@@ -121,7 +121,7 @@ def assign_clients(sizes: dict[int, int], ranks: int) -> list[list[int]]:
 
 
 def _apportion(shares: NDArray[np.float64], n: int) -> Numbers:
-    """Whole numbers in these proportions, n in all."""
+    """Return integers that sum to `n`, in about the proportions of `shares`."""
     ends = np.rint(np.cumsum(shares) * n).astype(np.int64)
     ends[-1] = n
     return np.diff(ends, prepend=0)

@@ -69,7 +69,10 @@ class ExactFederatedAveraging(FederatedAveraging):
         """The result of `train` for each client of the last round, on all ranks."""
 
     def _train_and_sum(self, work: Work, changes: dict[str, Tensor]) -> tuple[float, float]:
-        """Deal out the clients that no member has trained, until the members' sums are complete."""
+        """Train the clients, sum their changes exactly into `changes`, and return the total loss and weight.
+
+        If a rank fails or is found faulty, the survivors retrain its clients, until the sum completes.
+        """
         among, sums = self._among or Everybody(self._ranks, self.algorithm), BinnedSums(changes)
         clients, owners = [*work.client_sizes], dict[int, int]()
         audited = [clients[index] for index in audited_parts(self.audit, len(clients), self.seed, work.number)]
@@ -113,6 +116,7 @@ class ExactFederatedAveraging(FederatedAveraging):
         return loss_sum, weight_sum
 
     def _shared_errors(self) -> AbstractContextManager[None]:
+        """Return a context that raises a client's error on all ranks, unless the group is fault-tolerant."""
         return nullcontext() if self._among else raise_on_all_ranks(self._wire, HpcdlError)
 
     def _error_context(self, work: Work, client: int) -> AbstractContextManager[None]:
@@ -120,7 +124,7 @@ class ExactFederatedAveraging(FederatedAveraging):
 
     @contextmanager
     def _lend_model(self, work: Work, client: int) -> Iterator[None]:
-        """Inside, nothing depends on the clients that this rank has trained before."""
+        """Also seed the client's random numbers, and raise ValueError if it changes state that is not restored."""
         with super()._lend_model(work, client), keeping_random_states():
             seed_all(crc32(f"{self.seed} client {client} {work.number}".encode()))
             self.model.zero_grad()
@@ -133,13 +137,13 @@ class ExactFederatedAveraging(FederatedAveraging):
                 )
 
     def _unrestored_versions(self, work: Work) -> dict[str, int]:
-        """Return how often each tensor of the state dict that is not restored after a client was written to."""
+        """Return the version counter of each tensor of the state dict that is not restored after a client."""
         state = self.model.state_dict(keep_vars=True)
         tensors = whole_tensors_of(self.model).items()
         return {name: version(tensor) for name, tensor in tensors if name in state and name not in work.initial}
 
     def _add_change(self, work: Work, client: int, weight: float, like: Mapping[str, Tensor], sums: BinnedSums) -> None:
-        """Add the change that a client has made to the model, as the server receives it."""
+        """Add a client's weighted change of the model to `sums`, after compression if there is any."""
         tensors, uploads = tensors_of(self.model), self.uploads
         with torch.no_grad():
             changes = {name: change_of(tensors[name], work.initial[name]) for name in like}
@@ -150,7 +154,7 @@ class ExactFederatedAveraging(FederatedAveraging):
             sums.add(name, change, weight / max(1, work.total_samples))
 
     def _share_residuals(self, among: Among, owners: Mapping[int, int]) -> bool:
-        """Where ranks may fail, give all the clients' new residuals, one by one. Return False if a rank was lost."""
+        """In a fault-tolerant group, send each client's new residual to all ranks. Return False if a rank was lost."""
         if not (self.uploads and self._among):
             return True
         for client, owner in sorted(owners.items()):
@@ -176,10 +180,15 @@ class ExactFederatedAveraging(FederatedAveraging):
         owner_checksums: list[int] | None,
         names: Mapping[str, Tensor],
     ) -> bool:
-        """Return whether a second rank comes to a client's model too. If not, all train it, to see who errs."""
+        """Have a second rank retrain a client, and return whether its checksums equal the owner's.
+
+        If they differ, all ranks retrain it, and the faulty ones leave with FaultyRankError. A lost rank also gives
+        False.
+        """
         members = among.members
 
         def gather_checksums(trains: bool, checksums: list[int] | None) -> dict[int, list[int]] | None:
+            """Retrain the client here if `trains`. Return the checksums by rank, or None if a rank was lost."""
             with self._shared_errors(), self.around([client] if trains else []):
                 if trains:
                     with self._lend_model(work, client):

@@ -1,4 +1,4 @@
-"""Federated averaging: clients that train on data of their own for a while, and a model that is their weighted mean."""
+"""Federated averaging: clients train on their local data, and the model becomes their weighted mean."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ class Round(NamedTuple):
 
 
 class Work(NamedTuple):
-    """What the clients of a round have to do."""
+    """One round's description, for the methods that train its clients."""
 
     number: int
-    client_sizes: dict[int, int]  # of the clients that report
-    total_samples: int  # the samples of all their batches
-    train: Callable[[int], tuple[float, ...]]  # one client; returns its loss and its weight first
-    initial: dict[str, Tensor]  # the model, without its frozen parameters
+    client_sizes: dict[int, int]  # the number of samples of each reporting client
+    total_samples: int  # in all their batches
+    train: Callable[[int], tuple[float, ...]]  # trains a client; returns its loss sum and its weight first
+    initial: dict[str, Tensor]  # the model at the round's start, without its frozen parameters
     compressed_names: list[str]  # the names of the tensors whose changes are compressed
 
 
@@ -135,7 +135,7 @@ class FederatedAveraging:
         self.waited_s = 0.0
         """The seconds that this rank has spent summing the changes, including waits for other ranks."""
         self._done_at = 0.0
-        """When this rank had trained its last client."""
+        """When this rank finished training its last client."""
         self.around: Callable[[list[int]], AbstractContextManager[object]] = nullcontext
         """Takes this rank's clients, and returns a context manager for their training. All ranks enter it together."""
         require_same_parts(comm_channel.wire, whole_tensors_of(model).items())
@@ -173,6 +173,7 @@ class FederatedAveraging:
         return batches(len(self.clients[client]), batch_size or self.batch_size, drop_last=self.drop_last)
 
     def _batches(self, client: int, round_number: int) -> list[Numbers]:
+        """Return the sample indices of each of a client's batches in this round, shuffled anew for each epoch."""
         seeds = ([self.seed, client, round_number, epoch, 4] for epoch in range(self.local_epochs))
         orders = (np.random.default_rng(seed).permutation(self.clients[client]) for seed in seeds)
         return [order[span] for order in orders for span in self._batch_slices(client)]
@@ -216,9 +217,9 @@ class FederatedAveraging:
         return Round(number, tuple(sampled), tuple(dropouts), sum(client_sizes.values()), steps, loss)
 
     def _train_and_sum(self, work: Work, changes: dict[str, Tensor]) -> tuple[float, float]:
-        """Train the clients, and add to zeros each one's change times its weight over `work.seen` (a collective call).
+        """Train the clients, and return the sums of their losses and of their weights (a collective call).
 
-        Return the sums of their losses and of their weights.
+        Add each client's change of the model, times its weight / `work.total_samples`, to the zeros in `changes`.
         """
         uploads, initial, total_samples = self.uploads, work.initial, work.total_samples
         uncompressed = {name: change for name, change in changes.items() if name not in work.compressed_names}
@@ -241,7 +242,7 @@ class FederatedAveraging:
                         )
                     with torch.no_grad():
                         for name, change in uncompressed.items():
-                            # Their sum is rounded less than that of the parameters, and where nobody reports it is 0.
+                            # A sum of changes has less rounding error than one of parameters, and is 0 if none report.
                             change.add_(change_of(tensors[name], initial[name]), alpha=weight / max(1, total_samples))
             self._done_at = time.perf_counter()
         self._sum_over_ranks(uncompressed, sums)
@@ -313,6 +314,7 @@ class FederatedAveraging:
 
 @contextmanager
 def _naming_client_in_errors(work: Work, client: int) -> Iterator[None]:
+    """Re-raise any exception as an HpcdlError that names the round and the client."""
     try:
         yield
     except Exception as error:
@@ -323,7 +325,7 @@ def _naming_client_in_errors(work: Work, client: int) -> Iterator[None]:
 
 
 def change_of(current: Tensor, before: Tensor) -> Tensor:
-    """Return the difference; that of a buffer is 0 where it is unchanged, also in a mask of infinities."""
+    """Return `current - before`. A buffer's unchanged elements give 0, even if they are infinite, as in a mask."""
     if isinstance(current, nn.Parameter):
         return current - before
     return torch.where(current == before, 0, current - before)
@@ -332,7 +334,7 @@ def change_of(current: Tensor, before: Tensor) -> Tensor:
 def _check_arguments(
     clients: Sequence[Numbers], fraction: float, local_epochs: int, batch_size: int | None, drop_out: float
 ) -> None:
-    """ValueError: an argument is wrong."""
+    """Raise ValueError if an argument of `FederatedAveraging` is out of range."""
     if not clients:
         raise ValueError("there are no clients: give each one's samples, by number")
     if not 0 < fraction <= 1:

@@ -27,7 +27,7 @@ class Uploads:
         self.compression, self._comm = compression, comm
         self._resident_clients = [set(clients) for clients in assign_clients(dict(enumerate(sizes)), comm.size)]
         self.states: dict[int, dict[str, Any]] = {}
-        """Of each of this rank's clients that has reported, as `UpdateCompression.state_dict` returns it."""
+        """The `UpdateCompression.state_dict()` of each of this rank's clients that has reported."""
         self.new_states: dict[int, dict[str, Any]] = {}
         """The states that this round's clients have after `commit`."""
         self.clients_by_rank: list[list[int]] = []
@@ -43,24 +43,24 @@ class Uploads:
         return self.clients_by_rank[self._comm.rank]
 
     def send(self, client: int, changes: Mapping[str, Tensor]) -> None:
-        """Encode a client's changes."""
+        """Encode a client's changes with its residual, and keep the message and its new state until the round ends."""
         sender, counters = self.compression.another(), self.compression
         if client in self.states:
             sender.restore(self.states[client])
         self._messages[client] = message = sender.encode(changes, sender=client)
-        self.new_states[client] = on_host(sender.state_dict())  # those of many clients would fill a GPU
+        self.new_states[client] = on_host(sender.state_dict())  # many clients' states would fill a GPU
         counters.sent_bytes += len(message)
         counters.dense_bytes += sum(change.nbytes for change in changes.values())
         counters.seconds += sender.seconds
 
     def received(self, client: int, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return what the message that a client has sent on this rank stands for, instead of keeping it for `add`."""
+        """Decode and remove the message of a client of this rank. `add` then does not include it."""
         changes = {name: torch.zeros_like(tensor) for name, tensor in like.items()}
         self.compression.add(self._messages.pop(client), changes)
         return changes
 
     def add(self, totals: Mapping[str, Tensor], weights: Sequence[float], algorithm: str) -> None:
-        """Add all messages to zeros, times each client's weight (a collective call).
+        """Add all clients' messages, times their weights, to the zeros in `totals` (a collective call).
 
         They are gathered and added in the order of the clients, unless a sum of dense vectors sends fewer bytes.
         """
@@ -85,7 +85,7 @@ class Uploads:
             grouped_allreduce(list(totals.values()), comm, algorithm=algorithm)
 
     def commit(self) -> None:
-        """The round has changed the model, so the clients keep their new residuals."""
+        """Adopt the clients' new states, once the round has changed the model."""
         self.states = self.states | self.new_states
         self.new_states, self._messages = {}, {}
 
@@ -98,7 +98,7 @@ class Uploads:
         return dict(sorted(pair for rank_states in states_by_rank for pair in rank_states.items()))
 
     def load(self, states: Mapping[int, dict[str, Any]]) -> None:
-        """Keep those of the states that are of this rank's clients. Raise ValueError for another compression's."""
+        """Load the states of this rank's clients, and ignore the others. Raise ValueError for another method's."""
         residents = self._resident_clients[self._comm.rank]
         loaded = {client: self.compression.another() for client in states if client in residents}
         for client, sender in loaded.items():

@@ -19,7 +19,7 @@ from hpcdl.sgd.server.shard import Shard, States, join_states
 
 @dataclass
 class Updates:
-    """Sums over some updates."""
+    """Statistics summed over consecutive updates."""
 
     count: int = 0
     samples: int = 0
@@ -27,16 +27,16 @@ class Updates:
     """The mean loss times the weight."""
     weight: float = 0.0
     late: int = 0
-    """The gradients that did not count."""
+    """The discarded gradients."""
     seconds: float = 0.0
     worked_s: float = 0.0
-    """The time of all workers."""
+    """The sum of the workers' elapsed times."""
     waited_s: float = 0.0
     """The part of it in which they waited for servers."""
     skipped: int = 0
     """The workers' steps whose gradients overflowed."""
     sent_bytes: int = 0
-    """Of compressed gradients, as are the next two."""
+    """This and the next two fields count only compressed gradients."""
     dense_bytes: int = 0
     compressing_s: float = 0.0
 
@@ -66,11 +66,11 @@ class First(Server):
         self.last_lr = shard.lr
         """The learning rate of the last update."""
         self.states: States = {}
-        """The optimiser state that `gather` was last asked for."""
+        """The optimiser state from the last `gather(states=True)`."""
         self.worker_states: dict[int, dict[str, Any]] = {}
-        """The last state that `gather_workers` has of each worker."""
+        """The latest state that `gather_workers` has received from each worker."""
         self._state_requests: set[int] = set()
-        """The workers whose state is still to come."""
+        """The workers that have not answered a request for their state yet."""
         self._has_worker_states = False
         self._buffers = self._gathered_buffers = flat.read_buffers()
         self._unreported = Updates()
@@ -86,11 +86,11 @@ class First(Server):
             policy.hear(worker, self.now())
 
     def now(self) -> float:
-        """Return a time that stands still while the caller works: messages may be waiting to be read."""
+        """Return the clock for worker time-outs. It stops while the server is paused, as messages may be unread."""
         return (self._paused_at[0] if self._paused_at else time.monotonic()) - self._paused_s
 
     def advance(self) -> Updates | None:
-        """Serve until there is an update, and return all since the last call. Return None if no worker is left."""
+        """Serve until there is an update, and return the statistics since the last call; None if no worker is left."""
         self._end_pause()
         self.paused, self._pause_if = False, lambda updates: True
         poll_until(lambda: bool(self._unreported.count) or not self.policy.workers, self.serve)
@@ -102,6 +102,7 @@ class First(Server):
         return updates
 
     def _end_pause(self) -> None:
+        """Add the time since `advance` returned to the paused totals."""
         if self._paused_at:
             self._paused_s += time.monotonic() - self._paused_at[0]
             self._paused_cpu_s += process_time() - self._paused_at[1]
@@ -138,6 +139,7 @@ class First(Server):
             self._drop_silent(worker)
 
     def _receive_states(self) -> bool:
+        """Store the workers' states that have arrived. Return whether any worker has answered or was lost."""
         answered = [
             worker
             for worker in self._state_requests
@@ -150,7 +152,7 @@ class First(Server):
         return bool(answered)
 
     def collect(self) -> tuple[int, ...]:
-        """Tell the workers to end, and wait for their last messages. Drop and return those that send none."""
+        """Tell the workers to exit, and wait for their last messages. Drop and return those that send none."""
         absent = super().collect()
         for worker in absent:
             self._drop_silent(worker)
@@ -163,6 +165,7 @@ class First(Server):
         self.leave(worker, f"was silent for {self.timeout_s:g} s")
 
     def _gather_shards(self, states: bool) -> None:
+        """Fetch all servers' parameters into `flat.values`, and with `states` their optimiser states too."""
         for link in self.server_links:
             link.send(Header(Kind.FETCH | (Kind.STATE if states else Kind(0)), number=self.received))
         slices, values = self.flat.slices(1 + len(self.server_links)), self.flat.values
@@ -179,10 +182,10 @@ class First(Server):
         self.states = join_states(shards, self.flat.shapes)
 
     def serve(self) -> bool:
-        """Serve the workers, and drop those that are silent."""
+        """Serve the workers once, and drop silent ones. Return whether anything happened. Raise if a server failed."""
         progressed = super().serve()
         for link in self.server_links:
-            link.has_message()  # MPI reports a failed rank to whoever tests a request
+            link.has_message()  # MPI reports a failed rank only when a request is tested
             if link.lost:
                 raise server_lost(link.peer)
         if not self.paused:
@@ -191,7 +194,7 @@ class First(Server):
         return self._receive_states() or progressed
 
     def leave(self, worker: int, reason: str) -> None:
-        """Tell the other servers and the caller, and continue without the worker."""
+        """Remove a worker. Unless it has finished normally, notify the other servers and `serving.on_leave`."""
         if worker in self.policy.workers and reason != FINISHED:
             for link in self.server_links:
                 link.send(Header(Kind.DROP, number=worker))
@@ -204,7 +207,7 @@ class First(Server):
         link.sent_extra[len(self.flat.parameters) :].copy_(self._buffers)
 
     def after_update(self, pushes: Sequence[Push], lr: float) -> None:
-        """Take over the workers' buffers, add the update to the sums, and pause if the caller wants it."""
+        """Average the workers' buffers, add the update to the statistics, and pause at the caller's limit."""
         if pushes:
             self._buffers = self.flat.mean_buffers([push.buffers for push in pushes])
         updates, self.last_lr = self._unreported, lr
@@ -228,7 +231,7 @@ class First(Server):
         self.paused = self._pause_if(updates)
 
     def report(self) -> Report:
-        """Return what the server has seen up to the last update; the caller's work is not in its CPU time."""
+        """Return the server's statistics up to the last update, without the CPU time of the caller's work."""
         self._end_pause()
         report = super().report()
         seconds = self._last_totals[1] - self._began if self.policy.version else report.seconds

@@ -1,4 +1,4 @@
-"""A model as it travels between servers and workers: its trainable parameters as one vector, and its buffers."""
+"""A model in the form that servers and workers exchange: one vector of trainable parameters, and its buffers."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from hpcdl.torch.objects import as_bytes
 
 
 class Flat:
-    """The trainable parameters of a model, as one vector on their device. Raise ValueError if there can be none.
+    """The trainable parameters of a model, as one vector on their device. Raise ValueError for an unsuitable model.
 
-    With `whole`, no parameter is cut between two servers.
+    With `whole`, no parameter is split between two servers.
     """
 
     def __init__(self, model: nn.Module, *, whole: bool = False) -> None:
@@ -48,7 +48,7 @@ class Flat:
         self.buffer_bytes = sum(shape.numel() * dtype.itemsize for shape, dtype in self._buffer_specs.values())
 
     def slices(self, count: int) -> list[slice]:
-        """Return the shard of the vector that each of `count` servers holds."""
+        """Return each of `count` servers' span of the vector: even, or moved to the nearest parameter boundaries."""
         if not 1 <= count <= len(self.values):
             raise ValueError(f"servers must be from 1 to the number of parameters ({len(self.values)}), got {count}")
         even = [part(len(self.values), server, count) for server in range(count)]
@@ -66,7 +66,7 @@ class Flat:
         return [slice(offsets[first], offsets[last]) for first, last in pairwise([*boundaries, -1])]
 
     def named(self, shard: Tensor, span: slice, used: Tensor | None = None) -> dict[str, Tensor]:
-        """Return views of a shard of whole parameters by their names, without those that `used` has a zero for."""
+        """Return views by name of the whole parameters in `shard`, which is `span` of the vector; only `used` ones."""
         flags = [1] * len(self.names) if used is None else used.tolist()
         views = {}
         for name, shape, (start, stop), flag in zip(
@@ -87,7 +87,7 @@ class Flat:
                 )
         pieces = torch.split(self.values, [shape.numel() for shape in self.shapes])
         for parameter, piece, shape in zip(self.parameters, pieces, self.shapes, strict=True):
-            parameter.grad = None  # which must be of the parameter's type
+            parameter.grad = None  # a gradient must match the parameter's dtype
             parameter.data = piece.view(shape)
 
     def gradient(self) -> Tensor:
@@ -131,6 +131,7 @@ class Flat:
         return torch.cat(means)
 
     def _checked_buffer(self, name: str) -> Tensor:
+        """Return the model's buffer of this name. Raise RuntimeError if its shape has changed."""
         buffer, (shape, _) = self.model.get_buffer(name), self._buffer_specs[name]
         if buffer.shape != shape:
             raise RuntimeError(
@@ -140,6 +141,7 @@ class Flat:
         return buffer
 
     def _unpack_buffers(self, data: Tensor) -> list[Tensor]:
+        """Return the buffers in the bytes from `read_buffers`, as new host tensors."""
         values, start = [], 0
         for shape, dtype in self._buffer_specs.values():
             value = torch.empty(shape, dtype=dtype, device=HOST.name)

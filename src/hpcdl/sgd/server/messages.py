@@ -1,6 +1,6 @@
 """The messages between servers and workers. Both sides sleep while they wait, and a server never waits for one worker.
 
-A message is a header and, if it is filled, a few extra bytes and a shard of the parameters or of a gradient.
+A message is a header and an optional payload: a few extra bytes, and a shard of the parameters or of a gradient.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ BLOCK_BYTES = 1024
 
 
 class Kind(IntFlag):
-    """What a message is; it may be several at once. A server's answer needs no kind."""
+    """The flags of a message, which can be combined. A server's reply has none."""
 
     PUSH = 1  # it contains a gradient
     FETCH = 2  # the sender wants parameters
-    LAST = 4  # it is the last one
+    LAST = 4  # it is the sender's last message
     DROP = 8  # from the first server to the others: a worker is dropped
-    STOP = 16  # the sender was asked to stop, and so shall all ranks
+    STOP = 16  # the sender was asked to stop, so the run is to end
     STATE = 32  # with FETCH, from the first server to the others: it wants the optimiser's state too
 
 
 class Attendance(IntEnum):
-    """Who is there at the end."""
+    """Which ranks are present at the end of a run."""
 
     COMPLETE = 0  # all ranks
     LOST = 1  # all but those that MPI knows to have failed
@@ -58,9 +58,9 @@ class Header(NamedTuple):
     version: int = 0  # of the parameters that a gradient was computed from, or that the message contains
     samples: int = 0
     number: int = 0  # the worker to drop, the gradients that a shard must have received, or the final status
-    has_payload: int = 0  # whether anything follows the header; an answer without is the end
+    has_payload: int = 0  # a reply without a payload tells the worker to exit
     epoch_samples: int = 0  # the length of an epoch, once the worker knows it
-    discarded: int = 0  # in an answer: whether the worker's last gradient came too late
+    discarded: int = 0  # in a reply: whether the worker's last gradient came too late
     skipped: int = 0  # the steps whose gradients overflowed under loss scaling
     sent_bytes: int = 0  # of a compressed gradient, to all servers
     dense_bytes: int = 0  # of that gradient without compression
@@ -68,7 +68,7 @@ class Header(NamedTuple):
     loss: float = 0.0  # the mean loss times the weight
     weight: float = 0.0  # the number of samples, or of their valid targets
     seconds: float = 0.0
-    waited_s: float = 0.0  # of these, for servers
+    waited_s: float = 0.0  # the part of `seconds` spent waiting for servers
     lr: float = 0.0  # of the server's next update
 
 
@@ -92,9 +92,11 @@ class Link:
         job: MPI.Comm | None = None,
         role: str = "a server",
     ) -> None:
-        """A message holds `extra_bytes`, and a vector of this length or up to `packed_bytes` of a compressed one.
+        """Allocate both buffers, and post the first receive.
 
-        A stall is reported with the peer's `role`, and with what it does if the watchdog knows `job`, the same ranks.
+        A payload holds `extra_bytes`, and then either `length` elements or up to `packed_bytes` of compressed data. The
+        watchdog reports a stall with the peer's `role`, and with its activity if it watches `job`, which has the same
+        ranks.
         """
         self.comm, self.peer, self.lost = comm, peer, False
         self._job_comm, self._role = job or comm, role
@@ -116,12 +118,12 @@ class Link:
         self._send_request: MPI.Request = MPI.REQUEST_NULL
         self._receive_request.Start()
         self.stop: Callable[[], bool] = lambda: False
-        """Whether this rank was asked to stop. `wait` then tells the other one, which may not be reading messages."""
+        """Returns whether this rank was asked to stop. `wait` then notifies the peer, which may be paused."""
         self._stop_flag_sent = False
         self._peer_stop_flag: bool | None = None
 
     def has_message(self) -> bool:
-        """Return whether a message has arrived. It can be read until `next` is called."""
+        """Return whether a message has arrived. It stays readable until `post_receive` is called."""
         return bool(self._unless_lost(self._receive_request.Test))
 
     @property
@@ -134,12 +136,13 @@ class Link:
         self._unless_lost(self._receive_request.Start)
 
     def wait(self, done: Callable[[], bool], meanwhile: Callable[[], bool] = lambda: False) -> None:
-        """Poll for what the other rank is to do. The watchdog reports it if nothing happens for long."""
+        """Poll until `done()`, and call `meanwhile` in between. The watchdog reports a long wait without progress."""
         if done():
             return
         with waiting_for(self._job_comm, [self.peer], self._role) as wait:
 
             def between_polls() -> bool:
+                """Pass on a stop request, run `meanwhile`, and restart the watchdog's timer if that made progress."""
                 if self.stop():
                     self.send_stop_flag(True)
                 if progressed := meanwhile():
@@ -149,13 +152,13 @@ class Link:
             poll_until(done, between_polls)
 
     def send_stop_flag(self, stops: bool) -> None:
-        """Tell the other rank whether this one was asked to stop, unless that is done: it expects one such message."""
+        """Tell the peer whether this rank was asked to stop. Only the first call sends: it expects one message."""
         if not self._stop_flag_sent:
             self._stop_flag_sent = True
             self.send_object(stops, STOP_TAG)
 
     def peer_stop_flag(self, *, waits: bool = False) -> bool:
-        """Return what the other rank has said by `tell_stop`; False if nothing has come yet."""
+        """Return the flag from the peer's `send_stop_flag`. Unless `waits`, return False if it has not arrived."""
         if self._peer_stop_flag is None and (waits or self.has_object(STOP_TAG)):
             self._peer_stop_flag = bool(self.receive_object(STOP_TAG))
         return bool(self._peer_stop_flag)
@@ -165,15 +168,15 @@ class Link:
         return self.lost or bool(self._unless_lost(self._send_request.Test))
 
     def send_buffer(self) -> Tensor:
-        """Wait for the last send, and return where the next message's vector is to be written.
+        """Wait for the last send to complete, and return the buffer for the next message's vector.
 
-        A server does not wait here: a worker that asks again has received its last answer.
+        A server never blocks here, since a worker sends a request only after it has received the last reply.
         """
         self.wait(self.can_send)
         return self.sent
 
     def send(self, header: Header, packed_bytes: int | None = None) -> None:
-        """Send the header and, if the message is filled, the extra bytes and the vector or so many packed bytes."""
+        """Start sending the header and any payload: the extra bytes, and the vector or `packed_bytes` of data."""
         self.send_buffer()
         HEADER.pack_into(self._send_bytes, 0, *header)
         nbytes = HEADER.size
@@ -185,7 +188,7 @@ class Link:
         self._send_request = request or MPI.REQUEST_NULL
 
     def send_object(self, value: object, tag: int = OBJECT_TAG) -> None:
-        """Send a Python object of any size, which a message has announced. This blocks."""
+        """Send a Python object of any size, which the peer must be expecting. This blocks."""
         with waiting_for(self._job_comm, [self.peer], self._role):
             self._unless_lost(lambda: pkl5.Comm(self.comm).send(value, self.peer, tag))
 
@@ -194,7 +197,7 @@ class Link:
         return bool(self._unless_lost(lambda: self.comm.Iprobe(self.peer, tag)))
 
     def receive_object(self, tag: int = OBJECT_TAG) -> Any:
-        """Receive that object; None if the other rank has failed."""
+        """Receive an object from the peer's `send_object`. Return None if the peer has failed."""
         with waiting_for(self._job_comm, [self.peer], self._role):
             return self._unless_lost(lambda: pkl5.Comm(self.comm).recv(None, self.peer, tag))
 
@@ -206,7 +209,7 @@ class Link:
         release_completed()  # the buffers are as large as the parameters
 
     def _unless_lost(self, call: Callable[[], Result]) -> Result | None:
-        """Return the result of an MPI call, or None if the other rank has failed."""
+        """Return the result of an MPI call. If it fails, or the peer has failed before, set `lost` and return None."""
         try:
             return None if self.lost else call()
         except MPI.Exception:
@@ -216,6 +219,7 @@ class Link:
 
 @cache
 def _block_type() -> MPI.Datatype:
+    """Return the MPI datatype of `BLOCK_BYTES` bytes."""
     return MPI.BYTE.Create_contiguous(BLOCK_BYTES).Commit()
 
 

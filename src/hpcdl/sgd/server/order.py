@@ -99,11 +99,7 @@ class Asynchronous(Order):
     """
 
     def __init__(self, workers: Iterable[int], *, bound: float = math.inf, group: int = 1, warm: int = 0) -> None:
-        """Validate the staleness bound, the gradients per update (`group`) and the warm start's length (`warm`).
-
-        A worker's clock counts its returns for new parameters, and may be at most `bound` ahead of the slowest
-        worker's. In the warm start, one worker alone computes the first `warm` gradients.
-        """
+        """Raise ValueError if `bound`, `group` or `warm` is out of range."""
         super().__init__(workers)
         if not bound >= 0:
             raise ValueError(f"the staleness bound must be at least 0, got {bound}")
@@ -123,20 +119,13 @@ class Asynchronous(Order):
         return self.taken >= (1 if self.warm else self.group)
 
     def update(self) -> None:
-        """Record an update, and count it towards the warm start if that is still running.
-
-        `warm` is the number of updates that one worker has yet to provide alone, before the others get parameters.
-        """
+        """Record an update, and count down the warm start."""
         super().update()
         if self.warm > 0:
             self.warm -= 1
 
     def ask(self, worker: int) -> None:
-        """Queue a worker's request for parameters, and count the iteration that it has thereby finished.
-
-        `clocks` holds each active worker's iteration count, which limits how far it may run ahead of the slowest.
-        Iterations of the warm start, in which one worker trains alone, are not counted.
-        """
+        """Queue a worker's request for parameters, and advance its clock unless the warm start is running."""
         super().ask(worker)
         # An iteration has ended only if the worker was sent parameters before, and has not left the run since.
         if worker in self._computing and worker in self.clocks:
@@ -145,21 +134,14 @@ class Asynchronous(Order):
                 self.clocks[worker] += 1
 
     def ready(self) -> list[int]:
-        """Return the waiting workers to answer now: those at most `bound` iterations ahead of the slowest worker.
-
-        `clocks` holds the workers' iteration counts. For the first `warm` updates only the lowest-ranked worker trains,
-        so that asynchronous training starts from a partly trained model (Downpour's warm start).
-        """
+        """Return the waiting workers within `bound` clocks of the slowest; in the warm start, only the lowest."""
         if self.warm:
             return [worker for worker in self.waiting if worker == self.workers[0]]
         slowest = min(self.clocks.values(), default=0)
         return [worker for worker in self.waiting if self.clocks[worker] - slowest <= self.bound]
 
     def answer(self, worker: int) -> None:
-        """Record that a waiting worker has been sent the parameters, and is now computing a gradient.
-
-        When a worker in `_computing` next requests parameters, `ask` counts that as one finished iteration.
-        """
+        """Record that a waiting worker has been sent the parameters, and is now computing a gradient."""
         super().answer(worker)
         self._computing.add(worker)
 

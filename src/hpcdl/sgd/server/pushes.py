@@ -18,12 +18,12 @@ class Pushes:
     def __init__(self, compression: UpdateCompression, flat: Flat, shards: Sequence[slice], rank: int) -> None:
         self.compression, self._flat, self._spans, self._rank = compression, flat, shards, rank
         self._state_before_push: dict[str, Any] | None = None
-        """The state before the last push, until that is answered."""
+        """The compression's state before the last push, until the first server replies."""
         self._unanswered: list[tuple[Tensor, list[Tensor]]] = []
-        """Of each push since the last answer, the parameters that it has and its messages."""
+        """For each push since the last reply, its mask of used parameters and its messages."""
 
     def encode(self, gradient: Tensor, used: Tensor) -> tuple[list[Tensor], dict[str, Any]]:
-        """Return the messages of the parameters that `used` marks, and the header's fields about them."""
+        """Return each server's message of the parameters that `used` marks, and the header's compression statistics."""
         compression, seconds = self.compression, self.compression.seconds
         self._state_before_push = compression.state_dict()
         shards = [self._flat.named(gradient[span], span, used) for span in self._spans]
@@ -39,13 +39,16 @@ class Pushes:
         }
 
     def answered(self, *, discarded: bool) -> None:
-        """The first server has read all pushes. A discarded one gives back what it took from the residual."""
+        """Record the first server's reply. If it discarded the last push, undo that push's change of the residual."""
         if discarded and self._state_before_push is not None:
             self.compression.restore(self._state_before_push)
         self._state_before_push, self._unanswered = None, []
 
     def state_dict(self, unapplied: int) -> dict[str, Any]:
-        """Return the compression's state for a checkpoint whose model lacks the last `unused` pushes."""
+        """Return the compression's state for a checkpoint whose model lacks the last `unapplied` pushes.
+
+        The last push is undone, and the earlier unapplied ones are added back to the residuals.
+        """
         if not unapplied or self._state_before_push is None:
             return self.compression.state_dict()
         residuals = dict(self._state_before_push["residuals"])

@@ -1,4 +1,4 @@
-"""What a server does about gradients that are older than the parameters they are to change."""
+"""A server's corrections for stale gradients, which were computed from older parameters."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 EPSILON = 1e-7
-"""Of the root of the mean square in DC-ASGD's adaptive form."""
+"""Added to the mean square under the root, in DC-ASGD's adaptive form."""
 
 
 def staleness_aware(staleness: int) -> float:

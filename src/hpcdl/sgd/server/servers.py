@@ -35,11 +35,7 @@ class Server:
     """
 
     def __init__(self, flat: Flat, shard: Shard, policy: Order, links: Sequence[Link], timeout_s: float) -> None:
-        """Create a server for `shard`, a part of the flattened model `flat`.
-
-        `order` is its scheduling policy, and `lines` are its connections to the workers. `timeout_s` limits how long it
-        waits for an unresponsive worker.
-        """
+        """Create the server of `shard`, with a link to each worker. `timeout_s` limits the wait for a silent one."""
         self.flat, self.shard, self.policy, self.timeout_s = flat, shard, policy, timeout_s
         self.links = {link.peer: link for link in links}
         self.stopping = False
@@ -85,11 +81,11 @@ class Server:
         for _ in range(len(self._round_robin)):
             if self.paused:
                 return progressed
-            link = self._round_robin[0]  # the connection to one worker
+            link = self._round_robin[0]
             self._round_robin.rotate(-1)  # if the server pauses, it resumes with the next worker
             if link.has_message():
                 self._read(link, now)
-                link.post_receive()  # post the next receive
+                link.post_receive()
                 progressed = True
             if link.lost and link.peer not in self._disconnected:
                 self._disconnected.add(link.peer)
@@ -105,11 +101,7 @@ class Server:
         return progressed
 
     def _read(self, link: Link, now: float) -> None:
-        """Handle a worker's message, which may combine a gradient with a request for parameters or a sign-off.
-
-        `line` is the connection to that worker. The scheduling policy `order` decides whether to accept the gradient,
-        and queues the request, which `serve` answers later.
-        """
+        """Handle a worker's message: a gradient, a request for parameters or a sign-off, or several of these."""
         worker, header = link.peer, link.header
         self.policy.hear(worker, now)
         self.stop_requested |= bool(header.kind & Kind.STOP)  # the worker was asked to stop the run
@@ -133,7 +125,7 @@ class Server:
                 link.send(self._empty_reply(worker))  # the worker was dropped; this makes it exit
 
     def _decode(self, link: Link, staleness: int) -> Push:
-        """Unpack the gradient in the message just received on `line`, which `Worker._encode` has written.
+        """Unpack the gradient in the message just received on `link`, which `Worker._encode` has written.
 
         Decompress it and apply delay compensation, if these are configured.
         """
@@ -194,11 +186,7 @@ class Server:
         self._update()
 
     def _send_parameters(self, link: Link) -> None:
-        """Reply with the shard's parameters, version and learning rate, or with the exit signal if the run is over.
-
-        `line` is the connection to the requester. A header that is not marked `filled` has no payload, and is that
-        signal.
-        """
+        """Reply with the shard's parameters, version and learning rate; if the run is over, with no payload."""
         if self.stopping:
             link.send(self._empty_reply(link.peer))
         else:
@@ -213,10 +201,7 @@ class Server:
         return header
 
     def write_reply(self, link: Link) -> None:
-        """Write this server's shard of the parameters into the next message on `line`, a connection to another rank.
-
-        `room()` returns the connection's send buffer, and `gathered(out)` concatenates the shard's tensors into `out`.
-        """
+        """Write this server's shard of the parameters into the link's send buffer."""
         self.shard.to_vector(link.send_buffer())
 
     def report(self) -> Report:
@@ -254,7 +239,7 @@ class Further(Server):
     def __init__(
         self, flat: Flat, shard: Shard, policy: Order, links: Sequence[Link], first_link: Link, timeout_s: float
     ) -> None:
-        """Create a secondary server. `first` is its connection to the first server; see `Server` for the rest."""
+        """Create a secondary server; see `Server` for the arguments."""
         super().__init__(flat, shard, policy, links, timeout_s)
         self.first_link = first_link
         self._last_header: Header | None = None
@@ -299,12 +284,7 @@ class Further(Server):
         return self.received >= request.number or has_dropped_worker or self.now() - since > self.timeout_s
 
     def run(self) -> tuple[Report, Header]:
-        """Run a secondary parameter server. Return its statistics, and the primary's message that ended the run.
-
-        The parameters are sharded over several servers, and `first` is the connection to the primary, which coordinates
-        them. `serve` handles the workers' and the primary's messages, and stores the latter's last one in `_end`.
-        """
-        # Call `serve` in a loop until then. If nothing happens for long, the hang watchdog names the primary.
+        """Serve until the first server ends the run. Return this server's statistics, and that last message."""
         self.first_link.wait(lambda: self._last_header is not None, self.serve)
         assert self._last_header is not None
         return self.report(), self._last_header

@@ -27,13 +27,13 @@ from hpcdl.survive.pulse import has_ulfm
 from hpcdl.torch.objects import as_bytes
 
 LINGER_S = 0.5
-"""How long a rank stays when not all can be waited for, so that its last output is read before it ends."""
+"""How long a rank waits before it exits if some ranks are absent, so that its last output is read."""
 
 
 class Session:
     """This rank's role in a run that starts from rank 0's model. Making it is a collective call.
 
-    Rank 0 drives `first` and then calls `end`; all other ranks call `follow`. `order` makes a server's decisions, given
+    Rank 0 drives `first` and then calls `end`; all other ranks call `follow`. `order` creates a server's policy, given
     the workers and whether it is the first. Raise ValueError, on all ranks, for a bad argument or model.
     """
 
@@ -66,10 +66,11 @@ class Session:
         if self._survives:  # from here on, an exception ends only its own rank
             ending.group_opened(flat)
         with waiting(comm, "Dup"):
-            self._private_comm = comm.Dup()  # no message can be taken for one of the caller's
+            self._private_comm = comm.Dup()  # keeps our messages apart from the caller's
         self._links: list[Link] = []
 
         def connect(peer: int, server: int) -> Link:
+            """Open a link to `peer`, sized for the shard of `server`, which is one of its two ends."""
             # A gradient comes with a byte for each parameter, and for the first server with the buffers.
             extra = len(flat.parameters) + (flat.buffer_bytes if server == 0 else 0)
             span = slices[server]
@@ -118,7 +119,7 @@ class Session:
             link.send(Header(Kind.LAST, attendance, number=status))
         for link in present:
             link.send_buffer()
-            link.peer_stop_flag(waits=True)  # so that no message is left behind
+            link.peer_stop_flag(waits=True)  # leave no message unreceived
         # No broadcast, as ranks may have failed.
         model = as_bytes(flat.values.cpu()).numpy(), flat.read_buffers().numpy()
         for link in present:
@@ -131,9 +132,9 @@ class Session:
         return self.first.stop_requested or any(link.peer_stop_flag() for link in self._links)
 
     def follow(self, compute: Compute, stop: Callable[[], bool] = lambda: False) -> tuple[Report, Any]:
-        """Work or serve until rank 0 ends the run. Return this rank's report, and rank 0's result.
+        """Work or serve until rank 0 ends the run, and receive its model. Return this rank's report and its result.
 
-        `stop` is asked while this rank waits for rank 0, which hears of it by `is_asked_to_stop`.
+        `stop` is polled while this rank waits for rank 0, which sees the outcome in `is_asked_to_stop`.
         """
         role, flat, first_link = self.role, self._flat, self._links[0]
         assert not isinstance(role, First)
@@ -156,6 +157,7 @@ class Session:
         return report._replace(status=last_header.number), result
 
     def _close(self, attendance: Attendance) -> None:
+        """Close the links. If ranks have failed and MPI tolerates that, arrange to exit without MPI_Finalize."""
         for link in self._links:
             link.close()
         if attendance is Attendance.COMPLETE:

@@ -20,16 +20,17 @@ States: TypeAlias = dict[int, dict[str, Any]]
 
 
 class Pieces(nn.Module):
-    """A copy of a shard of the vector on the host, which an optimiser takes for a model.
+    """A host copy of a shard of the parameter vector, as a module for an optimiser.
 
-    A parameter that the shard ends in is cut. Its piece has as many dimensions as it has, as weight decay goes by them.
+    A parameter at the shard's boundary is split. Its piece keeps the number of dimensions, on which weight decay may
+    depend.
     """
 
     def __init__(self, flat: Flat, span: slice) -> None:
         super().__init__()
         self.parts = nn.ParameterList()
         self.origins: list[tuple[int, slice]] = []
-        """For each piece, the position of its parameter and the elements that it has of it."""
+        """For each piece, the position of its parameter and the range of that parameter's elements."""
         self._model_parameters, self.span = flat.parameters, span
         lo = 0
         for index, shape in enumerate(flat.shapes):
@@ -42,7 +43,7 @@ class Pieces(nn.Module):
             lo = hi
 
     def restrict(self, optimizer: Optimizer) -> Optimizer:
-        """Make an optimiser of the whole model one of these pieces, with its groups and state, and return it."""
+        """Convert an optimiser of the whole model, with its groups and state, into one of these pieces. Return it."""
         pieces, states = {}, dict(optimizer.state)
         optimizer.state.clear()
         for piece, (index, elements) in zip(self.parts, self.origins, strict=True):
@@ -100,6 +101,7 @@ class Shard(Learner):
         self._pieces, self.span, self.compression = pieces, pieces.span, compression
 
     def _indexed_pieces(self) -> Iterator[tuple[int, Tensor]]:
+        """Return each piece with the position of its parameter in the model."""
         return zip((index for index, _ in self._pieces.origins), self._pieces.parts, strict=True)
 
     def to_vector(self, out: Tensor | None = None) -> Tensor:
@@ -116,10 +118,10 @@ class Shard(Learner):
         }
 
     def apply_gradients(self, gradients: Sequence[Gradient]) -> None:
-        """Take one step along the weighted mean of the gradients, which is summed in the memory of the first.
+        """Take one optimiser step along the gradients' weighted mean, which is summed in the memory of the first.
 
-        Gradients of equal weight are added as they are, and the sum is divided by their number. With `rate`, a stale
-        one weighs less among the others, and the learning rate is multiplied by the mean of their factors.
+        With `rate`, stale gradients weigh less in the mean, and the learning rate is multiplied by the mean of their
+        factors. Weights are normalised to a mean of 1, so equal ones add no rounding error.
         """
         count, total_weight = len(gradients), sum(gradient.weight for gradient in gradients)
         weights = [gradient.weight * count / (total_weight or 1) for gradient in gradients]

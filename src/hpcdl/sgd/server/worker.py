@@ -21,7 +21,7 @@ Loss: TypeAlias = Callable[[int], tuple[Tensor, int] | None]
 
 
 class Computed(NamedTuple):
-    """What the gradient in the model was computed from."""
+    """The statistics of the batch whose gradient is in the model."""
 
     samples: int = 0
     weight: float = 0.0  # what the loss is the mean over: the number of samples, or of their valid targets
@@ -35,7 +35,7 @@ Compute: TypeAlias = Callable[[int], Computed | None]
 
 
 def backward_of(loss: Loss) -> Compute:
-    """Return the function that runs the backward pass of that loss."""
+    """Return a `Compute` that evaluates `loss` and runs its backward pass."""
 
     def compute(step: int) -> Computed | None:
         result = loss(step)
@@ -49,7 +49,7 @@ def backward_of(loss: Loss) -> Compute:
 
 
 class Worker:
-    """One worker, with its line to each server and the shard of the vector that is there.
+    """One worker, with a link to each server and the span of the vector that this server holds.
 
     Between two fetches it updates its own parameters by plain SGD, at the first server's learning rate.
     """
@@ -73,10 +73,10 @@ class Worker:
         self._accumulated: Tensor | None = None
         """The sum of the gradients that are not pushed yet."""
         self._used, self._base_versions, self._sums = flat.used(), self.versions, Computed()
-        """The parameters that these are of, the versions that the first was computed from, and their sums."""
+        """For that sum: the mask of used parameters, the versions that it started from, and its statistics."""
 
     def run(self, compute: Compute) -> tuple[Report, Header]:
-        """Work until there is nothing to do or a server says so. Return the report, and rank 0's last message."""
+        """Train until `compute` returns None or a server ends the run. Return the report, and rank 0's last message."""
         running = self._fetch(Kind(0))
         for step in count():
             if not running or not self._accumulate_gradient(compute, step):
@@ -96,7 +96,7 @@ class Worker:
         return Report(self.steps, self.samples, perf_counter() - self._began, process_time() - self._cpu_s), last_header
 
     def _accumulate_gradient(self, compute: Compute, step: int) -> bool:
-        """Compute one gradient and add it to those that are to be pushed. Return False if there is none."""
+        """Compute one gradient and add it to the sum for the next push. Return False if the data has ended."""
         self._answer_state_request()
         began = perf_counter()
         self.flat.model.zero_grad()
@@ -123,6 +123,7 @@ class Worker:
 
     @torch.no_grad()
     def _local_update(self) -> None:
+        """Take a plain SGD step on this worker's copy of the parameters."""
         for parameter in self.flat.parameters:
             if parameter.grad is not None:
                 parameter.add_(parameter.grad, alpha=-self.lr)
@@ -133,7 +134,7 @@ class Worker:
         Return the header with what it says about compression, and the length of each compressed message.
         """
         lengths: list[int | None] = [None] * len(self.links)
-        if self._pushes:  # with a weight of 0, what it took from the residual would be lost
+        if self._pushes:  # at weight 0 send nothing: whatever left the residual would be lost
             messages, fields = self._pushes.encode(gradient, self._used * bool(header.weight))
             header, lengths = header._replace(**fields), [*map(len, messages)]
         for server, (link, span) in enumerate(self.links):
@@ -170,9 +171,9 @@ class Worker:
         return True
 
     def _fetch(self, kind: Kind) -> bool:
-        """Push or not, and fetch parameters from the first server and then from the others. Return False at the end.
+        """Send a message of `kind`, then fetch the parameters from all servers. Return False if the run has ended.
 
-        Only the first one makes a worker wait, so what the others hand out afterwards is no older.
+        The first server is asked first, as only it can make a worker wait. The others' shards are then no older.
         """
         self._send(kind, fetch=True)
         began = perf_counter()
@@ -180,7 +181,7 @@ class Worker:
         if running:
             for link, _ in self.links[1:]:
                 link.send(Header(Kind.FETCH))
-            replies = [self._receive_shard(server) for server in range(1, len(self.links))]  # all, also after a refusal
+            replies = [self._receive_shard(server) for server in range(1, len(self.links))]  # read every reply
             running = all(replies)
         if running:
             self.flat.bind_parameters()
@@ -188,6 +189,7 @@ class Worker:
         return running
 
     def _receive_shard(self, server: int) -> bool:
+        """Wait for a server's reply, and copy its parameters into the vector. Return False if it is the exit signal."""
         link, span = self.links[server]
         reply = self._wait_for_reply(link)
         if self._pushes and server == 0:
@@ -202,7 +204,7 @@ class Worker:
         return bool(reply.has_payload)
 
     def _wait_for_reply(self, link: Link) -> Header:
-        """Wait for a server's next message."""
+        """Wait for a server's next message, and return its header. Raise RankFailedError if the server has failed."""
         link.wait(lambda: link.has_message() or link.lost, self._answer_state_request)
         if link.lost:
             raise server_lost(link.peer)
