@@ -94,7 +94,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if world.rank == 0:
             print(__doc__.strip(), file=sys.stdout if options.help else sys.stderr)
         sys.exit(0 if options.help else 2)
-    # A job's request to stop is not to kill a program that has no handler, nor one that is already exiting.
+    # A job's stop request must not kill a program that has no handler, or one that is already exiting.
     if reporter.has_reporter() or "HPCDL_STOPPED" in os.environ:
         signal.signal(signal.SIGUSR1, keep_for_later)
         atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)
@@ -113,7 +113,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _options_mismatch(options: Options, world_channel: Channel) -> str | None:
-    """Say how the options contradict the ranks. With HPCDL_NODES they may describe the simulated or the real nodes."""
+    """Return an error if the options contradict the ranks. With HPCDL_NODES, simulated or real nodes may match."""
     problem = disagreement(options, world_channel.nodes, world_channel.rank)
     if not problem or not settings.NODES:
         return problem
@@ -128,8 +128,8 @@ def _exit_with_usage_error(problem: str, rank: int) -> NoReturn:
 
 
 def _run(world: MPI.Intracomm, node_ranks: Sequence[int], options: Options, log_folder: str) -> None:
-    """Run the program on this rank; `members` are the ranks of its node."""
-    if isinstance(sys.stdout, TextIOWrapper):  # logs are up to date, and ranks do not mix in a line
+    """Set up this rank's environment, logs and patches of torch, and run the program."""
+    if isinstance(sys.stdout, TextIOWrapper):  # keeps logs current, and ranks' lines apart
         sys.stdout.reconfigure(line_buffering=True, write_through=False)
     os.environ.pop("HPCDL_REPLACE_GLOO", None)  # --backend decides here
     prepare(world, options)
@@ -166,6 +166,7 @@ def _backend_obstacle(world: MPI.Intracomm) -> str:
 
 
 def _patch_torch(backend: str, rank: int, node: Parent | Copy | None, obstacle: str) -> None:
+    """Import and apply the patches. Call it only after torch has been imported."""
     from hpcdl.launch.torch_patches import patch_torch
 
     patch_torch(backend, rank, node, obstacle)

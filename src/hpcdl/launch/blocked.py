@@ -19,7 +19,7 @@ MPI_CALLS = (
     *("barrier", "bcast", "gather", "scatter", "reduce", "allgather", "allreduce", "alltoall", "scan", "exscan"),
     *("send", "ssend", "recv", "probe", "wait", "dup", "clone", "split", "create", "allocate", "open"),
 )
-"""How the names of mpi4py's blocking methods begin, in lower case."""
+"""The prefixes of mpi4py's blocking methods, in lower case."""
 
 
 class BlockDetector:
@@ -43,7 +43,10 @@ class BlockDetector:
 
 
 def _communication_site(top: FrameType | None) -> tuple[FrameType, int] | None:
-    """Return the outermost frame that communicates, with its instruction if it is the program's own."""
+    """Return where a stack communicates, as a frame and an instruction, or None.
+
+    That is the outermost frame of a communication module (instruction -1), or else the top frame if it calls mpi4py.
+    """
     site, frame = None, top
     while frame:
         module = str(frame.f_globals.get("__name__"))
@@ -56,7 +59,7 @@ def _communication_site(top: FrameType | None) -> tuple[FrameType, int] | None:
 
 
 def _calls_mpi(frame: FrameType) -> bool:
-    """Return whether the current line names a blocking method, in code that has mpi4py at hand."""
+    """Return whether the frame's current line names a blocking MPI method, and its variables include mpi4py's."""
     spans = [(start, end) for start, end, line in frame.f_code.co_lines() if line == frame.f_lineno]
     if not any(name.lower().startswith(MPI_CALLS) for name in frame.f_code.co_names):
         return False

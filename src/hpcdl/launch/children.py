@@ -19,11 +19,11 @@ from hpcdl.launch.node import Copy, Parent
 from hpcdl.launch.patching import after_import, around, replace
 
 SUPERFLUOUS = signal.SIGRTMIN + 6 if hasattr(signal, "SIGRTMIN") else signal.SIGXCPU
-"""By this signal a child tells a copy that it repeats the parent's work."""
+"""The signal by which a child tells its rank, a copy, that it duplicates the work of the parent's children."""
 
 
 class Origin(NamedTuple):
-    """What a child knows of its rank, as of the moment that it was started."""
+    """A child's snapshot of its rank, taken when the child was started."""
 
     pid: int
     rank: int
@@ -38,7 +38,7 @@ _helper_blocks: list[None] = []
 
 @contextmanager
 def starting_helpers() -> Iterator[None]:
-    """Mark children that start in this block as this rank's own helpers."""
+    """Mark the children started in this block as this rank's helpers, which never duplicate the parent's."""
     _helper_blocks.append(None)
     try:
         yield
@@ -52,12 +52,13 @@ def in_child() -> bool:
 
 
 def track(rank: int, node: Parent | Copy | None) -> None:
-    """Pass an `Origin` to every multiprocessing child of this rank."""
+    """Pass an `Origin` to every multiprocessing child of this rank. On a copy, also handle `SUPERFLUOUS`."""
     global _origin
     _origin = Origin(os.getpid(), rank)
     copy = node if isinstance(node, Copy) and node.connected else None
 
     def update_origin() -> None:
+        """Before a copy starts a child, record whether that may duplicate one of the parent's, and has siblings."""
         global _origin
         if copy and not in_child():
             dist: Any = sys.modules.get("torch.distributed")
@@ -82,7 +83,7 @@ def track(rank: int, node: Parent | Copy | None) -> None:
 
 
 class _ChildSetup:
-    """Is unpickled in a new interpreter, before sys.path is set and the program is imported."""
+    """Calls `enter` when a new interpreter unpickles it, before sys.path is set and the program is imported."""
 
     def __reduce__(self) -> Any:
         home = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
@@ -91,7 +92,7 @@ class _ChildSetup:
 
 
 def enter(*origin: Any) -> None:
-    """Set up a child that is a new interpreter."""
+    """Set up a child that is a new interpreter: store its `Origin`, and have init_process_group wrapped."""
     global _origin
     _origin = Origin(*origin)
 
@@ -122,7 +123,7 @@ def without_mpi(arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def init_process_group(original: Any, arguments: dict[str, Any]) -> Any:
-    """Make a child's process group, unless the parent's children make the same one."""
+    """Create a child's process group over gloo. If it duplicates the parent's, signal the copy until killed."""
     rank, size = requested_rank_and_size(arguments)
     # A rank's only child may take the rank's place in a group, as under torchrun.
     if _origin.may_be_redundant and size != 1 and (rank != _origin.rank or _origin.has_siblings):
@@ -135,7 +136,7 @@ def init_process_group(original: Any, arguments: dict[str, Any]) -> Any:
 
 
 def _stand_by(copy: Copy) -> None:
-    """Stop running the program here, wherever it is."""
+    """Stop running the program on a superfluous copy, and wait for the parent. Abort if it needs this rank."""
     signal.signal(SUPERFLUOUS, signal.SIG_IGN)
     if copy.index == 1:
         sys.stderr.write(

@@ -32,6 +32,7 @@ class Ending(AbstractContextManager[None]):
         """Is called with the exit code before this rank waits for the others to exit."""
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        """End the job if the program has raised, or has exited with a failure that the other ranks do not share."""
         if isinstance(error, SystemExit):
             self.exit_with(error.code)
         elif type(error).__name__ == "ProcessExitedException" and getattr(error, "exit_code", 0) == STOPPED:
@@ -48,7 +49,7 @@ class Ending(AbstractContextManager[None]):
         if self._has_peers() and not self._all_exit(code):
             with suppress(OSError, ValueError):
                 sys.stdout.flush()
-            time.sleep(0.1 * min(self.world.rank, MAX_STAGGERED_RANKS))  # often all do: then one of them says it
+            time.sleep(0.1 * min(self.world.rank, MAX_STAGGERED_RANKS))  # if all fail, only the first reports
             status = code if isinstance(code, int) else 1
             reason = "" if isinstance(code, int) else f"{code}\n"
             who = f"rank {self.world.rank} of {self.world.size}"
@@ -71,7 +72,7 @@ class Ending(AbstractContextManager[None]):
         return os.getpid() == self._pid and not MPI.Is_finalized() and self.world.size > 1  # a fork is no rank
 
     def _all_exit(self, code: Any) -> bool:
-        """Return whether all ranks exit with a status soon. Then no abort is needed, which could truncate files."""
+        """Return whether all ranks soon exit with a status too. That avoids an abort, which could truncate files."""
         if not isinstance(code, int):
             return False
         request, deadline = self._exit_comm.Ibarrier(), time.monotonic() + (STOPPING_S if code == STOPPED else 1)
@@ -82,12 +83,13 @@ class Ending(AbstractContextManager[None]):
         return True
 
     def _install_excepthook(self, trace: TracebackType | None) -> None:
-        """Have python report the exception without our frames, and end the job even if the program has its own hook."""
+        """Have Python report the exception without our frames, and end the job even if the program has a hook."""
         while trace and trace.tb_frame.f_globals.get("__package__") == __package__:
             trace = trace.tb_next
         program_hook = sys.excepthook
 
         def excepthook(kind: type[BaseException], error: BaseException, _: object) -> None:
+            """Run the program's hook on the shortened traceback, then abort the job if there are other ranks."""
             sys.excepthook = program_hook
             if isinstance(error, FileExistsError) and self._has_peers():
                 sys.stderr.write(

@@ -35,7 +35,7 @@ def prepare(world: MPI.Intracomm, options: Options) -> None:
     for warning in (contradiction(world.rank, world.size), wrong_size(world.size, vendor=MPI.get_vendor()[0])):
         if warning:
             warnings.warn(warning, RuntimeWarning, stacklevel=3)
-    # Else each rank's torch takes all cores of the node. What the user has set stays.
+    # Otherwise each rank's torch would use all cores of the node.
     os.environ.setdefault("OMP_NUM_THREADS", str(cores_per_rank(world)))
     for name, value in (("MASTER_ADDR", options.master_addr), ("MASTER_PORT", options.master_port)):
         if value is not None:
@@ -105,7 +105,7 @@ def master(world: MPI.Intracomm) -> tuple[str, str]:
 
 
 def _resolve_on_all_nodes(world: MPI.Intracomm, host: str) -> str | None:
-    """Return the one address that a host has for all nodes; None if they know it by several. A collective call."""
+    """Return the address that `host` resolves to on all nodes; None unless it is unique. A collective call."""
     if ":" in host or host.replace(".", "").isdecimal():
         return host
     local_addresses: set[str] = set()
@@ -124,11 +124,11 @@ def reachable(world: MPI.Intracomm) -> str:
         local_addresses = addresses(ipv6=False)
         listeners = bind_all(local_addresses) if world.rank == 0 else {}
         for listener in listeners.values():
-            stack.enter_context(listener).listen(1024)  # it accepts nobody, so it holds no connection
+            stack.enter_context(listener).listen(1024)  # connecting succeeds without accept()
         candidates: list[str]
         candidates, port = watched(world).bcast((local_addresses, port_of(listeners)))
         reached = set(candidates)
-        if hpcdl.local_rank(world) == 0:  # one of each host does
+        if hpcdl.local_rank(world) == 0:  # one rank per host tests them
             reached = {address for address in candidates if _accepts_connection(address, port)}
         reached_by_rank = watched(world).allgather(reached)
     common = [

@@ -38,19 +38,19 @@ def is_default_ours() -> bool:
 
 
 def start_mpi(store: Any, rank: int, size: int, timeout_s: float) -> None:
-    """Start MPI from torch's store. Raise RefusedError on all ranks if it cannot be, DistBackendError at a timeout."""
+    """Start MPI from torch's store. Raise RefusedError on all ranks if that fails, DistBackendError at a timeout."""
     inner = store
     while hasattr(inner, "underlying_store"):
         inner = inner.underlying_store
     try:
-        # No other process can come to a store in this one's memory.
+        # A HashStore is in this process's memory, so there are no other ranks to wait for.
         bootstrap.start_mpi(store, rank, size, 0 if type(inner).__name__ == "HashStore" else timeout_s)
     except TimeoutError as error:
         raise dist.DistBackendError(str(error)) from None
 
 
 class Replacement:
-    """One call of torch's function that makes a process group, with its arguments by name."""
+    """One call of torch's function that creates a process group, which may get hpcdl in place of gloo."""
 
     def __init__(self, make_group: Callable[..., Any], arguments: dict[str, Any]) -> None:
         """Read the arguments, without communicating."""
@@ -92,6 +92,7 @@ class Replacement:
         return self._result
 
     def _make_hpcdl_group(self) -> Any:
+        """Call torch's function with the backend hpcdl, and have the group report the requested backend's name."""
         arguments = self._arguments | {"backend": dist.Backend(NAME), "backend_options": None}
         group, store = self._result = self._make_group(**arguments)
         if store is not None:  # a member
@@ -100,7 +101,7 @@ class Replacement:
         return self._result
 
     def _try_start_mpi(self) -> str:
-        """Start MPI. Return why it cannot start, which holds for all ranks, or an empty string."""
+        """Start MPI. Return an empty string, or why it cannot start, which then holds on all ranks."""
         try:
             start_mpi(self._store, self._rank, self._size, self._timeout_s)
         except VariableError:
@@ -110,7 +111,7 @@ class Replacement:
         return ""
 
     def _run_and_agree(self, *actions: Callable[[], object]) -> str:
-        """Run the actions, and return the first rank's failure on all ranks, or an empty string."""
+        """Run the actions. Return on all ranks the failure of the lowest rank that had one, or an empty string."""
         failure = ""
         try:
             for action in actions:
@@ -128,6 +129,7 @@ class Replacement:
 
 
 def _first_failure(reports: Sequence[Message]) -> list[Message]:
+    """Return for every rank the first report of a failure, or else rank 0's report."""
     return [next((report for report in reports if report["why"]), reports[0])] * len(reports)
 
 

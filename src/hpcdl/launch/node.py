@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 
 SAMPLE_S = 0.25
 NEEDED_S = 1.0
-"""A parent that has been blocked in communication for so long after a spawn needs its copies."""
+"""A parent that is blocked in communication for this long after a spawn call needs its copies."""
 ABSENT_S = 5.0
-"""A rank that has been blocked in communication for so long is not coming to a spawn call that others have reached."""
+"""A rank that is blocked in communication for this long will not reach the spawn call that others are in."""
 
 RUNNING, WAITING, BLOCKED, GONE = "running", "waiting", "blocked", "gone"
 CALL, JOB, SKIP, STOP, OPEN, RESUME, END = "call", "job", "skip", "stop", "open", "resume", "end"
@@ -64,11 +64,11 @@ class Member:
         self.pid, self.environment = os.getpid(), dict(os.environ)
         self.connected = len(links) == (1 if index else size - 1)
         self.pids: list[int] = []
-        """The processes of the node's ranks."""
+        """The process IDs of the node's ranks."""
         self.ranks: list[int] = []
         """Their ranks in COMM_WORLD."""
         self.departed: set[int] = set()
-        """Those whose workers of the present call have ended."""
+        """The ranks whose workers of the current spawn call have ended."""
         self.world_comm: MPI.Intracomm | None = None
         """A communicator of all ranks, if there are several nodes."""
         self.resumed = False
@@ -76,10 +76,11 @@ class Member:
         self.gate = threading.Event()
         """Is set when all workers of the node have reached init_process_group."""
         self.gate_openings = 0
-        """How often that has happened."""
+        """How often the gate has opened."""
         self.stop_worker: Callable[[], None] = lambda: None
 
     def _start_listening(self, listen: Callable[[], None], finish: Callable[[Any], None]) -> None:
+        """Run `listen` on a thread, and have `finish` called with the exit code when this rank exits or fails."""
         self.ending.before_failure = finish
         atexit.register(lambda: finish(0) if os.getpid() == self.pid else None)
         if self.links:
@@ -124,7 +125,7 @@ class Parent(Member):
                     link.send(RESUME, communicating)
 
     def reach_gate(self) -> None:
-        """Count a worker that has reached init_process_group."""
+        """Count a worker that has reached init_process_group. When all have, open the gate on every rank."""
         with self._changed:
             self._workers_at_gate += 1
             if self._workers_at_gate == self.size:
@@ -134,6 +135,7 @@ class Parent(Member):
                 self.gate.set()
 
     def _listen(self) -> None:
+        """Handle the copies' messages. Release the waiting copies if the main thread blocks in communication."""
         indices, detector = {link.connection: index for index, link in enumerate(self.links)}, BlockDetector()
         while indices:
             for connection in wait([*indices], SAMPLE_S if WAITING in self._states else None):
@@ -159,6 +161,7 @@ class Parent(Member):
                     self.resume(communicating=self.has_spawned)
 
     def _finish(self, code: Any) -> None:
+        """Wait for the workers, then tell the copies to exit with this code."""
         self.join_workers()
         for link in self.links:
             link.send(END, code if isinstance(code, int) else str(code))
@@ -202,10 +205,10 @@ class Copy(Member):
         self.send(GATE)
 
     def wait(self, *, superfluous: bool = False) -> list[str]:
-        """Serve the parent, and exit when it does.
+        """Run the workers that the parent sends, and exit when it does.
 
-        Return, with JOB or SKIP for each spawn call that the parent has made meanwhile, if the parent needs this rank
-        or has ended without such a call. A `superfluous` copy exits in the second case too.
+        Return if the parent needs this rank, or has ended without a spawn call; a `superfluous` copy exits in the
+        second case too. The result has JOB or SKIP for each spawn call that the parent has made meanwhile.
         """
         calls: list[str] = []
         handlers, self._waiting = [*self._exit_handlers], True
@@ -229,6 +232,10 @@ class Copy(Member):
                 self.run_worker(value)
 
     def _listen(self) -> None:
+        """Handle the parent's control messages, and queue the others for `wait`.
+
+        If the parent awaits this rank at a spawn call while it is blocked in communication, report BLOCKED.
+        """
         connection, detector = self.links[0].connection, BlockDetector()
         with suppress(EOFError, OSError):
             while True:
@@ -296,7 +303,7 @@ def _record_atexit() -> list[Any]:
 
 
 def connect(world: MPI.Intracomm, node_ranks: Sequence[int], ending: Ending) -> Parent | Copy:
-    """Connect the ranks of each node; `members` are those of this one. A collective call."""
+    """Link the ranks of each node, and return this rank's role there. A collective call."""
     # mpi4py holds the GIL in its first reduction of objects, so Blocked could not see a parent that waits there.
     watched(world).allreduce(0)
     comm = watched(world).Split(node_ranks[0], world.rank)
@@ -321,7 +328,10 @@ def _accept_rank(listener: socket.socket, token: bytes) -> socket.socket:
 
 
 def _open_links(comm: MPI.Comm) -> list[Link]:
-    """Return the parent's links by local rank, or a copy's one link; none if a rank cannot reach the parent."""
+    """Connect a node's ranks over an authenticated Unix socket. A collective call.
+
+    Return the parent's links by local rank, or a copy's one link; none if a rank cannot reach the parent.
+    """
     name, comm = f"hpcdl-{uuid.uuid4().hex}", watched(comm)
     process = multiprocessing.current_process()
     # With one key, the ranks can use each other's managers and fetch each other's file descriptors.

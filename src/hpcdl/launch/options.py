@@ -182,7 +182,7 @@ def parse(arguments: Sequence[str]) -> Options:
 
 
 def _options_from_environment(given: dict[str, str]) -> dict[str, str]:
-    """Return the options that are not given and have a PET_ variable."""
+    """Return the options that are not in `given` but are set by one of torchrun's PET_ variables."""
     defaults = {}
     for name in OF_TORCHRUN.split():
         flag, variable = f"--{name}", f"PET_{name.upper().replace('-', '_')}"
@@ -193,7 +193,7 @@ def _options_from_environment(given: dict[str, str]) -> dict[str, str]:
         if flag in REFUSED:
             raise UsageError(f"{variable} is not supported: {REFUSED[flag]}")
         try:
-            if "--duplicate" not in flag:  # which need other options
+            if "--duplicate" not in flag:  # those are valid only with other options
                 _store_options({flag: value}, Options())
         except UsageError as error:
             raise UsageError(f"{variable}: {error}") from None
@@ -221,9 +221,10 @@ def _canonical_flag(spelled: str) -> str:
 
 
 def _store_options(given: dict[str, str], options: Options) -> None:
-    """Check the values and store them."""
+    """Validate the values in `given`, by flag, and store them in `options`. Raise UsageError for an invalid one."""
 
     def choice(flag: str, *choices: str, advice: str = "") -> str:
+        """Return the flag's value, which must be one of `choices`; the first is the default."""
         if (value := given.get(flag, choices[0])) not in choices:
             raise UsageError(f"{flag} must be {' or '.join(choices)}, got {value!r}{advice}")
         return value
@@ -277,6 +278,7 @@ def _store_options(given: dict[str, str], options: Options) -> None:
 
 
 def _parse_logs(given: dict[str, str]) -> Logs:
+    """Return the log options among the given flags. Raise UsageError for an invalid one."""
     logs = Logs(given.get("--log-dir", ""), given.get("--log-run-folder", ""))
     logs.prefix_template = given.get("--log-line-prefix-template", "")
     logs.redirects, logs.tee = (_parse_streams(flag, given.get(flag, "0")) for flag in ("--redirects", "--tee"))
@@ -293,6 +295,7 @@ def _parse_logs(given: dict[str, str]) -> Logs:
 
 
 def _parse_streams(flag: str, text: str) -> dict[int | None, int]:
+    """Parse --tee or --redirects into a stream mask for each local rank, or under None for all ranks."""
     if re.fullmatch(r"[0-3]", text):
         return {None: int(text)}
     if not re.fullmatch(r"([0-9]{1,18}:[0-3],)*[0-9]{1,18}:[0-3]", text):
@@ -304,6 +307,7 @@ def _parse_streams(flag: str, text: str) -> dict[int | None, int]:
 
 
 def _store_master(given: dict[str, str], options: Options) -> None:
+    """Store the master address and port from --master-addr, --master-port, --rdzv-endpoint and --standalone."""
     address, port = given.get("--master-addr"), given.get("--master-port")
     if endpoint := given.get("--rdzv-endpoint"):  # which wins in torchrun too
         match = re.fullmatch(r"(\[.+\]|[^:]+)(?::(.*))?", endpoint)
@@ -326,6 +330,7 @@ def _parse_integer(name: str, text: str, minimum: int) -> int:
 
 
 def _ranks_per_node(text: str) -> int:
+    """Parse --nproc-per-node: a number, or the count of cores or devices. `auto` prefers accelerators."""
     if text not in ("auto", "cpu", "gpu", "xpu"):
         return _parse_integer("--nproc-per-node (unless auto, cpu, gpu or xpu)", text, 1)
     if text != "cpu":
@@ -343,7 +348,7 @@ def _ranks_per_node(text: str) -> int:
 
 
 def _store_program(words: list[str], given: dict[str, str], options: Options) -> None:
-    """Store what is to be run: `words` are those after our options."""
+    """Store the program's kind and command line. `words` are the arguments after hpcdl run's options."""
     if "--module" in given and ("--no-python" in given or "--run-path" in given):
         raise UsageError("-m excludes --no-python and --run-path")
     starts_with_dashes = words[:1] == ["--"]
@@ -367,12 +372,13 @@ def _store_program(words: list[str], given: dict[str, str], options: Options) ->
 
 
 def _is_python(word: str) -> bool:
+    """Return whether a word names a Python interpreter, and not a script with such a name."""
     matches = re.fullmatch(r"python[0-9.]*t?", os.path.basename(word))
     return bool(matches) and (bool(shutil.which(word)) if os.sep in word else not os.path.isfile(word))
 
 
 def _take_interpreter(words: list[str], options: Options) -> None:
-    """Remove the interpreter and its options from the front of `words`."""
+    """Move the interpreter and its options from the front of `words` into `options`; -m and -c set its kind."""
     name = words.pop(0)
     python = ["" if name in ("python", "python3") else name, *options.python[1:]]
     while words and words[0].startswith("-") and words[0] != "-" and options.kind == "path":

@@ -21,10 +21,13 @@ def after_import(name: str, action: Callable[[], None]) -> None:
 
 
 class _ImportHook:
+    """A meta path finder that calls `action` once, after the module `name` has been executed."""
+
     def __init__(self, name: str, action: Callable[[], None]) -> None:
         self.name, self.action, self.active = name, action, True
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        """Return the spec that the other finders give for the module, with its loader wrapped to call the action."""
         if name != self.name or not self.active:
             return None
         self.active = False
@@ -47,7 +50,7 @@ class _ImportHook:
 
 
 def around(original: Any, wrapper: Callable[[Any, dict[str, Any]], Any]) -> Any:
-    """Return a function like `original` that calls `ours(original, arguments by name)`."""
+    """Return a function like `original` that calls `wrapper(original, arguments by name)`."""
     return wraps(original)(
         lambda *args, **kwargs: wrapper(original, signature(original).bind(*args, **kwargs).arguments)
     )

@@ -30,7 +30,7 @@ def set_backend_name(group: Any, name: str) -> None:
 
 
 def discard_group(name: str) -> None:
-    """Make torch forget a process group that has no ranks yet, however far it has got with registering it."""
+    """Unregister a process group whose creation has failed, however far torch had got with registering it."""
     world = _c10d()._world
     for group in [group for group, group_name in world.pg_names.items() if group_name == name]:
         for table in (world.pg_names, world.pg_map, world.pg_backend_config, world.pg_to_tag):

@@ -32,7 +32,7 @@ def missing(options: Options) -> str | None:
 
 
 def _command_hint(name: str, *arguments: str) -> str:
-    """Return the remedy if what was taken for a script is a launcher or another command."""
+    """Return advice if the supposed script is a launcher or another command, else an empty string."""
     if name in ("torchrun", "horovodrun"):
         return f": hpcdl run replaces {name} and takes its options, as in {shlex.join(['hpcdl', 'run', *arguments])}"
     if name in ("mpiexec", "mpirun", "srun"):
@@ -92,6 +92,7 @@ def _set_first_import_path(folder: str, always: bool = False) -> None:
 
 
 def _run_file(path: str, main: ModuleType) -> None:
+    """Execute a source or .pyc file in the module `main`, with the attributes that python would set."""
     with open(path, "rb") as file:
         source = file.read()
     compiled = path.endswith(".pyc") or source.startswith(MAGIC_NUMBER)

@@ -11,10 +11,10 @@ from hpcdl.launch.patching import after_import
 from hpcdl.launch.private import uses_agent_store, wrap_store_creation
 
 SILENT_S = 3600
-"""torch's server never closes a silent connection, so the kernel is to keep it from the server for long."""
+"""How long the kernel withholds a silent connection from torch's server, which would never close it."""
 
 _addresses: dict[str, str] = {}
-"""By the host that a program gives to torch: the one address at which the job's ranks connect to it."""
+"""For each master host name that a program may pass to torch, the address that the ranks connect to."""
 
 
 def listening_descriptor(address: str, port: int = 0) -> tuple[int, int]:
@@ -37,13 +37,14 @@ def confine(host: str, address: str | None, *, one_node: bool) -> None:
 
 
 def _create_store(original: Any, arguments: dict[str, Any]) -> Any:
+    """Wrap torch's `_create_c10d_store`: on rank 0, listen only at the master host's address, if that is known."""
     rendezvous = sys.modules["torch.distributed.rendezvous"]
     host = arguments["hostname"]
     if arguments["rank"] != 0 or host not in _addresses or uses_agent_store():
         return original(**arguments)
     try:
         descriptor, port = listening_descriptor(_addresses[host], arguments["port"])
-    except (OSError, OverflowError):  # torch shares the server that this process has on the port, or says what is wrong
+    except (OSError, OverflowError):  # torch reuses this process's server on the port, or reports the error
         return original(**arguments)
     return rendezvous.TCPStore(
         host,

@@ -21,7 +21,7 @@ class _BackendName(str):
 
 
 GLOO = _BackendName("gloo")
-"""What our groups are called: programs choose their device by the name, and Ignite whether to synchronise at all."""
+"""The name that our groups report: programs choose their device by it, and Ignite whether to synchronise."""
 
 
 def patch_torch(backend: str, rank: int, node: Parent | Copy | None, obstacle: str = "") -> None:
@@ -38,6 +38,7 @@ def patch_torch(backend: str, rank: int, node: Parent | Copy | None, obstacle: s
         note = f"collectives of torch.distributed stay with gloo, since {obstacle}"
 
     def init_process_group(original: Any, arguments: dict[str, Any]) -> Any:
+        """Call torch's function with our backend in place of one for CPU tensors. Children of a rank get gloo."""
         nonlocal has_printed_note
         if children.in_child():
             return children.init_process_group(original, arguments)
@@ -61,6 +62,7 @@ def patch_torch(backend: str, rank: int, node: Parent | Copy | None, obstacle: s
         return original(**arguments)
 
     def new_group(original: Any, arguments: dict[str, Any]) -> Any:
+        """Call torch's function with our backend in place of mpi, ccl or the name that `get_backend` reported."""
         is_ours = arguments.get("backend") is GLOO or arguments.get("backend") in ("mpi", "ccl")
         return original(**arguments | ({"backend": "gloo" if children.in_child() else backend} if is_ours else {}))
 

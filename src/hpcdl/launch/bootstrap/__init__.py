@@ -86,7 +86,7 @@ def start_mpi(store: Any, rank: int, size: int, timeout_s: float, tried: str = "
 
 
 def _decide_actions(reports: Sequence[Message]) -> list[Message]:
-    """On rank 0: decide what each rank is to do."""
+    """On rank 0, return how each rank is to start MPI, given all reports. Start a stand-in launcher if needed."""
     size = len(reports)
     if reason := _world_problem(reports):
         return [{"do": "refuse", "why": reason}] * size
@@ -115,7 +115,7 @@ def _decide_actions(reports: Sequence[Message]) -> list[Message]:
 
 
 def _world_problem(reports: Sequence[Message]) -> str:
-    """Say why the processes that have sent these reports cannot be one world; empty if they can."""
+    """Return why the reporting processes cannot form one MPI world, or an empty string."""
     for rank, report in enumerate(reports):
         if report["problem"]:
             return f"on rank {rank}, {report['problem']}"
@@ -131,7 +131,7 @@ def _world_problem(reports: Sequence[Message]) -> str:
 
 
 def _local_problem(rank: int, size: int, tried: str) -> str:
-    """Say why this process cannot have this place in MPI's world; empty if it can."""
+    """Return why this process cannot be `rank` of `size` in MPI's world, or an empty string."""
     if process.has_finalized():
         return "MPI has been finalised, and starts only once in a process"
     if not (MPI := running_mpi()):
@@ -160,12 +160,12 @@ def _hpcdl_run_advice(size: int, verb: str = "Start") -> str:
 
 
 def _detect_launcher(ignoring: str) -> Launch:
-    """Return who has started this process, judged without these variables. MPI itself does not read them."""
+    """Classify this process's launcher without the space-separated variables `ignoring`, which MPI does not read."""
     return classify({name: value for name, value in os.environ.items() if name not in ignoring.split()})
 
 
 def _node_identity() -> str:
-    """Return what is equal on processes that share a host, its loopback interface, /dev/shm and process IDs."""
+    """Return a string that is equal on processes that share a host, its loopback, /dev/shm and process IDs."""
     parts: list[object] = [socket.gethostname()]
     with suppress(OSError), open("/proc/sys/kernel/random/boot_id") as boot:
         parts += [

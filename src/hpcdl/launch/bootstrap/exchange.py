@@ -1,7 +1,7 @@
 """Every rank reports to rank 0 through torch's store, and gets an answer.
 
 torchrun keeps its store over restarts, and its nodes count them differently. So the keys of an exchange contain random
-names: reports go to the name that rank 0 announces, and each answer to the name in the report.
+IDs: reports go under the exchange ID that rank 0 announces, and each answer under the reply ID in the report.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ def report_to_rank_0(
     reply_id, exchange_id = secrets.token_hex(8), ""
 
     def is_answered() -> bool:
+        """Return whether the answer is there. If not, send the report to any newly announced exchange."""
         nonlocal exchange_id
         if store.check([f"{PREFIX}/{reply_id}"]):
             return True
@@ -60,10 +61,11 @@ def report_to_rank_0(
         return False
 
     def is_received() -> bool:
+        """Return whether rank 0 has all reports, including this one, and is deciding."""
         key = f"{PREFIX}/{exchange_id}/received"
         return bool(store.check([key])) and reply_id in store.get(key).decode()
 
-    # The timeout is for the ranks to come, and may be shorter than the start of a launcher.
+    # The timeout covers only the ranks' arrival. Rank 0 may need longer to start a launcher.
     if not poll(is_answered, size, timeout_s) and not (is_received() and poll(is_answered, size, DECIDE_S)):
         raise _timeout_error(store, exchange_id, rank, size, timeout_s)
     answer: Message = json.loads(store.get(f"{PREFIX}/{reply_id}"))
@@ -74,6 +76,7 @@ def report_to_rank_0(
 def _answer_reports(
     store: Any, size: int, report: Message, decide: Callable[[Sequence[Message]], Sequence[Message]], timeout_s: float
 ) -> Message:
+    """On rank 0, announce an exchange, collect the reports, publish `decide`'s answers, and return the first."""
     exchange_id = secrets.token_hex(8)
     store.set(PREFIX, exchange_id)
     keys = [f"{PREFIX}/{exchange_id}/{rank}" for rank in range(1, size)]
@@ -94,6 +97,7 @@ def _answer_reports(
 
 
 def _timeout_error(store: Any, exchange_id: str, rank: int, size: int, timeout_s: float) -> TimeoutError:
+    """Return an error that names the ranks whose reports are missing; if there are none, rank 0."""
     missing = []
     if exchange_id:
         missing = [peer for peer in range(1, size) if not store.check([f"{PREFIX}/{exchange_id}/{peer}"])]

@@ -14,7 +14,7 @@ from contextlib import suppress
 
 
 def main(pid: int, limit_s: float, files: str, server: int | None) -> None:
-    """Wait for the first of these events, and clean up."""
+    """Kill the rank `pid` if MPI_Init times out or the PMI server hangs up. In any case, remove MPI's `files`."""
     events = select.poll()
     events.register(0, select.POLLIN)
     if server is not None:

@@ -14,7 +14,7 @@ SYSFS = Path("/sys/class")
 
 
 def mpi_variables() -> dict[str, str]:
-    """Return the variables that keep MPI to gloo's interfaces; none if the user has set one of MPI's own."""
+    """Return the variables that restrict MPI to gloo's interfaces; none if the user has set one of MPI's own."""
     names = os.environ.get(GLOO)
     if not names or any(map(os.environ.get, (*LISTS, *SINGLES, "OMPI_MCA_btl_tcp_if_exclude"))):
         return {}
@@ -49,7 +49,7 @@ def is_hidden_from_ucx() -> bool:
 
 
 def adopt() -> str:
-    """Make gloo's interfaces the default of hpcdl's own sockets. Return what is wrong with them, if anything."""
+    """Make gloo's interfaces the default for hpcdl's sockets. Return an error if one is unknown, else ""."""
     from hpcdl import settings
 
     if names := os.environ.get(GLOO):

@@ -23,7 +23,7 @@ CONNECT_S, JOIN_S = 10.0, 120.0
 
 
 def invite(nodes: Sequence[str]) -> Message:
-    """Start the server for ranks on these nodes, and return what they need to join."""
+    """Start the PMI server for ranks on these nodes, and return the invitation with which they `join`."""
     listen_addresses = LOOPBACK[:1] if len({*nodes}) == 1 else addresses()
     if not (listeners := bind_all(listen_addresses)):
         raise OSError(f"rank 0 cannot listen on {' or '.join(listen_addresses)}")
@@ -35,7 +35,7 @@ def invite(nodes: Sequence[str]) -> Message:
         command = process.isolated_python(pmi_server.__file__, *descriptors)
         server = process.start_helper(command, pass_fds=descriptors, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
     assert server.stdin is not None
-    # Arguments would show the token to other users. The pipe stays open: its end says that this process has died.
+    # Arguments would show the token to other users. The pipe stays open: EOF tells the server that we died.
     line = json.dumps(job | {"size": len(nodes), "mapping": mapping(nodes), "join_s": JOIN_S})
     server.stdin.write(f"{line}\n".encode())
     server.stdin.flush()
@@ -97,6 +97,7 @@ def shared_files(name: str) -> str:
 
 
 def _connect(candidates: Sequence[str], port: int) -> socket.socket:
+    """Return a connection to the first address that accepts one. Raise HpcdlError if none does."""
     errors = []
     for address in candidates:
         try:

@@ -20,7 +20,7 @@ START_S = 120.0
 
 
 def invite(library: str, nodes: Sequence[str], pids: Sequence[int]) -> list[Message]:
-    """Start the placeholders for these processes, and return what each needs to join."""
+    """Run mpiexec with one placeholder per process, and return each rank's invitation: its placeholder's variables."""
     if len({*nodes}) > 1 or not library.startswith("Open MPI v5."):
         raise HpcdlError(
             f"that takes pip's MPICH, or Open MPI 5 on one node, and this is {library} on {len({*nodes})} node(s)"

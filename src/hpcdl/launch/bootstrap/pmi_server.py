@@ -49,6 +49,7 @@ def admit(
         client.close()
 
     def read(client: socket.socket) -> None:
+        """Read from an unverified client. Admit it once it has sent the token and a free rank; else drop it."""
         expiry, text = unverified[client]
         data = _receive(client)
         text += data
@@ -169,7 +170,7 @@ def serve(connections: Sequence[socket.socket], job: Job) -> None:
 
 
 def _receive(connection: socket.socket) -> bytes:
-    """Return what a readable connection has; nothing if it is closed or broken."""
+    """Return the bytes that a readable connection has; none if it is closed or broken."""
     with suppress(OSError):
         return connection.recv(LINE_BYTES)
     return b""

@@ -32,7 +32,7 @@ NETWORK_BTLS = "ofi,uct,usnic"
 
 
 class Probe(NamedTuple):
-    """What the other process has found."""
+    """The result of trying MPI in another process."""
 
     library: str = ""
     """The first line of the MPI library's version; empty if it is unknown."""
@@ -41,7 +41,7 @@ class Probe(NamedTuple):
 
 
 def try_mpi() -> Probe:
-    """Load MPI, and initialise it alone. Raise RuntimeError if there is no MPI library."""
+    """Load and initialise MPI in a single new process. Raise RuntimeError if there is no MPI library."""
     try:
         result = _run_probe()
     except subprocess.TimeoutExpired as error:
@@ -61,6 +61,7 @@ def try_mpi() -> Probe:
 
 
 def _run_probe() -> subprocess.CompletedProcess[bytes]:
+    """Run `PROGRAM` in a new interpreter, and capture its output."""
     with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         # Started alone, Open MPI would leave a file in /dev/shm.
         environ = _probe_environment() | {"OMPI_MCA_btl_sm_backing_directory": folder}
@@ -89,6 +90,7 @@ def _probe_environment() -> dict[str, str]:
 
 
 def _library_name(output: str) -> str:
+    """Return the library's name and version from the first line of the probe's output."""
     return " ".join(output.partition("\n")[0].partition(",")[0].split())
 
 

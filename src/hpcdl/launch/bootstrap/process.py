@@ -25,7 +25,7 @@ LAUNCHER_VARIABLES = ("PMI_", "PMIX_", "MPI_LOCAL", "OMPI_COMM_WORLD_", "SLURM_"
 INITIALIZE_S = 300
 """How long MPI_Init may take once all ranks are there."""
 LINGER_S = 1.0
-"""How long a rank that exits keeps MPI moving for the others."""
+"""How long an exiting rank keeps MPI making progress for the others."""
 
 _world_name, _initializing_pid = "", 0
 _helpers: list[subprocess.Popen[bytes]] = []
@@ -111,7 +111,7 @@ def initialize(name: str, variables: Mapping[str, str], server: int | None = Non
 
 @contextmanager
 def _launcher_variables_replaced(variables: Mapping[str, str]) -> Iterator[None]:
-    """Show MPI these variables in place of a launcher's. They go again, since the children of a rank are no ranks."""
+    """Set these variables and hide an outer launcher's. Both are undone, since a rank's children are not ranks."""
     hidden = {name: os.environ.pop(name) for name in [*os.environ] if name.startswith(LAUNCHER_VARIABLES)}
     hidden |= {name: os.environ[name] for name in variables if name in os.environ}
     os.environ.update(variables)

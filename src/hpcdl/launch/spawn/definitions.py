@@ -41,6 +41,7 @@ def run_definitions_up_to(line: int) -> None:
 
 
 def _script_frame() -> FrameType | None:
+    """Return this thread's frame of the script's top level, if it has one."""
     frame: FrameType | None = sys._getframe()
     while frame and not (frame.f_globals is vars(sys.modules["__main__"]) and frame.f_code.co_name == "<module>"):
         frame = frame.f_back

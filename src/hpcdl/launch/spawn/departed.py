@@ -11,17 +11,17 @@ from hpcdl.diagnostics.record import WAITS
 from hpcdl.launch.private import process_groups
 
 STUCK_S = 3.0
-"""A worker may end before its peers have finished their last collective, but not so long before they make progress."""
+"""How long an operation may make no progress after a worker has ended. Its peers may still be finishing."""
 
 
 class DepartureMonitor:
-    """Samples this rank's process groups."""
+    """Samples this rank's process groups for operations that are stuck on an ended worker."""
 
     def __init__(self) -> None:
         self._stuck_since: dict[tuple[object, int], float] = {}
 
     def check(self, ranks: Collection[int]) -> None:
-        """Abort what has waited too long for these ranks of COMM_WORLD, whose workers have ended."""
+        """Abort the operations that are stuck waiting for these ranks of COMM_WORLD, whose workers have ended."""
         previous, self._stuck_since, now = self._stuck_since, {}, time.monotonic()
         groups = [group for group in process_groups() if group.name() == "hpcdl"]
         for group in groups:

@@ -38,16 +38,16 @@ class ModuleState:
         self._after_worker: Globals = {}
         """The globals as the last worker left them."""
         self._to_restore: Globals = {}
-        """Those that it changed, as it found them."""
+        """The earlier values of the globals that it changed."""
 
     def changes(self, modules: Sequence[str]) -> Globals:
-        """Return the globals that the program has changed since the last worker, for the ranks that still wait."""
+        """Return the globals that the program has changed since the last worker, to send to the waiting copies."""
         current = _plain_globals(modules) if self._calls else {}
         return {key: value for key, value in current.items() if value != self._after_worker.get(key)}
 
     @contextmanager
     def isolate_worker(self, job: Job) -> Iterator[None]:
-        """Give a worker the globals without earlier workers' changes, new random numbers, and its own logging."""
+        """Run a worker without earlier workers' changes of globals, with new random states and separate logging."""
         modules = job.modules
         current, is_only_thread = _plain_globals(modules), not _has_threads(modules)
         for (module, name), value in (self._to_restore | job.changes).items():
@@ -71,12 +71,12 @@ class ModuleState:
                 self._to_restore = {key: value for key, value in before.items() if value != self._after_worker.get(key)}
 
     def count_call(self, modules: Sequence[str]) -> None:
-        """Count a call whose changes are not to be undone."""
+        """Count a spawn call, and take the current globals as the baseline, with no changes to undo."""
         self._calls, self._after_worker, self._to_restore = self._calls + 1, _plain_globals(modules), {}
 
 
 def _reseed(calls: int) -> None:
-    """Derive new states from the present ones, which are the same at each call since they are restored after it."""
+    """Reseed the global generators from their state and the call count: the state alone is the same at each call."""
     random.seed(random.getrandbits(64) + calls)
     np.random.seed([np.random.randint(2**31), calls])
     torch.default_generator.manual_seed(int(torch.randint(2**31, (), device="cpu")) + calls)
@@ -94,6 +94,8 @@ def _has_threads(modules: Sequence[str]) -> bool:
 
 
 class _LimitedBuffer(io.BytesIO):
+    """A buffer that makes pickling fail beyond `MAX_GLOBAL_BYTES`."""
+
     def write(self, data: Any, /) -> int:
         if self.tell() + len(data) > MAX_GLOBAL_BYTES:
             raise pickle.PicklingError
@@ -101,6 +103,8 @@ class _LimitedBuffer(io.BytesIO):
 
 
 class _PlainDataPickler(pickle.Pickler):
+    """A pickler of built-in data, classes, namespaces, paths and dataclasses. It refuses other objects."""
+
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, type | Namespace | SimpleNamespace | PurePath) or dataclasses.is_dataclass(value):
             return NotImplemented

@@ -1,4 +1,4 @@
-"""Carry the function and arguments of a spawn call to another rank of the node, as multiprocessing does to a child."""
+"""Send the function and arguments of a spawn call to another rank of the node, as multiprocessing does to a child."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Job(NamedTuple):
     payload: bytes
     """The function and the arguments."""
     local_positions: tuple[int, ...]
-    """Their positions that every rank fills from its own call."""
+    """The positions in [fn, *args] that cannot be sent, and that each rank fills from its own call."""
     error_file: str
     variables: dict[str, str | None]
     """The parent's changes to the environment."""
@@ -64,7 +64,7 @@ def dumps(value: object, *, share: bool = True) -> bytes:
 
 
 def position_name(position: int) -> str:
-    """Name a position in [fn, *args]."""
+    """Return the name of a position in [fn, *args], for messages."""
     return f"args[{position - 1}]" if position else "fn"
 
 
@@ -100,7 +100,7 @@ def pack(
     initial_environment: Mapping[str, str],
     changes: Globals,
 ) -> Job:
-    """Make a job of [fn, *args]; `before` is the environment as the program found it."""
+    """Return the job for `items`, which are [fn, *args], with the state of this process that a child would inherit."""
     payload = dumps([None if position in local_positions else item for position, item in enumerate(items)])
     changed = {
         name: os.environ.get(name)
@@ -122,7 +122,7 @@ def pack(
 
 
 def adopt_parent_state(job: Job, initial_environment: Mapping[str, str]) -> None:
-    """Take over the parent's variables, directory, path and arguments; `before` is this rank's first environment."""
+    """Apply the parent's environment changes, working directory, sys.path and sys.argv to this process."""
     variables = {**initial_environment, **job.variables}
     set_environment({name: value for name, value in variables.items() if value is not None})
     os.chdir(job.folder)
@@ -137,7 +137,7 @@ def set_environment(variables: Mapping[str, str]) -> None:
 
 
 def unpack(job: Job, local_items: Sequence[object]) -> tuple[list[Any], list[Any]]:
-    """Return [fn, *args], and the queues and pipes among them, for `close`."""
+    """Return [fn, *args], and the queues and pipes among them, for `close_channels`."""
     unpickler = pickle.Unpickler(io.BytesIO(job.payload))
     items = unpickler.load()
     for position in job.local_positions:

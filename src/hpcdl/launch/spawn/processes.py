@@ -42,13 +42,17 @@ class Spawner:
     def __init__(self, node: Parent | Copy) -> None:
         self.node = node
         self._parent_calls: deque[str] = deque()
-        """On a copy that has resumed: the calls that the parent has made and that this rank has yet to pass."""
+        """On a resumed copy: JOB or SKIP for each of the parent's spawn calls that this rank has not reached yet."""
         self._items: list[Any] = []
         self._module_state = ModuleState()
         if isinstance(node, Copy):
             node.run_worker = self._run_job
 
     def __call__(self, original: Any, arguments: dict[str, Any]) -> Any:
+        """Handle a call of start_processes: the parent leads it, and a copy runs the parent's workers.
+
+        Calls from a child, a worker or a rank with a process group start ordinary processes, by `original`.
+        """
         node, count = self.node, arguments.get("nprocs", 1)
         if self._parent_calls and not children.in_child():
             return self._skip_call(original, arguments)
@@ -71,16 +75,17 @@ class Spawner:
         self._parent_calls.extend(node.wait())
         if self._parent_calls:
             return self._skip_call(original, arguments)
-        with children.starting_helpers():  # the parent has not come, so the call is this rank's own
+        with children.starting_helpers():  # the parent has made no such call, so it is local to this rank
             return original(**arguments)
 
     def _skip_call(self, original: Any, arguments: dict[str, Any]) -> Any:
-        """On a copy, pass a call that the parent has made. Helpers that the ranks did not run are started here too."""
+        """On a copy, return from a call whose workers have run. If the ranks did not run them, start them here."""
         if self._parent_calls.popleft() == SKIP:
             return original(**arguments)
         return None if arguments.get("join", True) else _process_context([], [])
 
     def _run_job(self, job: carry.Job) -> None:
+        """On a copy, run one worker in the parent's environment, and report its exit code to the parent."""
         node = self.node
         assert isinstance(node, Copy)
         worker = Worker(node)
@@ -91,7 +96,7 @@ class Spawner:
             worker.run(job, self._items, lambda status: node.send(DONE, status), self._module_state)
 
     def _spawn_as_parent(self, node: Parent, original: Any, arguments: dict[str, Any]) -> Any:
-        """Make the call as the parent."""
+        """Run the call's workers on the node's ranks, or as ordinary processes if the ranks cannot run them."""
         count, method = arguments.get("nprocs", 1), arguments.get("start_method", "spawn")
         torch.multiprocessing.get_context(method)  # raises for an unknown one
         on_ranks = count == node.size and method != "fork"
@@ -172,6 +177,7 @@ class Team:
         daemon: bool,
         module_state: ModuleState,
     ) -> None:
+        """Pickle one job per rank, and send each copy its job. `items` are [fn, *args]."""
         self.node, self.items, self.daemon, self._module_state = node, items, daemon, module_state
         self._worker, self._lock, self._threaded = Worker(node), threading.Lock(), False
         folder = tempfile.mkdtemp(prefix="hpcdl-spawn-")
@@ -248,6 +254,7 @@ class Team:
         self._worker.run(self._job, self.items, lambda status: self._on_worker_done(0, status), module_state)
 
     def _on_worker_done(self, index: int, status: int) -> None:
+        """Record a worker's exit code, once, and tell all copies that it has ended."""
         with self._lock:
             if self.processes[index].is_alive():
                 if sum(process.is_alive() for process in self.processes) == 1:
@@ -258,6 +265,7 @@ class Team:
                 self.processes[index].end(status)
 
     def _failure_report(self) -> str:
+        """Return the exit code and traceback of each failed worker, in torch's format."""
         text = ""
         for process, name in zip(self.processes, self.error_files, strict=True):
             if process.exitcode:
@@ -276,7 +284,7 @@ class Team:
 
 @contextmanager
 def _reraising_interrupt() -> Iterator[None]:
-    """Raise KeyboardInterrupt after the block if Ctrl-C came during it: the first worker has taken the parent's."""
+    """Raise KeyboardInterrupt after the block if Ctrl-C arrived in it: the first worker swallows the parent's."""
     received: list[int] = []
 
     def interrupt(signum: int, frame: Any) -> None:

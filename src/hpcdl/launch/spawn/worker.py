@@ -48,7 +48,7 @@ class Terminated(BaseException):
 
 
 class Worker:
-    """Runs `fn(index, *args)` and yields the exit code that its process would have."""
+    """Runs `fn(index, *args)`, and reports the exit code that its process would have."""
 
     current: Worker | None = None
     """The worker that this rank is running."""
@@ -67,7 +67,7 @@ class Worker:
         report: Callable[[int], None],
         module_state: ModuleState | None,
     ) -> None:
-        """Run the job on this thread and call `report` with the exit code."""
+        """Run the job on this thread, call `report` with the exit code, and clean up as the exit of a process would."""
         discard_group()
         channels: list[Any] = []
         status, excepthook = -signal.SIGTERM.value, sys.excepthook
@@ -75,6 +75,7 @@ class Worker:
             signal.signal(STOP_SIGNAL, self._on_signal)
 
         def exit_worker(status: int) -> Any:
+            """Replace os._exit: on the worker's thread, end only the worker."""
             if os.getpid() == self.node.pid and threading.current_thread() is self._thread:
                 raise Terminated(status)
             _exit(status)
@@ -106,6 +107,7 @@ class Worker:
                 discard_group(abort=True)
 
     def _call_function(self, job: carry.Job, local_items: Sequence[object], channels: list[Any]) -> int:
+        """Call the job's function, and return the exit code as torch would. Put its queues and pipes in `channels`."""
         try:
             (fn, *args), channels[:] = carry.unpack(job, local_items)
             threads = threading.enumerate()
@@ -136,6 +138,7 @@ class Worker:
         return 0
 
     def _watch_peers(self) -> None:
+        """Until the worker ends, abort its operations that wait for a worker that has ended."""
         monitor = DepartureMonitor()
         while not self._ended.wait(SAMPLE_S):
             if self.node.departed and Worker.current is self:
@@ -204,6 +207,7 @@ _group_lock = threading.RLock()
 
 
 def _hide_default_group() -> None:
+    """Make torch.distributed appear uninitialised, but keep the worker's group in case the program uses it."""
     if dist.is_initialized():
         _hidden_group[:], c10d.GroupMember.WORLD = [c10d.GroupMember.WORLD], None
         set_default_group_getter(_default_group)

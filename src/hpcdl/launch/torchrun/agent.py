@@ -29,7 +29,7 @@ def ssh(path: str, words: list[str]) -> int:
 
 
 def rank(attempt: str) -> None:
-    """Replace this process by the rank."""
+    """Replace this process by a rank, with the directory and command line of this node's launcher."""
     directory, python, words = json.loads(os.environ.pop(RANK_COMMAND))
     os.chdir(directory)
     os.environ["PWD"] = directory

@@ -27,7 +27,10 @@ def is_rank() -> bool:
 
 
 def launch_if_asked(options: Options) -> None:
-    """Return only if this process is to run the program itself. Raise UsageError if the ranks cannot be started."""
+    """Start the ranks and exit with their status, if the options ask for that. Raise UsageError if it fails.
+
+    Return only if this process is to run the program itself.
+    """
     python = [_interpreter(options), *options.python[1:], "-m", "hpcdl.run"]
     is_new = options.attempt is None  # else hpcdl run has started this process
     may_have_several_nodes = options.nodes and options.nodes[-1] > 1 and options.master_addr
@@ -54,7 +57,7 @@ def launch_if_asked(options: Options) -> None:
 
 
 def _prepare_local_ranks(options: Options) -> int:
-    """Return how many ranks this node is to have, and make the folder for their logs."""
+    """Validate and return this node's number of ranks, and create the folder for their logs."""
     count = options.per_node or options.total or 1
     if options.total not in (None, count):
         raise UsageError(f"-np {options.total} contradicts --nproc-per-node {count} on one node")
@@ -82,27 +85,28 @@ def _run_with_restarts(options: Options, command: Callable[[int], list[str]]) ->
 
 
 def _launch_multi_node(options: Options, python: list[str], node_range: range | None) -> int:
-    """Be one of the launchers of so many nodes, and return the job's status."""
+    """Run as one node's launcher of a job on `node_range` nodes. Return the job's status, or 2 for a usage error."""
     try:
         if node_range is None or (options.node_rank or 0) >= node_range[-1]:
             raise UsageError(f"--node-rank {options.node_rank} needs --nnodes {(options.node_rank or 0) + 1} or more")
         if options.total:
             raise UsageError("-np counts the ranks of one mpiexec: with --nnodes, pass --nproc-per-node")
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # while the others are awaited
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the wait for other nodes
         return _rendezvous_and_run(options, python, node_range)
-    except (UsageError, VariableError) as error:  # under srun too, this process is no rank that could agree on it
+    except (UsageError, VariableError) as error:  # even under srun this is not a rank, so it reports alone
         print(f"hpcdl run: {error}", file=sys.stderr, flush=True)
         return 2
 
 
 def _rendezvous_and_run(options: Options, python: list[str], node_range: range) -> int:
+    """Meet the other launchers, and return the job's status. The first runs mpiexec, and the others its daemons."""
     ranks, problem = 0, None
     try:
         ranks = _prepare_local_ranks(options)
     except UsageError as error:
         if node_range[-1] == 1:
             raise
-        problem = str(error)  # which all launchers are to report
+        problem = str(error)  # all launchers report it after the rendezvous
     order = classify().rank if options.node_rank is None else options.node_rank
     node, members = Node(socket.gethostname(), ranks, order, [node_range[0], node_range[-1]], problem), []
     nodes.prepare_environment(python, escape(options.words()))
@@ -125,6 +129,7 @@ def _rendezvous_and_run(options: Options, python: list[str], node_range: range) 
 
 
 def _interpreter(options: Options) -> str:
+    """Return the ranks' Python interpreter. Raise UsageError if a named one is not found."""
     name = options.python[0] if options.python else ""
     if name and not shutil.which(name):
         raise UsageError(f"the interpreter {name} was not found")

@@ -94,6 +94,7 @@ def redirect(options: Options, folder: str, rank: int, local_rank: int) -> None:
 
 
 def _start_copying(streams: Sequence[tee.Stream]) -> None:
+    """Start the tee.py process on the streams' pipes, and close their read ends here."""
     pipes, pid = [stream.pipe for stream in streams], os.getpid()
     command = [sys.executable, "-I", "-S", tee.__file__, json.dumps(streams)]
     # In a session of its own, since launchers kill the process group of a rank.

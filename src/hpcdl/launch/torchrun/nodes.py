@@ -29,9 +29,9 @@ from hpcdl.launch.torchrun import agent, supervisor
 from hpcdl.launch.torchrun.rendezvous import SECRET, Link, Member
 
 RANK_VARIABLES = re.compile(r"(PMI|PMIX|OMPI|PRTE|ORTE|MPI_LOCAL|HYDRA_PROXY|HYDI)(?!_MCA_|_ALLOW_RUN)[_A-Z]")
-"""The variables by which an outer srun or mpiexec has made this process a rank of its own."""
+"""Matches the variables that make this process a rank of an outer srun or mpiexec."""
 REPEATED_S = 2.0
-"""srun sends a signal to every launcher. Within this time, one from another node is taken for the same."""
+"""srun signals every launcher. Within this time, the same signal from another node counts as a duplicate."""
 AGENT = (sys.executable, "-I", "-S", agent.__file__)
 
 
@@ -50,7 +50,7 @@ def tasks_as_launchers(options: Options, environ: Mapping[str, str] = os.environ
 
 
 def prepare_environment(python: Sequence[str], words: Sequence[str]) -> None:
-    """Make this process's environment the one for MPI's launcher or daemon, and so for this node's ranks."""
+    """Remove an outer launcher's variables, and store the ranks' command where `agent.py rank` reads it."""
     for name in [*filter(RANK_VARIABLES.match, os.environ)]:
         del os.environ[name]
     os.environ[agent.RANK_COMMAND] = json.dumps([os.getcwd(), python, words])
@@ -68,7 +68,7 @@ class FirstLauncher:
 
     @contextmanager
     def serving(self) -> Iterator[list[str]]:
-        """Yield mpiexec with its options, to which the ranks' attempt is to be appended."""
+        """Serve the ssh agents and the other launchers on threads. Yield the mpiexec command, without a program."""
         os.environ.pop(SECRET, None)
         with tempfile.TemporaryDirectory(prefix="hpcdl-") as folder, socket.socket(socket.AF_UNIX) as listener:
             path, script = os.path.join(folder, "socket"), Path(folder, "ssh")
@@ -85,6 +85,10 @@ class FirstLauncher:
             yield self._mpiexec_command(str(script))
 
     def _mpiexec_command(self, ssh: str) -> list[str]:
+        """Return mpiexec with the options to start all nodes' ranks through the script `ssh`.
+
+        For Open MPI, also set its MCA variables in this process's environment.
+        """
         counts = {self._address: self._ranks} | {name: member.node.ranks for name, member in self._members.items()}
         hosts = ",".join(f"{name}:{count}" for name, count in counts.items())
         words, vendor = supervisor.mpiexec()
@@ -106,6 +110,7 @@ class FirstLauncher:
         return [*words, "-n", str(sum(counts.values()))]
 
     def _serve_agents(self, listener: socket.socket) -> None:
+        """Forward each ssh agent's command to its node's launcher; hang up if that node is unknown or lost."""
         with suppress(OSError):
             while True:
                 link = Link(listener.accept()[0])
@@ -118,6 +123,7 @@ class FirstLauncher:
                     member.link.send(run=request["run"])
 
     def _listen_to_member(self, member: Member) -> None:
+        """Relay another launcher's daemon exits and signals. If its connection is lost, end the job."""
         while message := member.link.receive():
             if "exit" in message:
                 self._agents[member.address].send(**message)

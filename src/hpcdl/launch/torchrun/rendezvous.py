@@ -1,6 +1,6 @@
 """The launchers of a job's nodes meet at the rendezvous endpoint, as torchrun's agents do. The first one listens there.
 
-The others will run what the first one says, so both sides prove that they know a secret: from HPCDL_LAUNCH_SECRET, or
+The others run the first one's commands, so both sides prove that they know a secret: from HPCDL_LAUNCH_SECRET, or
 else from a file in the user's home directory, which the nodes of a cluster share.
 """
 
@@ -26,7 +26,7 @@ from hpcdl.launch.options import Options, UsageError
 SECRET, SECRET_FILE = "HPCDL_LAUNCH_SECRET", "~/.hpcdl-launch-secret"
 GREETING_S, RETRY_S = 5.0, 0.2
 STALE_SECRET_S = 70.0
-"""For how long another secret is taken for the work of NFS, whose clients cache a directory for up to a minute."""
+"""How long a wrong secret is retried, since NFS clients cache a directory for up to a minute."""
 MAX_GREETING_BYTES = 1 << 16
 KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 9}
 """A host that has not answered for two minutes is lost."""
@@ -40,7 +40,7 @@ class Node(NamedTuple):
     order: int | None
     """Its --node-rank, or else its place among the tasks of srun or mpiexec."""
     node_range: list[int]
-    """The least and the most of its --nnodes."""
+    """The minimum and the maximum of its --nnodes."""
     problem: str | None
 
 
@@ -106,7 +106,7 @@ class Rendezvous:
         self._deadline = time.monotonic() + options.join_s
 
     def listeners(self) -> list[socket.socket]:
-        """Return the listening sockets if this is the first launcher: node 0, or else that of the endpoint."""
+        """Return listening sockets if this is the first launcher (node 0, or else the endpoint's host), or none."""
         node_rank, bound, port_in_use = self._options.node_rank, list[socket.socket](), False
         if node_rank:
             return []
@@ -156,6 +156,7 @@ class Rendezvous:
         return members
 
     def _admit(self, listener: socket.socket, key: bytes) -> Member | None:
+        """Accept a connection and authenticate both sides by challenge and response. Return None if that fails."""
         with ExitStack() as stack, suppress(OSError, TypeError):
             connection, (address, *_) = listener.accept()
             link, challenge = Link(stack.enter_context(connection)), secrets.token_hex(16)
@@ -170,6 +171,7 @@ class Rendezvous:
         return None
 
     def _job_problem(self, members: list[Member], node_range: range) -> str | None:
+        """Return why these nodes cannot form the job, or None."""
         nodes = [self._node, *(member.node for member in members)]
         for node in nodes:
             if node.problem:
@@ -197,7 +199,7 @@ class Rendezvous:
         return None
 
     def join(self) -> Link:
-        """Return the connection to the first launcher, once that listens."""
+        """Connect to the first launcher and authenticate, retrying until it listens or the time runs out."""
         reason, deadline = "nothing answers there", self._deadline
         while time.monotonic() < deadline:
             with ExitStack() as stack, suppress(OSError, TypeError, UnicodeError):
@@ -220,6 +222,7 @@ class Rendezvous:
         raise UsageError(f"{self._node.host} cannot join the job at {self._endpoint}: {reason}")
 
     def _key(self) -> bytes:
+        """Return the HMAC key: the user's secret and the job's --rdzv-id."""
         return os.fsencode(f"{os.environ.get(SECRET) or _stored_secret()} {self._options.run_id}")
 
 
@@ -228,7 +231,7 @@ def _proof(key: bytes, side: str, challenge: object) -> str:
 
 
 def _stored_secret() -> str:
-    """Return the user's secret, which the first use makes."""
+    """Return the secret in the user's home directory. The first use creates that private file atomically."""
     path = Path(os.path.expanduser(SECRET_FILE))
     try:
         if not path.exists():

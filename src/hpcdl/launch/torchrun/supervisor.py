@@ -28,7 +28,7 @@ signalled: dict[int, float] = {}
 
 
 def mpiexec() -> tuple[list[str], str]:
-    """Return the launcher with its usual options, and whose it is: $MPIEXEC, the one beside python, or on PATH."""
+    """Return the mpiexec command with default options, and its vendor: $MPIEXEC, the one beside python, or on PATH."""
     if configured := shlex.split(os.environ.get("MPIEXEC", "")):
         if not (executable := shutil.which(configured[0])):
             raise UsageError(f"MPIEXEC names {configured[0]}, which was not found")

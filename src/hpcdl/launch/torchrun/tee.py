@@ -44,7 +44,7 @@ class File:
                 self._give_up(error)
 
     def write(self, data: bytes) -> None:
-        """Write all of it."""
+        """Write all bytes, unless the output has failed."""
         while data and self._descriptor is not None:
             try:
                 data = data[os.write(self._descriptor, data) :]
