@@ -162,8 +162,8 @@ class Chooser(Sparsifier):
             return False
         if max(lengths) > MAX_ELEMENTS:
             raise ValueError(
-                f"a parameter has {max(lengths)} elements, and {self.name} can tell {MAX_ELEMENTS} apart by 32-bit "
-                "indices: split it, or send gradients as they are"
+                f"a parameter has {max(lengths)} elements, but the 32-bit indices of {self.name} allow at most "
+                f"{MAX_ELEMENTS}: split it, or do not compress gradients"
             )
         nbytes = payload_bytes(counts, value_dtype)
         # A gather sends the payload to size - 1 others, a ring 2 n (size - 1) / size elements.
@@ -249,8 +249,8 @@ class RandomK(Sparsifier):
         max_seed, min_seed, max_calls, min_calls = wire.max(bounds).abs().long().tolist()
         if (max_seed, max_calls) != (min_seed, min_calls):
             raise ValueError(
-                f"ranks draw other elements: seeds are {min_seed} to {max_seed}, reductions so far {min_calls} to "
-                f"{max_calls}; give all the same seed and each its state of the same step"
+                f"the ranks would select different elements: seeds are {min_seed} to {max_seed}, reductions so far "
+                f"{min_calls} to {max_calls}; use one seed on all ranks, and load states saved at the same step"
             )
         self._agreed = True
 
