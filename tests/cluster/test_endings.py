@@ -239,16 +239,18 @@ OTHERS += [
     for name, launcher in CASES
     for release in RELEASES
     if launcher != "srun" and name.endswith("running") and not name.startswith("rank0")
-    if (name, release) != ("job-file-running", "0.5.0")
+    if release != "0.5.0" or name not in ("job-file-running", "script-TERM-running")  # it ignores both, and runs on
 ]
 
 
 @pytest.mark.exhaustive(but="rank1-KILL-running-srun-plain")
 @pytest.mark.parametrize(("name", "launcher", "text"), OTHERS)
 def test_neither_plain_srun_nor_a_released_template_does_better(results, name, launcher, text):
-    """They succeed in the same rows. Where they save or are requeued, so is today's template."""
+    """Plain srun succeeds in the same rows. Where any of them succeeds, saves or is requeued, so does today's."""
     result = results[name, launcher, text].result()
     state, saved = expected(name, launcher)
-    assert (result.state == COMPLETED) == (state == COMPLETED), result.log
+    assert result.state != COMPLETED or state == COMPLETED, result.log
+    if (text, launcher) != ("0.5.0", "openmpi"):  # whose mpiexec fails ranks that exit without MPI_Finalize
+        assert (result.state == COMPLETED) == (state == COMPLETED), result.log
     assert saved is None or result.saved <= saved, result.log
     assert result.state != REQUEUED or state == REQUEUED, result.log
