@@ -44,7 +44,8 @@ def agree(
     words = np.array([crc32(call.encode()), *checksums], np.uint32)
     # A bit is equal on all ranks unless it is set in the union of the words and in that of their complements.
     said = hpcdl.allreduce(np.concatenate([words, ~words, np.array(flags, np.uint32)]), comm, op="bor")
-    is_same_call, *are_equal = (said[: len(words)] & said[len(words) : 2 * len(words)] == 0).tolist()
+    differing_bits = said[: len(words)] & said[len(words) : 2 * len(words)]
+    is_same_call, *are_equal = (differing_bits == 0).tolist()
     if not is_same_call:
         table = wire.allgather(call)
         problem = f"the ranks are in different calls of a ShardedOptimizer:\n{shown(table)}\n{_ONE_RANK_ALONE}"

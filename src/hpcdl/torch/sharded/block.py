@@ -93,13 +93,20 @@ class Block:
         *,
         gradients: bool,
     ) -> None:
-        self.entries, self.bounds, self.ranks, self.memory = entries, layout.bounds, ranks, memory
-        self.dtype, self.device = entries[0].parameter.dtype, entries[0].parameter.device
+        self.entries = entries
+        self.bounds = layout.bounds
+        self.ranks = ranks
+        self.memory = memory
+        self.dtype = entries[0].parameter.dtype
+        self.device = entries[0].parameter.device
         self.wide = torch.promote_types(self.dtype, torch.float32)
-        length, width = layout.bounds[-1], ranks.rail.comm.size
+        length = layout.bounds[-1]
+        width = ranks.rail.comm.size
         self._lanes = [slice(*pair) for pair in pairwise(layout.bounds[::width])]
-        self._rail = [slice(*pair) for pair in pairwise(layout.bounds)][ranks.lane * width :][:width]
-        self.lane, self.shard = self._lanes[ranks.lane], self._rail[ranks.rail.comm.rank]
+        shards = [slice(*pair) for pair in pairwise(layout.bounds)]
+        self._rail = shards[ranks.lane * width : (ranks.lane + 1) * width]
+        self.lane = self._lanes[ranks.lane]
+        self.shard = self._rail[ranks.rail.comm.rank]
 
         self._seen: mmap.mmap | None = None
         if memory:
@@ -112,7 +119,8 @@ class Block:
                 buffers = [torch.frombuffer(self._seen, dtype=self.dtype)]
             else:
                 buffers = [torch.zeros(length, dtype=self.dtype, device=self.device)]
-            buffers += [torch.zeros_like(buffers[0])] if gradients else []
+            if gradients:
+                buffers.append(torch.zeros_like(buffers[0]))
         self.values, *self._terms = buffers
         self._scratch = self.values.new_empty(min(TILE, length) if memory and gradients else 0, dtype=self.wide)
         self._share = torch.tensor(1 / ranks.lanes, dtype=self.wide, device="cpu")  # a number is wrapped in each call
@@ -132,7 +140,8 @@ class Block:
         """The parameters whose gradients leave a large hole in the heap when they are copied."""
 
         for entry, start in zip(entries, layout.starts, strict=True):
-            entry.block, entry.span = self, slice(start, start + entry.shape.numel())
+            entry.block = self
+            entry.span = slice(start, start + entry.shape.numel())
             self.store(entry)
 
     @property
@@ -164,7 +173,8 @@ class Block:
 
     def store(self, entry: Entry) -> None:
         """Take over this lane's part of a parameter's value, and have the parameter show the flat buffer."""
-        parameter, has_moved = entry.parameter, entry.has_moved()
+        parameter = entry.parameter
+        has_moved = entry.has_moved()
         if self.memory or has_moved:
             part = overlap(entry.span, self.lane)
             if part.stop > part.start:
@@ -181,7 +191,8 @@ class Block:
             offset = entry.span.start * self.dtype.itemsize
             flat = torch.frombuffer(mapping, dtype=self.dtype, count=entry.shape.numel(), offset=offset)
         entry.parameter.data = entry.shaped(flat)
-        entry.address, entry.storage = entry.parameter.data_ptr(), entry.parameter.untyped_storage().data_ptr()
+        entry.address = entry.parameter.data_ptr()
+        entry.storage = entry.parameter.untyped_storage().data_ptr()
 
     def count_own_users(self) -> None:
         """Note that only the parameters and the optimiser have views of `values`."""
@@ -199,10 +210,13 @@ class Block:
         """Return the parameters that this rank may have changed since they were stored."""
         if not self.memory:
             return [each for each in self.entries if each.has_moved() or version(each.parameter) != each.version]
-        pages, per_page = self.memory.written_pages(), PAGE // self.dtype.itemsize
+        pages = self.memory.written_pages()
+        per_page = PAGE // self.dtype.itemsize
 
         def has_written_page(span: slice) -> bool:
-            return bool(pages.searchsorted(span.start // per_page) < pages.searchsorted(-(-span.stop // per_page)))
+            first_page = span.start // per_page
+            end_page = -(-span.stop // per_page)
+            return bool(pages.searchsorted(first_page) < pages.searchsorted(end_page))
 
         return [each for each in self.entries if each.has_moved() or (len(pages) and has_written_page(each.span))]
 
@@ -233,7 +247,8 @@ class Block:
     def reserve_gradients(self) -> None:
         """Get the memory for this rank's gradients. OSError if /dev/shm is full."""
         if self.memory and self._terms:
-            self.memory.reserve(*(self.memory.stride * (self.ranks.lane + each) for each in (1, 2)))
+            start = self.memory.stride * (1 + self.ranks.lane)
+            self.memory.reserve(start, start + self.memory.stride)
 
     def keep_own_gradients(self) -> None:
         """Spare the copy of the gradients that lie wholly in this rank's shard. Only `means` can use them then."""
@@ -255,7 +270,8 @@ class Block:
             view.copy_(gradient)
 
     def _kept_bytes(self, memory: NodeMemory) -> tuple[int, int]:
-        origin, size = memory.stride * (1 + self.ranks.lane), self.dtype.itemsize
+        origin = memory.stride * (1 + self.ranks.lane)
+        size = self.dtype.itemsize
         start, stop = min(each.span.start for each in self.kept), max(each.span.stop for each in self.kept)
         return origin + start * size, origin + stop * size
 
@@ -288,19 +304,23 @@ class Block:
     def reduce_aside(self) -> Calls[None]:
         """Return the calls that put the mean over all ranks into `mean`, and only read the gradients."""
         assert self.ranks.aside
-        (rail, node), lane = self.ranks.aside, self.gradients[self.lane]
+        rail, node = self.ranks.aside
+        lane = self.gradients[self.lane]
         if node:
             yield call("barrier", node)
-            self._average_lane(lane := torch.empty_like(lane))
+            lane = torch.empty_like(lane)
+            self._average_lane(lane)
         own = self.ranks.rail._replace(comm=rail)
-        own = own._replace(algorithm="stream") if self.can_reduce_rows else own
+        if self.can_reduce_rows:
+            own = own._replace(algorithm="stream")
         yield from own.reduce_scatter_to(self.mean, lane, self._rail, keep=not node)
 
     def reduce_rows(self, rows: Tensor) -> Calls[None]:
         """Return the calls that renew `mean` in these rows, which are sorted and the same on all ranks."""
         assert self.ranks.aside
         places = self.places(rows)
-        if not len(places := places[within(places, self.lane)]):
+        places = places[within(places, self.lane)]
+        if not len(places):
             return
         total = self.gradients[places]
         if self.ranks.aside.node:
@@ -319,7 +339,8 @@ class Block:
     def _average_lane(self, out: Tensor) -> None:
         """Put the mean of the node's gradients in this rank's lane into `out`."""
         for tile in self.tiles(self.lane):
-            terms, total = self._terms_at(tile), out[shifted(tile, self.lane.start)]
+            terms = self._terms_at(tile)
+            total = out[shifted(tile, self.lane.start)]
             if self.wide == self.dtype:
                 self._average(terms, total)
             else:

@@ -65,12 +65,19 @@ class Coordinator:
     def __init__(
         self, parameters: Parameters, shards: Shards, buffers: Buffers | None, trial: Trial | None, *, reduced: bool
     ) -> None:
-        self.parameters, self.shards, self.buffers, self.state = parameters, shards, buffers, State(parameters, shards)
+        self.parameters = parameters
+        self.shards = shards
+        self.buffers = buffers
+        self.state = State(parameters, shards)
         self.early = parameters.overlap.early if parameters.overlap else None
         self.gradients = None if reduced else Gradients(weakref.WeakMethod(self._average_for_reader), self.early)
         self.access = StateAccess(parameters, shards, self.state, weakref.WeakMethod(self._gather_for_reader))
-        self.steps, self._heap, self._trial = 0, Heap(), trial
-        self._comm, self._wire, self._closed_because = parameters.comm, parameters.channel.wire, ""
+        self.steps = 0
+        self._heap = Heap()
+        self._trial = trial
+        self._comm = parameters.comm
+        self._wire = parameters.channel.wire
+        self._closed_because = ""
         with self.call("ShardedOptimizer()"):
             self.access.begin()
             _open.add(self)
@@ -118,7 +125,8 @@ class Coordinator:
     @contextmanager
     def updating(self, *, publishes: bool = True) -> Iterator[None]:
         """Enclose an update. It ends with a barrier, at which one rank's error becomes that of all."""
-        failure, before = None, self.access.before_step()
+        failure = None
+        before = self.access.before_step()
         try:
             yield
         except Exception as error:
@@ -136,18 +144,24 @@ class Coordinator:
 
     def _meet(self, call: str, *, checks_writes: bool = False) -> Meeting:
         """Wait for all ranks, and catch up with what the program has changed since their last call."""
-        parameters, gradients = self.parameters, self.gradients
+        parameters = self.parameters
+        gradients = self.gradients
         self.state.settle()
         if gradients:
             gradients.collect()
-        new, problem = parameters.discover(self.shards.optimizer.param_groups), parameters.converted()
+        new = parameters.discover(self.shards.optimizer.param_groups)
+        problem = parameters.converted()
         listed = parameters_of(self.shards.optimizer)
-        entries, current = [*parameters.entries.values(), *new], {*listed}
+        entries = [*parameters.entries.values(), *new]
+        current = {*listed}
         if len(current) < len(listed) and not self.shards.is_replicated:
             problem = _listed_twice(listed, entries)
-        written, values = parameters.inspect() if checks_writes and not problem else (set(), 0)
-        if checks_writes and not problem and (written or parameters.held):
-            problem = parameters.find_held()
+        written: set[Entry] = set()
+        values = 0
+        if checks_writes and not problem:
+            written, values = parameters.inspect()
+            if written or parameters.held:
+                problem = parameters.find_held()
         options = agreement.options_of(self.shards.optimizer.param_groups) if checks_writes else {}
         buffers = self.buffers.checksum() if self.buffers and checks_writes else 0
         stage = gradients.stage.value if gradients else 0
@@ -159,8 +173,10 @@ class Coordinator:
         flags += early.values()
         checksums = [stage, agreement.checksum_of_options(options), values, buffers]
         heard = agreement.agree(self._comm, self._wire, f"{call} after {self.steps} steps", flags, checksums)
-        (has_problem, is_state_changed, *flags), (same_stage, same_options, same_values, same_buffers) = heard
-        flags, early = flags[: len(entries)], dict(zip(early, flags[len(entries) :], strict=True))
+        has_problem, is_state_changed, *flags = heard.flags
+        same_stage, same_options, same_values, same_buffers = heard.are_equal
+        early = dict(zip(early, flags[len(entries) :], strict=True))
+        flags = flags[: len(entries)]
 
         def flagged(mask: int) -> list[Entry]:
             return [entry for entry, flag in zip(entries, flags, strict=True) if flag & mask == mask]
@@ -315,8 +331,10 @@ def _flags(entry: Entry, is_current: bool, is_written: bool) -> int:
     parameter = entry.parameter
     has_gradient = parameter.grad is not None
     if entry.block is None:
-        return NEEDS_BLOCK * bool(is_current and parameter.numel() and (parameter.requires_grad or has_gradient))
-    return (HAS_GRADIENT if has_gradient and is_current else LACKS_GRADIENT) | IS_WRITTEN * is_written
+        is_trained = is_current and parameter.numel() and (parameter.requires_grad or has_gradient)
+        return NEEDS_BLOCK if is_trained else 0
+    flags = HAS_GRADIENT if has_gradient and is_current else LACKS_GRADIENT
+    return flags | IS_WRITTEN if is_written else flags
 
 
 def _leave_to_parent() -> None:

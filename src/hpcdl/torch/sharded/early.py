@@ -40,10 +40,13 @@ class EarlyReduction:
         """Whether backward passes are known not to be the last."""
         self.order: list[Block] = []
         """All blocks, in the order in which backward completes them on rank 0."""
-        self._queue, self._wire, self._is_ordered = queue, wire, False
+        self._queue = queue
+        self._wire = wire
+        self._is_ordered = False
         self._schedule: list[Block] = []
         """Those that the last step has used. All ranks start them in this order."""
-        self._changes, self._expected = Counter[Block](), Counter[Block]()
+        self._changes = Counter[Block]()
+        self._expected = Counter[Block]()
         self._writers: dict[Block, set[Stream]] = {}
         self._started: dict[Block, int] = {}
         """With the version that the gradients had then."""
@@ -83,7 +86,9 @@ class EarlyReduction:
         """Note that backward has added to a gradient of the block; if it `awaits_rest`, to the marked rows only."""
         if block is self.tied:
             self._is_late = not self._has_part
-            self._has_part, self._awaits_rest, self._rows = False, False, rows
+            self._has_part = False
+            self._awaits_rest = False
+            self._rows = rows
         if rows is None:
             self.invalidate([block])
         else:
@@ -113,7 +118,8 @@ class EarlyReduction:
     def start(self, block: Block) -> None:
         """Start to reduce the block's gradients as they are."""
         for stream in self._writers.pop(block, ()):
-            (device := device_of(block.values)).order(stream, device.current_stream())
+            device = device_of(block.values)
+            device.order(stream, device.current_stream())
         self._started[block] = version(block.gradients)
         self._changed.discard(block)
         self._last = self._queue.add(block.reduce_aside(), block.gradients)
@@ -124,11 +130,17 @@ class EarlyReduction:
 
     def flags(self, block: Block) -> int:
         """Return what the other ranks need to know of a block."""
-        flags = LATE * self._is_late | PARTIAL * (self._rows is not None) if block is self.tied else 0
-        if block not in self._started:
-            return flags
-        is_changed = block in self._changed or version(block.gradients) != self._started[block]
-        return flags | STARTED | CHANGED * (is_changed or self.awaits_rest(block))
+        flags = 0
+        if block is self.tied:
+            if self._is_late:
+                flags |= LATE
+            if self._rows is not None:
+                flags |= PARTIAL
+        if block in self._started:
+            flags |= STARTED
+            if block in self._changed or version(block.gradients) != self._started[block] or self.awaits_rest(block):
+                flags |= CHANGED
+        return flags
 
     # ---- collective calls; `flags` are those of any rank -----------------------------------------------------------
 
@@ -142,7 +154,8 @@ class EarlyReduction:
         if used and not self._is_ordered:
             numbers = {block: number for number, block in enumerate(self.order)}
             first = self._wire.bcast([numbers[each] for each in self._changes])
-            self.order = [*dict.fromkeys([*(self.order[each] for each in first), *self.order])]
+            completed = [self.order[number] for number in first]
+            self.order = [*dict.fromkeys(completed + self.order)]
             self._is_ordered = bool(first)
         used = [each for each in self.order if each in used]
         self._reduce(flags, used)
@@ -159,7 +172,8 @@ class EarlyReduction:
         """Take the `mean` of these blocks for that of their gradients as they are now, and of no other block."""
         self._started = {each: version(each.gradients) for each in blocks}
         self._changed.clear()
-        self._awaits_rest, self._rows = False, None
+        self._awaits_rest = False
+        self._rows = None
 
     def _reduce(self, flags: dict[Block, int], used: Sequence[Block]) -> None:
         for block in [each for each in self._schedule if flags[each] & STARTED and each not in self._started]:
@@ -182,4 +196,7 @@ class EarlyReduction:
         self._misses = self._misses + 1 if len(rows) > MOST_ROWS * len(changed) else 0
         if self._misses == MOST_MISSES:
             self.tied = None
-        yield from block.reduce_aside() if self._misses else block.reduce_rows(rows)
+        if self._misses:
+            yield from block.reduce_aside()
+        else:
+            yield from block.reduce_rows(rows)

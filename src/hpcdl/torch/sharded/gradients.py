@@ -54,7 +54,8 @@ class Gradient(Tensor):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, kwargs = getattr(func, "__name__", ""), kwargs or {}
+        name = getattr(func, "__name__", "")
+        kwargs = kwargs or {}
         if Incoming in types:
             wait_for(leaves_in((args, kwargs)))
         with as_plain_tensors():
@@ -121,7 +122,8 @@ class Gradients:
         """Whether readers get this rank's values as they are."""
         self.is_first_step = True
         """Then long-lived objects settle between the gradients, whose holes in the heap cannot be reused."""
-        self._average, self._early = average, early
+        self._average = average
+        self._early = early
         self._slots: dict[Entry, Slot] = {}
         self._handles: list[Any] = []
         self._unguarded: list[Entry] = []
@@ -159,7 +161,8 @@ class Gradients:
         """Have the gradient hold the mean. A collective call, unless it does already."""
         if self.is_exposed:
             return
-        if gradient._serial == gradient._slot.serial and self.stage is not Stage.WHOLE and (average := self._average()):
+        is_current = gradient._serial == gradient._slot.serial
+        if is_current and self.stage is not Stage.WHOLE and (average := self._average()):
             average()
         if gradient._serial != gradient._slot.serial:
             raise RuntimeError(
@@ -184,7 +187,8 @@ class Gradients:
             if entry.parameter.grad is None and not slot.is_zero:
                 if slot.view is not None:
                     slot.view.zero_()
-                slot.serial, slot.is_zero = slot.serial + 1, True
+                slot.serial = slot.serial + 1
+                slot.is_zero = True
 
     def touch(self, slot: Slot) -> None:
         """Note that this rank's own gradient may be changed."""
@@ -203,13 +207,15 @@ class Gradients:
 
     def receive_part(self, entry: Entry, part: Tensor) -> None:
         """Start a tied embedding's reduction with the output layer's part, if it has no gradient yet."""
-        slot, early = self._slots[entry], self._early
+        slot = self._slots[entry]
+        early = self._early
         if slot.view is None or entry.parameter.grad is not None or part.is_sparse or part.requires_grad:
             return
         if self._handles and early and entry.block and early.wants_part(entry.block):
             self.make_local()
             torch.add(part, 0.0, out=slot.view)  # -0 + 0 is 0, as after the lookup's part
-            slot.serial, slot.is_zero = slot.serial + 1, False
+            slot.serial = slot.serial + 1
+            slot.is_zero = False
             early.start_with_part(entry.block)
             early.poll()
 
@@ -218,7 +224,9 @@ class Gradients:
 
         The usual cases come first: with a cold cache, each call of torch counts.
         """
-        block, gradient, view = entry.block, entry.parameter.grad, self._slots[entry].view
+        block = entry.block
+        gradient = entry.parameter.grad
+        view = self._slots[entry].view
         if block and entry in block.large and entry not in block.kept:
             heap.merge_freed_memory()  # before small objects are made, which would settle next to the gradient
             if self.is_first_step:
@@ -243,10 +251,12 @@ class Gradients:
 
     def take(self, entry: Entry) -> None:
         """Copy a parameter's gradient to its slot, which becomes its `.grad`."""
-        slot, gradient = self._slots[entry], entry.parameter.grad
+        slot = self._slots[entry]
+        gradient = entry.parameter.grad
         if gradient is None or not _is_foreign(gradient, slot) or not gradient.numel():
             return
-        view, is_ours = slot.view, _is_current(gradient, slot)
+        view = slot.view
+        is_ours = _is_current(gradient, slot)
         if view is None and entry.block and entry not in entry.block.kept:
             view = self._place(entry)
         if view is None:  # it is kept, or was just unfrozen and gets a block when the ranks next meet
@@ -291,9 +301,13 @@ class Gradients:
         return slot.view
 
     def _hand_out(self, entry: Entry, values: Tensor) -> None:
-        slot, gradient = self._slots[entry], as_instance(Gradient, values)
-        slot.serial, slot.is_zero = slot.serial + 1, False
-        gradient._source, gradient._slot, gradient._serial = weakref.ref(self), slot, slot.serial
+        slot = self._slots[entry]
+        gradient = as_instance(Gradient, values)
+        slot.serial = slot.serial + 1
+        slot.is_zero = False
+        gradient._source = weakref.ref(self)
+        gradient._slot = slot
+        gradient._serial = slot.serial
         entry.parameter.grad = gradient
 
 

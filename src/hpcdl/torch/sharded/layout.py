@@ -34,7 +34,8 @@ def dealt(sizes: Sequence[int], shards: int, earlier: Sequence[Layout] = ()) -> 
     A shard counts together with those of the same number in the `earlier` layouts.
     """
     loads = [sum(each.bounds[shard + 1] - each.bounds[shard] for each in earlier) for shard in range(shards)]
-    lengths, places = [0] * shards, {}
+    lengths = [0] * shards
+    places = {}
     for number in sorted(range(len(sizes)), key=lambda number: -sizes[number]):
         shard = min(range(shards), key=lambda shard: loads[shard] + lengths[shard])
         places[number] = shard, lengths[shard]

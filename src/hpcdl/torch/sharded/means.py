@@ -53,7 +53,11 @@ class Means:
     """Averages the gradient buffers of `lanes` ranks, of which this one is `lane`, into `scratch`."""
 
     def __init__(self, memory: NodeMemory, dtype: torch.dtype, scratch: Tensor, lane: int, lanes: int) -> None:
-        self._memory, self._dtype, self._scratch, self._lane, self._lanes = memory, dtype, scratch, lane, lanes
+        self._memory = memory
+        self._dtype = dtype
+        self._scratch = scratch
+        self._lane = lane
+        self._lanes = lanes
         self._buffers = scratch.view(torch.uint8).numpy(), memory.shared
         self._tiles: dict[int, _Tile] = {}
         self._copies: dict[Placed, kernel.Routine] = {}
@@ -72,7 +76,8 @@ class Means:
 
         This rank's gradients of the `kept` parameters are read from their `.grad`, and not from its buffer.
         """
-        gradients, means = {entry: _bytes_of_gradient(entry) for entry in kept}, []
+        gradients = {entry: _bytes_of_gradient(entry) for entry in kept}
+        means = []
         for tile, parts in tiles:
             own = [gradients.get(entry) for entry, _ in parts]
             places = [
@@ -87,7 +92,9 @@ class Means:
         return means
 
     def _routine(self, tile: slice, parts: Parts, places: list[int | None]) -> kernel.Routine:
-        size, wide, moves = self._dtype.itemsize, self._scratch.dtype, []
+        size = self._dtype.itemsize
+        wide = self._scratch.dtype
+        moves = []
         for (entry, span), place in zip(parts, places, strict=True):
             starts = (self._memory.stride * (1 + lane) + span.start * size for lane in range(self._lanes))
             terms = [(SHARED, start, False) for start in starts]

@@ -29,11 +29,13 @@ class NodeMemory:
     """The mappings of one file."""
 
     def __init__(self, file: int, nbytes: int, stride: int) -> None:
-        self.shared, self.stride = mmap.mmap(file, nbytes), stride
+        self.stride = stride
+        self.shared = mmap.mmap(file, nbytes)
         """The parameters, then the gradients of each rank of the node; `stride` bytes each."""
         self.private = mmap.mmap(file, stride, flags=mmap.MAP_PRIVATE)
         """The parameters again, copy-on-write."""
-        self._file, self._faults_when_clean = os.dup(file), -1
+        self._file = os.dup(file)
+        self._faults_when_clean = -1
         weakref.finalize(self, os.close, self._file).atexit = False
         # Sandboxes may offer a page table that says nothing, or copy a page when it is read.
         value = self.private[0]
@@ -83,8 +85,10 @@ def allocate(wire: MPI.Intracomm, node: tuple[int, ...], nbytes: int, *, gradien
     """
     from hpcdl.comm.memory import announced_by, opened  # starts MPI
 
-    pages, local = -(-nbytes // PAGE), node.index(wire.rank)
-    stride, announced = pages * PAGE, ""
+    pages = -(-nbytes // PAGE)
+    local = node.index(wire.rank)
+    stride = pages * PAGE
+    announced = ""
     total = stride * (1 + gradients * len(node))
     with ExitStack() as closing:
         with raise_on_all_ranks(wire, OSError):

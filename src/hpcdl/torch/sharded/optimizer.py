@@ -95,7 +95,8 @@ class ShardedOptimizer(Optimizer):
     ) -> None:
         from hpcdl.comm.channel import channel  # starts MPI
 
-        self._comm, self._wire = comm, channel(comm).wire
+        self._comm = comm
+        self._wire = channel(comm).wire
         with raise_on_all_ranks(self._wire):
             wrapped.check(optimizer)
             if model is not None and not isinstance(model, nn.Module):
@@ -116,7 +117,8 @@ class ShardedOptimizer(Optimizer):
             self._wire, "arguments", {"optimizer": type(optimizer).__name__, "model": model is not None, **options}
         )
 
-        self._model, buffers = model, None
+        self._model = model
+        buffers = None
         if model is not None and not reduced:
             skipped = own | sharded_parameters()
             others = [(name, each) for name, each in model.named_parameters() if each not in skipped]
@@ -239,7 +241,8 @@ class ShardedOptimizer(Optimizer):
 
     def _step_shards(self, options: dict[str, Any]) -> None:
         with self._ranks.begin_step(options) as met:
-            has_means, states = all(each.sums_in_memory or each.ranks.aside for each in met.blocks), len(self.state)
+            has_means = all(each.sums_in_memory or each.ranks.aside for each in met.blocks)
+            states = len(self.state)
             sums = self._ranks.is_at(Stage.LOCAL) and self._ranks.shards.elementwise and has_means
             if sums:
                 self._ranks.take_early_means(met)
@@ -270,7 +273,8 @@ class ShardedOptimizer(Optimizer):
 
         Return the norm before clipping. It is `torch.nn.utils.clip_grad_norm_` without gathering the gradients.
         """
-        max_norm, norm_type = float(max_norm), float(norm_type)
+        max_norm = float(max_norm)
+        norm_type = float(norm_type)
         with self._ranks.call(f"clip_grad_norm_({max_norm}, {norm_type}, {error_if_nonfinite})") as met:
             if not norm_type > 0:
                 raise in_step(ValueError(f"norm_type must be above 0, got {norm_type}"))
@@ -323,7 +327,8 @@ class ShardedOptimizer(Optimizer):
             yield
             return
         self._ranks.gradients.make_local()
-        before, self._ranks.gradients.is_exposed = self._ranks.gradients.is_exposed, True
+        before = self._ranks.gradients.is_exposed
+        self._ranks.gradients.is_exposed = True
         try:
             yield
         finally:
@@ -344,7 +349,8 @@ class ShardedOptimizer(Optimizer):
         if (early := self._ranks.early) is None:
             yield
             return
-        before, early.is_paused = early.is_paused, True
+        before = early.is_paused
+        early.is_paused = True
         try:
             yield
         finally:

@@ -49,7 +49,10 @@ class Overlap:
     def __init__(self, channel: Channel, model: nn.Module | None, bucket_cap_mb: float | None) -> None:
         from hpcdl.comm.progress import has_threads  # starts MPI
 
-        self.queue, self._channel, self._model, self._cap_mb = CallQueue(channel), channel, model, bucket_cap_mb
+        self.queue = CallQueue(channel)
+        self._channel = channel
+        self._model = model
+        self._cap_mb = bucket_cap_mb
         self.early = EarlyReduction(self.queue, channel.wire)
         everybody = channel.wire.allgather([number for key, number in [*_queues] if key == channel.key])
         self._number = next(number for number in count() if not any(number in each for each in everybody))
@@ -77,11 +80,9 @@ class Overlap:
         entries = sorted(entries, key=lambda each: places.get(each.parameter, len(places)))
         apart = []
         if elementwise and not self._embedding and (embedding := self._largest_embedding(entries)):
-            self._embedding, apart, entries = (
-                embedding,
-                [[embedding]],
-                [each for each in entries if each is not embedding],
-            )
+            self._embedding = embedding
+            apart = [[embedding]]
+            entries = [entry for entry in entries if entry is not embedding]
         parameters = [each.parameter for each in entries]
         if self._cap_mb is None:
             groups = default_buckets(parameters, len(self._channel.nodes), 0 if elementwise else self._channel.size)
@@ -95,12 +96,11 @@ class Overlap:
         found = max((each for each in entries if each.parameter in tables), key=_nbytes, default=None)
         if found is None or _nbytes(found) < TABLE_SHARE * sum(map(_nbytes, entries)):
             return None
-        is_plain = (
-            found.parameter.is_cpu and found.parameter.is_floating_point() and found.strides == (found.shape[1], 1)
-        )
-        return (
-            found if is_plain and streamed_choice("allreduce", _nbytes(found), self._channel.shape, "private") else None
-        )
+        weight = found.parameter
+        is_plain = weight.is_cpu and weight.is_floating_point() and found.strides == (found.shape[1], 1)
+        if is_plain and streamed_choice("allreduce", _nbytes(found), self._channel.shape, "private"):
+            return found
+        return None
 
     def add(self, block: Block, take_part: TakePart | None) -> None:
         """Take on a new block (a collective call)."""
@@ -110,13 +110,15 @@ class Overlap:
             rail = block.ranks.aside.rail
             is_tied = embeddings_of(self._model)[block.entries[0].parameter]
             if take_part and is_tied and rail.size == len(self._channel.nodes):
-                self.early.tied, block.prefers_stream = block, True
+                self.early.tied = block
+                block.prefers_stream = True
             rail = self._opened(self._channel.other(f"rows among {rail.size} of queue {self._number}", rail.Dup))
             self._table = Table(block, self._channel, rail, take_part if block.prefers_stream else None)
 
     def aside(self, rail: MPI.Intracomm, *, shares: bool) -> Aside:
         """Return the queue's communicators for a block with this rail (a collective call)."""
-        own, node = self._channel, None
+        own = self._channel
+        node = None
         rail = self._opened(own.other(f"{'rails' if shares else 'one rail'} of queue {self._number}", rail.Dup))
         if shares:
             split = partial(own.wire.Split, own.nodes.index(own.node), own.rank)
@@ -137,7 +139,8 @@ class Overlap:
             self._backward = [*self.early.order]
             numbers = self._channel.wire.bcast(_forward_order(self._backward, self._model))
             self._forward = [self._backward[number] for number in numbers]
-        defers, order = self._defers and not has_compiled(), [each for each in self._forward if each in blocks]
+        defers = self._defers and not has_compiled()
+        order = [each for each in self._forward if each in blocks]
         seen = {each for each in order if defers and _can_guard(each)}  # before the all-gathers, which make aliases
         table = self._table if self._table and self._table.block in order else None
         sends_rows = bool(table and table.comes_last(is_seen=table.block in seen))
@@ -216,8 +219,11 @@ def _forward_order(backward: Sequence[Block], model: nn.Module | None) -> list[i
     numbers = {entry.parameter: number for number, block in enumerate(backward) for entry in block.entries}
     turns = [float(number) for number in range(len(backward))]
     for module in () if model is None else model.modules():
-        for own in (numbers[each] for each in module.parameters(recurse=False) if each in numbers):
-            turns[own] = max(turns[own], max(numbers.get(each, 0) for each in module.parameters()) + 0.5)
+        for parameter in module.parameters(recurse=False):
+            if parameter in numbers:
+                number = numbers[parameter]
+                last_in_module = max(numbers.get(inner, 0) for inner in module.parameters())
+                turns[number] = max(turns[number], last_in_module + 0.5)
     return sorted(range(len(backward)), key=lambda number: (-turns[number], -number))
 
 
@@ -227,8 +233,8 @@ def default_buckets(parameters: Sequence[Tensor], nodes: int, owners: int) -> li
         return []
     sizes = sorted(each.nbytes for each in parameters)
     # Each half of the exchange sends half as much as an all-reduce, and a call takes as much processor time.
-    each, _, last = default_caps(sum(sizes), nodes, PARTS)
-    caps = Caps(max(2 * each, LEAST_CAP_BYTES), last=last and 2 * last)
+    bucket_cap, _, last_cap = default_caps(sum(sizes), nodes, PARTS)
+    caps = Caps(max(2 * bucket_cap, LEAST_CAP_BYTES), last=last_cap and 2 * last_cap)
     if owners:  # with fewer than two typical tensors for each rank, a bucket would keep only some of the links busy
         typical = next(size for size, total in zip(sizes, accumulate(sizes), strict=True) if 2 * total >= sum(sizes))
         caps = Caps(max(caps.each, 2 * owners * typical))

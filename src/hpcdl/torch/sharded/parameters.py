@@ -55,9 +55,15 @@ class Parameters:
         self.entries: dict[Tensor, Entry] = {}
         self.blocks: list[Block] = []
         self.held: list[Entry] = []
-        self.channel, self.comm, self.overlap = channel(comm), comm, overlap
-        self._model, self._algorithm, self._elementwise, self._gradients = model, algorithm, elementwise, gradients
-        self.wire_dtype, nodes = wire_dtype, self.channel.nodes
+        self.channel = channel(comm)
+        self.comm = comm
+        self.overlap = overlap
+        self._model = model
+        self._algorithm = algorithm
+        self._elementwise = elementwise
+        self._gradients = gradients
+        self.wire_dtype = wire_dtype
+        nodes = self.channel.nodes
         is_regular = len({len(node) for node in nodes}) == 1 and len(nodes[0]) > 1
         self._shares = share and is_regular and not self.channel.no_memory
 
@@ -85,7 +91,8 @@ class Parameters:
         kinds: dict[object, list[Entry]] = {}
         strides = self.channel.wire.bcast([layout.dense_strides(each.parameter) for each in entries])
         for entry, own in zip(entries, strides, strict=True):
-            entry.shape, entry.strides = entry.parameter.shape, own
+            entry.shape = entry.parameter.shape
+            entry.strides = own
             kinds.setdefault((entry.parameter.dtype, entry.parameter.device), []).append(entry)
         blocks = [block for own in kinds.values() for block in self._blocks(own)]
         self.blocks += blocks
@@ -96,7 +103,8 @@ class Parameters:
     def _blocks(self, entries: Sequence[Entry]) -> Iterator[Block]:
         """Yield the blocks of parameters of one type and device."""
         sends = not (self._shares and entries[0].parameter.is_cpu and len(self.channel.nodes) == 1)
-        overlap, size = self.overlap if sends else None, self.channel.size
+        overlap = self.overlap if sends else None
+        size = self.channel.size
         cuts: list[layout.Layout] = []
         for bucket in overlap.buckets(entries, elementwise=self._elementwise) if overlap else [entries]:
             sizes = [each.shape.numel() for each in bucket]
@@ -104,7 +112,8 @@ class Parameters:
             yield self._block(bucket, cuts[-1], overlaps=bool(overlap))
 
     def _block(self, entries: Sequence[Entry], cut: layout.Layout, *, overlaps: bool) -> Block:
-        own, first = self.channel, entries[0].parameter
+        own = self.channel
+        first = entries[0].parameter
         if self._shares and first.device.type == "cpu":
             try:
                 return self._shared_block(entries, cut, self._ranks(self._algorithm, first, True, overlaps))
@@ -119,7 +128,8 @@ class Parameters:
         )
 
     def _shared_block(self, entries: Sequence[Entry], cut: layout.Layout, ranks: Ranks) -> Block:
-        own, first = self.channel, entries[0].parameter
+        own = self.channel
+        first = entries[0].parameter
         shared = memory.allocate(own.wire, own.node, cut.bounds[-1] * first.itemsize, gradients=self._gradients)
         block = Block(entries, cut, ranks, shared, gradients=self._gradients)
         # The gradients take the place of the ranks' own copies of the parameters, once those are gone.
@@ -131,14 +141,18 @@ class Parameters:
 
     def _ranks(self, algorithm: str | Callable[..., Any], like: Tensor, shares: bool, overlaps: bool) -> Ranks:
         """Return who exchanges with whom (a collective call). A bad algorithm is refused here, and not in a step."""
-        own, node = self.channel, None
+        own = self.channel
+        node = None
         if shares:
-            lane, lanes = own.node.index(own.rank), len(own.node)
+            lane = own.node.index(own.rank)
+            lanes = len(own.node)
             rail = own.other("rails", lambda: cast("MPI.Intracomm", own.wire.Split(lane, own.nodes.index(own.node))))
             if len(own.nodes) == 1 and algorithm not in ("auto", "shared"):
                 node = Rail(own.other("one rail"), algorithm)
         else:
-            lane, lanes, rail = 0, 1, own.other("one rail")
+            lane = 0
+            lanes = 1
+            rail = own.other("one rail")
         if algorithm != "auto":
             senders = node.comm if node else rail
             hpcdl.reduce_scatter(like.new_zeros(senders.size), senders, algorithm=algorithm)

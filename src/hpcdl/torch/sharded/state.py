@@ -43,14 +43,17 @@ class State:
     """Saves and loads the state of the pieces. Master weights are one more entry beside "state" and "param_groups"."""
 
     def __init__(self, parameters: Parameters, shards: Shards) -> None:
-        self._parameters, self._shards, self._optimizer = parameters, shards, shards.optimizer
+        self._parameters = parameters
+        self._shards = shards
+        self._optimizer = shards.optimizer
         self._pending: list[tuple[Tensor, Tensor]] = []
 
     # ---- saving --------------------------------------------------------------------------------------------------
 
     def whole(self) -> dict[str, Any]:
         """Return a copy of the whole state on every rank (a collective call)."""
-        own, entries = self._own(), self._entries()
+        own = self._own()
+        entries = self._entries()
         if self._shards.is_replicated:
             return copy.deepcopy(own)
         self._check_extras(own)
@@ -61,7 +64,8 @@ class State:
         own = self._own()
         self._check_extras(own)
         for part in (own[name] for name in ("state", MASTER_WEIGHTS) if name in own):
-            for number, entry in enumerate(entries := self._entries()):
+            entries = self._entries()
+            for number, entry in enumerate(entries):
                 if self._shards.elementwise and _is_cut_out_of_order(entry):
                     # A checkpoint's shards are runs in C order, which these are not: the first owner saves it whole.
                     whole = self._gathered({number: part.pop(number)} if number in part else {}, entries)
@@ -77,14 +81,18 @@ class State:
             return
         extras = {key: checksum_of_state(own[key]) for key in own.keys() - {"state", "param_groups", MASTER_WEIGHTS}}
         first, *others = self._parameters.channel.wire.allgather(extras)
-        for key in (key for each in others for key in sorted(first | each) if first.get(key) != each.get(key)):
-            problem = f"{key!r} of {type(self._optimizer).__name__}.state_dict() depends on the tensors that a rank has"
-            raise in_step(MismatchError(f"{problem}: pass independent=False"))
+        for other in others:
+            for key in sorted(first | other):
+                if first.get(key) != other.get(key):
+                    name = type(self._optimizer).__name__
+                    problem = f"{key!r} of {name}.state_dict() depends on the tensors that a rank has"
+                    raise in_step(MismatchError(f"{problem}: pass independent=False"))
 
     def _own(self) -> dict[str, Any]:
         """Return the unsharded layout with what this rank has of it, where a cut tensor is a `Run`."""
         self.settle()
-        optimizer, entries = self._optimizer, self._entries()
+        optimizer = self._optimizer
+        entries = self._entries()
         with wrapped.restricted(optimizer, self._grouped_tensors()):
             local = optimizer.state_dict()
         local_states = (local["state"].get(number) for group in local["param_groups"] for number in group["params"])
@@ -113,7 +121,8 @@ class State:
 
     def gather(self, entry: Entry) -> Any:
         """Return a copy of one parameter's whole state on every rank (a collective call)."""
-        pieces, own = self._shards.pieces[entry], {}
+        pieces = self._shards.pieces[entry]
+        own = {}
         if states := [self._optimizer.state[each.tensor] for each in pieces if each.tensor in self._optimizer.state]:
             state = _joined_states(states, pieces) if self._shards.elementwise else states[0]
             own[0] = mapped(state, lambda each: each if isinstance(each, Run) else downloaded(each))
@@ -133,7 +142,8 @@ class State:
 
     def check(self, saved: dict[str, Any]) -> None:
         """Raise ValueError if the state is not of these parameters."""
-        theirs, ours = ([len(each["params"]) for each in groups] for groups in (saved["param_groups"], self._groups()))
+        theirs = [len(group["params"]) for group in saved["param_groups"]]
+        ours = [len(group["params"]) for group in self._groups()]
         if theirs != ours:
             raise ValueError(f"the state has groups of {theirs} parameters, the optimiser has groups of {ours}")
         for number, entry in zip(_numbers(saved), self._entries(), strict=True):
@@ -156,15 +166,20 @@ class State:
         release_freed_memory()
         states: list[dict[str, Any] | None] = []
         for number, entry in zip(_numbers(saved), self._entries(), strict=True):
-            state, pieces = saved["state"].get(number), self._shards.pieces.get(entry, [])
-            states += [None] * len(self._tensors(entry)) if state is None else self._cut(state, entry)
+            state = saved["state"].get(number)
+            pieces = self._shards.pieces.get(entry, [])
+            if state is None:
+                states += [None] * len(self._tensors(entry))
+            else:
+                states += self._cut(state, entry)
             if pieces and pieces[0].has_master:
                 master = saved.get(MASTER_WEIGHTS, {}).get(number)
                 for piece in pieces:
                     piece.tensor.copy_(piece.values)
                 if master is not None:
                     self._read(master, _joined([piece.tensor.detach() for piece in pieces]), pieces[0])
-        tensors, numbers = self._grouped_tensors(), iter(range(len(states)))
+        tensors = self._grouped_tensors()
+        numbers = iter(range(len(states)))
         groups = zip(saved["param_groups"], tensors, strict=True)
         local = {key: _allocated(each) for key, each in saved.items() if key not in (MASTER_WEIGHTS, "state")}
         local["param_groups"] = [_allocated(group) | {"params": [next(numbers) for _ in own]} for group, own in groups]
@@ -197,7 +212,8 @@ class State:
 
     def _cut(self, state: Any, entry: Entry) -> list[Any]:
         """Return the state of each of this rank's tensors of a parameter."""
-        tensors, pieces = self._tensors(entry), self._shards.pieces.get(entry, [])
+        tensors = self._tensors(entry)
+        pieces = self._shards.pieces.get(entry, [])
         if not (pieces and self._shards.elementwise):
             casts = self._shards.elementwise or any(piece.has_master for piece in pieces)
             return [_copied_state(state, like, casts=casts) for like in tensors]
@@ -217,7 +233,8 @@ class State:
 
     def _read(self, saved: SavedTensor | Tensor, destination: Tensor, first: Piece) -> None:
         """Have this rank's part of a tensor with a parameter's shape filled from the whole one."""
-        entry, start = first.entry, _start(first)
+        entry = first.entry
+        start = _start(first)
         saved = saved.to_dense() if isinstance(saved, Tensor) else saved  # SGD's momentum of a sparse gradient
         if not self._shards.elementwise or _is_in_c_order(entry):
             read_into(saved, destination, start)
@@ -295,7 +312,8 @@ def _joined_states(states: Sequence[dict[str, Any]], pieces: Sequence[Piece]) ->
                 state[key] = flat[shifted(piece.span, pieces[0].span.start)].copy_(state[key])
                 release_freed_memory()
         joined[key] = Run(_joined([state[key] for state in states]), _start(pieces[0]))
-    return {key: each.value if isinstance(each := joined[key], Uncut) else each for key in states[0]}
+    in_order = {key: joined[key] for key in states[0]}
+    return {key: value.value if isinstance(value, Uncut) else value for key, value in in_order.items()}
 
 
 def _as_shard(value: Any, entry: Entry) -> Any:
@@ -314,7 +332,8 @@ def _on_host(value: Any) -> Any:
 
 def _united(values: Sequence[Any], entry: Entry) -> Any:
     """Return the whole of what several ranks hold of a parameter's state, on the parameter's device."""
-    first, device = values[0], entry.parameter.device
+    first = values[0]
+    device = entry.parameter.device
     if isinstance(first, Run):
         flat = first.values.new_empty(entry.shape.numel(), device=device)
         for run in values:

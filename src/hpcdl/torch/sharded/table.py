@@ -35,17 +35,23 @@ class Table:
     """The block of an embedding. `rail` is another communicator of the block's rail, for the rows."""
 
     def __init__(self, block: Block, channel: Channel, rail: MPI.Intracomm, take_part: TakePart | None) -> None:
-        self.block, self.rail, self.take_part, self.queue = block, rail, take_part, CallQueue(channel)
+        self.block = block
+        self.rail = rail
+        self.take_part = take_part
+        self.queue = CallQueue(channel)
         self.is_missed = False
         """Whether this step's forward pass needed the whole table first."""
-        self._wire, self._misses = channel.wire, 0
+        self._wire = channel.wire
+        self._misses = 0
 
     def comes_last(self, *, is_seen: bool) -> bool:
         """Return whether rows go ahead in this step (a collective call). `is_seen`: this rank would see a lookup."""
         if self._misses == MOST_MISSES:
             return False
-        missed, unseen = map(any, zip(*self._wire.allgather((self.is_missed, not is_seen)), strict=True))
-        self._misses, self.is_missed = self._misses + 1 if missed else 0, False
+        reports = self._wire.allgather((self.is_missed, not is_seen))
+        missed, unseen = map(any, zip(*reports, strict=True))
+        self._misses = self._misses + 1 if missed else 0
+        self.is_missed = False
         return self._misses < MOST_MISSES and not unseen
 
 
@@ -53,8 +59,10 @@ class TableArrival(Arrival):
     """A table on its way. A tied one stays `Incoming` until the output layer uses it, whose node gets a hook."""
 
     def __init__(self, table: Table, queue: CallQueue, *, sends_rows: bool) -> None:
-        self._table, self._is_looked_up = table, False
-        self._may_ask, self._lock = sends_rows, threading.RLock()
+        self._table = table
+        self._is_looked_up = False
+        self._may_ask = sends_rows
+        self._lock = threading.RLock()
         self._exchange: Ticket | None = None
         self._rows: tuple[Tensor, Tensor] | None = None
         """The numbers of the rows that have come ahead, and their values."""
@@ -68,7 +76,8 @@ class TableArrival(Arrival):
     def _ask(self, rows: Tensor | None) -> bool:
         """Start the exchange of rows, and return whether this call did."""
         with self._lock:
-            may_ask, self._may_ask = self._may_ask, False
+            may_ask = self._may_ask
+            self._may_ask = False
             if may_ask:
                 wanted = torch.zeros(self._entry.shape[0], dtype=torch.uint8)
                 if rows is not None:
@@ -77,9 +86,11 @@ class TableArrival(Arrival):
         return may_ask
 
     def _exchange_rows(self, wanted: Tensor) -> Calls[None]:
-        block, rail = self._table.block, self._table.rail
+        block = self._table.block
+        rail = self._table.rail
         yield call("allreduce", wanted, rail, op="max")
-        if not 0 < len(rows := wanted.nonzero()[:, 0]) <= MOST_ROWS * len(wanted):
+        rows = wanted.nonzero()[:, 0]
+        if not 0 < len(rows) <= MOST_ROWS * len(wanted):
             return
         places = block.places(rows)
         values = block.values.new_zeros(len(rows) + padding(len(rows)), self._entry.shape[1])
@@ -119,7 +130,8 @@ class TableArrival(Arrival):
         is_plain = type(tokens) is Tensor and tokens.is_cpu and tokens.layout is torch.strided and not tokens.is_nested
         if not is_plain or options.get("max_norm") is not None or in_transform() or in_trace():
             return None
-        is_first, self._is_looked_up = not self._is_looked_up, True
+        is_first = not self._is_looked_up
+        self._is_looked_up = True
         embed = partial(nn.functional.embedding, tokens, weight, **options)
         with as_plain_tensors():
             result = embed() if self._may_ask else None  # checks the tokens; autograd's node needs no values
@@ -136,13 +148,16 @@ class TableArrival(Arrival):
     def _fill(self, result: Tensor, tokens: Tensor) -> bool:
         """Overwrite a lookup's result with the new rows. Return False if they do not come ahead."""
         with outside_modes():
-            if not self._ask(tokens := tokens.reshape(-1).long().contiguous()):
+            tokens = tokens.reshape(-1).long().contiguous()
+            if not self._ask(tokens):
                 return False
             assert self._exchange
             self._table.queue.wait(self._exchange)
-            found, self._rows = self._rows, None
+            found = self._rows
+            self._rows = None
             if found:
-                result.data.copy_(found[1][torch.searchsorted(found[0], tokens)].view(result.shape))
+                rows, values = found
+                result.data.copy_(values[torch.searchsorted(rows, tokens)].view(result.shape))
         return bool(found) or not len(tokens)
 
     def note_use(self, result: Any) -> None:

@@ -51,11 +51,13 @@ class Shards:
     def __init__(self, optimizer: Optimizer, *, master_weights: bool, reduced: bool, replicated: bool) -> None:
         self.is_replicated = replicated
         """Whether the optimiser needs all tensors at once. Then there are no pieces, and every rank has all state."""
-        self.optimizer, self.elementwise = optimizer, wrapped.is_elementwise(optimizer) and not replicated
+        self.optimizer = optimizer
+        self.elementwise = wrapped.is_elementwise(optimizer) and not replicated
         self.pieces: dict[Entry, list[Piece]] = {}
         self.has_masters = self.keeps_gradients = False
         self._tiles: list[Tile] = []
-        self._master_weights, self._reduced = master_weights, reduced
+        self._master_weights = master_weights
+        self._reduced = reduced
 
     def add(self, block: Block) -> None:
         """Cut this rank's shard of a new block into pieces."""
@@ -67,7 +69,8 @@ class Shards:
             self.keeps_gradients = True
         masters = None
         if self._master_weights and block.dtype in HALVES:
-            masters, self.has_masters = block.values[block.shard].float(), True
+            masters = block.values[block.shard].float()
+            self.has_masters = True
         for tile in block.tiles(block.shard) if self.elementwise else [block.shard]:
             spans = [(entry, overlap(entry.span, tile)) for entry in block.entries]
             pieces = [self._piece(block, entry, span, masters) for entry, span in spans if span.stop > span.start]
@@ -109,7 +112,8 @@ class Shards:
             return False
         operands = []
         for number, (_, _, pieces) in enumerate(tiles):
-            pairs = zip(pieces, means[number].totals if means else map(self._gradient, pieces), strict=True)
+            gradients = means[number].totals if means else map(self._gradient, pieces)
+            pairs = zip(pieces, gradients, strict=True)
             operands.append([fused.Operand(groups[each.entry], each.tensor, gradient) for each, gradient in pairs])
         if (calls := fused.begin_step(self.optimizer, operands)) is None:
             return False
@@ -152,7 +156,8 @@ class Shards:
 
     def _gradient(self, piece: Piece) -> Tensor:
         """Return the piece's part of the gradient that has been averaged."""
-        entry, whole = piece.entry, piece.entry.parameter.grad
+        entry = piece.entry
+        whole = piece.entry.parameter.grad
         assert entry.block
         if self._reduced:
             assert whole is not None
@@ -208,7 +213,8 @@ def _means(tiles: Sequence[Tile]) -> list[Mean]:
 
 def refresh_master(piece: Piece) -> None:
     """Where the program has changed a 16-bit parameter, its master weight takes the new value."""
-    master, values = piece.tensor, piece.values
+    master = piece.tensor
+    values = piece.values
     rounded = master.to(values.dtype)
     if not (values.is_cpu and rounded.equal(values)):
         master.copy_(torch.where(rounded == values, master, values))

@@ -92,7 +92,8 @@ def forward_calls(optimizer: Optimizer, wrapper: Optimizer) -> None:
 @contextmanager
 def restricted(optimizer: Optimizer, tensors: Sequence[list[Tensor]]) -> Iterator[None]:
     """Inside, the optimiser has its class's methods and no hooks, and its groups hold these tensors."""
-    attributes, parameters = vars(optimizer), [group["params"] for group in optimizer.param_groups]
+    attributes = vars(optimizer)
+    parameters = [group["params"] for group in optimizer.param_groups]
     hooks = hooks_of(optimizer)
     methods = {name: attributes.pop(name) for name in FORWARDED if name in attributes}
     attributes.update({name: OrderedDict() for name in hooks})

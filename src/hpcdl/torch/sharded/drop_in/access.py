@@ -34,10 +34,15 @@ class StateAccess:
     """Keeps a `StateView` as the optimiser's `state`, except while the optimiser works on this rank's pieces."""
 
     def __init__(self, parameters: Parameters, shards: Shards, state: State, gather: Callable[[], Any]) -> None:
-        self._parameters, self._shards, self._state, self._gather = parameters, shards, state, gather
-        self._optimizer, self._wire = shards.optimizer, parameters.channel.wire
+        self._parameters = parameters
+        self._shards = shards
+        self._state = state
+        self._gather = gather
+        self._optimizer = shards.optimizer
+        self._wire = parameters.channel.wire
         self._entries = {} if shards.is_replicated else parameters.entries
-        self.view, self._gathers = StateView(self._entries, gather), 0
+        self.view = StateView(self._entries, gather)
+        self._gathers = 0
 
     @contextmanager
     def pieces(self, view: StateView | None = None) -> Iterator[None]:
@@ -92,7 +97,8 @@ class StateAccess:
 
         Without `referenced` the others are left for later. MismatchError if the ranks have made different changes.
         """
-        view, entries = self.view, [*self._entries.values()]
+        view = self.view
+        entries = [*self._entries.values()]
         numbers = {entry: number for number, entry in enumerate(entries)}
         held = self._wire.allgather([numbers[each] for each in view.whole if is_referenced(view.whole, each)])
         kept = {entries[number] for each in held for number in each}
@@ -102,7 +108,8 @@ class StateAccess:
         }
         everybody = self._wire.allgather(own)
         for number in sorted({number for each in everybody for number in each}):
-            entry, found = entries[number], [each.get(number, EMPTY) for each in everybody]
+            entry = entries[number]
+            found = [each.get(number, EMPTY) for each in everybody]
             if rank := next((rank for rank, each in enumerate(found) if each != found[0]), 0):
                 problem = f"optimizer.state of {entry.name} was changed, and differs between rank 0 and rank {rank}"
                 raise in_step(MismatchError(f"{problem}: make the same change on all ranks"))
@@ -112,9 +119,10 @@ class StateAccess:
         with raise_on_all_ranks(self._wire):
             for entry in due:
                 self._state.check_entry(entry, view.whole[entry])
-        for entry in entries if view.has_removals else ():
-            if entry.block and entry not in view.present:
-                self._state.remove(entry)
+        if view.has_removals:
+            for entry in entries:
+                if entry.block and entry not in view.present:
+                    self._state.remove(entry)
         view.has_removals = False
         for entry in due:
             self._state.put(entry, view.whole[entry] if entry in kept else view.whole.pop(entry))
@@ -157,10 +165,13 @@ class StateAccess:
         """Find which keys the state has on any rank (a collective call)."""
         if self._shards.is_replicated:
             return
-        view, local, entries = self.view, self._optimizer.state, [*self._entries.values()]
+        view = self.view
+        local = self._optimizer.state
+        entries = [*self._entries.values()]
         pieces = self._shards.pieces
         own = [n for n, entry in enumerate(entries) if any(each.tensor in local for each in pieces.get(entry, ()))]
-        found = dict.fromkeys(entries[n] for n in sorted(n for each in self._wire.allgather(own) for n in each))
+        numbers = sorted(number for of_rank in self._wire.allgather(own) for number in of_rank)
+        found = dict.fromkeys(entries[number] for number in numbers)
         view.present = {each: None for each in view.present if each in found} | found
         sharded = {each.tensor for some in pieces.values() for each in some}
         view.unsharded = {key: None for key in local if key not in sharded and not view.entry(key)}

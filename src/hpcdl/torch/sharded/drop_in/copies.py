@@ -40,7 +40,8 @@ class Outcome(NamedTuple):
 
 def copied(optimizer: Optimizer, state: Mapping[Any, Any]) -> Optimizer:
     """Return a deep copy with this state, for the same parameters and without hooks."""
-    trial, hooks = object.__new__(type(optimizer)), hooks_of(optimizer)
+    trial = object.__new__(type(optimizer))
+    hooks = hooks_of(optimizer)
     attributes = {key: each for key, each in vars(optimizer).items() if key not in (*hooks, *wrapped.FORWARDED)}
     modules = [each for each in attributes.values() if isinstance(each, nn.Module)]
     memo: dict[int, Any] = {id(each): each for each in (*parameters_of(optimizer), *state, *modules)}
@@ -85,14 +86,20 @@ def isolated(values: Mapping[Tensor, Tensor]) -> Iterator[Callable[[], object]]:
             undo.callback(show, each, each.data, each.grad)
             show(each, data, None)
         before = generator_states()
-        yield lambda: None if (now := generator_states()) == before else now
+
+        def changed_generators() -> object:
+            now = generator_states()
+            return None if now == before else now
+
+        yield changed_generators
 
 
 class _Muted:
     """A stream that drops what the thread that made it writes."""
 
     def __init__(self, stream: TextIO) -> None:
-        self._stream, self._thread = stream, threading.get_ident()
+        self._stream = stream
+        self._thread = threading.get_ident()
 
     def write(self, text: str) -> int:
         return len(text) if threading.get_ident() == self._thread else self._stream.write(text)
@@ -130,8 +137,10 @@ def difference(one: Outcome, other: Outcome, parameters: Sequence[Tensor]) -> st
             has_states and not _same(one.states[each], other.states[each])
         ):
             return "the update of one tensor depends on the others, on its position, on the loss or on random numbers"
-    names = (name for name in one.shared | other.shared if not _same(one.shared.get(name), other.shared.get(name)))
-    return next((f"its {name} depends on all tensors" for name in names), None)
+    for name in one.shared | other.shared:
+        if not _same(one.shared.get(name), other.shared.get(name)):
+            return f"its {name} depends on all tensors"
+    return None
 
 
 def _same(one: Any, other: Any, inside: tuple[int, ...] = ()) -> bool:

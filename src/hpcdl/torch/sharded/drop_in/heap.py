@@ -59,7 +59,8 @@ class Heap:
         limits = {resource.getrlimit(each)[0] for each in (resource.RLIMIT_AS, resource.RLIMIT_DATA)}
         if not _IS_GLIBC or limits != {resource.RLIM_INFINITY}:  # a filler is never touched, but counts against these
             return
-        sbrk, size = _libc["sbrk"], LARGE_BYTES // 2
+        sbrk = _libc["sbrk"]
+        size = LARGE_BYTES // 2
         sbrk.restype = ctypes.c_void_p
         end = sbrk(ctypes.c_ssize_t(0))
         while len(self._fillers) < most_bytes // size and (chunk := _malloc(size)):
@@ -83,7 +84,8 @@ class Heap:
 
     def _trim(self) -> None:
         release_freed_memory()
-        self._trimmed_at, self._settled_bytes = self._steps, 0
+        self._trimmed_at = self._steps
+        self._settled_bytes = 0
 
 
 def _private_bytes() -> int:

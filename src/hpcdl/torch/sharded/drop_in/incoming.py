@@ -41,7 +41,9 @@ class Arrival:
     """The parameters of one block, and the ticket that brings their values."""
 
     def __init__(self, parameters: Sequence[Tensor], queue: CallQueue, ticket: Ticket) -> None:
-        self._parameters, self.queue, self.ticket = parameters, queue, ticket
+        self._parameters = parameters
+        self.queue = queue
+        self.ticket = ticket
         self.is_guarded = False
 
     def guard(self) -> None:
@@ -52,7 +54,8 @@ class Arrival:
             if not _hooks:
                 _hooks.append(register_module_forward_pre_hook(_before_forward))
             for each in self._parameters:
-                _arrivals[id(each)], each.__class__ = self, Incoming
+                _arrivals[id(each)] = self
+                each.__class__ = Incoming
 
     @property
     def is_done(self) -> bool:
@@ -111,7 +114,8 @@ class Incoming(nn.Parameter):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, kwargs = getattr(func, "__name__", ""), kwargs or {}
+        name = getattr(func, "__name__", "")
+        kwargs = kwargs or {}
         if name in ("__get__", "__set__", "__delete__"):
             name = getattr(func.__self__, "__name__", "data")
         if name in _METADATA and args and type(args[0]) is Incoming and func is not torch.autograd.grad:

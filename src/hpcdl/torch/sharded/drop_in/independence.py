@@ -63,7 +63,9 @@ class Trial:
     """Tries an optimiser of an unknown class: when it is wrapped, once it has several tensors, and before each step."""
 
     def __init__(self, optimizer: Optimizer, wire: MPI.Intracomm, *, master_weights: bool) -> None:
-        self._optimizer, self._wire, self._master_weights = optimizer, wire, master_weights
+        self._optimizer = optimizer
+        self._wire = wire
+        self._master_weights = master_weights
         self._is_known = self._is_decided = all(wrapped.class_of(each) in KNOWN for each in members_of(optimizer))
         self._has_warned = False
 
@@ -82,7 +84,8 @@ class Trial:
             return
         own = {entry.parameter: piece.tensor for entry in used for piece in shards.pieces[entry]}
         others = [entry.parameter for entry in used if entry.parameter not in own]
-        probe, name = Probe(self._optimizer, own, others, options, step), type(self._optimizer).__name__
+        probe = Probe(self._optimizer, own, others, options, step)
+        name = type(self._optimizer).__name__
         problem = None
         try:
             problem = _probed(probe, size_for(step))
@@ -105,8 +108,10 @@ class Trial:
     def _problem(self, *, keeps_state: bool) -> str | None:
         if self._is_decided:
             return None
-        optimizer, problem = self._optimizer, None
-        parameters, state = [*dict.fromkeys(parameters_of(optimizer))], optimizer.state
+        optimizer = self._optimizer
+        problem = None
+        parameters = [*dict.fromkeys(parameters_of(optimizer))]
+        state = optimizer.state
         try:
             optimizer.state = state if keeps_state else defaultdict(dict)
             if not any(is_dtensor(each) or tensor_problem(each) for each in parameters):  # those are refused later
@@ -132,7 +137,8 @@ def _dependence(optimizer: Optimizer, parameters: Sequence[Tensor], *, master_we
         return problem
     if whole.shared["closure"] not in (0, len(SCALES)):
         return "its step calls the closure more than once"
-    for number, half in enumerate((trained[::2], trained[1::2]) if len(trained) > 1 else (trained,)):
+    halves = (trained[::2], trained[1::2]) if len(trained) > 1 else (trained,)
+    for number, half in enumerate(halves):
         part = _trial(optimizer, parameters, half, masters=master_weights, loss=2.0 + number)
         frozen = {*parameters} - {*trained}
         if problem := difference(whole, part, [*half, *frozen]):
@@ -157,7 +163,8 @@ def _trial(
     optimizer: Optimizer, parameters: Sequence[Tensor], own: Sequence[Tensor], *, masters: bool, loss: float
 ) -> Outcome:
     """Step a copy of the optimiser on its `own` parameters. With `masters` 16-bit ones are other objects to it."""
-    generator, calls = torch.Generator(), list[None]()
+    generator = torch.Generator()
+    calls = list[None]()
     with _Cropping(parameters):
         trial = copied(optimizer, optimizer.state)
 
@@ -178,8 +185,10 @@ def _trial(
                     gradient = noise(each) * scale
                     if each in tensors:
                         tensors[each].grad = gradient.to_sparse(1) if needs_sparse(trial, each) else gradient
-                wrapped.step(trial, *[closure] * wrapped.takes_closure(trial))
-        values, draws = {each: tensors.get(each, each).data for each in parameters}, drawn()
+                arguments = [closure] if wrapped.takes_closure(trial) else []
+                wrapped.step(trial, *arguments)
+        values = {each: tensors.get(each, each).data for each in parameters}
+        draws = drawn()
     states = {each: trial.state.get(tensor) for each, tensor in tensors.items()}
     return Outcome(values, states, shared_data(trial) | {"closure": len(calls)}, draws)
 

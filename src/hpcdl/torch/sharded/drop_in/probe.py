@@ -61,13 +61,16 @@ class Probe(NamedTuple):
         The others' gradients change by `factor`. Without `crops` larger tensors are left out. With `lends` they get
         a state like that of the own tensors.
         """
-        own, others = ([each for each in side if crops or each.numel() <= most] for side in (self.own, self.others))
+        own = [parameter for parameter in self.own if crops or parameter.numel() <= most]
+        others = [parameter for parameter in self.others if crops or parameter.numel() <= most]
         if not (own and others):
             return None
         largest = max(own, key=Tensor.numel)
-        subjects = [largest, *Random(self.seed).sample([each for each in own if each is not largest], len(own) > 1)]
+        rest = [parameter for parameter in own if parameter is not largest]
+        subjects = [largest, *Random(self.seed).sample(rest, 1 if len(own) > 1 else 0)]
         samples = {each: self._sample(each, most) for each in subjects}
-        pairs = [*((each, self._partner(each, others)) for each in subjects), (largest, max(others, key=Tensor.numel))]
+        pairs = [(subject, self._partner(subject, others)) for subject in subjects]
+        pairs.append((largest, max(others, key=Tensor.numel)))
         for subject, partner in pairs:
             if partner not in samples:
                 donor = samples[subject] if lends else samples[subject]._replace(state=None)
@@ -79,7 +82,9 @@ class Probe(NamedTuple):
         both = {each: self._sample(each, USUAL if crops else most) for each in subjects}
         alone = {subjects[1]: both[subjects[1]]}
         is_batched = both[subjects[0]].values.shape == both[subjects[1]].values.shape  # which may round differently
-        return None if is_batched else self._compared([*alone], partial(self._step, both), partial(self._step, alone))
+        if is_batched:
+            return None
+        return self._compared([*alone], partial(self._step, both), partial(self._step, alone))
 
     def _compared(
         self, subjects: Sequence[Tensor], one: Callable[[], Outcome], other: Callable[[], Outcome]
@@ -88,18 +93,22 @@ class Probe(NamedTuple):
         if problem := randomness(first, one):
             return problem
         problem = difference(first, other(), subjects)
-        return None if problem and difference(first, one(), subjects) else problem  # a kernel may be nondeterministic
+        if problem and difference(first, one(), subjects):  # a kernel of torch may be nondeterministic
+            return None
+        return problem
 
     def _partner(self, subject: Tensor, others: Sequence[Tensor]) -> Tensor:
         """Return the other tensor that the optimiser is most likely to treat together with this one."""
-        group = next(own for each in self.optimizer.param_groups if subject in (own := {*each["params"]}))
+        groups = ({*group["params"]} for group in self.optimizer.param_groups)
+        group = next(members for members in groups if subject in members)
         return min(
             others,
             key=lambda each: (each not in group, each.ndim != subject.ndim, abs(each.numel() - subject.numel())),
         )
 
     def _sample(self, parameter: Tensor, most: int) -> Sample:
-        tensor, length = self.own.get(parameter, parameter), max(parameter.shape, default=1)
+        tensor = self.own.get(parameter, parameter)
+        length = max(parameter.shape, default=1)
         while math.prod(min(each, length) for each in parameter.shape) > most:
             length = length * 3 // 4
 
@@ -111,7 +120,8 @@ class Probe(NamedTuple):
 
     def _like(self, donor: Sample, values: Tensor) -> Sample:
         """Return a sample with a state like the donor's, if one can be made: another rank has the true one."""
-        values, foreign = values.to(donor.values), list[Tensor]()
+        values = values.to(donor.values)
+        foreign = list[Tensor]()
 
         def resized(value: Any) -> Any:
             if not isinstance(value, Tensor) or value.numel() == 1 or donor.values.shape == values.shape:
@@ -127,7 +137,8 @@ class Probe(NamedTuple):
     def _step(self, samples: Mapping[Tensor, Sample], factor: float = 1.0) -> Outcome:
         state = defaultdict[Any, Any](dict, {each: one.state for each, one in samples.items() if one.state})
         state.update({key: each for key, each in self.optimizer.state.items() if not isinstance(key, Tensor)})
-        trial, generator = copied(self.optimizer, state), torch.Generator()
+        trial = copied(self.optimizer, state)
+        generator = torch.Generator()
         values = {each: one.values.clone() for each, one in samples.items()}
         plain = {each: data for each, data in values.items() if data.dtype == each.dtype and data.device == each.device}
         with isolated(plain) as drawn:
@@ -141,7 +152,8 @@ class Probe(NamedTuple):
                 tensor.grad = gradient.to_sparse(1) if needs_sparse(trial, tensor) else gradient
             with wrapped.only(trial, tensors):
                 wrapped.step(trial, **self.options)
-            values, draws = {each: tensor.data for each, tensor in tensors.items()}, drawn()
+            values = {each: tensor.data for each, tensor in tensors.items()}
+            draws = drawn()
         states = {each: trial.state.get(tensor) for each, tensor in tensors.items()}
         return Outcome(values, states, shared_data(trial), draws)
 

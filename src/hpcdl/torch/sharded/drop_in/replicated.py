@@ -16,7 +16,8 @@ from hpcdl.torch.sharded.coordinator import Coordinator
 
 def step(ranks: Coordinator, closure: Callable[[], Any] | None, options: dict[str, Any]) -> Any:
     """Take a step (a collective call). Return what the optimiser does, with this rank's loss in place of the mean."""
-    optimizer, parameters = ranks.shards.optimizer, ranks.parameters
+    optimizer = ranks.shards.optimizer
+    parameters = ranks.parameters
     losses: list[tuple[Any, Any]] = []
 
     def averaged() -> Any:
@@ -29,7 +30,9 @@ def step(ranks: Coordinator, closure: Callable[[], Any] | None, options: dict[st
             losses.append((loss, _mean(loss, ranks)))
         return losses[-1][1]
 
-    arguments = [] if closure is None else [averaged if callable(closure) else closure]
+    arguments = []
+    if closure is not None:
+        arguments.append(averaged if callable(closure) else closure)
     if callable(closure) and not wrapped.takes_closure(optimizer):
         averaged()
         arguments.clear()

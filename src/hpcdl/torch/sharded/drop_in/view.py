@@ -36,7 +36,8 @@ class StateView(MutableMapping[Any, Any]):
         self.unsharded: dict[Any, None] = {}
         """The other keys: parameters that were never trainable, and what is no parameter."""
         self.has_removals = False
-        self._entries, self.gather = entries, gather
+        self._entries = entries
+        self.gather = gather
 
     def entry(self, key: Any) -> Entry | None:
         """Return the key's entry if it is a sharded parameter."""
@@ -65,9 +66,11 @@ class StateView(MutableMapping[Any, Any]):
 
     def __setitem__(self, key: Any, value: Any) -> None:
         if entry := self.entry(key):
-            self.present[entry], self.whole[entry] = None, value
+            self.present[entry] = None
+            self.whole[entry] = value
         else:
-            self.unsharded[key], self.local[key] = None, value
+            self.unsharded[key] = None
+            self.local[key] = value
 
     def __delitem__(self, key: Any) -> None:
         if key not in self:
@@ -126,7 +129,9 @@ class WrapperView(StateView):
     __slots__ = ("_pieces", "view")
 
     def __init__(self, view: StateView, pieces: Mapping[Entry, Sequence[Piece]]) -> None:
-        self.__dict__, self.view, self._pieces = view.__dict__, view, pieces
+        self.__dict__ = view.__dict__
+        self.view = view
+        self._pieces = pieces
 
     def values(self) -> list[Any]:  # type: ignore[override]
         """Return the states that this rank holds, without communication. Changes to them apply."""
