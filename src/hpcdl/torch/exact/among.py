@@ -39,7 +39,9 @@ class Everybody:
 
     def __init__(self, comm: MPI.Intracomm, algorithm: Any = "auto") -> None:
         self._algorithm = algorithm
-        self.rank, self.members, self._comm = comm.rank, range(comm.size), comm
+        self.rank = comm.rank
+        self.members = range(comm.size)
+        self._comm = comm
 
     def reduce(self, x: Tensor, op: str) -> bool:
         """All-reduce in place."""
@@ -55,7 +57,8 @@ class Everybody:
 
 def try_gather(among: Among, value: Any) -> list[Any] | None:
     """Return all members' values in their order, by all-reduces alone. None on all of them if one was lost."""
-    mine, place = np.frombuffer(pickle.dumps(value), np.uint8), among.members.index(among.rank)
+    mine = np.frombuffer(pickle.dumps(value), np.uint8)
+    place = among.members.index(among.rank)
     lengths = np.zeros(len(among.members), np.int64)
     lengths[place] = len(mine)
     if not among.reduce(torch.from_numpy(lengths), "sum"):

@@ -56,11 +56,13 @@ class BinnedSums:
             if (shift := top - self.tops[name]) > 0:
                 high, low = self._bins(name)
                 low[:] = high if shift == 1 else 0
-                high[:], self.tops[name] = 0, top
+                high[:] = 0
+                self.tops[name] = top
 
     def total(self, name: str, out: Tensor) -> None:
         """Write a sum to a tensor. It is all NaN if a term was not finite."""
-        (high, low), top = self._bins(name), self.tops[name]
+        high, low = self._bins(name)
+        top = self.tops[name]
         values = torch.from_numpy(high + low * 2.0**-BITS) * (np.nan if top == NOT_FINITE else 2.0 ** (BITS * top))
         out.copy_((values.view(torch.complex128) if out.is_complex() else values).view(out.shape))
 

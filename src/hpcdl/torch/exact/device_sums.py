@@ -28,7 +28,8 @@ class DeviceSums(WholeSums):
 
     def __init__(self, model: nn.Module, held: float, place: torch.device) -> None:
         super().__init__(model, held)
-        self._device, self._place = device_of(place), place
+        self._device = device_of(place)
+        self._place = place
         self._flat = torch.empty(2 * sum(self._lengths), dtype=torch.int32, device=place)
         self._high, self._low = (torch.split(each, self._lengths) for each in self._flat.tensor_split(2))
         self._stream: Stream = self._device.current_stream()
@@ -102,7 +103,9 @@ class DeviceSums(WholeSums):
 
     def _round(self, number: int, values: Tensor) -> None:
         """Do what `add_fixed` does on the host."""
-        (coarse, fine), high, low = self._constants(number), self._high[number], self._low[number]
+        coarse, fine = self._constants(number)
+        high = self._high[number]
+        low = self._low[number]
         if self._counts[number]:
             work = values + coarse
             high.add_(work.view(torch.int32))

@@ -289,9 +289,8 @@ class ExactGradients:
         for rank, measured_s in enumerate(maxima[: len(times)]):
             if estimate_s := self._seconds.get(rank, measured_s):
                 # The decay ensures that an idle rank eventually gets a part again.
-                self._seconds[rank] = estimate_s * (
-                    (measured_s / estimate_s) ** SMOOTHING if measured_s else IDLE_DECAY
-                )
+                factor = (measured_s / estimate_s) ** SMOOTHING if measured_s else IDLE_DECAY
+                self._seconds[rank] = estimate_s * factor
         return self._check_state(state, parts) and self._sums.fit(maxima[len(times) :], parts)
 
     def _check_state(self, state: Summary, parts: int) -> bool:
@@ -326,10 +325,10 @@ class ExactGradients:
         `owner` is the position in `members` of the rank that it was assigned to, and `local` has this rank's hashes.
         After a mismatch it enters `disputed`: all ranks compute it in the rerun, and the majority shows who is faulty.
         """
-        positions = (
-            range(len(members)) if part in disputed else sorted({owner, *auditors(owner, len(members), self.steps)})
-        )
-        ranks = [members[position] for position in positions]
+        if part in disputed:
+            ranks = [*members]
+        else:
+            ranks = [members[position] for position in sorted({owner, *auditors(owner, len(members), self.steps)})]
         # Gather by summing: each rank that computed it fills its own row with a 1 and its gradients' hashes.
         table = np.zeros((len(ranks), 1 + len(self._sums.named)), np.int64)
         if local is not None and self._among.rank in ranks:

@@ -106,7 +106,8 @@ class StateGuard:
     """
 
     def __init__(self, model: nn.Module, *, compare: bool) -> None:
-        self._model, self._compares = model, compare
+        self._model = model
+        self._compares = compare
         self._find_modules()
         self._summed = {name for name, each in self._tensors("_parameters").items() if each.requires_grad}
         self._original = {*self._tensors("_buffers")}
@@ -145,8 +146,12 @@ class StateGuard:
     def begin(self, step: int) -> None:
         """Remember the state before the step's first micro-batch."""
         self._find_modules()
-        self._step, self._parts, self._problem, self._created = step, 0, "", False
-        buffers, modules = self._tensors("_buffers"), {prefix: module for prefix, module, _ in self._modules}
+        self._step = step
+        self._parts = 0
+        self._problem = ""
+        self._created = False
+        buffers = self._tensors("_buffers")
+        modules = {prefix: module for prefix, module, _ in self._modules}
         # The sums have no room for a buffer that was resized or replaced between steps: it must not change.
         self._averaged = {
             name: each
@@ -185,8 +190,9 @@ class StateGuard:
         if self._parts > 2:
             self._hash_parameters()
         sampled = self._sample()
-        scalars = [*sampled, *(each for _, each in self._differences), *self._before.values()]
-        rest = iter(read([*scalars, *(each for hashes in self._after.values() for each in hashes)]))
+        differences = [count for _, count in self._differences]
+        hashes_after = [value for hashes in self._after.values() for value in hashes]
+        rest = iter(read([*sampled, *differences, *self._before.values(), *hashes_after]))
         sample = _digest([next(rest) for _ in sampled])
         for name, _ in self._differences:
             if next(rest):
@@ -195,7 +201,8 @@ class StateGuard:
             self._refuse(
                 self.custom_buffers.unrepresentable, "is changed in forward, to values that are too large to be summed"
             )
-        before, self._changed = {name: next(rest) for name in self._before}, list[str]()
+        before = {name: next(rest) for name in self._before}
+        self._changed = list[str]()
         for name, hashes in self._after.items():
             after = {next(rest) for _ in hashes}
             if len(after) > 1:
@@ -205,10 +212,20 @@ class StateGuard:
                 self._changed.append(name)
                 self._saw_repetition |= len(hashes) > 1
         is_due = self._compares and self._step % FULL_CHECK_STEPS == 0
-        flags = self.is_first_step, bool(self._problem), bool(self._changed), self._saw_repetition, not self._parts
         written = [inf if ACCUMULATES in each.values() else _digest(each) for each in self.custom_buffers.written]
         high, low = max(written, default=-inf), min(written, default=inf)
-        return Summary(sample, -sample, is_due or self._created, *flags, high, inf if high == inf else -low)
+        return Summary(
+            sample=sample,
+            negated_sample=-sample,
+            needs_check=is_due or self._created,
+            is_first_step=self.is_first_step,
+            has_problem=bool(self._problem),
+            changed_parameters=bool(self._changed),
+            saw_repetition=self._saw_repetition,
+            was_idle=not self._parts,
+            written=high,
+            negated_written=inf if high == inf else -low,
+        )
 
     def needs_repetition(self, told: Summary, parts: int) -> bool:
         """Must the ranks compute again, to show that a change of parameters happens once and on all of them?"""
@@ -224,12 +241,14 @@ class StateGuard:
             if (problems := _gather(self._problem, reduce, rank, ranks)) is None:
                 return False
             raise in_step(HpcdlError(min(filter(None, problems.values()))))
-        if parts > 1 and told.written + told.negated_written:
+        writes_differ = told.written + told.negated_written != 0
+        if parts > 1 and writes_differ:
             if (written := _gather(self.custom_buffers.written, reduce, rank, ranks)) is None:
                 return False
             self._refuse_written([each for tables in written.values() for each in tables])
             raise in_step(HpcdlError(self._problem))
-        is_due = told.needs_check or told.is_first_step or told.changed_parameters or told.sample + told.negated_sample
+        samples_differ = told.sample + told.negated_sample != 0
+        is_due = told.needs_check or told.is_first_step or told.changed_parameters or samples_differ
         if is_due and not self._compare(bool(told.is_first_step), reduce, rank, ranks):
             return False
         self.is_first_step = False
@@ -264,7 +283,8 @@ class StateGuard:
             self._refuse(name, "is removed in forward")
         for name, now in buffers.items():
             if name not in self._buffers:
-                self._buffers[name], self._created = self._snapshot(name, now), True
+                self._buffers[name] = self._snapshot(name, now)
+                self._created = True
                 if self._parts > 1:
                     self._refuse(name, "is created by some micro-batches and not by others")
                 continue
@@ -312,8 +332,10 @@ class StateGuard:
 
     def _sample(self) -> list[Tensor]:
         tensors = [*self._shared(with_caches=False).values()] if self._compares else []
+        if not tensors:
+            return []
         hashes = []
-        for number in range(self._step * SAMPLED_TENSORS, (self._step + 1) * SAMPLED_TENSORS) if tensors else ():
+        for number in range(self._step * SAMPLED_TENSORS, (self._step + 1) * SAMPLED_TENSORS):
             turn, place = divmod(number, len(tensors))
             values = bits(tensors[place])
             start = turn % (len(values) // SAMPLED_ELEMENTS + 1) * SAMPLED_ELEMENTS
@@ -331,9 +353,12 @@ class StateGuard:
         if not reduce(said, "max"):
             return False
         high, low, high_created, low_created, any_created = said.tolist()
-        if high == -low and (high_created == -low_created or not any_created):
+        shared_differ = high != -low
+        if not shared_differ and (high_created == -low_created or not any_created):
             return True
-        mine = shared if high != -low else created if self._parts else None
+        mine: dict[str, str] | None = shared
+        if not shared_differ:
+            mine = created if self._parts else None
         if (tables := _gather(mine, reduce, rank, ranks)) is None:
             return False
         tables = {rank: table for rank, table in tables.items() if table is not None}
@@ -347,8 +372,9 @@ class StateGuard:
             f'If forward sets it and it is a cache, give its module exact_state = {{"{name.rpartition(".")[2]}": '
             '"local"}. If processors only round differently, pass compare_parameters=False'
         )
-        if high != -low and not is_first_step and 2 * votes > len(tables):
-            error.outvoted, error.tensor = others, name
+        if shared_differ and not is_first_step and 2 * votes > len(tables):
+            error.outvoted = others
+            error.tensor = name
         raise in_step(error)
 
 

@@ -45,7 +45,8 @@ class OwnBuffers:
     """
 
     def __init__(self, model: nn.Module, owners: Mapping[str, tuple[nn.Module, str]]) -> None:
-        self._model, self.owners = model, owners
+        self._model = model
+        self.owners = owners
         self._averages: dict[str, int] = {}
         """The moving averages, each with the most elements that an examined micro-batch has left unchanged."""
         self._accumulates: dict[str, bool] = {}
@@ -84,7 +85,8 @@ class OwnBuffers:
         for name, new in others.items():
             old = self._start[name].value
             limit = torch.inf if new.is_floating_point() else LARGEST_INTEGER_CHANGE
-            if not ((new == old) | ((new.double() - old.double().nan_to_num(0, 0, 0)).abs() < limit)).all():
+            change = (new.double() - old.double().nan_to_num(0, 0, 0)).abs()
+            if not ((new == old) | (change < limit)).all():
                 self.unrepresentable = name
 
     def _is_unknown(self, name: str) -> bool:
@@ -116,7 +118,8 @@ class OwnBuffers:
 
     def _forgets(self, name: str, state: State, result: Tensor) -> Generator[None, None, bool]:
         """Does every element keep a part of a shift? With two shifts, as a maximum may keep a part of one."""
-        start, eps = state[name], torch.finfo(result.dtype).eps
+        start = state[name]
+        eps = torch.finfo(result.dtype).eps
         size = float(torch.maximum(start.abs().max(), result.abs().max()))
         if not 0 < size < torch.inf:
             return False
@@ -124,9 +127,12 @@ class OwnBuffers:
         shift = size / 8 if eps < 1e-6 else size
         points = [(start.double(), result.double())]
         for moved in (start + shift, start + 2 * shift):
-            points.append((moved.double(), (yield from self._run(state | {name: moved}))[name].double()))
+            start_value = moved.double()
+            outcome = yield from self._run(state | {name: moved})
+            points.append((start_value, outcome[name].double()))
         for (low, from_low), (high, from_high) in pairwise(points):
-            kept, rounding = from_high - from_low, 2 * eps * torch.maximum(from_high.abs(), high.abs())
+            kept = from_high - from_low
+            rounding = 2 * eps * torch.maximum(from_high.abs(), high.abs())
             if not ((kept > rounding) & (high - low - kept > rounding)).all():
                 return False
         return True
@@ -160,7 +166,8 @@ class OwnBuffers:
     def _set(self, state: State) -> None:
         """Write to the buffers' own memory: a tensor that forward has assigned may be a view of the input."""
         for name, value in state.items():
-            (module, key), start = self.owners[name], self._start[name]
+            module, key = self.owners[name]
+            start = self._start[name]
             is_expanded = 0 in start.memory.stride()
             start.tensor.data = value.clone() if is_expanded else start.memory.copy_(value)
             module._buffers[key] = start.tensor

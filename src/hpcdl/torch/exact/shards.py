@@ -56,19 +56,22 @@ class ShardSums(HostSums):
 
     def _swap(self, numbers: list[int]) -> None:
         """A message begins with a flag for each term, as a rank may have no gradient of a parameter."""
-        size, shapes = self._comm.size, [self.named[number][1].shape for number in numbers]
+        size = self._comm.size
+        shapes = [self.named[number][1].shape for number in numbers]
         widths = [-(-shape[0] // size) * shape[1:].numel() for shape in shapes]
         starts = np.cumsum([len(numbers), *widths]).tolist()
         sent = np.zeros((size, starts[-1]), np.float32)
         for place, (number, width, start) in enumerate(zip(numbers, widths, starts, strict=False)):
             if self._unsent[number]:
-                values, sent[:, place] = self._unsent[number].pop(), 1
+                values = self._unsent[number].pop()
+                sent[:, place] = 1
                 for rank, message in enumerate(sent):
                     rows = values[rank * width : (rank + 1) * width]
                     message[start : start + len(rows)] = rows
         for message in hpcdl.alltoall(sent, self._comm):
             for place in np.flatnonzero(message[: len(numbers)]).tolist():
-                number, start = numbers[place], starts[place]
+                number = numbers[place]
+                start = starts[place]
                 # A copy: a short term waits for the end of the step, and would keep the whole message until then.
                 super().add(number, torch.from_numpy(message[start : start + self._lengths[number]].copy()))
 
@@ -116,7 +119,9 @@ class ShardGradients(ExactGradients):
 
     def __init__(self, model: nn.Module, comm: MPI.Intracomm, idle: Callable[[], object], **options: Any) -> None:
         super().__init__(model, comm, **options)
-        self._model, self._comm, self._idle = model, comm, idle
+        self._model = model
+        self._comm = comm
+        self._idle = idle
         self._numbers = {name: number for number, (name, _) in enumerate(self._sums.named)}
         self.exchange = self._sums.exchange
 
@@ -144,7 +149,8 @@ class ShardGradients(ExactGradients):
         return ShardSums(model, comm)
 
     def _agree_on_scales(self, parts: int, seconds: float) -> bool:
-        self._hashes, self.again = None, True
+        self._hashes = None
+        self.again = True
         while self.begin_pass(has_part=False):
             self._idle()
         return super()._agree_on_scales(parts, 0.0)

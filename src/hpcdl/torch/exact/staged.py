@@ -43,13 +43,18 @@ class StageGradients(ExactGradients):
         **options: Any,
     ) -> None:
         super().__init__(stage, replicas, **options)
-        self._stage, self._everybody, self._passed_on = stage, everybody, set(passed_on)
+        self._stage = stage
+        self._everybody = everybody
+        self._passed_on = set(passed_on)
         self._guard.forbid_changes(shared)
         self._under_way: dict[int, tuple[Buffers, Replay]] = {}
 
     def attempts(self, count: int, own: Sequence[int]) -> Iterator[list[int]]:
         """Yield this replica's parts of so many, again until they suit all stages. Then `.grad` holds the sum."""
-        sums, self.counted, self.again, self._repeats = self._sums, [*own], not own, False
+        sums = self._sums
+        self.counted = [*own]
+        self.again = not own
+        self._repeats = False
         self._guard.begin(self.steps)
         averaged = set(self._guard.averaged.values())
         self._buffers: Buffers = {
@@ -62,7 +67,7 @@ class StageGradients(ExactGradients):
             done = False
             while not done:
                 sums.begin(count)
-                yield self.counted or [0] * self._repeats
+                yield self.counted or ([0] if self._repeats else [])
                 done = self._all_fit(count)
             sums.add_up(partial(self._among.reduce, op="sum"))
         sums.hand_over()
@@ -85,7 +90,9 @@ class StageGradients(ExactGradients):
     @contextmanager
     def backward(self, part: int) -> Iterator[None]:
         """Enclose its backward pass, and then add what the part has changed in its buffers."""
-        (buffers, replay), sums, own = self._under_way.pop(part), self._sums, self._guard.custom_buffers
+        buffers, replay = self._under_way.pop(part)
+        sums = self._sums
+        own = self._guard.custom_buffers
         _install(buffers)
         yield
         changes = own.take()
@@ -111,7 +118,8 @@ class StageGradients(ExactGradients):
         if not all(self._everybody.allgather(is_checked)):
             self._repeats = True
             return False
-        if not (fits := all(self._everybody.allgather(self._sums.fit(told[FIELDS:], count)))):
+        fits = all(self._everybody.allgather(self._sums.fit(told[FIELDS:], count)))
+        if not fits:
             self._sums.regrid()
         return fits
 

@@ -84,7 +84,8 @@ class WholeSums(ABC):
 
     def begin(self, parts: int = 1) -> None:
         """Start from zero, and from the buffers as they are. `parts` may be left out if all gradients wait."""
-        self._parts, self._weight = parts, 0
+        self._parts = parts
+        self._weight = 0
         self._before = {number: each.detach().clone() for number, each in self._buffers(self._statistics).items()}
         self._counts[:] = 0
         self._largest = [0.0] * len(self._lengths)
@@ -97,16 +98,18 @@ class WholeSums(ABC):
         """Add to the sum of the micro-batches' weights."""
         if 0 <= weight < 2.0**FRACTION_BITS:
             self._weight += round(weight * 2**FRACTION_BITS)
-            self._counts[-1 - DIGITS : -1] = [self._weight >> n * DIGIT_BITS & 2**DIGIT_BITS - 1 for n in range(DIGITS)]
+            mask = 2**DIGIT_BITS - 1
+            self._counts[-1 - DIGITS : -1] = [(self._weight >> (n * DIGIT_BITS)) & mask for n in range(DIGITS)]
         else:
             self._counts[-1] = 1
 
     def weight(self) -> float:
         """Return the sum of all ranks' weights, after `add_up`. It is NaN if one of them was invalid."""
         *digits, invalid = self._counts[-1 - DIGITS :].tolist()
-        return (
-            nan if invalid else float(sum(each << n * DIGIT_BITS for n, each in enumerate(digits)) / 2**FRACTION_BITS)
-        )
+        if invalid:
+            return nan
+        total = sum(digit << (n * DIGIT_BITS) for n, digit in enumerate(digits))
+        return float(total / 2**FRACTION_BITS)
 
     def largest(self) -> list[float]:
         """Return the largest magnitude of each tensor on this rank."""
@@ -133,7 +136,10 @@ class WholeSums(ABC):
     def fit(self, largest: Sequence[float], parts: int) -> bool:
         """Choose grids for the largest numbers of all ranks. False: some were rounded to one that did not suit them."""
         room = min(HIGH_BITS, 31 - parts.bit_length())
-        self._largest, self._parts, self._next, fits = [*largest], parts, [*self.grids], True
+        self._largest = [*largest]
+        self._parts = parts
+        self._next = [*self.grids]
+        fits = True
         for number, each in enumerate(largest):
             if 0 < each < inf:
                 self._next[number] = best = min(FINEST, room - SPARE - frexp(each)[1])
@@ -182,14 +188,17 @@ class WholeSums(ABC):
 
     def _conversion(self, number: int, count: int, average: bool) -> tuple[tuple[int, int], float, float]:
         """Return the last arguments of `fixed_to_floats` for `count` terms. The scale is NaN after an overflow."""
-        unit, finite, low_bits = 2.0 ** -self.grids[number], self._largest[number] < inf, self._low_bits()
+        unit = 2.0 ** -self.grids[number]
+        finite = self._largest[number] < inf
+        low_bits = self._low_bits()
         if finite and count * max(round(self._largest[number] / unit), 2 ** (low_bits - 1)) >= 2**31:
             raise OverflowError(f"{count} backward passes do not fit into one sum: make each a part of its own")
         # Each term has brought the constant's bits along, and int32 has wrapped round.
         bits = np.array(self._constants(number), np.float32).view(np.int32).tolist()
         high, low = ((count * each + 2**31) % 2**32 - 2**31 for each in bits)
         divisor = self._parts if average or number >= len(self.named) else 1
-        return (high, low), 2.0**-low_bits, float(np.float32(unit / divisor)) if finite else nan
+        scale = float(np.float32(unit / divisor)) if finite else nan
+        return (high, low), 2.0**-low_bits, scale
 
     @abstractmethod
     def _total(self, number: int) -> Tensor:
@@ -205,13 +214,15 @@ class HostSums(WholeSums):
 
     def __init__(self, model: nn.Module, comm: MPI.Comm, held: float, *, in_memory: bool) -> None:
         super().__init__(model, held)
-        size, ends = sum(self._lengths), np.cumsum(self._lengths, dtype=int)
+        size = sum(self._lengths)
+        ends = np.cumsum(self._lengths, dtype=int)
         self._flat = empty(2 * size + len(self._counts), torch.int32, comm)
 
         def words(flat: Tensor) -> list[list[NDArray[np.int32]]]:
             return [np.split(flat.numpy()[start : start + size], ends) for start in (0, size)]
 
-        (self._high, self._low), self._counts = words(self._flat), self._flat.numpy()[2 * size :]
+        self._high, self._low = words(self._flat)
+        self._counts = self._flat.numpy()[2 * size :]
         every = of_all_ranks(self._flat, comm) if in_memory else []
         self._terms = [word for each in every or [self._flat] for word in words(each)]
         """The high and the low words of each rank in turn."""
@@ -238,10 +249,12 @@ class HostSums(WholeSums):
         """Sum or average over all ranks' micro-batches. False if that all-reduce says so, as somebody was lost."""
         while self._waiting:
             self._round(*self._waiting.pop())
-        tensors, ranks = len(self._lengths), len(self._terms) // 2
+        tensors = len(self._lengths)
+        ranks = len(self._terms) // 2
         for number in np.flatnonzero(self._counts[:tensors] == 0).tolist():
             self._high[number][:] = self._low[number][:] = 0
-        in_memory, counts = ranks > 1, torch.from_numpy(self._counts.copy())
+        in_memory = ranks > 1
+        counts = torch.from_numpy(self._counts.copy())
         if reduce(counts if in_memory else self._flat) is False:
             return False
         if in_memory:
