@@ -38,7 +38,8 @@ class DTensorTable:
         """Add a DTensor, and return what stands for it: the same on the ranks of its mesh, and on no others."""
         self._counts[name] += 1  # {"a.b": x} and {"a": {"b": y}} have one name
         mesh = zlib.crc32(repr(_ranks_of(tensor)).encode())
-        self.tensors[key := f"{name} ({self._counts[name]}, mesh {mesh:08x})"] = tensor.detach()
+        key = f"{name} ({self._counts[name]}, mesh {mesh:08x})"
+        self.tensors[key] = tensor.detach()
         return {REFERENCE: key}
 
     def prepare(self, model: nn.Module, wire: MPI.Intracomm) -> bool:
@@ -80,23 +81,30 @@ def _first_element(tensor: Any) -> int | None:
     split = [(axis, each) for axis, each in enumerate(tensor.placements) if not each.is_replicate()]
     if not split:
         return 0
-    if len(split) > 1 or type(split[0][1]) is not ByDimension or split[0][1].dim:
+    axis, placement = split[0]
+    if len(split) > 1 or type(placement) is not ByDimension or placement.dim:
         return None
-    mesh, axis, rows = tensor.device_mesh, split[0][0], tensor.shape[0]
-    return int(min(rows, -(-rows // mesh.size(axis)) * mesh.get_local_rank(axis)) * tensor.shape[1:].numel())
+    mesh = tensor.device_mesh
+    rows = tensor.shape[0]
+    rows_per_rank = -(-rows // mesh.size(axis))
+    first_row = min(rows, rows_per_rank * mesh.get_local_rank(axis))
+    return int(first_row * tensor.shape[1:].numel())
 
 
 def _shard(tensor: Any) -> Shard:
     if (start := _first_element(tensor)) is not None:
         return Shard(tensor.to_local(), start, tensor.shape)
-    ranks, whole = _ranks_of(tensor), tensor.full_tensor().reshape(-1)
-    start, stop = (len(whole) * (ranks.index(dist.get_rank()) + end) // len(ranks) for end in (0, 1))
+    ranks = _ranks_of(tensor)
+    whole = tensor.full_tensor().reshape(-1)
+    position = ranks.index(dist.get_rank())
+    start, stop = len(whole) * position // len(ranks), len(whole) * (position + 1) // len(ranks)
     return Shard(whole[start:stop].clone(), start, tensor.shape)
 
 
 def _layout(tensor: Any, own: dict[str, Any]) -> dict[str, Any]:
     """Describe how a tensor is sharded, if possible by an entry of the model: that follows the number of ranks."""
-    mesh, placements = tensor.device_mesh, tensor.placements
+    mesh = tensor.device_mesh
+    placements = tensor.placements
     on_mesh = [name for name, each in own.items() if each.device_mesh == mesh]
     twin = next((name for name in on_mesh if (own[name].shape, own[name].placements) == (tensor.shape, placements)), "")
     spans_all = mesh.size() == dist.get_world_size()
@@ -150,7 +158,8 @@ def _destination(entry: dict[str, Any], mesh: Any, placements: Any) -> Any:
     """Return a DTensor on the mesh that is to be filled; without a mesh that fits, a whole CPU tensor."""
     from torch.distributed import tensor as dtensor
 
-    saved, dimensions = entry["values"], entry["dimensions"]
+    saved = entry["values"]
+    dimensions = entry["dimensions"]
     if mesh is None or (placements is None and mesh.ndim != len(dimensions)):
         return allocated(saved)
     placements = placements or [dtensor.Replicate() if each is None else dtensor.Shard(each) for each in dimensions]

@@ -51,7 +51,9 @@ class _Hashing:
     """A file to write to, which counts and hashes what is written."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self.file, self.bytes, self.sha256 = file, 0, hashlib.sha256()
+        self.file = file
+        self.bytes = 0
+        self.sha256 = hashlib.sha256()
         self.error: OSError | None = None
 
     def write(self, data: bytes) -> int:
@@ -155,7 +157,9 @@ def _is_well_formed(manifest: dict[str, Any]) -> bool:
 
 def entry_of(path: Path) -> dict[str, Any]:
     """Read a file and return its entry in the manifest."""
-    digest, size, chunk = hashlib.sha256(), 0, bytearray(1 << 18)
+    digest = hashlib.sha256()
+    size = 0
+    chunk = bytearray(1 << 18)
     with open(path, "rb", buffering=0) as file:
         while count := file.readinto(chunk):
             digest.update(memoryview(chunk)[:count])

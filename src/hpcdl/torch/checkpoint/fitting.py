@@ -26,7 +26,8 @@ def fitted(path: Path, saved: dict[str, Any], parts: dict[str, Any]) -> tuple[di
     own = parts["model"].state_dict()
     is_stage = is_sharded(parts["model"]) and any(name not in own for name, _ in parts["model"].named_parameters())
     states = {**saved, "model": copy.copy(saved["model"] if is_stage else _named_as(own, saved["model"]))}
-    model, shards = states["model"], dict[str, Tensor]()
+    model = states["model"]
+    shards = dict[str, Tensor]()
     for name in [*own, *(name for name in model if name not in own and not is_stage)]:
         if name not in model:
             raise CheckpointError(f"{path} has no {name}, which the model has: it is of another model")
@@ -54,7 +55,8 @@ def fitted(path: Path, saved: dict[str, Any], parts: dict[str, Any]) -> tuple[di
 def with_destinations(state: Any, part: Any) -> Any:
     """Return the state with a real tensor for each saved one, to be filled later: the part's own where it has one."""
     if isinstance(part, nn.Module):
-        own, state = part.state_dict(), copy.copy(state)
+        own = part.state_dict()
+        state = copy.copy(state)
         for name, saved in state.items():
             state[name] = _destination(saved, own[name], own[name])
     elif (parameters := parameters_of(part)) and "state" in state:
@@ -107,7 +109,11 @@ def _named_as(own: dict[str, Any], saved: dict[str, Any]) -> dict[str, Any]:
         names.setdefault(core(name), deque()).append(name)
     if len(saved) != len(own):  # it is refused anyway: keep the names that match for the message
         return {name if name in own else names.get(core(name), [name])[0]: value for name, value in saved.items()}
-    return {(names[core(name)].popleft() if names.get(core(name)) else name): value for name, value in saved.items()}
+    renamed = {}
+    for name, value in saved.items():
+        matches = names.get(core(name))
+        renamed[matches.popleft() if matches else name] = value
+    return renamed
 
 
 def _describe(value: Any) -> str:

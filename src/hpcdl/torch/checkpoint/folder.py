@@ -57,7 +57,8 @@ def writing(path: Path) -> Iterator[bool]:
 
     The lock ends with its process. On a file system that has no locks, this yields True.
     """
-    descriptor, is_free = os.open(path, os.O_RDONLY), True
+    descriptor = os.open(path, os.O_RDONLY)
+    is_free = True
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -33,7 +33,8 @@ class FrozenWeights:
 
     def __init__(self, wire: MPI.Intracomm, model: nn.Module, state: dict[str, Any], *, is_sharded: bool) -> None:
         """`state` is this rank's state dict of the model, or its shards."""
-        self._wire, self._is_sharded = wire, is_sharded
+        self._wire = wire
+        self._is_sharded = is_sharded
         with raise_on_all_ranks(wire, CheckpointError):
             names = _frozen_names(model, state)
         self.names: list[str] = wire.bcast(names)
@@ -46,7 +47,8 @@ class FrozenWeights:
 
     def save(self, path: Path) -> dict[str, Any]:
         """Link an earlier checkpoint's file into this one, or else write it. Return the manifest's entries."""
-        wire, first = self._wire, self._wire.rank == 0
+        wire = self._wire
+        first = self._wire.rank == 0
         with raise_on_all_ranks(wire, CheckpointError):
             mine = digest(mapped(self._own, _with_start)) if first or self._is_sharded else b""
         self.digest = hashlib.sha256(b"".join(wire.allgather(mine))).hexdigest()

@@ -44,8 +44,9 @@ def verify_file(file: Path, entry: dict[str, Any], *, again: bool) -> None:
     before = _verified.pop(key, None)
     if again or status is None or status != before:
         verify(file, entry)
-    for oldest in [*_verified][:1] if len(_verified) >= REMEMBERED else ():  # a background save may add one meanwhile
-        _verified.pop(oldest, None)
+    if len(_verified) >= REMEMBERED:
+        for oldest in [*_verified][:1]:  # a background save may add one meanwhile
+            _verified.pop(oldest, None)
     _verified[key] = status or ()
 
 

@@ -125,7 +125,8 @@ def allocated(value: Any) -> Any:
     def destination(each: Any) -> Any:
         if not isinstance(each, SavedTensor):
             return each
-        read_into(each, tensor := each.empty())
+        tensor = each.empty()
+        read_into(each, tensor)
         return tensor
 
     return mapped(value, destination)
@@ -239,9 +240,13 @@ def _needed(saved: SavedTensor) -> list[Extent]:
     if _in_c_order(saved):
         low = min(start for _, start in saved.destinations)
         high = max(start + tensor.numel() for tensor, start in saved.destinations)
-    cut = [(each, max(each.start, low), min(each.stop, high)) for each in saved.extents]
-    size = saved.dtype.itemsize
-    return [Extent(each.file, each.offset + (lo - each.start) * size, lo, hi) for each, lo, hi in cut if lo < hi]
+    needed = []
+    for extent in saved.extents:
+        start, stop = max(extent.start, low), min(extent.stop, high)
+        if start < stop:
+            offset = extent.offset + (start - extent.start) * saved.dtype.itemsize
+            needed.append(Extent(extent.file, offset, start, stop))
+    return needed
 
 
 def _in_c_order(saved: SavedTensor) -> bool:
@@ -287,7 +292,8 @@ def _broadcast(
 
 def _deliver(saved: SavedTensor, chunks: Chunks) -> None:
     """Copy the chunks into the destinations. One whose layout differs from the stored one gets a temporary copy."""
-    direct, indirect = [], []
+    direct = []
+    indirect = []
     for tensor, start in saved.destinations:
         stored = tensor.permute([*saved.order]) if tensor.shape == saved.shape and not is_spread(tensor) else tensor
         if not is_spread(tensor) and stored.is_contiguous() and (_in_c_order(saved) or stored is not tensor):

@@ -110,7 +110,8 @@ def read_newest(folder: str | Path, per_rank: bool | None, comm: MPI.Comm | None
     """Read the newest complete checkpoint, or the named one, without loading it; None if there is none. Collective."""
     from hpcdl.comm.channel import channel  # starts MPI
 
-    wire, folder = channel(comm).wire, Path(folder)
+    wire = channel(comm).wire
+    folder = Path(folder)
     require_equal(wire, "per_rank", per_rank, CheckpointError)
     with raise_on_all_ranks(wire, CheckpointError):
         is_named = wire.rank == 0 and names_checkpoint(folder)
@@ -127,7 +128,8 @@ def load_content(content: Content, parts: dict[str, Any], comm: MPI.Comm | None)
     """Load what `read_newest` has read into the model, optimizer, scheduler and scaler. A collective call."""
     from hpcdl.comm.channel import channel  # starts MPI
 
-    wire, saved = channel(comm).wire, content.parts
+    wire = channel(comm).wire
+    saved = content.parts
     # The model is the last to change, as it alone cannot refuse its state any more.
     order = ("optimizer", "scheduler", "scaler", "model")
     with raise_on_all_ranks(wire, CheckpointError):
@@ -183,8 +185,9 @@ def _overwriting(parts: dict[str, Any], states: dict[str, Any], wire: MPI.Intrac
     saved = saved_in(states["model"])
     is_common = all(extent.file in COMMON for each in saved for extent in each.extents)
     with ExitStack() as entered:
-        for each in sharing if sharing and all(wire.allgather(is_common)) else ():
-            entered.enter_context(each.overwriting_parameters())
+        if sharing and all(wire.allgather(is_common)):
+            for optimizer in sharing:
+                entered.enter_context(optimizer.overwriting_parameters())
         yield
 
 
@@ -212,15 +215,18 @@ def _named(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
 def _newest(wire: MPI.Intracomm, folder: Path, per_rank: bool | None) -> tuple[Content | None, list[str]]:
     """The newest checkpoint that is whole, and a line on each newer one that is not."""
     with raise_on_all_ranks(wire, CheckpointError):
-        numbers, complete = numbers_in(folder), complete_in(folder) if wire.rank == 0 else []
-    found, complete = wire.allgather(numbers), wire.bcast(complete)
+        numbers = numbers_in(folder)
+        complete = complete_in(folder) if wire.rank == 0 else []
+    found = wire.allgather(numbers)
+    complete = wire.bcast(complete)
     witness = next((rank for rank, numbers in enumerate(found) if numbers), None)
     if witness and not found[0]:
         # Else a training whose rank 0 has come to another node would begin anew, and nobody would know.
         _refuse(
             wire, f"rank {witness} finds checkpoints, rank 0 finds none in {folder}: start it where it can see them"
         )
-    refused, damaged = [], False
+    refused = []
+    damaged = False
     for number in sorted(found[0], reverse=True):
         path = numbered(folder, number)
         if number not in complete:
@@ -238,10 +244,12 @@ def _newest(wire: MPI.Intracomm, folder: Path, per_rank: bool | None) -> tuple[C
 
 def _read(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
     """One checkpoint, every file of it checked before anything is used."""
-    first, manifest = wire.rank == 0, manifest_of(wire, path)
+    first = wire.rank == 0
+    manifest = manifest_of(wire, path)
     # Not damage: to resume from an older checkpoint instead would throw away the newer steps.
     version = version_of(manifest, wire.bcast(str(path)), CheckpointError, NEWEST_VERSION)
-    files, ranks = manifest["files"], manifest["ranks"]
+    files = manifest["files"]
+    ranks = manifest["ranks"]
     apart = manifest.get("apart", ["sampler", "extra"])  # which an older one does not tell
     if per_rank and ranks != wire.size:
         _refuse(
@@ -262,7 +270,9 @@ def _read(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
         gathered = open_tensors(path / GATHERED) if first and per_rank and GATHERED in files else {}
     parts = broadcast_state(wire, parts)
     lazy = saved_in([parts, own, gathered])
-    parts, own, gathered = _eager(parts), _eager(own), allocated(gathered)
+    parts = _eager(parts)
+    own = _eager(own)
+    gathered = allocated(gathered)
     fill(lazy, path, wire)
     packed = [gathered[rank].numpy() if rank in gathered else None for rank in range(wire.size)] if first else None
     mine = wire.scatter(packed)

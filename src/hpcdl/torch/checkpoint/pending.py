@@ -33,10 +33,14 @@ class PendingCheckpoint:
     """A checkpoint that `start_checkpoint` has begun. It is complete only after all ranks have called `wait`."""
 
     def __init__(self, wire: MPI.Intracomm, folder: Path, keep: int, manifest: dict[str, Any]) -> None:
-        self._wire, self._keep, self.manifest = wire, keep, manifest
+        self._wire = wire
+        self._keep = keep
+        self.manifest = manifest
         self.written: Entries = {}
         self._job: Future[Entries] | None = None
-        self._lock, self._error, self._is_complete = ExitStack(), "", False
+        self._lock = ExitStack()
+        self._error = ""
+        self._is_complete = False
         self._deletes = first = wire.rank == 0  # one rank on each disk: the one that creates the directory there
         with raise_on_all_ranks(wire, CheckpointError):
             self._visible = numbers_in(folder)
@@ -111,7 +115,8 @@ class PendingCheckpoint:
             raise
 
     def _complete(self) -> None:
-        wire, path = self._wire, self.path
+        wire = self._wire
+        path = self.path
         with raise_on_all_ranks(wire, CheckpointError):
             self.written |= self._job.result() if self._job else {}
         entries = {name: entry for each in wire.gather(self.written) or () for name, entry in each.items()}

@@ -30,7 +30,8 @@ def note_named(path: Path, *, saves: bool) -> None:
 
     If there are later ones, the run has gone back: they and the named one are not its to remove.
     """
-    folder, path = folder_of(path).resolve(), path.resolve()
+    folder = folder_of(path).resolve()
+    path = path.resolve()
     complete = complete_in(folder)
     own = {number for number in complete if numbered(folder, number).resolve() == path}
     later = {number for number in complete if number > max(own, default=-1)}
@@ -62,18 +63,24 @@ def prune(
         counted = _counted(folder) if first else []
     surplus = _surplus(wire, folder, wire.bcast(counted), keep, new)
     with raise_on_all_ranks(wire, CheckpointError):
-        for number in visible if first else ():
-            if number in surplus or is_abandoned(numbered(folder, number)):
-                is_older = new is not None and number < new  # no save takes such a number again
-                (start_removal if in_background and is_older else remove)(numbered(folder, number))
+        if first:
+            for number in visible:
+                path = numbered(folder, number)
+                if number in surplus or is_abandoned(path):
+                    is_older = new is not None and number < new  # no save takes such a number again
+                    if in_background and is_older:
+                        start_removal(path)
+                    else:
+                        remove(path)
         # Where rank 0 has seen nothing it may have moved to another node, and the others' files are all that is left.
         remaining = numbers_in(folder) if first and (visible or new is not None) else None
     remaining = wire.bcast(remaining)
     with raise_on_all_ranks(wire, CheckpointError):
-        for number in set(visible) - set(remaining) if remaining is not None and not first else ():
-            path = numbered(folder, number)  # on this node's own disk, if it is still there
-            if is_abandoned(path) or (new is not None and (path / MANIFEST).is_file() and not _is_protected(path)):
-                remove(path)
+        if remaining is not None and not first:
+            for number in set(visible) - set(remaining):
+                path = numbered(folder, number)  # on this node's own disk, if it is still there
+                if is_abandoned(path) or (new is not None and (path / MANIFEST).is_file() and not _is_protected(path)):
+                    remove(path)
 
 
 def _counted(folder: Path) -> list[int]:
@@ -97,8 +104,10 @@ def _is_protected(path: Path) -> bool:
 
 def _surplus(wire: MPI.Intracomm, folder: Path, counted: list[int], keep: int, new: int | None) -> list[int]:
     """Return all but the newest `keep` that are intact. Corrupt ones stay while there are too few of those."""
+    if len(counted) <= keep:
+        return []
     intact: list[int] = []
-    for number in counted if len(counted) > keep else ():
+    for number in counted:
         if len(intact) < keep and (number == new or is_intact(wire, numbered(folder, number))):
             intact.append(number)
     return (intact + [number for number in counted if number not in intact])[keep:]

@@ -123,10 +123,14 @@ def _begin(
     """Do all of a save but its manifest."""
     from hpcdl.comm.channel import channel  # starts MPI
 
-    wire, table = channel(comm).wire, DTensorTable()
-    first, model = wire.rank == 0, given["model"]
+    wire = channel(comm).wire
+    table = DTensorTable()
+    first = wire.rank == 0
+    model = given["model"]
     with raise_on_all_ranks(wire, CheckpointError):
-        step, keep, given = _whole("step", step, 0), _whole("keep", keep, 1), named_parts(given)
+        step = _whole("step", step, 0)
+        keep = _whole("keep", keep, 1)
+        given = named_parts(given)
     require_equal(wire, "step and keep", (step, keep), CheckpointError)
     require_equal(wire, "share_frozen and way to save", (bool(share_frozen), background), CheckpointError)
     with raise_on_all_ranks(wire, CheckpointError):
@@ -156,7 +160,8 @@ def _begin(
     contents: dict[str, Any] = {rank_file(wire.rank): own_state} if packed is None else {}
     if gathered := {rank: each for rank, each in enumerate(wire.gather(packed) or ()) if each}:
         contents[GATHERED] = {rank: torch.frombuffer(each, dtype=torch.uint8) for rank, each in gathered.items()}
-    contents |= {SHARED: parts | shards.states} if first else {}
+    if first:
+        contents[SHARED] = parts | shards.states
 
     is_newest = TABLE in sharded or frozen or any(name != role_of(name) for name in given)
     manifest = {"format": files.FORMAT, "version": NEWEST_VERSION if is_newest else VERSION, "step": step}
@@ -218,7 +223,8 @@ def _packed(state: dict[str, Any]) -> bytearray | None:
     """Return a small state as `torch.save` writes it, and None for a large one."""
     if {"model", "optimizer"} & {*map(role_of, state)}:
         return None
-    torch.save(state, file := _SmallFile())
+    file = _SmallFile()
+    torch.save(state, file)
     if file.tell() > GATHERED_BYTES:
         return None
     file.seek(0)
@@ -259,7 +265,8 @@ def _states(
     states["kinds"] = kinds(given)
     compared = {name: state for name, state in states.items() if name not in alone}
     if "model" in states:
-        model, held = states["model"], given["model"].state_dict(keep_vars=True)
+        model = states["model"]
+        held = given["model"].state_dict(keep_vars=True)
         parameters = {name for name, each in held.items() if isinstance(each, nn.Parameter)}
         compared["model"] = {name: each for name, each in model.items() if name in parameters}
         compared["buffers"] = {name: each for name, each in model.items() if name not in parameters}

@@ -84,7 +84,8 @@ class ShardWriter:
         """`parts` are this rank's states by shard. Without a `model_file` a model is saved as an optimizer is."""
         self.states: dict[str, Any] = {}
         """On rank 0: the united states, for model.pt."""
-        self._wire, self._values = wire, list[Tensor]()
+        self._wire = wire
+        self._values = list[Tensor]()
         self._to_write: list[int] = []
         self._to_collect: list[tuple[tuple[Any, ...], _Offer]] = []
         self._model_file = model_file if "model" in parts else None
@@ -120,7 +121,8 @@ class ShardWriter:
         """Write the model's shards over their placeholders in its file, collectively. Return the manifest's entries."""
         if not (name := self._model_file):
             return {}
-        wire, entries = self._wire, {}
+        wire = self._wire
+        entries = {}
         with raise_on_all_ranks(wire, CheckpointError):
             extents = self._placeholders(path / name) if wire.rank == 0 else []
         offers = wire.bcast([offer for _, offer in self._to_collect])
@@ -151,7 +153,8 @@ class ShardWriter:
         if not isinstance(value, Shard):
             return value
         self._values.append(value.values)
-        stop, shape = value.start + value.values.numel(), torch.Size(value.shape)
+        stop = value.start + value.values.numel()
+        shape = torch.Size(value.shape)
         return _Offer(self._wire.rank, len(self._values) - 1, value.start, stop, shape, value.values.dtype)
 
     def _united(self, values: Sequence[Any], place: tuple[Any, ...]) -> Any:
@@ -163,8 +166,9 @@ class ShardWriter:
             united = copy.copy(first)
             for key in dict.fromkeys(key for each in values for key in each):
                 united[key] = self._united([each[key] for each in values if key in each], (*place, key))
-            for each in values[1:] if hasattr(first, "_metadata") else ():  # the versions of a model's modules
-                united._metadata = {**getattr(each, "_metadata", {}), **united._metadata}  # type: ignore[attr-defined]
+            if hasattr(first, "_metadata"):  # the versions of a model's modules
+                for each in values[1:]:
+                    united._metadata = {**getattr(each, "_metadata", {}), **united._metadata}  # type: ignore[attr-defined]
             return united
         if type(first) in (list, tuple):
             others = [each for each in values if type(each) is type(first) and len(each) == len(first)]
@@ -172,7 +176,8 @@ class ShardWriter:
         return first
 
     def _tensor(self, offers: list[_Offer], place: tuple[Any, ...]) -> Any:
-        shape, dtype = offers[0].shape, offers[0].dtype
+        shape = offers[0].shape
+        dtype = offers[0].dtype
         if not math.prod(shape):
             return torch.empty(shape, dtype=dtype, device=HOST.name)
         if place[0] == "model" and self._model_file:
@@ -188,7 +193,8 @@ class ShardWriter:
 
     def _placeholders(self, path: Path) -> list[Extent]:
         """Return where each shard of the model belongs in this file."""
-        content, extents = open_tensors(path), []
+        content = open_tensors(path)
+        extents = []
         for place, offer in self._to_collect:
             saved: Any = content
             for key in place:
@@ -218,7 +224,9 @@ def _covering(offers: Sequence[Any], name: str) -> list[_Offer]:
     """Return the shards that make up the tensor, without duplicates. Raise CheckpointError if they do not."""
     if not all(isinstance(each, _Offer) for each in offers) or len({(each.shape, each.dtype) for each in offers}) > 1:
         raise CheckpointError(f"the ranks' shards of {name} differ in shape or dtype")
-    chosen, covered, size = [], 0, math.prod(offers[0].shape)
+    chosen = []
+    covered = 0
+    size = math.prod(offers[0].shape)
     for offer in sorted(offers, key=lambda each: (each.start, -each.stop)):
         if offer.start < 0 or (offer.stop > size and offer.start < offer.stop):
             raise CheckpointError(

@@ -73,7 +73,9 @@ def plain(value: Any, name: str, stand_in: Callable[[str, Tensor], Any] | None =
         return kept
     if isinstance(value, list | tuple | deque | set | frozenset):
         every = [plain(each, f"{name}[{number}]", stand_in) for number, each in enumerate(value)]
-        return tuple(every) if isinstance(value, tuple) else set(every) if isinstance(value, set | frozenset) else every
+        if isinstance(value, tuple):
+            return tuple(every)
+        return set(every) if isinstance(value, set | frozenset) else every
     if isinstance(value, PurePath | date):
         return str(value)
     for kind in (int, float, str):
