@@ -75,7 +75,7 @@ class HeldBack:
         self.until = 0
 
 
-def held_back(block, publish=Block.publish_aside):
+def held_back(block, publish=Block.allgather_overlapped):
     yield HeldBack()
     yield from publish(block)
 
@@ -637,7 +637,7 @@ def first_difference(seed, plan):
 
 def main():
     if not ARGS.unpatched:  # short embeddings take the path of long ones
-        streaming.PAIR_BYTES, Block.publish_aside = 256 << 10, held_back
+        streaming.PAIR_BYTES, Block.allgather_overlapped = 256 << 10, held_back
     first, last = map(int, ARGS.seeds.split(":"))
     began, wrong = time.monotonic(), []
     for seed in range(first, last):

@@ -7,12 +7,12 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from hpcdl.torch.sharded.layout import ALIGNMENT, cut, dealt, dense_strides, flattened  # noqa: E402
-from hpcdl.torch.sharded.overlap import SHORTEST_BYTES, default_buckets  # noqa: E402
+from hpcdl.torch.sharded.layout import ALIGNMENT, dense_strides, equal_shards, flattened, whole_tensor_shards  # noqa: E402
+from hpcdl.torch.sharded.overlap import MIN_BUCKET_BYTES, default_buckets  # noqa: E402
 
 
-@pytest.mark.parametrize("arrange", [cut, dealt])
-@pytest.mark.thorough(but="cut")
+@pytest.mark.parametrize("arrange", [equal_shards, whole_tensor_shards])
+@pytest.mark.thorough(but="equal_shards")
 def test_tensors_are_aligned_disjoint_and_fairly_divided(arrange):
     dice = random.Random(0)
     for _ in range(300):
@@ -24,7 +24,7 @@ def test_tensors_are_aligned_disjoint_and_fairly_divided(arrange):
         assert len(lengths) == shards
         assert not any(each % ALIGNMENT for each in (*starts, *bounds))
         assert all(first[1] <= second[0] for first, second in pairwise([(0, 0), *spans, (bounds[-1], 0)]))
-        if arrange is cut:
+        if arrange is equal_shards:
             assert len(set(lengths)) == 1
             assert bounds[-1] < sum(sizes) + ALIGNMENT * (len(sizes) + shards)
         else:
@@ -50,4 +50,4 @@ def test_default_buckets_have_each_parameter_once_in_reverse_and_none_is_tiny(se
     assert [number for each in buckets for number in each] == [*reversed(range(100))]
     sizes = [4 * sum(lengths[number] for number in each) for each in buckets]
     assert len(sizes) > 2
-    assert min(sizes[:-1]) > ((2 * owners - 1) * 4 << 20 if owners else SHORTEST_BYTES - 1)
+    assert min(sizes[:-1]) > ((2 * owners - 1) * 4 << 20 if owners else MIN_BUCKET_BYTES - 1)

@@ -15,7 +15,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from hpcdl.torch.checkpoint import CheckpointError, Shard, files, load_checkpoint, save_checkpoint  # noqa: E402
-from hpcdl.torch.checkpoint.folder import writing  # noqa: E402
+from hpcdl.torch.checkpoint.folder import locked  # noqa: E402
 from hpcdl.train import Callback, Recipe, Task, TrainConfig, fit  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -170,7 +170,7 @@ def test_what_is_not_ours_to_remove_stays(comm, folder):
         (saved / "checkpoint-000004").symlink_to(outside)
 
     on_rank_0(comm, prepare)
-    with writing(busy):
+    with locked(busy):
         comm.Barrier()
         save(saved, comm, 5, keep=1)
     assert numbers(saved) == [1, 2, 3, 5] and load(outside, comm) == 1
@@ -221,7 +221,7 @@ def used_bytes(folder):
 
 
 def save_on_disk(folder, comm, step, keep, capacity):
-    hashing = files._Hashing
+    hashing = files._HashingFile
 
     def write(file, data):
         if used_bytes(folder) + len(data) > capacity:
@@ -230,7 +230,7 @@ def save_on_disk(folder, comm, step, keep, capacity):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
-            files, "_Hashing", lambda file: hashing(SimpleNamespace(write=partial(write, file), flush=file.flush))
+            files, "_HashingFile", lambda file: hashing(SimpleNamespace(write=partial(write, file), flush=file.flush))
         )
         return save(folder, comm, step, keep=keep)
 

@@ -83,7 +83,7 @@ def test_a_loop_that_never_reads_gradients_follows_the_plain_one(comm, make):
     for _ in range(80):
         act(twins, dice, reads=False)
         twins.check()
-    assert twins.optimizer._ranks.shards.keeps_gradients == (comm.size > 1)
+    assert twins.optimizer._coordinator.shards.has_uncopied_gradients == (comm.size > 1)
 
 
 @two
@@ -663,7 +663,7 @@ def test_a_tensor_that_is_assigned_to_data_follows_the_steps_while_it_is_held(co
                 each.mul_(0.5)
     held.clear()
     twins.train(1).check()
-    assert not twins.optimizer._ranks.parameters.entries[twins.ours.expert.weight].has_moved()
+    assert not twins.optimizer._coordinator.parameters.entries[twins.ours.expert.weight].has_moved()
 
 
 def test_parameters_that_are_tied_through_data_after_wrapping_are_refused(comm):

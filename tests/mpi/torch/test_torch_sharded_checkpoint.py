@@ -32,7 +32,7 @@ def test_a_resumed_training_has_the_same_bits(comm, folder, make, placement, dty
         save_checkpoint(folder, model=first.ours, optimizer=first.optimizer, comm=own)
         load_checkpoint(folder, model=second.ours, optimizer=second.optimizer, comm=own)
         if second.optimizer.shares_parameters:  # loading has made no rank a copy of its own
-            assert not second.optimizer._ranks.parameters.inspect()[0]
+            assert not second.optimizer._coordinator.parameters.find_writes()[0]
         second.batches = first.batches
         close(first.train(2).ours.state_dict(), second.train(2).ours.state_dict(), 0)
         close(*({**each.optimizer.state_dict(), "param_groups": 0} for each in (first, second)), 0)

@@ -274,11 +274,11 @@ def test_gathered_state_is_freed_and_then_costs_nothing(comm, monkeypatch):
     before = stored()
     for parameter in state:
         state[parameter]["exp_avg"].zero_()
-        assert len(state.whole) == 1
+        assert len(state.full) == 1
     twins.train(1)
-    assert (state.whole, stored()) == ({}, before)
+    assert (state.full, stored()) == ({}, before)
     for name in ("store", "after_step"):
-        monkeypatch.setattr(twins.optimizer._ranks.access, name, None)
+        monkeypatch.setattr(twins.optimizer._coordinator.state_access, name, None)
     twins.train(1)
 
 
@@ -292,7 +292,7 @@ def test_a_checkpoint_from_before_is_let_go_and_a_forgotten_reference_is_named(c
 
     kept_by_the_program = []
     twins = Twins(comm, resumed).train(1)
-    assert not twins.optimizer.state.whole
+    assert not twins.optimizer.state.full
     monkeypatch.setattr(access, "WARN_BYTES", 0)
     monkeypatch.setattr(access, "WARN_STEPS", 2)
     kept = twins.optimizer.state[twins.ours.head.bias]
@@ -497,7 +497,7 @@ def test_checking_a_step_prints_nothing_and_crops_large_tensors_with_their_state
             print("step")
             super().step()
 
-    monkeypatch.setattr(probe, "USUAL", 64)
+    monkeypatch.setattr(probe, "USUAL_ELEMENTS", 64)
     twins = Twins(comm, Talking, two_large_layers).train()
     twins.check()
     assert capsys.readouterr().out == "step\n" * 6 and not twins.optimizer.is_replicated

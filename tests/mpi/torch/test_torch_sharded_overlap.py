@@ -53,8 +53,8 @@ def nodes(comm):
 @pytest.fixture
 def reductions(monkeypatch):
     """The blocks whose reduction was started."""
-    started, reduce = [], Block.reduce_aside
-    monkeypatch.setattr(Block, "reduce_aside", lambda block: (started.append(block), reduce(block))[1])
+    started, reduce = [], Block.reduce_overlapped
+    monkeypatch.setattr(Block, "reduce_overlapped", lambda block: (started.append(block), reduce(block))[1])
     return started
 
 
@@ -87,13 +87,13 @@ def nothing_compiled(monkeypatch):
 
 
 def blocks_of(twins):
-    return twins.optimizer._ranks.parameters.blocks
+    return twins.optimizer._coordinator.parameters.blocks
 
 
 def complete_reductions(twins):
     """As a fast network would, so that a change which goes unnoticed shows."""
-    early = twins.optimizer._ranks.early
-    early._queue.wait(early._last)
+    early = twins.optimizer._coordinator.early
+    early._queue.wait(early._last_ticket)
 
 
 def deferred(model):

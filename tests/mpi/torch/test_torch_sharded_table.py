@@ -53,8 +53,8 @@ def nodes(comm, monkeypatch):
 @pytest.fixture
 def events(monkeypatch):
     """What is sent of the table's gradient."""
-    found, whole, rows = [], Block.reduce_aside, Block.reduce_rows
-    monkeypatch.setattr(Block, "reduce_aside", lambda b: (found.extend(["whole"] * is_table(b)), whole(b))[1])
+    found, whole, rows = [], Block.reduce_overlapped, Block.reduce_rows
+    monkeypatch.setattr(Block, "reduce_overlapped", lambda b: (found.extend(["whole"] * is_table(b)), whole(b))[1])
     monkeypatch.setattr(Block, "reduce_rows", lambda b, numbers: (found.append("rows"), rows(b, numbers))[1])
     return found
 
@@ -77,7 +77,7 @@ class Held(Call):
 @pytest.fixture
 def slow_table(monkeypatch):
     """The table is not gathered until a rank waits for it, so a lookup of old rows shows."""
-    publish = Block.publish_aside
+    publish = Block.allgather_overlapped
 
     def held(block):
         if is_table(block):
@@ -85,7 +85,7 @@ def slow_table(monkeypatch):
             yield Held("", (), {})
         yield from publish(block)
 
-    monkeypatch.setattr(Block, "publish_aside", held)
+    monkeypatch.setattr(Block, "allgather_overlapped", held)
 
 
 def is_table(block):
@@ -160,8 +160,8 @@ def test_the_bits_do_not_depend_on_which_ranks_start_with_a_part(nodes, events, 
 @pytest.mark.thorough
 def test_a_table_whose_part_does_not_come_soon_stops_holding_up_the_other_blocks(nodes):
     twins, started = twins_on(nodes).train(2), []
-    early = twins.optimizer._ranks.early
-    twins.ours.convolution.bias.register_hook(lambda _: started.append(len(early._started)))
+    early = twins.optimizer._coordinator.early
+    twins.ours.convolution.bias.register_hook(lambda _: started.append(len(early._started_versions)))
     for _ in range(MOST_MISSES + 1):
         for _, optimizer in twins.both:
             optimizer.zero_grad(set_to_none=False)

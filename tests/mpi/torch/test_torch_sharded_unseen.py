@@ -68,13 +68,13 @@ class Run:
 
 @pytest.fixture
 def run(comm, monkeypatch):
-    def publish_late(block, publish=Block.publish_aside):
+    def publish_late(block, publish=Block.allgather_overlapped):
         yield made.late
         yield from publish(block)
 
     torch.compiler.reset()
     monkeypatch.setattr("hpcdl.torch.sharded.overlap.has_compiled", lambda: False)
-    monkeypatch.setattr(Block, "publish_aside", publish_late)
+    monkeypatch.setattr(Block, "allgather_overlapped", publish_late)
     with on_nodes(comm, "0,1") as nodes:
         yield (made := Run(nodes))
         wait_for_all()
@@ -149,7 +149,7 @@ def test_ctrl_c_inside_the_step_leaves_the_weights_readable(run, monkeypatch):
     def interrupt(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(run.optimizer._ranks.access, "is_stale", interrupt)
+    monkeypatch.setattr(run.optimizer._coordinator.state_access, "is_stale", interrupt)
     with pytest.raises(KeyboardInterrupt):
         run.step()
     assert not run.is_in_flight()
@@ -182,8 +182,10 @@ def test_the_class_of_a_parameter_in_flight_makes_ordinary_parameters(run):
 
 def test_a_forked_child_waits_for_no_all_gather(run, monkeypatch):
     """One of an interrupted step may be incomplete at the fork, and only the parent can complete it."""
-    parent, complete = os.getpid(), Arrival.complete
-    monkeypatch.setattr(Arrival, "complete", lambda self: complete(self) if os.getpid() == parent else os._exit(1))
+    parent, complete = os.getpid(), Arrival.wait_for_values
+    monkeypatch.setattr(
+        Arrival, "wait_for_values", lambda self: complete(self) if os.getpid() == parent else os._exit(1)
+    )
     run.step()
     if not (child := os.fork()):
         os._exit(0)

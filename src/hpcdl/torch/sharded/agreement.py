@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 
 HAS_GRADIENT, LACKS_GRADIENT, IS_WRITTEN, NEEDS_BLOCK = 1, 2, 4, 8
 """The flags of a parameter."""
-READING = "a use of .grad"
+READING_GRAD = "a use of .grad"
 
-_ONE_RANK_ALONE = (
+_SAME_CALLS_ADVICE = (
     "All ranks must make the same calls. To use .grad on some ranks only, call optimizer.synchronize() on all of them "
     "first; all must look up the same parameters in optimizer.state; state_dict() must be called on all ranks too, or "
     "use hpcdl.torch.save_checkpoint"
 )
 
 
-class Heard(NamedTuple):
+class Combined(NamedTuple):
     """What all ranks have said."""
 
     flags: list[int]
@@ -37,41 +37,41 @@ class Heard(NamedTuple):
     """Whether all had the same value, for each checksum."""
 
 
-def agree(
+def combine(
     comm: MPI.Comm | None, wire: MPI.Intracomm, call: str, flags: Sequence[int], checksums: Sequence[int]
-) -> Heard:
+) -> Combined:
     """Wait for all ranks. MismatchError on all if their calls differ."""
     words = np.array([crc32(call.encode()), *checksums], np.uint32)
     # A bit is equal on all ranks unless it is set in the union of the words and in that of their complements.
-    said = hpcdl.allreduce(np.concatenate([words, ~words, np.array(flags, np.uint32)]), comm, op="bor")
-    differing_bits = said[: len(words)] & said[len(words) : 2 * len(words)]
+    union = hpcdl.allreduce(np.concatenate([words, ~words, np.array(flags, np.uint32)]), comm, op="bor")
+    differing_bits = union[: len(words)] & union[len(words) : 2 * len(words)]
     is_same_call, *are_equal = (differing_bits == 0).tolist()
     if not is_same_call:
-        table = wire.allgather(call)
-        problem = f"the ranks are in different calls of a ShardedOptimizer:\n{shown(table)}\n{_ONE_RANK_ALONE}"
-        raise in_step(MismatchError(problem, table))
-    return Heard(said[2 * len(words) :].tolist(), are_equal)
+        calls = wire.allgather(call)
+        problem = f"the ranks are in different calls of a ShardedOptimizer:\n{shown(calls)}\n{_SAME_CALLS_ADVICE}"
+        raise in_step(MismatchError(problem, calls))
+    return Combined(union[2 * len(words) :].tolist(), are_equal)
 
 
-def options_of(groups: Sequence[dict[str, Any]]) -> dict[str, str]:
+def numeric_options(groups: Sequence[dict[str, Any]]) -> dict[str, str]:
     """Return the numbers in the parameter groups as text, by name. Those on a GPU would have to be waited for."""
     return {
-        f"{key} of group {number}": repr(value.tolist() if isinstance(value, Tensor) else value)
-        for number, group in enumerate(groups)
+        f"{key} of group {index}": repr(value.tolist() if isinstance(value, Tensor) else value)
+        for index, group in enumerate(groups)
         for key, value in group.items()
         if _is_number(value) or (isinstance(value, tuple) and all(map(_is_number, value)))
     }
 
 
-def unequal_options(wire: MPI.Intracomm, options: dict[str, str]) -> MismatchError:
+def options_mismatch(wire: MPI.Intracomm, options: dict[str, str]) -> MismatchError:
     """Return the error for options that differ between the ranks (a collective call)."""
-    everybody = wire.allgather(options)
-    first = everybody[0]
-    rank, theirs = next((rank, each) for rank, each in enumerate(everybody) if each != first)
-    name = next(name for name in first | theirs if first.get(name) != theirs.get(name))
+    all_options = wire.allgather(options)
+    first = all_options[0]
+    rank, other = next((rank, of_rank) for rank, of_rank in enumerate(all_options) if of_rank != first)
+    name = next(name for name in first | other if first.get(name) != other.get(name))
     return in_step(
         MismatchError(
-            f"{name} is {first.get(name)} on rank 0 and {theirs.get(name)} on rank {rank}: step the scheduler on all "
+            f"{name} is {first.get(name)} on rank 0 and {other.get(name)} on rank {rank}: step the scheduler on all "
             "ranks, with the same metric. An optimiser that keeps statistics of all parameters in its groups needs "
             "independent=False"
         )
@@ -85,13 +85,13 @@ def checksum_of_options(options: dict[str, str]) -> int:
 
 def checksum_of_buffers(buffers: Iterable[Tensor]) -> int:
     """Return a checksum of flat buffers that takes one pass at the speed of memory, also on a GPU."""
-    return crc32(repr([int(each.view(torch.int64).sum()) for each in buffers]).encode())
+    return crc32(repr([int(buffer.view(torch.int64).sum()) for buffer in buffers]).encode())
 
 
 def checksum_of_state(value: Any) -> int:
     """Return a checksum of the tensors, numbers and strings in a state."""
     if isinstance(value, dict):
-        return crc32("".join(sorted(f"{key}{checksum_of_state(each)}" for key, each in value.items())).encode())
+        return crc32("".join(sorted(f"{key}{checksum_of_state(item)}" for key, item in value.items())).encode())
     if isinstance(value, Tensor):
         value = value.shape, int(checksum(value))
     elif isinstance(value, list | tuple):

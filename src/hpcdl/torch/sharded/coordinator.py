@@ -21,31 +21,31 @@ from hpcdl.torch.memory import keep_freed_memory
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.private import as_plain_tensors
 from hpcdl.torch.sharded import agreement
-from hpcdl.torch.sharded.agreement import HAS_GRADIENT, IS_WRITTEN, LACKS_GRADIENT, NEEDS_BLOCK, READING
+from hpcdl.torch.sharded.agreement import HAS_GRADIENT, IS_WRITTEN, LACKS_GRADIENT, NEEDS_BLOCK, READING_GRAD
 from hpcdl.torch.sharded.block import Block, Entry
 from hpcdl.torch.sharded.drop_in.access import StateAccess
 from hpcdl.torch.sharded.drop_in.heap import Heap, release_freed_memory
-from hpcdl.torch.sharded.drop_in.independence import Trial
+from hpcdl.torch.sharded.drop_in.independence import IndependenceTest
 from hpcdl.torch.sharded.drop_in.view import StateView
 from hpcdl.torch.sharded.gradients import Gradients, Stage
 from hpcdl.torch.sharded.parameters import Parameters
 from hpcdl.torch.sharded.state import State
 from hpcdl.torch.sharded.update import Shards
 
-_open: weakref.WeakSet[Coordinator] = weakref.WeakSet()
+_open_coordinators: weakref.WeakSet[Coordinator] = weakref.WeakSet()
 
 
-class Meeting(NamedTuple):
+class Status(NamedTuple):
     """What the ranks have learned from each other at the start of a call."""
 
     used: dict[Entry, None]
     """The parameters that have a gradient on any rank, in order."""
     partly_used: list[Entry]
     written: list[Entry]
-    are_buffers_alike: bool
+    has_same_buffer_layout: bool
     is_state_changed: bool
     """Whether any rank has gathered, assigned or removed state."""
-    early: dict[Block, int]
+    early_flags: dict[Block, int]
     """The flags of the blocks that are reduced early."""
 
     @property
@@ -56,36 +56,44 @@ class Meeting(NamedTuple):
 
 def sharded_parameters() -> set[Tensor]:
     """Return the parameters of all of this process's sharded optimisers."""
-    return {parameter for each in _open for parameter in each.parameters.entries}
+    return {parameter for coordinator in _open_coordinators for parameter in coordinator.parameters.entries}
 
 
 class Coordinator:
     """The parts of one ShardedOptimizer. It has no `gradients` if somebody else reduces them."""
 
     def __init__(
-        self, parameters: Parameters, shards: Shards, buffers: Buffers | None, trial: Trial | None, *, reduced: bool
+        self,
+        parameters: Parameters,
+        shards: Shards,
+        buffers: Buffers | None,
+        independence: IndependenceTest | None,
+        *,
+        reduced: bool,
     ) -> None:
         self.parameters = parameters
         self.shards = shards
         self.buffers = buffers
         self.state = State(parameters, shards)
         self.early = parameters.overlap.early if parameters.overlap else None
-        self.gradients = None if reduced else Gradients(weakref.WeakMethod(self._average_for_reader), self.early)
-        self.access = StateAccess(parameters, shards, self.state, weakref.WeakMethod(self._gather_for_reader))
+        self.gradients = None if reduced else Gradients(weakref.WeakMethod(self._average_on_grad_read), self.early)
+        self.state_access = StateAccess(
+            parameters, shards, self.state, weakref.WeakMethod(self._gather_state_on_lookup)
+        )
         self.steps = 0
         self._heap = Heap()
-        self._trial = trial
+        self._independence = independence
         self._comm = parameters.comm
         self._wire = parameters.channel.wire
         self._closed_because = ""
-        with self.call("ShardedOptimizer()"):
-            self.access.begin()
-            _open.add(self)
+        with self.collective_call("ShardedOptimizer()"):
+            self.state_access.shard_initial_state()
+            _open_coordinators.add(self)
 
     @contextmanager
-    def call(
+    def collective_call(
         self, name: str, *, checks_writes: bool = False, stores_state: bool = False, view: StateView | None = None
-    ) -> Iterator[Meeting]:
+    ) -> Iterator[Status]:
         """Enclose a collective call. Inside, gradients are plain tensors, autograd is off, and `state` has the pieces.
 
         With `stores_state` these have what the program has done to the whole state.
@@ -93,11 +101,16 @@ class Coordinator:
         if self._closed_because:
             raise RuntimeError(f"this ShardedOptimizer cannot be used: {self._closed_because}")
         self.wait_for_parameters()
-        with torch.inference_mode(False), torch.no_grad(), as_plain_tensors(), self.access.pieces(view):
-            met = self._meet(name, checks_writes=checks_writes)
-            if stores_state and met.is_state_changed:
-                self.access.store()
-            yield met
+        with (
+            torch.inference_mode(False),
+            torch.no_grad(),
+            as_plain_tensors(),
+            self.state_access.local_state_installed(view),
+        ):
+            status = self._exchange_status(name, checks_writes=checks_writes)
+            if stores_state and status.is_state_changed:
+                self.state_access.store()
+            yield status
 
     def wait_for_parameters(self) -> None:
         """Complete the last step's all-gather, which needs no call of the other ranks."""
@@ -105,17 +118,17 @@ class Coordinator:
             self.parameters.overlap.wait_for_parameters()
 
     @contextmanager
-    def begin_step(self, options: dict[str, Any] | None = None) -> Iterator[Meeting]:
+    def begin_step(self, options: dict[str, Any] | None = None) -> Iterator[Status]:
         """As `call`, once the ranks have the same parameters, state and buffers. `options` are those of the step."""
-        with self.call("step()", checks_writes=True, stores_state=True) as met:
-            if met.written:
-                self.parameters.accept_writes(met.written)
+        with self.collective_call("step()", checks_writes=True, stores_state=True) as status:
+            if status.written:
+                self.parameters.accept_writes(status.written)
             if self.buffers:
-                self.buffers.broadcast(same_layout=met.are_buffers_alike)
-            if self._trial:
-                self._trial.before_step(self.shards, [*met.used], options or {}, self.steps + 1)
+                self.buffers.broadcast(same_layout=status.has_same_buffer_layout)
+            if self._independence:
+                self._independence.before_step(self.shards, [*status.used], options or {}, self.steps + 1)
             try:
-                yield met
+                yield status
             except BaseException as error:
                 is_interrupted = isinstance(error, RankEndedError) or not isinstance(error, Exception)
                 if is_interrupted and self.parameters.overlap:
@@ -123,59 +136,61 @@ class Coordinator:
                 raise
 
     @contextmanager
-    def updating(self, *, publishes: bool = True) -> Iterator[None]:
+    def updating(self, *, allgathers: bool = True) -> Iterator[None]:
         """Enclose an update. It ends with a barrier, at which one rank's error becomes that of all."""
         failure = None
-        before = self.access.before_step()
+        snapshot = self.state_access.before_step()
         try:
             yield
         except Exception as error:
             failure = error
-        own = np.array([failure is not None, self.access.is_stale(before)])
-        has_failed, is_stale = hpcdl.allreduce(own, self._comm, op="max")
-        if publishes:
+        flags = np.array([failure is not None, self.state_access.is_stale(snapshot)])
+        has_failed, is_stale = hpcdl.allreduce(flags, self._comm, op="max")
+        if allgathers:
             self.parameters.end_update()
         if is_stale:
-            self.access.after_step(before)
+            self.state_access.after_step(snapshot)
         if has_failed:
             with raise_on_all_ranks(self._wire):
                 if failure:
                     raise failure
 
-    def _meet(self, call: str, *, checks_writes: bool = False) -> Meeting:
+    def _exchange_status(self, call: str, *, checks_writes: bool = False) -> Status:
         """Wait for all ranks, and catch up with what the program has changed since their last call."""
         parameters = self.parameters
         gradients = self.gradients
-        self.state.settle()
+        self.state.finish_loading()
         if gradients:
             gradients.collect()
-        new = parameters.discover(self.shards.optimizer.param_groups)
-        problem = parameters.converted()
+        new = parameters.new_entries(self.shards.optimizer.param_groups)
+        problem = parameters.describe_conversion()
         listed = parameters_of(self.shards.optimizer)
         entries = [*parameters.entries.values(), *new]
-        current = {*listed}
-        if len(current) < len(listed) and not self.shards.is_replicated:
-            problem = _listed_twice(listed, entries)
+        in_groups = {*listed}
+        if len(in_groups) < len(listed) and not self.shards.is_replicated:
+            problem = _describe_duplicate(listed, entries)
         written: set[Entry] = set()
-        values = 0
+        values_checksum = 0
         if checks_writes and not problem:
-            written, values = parameters.inspect()
-            if written or parameters.held:
-                problem = parameters.find_held()
-        options = agreement.options_of(self.shards.optimizer.param_groups) if checks_writes else {}
-        buffers = self.buffers.checksum() if self.buffers and checks_writes else 0
+            written, values_checksum = parameters.find_writes()
+            if written or parameters.external:
+                problem = parameters.find_external()
+        options = agreement.numeric_options(self.shards.optimizer.param_groups) if checks_writes else {}
+        buffers_checksum = self.buffers.checksum() if self.buffers and checks_writes else 0
         stage = gradients.stage.value if gradients else 0
-        if self.is_at(Stage.WHOLE):  # if the program has since written each rank's own values, they are averaged again
+        if self.is_at_stage(
+            Stage.GATHERED
+        ):  # if the program has since written each rank's own values, they are averaged again
             stage = agreement.checksum_of_buffers(block.gradients for block in parameters.blocks)
-        flags: list[int] = [bool(problem), self.access.is_changed]
-        flags += [_flags(each, each.parameter in current, each in written) for each in entries]
-        early = {each: self.early.flags(each) for each in self.early.order} if self.early else {}
-        flags += early.values()
-        checksums = [stage, agreement.checksum_of_options(options), values, buffers]
-        heard = agreement.agree(self._comm, self._wire, f"{call} after {self.steps} steps", flags, checksums)
-        has_problem, is_state_changed, *flags = heard.flags
-        same_stage, same_options, same_values, same_buffers = heard.are_equal
-        early = dict(zip(early, flags[len(entries) :], strict=True))
+        flags: list[int] = [bool(problem), self.state_access.is_changed]
+        flags += [_flags_of(entry, entry.parameter in in_groups, entry in written) for entry in entries]
+        early_flags = {block: self.early.flags(block) for block in self.early.order} if self.early else {}
+        flags += early_flags.values()
+        checksums = [stage, agreement.checksum_of_options(options), values_checksum, buffers_checksum]
+        combined = agreement.combine(self._comm, self._wire, f"{call} after {self.steps} steps", flags, checksums)
+        has_problem, is_state_changed, *flags = combined.flags
+        same_stage, same_options, same_values, same_buffers = combined.are_equal
+        early_flags = dict(zip(early_flags, flags[len(entries) :], strict=True))
         flags = flags[: len(entries)]
 
         def flagged(mask: int) -> list[Entry]:
@@ -184,44 +199,44 @@ class Coordinator:
         if has_problem:
             raise in_step(RuntimeError(any_problem(self._wire, problem)))
         if not same_options:
-            raise agreement.unequal_options(self._wire, options)
+            raise agreement.options_mismatch(self._wire, options)
         if new or flagged(NEEDS_BLOCK) or not same_stage:
-            self._adopt(new, flagged(NEEDS_BLOCK))
+            self._register_parameters(new, flagged(NEEDS_BLOCK))
             if gradients and not same_stage:
                 gradients.make_local()
-            return self._meet(call, checks_writes=checks_writes)
+            return self._exchange_status(call, checks_writes=checks_writes)
         partly_used = flagged(HAS_GRADIENT | LACKS_GRADIENT)
         if partly_used and not gradients:
             problem = f"{partly_used[0].name} has a gradient on some ranks only, so the gradients are not reduced"
             raise in_step(MismatchError(f"{problem}: pass reduced=False"))
-        suspects = flagged(IS_WRITTEN) if same_values else [each for each in entries if each.block]
+        maybe_written = flagged(IS_WRITTEN) if same_values else [entry for entry in entries if entry.block]
         used = dict.fromkeys(flagged(HAS_GRADIENT))
-        return Meeting(used, partly_used, suspects, same_buffers, bool(is_state_changed), early)
+        return Status(used, partly_used, maybe_written, same_buffers, bool(is_state_changed), early_flags)
 
-    def _adopt(self, new: Sequence[Entry], trainable: Sequence[Entry]) -> None:
-        if self._trial and trainable and self.parameters.entries:
-            self._trial.repeat()
+    def _register_parameters(self, new: Sequence[Entry], trainable: Sequence[Entry]) -> None:
+        if self._independence and trainable and self.parameters.entries:
+            self._independence.check_new_parameters()
         if new:
-            for other in [*_open]:
-                if other is not self and any(each.parameter in other.parameters.entries for each in new):
+            for other in [*_open_coordinators]:
+                if other is not self and any(entry.parameter in other.parameters.entries for entry in new):
                     other._close("a newer one has taken over its parameters")
             self.parameters.add(new)
             if self.gradients:
-                self.gradients.watch(new)
+                self.gradients.add_parameters(new)
         if trainable:
-            for block in self.parameters.place(trainable):
+            for block in self.parameters.move_to_blocks(trainable):
                 self.shards.add(block)
-                block.count_own_users()
-                if self.parameters.overlap and block.ranks.aside:
-                    take_part = weakref.WeakMethod(self.gradients.receive_part) if self.gradients else None
-                    self.parameters.overlap.add(block, take_part)
+                block.record_storage_users()
+                if self.parameters.overlap and block.topology.overlap_comms:
+                    receive_partial = weakref.WeakMethod(self.gradients.receive_partial) if self.gradients else None
+                    self.parameters.overlap.add(block, receive_partial)
             if self.gradients:
                 self.gradients.make_local()  # new blocks may keep gradients, which only `scatter` moves
-            self.access.adopt(trainable)
+            self.state_access.mark_for_sharding(trainable)
 
     def _close(self, reason: str) -> None:
         self._closed_because = reason
-        _open.discard(self)
+        _open_coordinators.discard(self)
         self.wait_for_parameters()
         if self.gradients:
             self.gradients.close()
@@ -243,32 +258,34 @@ class Coordinator:
         """Release the holes left by the parameters, gradients and state that have moved."""
         self._heap.compact(4 * sum(block.values.nbytes for block in self.parameters.blocks if block.values.is_cpu))
 
-    def is_at(self, stage: Stage) -> bool:
+    def is_at_stage(self, stage: Stage) -> bool:
         """Return whether the gradients are ours to reduce, and have come so far."""
         return self.gradients is not None and self.gradients.stage is stage
 
-    def scatter(self, met: Meeting) -> None:
+    def reduce_scatter(self, status: Status) -> None:
         """Reduce the gradients into the shards. The ranks must meet again before any changes its gradients."""
-        if self.gradients and self.is_at(Stage.LOCAL):
-            if self.shards.keeps_gradients:  # this loop needs them reduced ahead of the step, and will do so again
+        if self.gradients and self.is_at_stage(Stage.LOCAL):
+            if (
+                self.shards.has_uncopied_gradients
+            ):  # this loop needs them reduced ahead of the step, and will do so again
                 with raise_on_all_ranks(self._wire):
                     for block in self.parameters.blocks:
-                        block.keep_no_gradients()
-                self.shards.keeps_gradients = False
+                        block.resume_copying_gradients()
+                self.shards.has_uncopied_gradients = False
                 self.gradients.collect(release_freed_memory)
-            for block in self.take_early_means(met):
+            for block in self.finish_early_reductions(status):
                 block.gradients[block.shard] = block.mean
-            for block in met.blocks:
-                if not block.ranks.aside:
-                    block.reduce()
-            self.gradients.scattered([*met.used])
+            for block in status.blocks:
+                if not block.topology.overlap_comms:
+                    block.reduce_scatter()
+            self.gradients.mark_scattered([*status.used])
 
-    def take_early_means(self, met: Meeting) -> list[Block]:
+    def finish_early_reductions(self, status: Status) -> list[Block]:
         """Give the used blocks that are reduced early their `mean`, and return them."""
         if not self.early:
             return []
-        blocks = [each for each in met.blocks if each.ranks.aside]
-        self.early.finish(met.early, blocks)
+        blocks = [block for block in status.blocks if block.topology.overlap_comms]
+        self.early.finish(status.early_flags, blocks)
         return blocks
 
     @contextmanager
@@ -278,76 +295,76 @@ class Coordinator:
             yield
             return
         self.gradients.make_local()
-        with self.call("scaling_gradients()") as met:
-            blocks = self.take_early_means(met)
-            if any(each.memory for each in blocks):
+        with self.collective_call("scaling_gradients()") as status:
+            blocks = self.finish_early_reductions(status)
+            if any(block.memory for block in blocks):
                 hpcdl.barrier(self._comm)  # the node's other ranks have read this one's gradients
         yield
         for block in blocks:
             block.mean.mul_(factor)
-        self.early.accept(blocks)
+        self.early.mark_reduced(blocks)
 
     @contextmanager
     def changing_exchange(self, name: str) -> Iterator[None]:
         """As `call`, with no reduction under way."""
-        with self.call(name) as met:
+        with self.collective_call(name) as status:
             if self.early:
-                self.early.abandon(met.early)
+                self.early.abandon(status.early_flags)
             yield
 
-    def gather(self, met: Meeting) -> None:
+    def gather_gradients(self, status: Status) -> None:
         """Give all ranks the whole mean of the gradients."""
-        self.scatter(met)
-        if self.gradients and self.is_at(Stage.SCATTERED):
-            for block in met.blocks:
+        self.reduce_scatter(status)
+        if self.gradients and self.is_at_stage(Stage.SCATTERED):
+            for block in status.blocks:
                 block.gather_gradients()
-            self.gradients.stage = Stage.WHOLE
+            self.gradients.stage = Stage.GATHERED
 
-    def _gather_for_reader(self, view: StateView, entry: Entry) -> Any:
-        with self.call(f"a use of optimizer.state of {entry.name}", view=view) as met:
-            if met.is_state_changed:  # so a loop over all parameters needs memory for one at a time
-                self.access.store(referenced=False)
+    def _gather_state_on_lookup(self, view: StateView, entry: Entry) -> Any:
+        with self.collective_call(f"a use of optimizer.state of {entry.name}", view=view) as status:
+            if status.is_state_changed:  # so a loop over all parameters needs memory for one at a time
+                self.state_access.store(include_referenced=False)
             return self.state.gather(entry)
 
-    def _average_for_reader(self) -> None:
-        with self.call(READING) as met:
-            if met.partly_used:  # the reader may have listed the gradients that its rank has
+    def _average_on_grad_read(self) -> None:
+        with self.collective_call(READING_GRAD) as status:
+            if status.partly_used:  # the reader may have listed the gradients that its rank has
                 raise in_step(
                     MismatchError(
-                        f"{met.partly_used[0].name} has a gradient on some ranks only: call optimizer.synchronize() "
+                        f"{status.partly_used[0].name} has a gradient on some ranks only: call optimizer.synchronize() "
                         "before anything uses .grad, or use optimizer.clip_grad_norm_() and hpcdl.torch.GradScaler"
                     )
                 )
-            self.gather(met)
+            self.gather_gradients(status)
 
 
-def _listed_twice(parameters: Sequence[Tensor], entries: Sequence[Entry]) -> str:
+def _describe_duplicate(parameters: Sequence[Tensor], entries: Sequence[Entry]) -> str:
     counts = Counter(parameters)
-    name = next(each.name for each in entries if counts[each.parameter] > 1)
+    name = next(entry.name for entry in entries if counts[entry.parameter] > 1)
     return f"{name} is in the optimiser's groups twice, and would be updated once: list each parameter once"
 
 
-def _flags(entry: Entry, is_current: bool, is_written: bool) -> int:
+def _flags_of(entry: Entry, is_in_groups: bool, is_written: bool) -> int:
     parameter = entry.parameter
     has_gradient = parameter.grad is not None
     if entry.block is None:
-        is_trained = is_current and parameter.numel() and (parameter.requires_grad or has_gradient)
+        is_trained = is_in_groups and parameter.numel() and (parameter.requires_grad or has_gradient)
         return NEEDS_BLOCK if is_trained else 0
-    flags = HAS_GRADIENT if has_gradient and is_current else LACKS_GRADIENT
+    flags = HAS_GRADIENT if has_gradient and is_in_groups else LACKS_GRADIENT
     return flags | IS_WRITTEN if is_written else flags
 
 
-def _leave_to_parent() -> None:
+def _close_in_forked_child() -> None:
     """A forked process, such as a DataLoader's worker, must not write to its parent's gradients."""
-    for each in [*_open]:
-        if each.parameters.overlap:
-            each.parameters.overlap.leave_to_parent()
-        if each.gradients:
-            for parameter in each.parameters.entries:
+    for coordinator in [*_open_coordinators]:
+        if coordinator.parameters.overlap:
+            coordinator.parameters.overlap.forget_allgathers()
+        if coordinator.gradients:
+            for parameter in coordinator.parameters.entries:
                 if parameter.is_cpu:
                     parameter.grad = None
-            each.gradients.stage = Stage.LOCAL
-        each._close("it belongs to the process that this one was forked from")
+            coordinator.gradients.stage = Stage.LOCAL
+        coordinator._close("it belongs to the process that this one was forked from")
 
 
-os.register_at_fork(after_in_child=_leave_to_parent)
+os.register_at_fork(after_in_child=_close_in_forked_child)

@@ -45,19 +45,19 @@ class EarlyReduction:
         self._is_ordered = False
         self._schedule: list[Block] = []
         """Those that the last step has used. All ranks start them in this order."""
-        self._changes = Counter[Block]()
-        self._expected = Counter[Block]()
-        self._writers: dict[Block, set[Stream]] = {}
-        self._started: dict[Block, int] = {}
+        self._change_counts = Counter[Block]()
+        self._expected_counts = Counter[Block]()
+        self._writer_streams: dict[Block, set[Stream]] = {}
+        self._started_versions: dict[Block, int] = {}
         """With the version that the gradients had then."""
         self._changed: set[Block] = set()
-        self._last: Ticket | None = None
+        self._last_ticket: Ticket | None = None
         self.tied: Block | None = None
         """The block of a tied embedding."""
-        self._has_part = self._is_late = self._awaits_rest = False
-        self._rows: Tensor | None = None
+        self._has_partial = self._is_late = self._awaits_rest = False
+        self._changed_rows: Tensor | None = None
         """1 for each row that has changed since that block started with a part."""
-        self._misses = self._lates = 0
+        self._steps_with_many_rows = self._late_steps = 0
         """For how many steps in a row too many rows have changed, and no part has come on some rank."""
 
     def add(self, block: Block) -> None:
@@ -67,62 +67,62 @@ class EarlyReduction:
 
     # ---- on each rank alone --------------------------------------------------------------------------------------
 
-    def wants_part(self, block: Block) -> bool:
+    def wants_partial(self, block: Block) -> bool:
         """Note that the first part of the tied embedding's gradient is there. Return whether to start with it."""
-        is_last = not self.is_paused and not self._changes[block] and self._expected[block] == 1
-        self._has_part = block is self.tied and is_last and block.can_reduce_rows
-        return self._has_part and not self._started and self._schedule[:1] == [block]
+        is_only_pass = not self.is_paused and not self._change_counts[block] and self._expected_counts[block] == 1
+        self._has_partial = block is self.tied and is_only_pass and block.can_reduce_rows
+        return self._has_partial and not self._started_versions and self._schedule[:1] == [block]
 
-    def start_with_part(self, block: Block) -> None:
+    def start_with_partial(self, block: Block) -> None:
         """Start to reduce the tied embedding's block, which holds that part."""
         self.start(block)
         self._awaits_rest = True
 
     def awaits_rest(self, block: Block) -> bool:
         """Return whether the block still holds the part that it has started with."""
-        return self._awaits_rest and block is self.tied and version(block.gradients) == self._started[block]
+        return self._awaits_rest and block is self.tied and version(block.gradients) == self._started_versions[block]
 
-    def arrived(self, block: Block, rows: Tensor | None = None) -> None:
+    def on_gradient(self, block: Block, changed_rows: Tensor | None = None) -> None:
         """Note that backward has added to a gradient of the block; if it `awaits_rest`, to the marked rows only."""
         if block is self.tied:
-            self._is_late = not self._has_part
-            self._has_part = False
+            self._is_late = not self._has_partial
+            self._has_partial = False
             self._awaits_rest = False
-            self._rows = rows
-        if rows is None:
+            self._changed_rows = changed_rows
+        if changed_rows is None:
             self.invalidate([block])
         else:
-            self._started[block] = version(block.gradients)
+            self._started_versions[block] = version(block.gradients)
         if not self.is_paused:
-            self._changes[block] = self._changes.pop(block, 0) + 1  # the latest comes last
+            self._change_counts[block] = self._change_counts.pop(block, 0) + 1  # the latest comes last
         if not block.values.is_cpu:  # autograd gives each gradient the stream of its forward pass
-            self._writers.setdefault(block, set()).add(device_of(block.values).current_stream())
+            self._writer_streams.setdefault(block, set()).add(device_of(block.values).current_stream())
 
-    def touched(self, block: Block) -> None:
+    def on_access(self, block: Block) -> None:
         """Note that the program may change a gradient of the block."""
         self.invalidate([block])
-        if block in self._changes and not self.is_paused:
-            self._changes[block] += 1
+        if block in self._change_counts and not self.is_paused:
+            self._change_counts[block] += 1
 
     def invalidate(self, blocks: Iterable[Block]) -> None:
         """Have these blocks reduced again if they were started."""
-        self._changed.update(each for each in blocks if each in self._started)
+        self._changed.update(block for block in blocks if block in self._started_versions)
 
-    def due(self) -> Block | None:
+    def next_due(self) -> Block | None:
         """Return the next block to start, if its time has come."""
-        if self.is_paused or not self._expected or len(self._started) >= len(self._schedule):
+        if self.is_paused or not self._expected_counts or len(self._started_versions) >= len(self._schedule):
             return None
-        block = self._schedule[len(self._started)]
-        return block if self._changes[block] >= self._expected[block] else None
+        block = self._schedule[len(self._started_versions)]
+        return block if self._change_counts[block] >= self._expected_counts[block] else None
 
     def start(self, block: Block) -> None:
         """Start to reduce the block's gradients as they are."""
-        for stream in self._writers.pop(block, ()):
+        for stream in self._writer_streams.pop(block, ()):
             device = device_of(block.values)
             device.order(stream, device.current_stream())
-        self._started[block] = version(block.gradients)
+        self._started_versions[block] = version(block.gradients)
         self._changed.discard(block)
-        self._last = self._queue.add(block.reduce_aside(), block.gradients)
+        self._last_ticket = self._queue.add(block.reduce_overlapped(), block.gradients)
 
     def poll(self) -> None:
         """Let the reductions advance."""
@@ -134,11 +134,15 @@ class EarlyReduction:
         if block is self.tied:
             if self._is_late:
                 flags |= LATE
-            if self._rows is not None:
+            if self._changed_rows is not None:
                 flags |= PARTIAL
-        if block in self._started:
+        if block in self._started_versions:
             flags |= STARTED
-            if block in self._changed or version(block.gradients) != self._started[block] or self.awaits_rest(block):
+            if (
+                block in self._changed
+                or version(block.gradients) != self._started_versions[block]
+                or self.awaits_rest(block)
+            ):
                 flags |= CHANGED
         return flags
 
@@ -146,57 +150,63 @@ class EarlyReduction:
 
     def abandon(self, flags: dict[Block, int]) -> None:
         """Complete what any rank has started, and forget it."""
-        self._reduce(flags, ())
-        self.accept(())
+        self._complete_reductions(flags, ())
+        self.mark_reduced(())
 
     def finish(self, flags: dict[Block, int], used: Collection[Block]) -> None:
         """Give the used blocks their `mean`, and begin anew."""
         if used and not self._is_ordered:
             numbers = {block: number for number, block in enumerate(self.order)}
-            first = self._wire.bcast([numbers[each] for each in self._changes])
-            completed = [self.order[number] for number in first]
+            rank_0_order = self._wire.bcast([numbers[block] for block in self._change_counts])
+            completed = [self.order[number] for number in rank_0_order]
             self.order = [*dict.fromkeys(completed + self.order)]
-            self._is_ordered = bool(first)
-        used = [each for each in self.order if each in used]
-        self._reduce(flags, used)
+            self._is_ordered = bool(rank_0_order)
+        used = [block for block in self.order if block in used]
+        self._complete_reductions(flags, used)
         if self.tied and self.tied in used and self.tied.can_reduce_rows:
-            self._lates = self._lates + 1 if flags[self.tied] & LATE else 0
-            if self._lates < MOST_MISSES:  # one step may be late, as after an evaluation
-                used.sort(key=lambda each: each is not self.tied)
-        if self._changes:  # else this rank was idle
-            self._expected, self._changes = self._changes, Counter()
+            self._late_steps = self._late_steps + 1 if flags[self.tied] & LATE else 0
+            if self._late_steps < MOST_MISSES:  # one step may be late, as after an evaluation
+                used.sort(key=lambda block: block is not self.tied)
+        if self._change_counts:  # else this rank was idle
+            self._expected_counts, self._change_counts = self._change_counts, Counter()
         self._schedule = used or self._schedule
-        self.accept(())
+        self.mark_reduced(())
 
-    def accept(self, blocks: Iterable[Block]) -> None:
+    def mark_reduced(self, blocks: Iterable[Block]) -> None:
         """Take the `mean` of these blocks for that of their gradients as they are now, and of no other block."""
-        self._started = {each: version(each.gradients) for each in blocks}
+        self._started_versions = {block: version(block.gradients) for block in blocks}
         self._changed.clear()
         self._awaits_rest = False
-        self._rows = None
+        self._changed_rows = None
 
-    def _reduce(self, flags: dict[Block, int], used: Sequence[Block]) -> None:
-        for block in [each for each in self._schedule if flags[each] & STARTED and each not in self._started]:
+    def _complete_reductions(self, flags: dict[Block, int], used: Sequence[Block]) -> None:
+        for block in [
+            block for block in self._schedule if flags[block] & STARTED and block not in self._started_versions
+        ]:
             self.start(block)
         for block in used:
             if flags[block] & (STARTED | CHANGED) != STARTED:
                 self.start(block)
             elif flags[block] & PARTIAL:
-                self._last = self._queue.add(self._correct(block), block.gradients)
-        if self._last:
-            self._queue.wait(self._last)
+                self._last_ticket = self._queue.add(self._reduce_changed_rows(block), block.gradients)
+        if self._last_ticket:
+            self._queue.wait(self._last_ticket)
 
-    def _correct(self, block: Block) -> Calls[None]:
+    def _reduce_changed_rows(self, block: Block) -> Calls[None]:
         """Reduce the rows again that have changed on any rank. If they are many for some steps, give up the parts."""
-        assert block.ranks.aside
-        changed = torch.zeros(block.entries[0].shape[0], dtype=torch.uint8) if self._rows is None else self._rows
-        for comm in filter(None, block.ranks.aside):
+        assert block.topology.overlap_comms
+        changed = (
+            torch.zeros(block.entries[0].shape[0], dtype=torch.uint8)
+            if self._changed_rows is None
+            else self._changed_rows
+        )
+        for comm in filter(None, block.topology.overlap_comms):
             yield call("allreduce", changed, comm, op="max")
         rows = changed.nonzero()[:, 0]
-        self._misses = self._misses + 1 if len(rows) > MOST_ROWS * len(changed) else 0
-        if self._misses == MOST_MISSES:
+        self._steps_with_many_rows = self._steps_with_many_rows + 1 if len(rows) > MOST_ROWS * len(changed) else 0
+        if self._steps_with_many_rows == MOST_MISSES:
             self.tied = None
-        if self._misses:
-            yield from block.reduce_aside()
+        if self._steps_with_many_rows:
+            yield from block.reduce_overlapped()
         else:
             yield from block.reduce_rows(rows)

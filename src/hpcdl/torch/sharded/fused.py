@@ -36,7 +36,7 @@ def is_plain_fused_adam(optimizer: Optimizer) -> bool:
 
 def begin_step(optimizer: Optimizer, tiles: Sequence[Sequence[Operand]]) -> list[list[Callable[[], None]]] | None:
     """Count a step, and return for each tile the calls that take it. None if the optimiser has state to create."""
-    kernels = [_kernel(group) for group in optimizer.param_groups]
+    kernels = [_adam_kernel(group) for group in optimizer.param_groups]
     calls: list[list[Callable[[], None]]] = []
     steps = []
     for operands in tiles:
@@ -46,14 +46,14 @@ def begin_step(optimizer: Optimizer, tiles: Sequence[Sequence[Operand]]) -> list
                 return None
             if group not in arguments:
                 arguments[group] = [], [], [], [], [], []
-            vectors, gradients, averages, squares, maxima, counts = arguments[group]
-            vectors.append(values)
+            parameters, gradients, exp_avgs, exp_avg_sqs, max_exp_avg_sqs, state_steps = arguments[group]
+            parameters.append(values)
             gradients.append(gradient)
-            averages.append(state["exp_avg"])
-            squares.append(state["exp_avg_sq"])
+            exp_avgs.append(state["exp_avg"])
+            exp_avg_sqs.append(state["exp_avg_sq"])
             if optimizer.param_groups[group]["amsgrad"]:
-                maxima.append(state["max_exp_avg_sq"])
-            counts.append(state["step"])
+                max_exp_avg_sqs.append(state["max_exp_avg_sq"])
+            state_steps.append(state["step"])
             steps.append(state["step"])
         calls.append([partial(kernels[group], *lists) for group, lists in arguments.items()])
     if steps:
@@ -61,7 +61,7 @@ def begin_step(optimizer: Optimizer, tiles: Sequence[Sequence[Operand]]) -> list
     return calls
 
 
-def _kernel(group: dict[str, Any]) -> Callable[..., None]:
+def _adam_kernel(group: dict[str, Any]) -> Callable[..., None]:
     beta1, beta2 = group["betas"]
     options = {name: group[name] for name in ("lr", "weight_decay", "eps", "amsgrad", "maximize")}
     return partial(fused_adam_kernel(decoupled=group["decoupled_weight_decay"]), beta1=beta1, beta2=beta2, **options)

@@ -19,7 +19,7 @@ from hpcdl.torch.sharded.drop_in import heap
 from hpcdl.torch.sharded.drop_in.incoming import Incoming, wait_for
 from hpcdl.torch.sharded.early import EarlyReduction
 
-_NO_VALUES = {
+_NEED_NO_MEAN = {
     *("__len__", "__hash__", "__set__", "size", "dim", "ndimension", "numel", "nelement", "stride", "element_size"),
     *("is_floating_point", "is_complex", "is_contiguous", "is_conj", "is_neg", "is_inference", "is_pinned", "_is_view"),
     *("data_ptr", "storage_offset", "untyped_storage", "get_device", "requires_grad_", "detach_"),
@@ -41,16 +41,16 @@ class Stage(Enum):
     """This rank's term of the mean."""
     SCATTERED = auto()
     """The mean in this rank's shard, and nothing of use elsewhere."""
-    WHOLE = auto()
+    GATHERED = auto()
     """The mean."""
 
 
 class Gradient(Tensor):
     """A `.grad` that averages all gradients over the ranks when its values are first used."""
 
-    _source: Callable[[], Gradients | None]
+    _owner: Callable[[], Gradients | None]
     _slot: Slot
-    _serial: int
+    _generation: int
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -67,17 +67,17 @@ class Gradient(Tensor):
                 alias = func(*args).as_subclass(Gradient)
                 vars(alias).update(vars(args[0]))
                 if (slot := alias._slot).view is None:
-                    slot.aliases = [*(each for each in slot.aliases if each() is not None), weakref.ref(alias)]
+                    slot.aliases = [*(ref for ref in slot.aliases if ref() is not None), weakref.ref(alias)]
                 return alias
             if name in _CONVERSIONS and func(*args, **kwargs) is args[0]:
                 return args[0]
-            if name not in _NO_VALUES or name in _WRITES:
+            if name not in _NEED_NO_MEAN or name in _WRITES:
                 reads = name not in _WRITES and not in_backward()  # there a hook sees its rank's own, as under DDP
-                for each in leaves_in((args, kwargs)):
-                    if isinstance(each, Gradient) and (source := each._source()):
+                for argument in leaves_in((args, kwargs)):
+                    if isinstance(argument, Gradient) and (owner := argument._owner()):
                         if reads:
-                            source.before_reading(each)
-                        source.touch(each._slot)
+                            owner.before_reading(argument)
+                        owner.on_access(argument._slot)
             return func(*args, **kwargs)
 
     def share_memory_(self) -> Tensor:
@@ -106,7 +106,7 @@ class Slot:
     """Set once there is a `view`, if the block is reduced early."""
     view: Tensor | None = None
     """In the block's buffer, with the parameter's shape."""
-    serial: int = 0
+    generation: int = 0
     """Counts the gradients that have lain there, to tell a reference to an earlier one."""
     is_zero: bool = True
     aliases: list[weakref.ref[Gradient]] = field(default_factory=list)
@@ -118,7 +118,7 @@ class Gradients:
 
     def __init__(self, average: Callable[[], Callable[[], None] | None], early: EarlyReduction | None) -> None:
         self.stage = Stage.LOCAL
-        self.is_exposed = False
+        self.allows_local_reads = False
         """Whether readers get this rank's values as they are."""
         self.is_first_step = True
         """Then long-lived objects settle between the gradients, whose holes in the heap cannot be reused."""
@@ -126,26 +126,28 @@ class Gradients:
         self._early = early
         self._slots: dict[Entry, Slot] = {}
         self._handles: list[Any] = []
-        self._unguarded: list[Entry] = []
-        weakref.finalize(self, _remove, self._handles).atexit = False
+        self._without_pre_hook: list[Entry] = []
+        weakref.finalize(self, _remove_hooks, self._handles).atexit = False
 
-    def watch(self, entries: Iterable[Entry]) -> None:
+    def add_parameters(self, entries: Iterable[Entry]) -> None:
         """Hook new parameters, frozen ones too."""
         for entry in entries:
             self._slots[entry] = Slot(entry.name)
             if (entry.parameter.is_floating_point() or entry.parameter.is_complex()) and entry.parameter.numel():
-                arrived = partial(_arrived, weakref.ref(self), weakref.ref(entry))
-                self._hook(entry.parameter, Tensor.register_post_accumulate_grad_hook, arrived)
-                self._unguarded.append(entry)
+                hook = partial(_on_gradient, weakref.ref(self), weakref.ref(entry))
+                self._register_hook(entry.parameter, Tensor.register_post_accumulate_grad_hook, hook)
+                self._without_pre_hook.append(entry)
         if self.stage is not Stage.LOCAL:
-            self._guard()
+            self._add_pre_hooks()
 
-    def _guard(self) -> None:
+    def _add_pre_hooks(self) -> None:
         """Have backward make the gradients local first. Loops that never reduce them early are spared these hooks."""
-        while self._unguarded:
-            self._hook(self._unguarded.pop().parameter, Tensor.register_hook, _before_accumulation(weakref.ref(self)))
+        while self._without_pre_hook:
+            self._register_hook(
+                self._without_pre_hook.pop().parameter, Tensor.register_hook, _make_local_hook(weakref.ref(self))
+            )
 
-    def _hook(self, parameter: Tensor, register: Callable[..., Any], hook: Callable[[Tensor], None]) -> None:
+    def _register_hook(self, parameter: Tensor, register: Callable[..., Any], hook: Callable[[Tensor], None]) -> None:
         is_trainable = parameter.requires_grad
         self._handles.append(register(parameter.requires_grad_(True), hook))  # torch accepts hooks only then
         parameter.requires_grad_(is_trainable)
@@ -154,17 +156,17 @@ class Gradients:
         """Leave the parameters to another optimiser."""
         with torch.no_grad():
             self.make_local()
-        _remove(self._handles)
-        self.is_exposed = True
+        _remove_hooks(self._handles)
+        self.allows_local_reads = True
 
     def before_reading(self, gradient: Gradient) -> None:
         """Have the gradient hold the mean. A collective call, unless it does already."""
-        if self.is_exposed:
+        if self.allows_local_reads:
             return
-        is_current = gradient._serial == gradient._slot.serial
-        if is_current and self.stage is not Stage.WHOLE and (average := self._average()):
+        is_current = gradient._generation == gradient._slot.generation
+        if is_current and self.stage is not Stage.GATHERED and (average := self._average()):
             average()
-        if gradient._serial != gradient._slot.serial:
+        if gradient._generation != gradient._slot.generation:
             raise RuntimeError(
                 f"this gradient of {gradient._slot.name} was cleared, and a ShardedOptimizer reuses its memory: "
                 "keep a .clone() of it"
@@ -173,11 +175,13 @@ class Gradients:
     def collect(self, after_each: Callable[[], None] = lambda: None) -> None:
         """Take in the gradients that the program has assigned, and zero the slots of those that it has cleared."""
         with as_plain_tensors():
-            if foreign := [entry for entry, slot in self._slots.items() if _is_foreign(entry.parameter.grad, slot)]:
+            if assigned := [
+                entry for entry, slot in self._slots.items() if _is_outside_slot(entry.parameter.grad, slot)
+            ]:
                 self.make_local()
-                for entry in foreign:
-                    self.take(entry)
-                    self.touch(self._slots[entry])
+                for entry in assigned:
+                    self._copy_to_slot(entry)
+                    self.on_access(self._slots[entry])
                     after_each()
             self._zero_cleared(self._slots)
 
@@ -187,39 +191,44 @@ class Gradients:
             if entry.parameter.grad is None and not slot.is_zero:
                 if slot.view is not None:
                     slot.view.zero_()
-                slot.serial = slot.serial + 1
+                slot.generation = slot.generation + 1
                 slot.is_zero = True
 
-    def touch(self, slot: Slot) -> None:
+    def on_access(self, slot: Slot) -> None:
         """Note that this rank's own gradient may be changed."""
         if self._early and self.stage is Stage.LOCAL and (block := slot.block and slot.block()):
-            self._early.touched(block)
+            self._early.on_access(block)
 
     def receive(self, entry: Entry) -> None:
         """Take a gradient from backward, and start the reductions that are due."""
-        rows = self._receive(entry)
-        if (early := self._early) and entry.block and entry.block.ranks.aside:
-            early.arrived(entry.block, rows)
-            while block := early.due():
+        rows = self._store(entry)
+        if (early := self._early) and entry.block and entry.block.topology.overlap_comms:
+            early.on_gradient(entry.block, rows)
+            while block := early.next_due():
                 self._zero_cleared(block.entries)
                 early.start(block)
             early.poll()
 
-    def receive_part(self, entry: Entry, part: Tensor) -> None:
+    def receive_partial(self, entry: Entry, partial_gradient: Tensor) -> None:
         """Start a tied embedding's reduction with the output layer's part, if it has no gradient yet."""
         slot = self._slots[entry]
         early = self._early
-        if slot.view is None or entry.parameter.grad is not None or part.is_sparse or part.requires_grad:
+        if (
+            slot.view is None
+            or entry.parameter.grad is not None
+            or partial_gradient.is_sparse
+            or partial_gradient.requires_grad
+        ):
             return
-        if self._handles and early and entry.block and early.wants_part(entry.block):
+        if self._handles and early and entry.block and early.wants_partial(entry.block):
             self.make_local()
-            torch.add(part, 0.0, out=slot.view)  # -0 + 0 is 0, as after the lookup's part
-            slot.serial = slot.serial + 1
+            torch.add(partial_gradient, 0.0, out=slot.view)  # -0 + 0 is 0, as after the lookup's part
+            slot.generation = slot.generation + 1
             slot.is_zero = False
-            early.start_with_part(entry.block)
+            early.start_with_partial(entry.block)
             early.poll()
 
-    def _receive(self, entry: Entry) -> Tensor | None:
+    def _store(self, entry: Entry) -> Tensor | None:
         """Move a gradient to its slot. If that held a part of it, return 1 for each row that has changed.
 
         The usual cases come first: with a cold cache, each call of torch counts.
@@ -227,13 +236,13 @@ class Gradients:
         block = entry.block
         gradient = entry.parameter.grad
         view = self._slots[entry].view
-        if block and entry in block.large and entry not in block.kept:
+        if block and entry in block.large_entries and entry not in block.uncopied:
             heap.merge_freed_memory()  # before small objects are made, which would settle next to the gradient
             if self.is_first_step:
                 heap.release_freed_memory()
         if block and type(gradient) is Tensor and gradient.layout is torch.strided and not gradient.requires_grad:
-            if view is None and entry in block.kept:
-                self._hand_out(entry, gradient)
+            if view is None and entry in block.uncopied:
+                self._set_grad(entry, gradient)
                 return None
             fits = gradient.dtype is block.dtype and gradient.shape == entry.shape and gradient.device == block.device
             if view is not None and fits:
@@ -243,99 +252,103 @@ class Gradients:
                 else:
                     rows = changed.nonzero()[:, 0]
                     view[rows] = gradient[rows]
-                self._hand_out(entry, view)
+                self._set_grad(entry, view)
                 return changed
         with as_plain_tensors():
-            self.take(entry)
+            self._copy_to_slot(entry)
         return None
 
-    def take(self, entry: Entry) -> None:
+    def _copy_to_slot(self, entry: Entry) -> None:
         """Copy a parameter's gradient to its slot, which becomes its `.grad`."""
         slot = self._slots[entry]
         gradient = entry.parameter.grad
-        if gradient is None or not _is_foreign(gradient, slot) or not gradient.numel():
+        if gradient is None or not _is_outside_slot(gradient, slot) or not gradient.numel():
             return
         view = slot.view
-        is_ours = _is_current(gradient, slot)
-        if view is None and entry.block and entry not in entry.block.kept:
-            view = self._place(entry)
+        is_current = _is_current(gradient, slot)
+        if view is None and entry.block and entry not in entry.block.uncopied:
+            view = self._create_view(entry)
         if view is None:  # it is kept, or was just unfrozen and gets a block when the ranks next meet
-            if not is_ours:
-                self._hand_out(entry, gradient if gradient.layout == torch.strided else gradient.detach().to_dense())
+            if not is_current:
+                self._set_grad(entry, gradient if gradient.layout == torch.strided else gradient.detach().to_dense())
         elif (gradient.dtype, gradient.shape, gradient.device) == (view.dtype, view.shape, view.device):
             if gradient.is_sparse:
                 view.zero_().add_(gradient.detach())
             else:
                 view.copy_(gradient.detach() if gradient.requires_grad else gradient)
-            if is_ours:
+            if is_current:
                 gradient.data, slot.is_zero = view, False  # the program may hold this object
-                for alias in (each() for each in slot.aliases):
+                for alias in (ref() for ref in slot.aliases):
                     if alias is not None and _is_current(alias, slot):
                         alias.data = view
             else:
-                self._hand_out(entry, view)
+                self._set_grad(entry, view)
 
     def make_local(self) -> None:
         """Turn the gradients into terms of a mean, to which this rank can add without the others."""
         if self.stage is Stage.SCATTERED:
             with as_plain_tensors(), torch.no_grad():
                 for entry, slot in self._slots.items():
-                    if entry.block and entry.parameter.grad is not None and not _is_foreign(entry.parameter.grad, slot):
-                        entry.block.unreduce(entry.span)
+                    if (
+                        entry.block
+                        and entry.parameter.grad is not None
+                        and not _is_outside_slot(entry.parameter.grad, slot)
+                    ):
+                        entry.block.make_local(entry.span)
         self.stage = Stage.LOCAL
 
-    def scattered(self, used: Sequence[Entry]) -> None:
+    def mark_scattered(self, used: Sequence[Entry]) -> None:
         """Note that the blocks were reduced. A parameter that any rank has used gets a gradient on all."""
         self.stage = Stage.SCATTERED
-        self._guard()
+        self._add_pre_hooks()
         for entry in used:
             if entry.parameter.grad is None:
-                self._hand_out(entry, self._place(entry))
+                self._set_grad(entry, self._create_view(entry))
 
-    def _place(self, entry: Entry) -> Tensor:
+    def _create_view(self, entry: Entry) -> Tensor:
         """Give the parameter's slot its view, and return that."""
         assert entry.block
         slot = self._slots[entry]
-        slot.view = entry.shaped(entry.block.gradients[entry.span])
-        slot.block = weakref.ref(entry.block) if entry.block.ranks.aside else None
+        slot.view = entry.unflatten(entry.block.gradients[entry.span])
+        slot.block = weakref.ref(entry.block) if entry.block.topology.overlap_comms else None
         return slot.view
 
-    def _hand_out(self, entry: Entry, values: Tensor) -> None:
+    def _set_grad(self, entry: Entry, values: Tensor) -> None:
         slot = self._slots[entry]
         gradient = as_instance(Gradient, values)
-        slot.serial = slot.serial + 1
+        slot.generation = slot.generation + 1
         slot.is_zero = False
-        gradient._source = weakref.ref(self)
+        gradient._owner = weakref.ref(self)
         gradient._slot = slot
-        gradient._serial = slot.serial
+        gradient._generation = slot.generation
         entry.parameter.grad = gradient
 
 
 def _is_current(gradient: Tensor, slot: Slot) -> bool:
-    return isinstance(gradient, Gradient) and gradient._slot is slot and gradient._serial == slot.serial
+    return isinstance(gradient, Gradient) and gradient._slot is slot and gradient._generation == slot.generation
 
 
-def _is_foreign(gradient: Tensor | None, slot: Slot) -> bool:
+def _is_outside_slot(gradient: Tensor | None, slot: Slot) -> bool:
     """Return whether there is a gradient that does not lie in its slot."""
     if gradient is None:
         return False
     return slot.view is None or not _is_current(gradient, slot) or gradient.data_ptr() != slot.view.data_ptr()
 
 
-def _before_accumulation(source: Callable[[], Gradients | None]) -> Callable[[Tensor], None]:
+def _make_local_hook(owner: Callable[[], Gradients | None]) -> Callable[[Tensor], None]:
     @torch.utils.hooks.unserializable_hook  # type: ignore[untyped-decorator]
     def hook(_: Tensor) -> None:
-        if gradients := source():
+        if gradients := owner():
             gradients.make_local()
 
     return hook  # type: ignore[no-any-return]
 
 
-def _arrived(source: Callable[[], Gradients | None], entry: Callable[[], Entry | None], _: Tensor) -> None:
-    if (gradients := source()) and (own := entry()):
-        gradients.receive(own)
+def _on_gradient(owner: Callable[[], Gradients | None], entry_ref: Callable[[], Entry | None], _: Tensor) -> None:
+    if (gradients := owner()) and (entry := entry_ref()):
+        gradients.receive(entry)
 
 
-def _remove(handles: list[Any]) -> None:
+def _remove_hooks(handles: list[Any]) -> None:
     while handles:
         handles.pop().remove()

@@ -21,29 +21,29 @@ class Layout(NamedTuple):
     bounds: tuple[int, ...]
 
 
-def cut(sizes: Sequence[int], shards: int) -> Layout:
+def equal_shards(sizes: Sequence[int], shards: int) -> Layout:
     """Return equal shards, which cut through tensors."""
     *starts, total = accumulate(map(_aligned, sizes), initial=0)
     length = _aligned(-(-total // shards))
     return Layout(tuple(starts), tuple(length * shard for shard in range(shards + 1)))
 
 
-def dealt(sizes: Sequence[int], shards: int, earlier: Sequence[Layout] = ()) -> Layout:
+def whole_tensor_shards(sizes: Sequence[int], shards: int, earlier: Sequence[Layout] = ()) -> Layout:
     """Return shards of whole tensors: each tensor, the largest first, goes to the shortest shard.
 
     A shard counts together with those of the same number in the `earlier` layouts.
     """
-    loads = [sum(each.bounds[shard + 1] - each.bounds[shard] for each in earlier) for shard in range(shards)]
+    loads = [sum(layout.bounds[shard + 1] - layout.bounds[shard] for layout in earlier) for shard in range(shards)]
     lengths = [0] * shards
-    places = {}
-    for number in sorted(range(len(sizes)), key=lambda number: -sizes[number]):
+    positions = {}
+    for index in sorted(range(len(sizes)), key=lambda index: -sizes[index]):
         shard = min(range(shards), key=lambda shard: loads[shard] + lengths[shard])
-        places[number] = shard, lengths[shard]
-        lengths[shard] += _aligned(sizes[number])
+        positions[index] = shard, lengths[shard]
+        lengths[shard] += _aligned(sizes[index])
     if max(lengths) * shards <= (1 + MAX_PADDING) * sum(lengths):
         lengths = [max(lengths)] * shards
     bounds = tuple(accumulate(lengths, initial=0))
-    return Layout(tuple(bounds[shard] + offset for _, (shard, offset) in sorted(places.items())), bounds)
+    return Layout(tuple(bounds[shard] + offset for _, (shard, offset) in sorted(positions.items())), bounds)
 
 
 def overlap(first: slice, second: slice) -> slice:

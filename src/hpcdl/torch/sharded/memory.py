@@ -52,13 +52,13 @@ class NodeMemory:
             return np.empty(0, np.intp)  # the first write to a page is a page fault
         address = ctypes.addressof(ctypes.c_char.from_buffer(self.private))
         entries = np.empty(self.stride // PAGE, np.uint64)
-        with open("/proc/self/pagemap", "rb") as table:
-            table.seek(address // PAGE * entries.itemsize)
-            if table.readinto(entries.data) != entries.nbytes:
+        with open("/proc/self/pagemap", "rb") as pagemap:
+            pagemap.seek(address // PAGE * entries.itemsize)
+            if pagemap.readinto(entries.data) != entries.nbytes:
                 raise OSError("/proc/self/pagemap is too short")
         # Bits 63, 62 and 61 say: present, swapped out, the file's own page.
-        state = entries >> np.uint64(61)
-        pages = np.flatnonzero((state == 0b100) | (state == 0b010))
+        status_bits = entries >> np.uint64(61)
+        pages = np.flatnonzero((status_bits == 0b100) | (status_bits == 0b010))
         self._faults_when_clean = -1 if len(pages) else faults
         return pages
 
@@ -78,7 +78,7 @@ class NodeMemory:
         os.posix_fallocate(self._file, start, stop - start)
 
 
-def allocate(wire: MPI.Intracomm, node: tuple[int, ...], nbytes: int, *, gradients: bool) -> NodeMemory:
+def allocate(wire: MPI.Intracomm, node: tuple[int, ...], nbytes: int, *, has_gradients: bool) -> NodeMemory:
     """Map zeroed memory for parameters of so many bytes (a collective call). OSError on all ranks if one cannot.
 
     The gradient buffers are yet to be reserved.
@@ -86,24 +86,24 @@ def allocate(wire: MPI.Intracomm, node: tuple[int, ...], nbytes: int, *, gradien
     from hpcdl.comm.memory import announced_by, opened  # starts MPI
 
     pages = -(-nbytes // PAGE)
-    local = node.index(wire.rank)
+    local_rank = node.index(wire.rank)
     stride = pages * PAGE
-    announced = ""
-    total = stride * (1 + gradients * len(node))
-    with ExitStack() as closing:
+    file_address = ""
+    total = stride * (1 + has_gradients * len(node))
+    with ExitStack() as stack:
         with raise_on_all_ranks(wire, OSError):
-            if not local:
+            if not local_rank:
                 file = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
-                closing.callback(os.close, file)
+                stack.callback(os.close, file)
                 os.ftruncate(file, total)
-                announced = announced_by(file)
-        announced = wire.allgather(announced)[node[0]]
+                file_address = announced_by(file)
+        file_address = wire.allgather(file_address)[node[0]]
         with raise_on_all_ranks(wire, OSError):
-            if local:
-                file = opened(announced)
-                closing.callback(os.close, file)
+            if local_rank:
+                file = opened(file_address)
+                stack.callback(os.close, file)
             # Reserved here, so that too little space is no bus error later, and each part lies near its rank.
-            first, last = (pages * each // len(node) for each in (local, local + 1))
+            first, last = (pages * position // len(node) for position in (local_rank, local_rank + 1))
             if last > first:
                 os.posix_fallocate(file, first * PAGE, (last - first) * PAGE)
         with raise_on_all_ranks(wire, OSError):

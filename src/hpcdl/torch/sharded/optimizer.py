@@ -26,12 +26,12 @@ from hpcdl.torch.private import as_plain_tensors, hooks_at, hooks_of, mark_stepp
 from hpcdl.torch.sharded import wrapped
 from hpcdl.torch.sharded.coordinator import Coordinator, sharded_parameters
 from hpcdl.torch.sharded.drop_in import heap, replicated
-from hpcdl.torch.sharded.drop_in.independence import Trial
+from hpcdl.torch.sharded.drop_in.independence import IndependenceTest
 from hpcdl.torch.sharded.drop_in.view import StateView, WrapperView
 from hpcdl.torch.sharded.gradients import Stage
 from hpcdl.torch.sharded.overlap import Overlap
 from hpcdl.torch.sharded.parameters import Parameters
-from hpcdl.torch.sharded.update import HALVES, Shards
+from hpcdl.torch.sharded.update import HALF_DTYPES, Shards
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -98,17 +98,17 @@ class ShardedOptimizer(Optimizer):
         self._comm = comm
         self._wire = channel(comm).wire
         with raise_on_all_ranks(self._wire):
-            wrapped.check(optimizer)
+            wrapped.check_shardable(optimizer)
             if model is not None and not isinstance(model, nn.Module):
                 raise TypeError(f"model must be a torch.nn.Module or None, got {type(model).__name__}")
             _check_wire_dtype(wire_dtype)
             if not (independent is None or isinstance(independent, bool)):
                 raise TypeError(f"independent must be True, False or None, got {independent!r}")
             _check_overlap(overlap, bucket_cap_mb)
-        own = {*parameters_of(optimizer)}
+        optimized = {*parameters_of(optimizer)}
         if reduced is None:
             is_ddp = isinstance(model, DistributedDataParallel | nn.parallel.DistributedDataParallel)
-            reduced = model is not None and is_ddp and own <= {*model.parameters()}
+            reduced = model is not None and is_ddp and optimized <= {*model.parameters()}
         options = {"algorithm": getattr(algorithm, "__name__", algorithm), "share_parameters": share_parameters}
         options |= {"master_weights": master_weights, "broadcast_buffers": broadcast_buffers, "reduced": reduced}
         options |= {"wire_dtype": str(wire_dtype), "independent": independent}
@@ -120,13 +120,17 @@ class ShardedOptimizer(Optimizer):
         self._model = model
         buffers = None
         if model is not None and not reduced:
-            skipped = own | sharded_parameters()
-            others = [(name, each) for name, each in model.named_parameters() if each not in skipped]
-            broadcast_parameters([*others, *(model.named_buffers() if broadcast_buffers else ())], comm)
+            skipped = optimized | sharded_parameters()
+            other_parameters = [
+                (name, parameter) for name, parameter in model.named_parameters() if parameter not in skipped
+            ]
+            broadcast_parameters([*other_parameters, *(model.named_buffers() if broadcast_buffers else ())], comm)
             buffers = Buffers(Wrapped({"module": model}, ()), self._wire) if broadcast_buffers else None
         wrapped.copy_state_of_rank_0(optimizer, comm)
-        trial = Trial(optimizer, self._wire, master_weights=master_weights) if independent is None else None
-        independent = trial.is_independent() if trial else bool(independent)
+        independence = (
+            IndependenceTest(optimizer, self._wire, master_weights=master_weights) if independent is None else None
+        )
+        independent = independence.is_independent() if independence else bool(independent)
         shards = Shards(optimizer, master_weights=master_weights, reduced=reduced, replicated=not independent)
         share = share_parameters and independent
         parameters = Parameters(
@@ -135,11 +139,13 @@ class ShardedOptimizer(Optimizer):
             algorithm,
             elementwise=shards.elementwise,
             share=share,
-            gradients=not reduced,
+            has_gradients=not reduced,
             wire_dtype=wire_dtype,
             overlap=Overlap(channel(comm), model, bucket_cap_mb) if overlap and self._wire.size > 1 else None,
         )
-        self._ranks = Coordinator(parameters, shards, buffers, trial if independent else None, reduced=reduced)
+        self._coordinator = Coordinator(
+            parameters, shards, buffers, independence if independent else None, reduced=reduced
+        )
         self.optimizer = optimizer
         """The wrapped optimiser, which shares its groups and its `state` with this one."""
         vars(self).update(hooks_of(optimizer))  # a hook runs around these calls, whichever of the two it was given to
@@ -153,8 +159,8 @@ class ShardedOptimizer(Optimizer):
 
     def __setattr__(self, name: str, value: Any) -> None:
         inner = vars(self).get("optimizer")
-        is_ours = inner is None or name in vars(self) or hasattr(type(self), name)
-        if is_ours or (name.startswith("_") and not hasattr(inner, name)):
+        is_wrapper_attribute = inner is None or name in vars(self) or hasattr(type(self), name)
+        if is_wrapper_attribute or (name.startswith("_") and not hasattr(inner, name)):
             object.__setattr__(self, name, value)
         else:
             setattr(self.optimizer, name, value)
@@ -178,12 +184,12 @@ class ShardedOptimizer(Optimizer):
     def state(self) -> Any:
         """The state by parameter. Looking one up gathers it (a collective call); `values()` are this rank's pieces."""
         state: Any = self.optimizer.state
-        return WrapperView(state, self._ranks.shards.pieces) if isinstance(state, StateView) else state
+        return WrapperView(state, self._coordinator.shards.pieces) if isinstance(state, StateView) else state
 
     @state.setter
     def state(self, state: Any) -> None:
-        shown = isinstance(state, WrapperView)
-        self.optimizer.state = state.view if shown else state
+        is_wrapper_view = isinstance(state, WrapperView)
+        self.optimizer.state = state.view if is_wrapper_view else state
 
     @property
     def defaults(self) -> dict[str, Any]:
@@ -197,28 +203,28 @@ class ShardedOptimizer(Optimizer):
     @property
     def local_state(self) -> dict[Any, Any]:
         """The state that this rank stores, by piece of a parameter. Using it is not collective."""
-        return self._ranks.access.local()
+        return self._coordinator.state_access.local()
 
     @property
     def shares_parameters(self) -> bool:
         """Whether the ranks of this node use one copy of the trainable parameters."""
-        blocks = self._ranks.parameters.blocks
+        blocks = self._coordinator.parameters.blocks
         return bool(blocks) and all(block.memory for block in blocks)
 
     @property
     def is_replicated(self) -> bool:
         """Whether every rank runs the whole step and keeps all state, as the optimiser needs all tensors at once."""
-        return self._ranks.shards.is_replicated
+        return self._coordinator.shards.is_replicated
 
     @property
     def overlaps(self) -> bool:
         """Whether exchanges overlap computation. The ranks of one node that share the parameters have none."""
-        return any(block.ranks.aside for block in self._ranks.parameters.blocks)
+        return any(block.topology.overlap_comms for block in self._coordinator.parameters.blocks)
 
     @property
     def waited_s(self) -> float:
         """The seconds that this rank has waited for overlapped exchanges."""
-        overlap = self._ranks.parameters.overlap
+        overlap = self._coordinator.parameters.overlap
         return overlap.waited_s if overlap else 0.0
 
     # ---- training ------------------------------------------------------------------------------------------------
@@ -228,10 +234,10 @@ class ShardedOptimizer(Optimizer):
 
         `options` go to the wrapped optimiser's step, and must be the same on all ranks.
         """
-        if self._ranks.shards.is_replicated:
-            result = replicated.step(self._ranks, closure, options)
+        if self._coordinator.shards.is_replicated:
+            result = replicated.step(self._coordinator, closure, options)
         else:
-            if options and self._ranks.shards.elementwise:
+            if options and self._coordinator.shards.elementwise:
                 raise TypeError(f"{type(self.optimizer).__name__}.step() takes no argument {next(iter(options))!r}")
             with torch.enable_grad():
                 result = None if closure is None else closure()
@@ -240,32 +246,34 @@ class ShardedOptimizer(Optimizer):
         return result
 
     def _step_shards(self, options: dict[str, Any]) -> None:
-        with self._ranks.begin_step(options) as met:
-            has_means = all(each.sums_in_memory or each.ranks.aside for each in met.blocks)
-            states = len(self.state)
-            sums = self._ranks.is_at(Stage.LOCAL) and self._ranks.shards.elementwise and has_means
-            if sums:
-                self._ranks.take_early_means(met)
+        with self._coordinator.begin_step(options) as status:
+            has_means = all(block.sums_in_memory or block.topology.overlap_comms for block in status.blocks)
+            states_before = len(self.state)
+            uses_block_means = (
+                self._coordinator.is_at_stage(Stage.LOCAL) and self._coordinator.shards.elementwise and has_means
+            )
+            if uses_block_means:
+                self._coordinator.finish_early_reductions(status)
             else:
-                self._ranks.scatter(met)
-            with self._ranks.updating():
+                self._coordinator.reduce_scatter(status)
+            with self._coordinator.updating():
                 try:
-                    self._ranks.shards.update(met.used, options, sums=sums)
+                    self._coordinator.shards.update(status.used, options, uses_block_means=uses_block_means)
                 finally:  # the copies stay equal, whatever the optimiser raises
                     # An optimiser that gets whole tensors may also move those without a gradient.
-                    parameters = self._ranks.parameters
-                    parameters.mark_updated(met.used)
-                    parameters.publish(met.blocks if self._ranks.shards.elementwise else parameters.blocks)
-            has_new_state = len(self.state) > states
-        self._ranks.end_step(has_new_state=has_new_state)
+                    parameters = self._coordinator.parameters
+                    parameters.mark_updated(status.used)
+                    parameters.allgather(status.blocks if self._coordinator.shards.elementwise else parameters.blocks)
+            has_new_state = len(self.state) > states_before
+        self._coordinator.end_step(has_new_state=has_new_state)
 
     def zero_grad(self, set_to_none: bool | None = None) -> None:
         """Clear this rank's gradients, as the wrapped optimiser does. torch's optimisers default to setting None."""
         with signals_postponed(), as_plain_tensors():  # a handler's reads of parameters would go unseen
             self.optimizer.zero_grad(*([] if set_to_none is None else [set_to_none]))
-        if self._ranks.early:
-            self._ranks.early.invalidate(self._ranks.early.order)
-        if any(block.kept for block in self._ranks.parameters.blocks):
+        if self._coordinator.early:
+            self._coordinator.early.invalidate(self._coordinator.early.order)
+        if any(block.uncopied for block in self._coordinator.parameters.blocks):
             heap.merge_freed_memory()
 
     def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0, error_if_nonfinite: bool = False) -> Tensor:
@@ -275,64 +283,68 @@ class ShardedOptimizer(Optimizer):
         """
         max_norm = float(max_norm)
         norm_type = float(norm_type)
-        with self._ranks.call(f"clip_grad_norm_({max_norm}, {norm_type}, {error_if_nonfinite})") as met:
+        with self._coordinator.collective_call(
+            f"clip_grad_norm_({max_norm}, {norm_type}, {error_if_nonfinite})"
+        ) as status:
             if not norm_type > 0:
                 raise in_step(ValueError(f"norm_type must be above 0, got {norm_type}"))
-            if (whole := self._reduce(met)) is not None:
-                return nn.utils.clip_grad_norm_(whole, max_norm, norm_type, error_if_nonfinite)
-            norm = self._norm_of_shards(met, norm_type)
+            if (parameters := self._average_gradients(status)) is not None:
+                return nn.utils.clip_grad_norm_(parameters, max_norm, norm_type, error_if_nonfinite)
+            norm = self._norm_of_shards(status, norm_type)
             if error_if_nonfinite and not np.isfinite(norm):
                 raise in_step(RuntimeError(f"the gradients' norm is non-finite ({norm}), so they cannot be clipped"))
-            blocks = met.blocks
+            blocks = status.blocks
             if not (factor := max_norm / (norm + 1e-6)) >= 1:
                 for block in blocks:
                     block.gradients[block.shard].mul_(factor)
-            return torch.tensor(norm, dtype=blocks[0].wide.to_real(), device=blocks[0].device)
+            return torch.tensor(norm, dtype=blocks[0].sum_dtype.to_real(), device=blocks[0].device)
 
     @contextmanager
     def reduced_gradients(self) -> Iterator[Reduced]:
         """Yield this rank's part of the averaged gradients, to be measured or changed (a collective call)."""
-        with self._ranks.call("reduced_gradients()") as met:
-            if (whole := self._reduce(met)) is not None:
-                yield Reduced.whole([each.grad for each in whole if each.grad is not None])
+        with self._coordinator.collective_call("reduced_gradients()") as status:
+            if (parameters := self._average_gradients(status)) is not None:
+                yield Reduced.whole([parameter.grad for parameter in parameters if parameter.grad is not None])
             else:
-                yield Reduced([each.gradients[each.shard] for each in met.blocks], lambda: self._norm_of_shards(met, 2))
+                yield Reduced(
+                    [block.gradients[block.shard] for block in status.blocks], lambda: self._norm_of_shards(status, 2)
+                )
 
-    def _reduce(self, met: Any) -> list[Tensor] | None:
+    def _average_gradients(self, status: Any) -> list[Tensor] | None:
         """Average the gradients. Return the parameters if each `.grad` is whole, and None for shards."""
-        if self._ranks.shards.is_replicated:
-            self._ranks.gather(met)
-        if self._ranks.gradients is None or self._ranks.is_at(Stage.WHOLE) or not met.used:
-            used = {entry.parameter: None for entry in met.used}
+        if self._coordinator.shards.is_replicated:
+            self._coordinator.gather_gradients(status)
+        if self._coordinator.gradients is None or self._coordinator.is_at_stage(Stage.GATHERED) or not status.used:
+            used = {entry.parameter: None for entry in status.used}
             # In the model's order, which decides how the norm is rounded.
             in_model = () if self._model is None else self._model.parameters()
-            return [*(dict.fromkeys(each for each in in_model if each in used) | used)]
-        self._ranks.scatter(met)
+            return [*(dict.fromkeys(parameter for parameter in in_model if parameter in used) | used)]
+        self._coordinator.reduce_scatter(status)
         return None
 
-    def _norm_of_shards(self, met: Any, norm_type: float) -> float:
+    def _norm_of_shards(self, status: Any, norm_type: float) -> float:
         norms = np.zeros(self._wire.size)
-        norms[self._wire.rank] = self._ranks.shards.gradient_norm(met.used, norm_type)
+        norms[self._wire.rank] = self._coordinator.shards.gradient_norm(status.used, norm_type)
         return float(np.linalg.norm(hpcdl.allreduce(norms, self._comm), norm_type))
 
     def synchronize(self) -> None:
         """Make every `.grad` the mean over the ranks (a collective call), so that later uses are not collective."""
-        with self._ranks.call("synchronize()") as met:
-            self._ranks.gather(met)
+        with self._coordinator.collective_call("synchronize()") as status:
+            self._coordinator.gather_gradients(status)
 
     @contextmanager
     def local_gradients(self) -> Iterator[None]:
         """Within this context, `.grad` is this rank's unreduced gradient. Using or scaling it is not collective."""
-        if self._ranks.gradients is None:
+        if self._coordinator.gradients is None:
             yield
             return
-        self._ranks.gradients.make_local()
-        before = self._ranks.gradients.is_exposed
-        self._ranks.gradients.is_exposed = True
+        self._coordinator.gradients.make_local()
+        previous = self._coordinator.gradients.allows_local_reads
+        self._coordinator.gradients.allows_local_reads = True
         try:
             yield
         finally:
-            self._ranks.gradients.is_exposed = before
+            self._coordinator.gradients.allows_local_reads = previous
 
     @contextmanager
     def scaling_gradients(self, factor: float) -> Iterator[None]:
@@ -340,43 +352,43 @@ class ShardedOptimizer(Optimizer):
 
         With `overlap`, reductions already in flight stay valid, whereas any other change makes them run again.
         """
-        with self._ranks.scaling(factor), self.local_gradients():
+        with self._coordinator.scaling(factor), self.local_gradients():
             yield
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """Suppress reductions during backward. With `overlap`, use this if the backward passes per step vary."""
-        if (early := self._ranks.early) is None:
+        if (early := self._coordinator.early) is None:
             yield
             return
-        before = early.is_paused
+        was_paused = early.is_paused
         early.is_paused = True
         try:
             yield
         finally:
-            early.is_paused = before
+            early.is_paused = was_paused
 
     def wait_for_parameters(self) -> None:
         """With `overlap`, wait for the last step's parameters, as any use of them in torch does. Not collective."""
-        self._ranks.wait_for_parameters()
+        self._coordinator.wait_for_parameters()
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group, whose parameters get rank 0's values (a collective call)."""
         with raise_on_all_ranks(self._wire):
             type(self.optimizer).add_param_group(self.optimizer, param_group)
-        with self._ranks.call("add_param_group()"):
+        with self._coordinator.collective_call("add_param_group()"):
             pass  # the meeting finds the new parameters
 
     def set_algorithm(self, algorithm: str | Callable[..., Any]) -> None:
         """Replace `algorithm` (a collective call). Raise ValueError if it does not support the number of ranks."""
-        with self._ranks.changing_exchange(f"set_algorithm({getattr(algorithm, '__name__', algorithm)})"):
-            self._ranks.parameters.set_algorithm(algorithm)
+        with self._coordinator.changing_exchange(f"set_algorithm({getattr(algorithm, '__name__', algorithm)})"):
+            self._coordinator.parameters.set_algorithm(algorithm)
 
     def set_wire_dtype(self, dtype: torch.dtype | None) -> None:
         """Replace the constructor's `wire_dtype` (a collective call)."""
-        with self._ranks.changing_exchange(f"set_wire_dtype({dtype})"):
+        with self._coordinator.changing_exchange(f"set_wire_dtype({dtype})"):
             _check_wire_dtype(dtype)
-            self._ranks.parameters.set_wire_dtype(dtype)
+            self._coordinator.parameters.set_wire_dtype(dtype)
 
     # ---- state ---------------------------------------------------------------------------------------------------
 
@@ -387,8 +399,8 @@ class ShardedOptimizer(Optimizer):
         """
         for hook in hooks_at(self, "pre", "state_dict"):
             hook(self)
-        with self._ranks.call("state_dict()", stores_state=True):
-            state = self._ranks.state.whole()
+        with self._coordinator.collective_call("state_dict()", stores_state=True):
+            state = self._coordinator.state.full_state_dict()
         for post_hook in hooks_at(self, "post", "state_dict"):
             state = post_hook(self, state) or state
         return state
@@ -398,30 +410,30 @@ class ShardedOptimizer(Optimizer):
         state_dict = state_dict.copy()
         for hook in hooks_at(self, "pre", "load_state_dict"):
             state_dict = hook(self, state_dict) or state_dict
-        with self._ranks.call("load_state_dict()"):
+        with self._coordinator.collective_call("load_state_dict()"):
             with raise_on_all_ranks(self._wire):
-                self._ranks.state.check(state_dict)
+                self._coordinator.state.check(state_dict)
             with raise_on_all_ranks(self._wire):
-                self._ranks.access.forget()
-                self._ranks.state.load(state_dict, own_kernels=False)
-                self._ranks.state.settle()
-            self._ranks.access.survey()
+                self._coordinator.state_access.drop_full_states()
+                self._coordinator.state.load(state_dict, own_kernels=False)
+                self._coordinator.state.finish_loading()
+            self._coordinator.state_access.refresh_keys()
         for post_hook in hooks_at(self, "post", "load_state_dict"):
             post_hook(self)
 
     def sharded_state_dict(self) -> dict[str, Any]:
         """Return this rank's part of the state, for `save_checkpoint` (a collective call)."""
-        with self._ranks.call("save_checkpoint()", stores_state=True):
-            return self._ranks.state.by_shard()
+        with self._coordinator.collective_call("save_checkpoint()", stores_state=True):
+            return self._coordinator.state.sharded_state_dict()
 
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
         """Load the parts of a saved state that this rank needs, for `load_checkpoint` (a collective call)."""
-        with self._ranks.call("load_checkpoint()"):
+        with self._coordinator.collective_call("load_checkpoint()"):
             with raise_on_all_ranks(self._wire):
-                self._ranks.state.check(state)
-                self._ranks.access.forget()
-                self._ranks.state.load(state, own_kernels=True)
-            self._ranks.access.survey()
+                self._coordinator.state.check(state)
+                self._coordinator.state_access.drop_full_states()
+                self._coordinator.state.load(state, own_kernels=True)
+            self._coordinator.state_access.refresh_keys()
 
     @contextmanager
     def overwriting_parameters(self) -> Iterator[None]:
@@ -431,10 +443,10 @@ class ShardedOptimizer(Optimizer):
         depend on the old ones.
         """
         with ExitStack() as writing:
-            with self._ranks.call("overwriting_parameters()"):
-                writing.enter_context(self._ranks.parameters.writable())
+            with self._coordinator.collective_call("overwriting_parameters()"):
+                writing.enter_context(self._coordinator.parameters.writable())
             yield
-        self._ranks.compact_heap()
+        self._coordinator.compact_heap()
 
     def __getstate__(self) -> NoReturn:
         raise TypeError("a ShardedOptimizer cannot be copied or pickled: take its state_dict() on all ranks")
@@ -456,5 +468,5 @@ def _check_overlap(overlap: Any, bucket_cap_mb: Any) -> None:
 
 
 def _check_wire_dtype(dtype: Any) -> None:
-    if dtype is not None and dtype not in HALVES:
+    if dtype is not None and dtype not in HALF_DTYPES:
         raise ValueError(f"wire_dtype must be torch.bfloat16, torch.float16 or None, got {dtype!r}")

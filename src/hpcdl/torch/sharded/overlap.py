@@ -19,10 +19,10 @@ from hpcdl.torch.calls import CallQueue
 from hpcdl.torch.ddp.buckets import MIB, Caps, default_caps, group
 from hpcdl.torch.embeddings import embeddings_of
 from hpcdl.torch.private import has_compiled
-from hpcdl.torch.sharded.block import Aside, Block, Entry
+from hpcdl.torch.sharded.block import Block, Entry, OverlapComms
 from hpcdl.torch.sharded.drop_in.incoming import Arrival, wait_for_all
 from hpcdl.torch.sharded.early import EarlyReduction
-from hpcdl.torch.sharded.table import Table, TableArrival, TakePart
+from hpcdl.torch.sharded.table import ReceivePartial, Table, TableArrival
 from hpcdl.tuning.streaming import streamed_choice
 
 if TYPE_CHECKING:
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
 
     from hpcdl.comm.channel import Channel
 
-LEAST_CAP_BYTES = 4 * MIB
+MIN_CAP_BYTES = 4 * MIB
 """Over TCP a bucket's two calls take about 3 ms of the core that computes, whatever their length."""
 PARTS = 24
 """As in ddp/buckets.py, before the caps are doubled: the forward pass waits for a whole bucket at a time."""
-SHORTEST_BYTES = 64 << 10
+MIN_BUCKET_BYTES = 64 << 10
 """A shorter bucket, as of the biases between two large weights, joins the next."""
-TABLE_SHARE = 1 / 8
+MIN_TABLE_FRACTION = 1 / 8
 """An embedding with so much of the parameters is worth the further calls of table.py."""
 
 _queues: weakref.WeakValueDictionary[tuple[str, int], CallQueue] = weakref.WeakValueDictionary()
@@ -54,16 +54,18 @@ class Overlap:
         self._model = model
         self._cap_mb = bucket_cap_mb
         self.early = EarlyReduction(self.queue, channel.wire)
-        everybody = channel.wire.allgather([number for key, number in [*_queues] if key == channel.key])
-        self._number = next(number for number in count() if not any(number in each for each in everybody))
-        _queues[channel.key, self._number] = self.queue
+        numbers_in_use = channel.wire.allgather([number for key, number in [*_queues] if key == channel.key])
+        self._queue_number = next(
+            number for number in count() if not any(number in numbers for numbers in numbers_in_use)
+        )
+        _queues[channel.key, self._queue_number] = self.queue
         # Without the progress thread, a rank that blocks in MPI after the step would withhold its shard.
         modules = () if model is None else model.modules()
-        self._defers = has_threads() and not any(isinstance(each, torch.jit.ScriptModule) for each in modules)
-        _finish_at_the_end()
+        self._can_defer = has_threads() and not any(isinstance(module, torch.jit.ScriptModule) for module in modules)
+        _register_cleanup()
         self._arrivals: list[Arrival] = []
-        self._backward: list[Block] = []
-        self._forward: list[Block] = []
+        self._backward_order: list[Block] = []
+        self._forward_order: list[Block] = []
         self._communicators: list[MPI.Intracomm] = []
         self._embedding: Entry | None = None
         self._table: Table | None = None
@@ -73,59 +75,65 @@ class Overlap:
         """How long this rank has waited for the exchanges."""
         return self.queue.waited_s + (self._table.queue.waited_s if self._table else 0.0)
 
-    def buckets(self, entries: Sequence[Entry], *, elementwise: bool) -> list[list[Entry]]:
+    def make_buckets(self, entries: Sequence[Entry], *, elementwise: bool) -> list[list[Entry]]:
         """Divide parameters of one type and device into buckets, in the order in which backward should fill them."""
-        named = () if self._model is None else self._model.parameters()
-        places: dict[Tensor, int] = {each: place for place, each in enumerate(named)}
-        entries = sorted(entries, key=lambda each: places.get(each.parameter, len(places)))
-        apart = []
+        in_model = () if self._model is None else self._model.parameters()
+        positions: dict[Tensor, int] = {parameter: position for position, parameter in enumerate(in_model)}
+        entries = sorted(entries, key=lambda entry: positions.get(entry.parameter, len(positions)))
+        embedding_bucket = []
         if elementwise and not self._embedding and (embedding := self._largest_embedding(entries)):
             self._embedding = embedding
-            apart = [[embedding]]
+            embedding_bucket = [[embedding]]
             entries = [entry for entry in entries if entry is not embedding]
-        parameters = [each.parameter for each in entries]
+        parameters = [entry.parameter for entry in entries]
         if self._cap_mb is None:
             groups = default_buckets(parameters, len(self._channel.nodes), 0 if elementwise else self._channel.size)
         else:
             groups = group(parameters, int(self._cap_mb * MIB))
-        return [[entries[number] for number in reversed(numbers)] for numbers in groups] + apart
+        return [[entries[number] for number in reversed(numbers)] for numbers in groups] + embedding_bucket
 
     def _largest_embedding(self, entries: Sequence[Entry]) -> Entry | None:
         """Return the embedding whose rows are sent apart, if any: a long one in host memory, between few nodes."""
         tables = {} if self._model is None else embeddings_of(self._model)
-        found = max((each for each in entries if each.parameter in tables), key=_nbytes, default=None)
-        if found is None or _nbytes(found) < TABLE_SHARE * sum(map(_nbytes, entries)):
+        largest = max((entry for entry in entries if entry.parameter in tables), key=_nbytes, default=None)
+        if largest is None or _nbytes(largest) < MIN_TABLE_FRACTION * sum(map(_nbytes, entries)):
             return None
-        weight = found.parameter
-        is_plain = weight.is_cpu and weight.is_floating_point() and found.strides == (found.shape[1], 1)
-        if is_plain and streamed_choice("allreduce", _nbytes(found), self._channel.shape, "private"):
-            return found
+        weight = largest.parameter
+        is_plain = weight.is_cpu and weight.is_floating_point() and largest.strides == (largest.shape[1], 1)
+        if is_plain and streamed_choice("allreduce", _nbytes(largest), self._channel.shape, "private"):
+            return largest
         return None
 
-    def add(self, block: Block, take_part: TakePart | None) -> None:
+    def add(self, block: Block, receive_partial: ReceivePartial | None) -> None:
         """Take on a new block (a collective call)."""
         self.early.add(block)
         if block.entries[0] is self._embedding:
-            assert self._model is not None and block.ranks.aside
-            rail = block.ranks.aside.rail
+            assert self._model is not None and block.topology.overlap_comms
+            rail = block.topology.overlap_comms.rail
             is_tied = embeddings_of(self._model)[block.entries[0].parameter]
-            if take_part and is_tied and rail.size == len(self._channel.nodes):
+            if receive_partial and is_tied and rail.size == len(self._channel.nodes):
                 self.early.tied = block
                 block.prefers_stream = True
-            rail = self._opened(self._channel.other(f"rows among {rail.size} of queue {self._number}", rail.Dup))
-            self._table = Table(block, self._channel, rail, take_part if block.prefers_stream else None)
+            rail = self._opened_comm(
+                self._channel.other(f"rows among {rail.size} of queue {self._queue_number}", rail.Dup)
+            )
+            self._table = Table(block, self._channel, rail, receive_partial if block.prefers_stream else None)
 
-    def aside(self, rail: MPI.Intracomm, *, shares: bool) -> Aside:
+    def communicators(self, rail: MPI.Intracomm, *, shares_copy: bool) -> OverlapComms:
         """Return the queue's communicators for a block with this rail (a collective call)."""
-        own = self._channel
+        channel = self._channel
         node = None
-        rail = self._opened(own.other(f"{'rails' if shares else 'one rail'} of queue {self._number}", rail.Dup))
-        if shares:
-            split = partial(own.wire.Split, own.nodes.index(own.node), own.rank)
-            node = self._opened(own.other(f"nodes of queue {self._number}", lambda: cast("MPI.Intracomm", split())))
-        return Aside(rail, node)
+        rail = self._opened_comm(
+            channel.other(f"{'rails' if shares_copy else 'one rail'} of queue {self._queue_number}", rail.Dup)
+        )
+        if shares_copy:
+            split = partial(channel.wire.Split, channel.nodes.index(channel.node), channel.rank)
+            node = self._opened_comm(
+                channel.other(f"nodes of queue {self._queue_number}", lambda: cast("MPI.Intracomm", split()))
+            )
+        return OverlapComms(rail, node)
 
-    def _opened(self, comm: MPI.Intracomm) -> MPI.Intracomm:
+    def _opened_comm(self, comm: MPI.Intracomm) -> MPI.Intracomm:
         """Make a communicator's first call, which may block. Later, some ranks may have calls in flight on it."""
         if comm not in self._communicators:
             self._communicators.append(comm)
@@ -133,26 +141,28 @@ class Overlap:
         return comm
 
     @signals_postponed()
-    def publish(self, blocks: Collection[Block]) -> None:
+    def start_allgathers(self, blocks: Collection[Block]) -> None:
         """Start the all-gathers of updated blocks, in the order in which the forward pass needs them."""
-        if self._backward != self.early.order:
-            self._backward = [*self.early.order]
-            numbers = self._channel.wire.bcast(_forward_order(self._backward, self._model))
-            self._forward = [self._backward[number] for number in numbers]
-        defers = self._defers and not has_compiled()
-        order = [each for each in self._forward if each in blocks]
-        seen = {each for each in order if defers and _can_guard(each)}  # before the all-gathers, which make aliases
+        if self._backward_order != self.early.order:
+            self._backward_order = [*self.early.order]
+            numbers = self._channel.wire.bcast(_forward_order(self._backward_order, self._model))
+            self._forward_order = [self._backward_order[number] for number in numbers]
+        defers = self._can_defer and not has_compiled()
+        order = [block for block in self._forward_order if block in blocks]
+        guarded = {
+            block for block in order if defers and _can_guard(block)
+        }  # before the all-gathers, which make aliases
         table = self._table if self._table and self._table.block in order else None
-        sends_rows = bool(table and table.comes_last(is_seen=table.block in seen))
+        sends_rows = bool(table and table.sends_rows_first(is_guarded=table.block in guarded))
         if table and sends_rows:
-            order.sort(key=lambda each: each is table.block)
+            order.sort(key=lambda block: block is table.block)
         for block in order:
             if table and block is table.block:
                 self._arrivals.append(TableArrival(table, self.queue, sends_rows=sends_rows))
             else:
-                ticket = self.queue.add(block.publish_aside(), block.values)
-                self._arrivals.append(Arrival([each.parameter for each in block.entries], self.queue, ticket))
-            if block in seen:
+                ticket = self.queue.add(block.allgather_overlapped(), block.values)
+                self._arrivals.append(Arrival([entry.parameter for entry in block.entries], self.queue, ticket))
+            if block in guarded:
                 self._arrivals[-1].guard()
 
     def end_step(self) -> None:
@@ -170,7 +180,7 @@ class Overlap:
         for arrival in self._arrivals:
             arrival.unguard()
 
-    def leave_to_parent(self) -> None:
+    def forget_allgathers(self) -> None:
         """In a forked process, forget the all-gathers. One of an interrupted step would never complete here."""
         self._arrivals = []
 
@@ -187,7 +197,7 @@ def _nbytes(entry: Entry) -> int:
 
 def _can_guard(block: Block) -> bool:
     """Return whether every use of the block's parameters would be seen."""
-    return all(type(each.parameter) is nn.Parameter for each in block.entries) and not block.has_aliases()
+    return all(type(entry.parameter) is nn.Parameter for entry in block.entries) and not block.has_aliases()
 
 
 def _wait_quietly() -> None:
@@ -196,7 +206,7 @@ def _wait_quietly() -> None:
 
 
 @cache
-def _finish_at_the_end() -> None:
+def _register_cleanup() -> None:
     """The other ranks need this one's shards, MPI cannot end amid calls, and a forked process cannot wait.
 
     Nor does a rank send any while mpi4py holds the GIL.
@@ -217,30 +227,30 @@ def _finish_at_the_end() -> None:
 def _forward_order(backward: Sequence[Block], model: nn.Module | None) -> list[int]:
     """Return the blocks' numbers in reverse, but a module's own parameters before those of its children."""
     numbers = {entry.parameter: number for number, block in enumerate(backward) for entry in block.entries}
-    turns = [float(number) for number in range(len(backward))]
+    priorities = [float(number) for number in range(len(backward))]
     for module in () if model is None else model.modules():
         for parameter in module.parameters(recurse=False):
             if parameter in numbers:
                 number = numbers[parameter]
                 last_in_module = max(numbers.get(inner, 0) for inner in module.parameters())
-                turns[number] = max(turns[number], last_in_module + 0.5)
-    return sorted(range(len(backward)), key=lambda number: (-turns[number], -number))
+                priorities[number] = max(priorities[number], last_in_module + 0.5)
+    return sorted(range(len(backward)), key=lambda number: (-priorities[number], -number))
 
 
 def default_buckets(parameters: Sequence[Tensor], nodes: int, owners: int) -> list[list[int]]:
     """Return the parameters' numbers as `group` does. `owners` is the number of ranks if tensors stay whole, else 0."""
     if not parameters:
         return []
-    sizes = sorted(each.nbytes for each in parameters)
+    sizes = sorted(parameter.nbytes for parameter in parameters)
     # Each half of the exchange sends half as much as an all-reduce, and a call takes as much processor time.
     bucket_cap, _, last_cap = default_caps(sum(sizes), nodes, PARTS)
-    caps = Caps(max(2 * bucket_cap, LEAST_CAP_BYTES), last=last_cap and 2 * last_cap)
+    caps = Caps(max(2 * bucket_cap, MIN_CAP_BYTES), last=last_cap and 2 * last_cap)
     if owners:  # with fewer than two typical tensors for each rank, a bucket would keep only some of the links busy
         typical = next(size for size, total in zip(sizes, accumulate(sizes), strict=True) if 2 * total >= sum(sizes))
         caps = Caps(max(caps.each, 2 * owners * typical))
     buckets: list[list[int]] = []
     for numbers in group(parameters, *caps):
-        if buckets and sum(parameters[number].nbytes for number in buckets[-1]) < SHORTEST_BYTES:
+        if buckets and sum(parameters[number].nbytes for number in buckets[-1]) < MIN_BUCKET_BYTES:
             buckets[-1] += numbers
         else:
             buckets.append(numbers)

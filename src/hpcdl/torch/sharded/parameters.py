@@ -21,7 +21,7 @@ from hpcdl.torch.objects import as_bytes, broadcast_parameters
 from hpcdl.torch.private import storage_users, version
 from hpcdl.torch.sharded import layout, memory
 from hpcdl.torch.sharded.agreement import checksum_of_buffers
-from hpcdl.torch.sharded.block import Block, Entry, Ranks
+from hpcdl.torch.sharded.block import Block, Entry, Topology
 from hpcdl.torch.sharded.drop_in import heap
 from hpcdl.torch.sharded.overlap import Overlap
 from hpcdl.torch.sharded.rail import Rail
@@ -29,7 +29,7 @@ from hpcdl.torch.sharded.rail import Rail
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-UNEQUAL = (
+SAME_WRITES_ADVICE = (
     "make the same change on all ranks, or call hpcdl.torch.broadcast_parameters(model) after it. An Embedding with "
     "max_norm changes only the rows that its rank looks up: renormalise the whole weight after each step instead"
 )
@@ -46,7 +46,7 @@ class Parameters:
         *,
         elementwise: bool,
         share: bool,
-        gradients: bool,
+        has_gradients: bool,
         wire_dtype: torch.dtype | None = None,
         overlap: Overlap | None = None,
     ) -> None:
@@ -54,117 +54,138 @@ class Parameters:
 
         self.entries: dict[Tensor, Entry] = {}
         self.blocks: list[Block] = []
-        self.held: list[Entry] = []
+        self.external: list[Entry] = []
         self.channel = channel(comm)
         self.comm = comm
         self.overlap = overlap
         self._model = model
         self._algorithm = algorithm
         self._elementwise = elementwise
-        self._gradients = gradients
+        self._has_gradients = has_gradients
         self.wire_dtype = wire_dtype
         nodes = self.channel.nodes
         is_regular = len({len(node) for node in nodes}) == 1 and len(nodes[0]) > 1
-        self._shares = share and is_regular and not self.channel.no_memory
+        self._shares_copy = share and is_regular and not self.channel.no_memory
 
-    def discover(self, groups: Sequence[dict[str, Any]]) -> list[Entry]:
+    def new_entries(self, groups: Sequence[dict[str, Any]]) -> list[Entry]:
         """Return entries for the groups' parameters that have none, for `add`."""
-        places = [
-            (f"parameter {place} of group {number}", parameter)
+        labelled = [
+            (f"parameter {position} of group {number}", parameter)
             for number, group in enumerate(groups)
-            for place, parameter in enumerate(group["params"])
+            for position, parameter in enumerate(group["params"])
             if parameter not in self.entries
         ]
-        named = self._model.named_parameters() if places and self._model is not None else ()
-        names = {each: name for name, each in named}
-        return list({each: Entry(each, names.get(each, place)) for place, each in places}.values())
+        named = self._model.named_parameters() if labelled and self._model is not None else ()
+        names = {parameter: name for name, parameter in named}
+        return list(
+            {parameter: Entry(parameter, names.get(parameter, label)) for label, parameter in labelled}.values()
+        )
 
     def add(self, new: Sequence[Entry]) -> None:
         """Give these parameters rank 0's values (a collective call)."""
         with raise_on_all_ranks(self.channel.wire):
-            _check(new, list(self.entries.values()))
-        broadcast_parameters([(each.name, each.parameter) for each in new], self.comm)
-        self.entries |= {each.parameter: each for each in new}
+            _check_shardable(new, list(self.entries.values()))
+        broadcast_parameters([(entry.name, entry.parameter) for entry in new], self.comm)
+        self.entries |= {entry.parameter: entry for entry in new}
 
-    def place(self, entries: Sequence[Entry]) -> list[Block]:
+    def move_to_blocks(self, entries: Sequence[Entry]) -> list[Block]:
         """Move parameters into new blocks, which are returned (a collective call)."""
-        kinds: dict[object, list[Entry]] = {}
-        strides = self.channel.wire.bcast([layout.dense_strides(each.parameter) for each in entries])
-        for entry, own in zip(entries, strides, strict=True):
+        by_dtype_and_device: dict[object, list[Entry]] = {}
+        strides = self.channel.wire.bcast([layout.dense_strides(entry.parameter) for entry in entries])
+        for entry, entry_strides in zip(entries, strides, strict=True):
             entry.shape = entry.parameter.shape
-            entry.strides = own
-            kinds.setdefault((entry.parameter.dtype, entry.parameter.device), []).append(entry)
-        blocks = [block for own in kinds.values() for block in self._blocks(own)]
+            entry.strides = entry_strides
+            by_dtype_and_device.setdefault((entry.parameter.dtype, entry.parameter.device), []).append(entry)
+        blocks = [block for same_kind in by_dtype_and_device.values() for block in self._make_blocks(same_kind)]
         self.blocks += blocks
         heap.release_freed_memory()
         hpcdl.barrier(self.comm)  # each rank has filled its lane
         return blocks
 
-    def _blocks(self, entries: Sequence[Entry]) -> Iterator[Block]:
+    def _make_blocks(self, entries: Sequence[Entry]) -> Iterator[Block]:
         """Yield the blocks of parameters of one type and device."""
-        sends = not (self._shares and entries[0].parameter.is_cpu and len(self.channel.nodes) == 1)
-        overlap = self.overlap if sends else None
+        sends_messages = not (self._shares_copy and entries[0].parameter.is_cpu and len(self.channel.nodes) == 1)
+        overlap = self.overlap if sends_messages else None
         size = self.channel.size
-        cuts: list[layout.Layout] = []
-        for bucket in overlap.buckets(entries, elementwise=self._elementwise) if overlap else [entries]:
-            sizes = [each.shape.numel() for each in bucket]
-            cuts.append(layout.cut(sizes, size) if self._elementwise else layout.dealt(sizes, size, cuts))
-            yield self._block(bucket, cuts[-1], overlaps=bool(overlap))
+        layouts: list[layout.Layout] = []
+        for bucket in overlap.make_buckets(entries, elementwise=self._elementwise) if overlap else [entries]:
+            sizes = [entry.shape.numel() for entry in bucket]
+            layouts.append(
+                layout.equal_shards(sizes, size)
+                if self._elementwise
+                else layout.whole_tensor_shards(sizes, size, layouts)
+            )
+            yield self._make_block(bucket, layouts[-1], overlaps=bool(overlap))
 
-    def _block(self, entries: Sequence[Entry], cut: layout.Layout, *, overlaps: bool) -> Block:
-        own = self.channel
+    def _make_block(self, entries: Sequence[Entry], block_layout: layout.Layout, *, overlaps: bool) -> Block:
+        channel = self.channel
         first = entries[0].parameter
-        if self._shares and first.device.type == "cpu":
+        if self._shares_copy and first.device.type == "cpu":
             try:
-                return self._shared_block(entries, cut, self._ranks(self._algorithm, first, True, overlaps))
+                return self._make_shared_block(
+                    entries, block_layout, self._make_topology(self._algorithm, first, True, overlaps)
+                )
             except OSError as error:
-                self._shares = False
-                if not own.rank:
+                self._shares_copy = False
+                if not channel.rank:
                     warn(f"each rank keeps its own copy of the parameters, as /dev/shm cannot hold one: {error}")
                 for entry in entries:
                     entry.address = 0  # it may lie in the shared copy already
         return Block(
-            entries, cut, self._ranks(self._algorithm, first, False, overlaps), None, gradients=self._gradients
+            entries,
+            block_layout,
+            self._make_topology(self._algorithm, first, False, overlaps),
+            None,
+            has_gradients=self._has_gradients,
         )
 
-    def _shared_block(self, entries: Sequence[Entry], cut: layout.Layout, ranks: Ranks) -> Block:
-        own = self.channel
+    def _make_shared_block(self, entries: Sequence[Entry], block_layout: layout.Layout, topology: Topology) -> Block:
+        channel = self.channel
         first = entries[0].parameter
-        shared = memory.allocate(own.wire, own.node, cut.bounds[-1] * first.itemsize, gradients=self._gradients)
-        block = Block(entries, cut, ranks, shared, gradients=self._gradients)
+        node_memory = memory.allocate(
+            channel.wire, channel.node, block_layout.bounds[-1] * first.itemsize, has_gradients=self._has_gradients
+        )
+        block = Block(entries, block_layout, topology, node_memory, has_gradients=self._has_gradients)
         # The gradients take the place of the ranks' own copies of the parameters, once those are gone.
         heap.release_freed_memory()
         hpcdl.barrier(self.comm)
-        with raise_on_all_ranks(own.wire, OSError):
+        with raise_on_all_ranks(channel.wire, OSError):
             block.reserve_gradients()
         return block
 
-    def _ranks(self, algorithm: str | Callable[..., Any], like: Tensor, shares: bool, overlaps: bool) -> Ranks:
+    def _make_topology(
+        self, algorithm: str | Callable[..., Any], like: Tensor, shares_copy: bool, overlaps: bool
+    ) -> Topology:
         """Return who exchanges with whom (a collective call). A bad algorithm is refused here, and not in a step."""
-        own = self.channel
+        channel = self.channel
         node = None
-        if shares:
-            lane = own.node.index(own.rank)
-            lanes = len(own.node)
-            rail = own.other("rails", lambda: cast("MPI.Intracomm", own.wire.Split(lane, own.nodes.index(own.node))))
-            if len(own.nodes) == 1 and algorithm not in ("auto", "shared"):
-                node = Rail(own.other("one rail"), algorithm)
+        if shares_copy:
+            lane = channel.node.index(channel.rank)
+            lanes = len(channel.node)
+            rail = channel.other(
+                "rails", lambda: cast("MPI.Intracomm", channel.wire.Split(lane, channel.nodes.index(channel.node)))
+            )
+            if len(channel.nodes) == 1 and algorithm not in ("auto", "shared"):
+                node = Rail(channel.other("one rail"), algorithm)
         else:
             lane = 0
             lanes = 1
-            rail = own.other("one rail")
+            rail = channel.other("one rail")
         if algorithm != "auto":
             senders = node.comm if node else rail
             hpcdl.reduce_scatter(like.new_zeros(senders.size), senders, algorithm=algorithm)
-        aside = self.overlap.aside(rail, shares=shares) if self.overlap and overlaps else None
-        dtype = self.wire_dtype if len(own.nodes) > 1 else None
-        return Ranks(self.comm, lane, lanes, Rail(rail, algorithm, dtype), node, aside)
+        overlap_comms = self.overlap.communicators(rail, shares_copy=shares_copy) if self.overlap and overlaps else None
+        dtype = self.wire_dtype if len(channel.nodes) > 1 else None
+        return Topology(self.comm, lane, lanes, Rail(rail, algorithm, dtype), node, overlap_comms)
 
     def set_algorithm(self, algorithm: str | Callable[..., Any]) -> None:
         """Exchange by another algorithm (a collective call). If it is refused, nothing has changed."""
-        ranks = [self._ranks(algorithm, each.values, bool(each.memory), bool(each.ranks.aside)) for each in self.blocks]
-        for block, own in zip(self.blocks, ranks, strict=True):
-            block.ranks = own
+        topologies = [
+            self._make_topology(algorithm, block.values, bool(block.memory), bool(block.topology.overlap_comms))
+            for block in self.blocks
+        ]
+        for block, topology in zip(self.blocks, topologies, strict=True):
+            block.topology = topology
         self._algorithm = algorithm
 
     def set_wire_dtype(self, dtype: torch.dtype | None) -> None:
@@ -172,58 +193,60 @@ class Parameters:
         self.wire_dtype = dtype
         self.set_algorithm(self._algorithm)
 
-    def converted(self) -> str | None:
+    def describe_conversion(self) -> str | None:
         """Return what is wrong if a parameter no longer fits its place."""
         for block in self.blocks:
             for entry in block.entries:
-                now = entry.parameter
-                if (now.dtype, now.shape, now.device) != (block.dtype, entry.shape, block.device):
+                parameter = entry.parameter
+                if (parameter.dtype, parameter.shape, parameter.device) != (block.dtype, entry.shape, block.device):
                     return (
                         f"{entry.name} was {block.dtype} {tuple(entry.shape)} on {block.device} and has become "
-                        f"{now.dtype} {tuple(now.shape)} on {now.device}: convert or move the model before making the "
-                        "ShardedOptimizer"
+                        f"{parameter.dtype} {tuple(parameter.shape)} on {parameter.device}: convert or move the model "
+                        "before making the ShardedOptimizer"
                     )
-                if self._gradients and (gradient := now.grad) is not None and gradient.dtype != block.dtype:
+                if self._has_gradients and (gradient := parameter.grad) is not None and gradient.dtype != block.dtype:
                     return (
                         f"{entry.name} is {block.dtype} and has a {gradient.dtype} gradient, but gradients are kept in "
                         "their parameter's dtype: leave grad_dtype unset"
                     )
         return None
 
-    def inspect(self) -> tuple[set[Entry], int]:
+    def find_writes(self) -> tuple[set[Entry], int]:
         """Return the parameters that this rank may have written to, and a checksum of the private ones.
 
         There a write through `.data` leaves no other trace.
         """
-        written = {entry for block in self.blocks for entry in block.written()}
+        written = {entry for block in self.blocks for entry in block.written_entries()}
         return written, checksum_of_buffers(block.values for block in self.blocks if not block.memory)
 
-    def publish(self, blocks: Sequence[Block]) -> None:
+    def allgather(self, blocks: Sequence[Block]) -> None:
         """Send the updated shards of these blocks to the other copies (a collective call), or start to."""
         for block in blocks:
-            if not block.ranks.aside:
-                block.publish()
+            if not block.topology.overlap_comms:
+                block.allgather()
         if self.overlap:
-            self.overlap.publish(blocks)
+            self.overlap.start_allgathers(blocks)
 
     def end_update(self) -> None:
         """Once all ranks have updated their shards: complete the parameters that cannot wait for their first use."""
         if self.overlap:
             self.overlap.end_step()
-        for entry in self.held:
+        for entry in self.external:
             assert entry.block
-            entry.parameter.data.copy_(entry.shaped(entry.block.values[entry.span]))
+            entry.parameter.data.copy_(entry.unflatten(entry.block.values[entry.span]))
 
-    def find_held(self) -> str | None:
+    def find_external(self) -> str | None:
         """Find the parameters that lie in a tensor which the program holds. Return what is wrong if two overlap."""
-        placed = [each for each in self.entries.values() if each.block]
-        moved = {each: each.parameter.untyped_storage().data_ptr() for each in placed if each.has_moved()}
-        parameters = Counter(moved.values())
+        placed = [entry for entry in self.entries.values() if entry.block]
+        moved = {entry: entry.parameter.untyped_storage().data_ptr() for entry in placed if entry.has_moved()}
+        parameters_in_storage = Counter(moved.values())
         for entry in placed:
             storage = moved.get(entry, entry.storage)
-            entry.is_held = storage != entry.storage and storage_users(entry.parameter) > parameters[storage]
-        self.held = [each for each in placed if each.is_held]
-        return _in_same_memory([*self.entries.values()]) if moved else None
+            entry.is_external = (
+                storage != entry.storage and storage_users(entry.parameter) > parameters_in_storage[storage]
+            )
+        self.external = [entry for entry in placed if entry.is_external]
+        return _describe_aliasing([*self.entries.values()]) if moved else None
 
     def mark_updated(self, used: Iterable[Entry]) -> None:
         """Tell autograd that these have changed, as an update in place does."""
@@ -234,27 +257,27 @@ class Parameters:
     @contextmanager
     def writable(self) -> Iterator[None]:
         """Inside, the model shows the shared mapping (a collective call), except where writes are not stored yet."""
-        shared = [(block, block.memory) for block in self.blocks if block.memory and not block.written()]
+        shared = [(block, block.memory) for block in self.blocks if block.memory and not block.written_entries()]
         for block, mappings in shared:
             for entry in block.entries:
-                block.point(entry, mappings.shared)
+                block.bind_data(entry, mappings.shared)
         try:
             yield
         finally:
             for block, mappings in shared:
                 for entry in block.entries:
                     if not entry.has_moved():
-                        block.point(entry, mappings.private)
+                        block.bind_data(entry, mappings.private)
         hpcdl.barrier(self.comm)
 
     def accept_writes(self, written: Sequence[Entry]) -> None:
         """Store what the program has written to these parameters (a collective call). MismatchError if ranks differ."""
-        mine = [crc32(as_bytes(each.parameter).cpu().numpy().data) for each in written]
-        everybody = self.channel.wire.allgather(mine)
-        for entry, checksums in zip(written, zip(*everybody, strict=True), strict=True):
-            if rank := next((rank for rank, each in enumerate(checksums) if each != checksums[0]), 0):
+        local_checksums = [crc32(as_bytes(entry.parameter).cpu().numpy().data) for entry in written]
+        all_checksums = self.channel.wire.allgather(local_checksums)
+        for entry, checksums in zip(written, zip(*all_checksums, strict=True), strict=True):
+            if rank := next((rank for rank, checksum in enumerate(checksums) if checksum != checksums[0]), 0):
                 problem = f"{entry.name} was written to, and differs between rank 0 and rank {rank}"
-                raise in_step(MismatchError(f"{problem}: {UNEQUAL}"))
+                raise in_step(MismatchError(f"{problem}: {SAME_WRITES_ADVICE}"))
         for entry in written:
             assert entry.block
             entry.block.store(entry)
@@ -263,21 +286,21 @@ class Parameters:
         hpcdl.barrier(self.comm)
 
 
-def _check(new: Sequence[Entry], known: Sequence[Entry]) -> None:
+def _check_shardable(new: Sequence[Entry], known: Sequence[Entry]) -> None:
     """Refuse parameters that cannot move into a flat buffer."""
     for entry in new:
         if is_dtensor(entry.parameter):
             raise TypeError(f"{entry.name} is a DTensor, which is sharded already: use the optimiser unwrapped")
-    if problem := _in_same_memory([*known, *new]):
+    if problem := _describe_aliasing([*known, *new]):
         raise ValueError(problem)
 
 
-def _in_same_memory(entries: Sequence[Entry]) -> str | None:
+def _describe_aliasing(entries: Sequence[Entry]) -> str | None:
     spans = [
-        (str(each.device), each.data_ptr(), each.data_ptr() + each.nbytes, entry.name)
+        (str(parameter.device), parameter.data_ptr(), parameter.data_ptr() + parameter.nbytes, entry.name)
         for entry in entries
-        if type(each := entry.parameter) in (Tensor, nn.Parameter) and each.layout == torch.strided
-        if each.data_ptr() and each.numel() and layout.dense_strides(each) == each.stride()
+        if type(parameter := entry.parameter) in (Tensor, nn.Parameter) and parameter.layout == torch.strided
+        if parameter.data_ptr() and parameter.numel() and layout.dense_strides(parameter) == parameter.stride()
     ]
     for (device, _, stop, name), (next_device, start, _, next_name) in pairwise(sorted(spans)):
         if device == next_device and start < stop:

@@ -19,7 +19,7 @@ from hpcdl.torch.calls import CallQueue, Calls, Ticket, call
 from hpcdl.torch.ddp.ahead import MOST_MISSES
 from hpcdl.torch.embeddings import MOST_ROWS, edges_to_leaves, padding
 from hpcdl.torch.private import as_plain_tensors, in_trace, in_transform, outside_modes, will_accumulate
-from hpcdl.torch.sharded.block import Block, Entry, within
+from hpcdl.torch.sharded.block import Block, Entry, indices_within
 from hpcdl.torch.sharded.drop_in.incoming import Arrival
 
 if TYPE_CHECKING:
@@ -27,32 +27,34 @@ if TYPE_CHECKING:
 
     from hpcdl.comm.channel import Channel
 
-TakePart = Callable[[], Callable[[Entry, Tensor], None] | None]
+ReceivePartial = Callable[[], Callable[[Entry, Tensor], None] | None]
 """A weak reference to what takes the output layer's part of a tied table's gradient."""
 
 
 class Table:
     """The block of an embedding. `rail` is another communicator of the block's rail, for the rows."""
 
-    def __init__(self, block: Block, channel: Channel, rail: MPI.Intracomm, take_part: TakePart | None) -> None:
+    def __init__(
+        self, block: Block, channel: Channel, rail: MPI.Intracomm, receive_partial: ReceivePartial | None
+    ) -> None:
         self.block = block
         self.rail = rail
-        self.take_part = take_part
+        self.receive_partial = receive_partial
         self.queue = CallQueue(channel)
-        self.is_missed = False
+        self.needed_full_table = False
         """Whether this step's forward pass needed the whole table first."""
         self._wire = channel.wire
-        self._misses = 0
+        self._missed_steps = 0
 
-    def comes_last(self, *, is_seen: bool) -> bool:
+    def sends_rows_first(self, *, is_guarded: bool) -> bool:
         """Return whether rows go ahead in this step (a collective call). `is_seen`: this rank would see a lookup."""
-        if self._misses == MOST_MISSES:
+        if self._missed_steps == MOST_MISSES:
             return False
-        reports = self._wire.allgather((self.is_missed, not is_seen))
-        missed, unseen = map(any, zip(*reports, strict=True))
-        self._misses = self._misses + 1 if missed else 0
-        self.is_missed = False
-        return self._misses < MOST_MISSES and not unseen
+        reports = self._wire.allgather((self.needed_full_table, not is_guarded))
+        missed, unguarded = map(any, zip(*reports, strict=True))
+        self._missed_steps = self._missed_steps + 1 if missed else 0
+        self.needed_full_table = False
+        return self._missed_steps < MOST_MISSES and not unguarded
 
 
 class TableArrival(Arrival):
@@ -61,29 +63,29 @@ class TableArrival(Arrival):
     def __init__(self, table: Table, queue: CallQueue, *, sends_rows: bool) -> None:
         self._table = table
         self._is_looked_up = False
-        self._may_ask = sends_rows
+        self._may_request = sends_rows
         self._lock = threading.RLock()
-        self._exchange: Ticket | None = None
-        self._rows: tuple[Tensor, Tensor] | None = None
+        self._row_ticket: Ticket | None = None
+        self._received_rows: tuple[Tensor, Tensor] | None = None
         """The numbers of the rows that have come ahead, and their values."""
         (self._entry,) = table.block.entries
         super().__init__([self._entry.parameter], queue, queue.add(self._gather(), table.block.values))
 
     def _gather(self) -> Calls[None]:
-        yield from self._table.block.publish_aside()
-        self._ask(None)
+        yield from self._table.block.allgather_overlapped()
+        self._request_rows(None)
 
-    def _ask(self, rows: Tensor | None) -> bool:
+    def _request_rows(self, rows: Tensor | None) -> bool:
         """Start the exchange of rows, and return whether this call did."""
         with self._lock:
-            may_ask = self._may_ask
-            self._may_ask = False
-            if may_ask:
+            may_request = self._may_request
+            self._may_request = False
+            if may_request:
                 wanted = torch.zeros(self._entry.shape[0], dtype=torch.uint8)
                 if rows is not None:
                     wanted[rows] = 1
-                self._exchange = self._table.queue.add(self._exchange_rows(wanted), wanted)
-        return may_ask
+                self._row_ticket = self._table.queue.add(self._exchange_rows(wanted), wanted)
+        return may_request
 
     def _exchange_rows(self, wanted: Tensor) -> Calls[None]:
         block = self._table.block
@@ -92,36 +94,36 @@ class TableArrival(Arrival):
         rows = wanted.nonzero()[:, 0]
         if not 0 < len(rows) <= MOST_ROWS * len(wanted):
             return
-        places = block.places(rows)
+        offsets = block.offsets_of_rows(rows)
         values = block.values.new_zeros(len(rows) + padding(len(rows)), self._entry.shape[1])
         for shard in block.shards_of_copy:
-            part = within(places, shard)
-            values.view(-1)[part] = block.values[places[part]]
+            in_shard = indices_within(offsets, shard)
+            values.view(-1)[in_shard] = block.values[offsets[in_shard]]
         yield call("allreduce", values.view(torch.uint8), rail, op="bor")
-        self._rows = rows, values
+        self._received_rows = rows, values
 
     @property
     def is_done(self) -> bool:
         """Whether `complete` would return at once."""
-        return self.ticket.is_done and (self._exchange is None or self._exchange.is_done)
+        return self.ticket.is_done and (self._row_ticket is None or self._row_ticket.is_done)
 
-    def complete(self) -> None:
+    def wait_for_values(self) -> None:
         """Wait for the rows too: until they have left, the program must not write to the table."""
-        super().complete()
-        if self._exchange:
-            self._table.queue.wait(self._exchange)
-        self._rows = None
+        super().wait_for_values()
+        if self._row_ticket:
+            self._table.queue.wait(self._row_ticket)
+        self._received_rows = None
 
     def release(self) -> None:
         """Leave a tied table to its output layer."""
-        if not self._table.take_part:
+        if not self._table.receive_partial:
             self.wait()
 
-    def before(self, module: nn.Module) -> None:
+    def before_forward(self, module: nn.Module) -> None:
         """Wait, unless the module does nothing but a lookup."""
         if getattr(module.forward, "__func__", None) is not nn.Embedding.forward:
-            self._table.is_missed |= torch.is_grad_enabled() and not self._is_looked_up
-            super().before(module)
+            self._table.needed_full_table |= torch.is_grad_enabled() and not self._is_looked_up
+            super().before_forward(module)
 
     @signals_postponed()
     def look_up(self, arguments: Sequence[Any], options: dict[str, Any]) -> Tensor | None:
@@ -134,45 +136,56 @@ class TableArrival(Arrival):
         self._is_looked_up = True
         embed = partial(nn.functional.embedding, tokens, weight, **options)
         with as_plain_tensors():
-            result = embed() if self._may_ask else None  # checks the tokens; autograd's node needs no values
-            if type(result) is Tensor and self._fill(result, tokens):
+            result = embed() if self._may_request else None  # checks the tokens; autograd's node needs no values
+            if type(result) is Tensor and self._overwrite_lookup(result, tokens):
                 return result
-            self._table.is_missed |= is_first and not self.ticket.is_done
-            self.complete()
+            self._table.needed_full_table |= is_first and not self.ticket.is_done
+            self.wait_for_values()
             if type(result) is not Tensor:
                 return embed()
         with outside_modes():  # an activation checkpoint counts what autograd saves, so it must see one lookup
             result.data.copy_(embed())
         return result
 
-    def _fill(self, result: Tensor, tokens: Tensor) -> bool:
+    def _overwrite_lookup(self, result: Tensor, tokens: Tensor) -> bool:
         """Overwrite a lookup's result with the new rows. Return False if they do not come ahead."""
         with outside_modes():
             tokens = tokens.reshape(-1).long().contiguous()
-            if not self._ask(tokens):
+            if not self._request_rows(tokens):
                 return False
-            assert self._exchange
-            self._table.queue.wait(self._exchange)
-            found = self._rows
-            self._rows = None
-            if found:
-                rows, values = found
+            assert self._row_ticket
+            self._table.queue.wait(self._row_ticket)
+            received = self._received_rows
+            self._received_rows = None
+            if received:
+                rows, values = received
                 result.data.copy_(values[torch.searchsorted(rows, tokens)].view(result.shape))
-        return bool(found) or not len(tokens)
+        return bool(received) or not len(tokens)
 
-    def note_use(self, result: Any) -> None:
+    def after_use(self, result: Any) -> None:
         """Hook the node that gives a tied table the first part of its gradient."""
         if (root := getattr(result, "grad_fn", None)) is None:
             return
-        self._table.is_missed |= not self._is_looked_up
-        for node, place, end in edges_to_leaves(root):
-            if self._table.take_part and end.variable is self._entry.parameter:
-                node.register_hook(partial(_on_part, self._table.take_part, self._entry, end, place))
+        self._table.needed_full_table |= not self._is_looked_up
+        for node, input_index, accumulator in edges_to_leaves(root):
+            if self._table.receive_partial and accumulator.variable is self._entry.parameter:
+                node.register_hook(
+                    partial(_on_partial_gradient, self._table.receive_partial, self._entry, accumulator, input_index)
+                )
                 break
 
 
-def _on_part(
-    take_part: TakePart, entry: Entry, end: Any, place: int, parts: Sequence[Tensor | None], _: object
+def _on_partial_gradient(
+    receive_partial: ReceivePartial,
+    entry: Entry,
+    accumulator: Any,
+    input_index: int,
+    gradients: Sequence[Tensor | None],
+    _: object,
 ) -> None:
-    if (take := take_part()) and (part := parts[place]) is not None and will_accumulate(end):
-        take(entry, part)
+    if (
+        (receive := receive_partial())
+        and (gradient := gradients[input_index]) is not None
+        and will_accumulate(accumulator)
+    ):
+        receive(entry, gradient)

@@ -18,9 +18,9 @@ from hpcdl.torch.sharded import fused, wrapped
 from hpcdl.torch.sharded.block import Block, Entry
 from hpcdl.torch.sharded.drop_in import heap
 from hpcdl.torch.sharded.layout import flattened, overlap, shifted
-from hpcdl.torch.sharded.means import Mean
+from hpcdl.torch.sharded.means import TileMean
 
-HALVES = (torch.bfloat16, torch.float16)
+HALF_DTYPES = (torch.bfloat16, torch.float16)
 """The dtypes that get master weights."""
 
 
@@ -54,7 +54,7 @@ class Shards:
         self.optimizer = optimizer
         self.elementwise = wrapped.is_elementwise(optimizer) and not replicated
         self.pieces: dict[Entry, list[Piece]] = {}
-        self.has_masters = self.keeps_gradients = False
+        self.has_masters = self.has_uncopied_gradients = False
         self._tiles: list[Tile] = []
         self._master_weights = master_weights
         self._reduced = reduced
@@ -65,109 +65,132 @@ class Shards:
         if self.is_replicated:
             return
         if self.elementwise and block.sums_in_memory and not self._reduced:
-            block.keep_own_gradients()
-            self.keeps_gradients = True
+            block.stop_copying_owned_gradients()
+            self.has_uncopied_gradients = True
         masters = None
-        if self._master_weights and block.dtype in HALVES:
+        if self._master_weights and block.dtype in HALF_DTYPES:
             masters = block.values[block.shard].float()
             self.has_masters = True
         for tile in block.tiles(block.shard) if self.elementwise else [block.shard]:
             spans = [(entry, overlap(entry.span, tile)) for entry in block.entries]
-            pieces = [self._piece(block, entry, span, masters) for entry, span in spans if span.stop > span.start]
+            pieces = [self._make_piece(block, entry, span, masters) for entry, span in spans if span.stop > span.start]
             self._tiles.append((block, tile, pieces))
             for piece in pieces:
                 self.pieces[piece.entry].append(piece)
 
-    def _piece(self, block: Block, entry: Entry, span: slice, masters: Tensor | None) -> Piece:
+    def _make_piece(self, block: Block, entry: Entry, span: slice, masters: Tensor | None) -> Piece:
         def view(flat: Tensor) -> Tensor:
-            return (flat if self.elementwise else entry.shaped(flat)).detach()
+            return (flat if self.elementwise else entry.unflatten(flat)).detach()
 
         values = view(block.values[span])
         if masters is not None:
             return Piece(entry, span, values, view(masters[shifted(span, block.shard.start)]).requires_grad_())
         return Piece(entry, span, values, values if self.elementwise else entry.parameter)
 
-    def update(self, used: Collection[Entry], options: dict[str, Any], *, sums: bool) -> None:
+    def update(self, used: Collection[Entry], options: dict[str, Any], *, uses_block_means: bool) -> None:
         """Step the pieces of the used parameters. With `sums` the means come from the blocks, and `.grad` stays local.
 
         `options` are further arguments of the step of an optimiser that gets whole tensors.
         """
-        groups = {each: number for number, group in enumerate(self.optimizer.param_groups) for each in group["params"]}
+        group_of_parameter = {
+            parameter: number
+            for number, group in enumerate(self.optimizer.param_groups)
+            for parameter in group["params"]
+        }
         if not self.elementwise:
             # Once, and with the unused ones: it may count its calls, or move parameters that have no gradient.
-            pieces = [each for own in self.pieces.values() for each in own if each.entry.parameter in groups]
-            self._step_whole(pieces, [self._gradient(each) if each.entry in used else None for each in pieces], options)
+            pieces = [
+                piece
+                for owned in self.pieces.values()
+                for piece in owned
+                if piece.entry.parameter in group_of_parameter
+            ]
+            self._step_whole_tensors(
+                pieces, [self._mean_gradient(piece) if piece.entry in used else None for piece in pieces], options
+            )
             return
-        tiles = [(block, tile, [each for each in own if each.entry in used]) for block, tile, own in self._tiles]
+        tiles = [(block, tile, [piece for piece in owned if piece.entry in used]) for block, tile, owned in self._tiles]
         tiles = [(block, tile, pieces) for block, tile, pieces in tiles if pieces]
-        numbers = {entry: groups[entry.parameter] for entry in used if self.pieces[entry]}
-        means = _means(tiles) if sums else None
-        if not self._step_fused(tiles, means, numbers):
-            self._step_tiles(tiles, means, numbers)
+        group_of_entry = {entry: group_of_parameter[entry.parameter] for entry in used if self.pieces[entry]}
+        means = _prepare_means(tiles) if uses_block_means else None
+        if not self._step_fused(tiles, means, group_of_entry):
+            self._step_tiles(tiles, means, group_of_entry)
 
-    def _step_fused(self, tiles: Sequence[Tile], means: Sequence[Mean] | None, groups: dict[Entry, int]) -> bool:
+    def _step_fused(
+        self, tiles: Sequence[Tile], means: Sequence[TileMean] | None, group_of_entry: dict[Entry, int]
+    ) -> bool:
         """Call the kernel of a fused Adam on each tile, or return False if its own `step` is needed."""
         is_plain = all(block.values.is_cpu and block.dtype in (torch.float32, torch.float64) for block, _, _ in tiles)
         if self._reduced or not is_plain or not fused.is_plain_fused_adam(self.optimizer):
             return False
         operands = []
         for number, (_, _, pieces) in enumerate(tiles):
-            gradients = means[number].totals if means else map(self._gradient, pieces)
+            gradients = means[number].totals if means else map(self._mean_gradient, pieces)
             pairs = zip(pieces, gradients, strict=True)
-            operands.append([fused.Operand(groups[each.entry], each.tensor, gradient) for each, gradient in pairs])
+            operands.append(
+                [fused.Operand(group_of_entry[piece.entry], piece.tensor, gradient) for piece, gradient in pairs]
+            )
         if (calls := fused.begin_step(self.optimizer, operands)) is None:
             return False
-        for number, own in enumerate(calls):
+        for number, tile_calls in enumerate(calls):
             if means:
                 means[number].compute()
-            for call in own:
+            for call in tile_calls:
                 call()
         return True
 
-    def _step_tiles(self, tiles: Sequence[Tile], means: Sequence[Mean] | None, groups: dict[Entry, int]) -> None:
+    def _step_tiles(
+        self, tiles: Sequence[Tile], means: Sequence[TileMean] | None, group_of_entry: dict[Entry, int]
+    ) -> None:
         """Call an element-wise optimiser's `step` on each tile."""
         has_temporaries = self.has_masters or not all(group.get("fused") for group in self.optimizer.param_groups)
         tensors: list[list[Tensor]] = [[] for _ in self.optimizer.param_groups]
-        lists = {entry: tensors[number] for entry, number in groups.items()}
+        group_lists = {entry: tensors[number] for entry, number in group_of_entry.items()}
         with wrapped.restricted(self.optimizer, tensors):
             for number, (block, tile, pieces) in enumerate(tiles):
                 if means:
                     means[number].compute()
-                self._step_tile(pieces, means[number].totals if means else [*map(self._gradient, pieces)], lists)
-                if has_temporaries and tile.stop - tile.start >= heap.LARGE_BYTES // block.wide.itemsize:
+                self._step_tile(
+                    pieces, means[number].totals if means else [*map(self._mean_gradient, pieces)], group_lists
+                )
+                if has_temporaries and tile.stop - tile.start >= heap.LARGE_BYTES // block.sum_dtype.itemsize:
                     heap.merge_freed_memory()
 
-    def _step_tile(self, pieces: Sequence[Piece], gradients: Sequence[Any], lists: dict[Entry, list[Tensor]]) -> None:
+    def _step_tile(
+        self, pieces: Sequence[Piece], gradients: Sequence[Any], group_lists: dict[Entry, list[Tensor]]
+    ) -> None:
         """Step an element-wise optimiser, whose groups hold the `lists`. They are empty before and after."""
         try:
             for piece, gradient in zip(pieces, gradients, strict=True):
                 if piece.tensor is not piece.values:
                     refresh_master(piece)
-                piece.tensor.grad = self._as_accepted(gradient, piece)
-                lists[piece.entry].append(piece.tensor)
+                piece.tensor.grad = self._converted_gradient(gradient, piece)
+                group_lists[piece.entry].append(piece.tensor)
             wrapped.step(self.optimizer)
         finally:
             for piece in pieces:
                 piece.tensor.grad = None
-                lists[piece.entry].clear()
+                group_lists[piece.entry].clear()
         for piece in pieces:
             if piece.tensor is not piece.values:
                 piece.values.copy_(piece.tensor)
 
-    def _gradient(self, piece: Piece) -> Tensor:
+    def _mean_gradient(self, piece: Piece) -> Tensor:
         """Return the piece's part of the gradient that has been averaged."""
         entry = piece.entry
-        whole = piece.entry.parameter.grad
+        gradient = piece.entry.parameter.grad
         assert entry.block
         if self._reduced:
-            assert whole is not None
+            assert gradient is not None
             if not self.elementwise:
-                return whole
-            return flattened(whole.to_dense(), entry.strides)[shifted(piece.span, entry.span.start)]
+                return gradient
+            return flattened(gradient.to_dense(), entry.strides)[shifted(piece.span, entry.span.start)]
         flat = entry.block.gradients[piece.span]
-        return flat if self.elementwise else entry.shaped(flat)
+        return flat if self.elementwise else entry.unflatten(flat)
 
-    def _step_whole(self, pieces: Sequence[Piece], gradients: list[Tensor | None], options: dict[str, Any]) -> None:
+    def _step_whole_tensors(
+        self, pieces: Sequence[Piece], gradients: list[Tensor | None], options: dict[str, Any]
+    ) -> None:
         with ExitStack() as undo:
             for piece, gradient in zip(pieces, gradients, strict=True):
                 tensor = piece.tensor
@@ -178,14 +201,14 @@ class Shards:
                     undo.callback(setattr, tensor, "data", tensor.data)
                     tensor.data = piece.values
                 undo.callback(setattr, tensor, "grad", tensor.grad)
-                tensor.grad = None if gradient is None else self._as_accepted(gradient, piece)
-            with wrapped.only(self.optimizer, {each.entry.parameter: each.tensor for each in pieces}):
+                tensor.grad = None if gradient is None else self._converted_gradient(gradient, piece)
+            with wrapped.restricted_to(self.optimizer, {piece.entry.parameter: piece.tensor for piece in pieces}):
                 wrapped.step(self.optimizer, **options)
             for piece in pieces:
                 if piece.tensor.data_ptr() != piece.values.data_ptr():  # a master, or the step has assigned to .data
                     piece.values.copy_(piece.tensor)
 
-    def _as_accepted(self, gradient: Tensor, piece: Piece) -> Tensor:
+    def _converted_gradient(self, gradient: Tensor, piece: Piece) -> Tensor:
         if not self.elementwise and not gradient.is_sparse and needs_sparse(self.optimizer, piece.entry.parameter):
             gradient = gradient.to_sparse(1)
         return gradient if gradient.dtype == piece.tensor.dtype else gradient.to(piece.tensor.dtype)
@@ -193,21 +216,23 @@ class Shards:
     def gradient_norm(self, used: Collection[Entry], order: float) -> float:
         """Return the norm of the used parameters' gradients in this rank's shards, once they are reduced."""
         norms = [
-            torch.linalg.vector_norm(block.gradients[tile], order, dtype=block.wide).double()
+            torch.linalg.vector_norm(block.gradients[tile], order, dtype=block.sum_dtype).double()
             for block, _, pieces in self._tiles
             for piece in pieces
             if piece.entry in used
             for tile in block.tiles(piece.span)
         ]
-        norms = [each.to(norms[0].device) for each in norms]
+        norms = [norm.to(norms[0].device) for norm in norms]
         return float(torch.linalg.vector_norm(torch.stack(norms), order)) if norms else 0.0
 
 
-def _means(tiles: Sequence[Tile]) -> list[Mean]:
+def _prepare_means(tiles: Sequence[Tile]) -> list[TileMean]:
     """Prepare the node's mean gradient of each tile."""
     means = []
-    for block, own in groupby(tiles, itemgetter(0)):
-        means += block.means([(tile, [(each.entry, each.span) for each in pieces]) for _, tile, pieces in own])
+    for block, block_tiles in groupby(tiles, itemgetter(0)):
+        means += block.prepare_means(
+            [(tile, [(piece.entry, piece.span) for piece in pieces]) for _, tile, pieces in block_tiles]
+        )
     return means
 
 

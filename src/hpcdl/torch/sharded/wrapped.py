@@ -37,7 +37,7 @@ NOT_FORWARDED = ("_sharded_by", UNSCALES_IN_STEP)
 """Attributes that the wrapper lacks. With the second, torch's GradScaler would leave unscaling to the step."""
 
 
-def check(optimizer: Any) -> None:
+def check_shardable(optimizer: Any) -> None:
     """Raise TypeError or ValueError if the optimiser cannot be sharded."""
     if not isinstance(optimizer, Optimizer):
         raise TypeError(f"optimizer must be a torch.optim.Optimizer, such as AdamW(...), got {optimizer!r}")
@@ -97,26 +97,29 @@ def restricted(optimizer: Optimizer, tensors: Sequence[list[Tensor]]) -> Iterato
     hooks = hooks_of(optimizer)
     methods = {name: attributes.pop(name) for name in FORWARDED if name in attributes}
     attributes.update({name: OrderedDict() for name in hooks})
-    for group, own in zip(optimizer.param_groups, tensors, strict=True):
-        group["params"] = own
+    for group, group_tensors in zip(optimizer.param_groups, tensors, strict=True):
+        group["params"] = group_tensors
     try:
         yield
     finally:
         attributes.update(hooks, **methods)
-        for group, own in zip(optimizer.param_groups, parameters, strict=False):  # loading makes new groups
-            group["params"] = own
+        for group, group_tensors in zip(optimizer.param_groups, parameters, strict=False):  # loading makes new groups
+            group["params"] = group_tensors
 
 
 @contextmanager
-def only(optimizer: Optimizer, tensors: Mapping[Tensor, Tensor]) -> Iterator[None]:
+def restricted_to(optimizer: Optimizer, tensors: Mapping[Tensor, Tensor]) -> Iterator[None]:
     """As `restricted`, with the tensors that stand for some parameters, in their order and with their names."""
     groups = optimizer.param_groups
     named = [(group, group["param_names"]) for group in groups if "param_names" in group]
     for group, names in named:
-        group["param_names"] = [name for name, each in zip(names, group["params"], strict=False) if each in tensors]
+        group["param_names"] = [
+            name for name, parameter in zip(names, group["params"], strict=False) if parameter in tensors
+        ]
     try:
         with restricted(
-            optimizer, [[tensors[each] for each in group["params"] if each in tensors] for group in groups]
+            optimizer,
+            [[tensors[parameter] for parameter in group["params"] if parameter in tensors] for group in groups],
         ):
             yield
     finally:
@@ -133,4 +136,4 @@ def step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
 def takes_closure(optimizer: Optimizer) -> bool:
     """Return whether the first argument of its step is a closure, as in torch."""
     first = [*inspect.signature(type(optimizer).step).parameters.values()][1:2]
-    return any("closure" in each.name or each.kind is each.VAR_POSITIONAL for each in first)
+    return any("closure" in argument.name or argument.kind is argument.VAR_POSITIONAL for argument in first)

@@ -34,31 +34,31 @@ class Outcome(NamedTuple):
     states: dict[Tensor, Any]
     shared: dict[str, Any]
     """What belongs to no parameter, by a description. Every rank must come to the same."""
-    drawn: object
+    random_states: object
     """The states of the process's random generators if the steps have changed any, else None."""
 
 
-def copied(optimizer: Optimizer, state: Mapping[Any, Any]) -> Optimizer:
+def copy_optimizer(optimizer: Optimizer, state: Mapping[Any, Any]) -> Optimizer:
     """Return a deep copy with this state, for the same parameters and without hooks."""
-    trial = object.__new__(type(optimizer))
+    clone = object.__new__(type(optimizer))
     hooks = hooks_of(optimizer)
-    attributes = {key: each for key, each in vars(optimizer).items() if key not in (*hooks, *wrapped.FORWARDED)}
-    modules = [each for each in attributes.values() if isinstance(each, nn.Module)]
-    memo: dict[int, Any] = {id(each): each for each in (*parameters_of(optimizer), *state, *modules)}
-    memo[id(optimizer)] = trial
-    vars(trial).update(copy.deepcopy(attributes | {"state": state}, memo), **{name: OrderedDict() for name in hooks})
-    for group in trial.param_groups:
+    attributes = {key: value for key, value in vars(optimizer).items() if key not in (*hooks, *wrapped.FORWARDED)}
+    modules = [value for value in attributes.values() if isinstance(value, nn.Module)]
+    memo: dict[int, Any] = {id(value): value for value in (*parameters_of(optimizer), *state, *modules)}
+    memo[id(optimizer)] = clone
+    vars(clone).update(copy.deepcopy(attributes | {"state": state}, memo), **{name: OrderedDict() for name in hooks})
+    for group in clone.param_groups:
         if isinstance(group.get("lr"), float | int | Tensor) and group["lr"] < MIN_LR:
             group["lr"] = group["lr"] * 0 + MIN_LR
-    return trial
+    return clone
 
 
-def stand_in(parameter: Tensor, trial: Optimizer, data: Tensor) -> Tensor:
+def master_stand_in(parameter: Tensor, optimizer: Optimizer, data: Tensor) -> Tensor:
     """Return another object for the parameter, as its master weights are."""
     tensor = data.detach().requires_grad_(parameter.requires_grad)
     vars(tensor).update(vars(parameter))
-    if parameter in trial.state:
-        trial.state[tensor] = trial.state.pop(parameter)
+    if parameter in optimizer.state:
+        optimizer.state[tensor] = optimizer.state.pop(parameter)
     return tensor
 
 
@@ -74,17 +74,22 @@ def isolated(values: Mapping[Tensor, Tensor]) -> Iterator[Callable[[], object]]:
     Yield a function that returns `Outcome.drawn`.
     """
 
-    def show(parameter: Tensor, data: Tensor, gradient: Tensor | None) -> None:
+    def assign(parameter: Tensor, data: Tensor, gradient: Tensor | None) -> None:
         with as_plain_tensors():
             parameter.grad = None
             parameter.data = data
             parameter.grad = gradient
 
-    with ExitStack() as undo, keeping_random_states(), warnings.catch_warnings(), redirect_stdout(_Muted(sys.stdout)):
+    with (
+        ExitStack() as undo,
+        keeping_random_states(),
+        warnings.catch_warnings(),
+        redirect_stdout(_MutedStream(sys.stdout)),
+    ):
         warnings.simplefilter("ignore")
-        for each, data in values.items():
-            undo.callback(show, each, each.data, each.grad)
-            show(each, data, None)
+        for parameter, data in values.items():
+            undo.callback(assign, parameter, parameter.data, parameter.grad)
+            assign(parameter, data, None)
         before = generator_states()
 
         def changed_generators() -> object:
@@ -94,7 +99,7 @@ def isolated(values: Mapping[Tensor, Tensor]) -> Iterator[Callable[[], object]]:
         yield changed_generators
 
 
-class _Muted:
+class _MutedStream:
     """A stream that drops what the thread that made it writes."""
 
     def __init__(self, stream: TextIO) -> None:
@@ -111,56 +116,64 @@ class _Muted:
         return getattr(self._stream, name)
 
 
-def shared_data(trial: Optimizer) -> dict[str, Any]:
+def shared_state(optimizer: Optimizer) -> dict[str, Any]:
     """Return what belongs to no parameter, by a description."""
-    shared = {f"attribute {key}": each for key, each in vars(trial).items() if key not in ("state", "param_groups")}
-    shared |= {f"state[{key!r}]": each for key, each in trial.state.items() if not isinstance(key, Tensor)}
-    for number, group in enumerate(trial.param_groups):
-        shared |= {f"{key} of group {number}": each for key, each in group.items() if key != "params"}
+    shared = {
+        f"attribute {key}": value for key, value in vars(optimizer).items() if key not in ("state", "param_groups")
+    }
+    shared |= {f"state[{key!r}]": value for key, value in optimizer.state.items() if not isinstance(key, Tensor)}
+    for number, group in enumerate(optimizer.param_groups):
+        shared |= {f"{key} of group {number}": value for key, value in group.items() if key != "params"}
     return shared
 
 
-def randomness(outcome: Outcome, repeat: Callable[[], Outcome]) -> str | None:
+def describe_randomness(outcome: Outcome, repeat: Callable[[], Outcome]) -> str | None:
     """Say that the steps draw random numbers, if they do: each rank would draw other ones for its tensors.
 
     The results on trial tensors need not show that, as where a power iteration converges from any start. Draws that do
     not come again in the repetition were another thread's.
     """
-    return "its step draws random numbers" if outcome.drawn and outcome.drawn == repeat().drawn else None
+    return (
+        "its step draws random numbers"
+        if outcome.random_states and outcome.random_states == repeat().random_states
+        else None
+    )
 
 
-def difference(one: Outcome, other: Outcome, parameters: Sequence[Tensor]) -> str | None:
+def describe_difference(one: Outcome, other: Outcome, parameters: Sequence[Tensor]) -> str | None:
     """Say how two outcomes differ in these parameters or in what all share, if they do."""
-    for each in parameters:
-        has_states = each in one.states and each in other.states
-        if not _same(one.values[each], other.values[each]) or (
-            has_states and not _same(one.states[each], other.states[each])
+    for parameter in parameters:
+        has_states = parameter in one.states and parameter in other.states
+        if not _is_close(one.values[parameter], other.values[parameter]) or (
+            has_states and not _is_close(one.states[parameter], other.states[parameter])
         ):
             return "the update of one tensor depends on the others, on its position, on the loss or on random numbers"
     for name in one.shared | other.shared:
-        if not _same(one.shared.get(name), other.shared.get(name)):
+        if not _is_close(one.shared.get(name), other.shared.get(name)):
             return f"its {name} depends on all tensors"
     return None
 
 
-def _same(one: Any, other: Any, inside: tuple[int, ...] = ()) -> bool:
+def _is_close(one: Any, other: Any, ancestors: tuple[int, ...] = ()) -> bool:
     """Compare tensors up to rounding, and containers and other objects by their contents."""
-    if one is other or id(one) in inside:
+    if one is other or id(one) in ancestors:
         return True
-    inside += (id(one),)
+    ancestors += (id(one),)
     if type(one) is not type(other):
         return False
     if isinstance(one, Tensor):
-        is_alike = (one.shape, one.dtype) == (other.shape, other.dtype)
-        return is_alike and torch.allclose(one.to_dense(), other.to_dense(), rtol=1e-6, atol=1e-12, equal_nan=True)
+        has_same_type = (one.shape, one.dtype) == (other.shape, other.dtype)
+        return has_same_type and torch.allclose(one.to_dense(), other.to_dense(), rtol=1e-6, atol=1e-12, equal_nan=True)
     if isinstance(one, torch.Generator):
         return one.get_state().equal(other.get_state())
     if type(one) in (random.Random, np.random.Generator, np.random.RandomState):
         return pickle.dumps(one) == pickle.dumps(other)
     if isinstance(one, dict):
-        return len(one) == len(other) and all(key in other and _same(one[key], other[key], inside) for key in one)
+        return len(one) == len(other) and all(
+            key in other and _is_close(one[key], other[key], ancestors) for key in one
+        )
     if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(_same(a, b, inside) for a, b in zip(one, other, strict=True))
+        return len(one) == len(other) and all(_is_close(a, b, ancestors) for a, b in zip(one, other, strict=True))
     if isinstance(one, int | float | str | set):
         return one == other or repr(one) == repr(other)  # a NaN too
-    return _same(getattr(one, "__dict__", None), getattr(other, "__dict__", None), inside)
+    return _is_close(getattr(one, "__dict__", None), getattr(other, "__dict__", None), ancestors)

@@ -12,9 +12,9 @@ import weakref
 
 LARGE_BYTES = 1 << 20
 """A hole of this size is worth the 30 microseconds of `merge_freed_memory`."""
-GROWTH = 1.02
+TRIM_GROWTH = 1.02
 """The heap is trimmed when the process has grown by this factor."""
-PAUSE = 1.125
+TRIM_BACKOFF = 1.125
 """And the number of steps by this one: a program whose memory varies gets few of the slow steps after a trim."""
 
 _libc = ctypes.PyDLL(None)  # keeps the GIL, which is faster for such short calls
@@ -49,21 +49,21 @@ class Heap:
         self._steps = self._trimmed_at = self._settled_bytes = self._trimmed_bytes = 0
         weakref.finalize(self, _free_all, self._fillers).atexit = False
 
-    def compact(self, most_bytes: int) -> None:
+    def compact(self, max_filler_bytes: int) -> None:
         """Release the holes that parameters and state have left, and keep later tensors out of up to so many bytes.
 
         Tensors of each size would settle in holes of their own. At the end of the heap they share their pages.
         """
         _free_all(self._fillers)
         self._trim()
-        limits = {resource.getrlimit(each)[0] for each in (resource.RLIMIT_AS, resource.RLIMIT_DATA)}
+        limits = {resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)}
         if not _IS_GLIBC or limits != {resource.RLIM_INFINITY}:  # a filler is never touched, but counts against these
             return
         sbrk = _libc["sbrk"]
         size = LARGE_BYTES // 2
         sbrk.restype = ctypes.c_void_p
         end = sbrk(ctypes.c_ssize_t(0))
-        while len(self._fillers) < most_bytes // size and (chunk := _malloc(size)):
+        while len(self._fillers) < max_filler_bytes // size and (chunk := _malloc(size)):
             if chunk + size > end:
                 _free(chunk)
                 break
@@ -78,7 +78,7 @@ class Heap:
         usual_bytes = max(self._settled_bytes, self._trimmed_bytes)
         if not self._settled_bytes:
             self._settled_bytes = _private_bytes()
-        elif self._steps > PAUSE * self._trimmed_at and (nbytes := _private_bytes()) > GROWTH * usual_bytes:
+        elif self._steps > TRIM_BACKOFF * self._trimmed_at and (nbytes := _private_bytes()) > TRIM_GROWTH * usual_bytes:
             self._trim()
             self._trimmed_bytes = nbytes
 

@@ -49,20 +49,20 @@ class Arrival:
     def guard(self) -> None:
         """Have the first use of any of the parameters wait."""
         self.is_guarded = True
-        before_compiling(_wait_for_compiler)
+        before_compiling(_wait_before_compiling)
         with _lock:
             if not _hooks:
                 _hooks.append(register_module_forward_pre_hook(_before_forward))
-            for each in self._parameters:
-                _arrivals[id(each)] = self
-                each.__class__ = Incoming
+            for parameter in self._parameters:
+                _arrivals[id(parameter)] = self
+                parameter.__class__ = Incoming
 
     @property
     def is_done(self) -> bool:
         """Whether `complete` would return at once."""
         return self.ticket.is_done
 
-    def complete(self) -> None:
+    def wait_for_values(self) -> None:
         """Wait for the values."""
         self.queue.wait(self.ticket)
 
@@ -70,30 +70,30 @@ class Arrival:
         """Stop guarding values that are complete."""
         self.wait()
 
-    def before(self, module: nn.Module) -> None:
+    def before_forward(self, module: nn.Module) -> None:
         """Prepare for the forward pass of a module that owns one of the parameters."""
-        self.complete()
+        self.wait_for_values()
         self.release()
 
     def look_up(self, arguments: Sequence[Any], options: dict[str, Any]) -> Tensor | None:
         """Return the result of `functional.embedding`, or None to treat it as any other function."""
         return None
 
-    def note_use(self, result: Any) -> None:
+    def after_use(self, result: Any) -> None:
         """Take note of what the function has returned that ended the guard."""
 
     def wait(self) -> None:
         """Wait for the values, and make the parameters ordinary ones again."""
-        self.complete()
+        self.wait_for_values()
         self.unguard()
 
     def unguard(self) -> None:
         """Make the parameters ordinary ones again."""
         with signals_postponed(), _lock:
-            for each in self._parameters:
-                if _arrivals.get(id(each)) is self:
-                    each.__class__ = nn.Parameter
-                    del _arrivals[id(each)]
+            for parameter in self._parameters:
+                if _arrivals.get(id(parameter)) is self:
+                    parameter.__class__ = nn.Parameter
+                    del _arrivals[id(parameter)]
             if _hooks and not _arrivals:
                 _hooks.pop().remove()
 
@@ -121,16 +121,20 @@ class Incoming(nn.Parameter):
         if name in _METADATA and args and type(args[0]) is Incoming and func is not torch.autograd.grad:
             with signals_postponed(), as_plain_tensors():  # a handler's reads would go unseen
                 return func(*args, **kwargs)
-        found = _arrivals_of(leaves_in((args, kwargs)))
-        if func is nn.functional.embedding and len(found) == 1 and (rows := found[0].look_up(args, kwargs)) is not None:
+        arrivals = _arrivals_of(leaves_in((args, kwargs)))
+        if (
+            func is nn.functional.embedding
+            and len(arrivals) == 1
+            and (rows := arrivals[0].look_up(args, kwargs)) is not None
+        ):
             return rows
-        if not found:  # it is in a container that torch's pytree does not know
+        if not arrivals:  # it is in a container that torch's pytree does not know
             wait_for_all()
-        for arrival in found:
+        for arrival in arrivals:
             arrival.wait()
         result = func(*args, **kwargs)
-        for arrival in found:
-            arrival.note_use(result)
+        for arrival in arrivals:
+            arrival.after_use(result)
         return result
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
@@ -139,7 +143,7 @@ class Incoming(nn.Parameter):
 
 
 def _arrivals_of(values: Iterable[Any]) -> list[Arrival]:
-    return [*dict.fromkeys(arrival for each in values if (arrival := _arrivals.get(id(each))))] if _arrivals else []
+    return [*dict.fromkeys(arrival for value in values if (arrival := _arrivals.get(id(value))))] if _arrivals else []
 
 
 def wait_for(values: Iterable[Any]) -> None:
@@ -154,7 +158,7 @@ def wait_for_all() -> None:
         arrival.wait()
 
 
-def _wait_for_compiler(_: object = None) -> None:
+def _wait_before_compiling(_: object = None) -> None:
     """Dynamo cannot trace a wait, so it must meet neither the class nor the hook."""
     wait_for_all()
 
@@ -165,7 +169,7 @@ def _before_forward(module: nn.Module, _: object) -> None:
     if not module.training:  # torch's transformer layers take another path if a parameter below them is of a subclass
         wait_for(module.parameters())
     for arrival in _arrivals_of(module._parameters.values()):
-        arrival.before(module)
+        arrival.before_forward(module)
     for arrival in dict.fromkeys(_arrivals.copy().values()):
         if not arrival.is_done:
             arrival.queue.poll()

@@ -31,16 +31,16 @@ from hpcdl.torch.private import as_plain_tensors
 from hpcdl.torch.sharded import wrapped
 from hpcdl.torch.sharded.drop_in.copies import (
     Outcome,
-    copied,
+    copy_optimizer,
     cropped,
-    difference,
+    describe_difference,
+    describe_randomness,
     isolated,
-    randomness,
-    shared_data,
-    stand_in,
+    master_stand_in,
+    shared_state,
 )
-from hpcdl.torch.sharded.drop_in.probe import LARGEST, LOUD, USUAL, Probe, size_for
-from hpcdl.torch.sharded.update import HALVES
+from hpcdl.torch.sharded.drop_in.probe import GRADIENT_FACTOR, MAX_ELEMENTS, USUAL_ELEMENTS, Probe, max_elements_for
+from hpcdl.torch.sharded.update import HALF_DTYPES
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -48,10 +48,10 @@ if TYPE_CHECKING:
     from hpcdl.torch.sharded.block import Entry
     from hpcdl.torch.sharded.update import Shards
 
-KNOWN = (*wrapped.ELEMENTWISE, LARS, optim.Adafactor, optim.SparseAdam, optim.Muon)
-LENGTH = 8
+KNOWN_INDEPENDENT = (*wrapped.ELEMENTWISE, LARS, optim.Adafactor, optim.SparseAdam, optim.Muon)
+MAX_LENGTH = 8
 """Of each dimension of a trial tensor, at most."""
-SCALES = (1.0, 30.0, 0.01, 1.0, 100.0, 1.0)
+GRADIENT_SCALES = (1.0, 30.0, 0.01, 1.0, 100.0, 1.0)
 """Of the gradients in each trial step. The large ones set off clipping."""
 REMEDY = (
     "Give ShardedOptimizer independent=False to run it whole, or True if it treats each tensor on its own "
@@ -59,19 +59,21 @@ REMEDY = (
 )
 
 
-class Trial:
+class IndependenceTest:
     """Tries an optimiser of an unknown class: when it is wrapped, once it has several tensors, and before each step."""
 
     def __init__(self, optimizer: Optimizer, wire: MPI.Intracomm, *, master_weights: bool) -> None:
         self._optimizer = optimizer
         self._wire = wire
         self._master_weights = master_weights
-        self._is_known = self._is_decided = all(wrapped.class_of(each) in KNOWN for each in members_of(optimizer))
+        self._is_known = self._is_decided = all(
+            wrapped.class_of(member) in KNOWN_INDEPENDENT for member in members_of(optimizer)
+        )
         self._has_warned = False
 
     def is_independent(self) -> bool:
         """Return whether the ranks can each step some of its tensors (a collective call). If not, rank 0 warns."""
-        if (problem := self._problem(keeps_state=True)) and not self._wire.rank:
+        if (problem := self._find_dependence(keeps_state=True)) and not self._wire.rank:
             warn(
                 f"{type(self._optimizer).__name__} is not sharded, and every rank keeps all its state, since "
                 f"{problem}. {REMEDY}"
@@ -82,13 +84,13 @@ class Trial:
         """Raise RuntimeError on all ranks if this step needs other ranks' tensors (a collective call)."""
         if self._is_known or self._wire.size == 1:
             return
-        own = {entry.parameter: piece.tensor for entry in used for piece in shards.pieces[entry]}
-        others = [entry.parameter for entry in used if entry.parameter not in own]
-        probe = Probe(self._optimizer, own, others, options, step)
+        owned = {entry.parameter: piece.tensor for entry in used for piece in shards.pieces[entry]}
+        others = [entry.parameter for entry in used if entry.parameter not in owned]
+        probe = Probe(self._optimizer, owned, others, options, step)
         name = type(self._optimizer).__name__
         problem = None
         try:
-            problem = _probed(probe, size_for(step))
+            problem = _run_probe(probe, max_elements_for(step))
         except Exception as error:
             if not self._has_warned:
                 self._has_warned = True
@@ -99,13 +101,13 @@ class Trial:
         if problem := any_problem(self._wire, problem):
             raise in_step(RuntimeError(f"{name} cannot be sharded: in step {step} {problem}. {REMEDY}"))
 
-    def repeat(self) -> None:
+    def check_new_parameters(self) -> None:
         """Raise RuntimeError on all ranks if new tensors show that it needs all at once (a collective call)."""
-        if problem := self._problem(keeps_state=False):
+        if problem := self._find_dependence(keeps_state=False):
             name = type(self._optimizer).__name__
             raise in_step(RuntimeError(f"{name} cannot be sharded with its new parameters, since {problem}. {REMEDY}"))
 
-    def _problem(self, *, keeps_state: bool) -> str | None:
+    def _find_dependence(self, *, keeps_state: bool) -> str | None:
         if self._is_decided:
             return None
         optimizer = self._optimizer
@@ -114,59 +116,64 @@ class Trial:
         state = optimizer.state
         try:
             optimizer.state = state if keeps_state else defaultdict(dict)
-            if not any(is_dtensor(each) or tensor_problem(each) for each in parameters):  # those are refused later
-                problem = _dependence(optimizer, parameters, master_weights=self._master_weights)
+            if not any(
+                is_dtensor(parameter) or tensor_problem(parameter) for parameter in parameters
+            ):  # those are refused later
+                problem = _describe_dependence(optimizer, parameters, master_weights=self._master_weights)
         except Exception as error:
             problem = f"a trial step on small tensors raised {type(error).__name__}: {error}"
         finally:
             optimizer.state = state
         problem = any_problem(self._wire, problem)
-        has_several = any(self._wire.allgather(sum(each.requires_grad for each in parameters) > 1))
+        has_several = any(self._wire.allgather(sum(parameter.requires_grad for parameter in parameters) > 1))
         self._is_decided = has_several and not problem
         return problem
 
 
-def _dependence(optimizer: Optimizer, parameters: Sequence[Tensor], *, master_weights: bool) -> str | None:
+def _describe_dependence(optimizer: Optimizer, parameters: Sequence[Tensor], *, master_weights: bool) -> str | None:
     """Return how the result depends on which tensors the optimiser gets, if it does."""
-    trained = [each for each in parameters if each.requires_grad and each.numel()]
+    trained = [parameter for parameter in parameters if parameter.requires_grad and parameter.numel()]
     if not trained:
         return None
-    with_all = partial(_trial, optimizer, parameters, parameters, masters=False, loss=1.0)
-    whole = with_all()
-    if problem := randomness(whole, with_all):
+    run_with_all = partial(_run_trial, optimizer, parameters, parameters, masters=False, loss=1.0)
+    outcome_of_all = run_with_all()
+    if problem := describe_randomness(outcome_of_all, run_with_all):
         return problem
-    if whole.shared["closure"] not in (0, len(SCALES)):
+    if outcome_of_all.shared["closure"] not in (0, len(GRADIENT_SCALES)):
         return "its step calls the closure more than once"
     halves = (trained[::2], trained[1::2]) if len(trained) > 1 else (trained,)
     for number, half in enumerate(halves):
-        part = _trial(optimizer, parameters, half, masters=master_weights, loss=2.0 + number)
+        outcome_of_half = _run_trial(optimizer, parameters, half, masters=master_weights, loss=2.0 + number)
         frozen = {*parameters} - {*trained}
-        if problem := difference(whole, part, [*half, *frozen]):
+        if problem := describe_difference(outcome_of_all, outcome_of_half, [*half, *frozen]):
             return problem
     by_size = sorted(trained, key=Tensor.numel, reverse=True)
-    probe = Probe(optimizer, {each: each for each in by_size[::2]}, by_size[1::2], {}, 0)
-    for most, factor in (LARGEST, LOUD), (USUAL, math.inf):  # some skip the whole step after an overflow
+    probe = Probe(optimizer, {parameter: parameter for parameter in by_size[::2]}, by_size[1::2], {}, 0)
+    for max_elements, factor in (
+        (MAX_ELEMENTS, GRADIENT_FACTOR),
+        (USUAL_ELEMENTS, math.inf),
+    ):  # some skip the whole step after an overflow
         with suppress(Exception), torch.no_grad(), as_plain_tensors():  # others refuse that gradient
-            if problem := probe.dependence(most, factor):
+            if problem := probe.describe_dependence(max_elements, factor):
                 return problem
     return None
 
 
-def _probed(probe: Probe, most: int) -> str | None:
-    for lends in (True, False):
+def _run_probe(probe: Probe, max_elements: int) -> str | None:
+    for borrows_state in (True, False):
         with suppress(Exception):  # a state that is cropped or lent need not fit its tensor
-            return probe.dependence(most, lends=lends)
-    return probe.dependence(most, crops=False, lends=False)
+            return probe.describe_dependence(max_elements, borrows_state=borrows_state)
+    return probe.describe_dependence(max_elements, crops=False, borrows_state=False)
 
 
-def _trial(
-    optimizer: Optimizer, parameters: Sequence[Tensor], own: Sequence[Tensor], *, masters: bool, loss: float
+def _run_trial(
+    optimizer: Optimizer, parameters: Sequence[Tensor], owned: Sequence[Tensor], *, masters: bool, loss: float
 ) -> Outcome:
     """Step a copy of the optimiser on its `own` parameters. With `masters` 16-bit ones are other objects to it."""
     generator = torch.Generator()
     calls = list[None]()
     with _Cropping(parameters):
-        trial = copied(optimizer, optimizer.state)
+        clone = copy_optimizer(optimizer, optimizer.state)
 
     def noise(like: Tensor) -> Tensor:
         return torch.randn(like.shape, generator=generator, device=generator.device).to(like)
@@ -175,31 +182,38 @@ def _trial(
         calls.append(None)
         return torch.tensor(loss)
 
-    with isolated({each: cropped(each, LENGTH) for each in parameters}) as drawn:
-        for each in parameters:
-            each.data = noise(each) / 8 if each.requires_grad else each.data
-        tensors = {each: stand_in(each, trial, each) if masters and each.dtype in HALVES else each for each in own}
-        with wrapped.only(trial, tensors):
-            for scale in SCALES:
-                for each in (each for each in parameters if each.requires_grad):
-                    gradient = noise(each) * scale
-                    if each in tensors:
-                        tensors[each].grad = gradient.to_sparse(1) if needs_sparse(trial, each) else gradient
-                arguments = [closure] if wrapped.takes_closure(trial) else []
-                wrapped.step(trial, *arguments)
-        values = {each: tensors.get(each, each).data for each in parameters}
-        draws = drawn()
-    states = {each: trial.state.get(tensor) for each, tensor in tensors.items()}
-    return Outcome(values, states, shared_data(trial) | {"closure": len(calls)}, draws)
+    with isolated({parameter: cropped(parameter, MAX_LENGTH) for parameter in parameters}) as changed_generators:
+        for parameter in parameters:
+            parameter.data = noise(parameter) / 8 if parameter.requires_grad else parameter.data
+        tensors = {
+            parameter: master_stand_in(parameter, clone, parameter)
+            if masters and parameter.dtype in HALF_DTYPES
+            else parameter
+            for parameter in owned
+        }
+        with wrapped.restricted_to(clone, tensors):
+            for scale in GRADIENT_SCALES:
+                for parameter in (parameter for parameter in parameters if parameter.requires_grad):
+                    gradient = noise(parameter) * scale
+                    if parameter in tensors:
+                        tensors[parameter].grad = gradient.to_sparse(1) if needs_sparse(clone, parameter) else gradient
+                arguments = [closure] if wrapped.takes_closure(clone) else []
+                wrapped.step(clone, *arguments)
+        values = {parameter: tensors.get(parameter, parameter).data for parameter in parameters}
+        random_states = changed_generators()
+    states = {parameter: clone.state.get(tensor) for parameter, tensor in tensors.items()}
+    return Outcome(values, states, shared_state(clone) | {"closure": len(calls)}, random_states)
 
 
 class _Cropping(TorchFunctionMode):
     """Inside, a deep copy of a tensor is cropped if all its long dimensions are those of parameters."""
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
-        self._lengths = {length for each in parameters for length in each.shape}
+        self._lengths = {length for parameter in parameters for length in parameter.shape}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func is Tensor.__deepcopy__ and all(each <= LENGTH or each in self._lengths for each in args[0].shape):
-            return cropped(args[0], LENGTH)
+        if func is Tensor.__deepcopy__ and all(
+            length <= MAX_LENGTH or length in self._lengths for length in args[0].shape
+        ):
+            return cropped(args[0], MAX_LENGTH)
         return func(*args, **(kwargs or {}))

@@ -23,18 +23,18 @@ from hpcdl.torch.ddp.sparse import needs_sparse
 from hpcdl.torch.sharded import wrapped
 from hpcdl.torch.sharded.drop_in.copies import (
     Outcome,
-    copied,
+    copy_optimizer,
     cropped,
-    difference,
+    describe_difference,
+    describe_randomness,
     isolated,
-    randomness,
-    shared_data,
-    stand_in,
+    master_stand_in,
+    shared_state,
 )
 
-USUAL, LARGEST = 1 << 14, 1 << 22
+USUAL_ELEMENTS, MAX_ELEMENTS = 1 << 14, 1 << 22
 """The elements of a tensor in every step's probe, and in any. In between, n elements have the chance USUAL / n."""
-LOUD = 100.0
+GRADIENT_FACTOR = 100.0
 """How much larger the other tensors' gradients are in the second copy. That sets off clipping."""
 
 
@@ -49,51 +49,53 @@ class Probe(NamedTuple):
     """One step of an optimiser, for some of its parameters."""
 
     optimizer: Optimizer
-    own: Mapping[Tensor, Tensor]
+    owned: Mapping[Tensor, Tensor]
     """By parameter, what the optimiser takes for it: itself, or its master weights."""
     others: Sequence[Tensor]
     options: Mapping[str, Any]
     seed: int
 
-    def dependence(self, most: int, factor: float = LOUD, *, crops: bool = True, lends: bool = True) -> str | None:
+    def describe_dependence(
+        self, max_elements: int, factor: float = GRADIENT_FACTOR, *, crops: bool = True, borrows_state: bool = True
+    ) -> str | None:
         """Say how the step depends on the others, on tensors of at most `most` elements. Raise what the step raises.
 
         The others' gradients change by `factor`. Without `crops` larger tensors are left out. With `lends` they get
         a state like that of the own tensors.
         """
-        own = [parameter for parameter in self.own if crops or parameter.numel() <= most]
-        others = [parameter for parameter in self.others if crops or parameter.numel() <= most]
-        if not (own and others):
+        owned = [parameter for parameter in self.owned if crops or parameter.numel() <= max_elements]
+        others = [parameter for parameter in self.others if crops or parameter.numel() <= max_elements]
+        if not (owned and others):
             return None
-        largest = max(own, key=Tensor.numel)
-        rest = [parameter for parameter in own if parameter is not largest]
-        subjects = [largest, *Random(self.seed).sample(rest, 1 if len(own) > 1 else 0)]
-        samples = {each: self._sample(each, most) for each in subjects}
+        largest = max(owned, key=Tensor.numel)
+        rest = [parameter for parameter in owned if parameter is not largest]
+        subjects = [largest, *Random(self.seed).sample(rest, 1 if len(owned) > 1 else 0)]
+        samples = {subject: self._sample(subject, max_elements) for subject in subjects}
         pairs = [(subject, self._partner(subject, others)) for subject in subjects]
         pairs.append((largest, max(others, key=Tensor.numel)))
         for subject, partner in pairs:
             if partner not in samples:
-                donor = samples[subject] if lends else samples[subject]._replace(state=None)
-                samples[partner] = self._like(donor, self._sample(partner, most).values)
-        problem = self._compared(subjects, partial(self._step, samples), partial(self._step, samples, factor))
+                donor = samples[subject] if borrows_state else samples[subject]._replace(state=None)
+                samples[partner] = self._with_borrowed_state(donor, self._sample(partner, max_elements).values)
+        problem = self._compare_runs(subjects, partial(self._step, samples), partial(self._step, samples, factor))
         if problem or len(subjects) == 1:
             return problem
         # For their number or position. Only own tensors have their true state, which a step may take from any one.
-        both = {each: self._sample(each, USUAL if crops else most) for each in subjects}
+        both = {subject: self._sample(subject, USUAL_ELEMENTS if crops else max_elements) for subject in subjects}
         alone = {subjects[1]: both[subjects[1]]}
         is_batched = both[subjects[0]].values.shape == both[subjects[1]].values.shape  # which may round differently
         if is_batched:
             return None
-        return self._compared([*alone], partial(self._step, both), partial(self._step, alone))
+        return self._compare_runs([*alone], partial(self._step, both), partial(self._step, alone))
 
-    def _compared(
-        self, subjects: Sequence[Tensor], one: Callable[[], Outcome], other: Callable[[], Outcome]
+    def _compare_runs(
+        self, subjects: Sequence[Tensor], run: Callable[[], Outcome], other_run: Callable[[], Outcome]
     ) -> str | None:
-        first = one()
-        if problem := randomness(first, one):
+        first = run()
+        if problem := describe_randomness(first, run):
             return problem
-        problem = difference(first, other(), subjects)
-        if problem and difference(first, one(), subjects):  # a kernel of torch may be nondeterministic
+        problem = describe_difference(first, other_run(), subjects)
+        if problem and describe_difference(first, run(), subjects):  # a kernel of torch may be nondeterministic
             return None
         return problem
 
@@ -103,61 +105,70 @@ class Probe(NamedTuple):
         group = next(members for members in groups if subject in members)
         return min(
             others,
-            key=lambda each: (each not in group, each.ndim != subject.ndim, abs(each.numel() - subject.numel())),
+            key=lambda other: (other not in group, other.ndim != subject.ndim, abs(other.numel() - subject.numel())),
         )
 
-    def _sample(self, parameter: Tensor, most: int) -> Sample:
-        tensor = self.own.get(parameter, parameter)
+    def _sample(self, parameter: Tensor, max_elements: int) -> Sample:
+        tensor = self.owned.get(parameter, parameter)
         length = max(parameter.shape, default=1)
-        while math.prod(min(each, length) for each in parameter.shape) > most:
+        while math.prod(min(size, length) for size in parameter.shape) > max_elements:
             length = length * 3 // 4
 
         def crop(value: Any) -> Any:
-            is_cut = isinstance(value, Tensor) and not value.is_sparse and parameter.numel() > most
-            return cropped(value, length) if is_cut else value
+            needs_crop = isinstance(value, Tensor) and not value.is_sparse and parameter.numel() > max_elements
+            return cropped(value, length) if needs_crop else value
 
         return Sample(cropped(tensor, length), mapped(self.optimizer.state.get(tensor), crop))
 
-    def _like(self, donor: Sample, values: Tensor) -> Sample:
+    def _with_borrowed_state(self, donor: Sample, values: Tensor) -> Sample:
         """Return a sample with a state like the donor's, if one can be made: another rank has the true one."""
         values = values.to(donor.values)
-        foreign = list[Tensor]()
+        unfitting = list[Tensor]()
 
         def resized(value: Any) -> Any:
             if not isinstance(value, Tensor) or value.numel() == 1 or donor.values.shape == values.shape:
                 return value
             if value.shape != donor.values.shape or value.is_sparse:
-                foreign.append(value)
+                unfitting.append(value)
                 return value
             return value[(slice(1),) * value.ndim].reshape(()).expand(values.shape).clone()
 
         state = mapped(donor.state, resized)
-        return Sample(values, None if foreign or donor.values.ndim != values.ndim else deepcopy(state))
+        return Sample(values, None if unfitting or donor.values.ndim != values.ndim else deepcopy(state))
 
     def _step(self, samples: Mapping[Tensor, Sample], factor: float = 1.0) -> Outcome:
-        state = defaultdict[Any, Any](dict, {each: one.state for each, one in samples.items() if one.state})
-        state.update({key: each for key, each in self.optimizer.state.items() if not isinstance(key, Tensor)})
-        trial = copied(self.optimizer, state)
+        state = defaultdict[Any, Any](
+            dict, {parameter: sample.state for parameter, sample in samples.items() if sample.state}
+        )
+        state.update({key: value for key, value in self.optimizer.state.items() if not isinstance(key, Tensor)})
+        clone = copy_optimizer(self.optimizer, state)
         generator = torch.Generator()
-        values = {each: one.values.clone() for each, one in samples.items()}
-        plain = {each: data for each, data in values.items() if data.dtype == each.dtype and data.device == each.device}
-        with isolated(plain) as drawn:
-            tensors = {each: each if each in plain else stand_in(each, trial, data) for each, data in values.items()}
-            for each, tensor in tensors.items():
+        values = {parameter: sample.values.clone() for parameter, sample in samples.items()}
+        without_master = {
+            parameter: data
+            for parameter, data in values.items()
+            if data.dtype == parameter.dtype and data.device == parameter.device
+        }
+        with isolated(without_master) as changed_generators:
+            tensors = {
+                parameter: parameter if parameter in without_master else master_stand_in(parameter, clone, data)
+                for parameter, data in values.items()
+            }
+            for parameter, tensor in tensors.items():
                 gradient = torch.randn(tensor.shape, generator=generator.manual_seed(self.seed), device="cpu")
                 gradient = gradient.to(tensor)
-                if each not in self.own and factor != 1:
+                if parameter not in self.owned and factor != 1:
                     gradient.mul_(-factor)
                     tensor.data.mul_(-2)
-                tensor.grad = gradient.to_sparse(1) if needs_sparse(trial, tensor) else gradient
-            with wrapped.only(trial, tensors):
-                wrapped.step(trial, **self.options)
-            values = {each: tensor.data for each, tensor in tensors.items()}
-            draws = drawn()
-        states = {each: trial.state.get(tensor) for each, tensor in tensors.items()}
-        return Outcome(values, states, shared_data(trial), draws)
+                tensor.grad = gradient.to_sparse(1) if needs_sparse(clone, tensor) else gradient
+            with wrapped.restricted_to(clone, tensors):
+                wrapped.step(clone, **self.options)
+            values = {parameter: tensor.data for parameter, tensor in tensors.items()}
+            random_states = changed_generators()
+        states = {parameter: clone.state.get(tensor) for parameter, tensor in tensors.items()}
+        return Outcome(values, states, shared_state(clone), random_states)
 
 
-def size_for(step: int) -> int:
+def max_elements_for(step: int) -> int:
     """Return the elements that a tensor may have in this step's probe: the same on all ranks, and with no period."""
-    return min(LARGEST, int(USUAL / (1 - Random(step).random())))
+    return min(MAX_ELEMENTS, int(USUAL_ELEMENTS / (1 - Random(step).random())))

@@ -14,50 +14,50 @@ from hpcdl.torch.sharded import wrapped
 from hpcdl.torch.sharded.coordinator import Coordinator
 
 
-def step(ranks: Coordinator, closure: Callable[[], Any] | None, options: dict[str, Any]) -> Any:
+def step(coordinator: Coordinator, closure: Callable[[], Any] | None, options: dict[str, Any]) -> Any:
     """Take a step (a collective call). Return what the optimiser does, with this rank's loss in place of the mean."""
-    optimizer = ranks.shards.optimizer
-    parameters = ranks.parameters
+    optimizer = coordinator.shards.optimizer
+    parameters = coordinator.parameters
     losses: list[tuple[Any, Any]] = []
 
-    def averaged() -> Any:
+    def averaging_closure() -> Any:
         """The optimiser may call it often, and decide by its loss."""
         assert closure is not None
         with torch.enable_grad():
             loss = closure()
-        with ranks.call("the closure of step()") as met:
-            ranks.gather(met)
-            losses.append((loss, _mean(loss, ranks)))
+        with coordinator.collective_call("the closure of step()") as status:
+            coordinator.gather_gradients(status)
+            losses.append((loss, _mean_loss(loss, coordinator)))
         return losses[-1][1]
 
     arguments = []
     if closure is not None:
-        arguments.append(averaged if callable(closure) else closure)
+        arguments.append(averaging_closure if callable(closure) else closure)
     if callable(closure) and not wrapped.takes_closure(optimizer):
-        averaged()
+        averaging_closure()
         arguments.clear()
-    with ranks.begin_step() as met:
-        ranks.gather(met)
+    with coordinator.begin_step() as status:
+        coordinator.gather_gradients(status)
     with (
-        ranks.updating(publishes=False),
+        coordinator.updating(allgathers=False),
         wrapped.restricted(optimizer, [group["params"] for group in optimizer.param_groups]),
     ):
         result = wrapped.step(optimizer, *arguments, **options)
-    with ranks.call("the end of step()") as met:
-        parameters.find_held()  # the step may have assigned to .data
+    with coordinator.collective_call("the end of step()") as status:
+        parameters.find_external()  # the step may have assigned to .data
         for block in parameters.blocks:
             for entry in block.entries:
                 block.store(entry)
-            block.publish()  # the optimiser may have drawn other random numbers on each rank
-        parameters.mark_updated(met.used)
+            block.allgather()  # the optimiser may have drawn other random numbers on each rank
+        parameters.mark_updated(status.used)
         parameters.end_update()
-    ranks.end_step(has_new_state=False)
-    return next((own for own, mean in losses if result is mean or result is None), result)
+    coordinator.end_step(has_new_state=False)
+    return next((local for local, mean in losses if result is mean or result is None), result)
 
 
-def _mean(loss: Any, ranks: Coordinator) -> Any:
+def _mean_loss(loss: Any, coordinator: Coordinator) -> Any:
     if isinstance(loss, Tensor):
-        return hpcdl.allreduce(loss.detach().clone(), ranks.parameters.comm, op="mean")
+        return hpcdl.allreduce(loss.detach().clone(), coordinator.parameters.comm, op="mean")
     if isinstance(loss, Real):
-        return float(_mean(torch.tensor(loss, dtype=torch.float64, device="cpu"), ranks))
+        return float(_mean_loss(torch.tensor(loss, dtype=torch.float64, device="cpu"), coordinator))
     return loss

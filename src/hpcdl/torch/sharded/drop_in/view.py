@@ -31,7 +31,7 @@ class StateView(MutableMapping[Any, Any]):
         """What the optimiser's step works on: the state of this rank's pieces, and all that is not sharded."""
         self.present: dict[Entry, None] = {}
         """The sharded parameters that have state on any rank."""
-        self.whole: dict[Entry, Any] = {}
+        self.full: dict[Entry, Any] = {}
         """Those that were gathered or assigned. These take precedence over their pieces."""
         self.unsharded: dict[Any, None] = {}
         """The other keys: parameters that were never trainable, and what is no parameter."""
@@ -48,7 +48,7 @@ class StateView(MutableMapping[Any, Any]):
         return entry in self.present if (entry := self.entry(key)) else key in self.unsharded
 
     def __iter__(self) -> Iterator[Any]:
-        return iter([*self.unsharded, *(each.parameter for each in self.present)])
+        return iter([*self.unsharded, *(entry.parameter for entry in self.present)])
 
     def __len__(self) -> int:
         return len(self.unsharded) + len(self.present)
@@ -58,16 +58,16 @@ class StateView(MutableMapping[Any, Any]):
             self[key] = {}
         if not (entry := self.entry(key)):
             return self.local[key]
-        if entry not in self.whole:
+        if entry not in self.full:
             if not (gather := self.gather()):
                 raise RuntimeError("this optimiser's state was sharded: keep the ShardedOptimizer, and use that")
-            self.whole[entry] = gather(self, entry)
-        return self.whole[entry]
+            self.full[entry] = gather(self, entry)
+        return self.full[entry]
 
     def __setitem__(self, key: Any, value: Any) -> None:
         if entry := self.entry(key):
             self.present[entry] = None
-            self.whole[entry] = value
+            self.full[entry] = value
         else:
             self.unsharded[key] = None
             self.local[key] = value
@@ -77,7 +77,7 @@ class StateView(MutableMapping[Any, Any]):
             raise KeyError(key)
         if entry := self.entry(key):
             del self.present[entry]
-            self.whole.pop(entry, None)
+            self.full.pop(entry, None)
             self.has_removals = True
         else:
             del self.unsharded[key], self.local[key]
@@ -120,7 +120,7 @@ class StateView(MutableMapping[Any, Any]):
         return self.copy().__reduce__()  # type: ignore[return-value]
 
     def __repr__(self) -> str:
-        return f"<sharded optimiser state of {[*self.unsharded, *(each.name for each in self.present)]}>"
+        return f"<sharded optimiser state of {[*self.unsharded, *(entry.name for entry in self.present)]}>"
 
 
 class WrapperView(StateView):
@@ -137,21 +137,23 @@ class WrapperView(StateView):
         """Return the states that this rank holds, without communication. Changes to them apply."""
         states = [self.local[key] for key in self.unsharded]
         for entry in self.present:
-            stored = [self.local[each.tensor] for each in self._pieces.get(entry, ()) if each.tensor in self.local]
-            states += [self.whole[entry]] if entry in self.whole else stored
+            stored = [self.local[piece.tensor] for piece in self._pieces.get(entry, ()) if piece.tensor in self.local]
+            states += [self.full[entry]] if entry in self.full else stored
         return states
 
 
 def is_referenced(container: Any, key: Any) -> bool:
     """Return whether anything but the container refers to this item, to a part of it, or to their memory."""
-    alone = {0: object()}
-    has_others = sys.getrefcount(container[key]) > sys.getrefcount(alone[0])
+    unshared = {0: object()}
+    has_others = sys.getrefcount(container[key]) > sys.getrefcount(unshared[0])
     value = container[key]
     if isinstance(value, Tensor):
         return has_others or (value.layout == torch.strided and shares_storage(value))
     if isinstance(value, dict | list | tuple):
         keys = value if isinstance(value, dict) else range(len(value))
-        return (has_others and not isinstance(value, tuple)) or any(is_referenced(value, each) for each in keys)
+        return (has_others and not isinstance(value, tuple)) or any(
+            is_referenced(value, inner_key) for inner_key in keys
+        )
     return has_others and hasattr(value, "__dict__") and not callable(value)
 
 
@@ -162,7 +164,7 @@ def overwritten(old: Any, new: Any) -> Any:
             with suppress(RuntimeError):  # an expanded tensor, or one that was made in inference mode
                 return old.copy_(new)
     elif isinstance(old, dict) and isinstance(new, dict):
-        items = {key: overwritten(old.get(key), each) for key, each in new.items()}
+        items = {key: overwritten(old.get(key), value) for key, value in new.items()}
         old.clear()
         old.update(items)
         return old
