@@ -39,7 +39,7 @@ pytestmark = [pytest.mark.ranks(2, 3), pytest.mark.thorough(only="np1")]
 @pytest.fixture(autouse=True)
 def some_gradients_are_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that small networks have both kinds, and several pieces."""
-    monkeypatch.setattr("hpcdl.torch.exact.gradients.SHORT", 20)
+    monkeypatch.setattr("hpcdl.torch.exact.gradients.MAX_DEFERRED", 20)
     monkeypatch.setattr("hpcdl.kernel.fixed_point_twin.AT_ONCE", 512)
 
 

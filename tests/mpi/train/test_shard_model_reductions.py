@@ -96,8 +96,8 @@ def chain(dtype=torch.float32):
 
 
 def test_same_result_sends_each_block_before_the_next_has_gradients(comm, monkeypatch):
-    sent, swap = [], ShardSums._swap
-    monkeypatch.setattr(ShardSums, "_swap", lambda self, numbers: (sent.append(numbers), swap(self, numbers)))
+    sent, swap = [], ShardSums._send_to_owners
+    monkeypatch.setattr(ShardSums, "_send_to_owners", lambda self, numbers: (sent.append(numbers), swap(self, numbers)))
     train(chain(), comm, EXACT, batch_size=24, micro_batch=8, recipe=Recipe(epochs=1))
     assert sent == [[8, 9], [6, 7], [4, 5], [2, 3], [0, 1]]
     with pytest.raises(ValueError, match="--shard model with --same-result cannot use Adafactor"):

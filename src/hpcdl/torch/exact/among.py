@@ -57,18 +57,18 @@ class Everybody:
 
 def try_gather(among: Among, value: Any) -> list[Any] | None:
     """Return all members' values in their order, by all-reduces alone. None on all of them if one was lost."""
-    mine = np.frombuffer(pickle.dumps(value), np.uint8)
-    place = among.members.index(among.rank)
+    pickled = np.frombuffer(pickle.dumps(value), np.uint8)
+    position = among.members.index(among.rank)
     lengths = np.zeros(len(among.members), np.int64)
-    lengths[place] = len(mine)
+    lengths[position] = len(pickled)
     if not among.reduce(torch.from_numpy(lengths), "sum"):
         return None
     ends = lengths.cumsum()
-    every = np.zeros(ends[-1], np.uint8)
-    every[ends[place] - len(mine) : ends[place]] = mine
-    if not among.reduce(torch.from_numpy(every), "max"):
+    all_bytes = np.zeros(ends[-1], np.uint8)
+    all_bytes[ends[position] - len(pickled) : ends[position]] = pickled
+    if not among.reduce(torch.from_numpy(all_bytes), "max"):
         return None
-    return [pickle.loads(each.tobytes()) for each in np.split(every, ends[:-1])]
+    return [pickle.loads(of_rank.tobytes()) for of_rank in np.split(all_bytes, ends[:-1])]
 
 
 def host_vector(values: Sequence[float]) -> Tensor:

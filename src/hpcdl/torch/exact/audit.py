@@ -35,15 +35,15 @@ def faulty_ranks(disputed: Mapping[int, Row], all_rows: Mapping[int, Row]) -> di
     """
     counts = Counter(map(tuple, all_rows.values())).most_common(2)
     majority = counts[0][0]
-    found = {
+    faulty = {
         rank: _first_difference(row, majority)
         for rows in (all_rows, disputed)
         for rank, row in rows.items()
         if tuple(row) != majority
     }
     if len(counts) > 1 and counts[0][1] == counts[1][1]:
-        found = dict.fromkeys(all_rows, _first_difference(*(row for row, _ in counts)))
-    return found
+        faulty = dict.fromkeys(all_rows, _first_difference(*(row for row, _ in counts)))
+    return faulty
 
 
 def _first_difference(one: Row, other: Row) -> int:

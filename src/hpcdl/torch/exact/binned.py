@@ -16,10 +16,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-BITS = 40
+BIN_BITS = 40
 """Of a bin. A sum keeps at least as many below its tensor's largest term."""
-MOST_TERMS = 2 ** (63 - BITS)
-LOWEST, NOT_FINITE = -20, 100
+MOST_TERMS = 2 ** (63 - BIN_BITS)
+LOWEST_BIN, NOT_FINITE = -20, 100
 """Numbers of bins: float64 can scale to all from the lowest on, and has none as high as the other."""
 
 
@@ -30,11 +30,11 @@ class BinnedSums:
     """
 
     def __init__(self, like: Mapping[str, Tensor]) -> None:
-        lengths = [2 * each.numel() * (1 + each.is_complex()) for each in like.values()]
+        lengths = [2 * tensor.numel() * (1 + tensor.is_complex()) for tensor in like.values()]
         flat = np.zeros(max(1, sum(lengths)), np.int64)
         self.words = torch.from_numpy(flat)
-        self._words = dict(zip(like, np.split(flat, np.cumsum(lengths, dtype=int)), strict=False))
-        self.tops = dict.fromkeys(like, LOWEST)
+        self._words_by_name = dict(zip(like, np.split(flat, np.cumsum(lengths, dtype=int)), strict=False))
+        self.tops = dict.fromkeys(like, LOWEST_BIN)
         """Each tensor's high words count multiples of 2**(BITS * top)."""
 
     def add(self, name: str, tensor: Tensor, weight: float = 1.0) -> None:
@@ -43,12 +43,14 @@ class BinnedSums:
         with np.errstate(all="ignore"):
             values = real.detach().cpu().double().numpy().ravel() * weight
             if largest := float(np.abs(values).max(initial=0.0)):
-                self.align({name: (frexp(largest)[1] - 1) // BITS if isfinite(largest) else NOT_FINITE})
+                self.align({name: (frexp(largest)[1] - 1) // BIN_BITS if isfinite(largest) else NOT_FINITE})
             if self.tops[name] != NOT_FINITE:
                 high, low = self._bins(name)
-                rest, whole = np.modf(values * 2.0 ** (-BITS * self.tops[name]))
-                high += whole.astype(np.int64)
-                low += (rest * 2.0**BITS).astype(np.int64)  # towards 0, so a bin does not depend on those below it
+                fraction, integer = np.modf(values * 2.0 ** (-BIN_BITS * self.tops[name]))
+                high += integer.astype(np.int64)
+                low += (fraction * 2.0**BIN_BITS).astype(
+                    np.int64
+                )  # towards 0, so a bin does not depend on those below it
 
     def align(self, tops: Mapping[str, int]) -> None:
         """Move up to these bins where they are higher. The words are then as if they had been there from the start."""
@@ -63,8 +65,10 @@ class BinnedSums:
         """Write a sum to a tensor. It is all NaN if a term was not finite."""
         high, low = self._bins(name)
         top = self.tops[name]
-        values = torch.from_numpy(high + low * 2.0**-BITS) * (np.nan if top == NOT_FINITE else 2.0 ** (BITS * top))
+        values = torch.from_numpy(high + low * 2.0**-BIN_BITS) * (
+            np.nan if top == NOT_FINITE else 2.0 ** (BIN_BITS * top)
+        )
         out.copy_((values.view(torch.complex128) if out.is_complex() else values).view(out.shape))
 
     def _bins(self, name: str) -> list[NDArray[Any]]:
-        return np.split(self._words[name], 2)
+        return np.split(self._words_by_name[name], 2)

@@ -20,7 +20,7 @@ from hpcdl.torch.exact.among import Among, Everybody, host_vector
 from hpcdl.torch.exact.audit import Row, audited_parts, auditors, faulty_ranks
 from hpcdl.torch.exact.device_sums import sums_for
 from hpcdl.torch.exact.model_state import DriftError, StateGuard, Summary
-from hpcdl.torch.exact.sums import HostSums, WholeSums, floats
+from hpcdl.torch.exact.sums import FixedPointSums, HostSums, host_floats
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.random_states import keeping_random_states, seed_all
 from hpcdl.torch.versions import VERSION, version_of
@@ -34,8 +34,8 @@ IDLE_DECAY = 0.98
 """In each step that a rank is idle, its estimated time per part shrinks by this factor."""
 SMOOTHING = 0.2
 """The weight of the last step in a rank's speed: one slow step is mostly noise."""
-FIELDS = len(Summary._fields)
-SHORT = 4096
+SUMMARY_FIELDS = len(Summary._fields)
+MAX_DEFERRED = 4096
 """Gradients of up to this many elements stay floats until this step's scale is known: their magnitude varies most."""
 
 
@@ -44,7 +44,7 @@ def allot(parts: int, seconds: Sequence[float]) -> list[int]:
 
     `seconds[rank]` is the time that one micro-batch takes on that rank.
     """
-    finish_times = [(each, rank) for rank, each in enumerate(seconds)]
+    finish_times = [(part_s, rank) for rank, part_s in enumerate(seconds)]
     heapify(finish_times)
     chosen = []
     for _ in range(parts):
@@ -116,13 +116,13 @@ class ExactGradients:
         self._among: Among = among or Everybody(comm, algorithm)
         self._guard = self._guard_class(model, compare=compare_parameters)
         if among is None:
-            broadcast_parameters(self._guard.writable(), comm)
+            broadcast_parameters(self._guard.broadcastable(), comm)
         self._sums = self._make_sums(model, comm, among, algorithm)
-        self._seconds: dict[int, float] = {}
+        self._seconds_per_part: dict[int, float] = {}
         """Each rank's estimated time per part."""
         self._hashes: list[int] | None = None
         """A hash of each gradient of the current part, if that is audited."""
-        self._repeats = False
+        self._idle_ranks_run = False
         """Whether forward writes to parameters, so that even an idle rank must run it to keep its model the same."""
         self.between: Callable[[list[int]], Iterable[int]] = iter
         """Wraps the loop over this rank's micro-batch indices. Replace it to run code between them, which may raise."""
@@ -138,26 +138,28 @@ class ExactGradients:
         sums = self._sums
         audited = audited_parts(self.audit, len(given), self.seed, self.steps)
         disputed: dict[int, dict[int, Row]] = {}  # each failed audit's gradient hashes, by micro-batch and rank
-        self._repeats = False
+        self._idle_ranks_run = False
         self._guard.begin(self.steps)  # record the model's state, to see what forward changes
         with self._collecting_gradients():
             while not done:
                 members = self._among.members
-                default_s = min(self._seconds.values(), default=1.0)
-                owners = allot(len(given), [self._seconds.get(member, default_s) for member in members])
+                default_s = min(self._seconds_per_part.values(), default=1.0)
+                owners = allot(len(given), [self._seconds_per_part.get(member, default_s) for member in members])
                 position = members.index(self._among.rank)
-                self.counted = [part for part, chosen in enumerate(owners) if chosen == position]
-                checked = [
-                    n for n in audited if n in disputed or position in auditors(owners[n], len(members), self.steps)
+                self.counted = [part for part, owner in enumerate(owners) if owner == position]
+                to_audit = [
+                    part
+                    for part in audited
+                    if part in disputed or position in auditors(owners[part], len(members), self.steps)
                 ]
-                local = sorted({*self.counted, *checked})
+                to_compute = sorted({*self.counted, *to_audit})
                 # If forward changes parameters, an idle rank must run it too, or its model would fall behind.
-                if not local and self._repeats:
-                    local = [0]
-                hashes = {part: [0] * len(sums.named) for part in audited if part in local}
+                if not to_compute and self._idle_ranks_run:
+                    to_compute = [0]
+                hashes = {part: [0] * len(sums.named) for part in audited if part in to_compute}
                 sums.begin(len(given))
                 busy_s = 0.0
-                for part in self.between(local):  # plain iteration, unless the caller has set a hook
+                for part in self.between(to_compute):  # plain iteration, unless the caller has set a hook
                     seed = self.seed_of(part)
                     began = perf_counter()
                     seed_all(seed)
@@ -180,7 +182,7 @@ class ExactGradients:
                         began += perf_counter() - paused
                     self._guard.end_part()
                     busy_s += perf_counter() - began
-                seconds = busy_s / len(local) if local else 0.0
+                seconds = busy_s / len(to_compute) if to_compute else 0.0
                 done = self._agree_on_scales(len(given), seconds) and sums.add_up(partial(self._among.reduce, op="sum"))
                 done = done and all(
                     self._audit_part(part, members, owners[part], hashes.get(part), disputed) for part in audited
@@ -207,7 +209,12 @@ class ExactGradients:
 
         "grids" are the fixed-point scales of the tensors, and "seconds" each rank's estimated time per micro-batch.
         """
-        return {"version": VERSION, "steps": self.steps, "grids": [*self._sums.grids], "seconds": {**self._seconds}}
+        return {
+            "version": VERSION,
+            "steps": self.steps,
+            "grids": [*self._sums.grids],
+            "seconds": {**self._seconds_per_part},
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from a `state_dict()`. ValueError if it has a newer format, or is of another model.
@@ -222,10 +229,10 @@ class ExactGradients:
             )
         self.steps = state["steps"]
         self._sums.grids = [*state["grids"]]
-        self._seconds = {**state["seconds"]}
+        self._seconds_per_part = {**state["seconds"]}
         self._guard.is_first_step = True
 
-    def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Among | None, algorithm: Any) -> WholeSums:
+    def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Among | None, algorithm: Any) -> FixedPointSums:
         """Create the fixed-point accumulators of the gradients, on the model's device if the all-reduce can use it.
 
         A gradient is converted to integers with a scale chosen from its magnitude in the previous step. That of a small
@@ -234,7 +241,7 @@ class ExactGradients:
         """
         # The all-reduce of a fault-tolerant group (`among`) supports only host memory, and MPI's own may too.
         make = HostSums if among or algorithm == "native" else sums_for
-        return make(model, comm, SHORT, in_memory=among is None and algorithm == "auto")
+        return make(model, comm, MAX_DEFERRED, in_memory=among is None and algorithm == "auto")
 
     @contextmanager
     def _collecting_gradients(self) -> Iterator[None]:
@@ -244,14 +251,14 @@ class ExactGradients:
         on which micro-batches this rank ran.
         """
         with keeping_random_states(), ExitStack() as undo:
-            for number, (_, parameter) in enumerate(self._sums.named):
+            for index, (_, parameter) in enumerate(self._sums.named):
                 parameter.grad = None
                 if parameter.requires_grad:
-                    arrived = partial(self._on_gradient, number)
-                    undo.enter_context(parameter.register_post_accumulate_grad_hook(arrived))  # type: ignore[no-untyped-call]
+                    hook = partial(self._on_gradient, index)
+                    undo.enter_context(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
             yield
 
-    def _on_gradient(self, number: int, parameter: Tensor) -> None:
+    def _on_gradient(self, index: int, parameter: Tensor) -> None:
         """Move a new gradient of parameter `number` into its fixed-point accumulator, while it is in the CPU's cache.
 
         If two ranks compute this micro-batch to detect faulty hardware, also hash the gradient, for them to compare. A
@@ -259,9 +266,9 @@ class ExactGradients:
         """
         assert parameter.grad is not None
         if self._hashes is not None:
-            self._hashes[number] = crc32(floats(parameter.grad).data, self._hashes[number])
+            self._hashes[index] = crc32(host_floats(parameter.grad).data, self._hashes[index])
         if not self.again:
-            self._sums.add(number, parameter.grad)
+            self._sums.add(index, parameter.grad)
         parameter.grad = None
 
     def _agree_on_scales(self, parts: int, seconds: float) -> bool:
@@ -277,8 +284,10 @@ class ExactGradients:
         if not self._among.reduce(message, "max"):  # a rank failed during the all-reduce
             return False
         most, fewest, *maxima = message.tolist()
-        state = Summary(*maxima[:FIELDS])  # the model's checksums, and flags for what forward has changed in it
-        maxima = maxima[FIELDS:]
+        summary = Summary(
+            *maxima[:SUMMARY_FIELDS]
+        )  # the model's checksums, and flags for what forward has changed in it
+        maxima = maxima[SUMMARY_FIELDS:]
         if most != -fewest:
             problem = f"the ranks have split the batch of step {self.steps + 1} into {-fewest:.0f} to {most:.0f} parts"
             # `in_step` marks an error that all ranks raise, so the communicator stays usable.
@@ -287,13 +296,13 @@ class ExactGradients:
             raise ValueError("a batch must have at least 1 part, got 0")
         # Update each rank's estimated time by a geometric moving average.
         for rank, measured_s in enumerate(maxima[: len(times)]):
-            if estimate_s := self._seconds.get(rank, measured_s):
+            if estimate_s := self._seconds_per_part.get(rank, measured_s):
                 # The decay ensures that an idle rank eventually gets a part again.
                 factor = (measured_s / estimate_s) ** SMOOTHING if measured_s else IDLE_DECAY
-                self._seconds[rank] = estimate_s * factor
-        return self._check_state(state, parts) and self._sums.fit(maxima[len(times) :], parts)
+                self._seconds_per_part[rank] = estimate_s * factor
+        return self._check_state(summary, parts) and self._sums.fit(maxima[len(times) :], parts)
 
-    def _check_state(self, state: Summary, parts: int) -> bool:
+    def _check_state(self, summary: Summary, parts: int) -> bool:
         """Check that all ranks hold the same model. Return False if the `parts` micro-batches must be computed again.
 
         `state` combines the ranks' model checksums and flags. If forward wrote to parameters, one more run, with no
@@ -301,23 +310,23 @@ class ExactGradients:
         hardware is on (`audit`), a rank whose model differs from the majority's counts as faulty.
         """
         among = self._among
-        if self._guard.needs_repetition(state, parts) and not self._repeats:
-            self._repeats = True
+        if self._guard.needs_repetition(summary, parts) and not self._idle_ranks_run:
+            self._idle_ranks_run = True
             return False
         try:
             # Compare the models. This returns False if a rank fails during one of its all-reduces.
-            return self._guard.check(state, parts, among.reduce, among.rank, max(among.members) + 1)
+            return self._guard.check(summary, parts, among.reduce, among.rank, max(among.members) + 1)
         except DriftError as error:
             if not self.audit or not error.outvoted:
                 raise
             fault = f"has silent data corruption: in step {self.steps + 1} its {error.tensor} differed"
-            local = FaultyRankError(f"rank {among.rank} on {gethostname()} {fault}")
+            fault_error = FaultyRankError(f"rank {among.rank} on {gethostname()} {fault}")
             # Here `part` means part ways: exclude the faulty ranks if the group can shrink, else raise on all ranks.
-            among.part(local if among.rank in error.outvoted else None)
+            among.part(fault_error if among.rank in error.outvoted else None)
             return False
 
     def _audit_part(
-        self, part: int, members: Sequence[int], owner: int, local: Row | None, disputed: dict[int, dict[int, Row]]
+        self, part: int, members: Sequence[int], owner: int, hashes: Row | None, disputed: dict[int, dict[int, Row]]
     ) -> bool:
         """Compare the gradient hashes of the ranks that computed micro-batch `part`, to find faulty hardware.
 
@@ -331,8 +340,8 @@ class ExactGradients:
             ranks = [members[position] for position in sorted({owner, *auditors(owner, len(members), self.steps)})]
         # Gather by summing: each rank that computed it fills its own row with a 1 and its gradients' hashes.
         table = np.zeros((len(ranks), 1 + len(self._sums.named)), np.int64)
-        if local is not None and self._among.rank in ranks:
-            table[ranks.index(self._among.rank)] = [1, *local]
+        if hashes is not None and self._among.rank in ranks:
+            table[ranks.index(self._among.rank)] = [1, *hashes]
         if not self._among.reduce(torch.from_numpy(table), "sum"):  # a rank failed during the all-reduce
             return False
         rows: dict[int, Row] = {rank: row[1:] for rank, row in zip(ranks, table.tolist(), strict=True) if row[0]}
@@ -342,11 +351,11 @@ class ExactGradients:
             return part not in disputed
         faulty = faulty_ranks(disputed.pop(part), rows)
         error = None
-        if (number := faulty.get(self._among.rank)) is not None:
+        if (index := faulty.get(self._among.rank)) is not None:
             others = "" if len(faulty) < len(rows) else ", or another one,"
             error = FaultyRankError(
                 f"rank {self._among.rank} on {gethostname()}{others} has silent data corruption: in step "
-                f"{self.steps + 1} gradients of {self._sums.named[number][0]} differed"
+                f"{self.steps + 1} gradients of {self._sums.named[index][0]} differed"
             )
         # Here `part` means part ways: exclude a rank with an error if the group can shrink, else raise on all ranks.
         self._among.part(error)

@@ -20,7 +20,7 @@ from torch.nn.parameter import is_lazy
 
 from hpcdl.errors import HpcdlError, MismatchError, in_step
 from hpcdl.torch.checksums import bits, checksum, is_known_equal, read
-from hpcdl.torch.exact.own_buffers import ACCUMULATES, OwnBuffers
+from hpcdl.torch.exact.own_buffers import ACCUMULATES, CustomBuffers
 from hpcdl.torch.private import version
 
 Reduce = Callable[[Tensor, str], bool]
@@ -40,16 +40,16 @@ SAMPLED_TENSORS, SAMPLED_ELEMENTS, FULL_CHECK_STEPS = 2, 4096, 64
 class Summary(NamedTuple):
     """What a rank reports after its micro-batches. The ranks take the maximum of each field."""
 
-    sample: float
-    negated_sample: float
+    sample_hash: float
+    negated_sample_hash: float
     needs_check: float
     is_first_step: float
     has_problem: float
     changed_parameters: float
     saw_repetition: float
     was_idle: float
-    written: float
-    negated_written: float
+    writes_hash: float
+    negated_writes_hash: float
 
 
 class DriftError(MismatchError):
@@ -59,7 +59,7 @@ class DriftError(MismatchError):
     tensor = ""
 
 
-def declared(module: nn.Module) -> Mapping[str, str]:
+def declared_rules(module: nn.Module) -> Mapping[str, str]:
     """Return a module's `exact_state`: "mean" or "local" by the name of a tensor of its own."""
     # Not getattr: nn.Module is slow to say that it lacks an attribute.
     rules: Mapping[str, str] | None = vars(module).get("exact_state", getattr(type(module), "exact_state", None))
@@ -76,26 +76,26 @@ def declared(module: nn.Module) -> Mapping[str, str]:
 
 def is_averaged(module: nn.Module, name: str) -> bool:
     """Is this buffer declared or known to be a running statistic?"""
-    if rule := declared(module).get(name):
+    if rule := declared_rules(module).get(name):
         return rule == "mean"
     # Spectral norm: every micro-batch takes the same step of the power iteration.
-    kinds = {type(each).__name__ for each in (module, *module._forward_pre_hooks.values())}
+    kinds = {type(module_or_hook).__name__ for module_or_hook in (module, *module._forward_pre_hooks.values())}
     if kinds & {"SpectralNorm", "_SpectralNorm"} and name.endswith(("_u", "_v")):
         return True
-    bases = [each.__name__ for each in type(module).__mro__ if each.__module__.startswith("torch.")]
-    return any(name in STATISTICS.get(each, ()) for each in bases)
+    bases = [base.__name__ for base in type(module).__mro__ if base.__module__.startswith("torch.")]
+    return any(name in STATISTICS.get(base, ()) for base in bases)
 
 
-def summable(model: nn.Module) -> dict[str, tuple[nn.Module, str]]:
+def summable_buffers(model: nn.Module) -> dict[str, tuple[nn.Module, str]]:
     """Return the module and the attribute of each buffer whose changes exact sums can average, by name."""
-    found = {}
-    for name, each in model.named_buffers():
+    owners = {}
+    for name, buffer in model.named_buffers():
         path, _, key = name.rpartition(".")
         module = model.get_submodule(path)
-        is_real = each.layout == torch.strided and not each.is_quantized and not each.is_complex()
-        if is_real and declared(module).get(key) != "local":
-            found[name] = module, key
-    return found
+        is_real = buffer.layout == torch.strided and not buffer.is_quantized and not buffer.is_complex()
+        if is_real and declared_rules(module).get(key) != "local":
+            owners[name] = module, key
+    return owners
 
 
 class StateGuard:
@@ -109,28 +109,30 @@ class StateGuard:
         self._model = model
         self._compares = compare
         self._find_modules()
-        self._summed = {name for name, each in self._tensors("_parameters").items() if each.requires_grad}
-        self._original = {*self._tensors("_buffers")}
-        if lazy := [name for name, each in (*model.named_parameters(), *model.named_buffers()) if is_lazy(each)]:
+        self._trainable = {name for name, parameter in self._tensors("_parameters").items() if parameter.requires_grad}
+        self._initial_buffers = {*self._tensors("_buffers")}
+        if lazy := [name for name, tensor in (*model.named_parameters(), *model.named_buffers()) if is_lazy(tensor)]:
             raise ValueError(f"{lazy[0]} is not initialised yet: run one forward pass before exact sums are set up")
-        owners = summable(model)
+        owners = summable_buffers(model)
         buffers = self._tensors("_buffers")
         self._summable = {name: (module, buffers[name].numel()) for name, (module, _) in owners.items()}
-        self.custom_buffers = OwnBuffers(model, {name: each for name, each in owners.items() if not is_averaged(*each)})
-        self._watched = set[str]()
+        self.custom_buffers = CustomBuffers(
+            model, {name: owner for name, owner in owners.items() if not is_averaged(*owner)}
+        )
+        self._written_in_forward = set[str]()
         """Parameters that a forward pass has written to."""
         self._saw_repetition = False
         self.is_first_step = True
         """In the first step all parameters are hashed, because a write to `.data` leaves no trace."""
 
-    def writable(self) -> dict[str, Tensor]:
+    def broadcastable(self) -> dict[str, Tensor]:
         """Return the tensors that the ranks must hold alike and that a broadcast can write to."""
         return {
-            name: each
-            for name, each in (self._tensors("_parameters") | self._tensors("_buffers")).items()
-            if each.layout == torch.strided
-            and not each.is_quantized
-            and all(stride or length < 2 for stride, length in zip(each.stride(), each.shape, strict=True))
+            name: tensor
+            for name, tensor in (self._tensors("_parameters") | self._tensors("_buffers")).items()
+            if tensor.layout == torch.strided
+            and not tensor.is_quantized
+            and all(stride or length < 2 for stride, length in zip(tensor.stride(), tensor.shape, strict=True))
         }
 
     def forbid_changes(self, buffers: Iterable[str]) -> None:
@@ -147,18 +149,18 @@ class StateGuard:
         """Remember the state before the step's first micro-batch."""
         self._find_modules()
         self._step = step
-        self._parts = 0
+        self._parts_done = 0
         self._problem = ""
-        self._created = False
+        self._has_created_buffer = False
         buffers = self._tensors("_buffers")
         modules = {prefix: module for prefix, module, _ in self._modules}
         # The sums have no room for a buffer that was resized or replaced between steps: it must not change.
         self._averaged = {
-            name: each
-            for name, each in buffers.items()
-            if self._summable.get(name) == (modules[name[: name.rfind(".") + 1]], each.numel())
+            name: buffer
+            for name, buffer in buffers.items()
+            if self._summable.get(name) == (modules[name[: name.rfind(".") + 1]], buffer.numel())
         }
-        self._buffers = {name: self._snapshot(name, each) for name, each in buffers.items()}
+        self._buffer_snapshots = {name: self._snapshot(name, buffer) for name, buffer in buffers.items()}
         self._differences: list[tuple[str, Tensor]] = []
         self.custom_buffers.begin(self._averaged)
         self.remember_parameters()
@@ -166,90 +168,94 @@ class StateGuard:
     def remember_parameters(self) -> None:
         """Take the parameters as they are now for those at the start of the step."""
         self._parameters = self._tensors("_parameters")
-        self._versions = [version(each) for each in self._parameters.values()]
-        hashed = [name for name in self._parameters if self.is_first_step or name in self._watched]
-        self._before = {name: checksum(self._parameters[name]) for name in hashed}
-        self._after: dict[str, list[Tensor]] = {name: [] for name in hashed}
+        self._versions = [version(parameter) for parameter in self._parameters.values()]
+        hashed = [name for name in self._parameters if self.is_first_step or name in self._written_in_forward]
+        self._hashes_before = {name: checksum(self._parameters[name]) for name in hashed}
+        self._hashes_after: dict[str, list[Tensor]] = {name: [] for name in hashed}
 
     def end_part(self) -> None:
         """Note what a micro-batch has changed. Running statistics must have been restored."""
-        self._parts += 1
+        self._parts_done += 1
         self._check_buffers()
         for (name, parameter), before in zip(self._parameters.items(), self._versions, strict=True):
-            if version(parameter) != before and name not in self._watched:
-                self._watched.add(name)
-                self._after.setdefault(name, [])
-                if self._parts > 1 and name not in self._before:
-                    self._refuse(name, "is changed by some micro-batches and not by others")
-        if self._parts <= 2:  # and after the last one
+            if version(parameter) != before and name not in self._written_in_forward:
+                self._written_in_forward.add(name)
+                self._hashes_after.setdefault(name, [])
+                if self._parts_done > 1 and name not in self._hashes_before:
+                    self._record_problem(name, "is changed by some micro-batches and not by others")
+        if self._parts_done <= 2:  # and after the last one
             self._hash_parameters()
 
     def summary(self) -> Summary:
         """Return what the other ranks must know; this waits for the device once."""
         self._check_parameters()
-        if self._parts > 2:
+        if self._parts_done > 2:
             self._hash_parameters()
-        sampled = self._sample()
+        sampled = self._hash_sample()
         differences = [count for _, count in self._differences]
-        hashes_after = [value for hashes in self._after.values() for value in hashes]
-        rest = iter(read([*sampled, *differences, *self._before.values(), *hashes_after]))
-        sample = _digest([next(rest) for _ in sampled])
+        hashes_after = [value for hashes in self._hashes_after.values() for value in hashes]
+        scalars = iter(read([*sampled, *differences, *self._hashes_before.values(), *hashes_after]))
+        sample = _digest([next(scalars) for _ in sampled])
         for name, _ in self._differences:
-            if next(rest):
-                self._refuse(name, "is changed in forward")
+            if next(scalars):
+                self._record_problem(name, "is changed in forward")
         if self.custom_buffers.unrepresentable:
-            self._refuse(
+            self._record_problem(
                 self.custom_buffers.unrepresentable, "is changed in forward, to values that are too large to be summed"
             )
-        before = {name: next(rest) for name in self._before}
-        self._changed = list[str]()
-        for name, hashes in self._after.items():
-            after = {next(rest) for _ in hashes}
+        before = {name: next(scalars) for name in self._hashes_before}
+        self._changed_parameters = list[str]()
+        for name, hashes in self._hashes_after.items():
+            after = {next(scalars) for _ in hashes}
             if len(after) > 1:
-                self._refuse(name, "is changed in forward, from one micro-batch to the next")
+                self._record_problem(name, "is changed in forward, from one micro-batch to the next")
             if after - {before.get(name)}:
-                self._watched.add(name)
-                self._changed.append(name)
+                self._written_in_forward.add(name)
+                self._changed_parameters.append(name)
                 self._saw_repetition |= len(hashes) > 1
         is_due = self._compares and self._step % FULL_CHECK_STEPS == 0
-        written = [inf if ACCUMULATES in each.values() else _digest(each) for each in self.custom_buffers.written]
-        high, low = max(written, default=-inf), min(written, default=inf)
+        write_hashes = [
+            inf if ACCUMULATES in writes.values() else _digest(writes) for writes in self.custom_buffers.write_hashes
+        ]
+        high, low = max(write_hashes, default=-inf), min(write_hashes, default=inf)
         return Summary(
-            sample=sample,
-            negated_sample=-sample,
-            needs_check=is_due or self._created,
+            sample_hash=sample,
+            negated_sample_hash=-sample,
+            needs_check=is_due or self._has_created_buffer,
             is_first_step=self.is_first_step,
             has_problem=bool(self._problem),
-            changed_parameters=bool(self._changed),
+            changed_parameters=bool(self._changed_parameters),
             saw_repetition=self._saw_repetition,
-            was_idle=not self._parts,
-            written=high,
-            negated_written=inf if high == inf else -low,
+            was_idle=not self._parts_done,
+            writes_hash=high,
+            negated_writes_hash=inf if high == inf else -low,
         )
 
-    def needs_repetition(self, told: Summary, parts: int) -> bool:
+    def needs_repetition(self, summary: Summary, parts: int) -> bool:
         """Must the ranks compute again, to show that a change of parameters happens once and on all of them?"""
-        unproven = told.was_idle or (parts > 1 and not told.saw_repetition)
-        return bool(told.changed_parameters and not told.has_problem and unproven)
+        unproven = summary.was_idle or (parts > 1 and not summary.saw_repetition)
+        return bool(summary.changed_parameters and not summary.has_problem and unproven)
 
-    def check(self, told: Summary, parts: int, reduce: Reduce, rank: int, ranks: int) -> bool:
+    def check(self, summary: Summary, parts: int, reduce: Reduce, rank: int, ranks: int) -> bool:
         """Raise the same error on all ranks if the result would depend on them. Return False if a rank was lost."""
-        unproven = self.needs_repetition(told, parts)
-        if unproven and self._changed:
-            self._refuse(self._changed[0], "is changed in forward, which ranks may run more or less often")
-        if told.has_problem or unproven:
-            if (problems := _gather(self._problem, reduce, rank, ranks)) is None:
+        unproven = self.needs_repetition(summary, parts)
+        if unproven and self._changed_parameters:
+            self._record_problem(
+                self._changed_parameters[0], "is changed in forward, which ranks may run more or less often"
+            )
+        if summary.has_problem or unproven:
+            if (problems := _allgather_by_reduce(self._problem, reduce, rank, ranks)) is None:
                 return False
             raise in_step(HpcdlError(min(filter(None, problems.values()))))
-        writes_differ = told.written + told.negated_written != 0
+        writes_differ = summary.writes_hash + summary.negated_writes_hash != 0
         if parts > 1 and writes_differ:
-            if (written := _gather(self.custom_buffers.written, reduce, rank, ranks)) is None:
+            if (written := _allgather_by_reduce(self.custom_buffers.write_hashes, reduce, rank, ranks)) is None:
                 return False
-            self._refuse_written([each for tables in written.values() for each in tables])
+            self._record_unequal_writes([table for tables in written.values() for table in tables])
             raise in_step(HpcdlError(self._problem))
-        samples_differ = told.sample + told.negated_sample != 0
-        is_due = told.needs_check or told.is_first_step or told.changed_parameters or samples_differ
-        if is_due and not self._compare(bool(told.is_first_step), reduce, rank, ranks):
+        samples_differ = summary.sample_hash + summary.negated_sample_hash != 0
+        is_due = summary.needs_check or summary.is_first_step or summary.changed_parameters or samples_differ
+        if is_due and not self._compare_all_tensors(bool(summary.is_first_step), reduce, rank, ranks):
             return False
         self.is_first_step = False
         return True
@@ -258,127 +264,134 @@ class StateGuard:
 
     def _find_modules(self) -> None:
         self._modules = [
-            (path and f"{path}.", module, declared(module)) for path, module in self._model.named_modules()
+            (path and f"{path}.", module, declared_rules(module)) for path, module in self._model.named_modules()
         ]
 
     def _tensors(self, kind: str) -> dict[str, Tensor]:
         """The parameters or buffers by name, without those declared local."""
         return {
-            prefix + name: each
+            prefix + name: tensor
             for prefix, module, rules in self._modules
-            for name, each in getattr(module, kind).items()
-            if each is not None and not (rules and rules.get(name) == "local")
+            for name, tensor in getattr(module, kind).items()
+            if tensor is not None and not (rules and rules.get(name) == "local")
         }
 
     def _snapshot(self, name: str, buffer: Tensor) -> tuple[torch.Size, torch.dtype, Tensor | None]:
         return buffer.shape, buffer.dtype, None if name in self._averaged else bits(buffer).clone()
 
     def _hash_parameters(self) -> None:
-        for name, hashes in self._after.items():
+        for name, hashes in self._hashes_after.items():
             hashes.append(checksum(self._parameters[name]))
 
     def _check_buffers(self) -> None:
         buffers = self._tensors("_buffers")
-        for name in self._buffers.keys() - buffers.keys():
-            self._refuse(name, "is removed in forward")
+        for name in self._buffer_snapshots.keys() - buffers.keys():
+            self._record_problem(name, "is removed in forward")
         for name, now in buffers.items():
-            if name not in self._buffers:
-                self._buffers[name] = self._snapshot(name, now)
-                self._created = True
-                if self._parts > 1:
-                    self._refuse(name, "is created by some micro-batches and not by others")
+            if name not in self._buffer_snapshots:
+                self._buffer_snapshots[name] = self._snapshot(name, now)
+                self._has_created_buffer = True
+                if self._parts_done > 1:
+                    self._record_problem(name, "is created by some micro-batches and not by others")
                 continue
-            shape, dtype, before = self._buffers[name]
+            shape, dtype, before = self._buffer_snapshots[name]
             if (now.shape, now.dtype) != (shape, dtype):
-                self._refuse(name, f"changes from {dtype} {tuple(shape)} to {now.dtype} {tuple(now.shape)} in forward")
+                self._record_problem(
+                    name, f"changes from {dtype} {tuple(shape)} to {now.dtype} {tuple(now.shape)} in forward"
+                )
             elif before is not None and not is_known_equal(bits(now), before):
-                self._differences.append((name, _differs(bits(now), before)))
+                self._differences.append((name, _count_differences(bits(now), before)))
 
     def _check_parameters(self) -> None:
         self._find_modules()
-        for name, each in self._tensors("_parameters").items():
-            if self._parameters.get(name) is not each:
-                self._refuse(name, "is created or replaced in forward")
-            elif name not in self._summed and each.requires_grad and each.grad is not None:
+        for name, parameter in self._tensors("_parameters").items():
+            if self._parameters.get(name) is not parameter:
+                self._record_problem(name, "is created or replaced in forward")
+            elif name not in self._trainable and parameter.requires_grad and parameter.grad is not None:
                 self._problem = self._problem or (
                     f"{name} was unfrozen or added after the exact sums were set up, so its gradient is not summed: "
                     "create ExactGradients, or wrap the model, again after such a change"
                 )
 
-    def _refuse_written(self, tables: list[dict[str, int | str]]) -> None:
+    def _record_unequal_writes(self, tables: list[dict[str, int | str]]) -> None:
         """Name a buffer to which the micro-batches, one for each table, have not all written the same."""
         for name in sorted({name for table in tables for name in table}):
             values = {table.get(name) for table in tables}
             if ACCUMULATES in values:
-                self._refuse(name, "is a sum to which forward adds", may_average=True)
+                self._record_problem(name, "is a sum to which forward adds", may_average=True)
             elif len(values) > 1:
-                self._refuse(name, "is changed in forward, and not seen to be a moving average", may_average=True)
+                self._record_problem(
+                    name, "is changed in forward, and not seen to be a moving average", may_average=True
+                )
 
-    def _refuse(self, name: str, what: str, *, may_average: bool = False) -> None:
-        short = name.rpartition(".")[2]
-        rule = f'{{"{short}": "local"}} if it is a cache, or its value does not affect training'
+    def _record_problem(self, name: str, reason: str, *, may_average: bool = False) -> None:
+        attribute = name.rpartition(".")[2]
+        rule = f'{{"{attribute}": "local"}} if it is a cache, or its value does not affect training'
         if may_average:
-            rule = f'{{"{short}": "mean"}} if it is a moving average or a schedule, or {rule}'
+            rule = f'{{"{attribute}": "mean"}} if it is a moving average or a schedule, or {rule}'
         self._problem = self._problem or (
-            f"{name} {what}, so exact sums cannot be bitwise reproducible on any number of ranks. Update it between "
+            f"{name} {reason}, so exact sums cannot be bitwise reproducible on any number of ranks. Update it between "
             f"steps, identically on all ranks; or give its module the attribute exact_state = {rule}"
         )
 
-    def _shared(self, *, with_caches: bool) -> dict[str, Tensor]:
+    def _replicated_tensors(self, *, with_caches: bool) -> dict[str, Tensor]:
         """The tensors that all ranks must hold alike. An evaluation on one rank may grow a non-persistent buffer."""
-        caches = {prefix + name for prefix, each, _ in self._modules for name in each._non_persistent_buffers_set}
-        names = self._original if with_caches else self._original - caches
-        return self._parameters | {name: each for name, each in self._tensors("_buffers").items() if name in names}
+        caches = {prefix + name for prefix, module, _ in self._modules for name in module._non_persistent_buffers_set}
+        names = self._initial_buffers if with_caches else self._initial_buffers - caches
+        return self._parameters | {name: buffer for name, buffer in self._tensors("_buffers").items() if name in names}
 
-    def _sample(self) -> list[Tensor]:
-        tensors = [*self._shared(with_caches=False).values()] if self._compares else []
+    def _hash_sample(self) -> list[Tensor]:
+        tensors = [*self._replicated_tensors(with_caches=False).values()] if self._compares else []
         if not tensors:
             return []
         hashes = []
         for number in range(self._step * SAMPLED_TENSORS, (self._step + 1) * SAMPLED_TENSORS):
-            turn, place = divmod(number, len(tensors))
-            values = bits(tensors[place])
-            start = turn % (len(values) // SAMPLED_ELEMENTS + 1) * SAMPLED_ELEMENTS
+            visit, index = divmod(number, len(tensors))
+            values = bits(tensors[index])
+            start = visit % (len(values) // SAMPLED_ELEMENTS + 1) * SAMPLED_ELEMENTS
             hashes.append(checksum(values[start : start + SAMPLED_ELEMENTS]))
         return hashes
 
     # ---- between the ranks ---------------------------------------------------------------------------------------
 
-    def _compare(self, is_first_step: bool, reduce: Reduce, rank: int, ranks: int) -> bool:
+    def _compare_all_tensors(self, is_first_step: bool, reduce: Reduce, rank: int, ranks: int) -> bool:
         """Compare all tensors. A rank without a micro-batch may lack the buffers that forward creates."""
-        shared = _hashes(self._shared(with_caches=is_first_step).items() if self._compares else ())
-        created = _hashes(each for each in self._tensors("_buffers").items() if each[0] not in self._original)
-        vote = (_digest(created), -_digest(created)) if self._parts else (-inf, -inf)
-        said = torch.from_numpy(np.array([_digest(shared), -_digest(shared), *vote, self._created], np.float32))
-        if not reduce(said, "max"):
+        replicated = _hashes(self._replicated_tensors(with_caches=is_first_step).items() if self._compares else ())
+        created = _hashes(item for item in self._tensors("_buffers").items() if item[0] not in self._initial_buffers)
+        created_range = (_digest(created), -_digest(created)) if self._parts_done else (-inf, -inf)
+        message = torch.from_numpy(
+            np.array([_digest(replicated), -_digest(replicated), *created_range, self._has_created_buffer], np.float32)
+        )
+        if not reduce(message, "max"):
             return False
-        high, low, high_created, low_created, any_created = said.tolist()
-        shared_differ = high != -low
-        if not shared_differ and (high_created == -low_created or not any_created):
+        high, negated_low, high_created, negated_low_created, any_created = message.tolist()
+        replicated_differ = high != -negated_low
+        if not replicated_differ and (high_created == -negated_low_created or not any_created):
             return True
-        mine: dict[str, str] | None = shared
-        if not shared_differ:
-            mine = created if self._parts else None
-        if (tables := _gather(mine, reduce, rank, ranks)) is None:
+        local_hashes: dict[str, str] | None = replicated
+        if not replicated_differ:
+            local_hashes = created if self._parts_done else None
+        if (tables := _allgather_by_reduce(local_hashes, reduce, rank, ranks)) is None:
             return False
         tables = {rank: table for rank, table in tables.items() if table is not None}
         names = dict.fromkeys(name for table in tables.values() for name in table)
         name = next(name for name in names if len({table.get(name) for table in tables.values()}) > 1)
-        common, votes = Counter(table.get(name) for table in tables.values()).most_common(1)[0]
-        others = [rank for rank, table in tables.items() if table.get(name) != common]
+        majority_hash, votes = Counter(table.get(name) for table in tables.values()).most_common(1)[0]
+        dissenters = [rank for rank, table in tables.items() if table.get(name) != majority_hash]
         error = DriftError(
-            f"{name} is not the same on all ranks (rank {others[0]} differs), so they would train different models. "
-            "Call broadcast_parameters(model) after creating or loading the model, and change it alike on all ranks. "
+            f"{name} is not the same on all ranks (rank {dissenters[0]} differs), so they would train different "
+            "models. Call broadcast_parameters(model) after creating or loading the model, and change it identically "
+            "on all ranks. "
             f'If forward sets it and it is a cache, give its module exact_state = {{"{name.rpartition(".")[2]}": '
             '"local"}. If processors only round differently, pass compare_parameters=False'
         )
-        if shared_differ and not is_first_step and 2 * votes > len(tables):
-            error.outvoted = others
+        if replicated_differ and not is_first_step and 2 * votes > len(tables):
+            error.outvoted = dissenters
             error.tensor = name
         raise in_step(error)
 
 
-def _differs(now: Tensor, before: Tensor) -> Tensor:
+def _count_differences(now: Tensor, before: Tensor) -> Tensor:
     if now.shape != before.shape:  # a sparse buffer with other entries
         return now.new_ones((), dtype=torch.int64)
     return torch.count_nonzero(now != before.to(now.device))
@@ -386,8 +399,8 @@ def _differs(now: Tensor, before: Tensor) -> Tensor:
 
 def _hashes(named: Iterable[tuple[str, Tensor]]) -> dict[str, str]:
     tensors = dict(named)
-    values = read([checksum(each) for each in tensors.values()])
-    return {name: f"{[*each.shape]} {value}" for (name, each), value in zip(tensors.items(), values, strict=True)}
+    values = read([checksum(tensor) for tensor in tensors.values()])
+    return {name: f"{[*tensor.shape]} {value}" for (name, tensor), value in zip(tensors.items(), values, strict=True)}
 
 
 def _digest(value: object) -> int:
@@ -395,7 +408,7 @@ def _digest(value: object) -> int:
     return crc32(json.dumps(value, sort_keys=True).encode()) >> 8
 
 
-def _gather(value: object, reduce: Reduce, rank: int, ranks: int) -> dict[int, Any] | None:
+def _allgather_by_reduce(value: object, reduce: Reduce, rank: int, ranks: int) -> dict[int, Any] | None:
     """Every rank's value by all-reduces, the only call that survivors have; None if a rank was lost."""
     text = np.frombuffer(json.dumps(value).encode(), np.uint8)
     longest = torch.from_numpy(np.array([len(text)]))

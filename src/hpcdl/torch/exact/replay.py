@@ -12,7 +12,7 @@ from hpcdl.torch.private import call_override, set_call_override
 from hpcdl.torch.random_states import keeping_random_states as keeping_random_states
 from hpcdl.torch.random_states import seed_all as seed_all
 
-MOST_CALLS = 16
+MAX_CALLS = 16
 """Of so many forward passes the arguments are kept, as an evaluation may run many that no backward pass follows."""
 
 
@@ -22,14 +22,14 @@ class Replay:
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self._calls: list[tuple[Any, Any, dict[str, torch.dtype]]] = []
-        self._usual: Any = None
+        self._previous_override: Any = None
 
     def record(self) -> None:
         """Keep the next forward pass."""
         # Not a hook: ScriptModules take none, and Module.compile() would trace it. Copies leave this attribute out.
-        if (usual := call_override(self._model)) != self._called:
-            self._usual = usual
-            set_call_override(self._model, self._called)
+        if (override := call_override(self._model)) != self._recording_call:
+            self._previous_override = override
+            set_call_override(self._model, self._recording_call)
 
     def run(self) -> None:
         """Run the kept passes, with the same random numbers each time."""
@@ -47,14 +47,14 @@ class Replay:
         self._unhook()
         self._calls = []
 
-    def _called(self, *args: Any, **kwargs: Any) -> Any:
+    def _recording_call(self, *args: Any, **kwargs: Any) -> Any:
         self._unhook()
         autocasts = {
-            each: torch.get_autocast_dtype(each) for each in ("cpu", "cuda") if torch.is_autocast_enabled(each)
+            device: torch.get_autocast_dtype(device) for device in ("cpu", "cuda") if torch.is_autocast_enabled(device)
         }
-        self._calls = [*self._calls[1 - MOST_CALLS :], (args, kwargs, autocasts)]
+        self._calls = [*self._calls[1 - MAX_CALLS :], (args, kwargs, autocasts)]
         return self._model(*args, **kwargs)
 
     def _unhook(self) -> None:
-        if call_override(self._model) == self._called:
-            set_call_override(self._model, self._usual)
+        if call_override(self._model) == self._recording_call:
+            set_call_override(self._model, self._previous_override)

@@ -13,9 +13,9 @@ from torch.distributed.tensor import DTensor
 
 import hpcdl
 from hpcdl.errors import in_step
-from hpcdl.torch.exact.gradients import SHORT, ExactGradients, Part
+from hpcdl.torch.exact.gradients import MAX_DEFERRED, ExactGradients, Part
 from hpcdl.torch.exact.model_state import StateGuard
-from hpcdl.torch.exact.sums import HostSums, floats
+from hpcdl.torch.exact.sums import HostSums, host_floats
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -34,55 +34,55 @@ class ShardSums(HostSums):
     def __init__(self, model: nn.Module, comm: MPI.Intracomm) -> None:
         from mpi4py import MPI
 
-        super().__init__(model, MPI.COMM_SELF, SHORT, in_memory=False)
+        super().__init__(model, MPI.COMM_SELF, MAX_DEFERRED, in_memory=False)
         self._comm = comm
         self._unsent: dict[int, list[NDArray[np.float32]]] = {
-            number: [] for number, (_, each) in enumerate(self.named) if isinstance(each, DTensor)
+            index: [] for index, (_, parameter) in enumerate(self.named) if isinstance(parameter, DTensor)
         }
 
-    def add(self, number: int, tensor: Tensor) -> None:
+    def add(self, index: int, tensor: Tensor) -> None:
         """Add a micro-batch's whole gradient of that parameter."""
-        if number in self._unsent:
-            self._unsent[number].append(floats(tensor))
+        if index in self._unsent:
+            self._unsent[index].append(host_floats(tensor))
         else:
-            super().add(number, tensor)
+            super().add(index, tensor)
 
     def exchange(self) -> None:
         """Send the waiting gradients' rows to their owners, which add them (a collective call)."""
         waiting = np.array([0, *map(len, self._unsent.values())], np.int32)
-        most = hpcdl.allreduce(waiting, self._comm, op="max")[1:].tolist()
-        if numbers := [number for number, count in zip(self._unsent, most, strict=True) for _ in range(count)]:
-            self._swap(numbers)
+        max_waiting = hpcdl.allreduce(waiting, self._comm, op="max")[1:].tolist()
+        if indices := [index for index, count in zip(self._unsent, max_waiting, strict=True) for _ in range(count)]:
+            self._send_to_owners(indices)
 
-    def _swap(self, numbers: list[int]) -> None:
+    def _send_to_owners(self, indices: list[int]) -> None:
         """A message begins with a flag for each term, as a rank may have no gradient of a parameter."""
         size = self._comm.size
-        shapes = [self.named[number][1].shape for number in numbers]
+        shapes = [self.named[index][1].shape for index in indices]
         widths = [-(-shape[0] // size) * shape[1:].numel() for shape in shapes]
-        starts = np.cumsum([len(numbers), *widths]).tolist()
-        sent = np.zeros((size, starts[-1]), np.float32)
-        for place, (number, width, start) in enumerate(zip(numbers, widths, starts, strict=False)):
-            if self._unsent[number]:
-                values = self._unsent[number].pop()
-                sent[:, place] = 1
-                for rank, message in enumerate(sent):
+        starts = np.cumsum([len(indices), *widths]).tolist()
+        messages = np.zeros((size, starts[-1]), np.float32)
+        for term, (index, width, start) in enumerate(zip(indices, widths, starts, strict=False)):
+            if self._unsent[index]:
+                values = self._unsent[index].pop()
+                messages[:, term] = 1
+                for rank, message in enumerate(messages):
                     rows = values[rank * width : (rank + 1) * width]
                     message[start : start + len(rows)] = rows
-        for message in hpcdl.alltoall(sent, self._comm):
-            for place in np.flatnonzero(message[: len(numbers)]).tolist():
-                number = numbers[place]
-                start = starts[place]
+        for message in hpcdl.alltoall(messages, self._comm):
+            for term in np.flatnonzero(message[: len(indices)]).tolist():
+                index = indices[term]
+                start = starts[term]
                 # A copy: a short term waits for the end of the step, and would keep the whole message until then.
-                super().add(number, torch.from_numpy(message[start : start + self._lengths[number]].copy()))
+                super().add(index, torch.from_numpy(message[start : start + self._lengths[index]].copy()))
 
     def add_up(self, reduce: Callable[[Tensor], object], *, average: bool = False) -> bool:
         """All-reduce only the sums that all ranks hold: the others have all their terms already."""
 
         def reduce_replicated(_: Tensor) -> object:
-            numbers = [number for number in range(len(self._lengths)) if number not in self._unsent]
+            indices = [index for index in range(len(self._lengths)) if index not in self._unsent]
             pieces = [self._counts[len(self._lengths) :]]
-            for number in numbers:
-                pieces += self._high[number], self._low[number], self._counts[number : number + 1]
+            for index in indices:
+                pieces += self._high[index], self._low[index], self._counts[index : index + 1]
             done = reduce(torch.from_numpy(joined := np.concatenate(pieces)))
             for piece, total in zip(pieces, np.split(joined, np.cumsum([*map(len, pieces)])), strict=False):
                 piece[:] = total
@@ -103,7 +103,7 @@ class _ReplicatedGuard(StateGuard):
     """Leaves shards out: they differ between ranks, and a forward pass only sees a copy of them."""
 
     def _tensors(self, kind: str) -> dict[str, Tensor]:
-        return {name: each for name, each in super()._tensors(kind).items() if not isinstance(each, DTensor)}
+        return {name: tensor for name, tensor in super()._tensors(kind).items() if not isinstance(tensor, DTensor)}
 
 
 class ShardGradients(ExactGradients):
@@ -122,17 +122,17 @@ class ShardGradients(ExactGradients):
         self._model = model
         self._comm = comm
         self._idle = idle
-        self._numbers = {name: number for number, (name, _) in enumerate(self._sums.named)}
+        self._indices = {name: index for index, (name, _) in enumerate(self._sums.named)}
         self.exchange = self._sums.exchange
 
     def parts(self, given: Sequence[Part]) -> Iterator[Part]:
         """Yield this rank's micro-batches. All ranks get equally many, if they can: each waits for the slowest."""
-        for name, each in self._model.named_parameters():
-            if each.requires_grad and name not in self._numbers:
+        for name, parameter in self._model.named_parameters():
+            if parameter.requires_grad and name not in self._indices:
                 raise in_step(
                     ValueError(f"{name} was unfrozen after the exact sums were set up, which have no room for it")
                 )
-        self._seconds.clear()
+        self._seconds_per_part.clear()
         return super().parts(given)
 
     def begin_pass(self, *, has_part: bool = True) -> bool:
@@ -141,8 +141,8 @@ class ShardGradients(ExactGradients):
 
     def take(self, name: str, gathered: Tensor) -> None:
         """Move the gradient of a parameter's gathered copy into the sums."""
-        if name in self._numbers and self._sums.named[self._numbers[name]][1].requires_grad:
-            self._on_gradient(self._numbers[name], gathered)
+        if name in self._indices and self._sums.named[self._indices[name]][1].requires_grad:
+            self._on_gradient(self._indices[name], gathered)
         gathered.grad = None
 
     def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Any, algorithm: Any) -> ShardSums:

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.torch.exact.among import host_vector
-from hpcdl.torch.exact.gradients import FIELDS, ExactGradients
+from hpcdl.torch.exact.gradients import SUMMARY_FIELDS, ExactGradients
 from hpcdl.torch.exact.model_state import Summary
 from hpcdl.torch.exact.replay import Replay
 
@@ -36,7 +36,7 @@ class StageGradients(ExactGradients):
         self,
         stage: nn.Module,
         replicas: MPI.Intracomm,
-        everybody: MPI.Intracomm,
+        all_stages: MPI.Intracomm,
         *,
         passed_on: Collection[Tensor],
         shared: Collection[str],
@@ -44,31 +44,31 @@ class StageGradients(ExactGradients):
     ) -> None:
         super().__init__(stage, replicas, **options)
         self._stage = stage
-        self._everybody = everybody
+        self._all_stages = all_stages
         self._passed_on = set(passed_on)
         self._guard.forbid_changes(shared)
-        self._under_way: dict[int, tuple[Buffers, Replay]] = {}
+        self._in_flight: dict[int, tuple[Buffers, Replay]] = {}
 
-    def attempts(self, count: int, own: Sequence[int]) -> Iterator[list[int]]:
+    def attempts(self, count: int, replica_parts: Sequence[int]) -> Iterator[list[int]]:
         """Yield this replica's parts of so many, again until they suit all stages. Then `.grad` holds the sum."""
         sums = self._sums
-        self.counted = [*own]
-        self.again = not own
-        self._repeats = False
+        self.counted = [*replica_parts]
+        self.again = not replica_parts
+        self._idle_ranks_run = False
         self._guard.begin(self.steps)
         averaged = set(self._guard.averaged.values())
         self._buffers: Buffers = {
-            (module, key): each
+            (module, key): buffer
             for module in self._stage.modules()
-            for key, each in module._buffers.items()
-            if each in averaged
+            for key, buffer in module._buffers.items()
+            if buffer in averaged
         }
         with self._collecting_gradients():
             done = False
             while not done:
                 sums.begin(count)
-                yield self.counted or ([0] if self._repeats else [])
-                done = self._all_fit(count)
+                yield self.counted or ([0] if self._idle_ranks_run else [])
+                done = self._agree_on_all_stages(count)
             sums.add_up(partial(self._among.reduce, op="sum"))
         sums.hand_over()
         self.weight = sums.weight()
@@ -77,53 +77,53 @@ class StageGradients(ExactGradients):
     @contextmanager
     def forward(self, part: int) -> Iterator[None]:
         """Enclose a part's forward pass. It gets its own copy of the step's buffers, as its graph may save them."""
-        copies = {each: each.detach().clone() for each in self._buffers.values()}
-        _install({place: copies[each] for place, each in self._buffers.items()})
+        copies = {buffer: buffer.detach().clone() for buffer in self._buffers.values()}
+        _install_buffers({owner: copies[buffer] for owner, buffer in self._buffers.items()})
         replay = Replay(self._stage)
         if self._guard.custom_buffers.owners:
             replay.record()
         yield
         self._guard.end_part()
-        self._under_way[part] = {(module, key): module._buffers[key] for module, key in self._buffers}, replay
-        _install(self._buffers)
+        self._in_flight[part] = {(module, key): module._buffers[key] for module, key in self._buffers}, replay
+        _install_buffers(self._buffers)
 
     @contextmanager
     def backward(self, part: int) -> Iterator[None]:
         """Enclose its backward pass, and then add what the part has changed in its buffers."""
-        buffers, replay = self._under_way.pop(part)
+        buffers, replay = self._in_flight.pop(part)
         sums = self._sums
-        own = self._guard.custom_buffers
-        _install(buffers)
+        custom = self._guard.custom_buffers
+        _install_buffers(buffers)
         yield
-        changes = own.take()
+        changes = custom.take()
         sums.add_changes({} if self.again else changes)
         sums.end_part(counts=not self.again)
-        _install(self._buffers)
-        for _ in own.examine():
+        _install_buffers(self._buffers)
+        for _ in custom.examine():
             replay.run()
             sums.end_part(counts=False)
         replay.clear()
 
-    def _on_gradient(self, number: int, parameter: Tensor) -> None:
+    def _on_gradient(self, index: int, parameter: Tensor) -> None:
         if parameter not in self._passed_on:
-            super()._on_gradient(number, parameter)
+            super()._on_gradient(index, parameter)
 
-    def _all_fit(self, count: int) -> bool:
+    def _agree_on_all_stages(self, count: int) -> bool:
         """As in the whole model, one tensor that does not suit its grid gives those of all stages new ones."""
-        said = host_vector([*self._guard.summary(), *self._sums.largest()])
-        self._among.reduce(said, "max")
-        told = said.tolist()
-        with raise_on_all_ranks(self._everybody):
-            is_checked = self._check_state(Summary(*told[:FIELDS]), count)
-        if not all(self._everybody.allgather(is_checked)):
-            self._repeats = True
+        message = host_vector([*self._guard.summary(), *self._sums.largest()])
+        self._among.reduce(message, "max")
+        maxima = message.tolist()
+        with raise_on_all_ranks(self._all_stages):
+            is_checked = self._check_state(Summary(*maxima[:SUMMARY_FIELDS]), count)
+        if not all(self._all_stages.allgather(is_checked)):
+            self._idle_ranks_run = True
             return False
-        fits = all(self._everybody.allgather(self._sums.fit(told[FIELDS:], count)))
+        fits = all(self._all_stages.allgather(self._sums.fit(maxima[SUMMARY_FIELDS:], count)))
         if not fits:
             self._sums.regrid()
         return fits
 
 
-def _install(buffers: Buffers) -> None:
-    for (module, key), each in buffers.items():
-        module._buffers[key] = each
+def _install_buffers(buffers: Buffers) -> None:
+    for (module, key), buffer in buffers.items():
+        module._buffers[key] = buffer
