@@ -586,13 +586,13 @@ def test_a_file_system_may_be_unable_to_sync_a_folder(
 def test_two_jobs_in_one_folder_write_into_none_of_each_others_checkpoints(
     comm: MPI.Intracomm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    make = pending.begin
+    make = pending.create_next
 
     def late(folder: Path, number: int) -> int:
         save(folder, MPI.COMM_SELF, 8)  # the other job has seen the same numbers
         return make(folder, number)
 
-    monkeypatch.setattr(pending, "begin", lambda *at: (monkeypatch.undo(), late(*at))[1])
+    monkeypatch.setattr(pending, "create_next", lambda *at: (monkeypatch.undo(), late(*at))[1])
     assert save(folder, comm, 1).name == "checkpoint-000002"
     loaded = load_checkpoint(folder, model=tiny(), comm=comm)
     assert loaded and loaded.step == 1

@@ -195,7 +195,7 @@ def test_what_cannot_be_honoured_is_refused(comm, folder, monkeypatch):
 @pytest.mark.thorough
 @pytest.mark.exhaustive(but="replicated")
 def test_checkpoints_in_the_background_share_the_frozen_weights_and_resume(comm, folder, layout, monkeypatch):
-    monkeypatch.setattr(frozen, "LEAST_BYTES", 1)
+    monkeypatch.setattr(frozen, "MIN_BYTES", 1)
     case = case_for(3, layout, frozen=True, batch_size=8)
     options = LAYOUTS[layout] | {"background_save": True, "checkpoint_every": 1, "keep_checkpoints": 3}
     assert_same_model(resumed(case, comm, folder, options).model, plain_loop(case).model)

@@ -14,35 +14,35 @@ if TYPE_CHECKING:
     from hpcdl.torch.checkpoint.index import Reader
 
 
-def is_spread(tensor: Any) -> bool:
+def is_dtensor(tensor: Any) -> bool:
     """Return whether it is a DTensor, without importing that class."""
     return hasattr(tensor, "to_local")
 
 
-def spread(value: Tensor, like: Any) -> Tensor:
+def distributed_like(value: Tensor, like: Any) -> Tensor:
     """Return a whole tensor, which all ranks have, in the shards of another."""
-    whole = type(like).from_local(value.to(like.device), like.device_mesh, run_check=False)
-    part: Tensor = whole.redistribute(placements=like.placements)
-    return part
+    replicated = type(like).from_local(value.to(like.device), like.device_mesh, run_check=False)
+    distributed: Tensor = replicated.redistribute(placements=like.placements)
+    return distributed
 
 
-def with_torch(shards: dict[str, Tensor], path: Path, ranks: int, reader: Reader | None = None) -> None:
+def save_or_load_dtensors(dtensors: dict[str, Tensor], path: Path, ranks: int, reader: Reader | None = None) -> None:
     """Save shards by torch.distributed.checkpoint, or load them from a reader: collective in torch's default group."""
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.api import CheckpointException
 
-    meshes = {each.device_mesh.size() for each in shards.values() if hasattr(each, "device_mesh")}
-    others = {*meshes, dist.get_world_size() if dist.is_initialized() else ranks} - {ranks}
-    if others:
+    mesh_sizes = {tensor.device_mesh.size() for tensor in dtensors.values() if hasattr(tensor, "device_mesh")}
+    other_sizes = {*mesh_sizes, dist.get_world_size() if dist.is_initialized() else ranks} - {ranks}
+    if other_sizes:
         raise CheckpointError(
             f"a sharded model is saved and loaded by all ranks of its mesh and of torch's default process group: these "
-            f"are {ranks}, those {min(others)}"
+            f"are {ranks}, those {min(other_sizes)}"
         )
     try:
         if reader is None:
-            dcp.save(shards, checkpoint_id=path / SHARDED)  # type: ignore[attr-defined]
+            dcp.save(dtensors, checkpoint_id=path / SHARDED)  # type: ignore[attr-defined]
         else:
-            dcp.load(shards, storage_reader=reader)  # type: ignore[attr-defined]
+            dcp.load(dtensors, storage_reader=reader)  # type: ignore[attr-defined]
     except CheckpointException as error:  # on all ranks; and it is no Exception
         rank, (reason, _) = next(iter(error.failures.items()))
         line = str(reason).partition("\n")[0]

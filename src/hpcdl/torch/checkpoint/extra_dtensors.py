@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from hpcdl.comm.errors import raise_on_all_ranks
-from hpcdl.torch.checkpoint.dtensors import is_spread
+from hpcdl.torch.checkpoint.dtensors import is_dtensor
 from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.kinds import core
 from hpcdl.torch.checkpoint.lazy import Shard, allocated, read_into
@@ -37,27 +37,27 @@ class DTensorTable:
     def reference(self, name: str, tensor: Any) -> dict[str, str]:
         """Add a DTensor, and return what stands for it: the same on the ranks of its mesh, and on no others."""
         self._counts[name] += 1  # {"a.b": x} and {"a": {"b": y}} have one name
-        mesh = zlib.crc32(repr(_ranks_of(tensor)).encode())
-        key = f"{name} ({self._counts[name]}, mesh {mesh:08x})"
+        mesh_hash = zlib.crc32(repr(_ranks_of(tensor)).encode())
+        key = f"{name} ({self._counts[name]}, mesh {mesh_hash:08x})"
         self.tensors[key] = tensor.detach()
         return {REFERENCE: key}
 
     def prepare(self, model: nn.Module, wire: MPI.Intracomm) -> bool:
         """Cut the tensors into shards (a collective call). Return whether any rank has one."""
-        every = dict(wire.allgather((dist.get_rank() if self.tensors else None, set(self.tensors))))
-        if not any(every.values()):
+        keys_by_rank = dict(wire.allgather((dist.get_rank() if self.tensors else None, set(self.tensors))))
+        if not any(keys_by_rank.values()):
             return False
         with raise_on_all_ranks(wire, CheckpointError):
             for key, tensor in self.tensors.items():
-                if missing := [rank for rank in _ranks_of(tensor) if key not in every.get(rank, ())]:
+                if missing := [rank for rank in _ranks_of(tensor) if key not in keys_by_rank.get(rank, ())]:
                     raise CheckpointError(
                         f"{key.rpartition(' (')[0]} is a DTensor, and rank {missing[0]} of its mesh does not save it: "
                         "pass it on all of them, or pass its to_local()"
                     )
-            own = _dtensors_of(model)
+            model_dtensors = _dtensors_of(model)
         with raise_on_all_ranks(wire, CheckpointError):
             for key, tensor in sorted(self.tensors.items()):  # in one order, as some need a collective call
-                self._entries[key] = {"values": _shard(tensor), **_layout(tensor, own)}
+                self._entries[key] = {"values": _local_shard(tensor), **_describe_layout(tensor, model_dtensors)}
         return True
 
     def sharded_state_dict(self) -> dict[str, Any]:
@@ -71,14 +71,14 @@ def _ranks_of(tensor: Any) -> list[int]:
 
 
 def _dtensors_of(model: nn.Module) -> dict[str, Any]:
-    return {core(name): each for name, each in model.state_dict().items() if is_spread(each)}
+    return {core(name): tensor for name, tensor in model.state_dict().items() if is_dtensor(tensor)}
 
 
 def _first_element(tensor: Any) -> int | None:
     """Return where this rank's elements begin in the whole tensor; None unless they are consecutive rows."""
     from torch.distributed.tensor import Shard as ByDimension
 
-    split = [(axis, each) for axis, each in enumerate(tensor.placements) if not each.is_replicate()]
+    split = [(axis, placement) for axis, placement in enumerate(tensor.placements) if not placement.is_replicate()]
     if not split:
         return 0
     axis, placement = split[0]
@@ -91,27 +91,34 @@ def _first_element(tensor: Any) -> int | None:
     return int(first_row * tensor.shape[1:].numel())
 
 
-def _shard(tensor: Any) -> Shard:
+def _local_shard(tensor: Any) -> Shard:
     if (start := _first_element(tensor)) is not None:
         return Shard(tensor.to_local(), start, tensor.shape)
     ranks = _ranks_of(tensor)
-    whole = tensor.full_tensor().reshape(-1)
+    full = tensor.full_tensor().reshape(-1)
     position = ranks.index(dist.get_rank())
-    start, stop = len(whole) * position // len(ranks), len(whole) * (position + 1) // len(ranks)
-    return Shard(whole[start:stop].clone(), start, tensor.shape)
+    start, stop = len(full) * position // len(ranks), len(full) * (position + 1) // len(ranks)
+    return Shard(full[start:stop].clone(), start, tensor.shape)
 
 
-def _layout(tensor: Any, own: dict[str, Any]) -> dict[str, Any]:
+def _describe_layout(tensor: Any, model_dtensors: dict[str, Any]) -> dict[str, Any]:
     """Describe how a tensor is sharded, if possible by an entry of the model: that follows the number of ranks."""
     mesh = tensor.device_mesh
     placements = tensor.placements
-    on_mesh = [name for name, each in own.items() if each.device_mesh == mesh]
-    twin = next((name for name in on_mesh if (own[name].shape, own[name].placements) == (tensor.shape, placements)), "")
+    on_mesh = [name for name, dtensor in model_dtensors.items() if dtensor.device_mesh == mesh]
+    same_layout = next(
+        (
+            name
+            for name in on_mesh
+            if (model_dtensors[name].shape, model_dtensors[name].placements) == (tensor.shape, placements)
+        ),
+        "",
+    )
     spans_all = mesh.size() == dist.get_world_size()
     return {
-        "dimensions": [getattr(each, "dim", None) for each in placements],
-        "mesh_of": twin or next(iter(on_mesh), None),
-        "same_placements": bool(twin),
+        "dimensions": [getattr(placement, "dim", None) for placement in placements],
+        "mesh_of": same_layout or next(iter(on_mesh), None),
+        "same_placements": bool(same_layout),
         "mesh": (mesh.device_type, tuple(mesh.shape), mesh.mesh_dim_names) if spans_all else None,
     }
 
@@ -119,10 +126,10 @@ def _layout(tensor: Any, own: dict[str, Any]) -> dict[str, Any]:
 # ---- loading -------------------------------------------------------------------------------------------------------
 
 
-def with_dtensors(states: dict[str, Any], table: dict[str, Any], model: nn.Module, ranks: int) -> dict[str, Any]:
+def resolve_references(states: dict[str, Any], table: dict[str, Any], model: nn.Module, ranks: int) -> dict[str, Any]:
     """Return the states with a tensor for each reference, which `fill` then reads. All ranks call it."""
-    own = _dtensors_of(model)
-    layouts = dict.fromkeys(each["mesh"] for each in table.values() if each["mesh"] and not each["mesh_of"])
+    model_dtensors = _dtensors_of(model)
+    layouts = dict.fromkeys(entry["mesh"] for entry in table.values() if entry["mesh"] and not entry["mesh_of"])
     meshes = {layout: _new_mesh(ranks, *layout) for layout in layouts}
 
     def resolved(value: Any) -> Any:
@@ -130,14 +137,14 @@ def with_dtensors(states: dict[str, Any], table: dict[str, Any], model: nn.Modul
             entry = table[value[REFERENCE]]
             if entry["mesh_of"] is None:
                 return _destination(entry, meshes.get(entry["mesh"]), None)
-            like = own.get(entry["mesh_of"])
+            like = model_dtensors.get(entry["mesh_of"])
             if like is None:
                 return allocated(entry["values"])
             return _destination(entry, like.device_mesh, like.placements if entry["same_placements"] else None)
         if isinstance(value, dict):
             changed = copy.copy(value)  # a module's state has attributes too
-            for key, each in value.items():
-                changed[key] = resolved(each)
+            for key, item in value.items():
+                changed[key] = resolved(item)
             return changed
         return type(value)(map(resolved, value)) if type(value) in (list, tuple) else value
 
@@ -162,7 +169,9 @@ def _destination(entry: dict[str, Any], mesh: Any, placements: Any) -> Any:
     dimensions = entry["dimensions"]
     if mesh is None or (placements is None and mesh.ndim != len(dimensions)):
         return allocated(saved)
-    placements = placements or [dtensor.Replicate() if each is None else dtensor.Shard(each) for each in dimensions]
+    placements = placements or [
+        dtensor.Replicate() if dimension is None else dtensor.Shard(dimension) for dimension in dimensions
+    ]
     tensor = dtensor.empty(saved.shape, dtype=saved.dtype, device_mesh=mesh, placements=placements)
     start = _first_element(tensor)
     local: Tensor = tensor.to_local()

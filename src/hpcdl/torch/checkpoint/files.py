@@ -27,7 +27,7 @@ KEEP = "keep"
 """An empty file that exempts its checkpoint from removal."""
 NEWEST_VERSION = 3
 """Version 3 adds DTensors, frozen.pt and several optimizers to version 2, and is written only with one of them."""
-LISTED = re.compile(r"model\.pt|frozen\.pt|ranks\.pt|rank-\d+\.pt|shard-\d+\.bin|sharded/[^/]+")
+LISTED_FILE = re.compile(r"model\.pt|frozen\.pt|ranks\.pt|rank-\d+\.pt|shard-\d+\.bin|sharded/[^/]+")
 """The files that a manifest may list."""
 CHUNK_BYTES = 4 << 20
 """How much of a file or a tensor is in memory at once."""
@@ -47,7 +47,7 @@ def shard_file(rank: int) -> str:
     return f"shard-{rank}.bin"
 
 
-class _Hashing:
+class _HashingFile:
     """A file to write to, which counts and hashes what is written."""
 
     def __init__(self, file: BinaryIO) -> None:
@@ -71,7 +71,7 @@ class _Hashing:
 
 
 @contextmanager
-def naming(path: Path) -> Iterator[None]:
+def os_errors_with_path(path: Path) -> Iterator[None]:
     """Turn an OSError into a CheckpointError with this path. Those of writing and closing a file have none."""
     try:
         yield
@@ -81,9 +81,9 @@ def naming(path: Path) -> Iterator[None]:
 
 def write(path: Path, fill: Callable[[Any], object]) -> dict[str, Any]:
     """Write and sync a file under a temporary name, then rename it. Return its entry in the manifest."""
-    partial = path.with_name(f"{path.name}.partial")
-    with naming(path), open(partial, "wb") as file:
-        hashing = _Hashing(file)
+    temporary = path.with_name(f"{path.name}.partial")
+    with os_errors_with_path(path), open(temporary, "wb") as file:
+        hashing = _HashingFile(file)
         try:
             fill(hashing)
             file.flush()
@@ -92,28 +92,28 @@ def write(path: Path, fill: Callable[[Any], object]) -> dict[str, Any]:
             # torch.save has words of its own for a full disk.
             reason = hashing.error or error
             raise CheckpointError(f"{path}: {getattr(reason, 'strerror', None) or reason}") from error
-    os.replace(partial, path)
+    os.replace(temporary, path)
     return {"bytes": hashing.bytes, "sha256": hashing.sha256.hexdigest()}
 
 
 def write_tensors(path: Path, content: dict[Any, Any]) -> dict[str, Any]:
     """Write a file with `torch.save`, and check that it loads. Return its entry in the manifest."""
-    file = write(path, lambda file: torch.save(content, file))
+    entry = write(path, lambda file: torch.save(content, file))
     try:
         # What cannot be loaded is no checkpoint. Mapped, no tensor is read: this costs next to nothing.
         load_mapped(path)
     except Exception as error:
         reason = str(error).partition("\n")[0]
         raise CheckpointError(f"{path} could not be loaded again by torch {torch.__version__}: {reason}") from error
-    return file
+    return entry
 
 
 def write_manifest(path: Path, manifest: dict[str, Any]) -> None:
     """Complete the checkpoint in this directory."""
-    sync(path)  # the other files' names must be durable first
+    sync_directory(path)  # the other files' names must be durable first
     write(path / MANIFEST, lambda file: file.write(_manifest_text(manifest).encode()))
-    sync(path)
-    sync(path.parent)
+    sync_directory(path)
+    sync_directory(path.parent)
 
 
 def _manifest_text(manifest: dict[str, Any]) -> str:
@@ -131,10 +131,10 @@ def read_manifest(path: Path) -> dict[str, Any]:
         if is_newer(manifest):
             return manifest  # to be refused by its version: its checksum may be of another kind
         del manifest["sha256"]
-        same = _manifest_text(manifest) == text
+        is_intact = _manifest_text(manifest) == text
     except (ValueError, KeyError, TypeError):
-        same = False
-    if not same:
+        is_intact = False
+    if not is_intact:
         raise CheckpointError(f"{path} is corrupt: it is not the text that was written")
     if manifest["format"] != FORMAT:
         raise CheckpointError(f"{path} has the format {manifest['format']!r}, not {FORMAT!r}")
@@ -152,7 +152,9 @@ def _is_well_formed(manifest: dict[str, Any]) -> bool:
     files = manifest.get("files")
     if not isinstance(files, dict) or SHARED not in files or not {"step", "ranks"} <= manifest.keys():
         return False
-    return all(LISTED.fullmatch(name) and isinstance(each, dict) and "bytes" in each for name, each in files.items())
+    return all(
+        LISTED_FILE.fullmatch(name) and isinstance(entry, dict) and "bytes" in entry for name, entry in files.items()
+    )
 
 
 def entry_of(path: Path) -> dict[str, Any]:
@@ -181,7 +183,7 @@ def verify(path: Path, entry: dict[str, Any]) -> None:
         raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
 
 
-def sync(folder: Path) -> None:
+def sync_directory(folder: Path) -> None:
     """Have the names in a folder safely on the disk."""
     try:
         descriptor = os.open(folder, os.O_RDONLY)

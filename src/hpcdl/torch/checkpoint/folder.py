@@ -9,14 +9,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from hpcdl.torch.checkpoint.files import FORMAT, LISTED, MANIFEST, SHARDED, rank_file, sync
+from hpcdl.torch.checkpoint.files import FORMAT, LISTED_FILE, MANIFEST, SHARDED, rank_file, sync_directory
 
 NAME = re.compile(r"checkpoint-(\d{6,})")
-UNFINISHED = re.compile(rf"({LISTED.pattern})(\.partial)?|{SHARDED}|manifest\.json\.partial|\.nfs\w+")
+UNFINISHED = re.compile(rf"({LISTED_FILE.pattern})(\.partial)?|{SHARDED}|manifest\.json\.partial|\.nfs\w+")
 """What the directory of an unfinished checkpoint may hold. NFS renames a removed file that is still open."""
 
 
-def numbered(folder: Path, number: int) -> Path:
+def checkpoint_path(folder: Path, number: int) -> Path:
     """Return the path of the checkpoint with this number."""
     return folder / f"checkpoint-{number:06}"
 
@@ -27,16 +27,16 @@ def numbers_in(folder: Path) -> list[int]:
     return [int(match[1]) for match in map(NAME.fullmatch, names) if match]
 
 
-def complete_in(folder: Path) -> list[int]:
+def complete_numbers_in(folder: Path) -> list[int]:
     """Return the numbers of the checkpoints that have a manifest."""
-    return [number for number in numbers_in(folder) if (numbered(folder, number) / MANIFEST).is_file()]
+    return [number for number in numbers_in(folder) if (checkpoint_path(folder, number) / MANIFEST).is_file()]
 
 
-def create(path: Path) -> bool:
+def create_directory(path: Path) -> bool:
     """Create a checkpoint's directory. Return False if it exists: of all ranks on one disk, one gets True."""
     if not path.parent.is_dir():
         path.parent.mkdir(parents=True, exist_ok=True)
-        sync(path.parent.parent)
+        sync_directory(path.parent.parent)
     try:
         path.mkdir()
     except FileExistsError:
@@ -44,15 +44,15 @@ def create(path: Path) -> bool:
     return True
 
 
-def begin(folder: Path, number: int) -> int:
+def create_next(folder: Path, number: int) -> int:
     """Create the checkpoint with this number, or the next that no other job has taken. Return its number."""
-    while not create(numbered(folder, number)):
+    while not create_directory(checkpoint_path(folder, number)):
         number += 1
     return number
 
 
 @contextmanager
-def writing(path: Path) -> Iterator[bool]:
+def locked(path: Path) -> Iterator[bool]:
     """Lock a checkpoint's directory against removal by another job, and yield False if another process has the lock.
 
     The lock ends with its process. On a file system that has no locks, this yields True.
@@ -72,7 +72,7 @@ def writing(path: Path) -> Iterator[bool]:
 def is_abandoned(path: Path) -> bool:
     """Return whether it is an unfinished checkpoint that nobody is writing. Another program's directory is not."""
     try:
-        with writing(path) as is_free:
+        with locked(path) as is_free:
             return is_free and all(map(UNFINISHED.fullmatch, os.listdir(path)))
     except OSError:
         return False
@@ -83,7 +83,7 @@ def is_abandoned(path: Path) -> bool:
 
 def is_checkpoint(path: Path) -> bool:
     """Return whether the directory is one checkpoint, under whatever name, and not a folder of them."""
-    if not path.is_dir() or complete_in(path):
+    if not path.is_dir() or complete_numbers_in(path):
         return False
     if (path / rank_file(0)).exists() and (NAME.fullmatch(path.name) or (path / MANIFEST).exists()):
         return True
@@ -100,7 +100,7 @@ def names_checkpoint(path: Path) -> bool:
     if not re.fullmatch(r"checkpoint-\d+", path.name) or numbers_in(path):
         return False
     # checkpoint-4711042 may well be a new folder that is named after its job.
-    return path.name.startswith("checkpoint-0") or bool(complete_in(path.parent))
+    return path.name.startswith("checkpoint-0") or bool(complete_numbers_in(path.parent))
 
 
 def folder_of(checkpoint: Path) -> Path:
@@ -113,4 +113,4 @@ def candidates(path: Path) -> list[Path]:
     """Return the complete checkpoints that a path stands for, the newest first."""
     if is_checkpoint(path):
         return [path]
-    return [numbered(path, number) for number in sorted(complete_in(path), reverse=True)]
+    return [checkpoint_path(path, number) for number in sorted(complete_numbers_in(path), reverse=True)]

@@ -24,7 +24,7 @@ from hpcdl.torch.checkpoint.states import digest
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-LEAST_BYTES = 1 << 20
+MIN_BYTES = 1 << 20
 """Fewer frozen bytes than these stay in model.pt."""
 
 
@@ -38,31 +38,31 @@ class FrozenWeights:
         with raise_on_all_ranks(wire, CheckpointError):
             names = _frozen_names(model, state)
         self.names: list[str] = wire.bcast(names)
-        self._own = {name: state[name] for name in self.names if name in state}
-        self.rest = copy.copy(state)
+        self._local_weights = {name: state[name] for name in self.names if name in state}
+        self.remaining_state = copy.copy(state)
         """The state with the name of the file in place of each of them."""
-        self.rest.update(dict.fromkeys(self._own, FROZEN))
+        self.remaining_state.update(dict.fromkeys(self._local_weights, FROZEN))
         self.digest = ""
         """Tells these values from others. `save` sets it."""
 
     def save(self, path: Path) -> dict[str, Any]:
         """Link an earlier checkpoint's file into this one, or else write it. Return the manifest's entries."""
         wire = self._wire
-        first = self._wire.rank == 0
+        is_root = self._wire.rank == 0
         with raise_on_all_ranks(wire, CheckpointError):
-            mine = digest(mapped(self._own, _with_start)) if first or self._is_sharded else b""
-        self.digest = hashlib.sha256(b"".join(wire.allgather(mine))).hexdigest()
+            local_digest = digest(mapped(self._local_weights, _digestible)) if is_root or self._is_sharded else b""
+        self.digest = hashlib.sha256(b"".join(wire.allgather(local_digest))).hexdigest()
         with raise_on_all_ranks(wire, CheckpointError):
-            entry = self._linked(path) if first else None
+            entry = self._link_earlier_file(path) if is_root else None
         if wire.bcast(entry is not None):
-            return {FROZEN: entry} if first else {}
-        shards = ShardWriter(wire, {"model": self._own} if self._is_sharded else {}, FROZEN)
+            return {FROZEN: entry} if is_root else {}
+        shards = ShardWriter(wire, {"model": self._local_weights} if self._is_sharded else {}, FROZEN)
         with raise_on_all_ranks(wire, CheckpointError):
-            content = shards.states or {"model": self._own}
-            written = {FROZEN: files.write_tensors(path / FROZEN, content)} if first else {}
+            content = shards.states or {"model": self._local_weights}
+            written = {FROZEN: files.write_tensors(path / FROZEN, content)} if is_root else {}
         return written | shards.collect_model(path)
 
-    def _linked(self, path: Path) -> dict[str, Any] | None:
+    def _link_earlier_file(self, path: Path) -> dict[str, Any] | None:
         """Return the entry of the file that was linked; None if the newest one of these values is unusable."""
         for earlier in candidates(path.parent):
             manifest = {}
@@ -72,7 +72,7 @@ class FrozenWeights:
                 continue
             entry: dict[str, Any] = manifest["files"][FROZEN]
             try:
-                verify_file(earlier / FROZEN, entry, again=True)
+                verify_file(earlier / FROZEN, entry, reread=True)
                 os.link(earlier / FROZEN, path / FROZEN)
             except CheckpointError as error:
                 warn(f"{error}; the frozen weights are written again")
@@ -85,16 +85,18 @@ class FrozenWeights:
 
 
 def _frozen_names(model: nn.Module, state: dict[str, Any]) -> list[str]:
-    held = model.state_dict(keep_vars=True)
-    elsewhere = {name for name, each in state.items() if isinstance(each, Tensor) and each.is_meta}  # in sharded/
+    variables = model.state_dict(keep_vars=True)
+    dtensor_names = {
+        name for name, tensor in state.items() if isinstance(tensor, Tensor) and tensor.is_meta
+    }  # in sharded/
     frozen = {
-        name: each
-        for name, each in held.items()
-        if isinstance(each, nn.Parameter) and not (each.requires_grad or nn.parameter.is_lazy(each))
-        if name not in elsewhere
+        name: tensor
+        for name, tensor in variables.items()
+        if isinstance(tensor, nn.Parameter) and not (tensor.requires_grad or nn.parameter.is_lazy(tensor))
+        if name not in dtensor_names
     }
-    return [*frozen] if sum(each.numel() * each.element_size() for each in frozen.values()) >= LEAST_BYTES else []
+    return [*frozen] if sum(tensor.numel() * tensor.element_size() for tensor in frozen.values()) >= MIN_BYTES else []
 
 
-def _with_start(value: Any) -> Any:
+def _digestible(value: Any) -> Any:
     return {"values": value.values, "place": (value.start, *value.shape)} if isinstance(value, Shard) else value

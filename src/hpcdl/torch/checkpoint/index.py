@@ -53,8 +53,8 @@ class Reader(filesystem.FileSystemReader):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
         try:
-            with open(_file_in(folder, INDEX), "rb") as file:
-                self._index = _rebuilt(_Unpickler(file).load().state, folder)
+            with open(_existing_file(folder, INDEX), "rb") as file:
+                self._index = _rebuild_index(_Unpickler(file).load().state, folder)
         except Exception as error:
             raise CheckpointError(f"{folder / INDEX} is not an index of sharded tensors: {error}") from error
 
@@ -63,27 +63,29 @@ class Reader(filesystem.FileSystemReader):
         return self._index
 
 
-def _rebuilt(index: dict[str, Any], folder: Path) -> metadata.Metadata:
+def _rebuild_index(index: dict[str, Any], folder: Path) -> metadata.Metadata:
     """Return an index of tensors only: torch unpickles any other entry, again unrestricted."""
-    tensors: dict[str, Any] = {name: _tensor(each.state) for name, each in index["state_dict_metadata"].items()}
-    places = {}
-    for key, place in index["storage_data"].items():
-        name, offset, length = (place.state[field] for field in ("relative_path", "offset", "length"))
-        where = metadata.MetadataIndex(str(key.state["fqn"]), key.state.get("offset"))
-        places[where] = storage_info(name, int(offset), int(length))
-    for name in {place.relative_path for place in places.values()}:
-        _file_in(folder, name)
-    return metadata.Metadata(tensors, storage_data=places)
+    tensors: dict[str, Any] = {
+        name: _tensor_metadata(record.state) for name, record in index["state_dict_metadata"].items()
+    }
+    locations = {}
+    for key, location in index["storage_data"].items():
+        name, offset, length = (location.state[field] for field in ("relative_path", "offset", "length"))
+        storage_key = metadata.MetadataIndex(str(key.state["fqn"]), key.state.get("offset"))
+        locations[storage_key] = storage_info(name, int(offset), int(length))
+    for name in {location.relative_path for location in locations.values()}:
+        _existing_file(folder, name)
+    return metadata.Metadata(tensors, storage_data=locations)
 
 
-def _tensor(entry: dict[str, Any]) -> metadata.TensorStorageMetadata:
-    boxes = [(torch.Size(each.state["offsets"]), torch.Size(each.state["sizes"])) for each in entry["chunks"]]
+def _tensor_metadata(entry: dict[str, Any]) -> metadata.TensorStorageMetadata:
+    boxes = [(torch.Size(chunk.state["offsets"]), torch.Size(chunk.state["sizes"])) for chunk in entry["chunks"]]
     properties = metadata.TensorProperties(entry["properties"].state[0])
     chunks = [metadata.ChunkStorageMetadata(*box) for box in boxes]
     return metadata.TensorStorageMetadata(properties, torch.Size(entry["size"]), chunks)
 
 
-def _file_in(folder: Path, name: str) -> Path:
+def _existing_file(folder: Path, name: str) -> Path:
     if "/" in name or not (folder / name).is_file():
         raise ValueError(f"the folder has no file {name!r}")
     return folder / name

@@ -11,40 +11,40 @@ from hpcdl.torch.checkpoint.files import COMMON, FROZEN, GATHERED, CheckpointErr
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-REMEMBERED = 4096
+MAX_REMEMBERED = 4096
 _verified: dict[object, tuple[Any, ...]] = {}
 """The files that this process has read and found intact, each with its status at that time."""
 
 
-class Damaged(CheckpointError):
+class CorruptCheckpointError(CheckpointError):
     """This checkpoint is corrupt; an older one may be intact."""
 
 
 def manifest_of(wire: MPI.Intracomm, path: Path) -> dict[str, Any]:
     """Return the manifest that rank 0 reads (a collective call). Raise Damaged if it is corrupt."""
-    with raise_on_all_ranks(wire, Damaged):
+    with raise_on_all_ranks(wire, CorruptCheckpointError):
         manifest = read_manifest(path) if wire.rank == 0 else None
-    shared: dict[str, Any] = wire.bcast(manifest)
-    return shared
+    received: dict[str, Any] = wire.bcast(manifest)
+    return received
 
 
-def verify_files(wire: MPI.Intracomm, path: Path, files: dict[str, Any], *, again: bool) -> None:
+def verify_files(wire: MPI.Intracomm, path: Path, files: dict[str, Any], *, reread: bool) -> None:
     """Raise Damaged on all ranks unless these files match their entries in the manifest.
 
     A file that this process has verified, and that has not been changed since, is read only if `again`.
     """
-    with raise_on_all_ranks(wire, Damaged):
-        for name in _share(wire, files):
-            verify_file(path / name, files[name], again=again)
+    with raise_on_all_ranks(wire, CorruptCheckpointError):
+        for name in _files_of_rank(wire, files):
+            verify_file(path / name, files[name], reread=reread)
 
 
-def verify_file(file: Path, entry: dict[str, Any], *, again: bool) -> None:
+def verify_file(file: Path, entry: dict[str, Any], *, reread: bool) -> None:
     """Raise CheckpointError unless a file matches its entry, and remember it if it does."""
-    key, status = _status(file, entry)
-    before = _verified.pop(key, None)
-    if again or status is None or status != before:
+    key, status = _identity_and_status(file, entry)
+    previous = _verified.pop(key, None)
+    if reread or status is None or status != previous:
         verify(file, entry)
-    if len(_verified) >= REMEMBERED:
+    if len(_verified) >= MAX_REMEMBERED:
         for oldest in [*_verified][:1]:  # a background save may add one meanwhile
             _verified.pop(oldest, None)
     _verified[key] = status or ()
@@ -53,8 +53,8 @@ def verify_file(file: Path, entry: dict[str, Any], *, again: bool) -> None:
 def is_intact(wire: MPI.Intracomm, path: Path) -> bool:
     """Return whether all files of a checkpoint match its manifest (a collective call)."""
     try:
-        verify_files(wire, path, manifest_of(wire, path)["files"], again=False)
-    except Damaged:
+        verify_files(wire, path, manifest_of(wire, path)["files"], reread=False)
+    except CorruptCheckpointError:
         return False
     return True
 
@@ -64,7 +64,7 @@ def replicated_files(files: dict[str, Any]) -> dict[str, Any]:
     return {name: entry for name, entry in files.items() if name == rank_file(0) or not name.startswith("rank-")}
 
 
-def _share(wire: MPI.Intracomm, files: dict[str, Any]) -> list[str]:
+def _files_of_rank(wire: MPI.Intracomm, files: dict[str, Any]) -> list[str]:
     """Return this rank's share. Where it can, a rank verifies what it wrote: the disk may be its node's own."""
     names = [name for name in (*COMMON, GATHERED) if name in files] if wire.rank == 0 else []
     by_rank = [name for name in files if name.startswith(("rank-", "shard-"))]
@@ -72,7 +72,7 @@ def _share(wire: MPI.Intracomm, files: dict[str, Any]) -> list[str]:
     return names + [name for name in files if "/" in name][wire.rank :: wire.size]
 
 
-def _status(file: Path, entry: dict[str, Any]) -> tuple[object, tuple[Any, ...] | None]:
+def _identity_and_status(file: Path, entry: dict[str, Any]) -> tuple[object, tuple[Any, ...] | None]:
     """Return what identifies a file, and what changes with its content."""
     try:
         status = file.stat()

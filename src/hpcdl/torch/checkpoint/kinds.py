@@ -16,7 +16,7 @@ CUSTOM = "custom"
 """The type of an object that derives from nothing that torch or hpcdl offers. Its class may be renamed."""
 ADDED_BY_LOADING = "differentiable"
 """torch adds this to the defaults of an optimiser that loads a state."""
-OURS = {"lars": LARS, "gradualwarmup": GradualWarmup}
+HPCDL_TYPES = {"lars": LARS, "gradualwarmup": GradualWarmup}
 WRAPPERS = {"module", "_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"}
 """The attributes under which DistributedDataParallel, torch.compile and torch's other wrappers keep a module."""
 
@@ -24,7 +24,7 @@ WRAPPERS = {"module", "_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_
 def core(name: str) -> str:
     """Return a parameter's name without what wrappers add to it, at any depth."""
     *modules, last = name.split(".")
-    return ".".join([*(each for each in modules if each not in WRAPPERS), last])
+    return ".".join([*(module for module in modules if module not in WRAPPERS), last])
 
 
 def type_of(part: Any) -> str:
@@ -33,7 +33,7 @@ def type_of(part: Any) -> str:
         part = getattr(part, "optimizer", part)
     if isinstance(part, JointOptimizer):
         return " + ".join(map(type_of, part.members))
-    for name, kind in OURS.items():
+    for name, kind in HPCDL_TYPES.items():
         if isinstance(part, kind):
             return name
     for kind in type(part).__mro__:
@@ -47,12 +47,12 @@ def type_names() -> dict[str, str]:
     """Return the public name of each type, by its id."""
     names = [*dir(torch.optim), *dir(lr_scheduler), "GradScaler", "ZeroRedundancyOptimizer"]
     known = {name.lower(): name for name in names if name[0].isupper()}
-    return known | {name: kind.__name__ for name, kind in OURS.items()}
+    return known | {name: kind.__name__ for name, kind in HPCDL_TYPES.items()}
 
 
-def kinds(parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
+def describe_parts(parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """Describe each part but the model: its type and, of an optimiser, its groups and parameters."""
-    names = {id(each): core(name) for name, each in parts["model"].named_parameters()}
+    names = {id(parameter): core(name) for name, parameter in parts["model"].named_parameters()}
     described = {}
     for name, part in parts.items():
         if name == "model":
@@ -62,24 +62,28 @@ def kinds(parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
             kind["options"] = sorted(map(str, part.defaults))
         if parameters := parameters_of(part):
             kind["groups"] = [len(group["params"]) for group in part.param_groups]
-            kind["parameters"] = [names.get(id(each), tuple(each.shape)) for each in parameters]
+            kind["parameters"] = [names.get(id(parameter), tuple(parameter.shape)) for parameter in parameters]
         described[name] = kind
     return described
 
 
-def mismatch(saved: dict[str, Any], ours: dict[str, Any]) -> tuple[str, str] | None:
+def describe_mismatch(saved: dict[str, Any], current: dict[str, Any]) -> tuple[str, str] | None:
     """Return the first difference of two such descriptions, in words for each; None if the state fits."""
-    if saved["type"] != ours["type"]:
+    if saved["type"] != current["type"]:
         names = type_names()
-        return f"kind {names.get(saved['type'], saved['type'])}", f"kind {names.get(ours['type'], ours['type'])}"
-    if "options" in saved and "options" in ours and not {*saved["options"]} <= {*ours["options"], ADDED_BY_LOADING}:
-        return f"a kind with {', '.join(saved['options'])}", f"a kind with {', '.join(ours['options'])}"
-    if "groups" not in saved or "groups" not in ours:
+        return f"kind {names.get(saved['type'], saved['type'])}", f"kind {names.get(current['type'], current['type'])}"
+    if (
+        "options" in saved
+        and "options" in current
+        and not {*saved["options"]} <= {*current["options"], ADDED_BY_LOADING}
+    ):
+        return f"a kind with {', '.join(saved['options'])}", f"a kind with {', '.join(current['options'])}"
+    if "groups" not in saved or "groups" not in current:
         return None
-    if saved["groups"] != ours["groups"]:
-        theirs, mine = (" + ".join(map(str, each["groups"])) for each in (saved, ours))
-        return f"{theirs} parameters", f"{mine} parameters"
-    for number, (theirs, mine) in enumerate(zip(saved["parameters"], ours["parameters"], strict=True)):
-        if theirs != mine:
-            return f"{theirs} as parameter {number}", f"{mine} as parameter {number}"
+    if saved["groups"] != current["groups"]:
+        in_saved, in_current = (" + ".join(map(str, kind["groups"])) for kind in (saved, current))
+        return f"{in_saved} parameters", f"{in_current} parameters"
+    for number, (in_saved, in_current) in enumerate(zip(saved["parameters"], current["parameters"], strict=True)):
+        if in_saved != in_current:
+            return f"{in_saved} as parameter {number}", f"{in_current} as parameter {number}"
     return None

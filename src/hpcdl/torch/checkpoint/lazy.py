@@ -22,7 +22,7 @@ from hpcdl.arrays.device import HOST
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import waiting
 from hpcdl.torch.checkpoint import files
-from hpcdl.torch.checkpoint.dtensors import is_spread, spread
+from hpcdl.torch.checkpoint.dtensors import distributed_like, is_dtensor
 from hpcdl.torch.checkpoint.files import COMMON, CheckpointError
 from hpcdl.torch.checkpoint.mapping import load_mapped
 
@@ -90,31 +90,31 @@ def read_into(saved: SavedTensor | Tensor, destination: Tensor, start: int = 0) 
     if isinstance(saved, SavedTensor):
         saved.destinations.append((destination.detach(), start))
     else:
-        _copy(saved, destination.detach(), start)
+        _copy_slice(saved, destination.detach(), start)
 
 
 def mapped(value: Any, function: Callable[[Any], Any]) -> Any:
     """Apply the function to the leaves of dicts, lists and tuples. An unchanged container stays the same object."""
     if isinstance(value, dict):
         changed = copy.copy(value)  # a module's state has attributes too
-        for key, each in value.items():
-            changed[key] = mapped(each, function)
+        for key, item in value.items():
+            changed[key] = mapped(item, function)
         return value if all(map(is_, value.values(), changed.values())) else changed
     if type(value) in (list, tuple):
         if {*map(type, value)} <= {int, float, str}:  # such as a sampler's million indices
             return value
-        return type(value)(mapped(each, function) for each in value)
+        return type(value)(mapped(item, function) for item in value)
     return function(value)
 
 
 def leaves(value: Any, kind: type[Any]) -> list[Any]:
     """Return the distinct leaves of this type, in order."""
     found: dict[int, Any] = {}
-    mapped(value, lambda each: found.setdefault(id(each), each) if isinstance(each, kind) else each)
+    mapped(value, lambda leaf: found.setdefault(id(leaf), leaf) if isinstance(leaf, kind) else leaf)
     return [*found.values()]
 
 
-def saved_in(value: Any) -> list[SavedTensor]:
+def saved_tensors_in(value: Any) -> list[SavedTensor]:
     """Return the tensors in a state that have not been read."""
     return leaves(value, SavedTensor)
 
@@ -122,11 +122,11 @@ def saved_in(value: Any) -> list[SavedTensor]:
 def allocated(value: Any) -> Any:
     """Return the value with a new CPU tensor for each saved one. `fill` gives them their elements."""
 
-    def destination(each: Any) -> Any:
-        if not isinstance(each, SavedTensor):
-            return each
-        tensor = each.empty()
-        read_into(each, tensor)
+    def destination(leaf: Any) -> Any:
+        if not isinstance(leaf, SavedTensor):
+            return leaf
+        tensor = leaf.empty()
+        read_into(leaf, tensor)
         return tensor
 
     return mapped(value, destination)
@@ -143,24 +143,24 @@ def open_tensors(path: Path) -> dict[Any, Any]:
     except Exception as error:
         reason = str(error).partition("\n")[0]
         raise CheckpointError(f"{path} is intact, but torch {torch.__version__} cannot load it: {reason}") from error
-    dense = [each for each in leaves(content, Tensor) if _is_dense(each)]
-    base = _mapped_at(path, dense)
+    dense = [leaf for leaf in leaves(content, Tensor) if _is_dense(leaf)]
+    base = _mapping_address(path, dense)
     known: dict[tuple[Any, ...], SavedTensor] = {}
 
-    def lazy(each: Any) -> Any:
-        if not isinstance(each, Tensor):
-            return each
-        if base is None or not _is_dense(each):
-            return copy.deepcopy(each)
-        extent = Extent(path.name, each.data_ptr() - base, 0, each.numel())
-        saved = SavedTensor(each.shape, each.dtype, [extent], _order(each))
-        return known.setdefault((extent, each.shape, each.stride(), each.dtype), saved)  # tied weights are read once
+    def lazy(leaf: Any) -> Any:
+        if not isinstance(leaf, Tensor):
+            return leaf
+        if base is None or not _is_dense(leaf):
+            return copy.deepcopy(leaf)
+        extent = Extent(path.name, leaf.data_ptr() - base, 0, leaf.numel())
+        saved = SavedTensor(leaf.shape, leaf.dtype, [extent], _axis_order(leaf))
+        return known.setdefault((extent, leaf.shape, leaf.stride(), leaf.dtype), saved)  # tied weights are read once
 
     opened: dict[Any, Any] = mapped(content, lazy)
     return opened
 
 
-def _order(tensor: Tensor) -> list[int]:
+def _axis_order(tensor: Tensor) -> list[int]:
     axes = range(tensor.ndim)
     return [*axes] if tensor.is_contiguous() else sorted(axes, key=lambda axis: -tensor.stride()[axis])
 
@@ -169,11 +169,11 @@ def _is_dense(tensor: Tensor) -> bool:
     """Return whether it is nothing but its elements, and these lie together in some order."""
     if type(tensor) is not Tensor or tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized:
         return False
-    odd = tensor.is_meta or tensor.requires_grad or tensor.is_conj() or tensor.is_neg() or not tensor.numel()
-    return not odd and tensor.permute(_order(tensor)).is_contiguous()
+    is_special = tensor.is_meta or tensor.requires_grad or tensor.is_conj() or tensor.is_neg() or not tensor.numel()
+    return not is_special and tensor.permute(_axis_order(tensor)).is_contiguous()
 
 
-def _mapped_at(path: Path, tensors: list[Tensor]) -> int | None:
+def _mapping_address(path: Path, tensors: list[Tensor]) -> int | None:
     """Return the one address of the file's mapping at which each tensor's storage is a record of the archive."""
     records = set()
     with zipfile.ZipFile(path) as archive, open(path, "rb", buffering=0) as file:
@@ -187,9 +187,11 @@ def _mapped_at(path: Path, tensors: list[Tensor]) -> int | None:
                 file.seek(offset)
                 if file.read(entry.file_size).decode() != sys.byteorder:
                     return None
-    storages = sorted({(each.untyped_storage().data_ptr(), each.untyped_storage().nbytes()) for each in tensors})
+    storages = sorted({(tensor.untyped_storage().data_ptr(), tensor.untyped_storage().nbytes()) for tensor in tensors})
     candidates = [storages[0][0] - offset for offset, _ in records] if storages else []
-    bases = [base for base in candidates if all((at - base, size) in records for at, size in reversed(storages))]
+    bases = [
+        base for base in candidates if all((address - base, size) in records for address, size in reversed(storages))
+    ]
     return bases[0] if len(bases) == 1 else None
 
 
@@ -204,37 +206,37 @@ def fill(tensors: Sequence[SavedTensor], path: Path, wire: MPI.Intracomm) -> Non
     """
     from mpi4py import MPI
 
-    common = [each for each in tensors if each.extents[0].file in COMMON]
-    own = [each for each in tensors if each.extents[0].file not in COMMON and each.destinations]
-    wanted = np.array([bool(each.destinations) for each in common], np.uint8)
+    common = [saved for saved in tensors if saved.extents[0].file in COMMON]
+    in_rank_files = [saved for saved in tensors if saved.extents[0].file not in COMMON and saved.destinations]
+    wanted = np.array([bool(saved.destinations) for saved in common], np.uint8)
     with waiting(wire, "Allreduce"):
         wire.Allreduce(MPI.IN_PLACE, wanted, MPI.BOR)
     with raise_on_all_ranks(wire, CheckpointError):  # before anything is overwritten
-        for name in {extent.file for each in own for extent in _needed(each)}:
+        for name in {extent.file for saved in in_rank_files for extent in _needed_extents(saved)}:
             if not (path / name).is_file():
                 raise CheckpointError(f"{path / name} is not visible to all ranks that need it")
     buffer = np.empty(files.CHUNK_BYTES, np.uint8)
     with raise_on_all_ranks(wire, CheckpointError):
         errors: list[Exception] = []
-        for each in (each for each, is_wanted in zip(common, wanted, strict=True) if is_wanted):
-            chunks = _broadcast(each, path, buffer, wire, errors)
+        for saved in (saved for saved, is_wanted in zip(common, wanted, strict=True) if is_wanted):
+            chunks = _broadcast_chunks(saved, path, buffer, wire, errors)
             try:
-                _deliver(each, chunks)
+                _copy_to_destinations(saved, chunks)
             except Exception as error:
                 errors.append(error)
             for _ in chunks:  # after an error a rank still takes part
                 pass
         if errors:
             raise errors[0]
-        for each in own:
-            _deliver(each, _read(each, path, buffer))
+        for saved in in_rank_files:
+            _copy_to_destinations(saved, _read_chunks(saved, path, buffer))
 
 
 Chunks = Iterator[tuple[int, Tensor]]
 """Runs of a tensor's elements in their stored order, each with its start and valid until the next."""
 
 
-def _needed(saved: SavedTensor) -> list[Extent]:
+def _needed_extents(saved: SavedTensor) -> list[Extent]:
     """Return the extents, cut to the range that the destinations span."""
     low, high = 0, saved.numel()
     if _in_c_order(saved):
@@ -268,14 +270,14 @@ def _read_bytes(path: Path, offset: int, into: NDArray[np.uint8]) -> None:
             raise CheckpointError(f"{path} was truncated while it was being read")
 
 
-def _read(saved: SavedTensor, path: Path, buffer: NDArray[np.uint8]) -> Chunks:
-    for chunk in (chunk for extent in _needed(saved) for chunk in chunks_of(extent, saved.dtype)):
+def _read_chunks(saved: SavedTensor, path: Path, buffer: NDArray[np.uint8]) -> Chunks:
+    for chunk in (chunk for extent in _needed_extents(saved) for chunk in chunks_of(extent, saved.dtype)):
         data = buffer[: (chunk.stop - chunk.start) * saved.dtype.itemsize]
         _read_bytes(path / chunk.file, chunk.offset, data)
         yield chunk.start, torch.from_numpy(data).view(saved.dtype)
 
 
-def _broadcast(
+def _broadcast_chunks(
     saved: SavedTensor, path: Path, buffer: NDArray[np.uint8], wire: MPI.Intracomm, errors: list[Exception]
 ) -> Chunks:
     for chunk in chunks_of(saved.extents[0], saved.dtype):
@@ -290,30 +292,30 @@ def _broadcast(
         yield chunk.start, torch.from_numpy(data).view(saved.dtype)
 
 
-def _deliver(saved: SavedTensor, chunks: Chunks) -> None:
+def _copy_to_destinations(saved: SavedTensor, chunks: Chunks) -> None:
     """Copy the chunks into the destinations. One whose layout differs from the stored one gets a temporary copy."""
     direct = []
     indirect = []
     for tensor, start in saved.destinations:
-        stored = tensor.permute([*saved.order]) if tensor.shape == saved.shape and not is_spread(tensor) else tensor
-        if not is_spread(tensor) and stored.is_contiguous() and (_in_c_order(saved) or stored is not tensor):
+        stored = tensor.permute([*saved.order]) if tensor.shape == saved.shape and not is_dtensor(tensor) else tensor
+        if not is_dtensor(tensor) and stored.is_contiguous() and (_in_c_order(saved) or stored is not tensor):
             direct.append((stored.view(-1), start))
         else:
             indirect.append((tensor, start))
     if indirect:
-        whole = saved.empty()
-        direct.append((whole.permute([*saved.order]).view(-1), 0))
-    for at, values in chunks:
+        full = saved.empty()
+        direct.append((full.permute([*saved.order]).view(-1), 0))
+    for chunk_start, values in chunks:
         for flat, start in direct:
-            low, high = max(at, start), min(at + len(values), start + len(flat))
+            low, high = max(chunk_start, start), min(chunk_start + len(values), start + len(flat))
             if low < high:
-                flat[low - start : high - start].copy_(values[low - at : high - at])
+                flat[low - start : high - start].copy_(values[low - chunk_start : high - chunk_start])
     for tensor, start in indirect:
-        _copy(whole, tensor, start)
+        _copy_slice(full, tensor, start)
     saved.destinations.clear()
 
 
-def _copy(whole: Tensor, destination: Tensor, start: int) -> None:
-    if whole.shape != destination.shape:
-        whole = whole.reshape(-1)[start : start + destination.numel()].view(destination.shape)
-    destination.copy_(spread(whole, destination) if is_spread(destination) else whole)
+def _copy_slice(source: Tensor, destination: Tensor, start: int) -> None:
+    if source.shape != destination.shape:
+        source = source.reshape(-1)[start : start + destination.numel()].view(destination.shape)
+    destination.copy_(distributed_like(source, destination) if is_dtensor(destination) else source)

@@ -17,8 +17,8 @@ from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.waits import waiting
 from hpcdl.compat.checkpoint_kinds import kinds_from_version_1
 from hpcdl.logs import warn
-from hpcdl.torch.checkpoint.dtensors import with_torch
-from hpcdl.torch.checkpoint.extra_dtensors import TABLE, with_dtensors
+from hpcdl.torch.checkpoint.dtensors import save_or_load_dtensors
+from hpcdl.torch.checkpoint.extra_dtensors import TABLE, resolve_references
 from hpcdl.torch.checkpoint.files import (
     COMMON,
     FROZEN,
@@ -30,12 +30,12 @@ from hpcdl.torch.checkpoint.files import (
     CheckpointError,
     rank_file,
 )
-from hpcdl.torch.checkpoint.fitting import fitted, with_destinations
-from hpcdl.torch.checkpoint.folder import complete_in, names_checkpoint, numbered, numbers_in
-from hpcdl.torch.checkpoint.integrity import Damaged, manifest_of, replicated_files, verify_files
-from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, allocated, fill, mapped, open_tensors, saved_in
+from hpcdl.torch.checkpoint.fitting import matched_states, with_destinations
+from hpcdl.torch.checkpoint.folder import checkpoint_path, complete_numbers_in, names_checkpoint, numbers_in
+from hpcdl.torch.checkpoint.integrity import CorruptCheckpointError, manifest_of, replicated_files, verify_files
+from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, allocated, fill, mapped, open_tensors, saved_tensors_in
 from hpcdl.torch.checkpoint.parts import Several, named_parts, role_of
-from hpcdl.torch.checkpoint.retention import note_named
+from hpcdl.torch.checkpoint.retention import record_named
 from hpcdl.torch.checkpoint.shards import is_sharded, with_shards
 from hpcdl.torch.optimizer_state import load_state
 from hpcdl.torch.random_states import restore_random
@@ -116,11 +116,11 @@ def read_newest(folder: str | Path, per_rank: bool | None, comm: MPI.Comm | None
     with raise_on_all_ranks(wire, CheckpointError):
         is_named = wire.rank == 0 and names_checkpoint(folder)
     if wire.bcast(is_named):
-        return _named(wire, folder, per_rank)
-    content, refused = _newest(wire, folder, per_rank)
-    if refused and wire.rank == 0:
+        return _read_named(wire, folder, per_rank)
+    content, skipped = _read_newest_intact(wire, folder, per_rank)
+    if skipped and wire.rank == 0:
         instead = f"{content.path} is loaded instead" if content else "there is none to load"
-        warn(f"{'; '.join(refused)}; {instead}")
+        warn(f"{'; '.join(skipped)}; {instead}")
     return content
 
 
@@ -134,21 +134,23 @@ def load_content(content: Content, parts: dict[str, Any], comm: MPI.Comm | None)
     order = ("optimizer", "scheduler", "scaler", "model")
     with raise_on_all_ranks(wire, CheckpointError):
         wanted = named_parts({name: parts.get(name) for name in order})
-    if own := [name for name in wanted if name in content.lacking]:
-        _refuse(wire, f"{content.path}: each rank has saved its own {' and '.join(own)}: start as many ranks")
+    if unavailable := [name for name in wanted if name in content.lacking]:
+        _raise_reason_of_rank_0(
+            wire, f"{content.path}: each rank has saved its own {' and '.join(unavailable)}: start as many ranks"
+        )
     with raise_on_all_ranks(wire, CheckpointError):
         if content.version == 1:
             saved = saved | {"kinds": kinds_from_version_1(saved.get("kinds", {}), wanted)}
-        states, spread = fitted(content.path, saved, wanted)
+        states, dtensors = matched_states(content.path, saved, wanted)
     if TABLE in saved:
         with raise_on_all_ranks(wire, CheckpointError):
             needed = {name: states[name] for name in (*wanted, "sampler", "extra") if name in states}
-            states |= with_dtensors(needed, saved[TABLE], wanted["model"], wire.size)
-    if any(wire.allgather(bool(spread))):
-        _load_spread(wire, content.path, spread)
+            states |= resolve_references(needed, saved[TABLE], wanted["model"], wire.size)
+    if any(wire.allgather(bool(dtensors))):
+        _load_dtensors(wire, content.path, dtensors)
     try:
         for name, part in wanted.items():
-            with _overwriting(wanted, states, wire) if name == "model" else nullcontext():
+            with _overwriting_shared_parameters(wanted, states, wire) if name == "model" else nullcontext():
                 with raise_on_all_ranks(wire, CheckpointError):
                     if is_sharded(part):
                         part.load_sharded_state_dict(states[name])
@@ -159,31 +161,33 @@ def load_content(content: Content, parts: dict[str, Any], comm: MPI.Comm | None)
                     if not is_sharded(part):
                         load_state(part, states[name])
     finally:
-        for each in content.lazy:
-            each.destinations.clear()
+        for tensor in content.lazy:
+            tensor.destinations.clear()
     with raise_on_all_ranks(wire, CheckpointError):
         if "random" in states:
             restore_random(states["random"], wanted["model"])
     return Checkpoint(content.step, states.get("sampler"), states.get("extra"), content.path)
 
 
-def _load_spread(wire: MPI.Intracomm, path: Path, spread: dict[str, torch.Tensor]) -> None:
+def _load_dtensors(wire: MPI.Intracomm, path: Path, dtensors: dict[str, torch.Tensor]) -> None:
     """Fill the tensors that torch.distributed.checkpoint has saved."""
     from hpcdl.torch.checkpoint.index import Reader  # imports torch.distributed.checkpoint, which takes a second
 
     with raise_on_all_ranks(wire, CheckpointError):
         reader = Reader(path / SHARDED)
     with raise_on_all_ranks(wire, CheckpointError):
-        with_torch(spread, path, wire.size, reader)
+        save_or_load_dtensors(dtensors, path, wire.size, reader)
 
 
 @contextmanager
-def _overwriting(parts: dict[str, Any], states: dict[str, Any], wire: MPI.Intracomm) -> Iterator[None]:
+def _overwriting_shared_parameters(
+    parts: dict[str, Any], states: dict[str, Any], wire: MPI.Intracomm
+) -> Iterator[None]:
     """Have a ShardedOptimizer's ranks load a model that is the same for all into their one copy of its parameters."""
     optimizers = [part for name, part in parts.items() if role_of(name) == "optimizer"]
-    sharing = [each for each in optimizers if hasattr(each, "overwriting_parameters")]
-    saved = saved_in(states["model"])
-    is_common = all(extent.file in COMMON for each in saved for extent in each.extents)
+    sharing = [optimizer for optimizer in optimizers if hasattr(optimizer, "overwriting_parameters")]
+    saved = saved_tensors_in(states["model"])
+    is_common = all(extent.file in COMMON for tensor in saved for extent in tensor.extents)
     with ExitStack() as entered:
         if sharing and all(wire.allgather(is_common)):
             for optimizer in sharing:
@@ -191,115 +195,123 @@ def _overwriting(parts: dict[str, Any], states: dict[str, Any], wire: MPI.Intrac
         yield
 
 
-def _named(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
+def _read_named(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
     """Read this checkpoint, and no other in its place."""
     with raise_on_all_ranks(wire, CheckpointError):
         problem = None
         if wire.rank == 0 and not (path / MANIFEST).is_file():
-            what = f"was never completed: it has no {MANIFEST}" if path.exists() else "does not exist"
-            others = ", ".join(numbered(path.parent, number).name for number in sorted(complete_in(path.parent))[-5:])
-            problem = f"{path} {what}; " + (f"the newest in {path.parent} are {others}" if others else "name a folder")
+            reason = f"was never completed: it has no {MANIFEST}" if path.exists() else "does not exist"
+            others = ", ".join(
+                checkpoint_path(path.parent, number).name for number in sorted(complete_numbers_in(path.parent))[-5:]
+            )
+            problem = f"{path} {reason}; " + (
+                f"the newest in {path.parent} are {others}" if others else "name a folder"
+            )
     if problem := wire.bcast(problem):
         raise CheckpointError(problem)
     try:
-        content = _read(wire, path, per_rank)
-    except Damaged as error:
+        content = _read_checkpoint(wire, path, per_rank)
+    except CorruptCheckpointError as error:
         raise CheckpointError(f"{error}; name its folder to load the newest intact checkpoint") from error
     # Nothing can be removed from a folder that cannot be listed.
     with raise_on_all_ranks(wire, CheckpointError), suppress(PermissionError):
         if wire.rank == 0:
-            note_named(path, saves=False)
+            record_named(path, saves=False)
     return content
 
 
-def _newest(wire: MPI.Intracomm, folder: Path, per_rank: bool | None) -> tuple[Content | None, list[str]]:
+def _read_newest_intact(wire: MPI.Intracomm, folder: Path, per_rank: bool | None) -> tuple[Content | None, list[str]]:
     """The newest checkpoint that is whole, and a line on each newer one that is not."""
     with raise_on_all_ranks(wire, CheckpointError):
         numbers = numbers_in(folder)
-        complete = complete_in(folder) if wire.rank == 0 else []
-    found = wire.allgather(numbers)
+        complete = complete_numbers_in(folder) if wire.rank == 0 else []
+    numbers_by_rank = wire.allgather(numbers)
     complete = wire.bcast(complete)
-    witness = next((rank for rank, numbers in enumerate(found) if numbers), None)
-    if witness and not found[0]:
+    first_finder = next((rank for rank, numbers in enumerate(numbers_by_rank) if numbers), None)
+    if first_finder and not numbers_by_rank[0]:
         # Else a training whose rank 0 has come to another node would begin anew, and nobody would know.
-        _refuse(
-            wire, f"rank {witness} finds checkpoints, rank 0 finds none in {folder}: start it where it can see them"
+        _raise_reason_of_rank_0(
+            wire,
+            f"rank {first_finder} finds checkpoints, rank 0 finds none in {folder}: start it where it can see them",
         )
-    refused = []
-    damaged = False
-    for number in sorted(found[0], reverse=True):
-        path = numbered(folder, number)
+    skipped = []
+    has_corrupt = False
+    for number in sorted(numbers_by_rank[0], reverse=True):
+        path = checkpoint_path(folder, number)
         if number not in complete:
-            refused.append(f"{path} was never completed: it has no {MANIFEST}")
+            skipped.append(f"{path} was never completed: it has no {MANIFEST}")
             continue
         try:
-            return _read(wire, path, per_rank), refused
-        except Damaged as error:
-            refused.append(str(error))
-            damaged = True
-    if damaged:
-        _refuse(wire, f"no checkpoint in {folder} is complete: {'; '.join(refused)}")
-    return None, refused
+            return _read_checkpoint(wire, path, per_rank), skipped
+        except CorruptCheckpointError as error:
+            skipped.append(str(error))
+            has_corrupt = True
+    if has_corrupt:
+        _raise_reason_of_rank_0(wire, f"no checkpoint in {folder} is complete: {'; '.join(skipped)}")
+    return None, skipped
 
 
-def _read(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
+def _read_checkpoint(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
     """One checkpoint, every file of it checked before anything is used."""
-    first = wire.rank == 0
+    is_root = wire.rank == 0
     manifest = manifest_of(wire, path)
     # Not damage: to resume from an older checkpoint instead would throw away the newer steps.
     version = version_of(manifest, wire.bcast(str(path)), CheckpointError, NEWEST_VERSION)
     files = manifest["files"]
     ranks = manifest["ranks"]
-    apart = manifest.get("apart", ["sampler", "extra"])  # which an older one does not tell
+    differing = manifest.get("apart", ["sampler", "extra"])  # which an older one does not tell
     if per_rank and ranks != wire.size:
-        _refuse(
+        _raise_reason_of_rank_0(
             wire,
             f"{path} was saved by {ranks} ranks, these are {wire.size}: start as many, or load only the replicated "
             "state with per_rank=False",
         )
     per_rank = ranks == wire.size if per_rank is None else per_rank
-    has_file = rank_file(wire.rank) in files and (per_rank or first)
-    verify_files(wire, path, files if per_rank else replicated_files(files), again=True)
-    with raise_on_all_ranks(wire, Damaged):
-        parts = with_shards(open_tensors(path / SHARED)) if first else {}
-        if first and not isinstance(parts.get("model"), dict):
+    has_file = rank_file(wire.rank) in files and (per_rank or is_root)
+    verify_files(wire, path, files if per_rank else replicated_files(files), reread=True)
+    with raise_on_all_ranks(wire, CorruptCheckpointError):
+        parts = with_shards(open_tensors(path / SHARED)) if is_root else {}
+        if is_root and not isinstance(parts.get("model"), dict):
             raise CheckpointError(f"{path / SHARED} holds no model")
-        if first and FROZEN in files:
+        if is_root and FROZEN in files:
             parts["model"].update(open_tensors(path / FROZEN)["model"])
-        own = open_tensors(path / rank_file(wire.rank)) if has_file else {}
-        gathered = open_tensors(path / GATHERED) if first and per_rank and GATHERED in files else {}
+        rank_state = open_tensors(path / rank_file(wire.rank)) if has_file else {}
+        gathered = open_tensors(path / GATHERED) if is_root and per_rank and GATHERED in files else {}
     parts = broadcast_state(wire, parts)
-    lazy = saved_in([parts, own, gathered])
-    parts = _eager(parts)
-    own = _eager(own)
+    lazy = saved_tensors_in([parts, rank_state, gathered])
+    parts = _allocate_small_tensors(parts)
+    rank_state = _allocate_small_tensors(rank_state)
     gathered = allocated(gathered)
     fill(lazy, path, wire)
-    packed = [gathered[rank].numpy() if rank in gathered else None for rank in range(wire.size)] if first else None
-    mine = wire.scatter(packed)
-    with raise_on_all_ranks(wire, Damaged):
-        if mine is not None:
-            own = torch.load(io.BytesIO(mine), map_location=HOST.name, weights_only=True)
-    root = {name: own.get(name) for name in ("sampler", "extra")} if first else {}
+    packed = [gathered[rank].numpy() if rank in gathered else None for rank in range(wire.size)] if is_root else None
+    packed_state = wire.scatter(packed)
+    with raise_on_all_ranks(wire, CorruptCheckpointError):
+        if packed_state is not None:
+            rank_state = torch.load(io.BytesIO(packed_state), map_location=HOST.name, weights_only=True)
+    root = {name: rank_state.get(name) for name in ("sampler", "extra")} if is_root else {}
     if version > 1 or not per_rank:  # what all ranks have alike is saved by rank 0 alone
-        common = broadcast_state(wire, {name: value for name, value in root.items() if name not in apart})
-        own = own | common if per_rank else common
-    parts["model"].update(own.get("buffers", {}))
-    return Content(path, version, ranks, manifest["step"], parts | own, [] if per_rank else apart, root, lazy)
+        common = broadcast_state(wire, {name: value for name, value in root.items() if name not in differing})
+        rank_state = rank_state | common if per_rank else common
+    parts["model"].update(rank_state.get("buffers", {}))
+    return Content(
+        path, version, ranks, manifest["step"], parts | rank_state, [] if per_rank else differing, root, lazy
+    )
 
 
-def _eager(parts: dict[str, Any]) -> dict[str, Any]:
+def _allocate_small_tensors(parts: dict[str, Any]) -> dict[str, Any]:
     """Give a destination to all tensors but those of the model, the optimizer's state and the table of DTensors."""
     large = ("model", "buffers", "optimizer", TABLE)
     eager = {name: part if role_of(name) in large else allocated(part) for name, part in parts.items()}
     for name, part in eager.items():
         if role_of(name) == "optimizer" and isinstance(part, dict):
             eager[name] = {
-                key: mapped(value, _if_scalar) if key == "state" else allocated(value) for key, value in part.items()
+                key: mapped(value, _allocated_if_scalar) if key == "state" else allocated(value)
+                for key, value in part.items()
             }
     return eager
 
 
-def _if_scalar(value: Any) -> Any:
+def _allocated_if_scalar(value: Any) -> Any:
     return allocated(value) if isinstance(value, SavedTensor) and not value.shape else value
 
 
@@ -308,17 +320,17 @@ def broadcast_state(wire: MPI.Intracomm, state: dict[str, Any]) -> dict[str, Any
     from mpi4py.util import pkl5  # starts MPI
 
     file = io.BytesIO()
-    with raise_on_all_ranks(wire, Damaged):
+    with raise_on_all_ranks(wire, CorruptCheckpointError):
         if wire.rank == 0 and wire.size > 1:
             torch.save(state, file)
     with waiting(wire, "bcast"):
         content = pkl5.Intracomm(wire).bcast(np.frombuffer(file.getbuffer(), np.uint8))
-    with raise_on_all_ranks(wire, Damaged), torch.serialization.safe_globals([SavedTensor, Extent]):
+    with raise_on_all_ranks(wire, CorruptCheckpointError), torch.serialization.safe_globals([SavedTensor, Extent]):
         if wire.rank:
             state = torch.load(io.BytesIO(content), map_location=HOST.name, weights_only=True)
     return state
 
 
-def _refuse(wire: MPI.Intracomm, reason: str) -> NoReturn:
+def _raise_reason_of_rank_0(wire: MPI.Intracomm, reason: str) -> NoReturn:
     """Raise on all ranks what rank 0 says: the folder may have another name on theirs."""
     raise CheckpointError(wire.bcast(reason))

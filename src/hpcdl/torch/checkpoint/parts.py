@@ -22,9 +22,9 @@ def named_parts(given: Mapping[str, Any]) -> dict[str, Any]:
         if hasattr(value, "state_dict") or name == "model" or not isinstance(value, list | tuple | Mapping):
             parts[name] = value
         elif isinstance(value, Mapping):
-            parts |= {f"{name}[{key!r}]": each for key, each in value.items()}
+            parts |= {f"{name}[{key!r}]": part for key, part in value.items()}
         else:
-            parts |= {f"{name}[{number}]" if number else name: each for number, each in enumerate(value)}
+            parts |= {f"{name}[{number}]" if number else name: part for number, part in enumerate(value)}
     for name, part in parts.items():
         if not (part is None or hasattr(part, "state_dict") or hasattr(part, "sharded_state_dict")):
             raise CheckpointError(

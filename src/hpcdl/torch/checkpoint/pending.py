@@ -17,7 +17,7 @@ from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.files import CheckpointError
-from hpcdl.torch.checkpoint.folder import begin, create, numbered, numbers_in, writing
+from hpcdl.torch.checkpoint.folder import checkpoint_path, create_directory, create_next, locked, numbers_in
 from hpcdl.torch.checkpoint.integrity import is_intact, verify_file
 from hpcdl.torch.checkpoint.retention import prune
 from hpcdl.torch.checkpoint.snapshot import Snapshot
@@ -37,27 +37,29 @@ class PendingCheckpoint:
         self._keep = keep
         self.manifest = manifest
         self.written: Entries = {}
-        self._job: Future[Entries] | None = None
+        self._writer: Future[Entries] | None = None
         self._lock = ExitStack()
         self._error = ""
         self._is_complete = False
-        self._deletes = first = wire.rank == 0  # one rank on each disk: the one that creates the directory there
+        self._owns_directory = is_root = (
+            wire.rank == 0
+        )  # one rank on each disk: the one that creates the directory there
         with raise_on_all_ranks(wire, CheckpointError):
-            self._visible = numbers_in(folder)
-        number = 1 + max(wire.allgather(max(self._visible, default=0)))
-        prune(wire, folder, keep, self._visible)
+            self._existing_numbers = numbers_in(folder)
+        number = 1 + max(wire.allgather(max(self._existing_numbers, default=0)))
+        prune(wire, folder, keep, self._existing_numbers)
         with raise_on_all_ranks(wire, CheckpointError):
-            if first:
-                number = begin(folder, number)
-                self._lock.enter_context(writing(numbered(folder, number)))
+            if is_root:
+                number = create_next(folder, number)
+                self._lock.enter_context(locked(checkpoint_path(folder, number)))
         self._number = wire.bcast(number)
-        self.path = numbered(folder, self._number)
+        self.path = checkpoint_path(folder, self._number)
         """The checkpoint's directory."""
-        self._reminder = weakref.finalize(self, _remind, self.path if first else None, self._lock)
+        self._finalizer = weakref.finalize(self, _warn_incomplete, self.path if is_root else None, self._lock)
 
     def is_written(self) -> bool:
         """Return whether all ranks have written their files, so that `wait` takes little time (a collective call)."""
-        return all(self._wire.allgather(self._job is None or self._job.done()))
+        return all(self._wire.allgather(self._writer is None or self._writer.done()))
 
     def wait(self) -> Path:
         """Complete the checkpoint, remove surplus older ones, and return its path (a collective call).
@@ -71,7 +73,14 @@ class PendingCheckpoint:
                 self._complete()
             self._is_complete = True
             self.close()
-            prune(self._wire, self.path.parent, self._keep, self._visible, self._number, in_background=bool(self._job))
+            prune(
+                self._wire,
+                self.path.parent,
+                self._keep,
+                self._existing_numbers,
+                self._number,
+                in_background=bool(self._writer),
+            )
         return self.path
 
     def close(self) -> None:
@@ -79,9 +88,9 @@ class PendingCheckpoint:
 
         If it is incomplete, the next save removes it.
         """
-        self._reminder.detach()
-        if self._job:
-            self._job.exception()  # waits
+        self._finalizer.detach()
+        if self._writer:
+            self._writer.exception()  # waits
         self._lock.close()
 
     # ---- for saving.py -------------------------------------------------------------------------------------------
@@ -92,12 +101,12 @@ class PendingCheckpoint:
             if self._wire.rank and not self.path.exists():
                 if needs_one_disk:
                     raise CheckpointError(f"{self.path} is not seen by all ranks, as a sharded model needs it")
-                self._deletes = create(self.path)
+                self._owns_directory = create_directory(self.path)
 
     def write_in_background(self, write: Callable[[], Entries], snapshot: Snapshot) -> None:
         """Start a thread that writes this rank's files, and then releases the snapshot of their data."""
         pool = ThreadPoolExecutor(1, "hpcdl-checkpoint")
-        self._job = pool.submit(_read_back, write, snapshot, self.path)
+        self._writer = pool.submit(_write_and_verify, write, snapshot, self.path)
         pool.shutdown(wait=False)
 
     @contextmanager
@@ -109,7 +118,7 @@ class PendingCheckpoint:
             self._error = str(error) or type(error).__name__
             self.close()
             if isinstance(error, CheckpointError):
-                if self._deletes:
+                if self._owns_directory:
                     shutil.rmtree(self.path, ignore_errors=True)
                 self._wire.Barrier()
             raise
@@ -118,8 +127,8 @@ class PendingCheckpoint:
         wire = self._wire
         path = self.path
         with raise_on_all_ranks(wire, CheckpointError):
-            self.written |= self._job.result() if self._job else {}
-        entries = {name: entry for each in wire.gather(self.written) or () for name, entry in each.items()}
+            self.written |= self._writer.result() if self._writer else {}
+        entries = {name: entry for of_rank in wire.gather(self.written) or () for name, entry in of_rank.items()}
         with raise_on_all_ranks(wire, CheckpointError):
             if wire.rank == 0:
                 files.write_manifest(path, {**self.manifest, "files": entries})
@@ -128,16 +137,16 @@ class PendingCheckpoint:
             raise CheckpointError(f"{wire.bcast(path)} does not read back as it was written: check the disk")
 
 
-def _read_back(write: Callable[[], Entries], snapshot: Snapshot, path: Path) -> Entries:
+def _write_and_verify(write: Callable[[], Entries], snapshot: Snapshot, path: Path) -> Entries:
     """Write the files and verify them, which spares the next save that."""
     written = write()
     snapshot.release()
     for name, entry in written.items():
-        verify_file(path / name, entry, again=True)
+        verify_file(path / name, entry, reread=True)
     return written
 
 
-def _remind(path: Path | None, lock: ExitStack) -> None:
+def _warn_incomplete(path: Path | None, lock: ExitStack) -> None:
     lock.close()
     if path:
         with suppress(Exception):  # a warning may have been made an error, which nobody could catch here

@@ -10,7 +10,7 @@ from threading import Thread
 
 from hpcdl.torch.checkpoint.files import MANIFEST
 
-HELD_FILES = 64
+MAX_OPEN_FILES = 64
 """At most this many files of a checkpoint, the largest, are held open."""
 
 _removals: list[Thread] = []
@@ -28,15 +28,15 @@ def remove(path: Path) -> None:
 
 def start_removal(path: Path) -> None:
     """Remove a checkpoint's names now. Freeing an open file's blocks is left to its last `close`, here in a thread."""
-    held: list[int] = []
+    descriptors: list[int] = []
     with suppress(OSError):
-        files = [] if path.is_symlink() else [each for each in path.iterdir() if each.is_file()]
-        for file in sorted(files, key=lambda each: -each.stat().st_size)[:HELD_FILES]:
-            held.append(os.open(file, os.O_RDONLY))
+        files = [] if path.is_symlink() else [file for file in path.iterdir() if file.is_file()]
+        for file in sorted(files, key=lambda file: -file.stat().st_size)[:MAX_OPEN_FILES]:
+            descriptors.append(os.open(file, os.O_RDONLY))
     try:
         remove(path)
     finally:
-        _removals.append(Thread(target=_close, args=(held, path), name="hpcdl-checkpoint"))
+        _removals.append(Thread(target=_close, args=(descriptors, path), name="hpcdl-checkpoint"))
         _removals[-1].start()
 
 
@@ -46,8 +46,8 @@ def finish_removals() -> None:
         _removals.pop().join()
 
 
-def _close(held: list[int], path: Path) -> None:
-    for descriptor in held:
+def _close(descriptors: list[int], path: Path) -> None:
+    for descriptor in descriptors:
         with suppress(OSError):
             os.close(descriptor)
     with suppress(OSError):

@@ -11,43 +11,43 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcdl.comm.errors import raise_on_all_ranks
-from hpcdl.torch.checkpoint.files import KEEP, MANIFEST, CheckpointError, is_newer, read_manifest, sync
-from hpcdl.torch.checkpoint.folder import complete_in, folder_of, is_abandoned, numbered, numbers_in
+from hpcdl.torch.checkpoint.files import KEEP, MANIFEST, CheckpointError, is_newer, read_manifest, sync_directory
+from hpcdl.torch.checkpoint.folder import checkpoint_path, complete_numbers_in, folder_of, is_abandoned, numbers_in
 from hpcdl.torch.checkpoint.integrity import is_intact
 from hpcdl.torch.checkpoint.removal import finish_removals, remove, start_removal
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-_named: set[tuple[Path, int]] = set()
+_named_checkpoints: set[tuple[Path, int]] = set()
 """The checkpoints that this process was given by name, each with the time at which its manifest was written."""
 _to_protect: dict[Path, set[int]] = {}
 """By folder: the checkpoints that its next save protects. Loading writes nothing."""
 
 
-def note_named(path: Path, *, saves: bool) -> None:
+def record_named(path: Path, *, saves: bool) -> None:
     """Note, on rank 0, that a checkpoint is loaded by name, or that new ones are to be saved beside it.
 
     If there are later ones, the run has gone back: they and the named one are not its to remove.
     """
     folder = folder_of(path).resolve()
     path = path.resolve()
-    complete = complete_in(folder)
-    own = {number for number in complete if numbered(folder, number).resolve() == path}
-    later = {number for number in complete if number > max(own, default=-1)}
+    complete = complete_numbers_in(folder)
+    named = {number for number in complete if checkpoint_path(folder, number).resolve() == path}
+    later = {number for number in complete if number > max(named, default=-1)}
     identity = path, (path / MANIFEST).stat().st_mtime_ns if (path / MANIFEST).exists() else 0
-    if saves and identity in _named:
+    if saves and identity in _named_checkpoints:
         later = set()  # what has come since is this run's own
-    _named.add(identity)
+    _named_checkpoints.add(identity)
     if later or saves:
-        _to_protect.setdefault(folder, set()).update(own, later)
+        _to_protect.setdefault(folder, set()).update(named, later)
 
 
 def prune(
     wire: MPI.Intracomm,
     folder: Path,
     keep: int,
-    visible: list[int],
+    existing: list[int],
     new: int | None = None,
     *,
     in_background: bool = False,
@@ -57,15 +57,15 @@ def prune(
     `visible` are the numbers that this rank saw before the save, and `new` is the checkpoint that it has written.
     `in_background` leaves it to a thread to free the disk space, and the next call waits for that.
     """
-    first = wire.rank == 0
+    is_root = wire.rank == 0
     with raise_on_all_ranks(wire, CheckpointError):
         finish_removals()
-        counted = _counted(folder) if first else []
-    surplus = _surplus(wire, folder, wire.bcast(counted), keep, new)
+        unprotected = _unprotected(folder) if is_root else []
+    surplus = _surplus(wire, folder, wire.bcast(unprotected), keep, new)
     with raise_on_all_ranks(wire, CheckpointError):
-        if first:
-            for number in visible:
-                path = numbered(folder, number)
+        if is_root:
+            for number in existing:
+                path = checkpoint_path(folder, number)
                 if number in surplus or is_abandoned(path):
                     is_older = new is not None and number < new  # no save takes such a number again
                     if in_background and is_older:
@@ -73,25 +73,25 @@ def prune(
                     else:
                         remove(path)
         # Where rank 0 has seen nothing it may have moved to another node, and the others' files are all that is left.
-        remaining = numbers_in(folder) if first and (visible or new is not None) else None
+        remaining = numbers_in(folder) if is_root and (existing or new is not None) else None
     remaining = wire.bcast(remaining)
     with raise_on_all_ranks(wire, CheckpointError):
-        if remaining is not None and not first:
-            for number in set(visible) - set(remaining):
-                path = numbered(folder, number)  # on this node's own disk, if it is still there
+        if remaining is not None and not is_root:
+            for number in set(existing) - set(remaining):
+                path = checkpoint_path(folder, number)  # on this node's own disk, if it is still there
                 if is_abandoned(path) or (new is not None and (path / MANIFEST).is_file() and not _is_protected(path)):
                     remove(path)
 
 
-def _counted(folder: Path) -> list[int]:
+def _unprotected(folder: Path) -> list[int]:
     """Return the complete checkpoints that count towards `keep`, the newest first."""
-    complete = sorted(complete_in(folder), reverse=True)
+    complete = sorted(complete_numbers_in(folder), reverse=True)
     for number in _to_protect.get(folder.resolve(), set()).intersection(complete):
-        if not _is_protected(path := numbered(folder, number)):
+        if not _is_protected(path := checkpoint_path(folder, number)):
             (path / KEEP).touch()
-            sync(path)
+            sync_directory(path)
     _to_protect.pop(folder.resolve(), None)
-    return [number for number in complete if not _is_protected(numbered(folder, number))]
+    return [number for number in complete if not _is_protected(checkpoint_path(folder, number))]
 
 
 def _is_protected(path: Path) -> bool:
@@ -102,12 +102,12 @@ def _is_protected(path: Path) -> bool:
     return False
 
 
-def _surplus(wire: MPI.Intracomm, folder: Path, counted: list[int], keep: int, new: int | None) -> list[int]:
+def _surplus(wire: MPI.Intracomm, folder: Path, unprotected: list[int], keep: int, new: int | None) -> list[int]:
     """Return all but the newest `keep` that are intact. Corrupt ones stay while there are too few of those."""
-    if len(counted) <= keep:
+    if len(unprotected) <= keep:
         return []
     intact: list[int] = []
-    for number in counted:
-        if len(intact) < keep and (number == new or is_intact(wire, numbered(folder, number))):
+    for number in unprotected:
+        if len(intact) < keep and (number == new or is_intact(wire, checkpoint_path(folder, number))):
             intact.append(number)
-    return (intact + [number for number in counted if number not in intact])[keep:]
+    return (intact + [number for number in unprotected if number not in intact])[keep:]

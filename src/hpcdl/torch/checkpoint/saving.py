@@ -18,18 +18,18 @@ from hpcdl.arrays.device import HOST
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
-from hpcdl.torch.checkpoint.dtensors import is_spread, with_torch
+from hpcdl.torch.checkpoint.dtensors import is_dtensor, save_or_load_dtensors
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, DTensorTable
 from hpcdl.torch.checkpoint.files import GATHERED, NEWEST_VERSION, SHARDED, SHARED, CheckpointError, rank_file
 from hpcdl.torch.checkpoint.folder import folder_of, is_checkpoint
 from hpcdl.torch.checkpoint.frozen import FrozenWeights
-from hpcdl.torch.checkpoint.kinds import kinds
+from hpcdl.torch.checkpoint.kinds import describe_parts
 from hpcdl.torch.checkpoint.parts import Several, named_parts, role_of
 from hpcdl.torch.checkpoint.pending import PendingCheckpoint
-from hpcdl.torch.checkpoint.retention import note_named
+from hpcdl.torch.checkpoint.retention import record_named
 from hpcdl.torch.checkpoint.shards import ShardWriter, is_sharded
 from hpcdl.torch.checkpoint.snapshot import Snapshot
-from hpcdl.torch.checkpoint.states import difference, digest, plain
+from hpcdl.torch.checkpoint.states import describe_difference, digest, plain
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.random_states import random_states
 from hpcdl.torch.versions import VERSION
@@ -79,8 +79,10 @@ def save_checkpoint(
     If a rank fails, all raise the same `CheckpointError`, and the newest `keep` earlier checkpoints are unchanged.
     """
     given = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
-    own = {"sampler": sampler, "extra": extra}
-    return _begin(Path(folder), given, own, step, keep, comm, share_frozen=share_frozen, background=False).wait()
+    user_state = {"sampler": sampler, "extra": extra}
+    return _start_saving(
+        Path(folder), given, user_state, step, keep, comm, share_frozen=share_frozen, background=False
+    ).wait()
 
 
 def start_checkpoint(
@@ -105,14 +107,14 @@ def start_checkpoint(
     the DTensors of `fully_shard` are saved before this returns.
     """
     given = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
-    own = {"sampler": sampler, "extra": extra}
-    return _begin(Path(folder), given, own, step, keep, comm, share_frozen=share_frozen, background=True)
+    user_state = {"sampler": sampler, "extra": extra}
+    return _start_saving(Path(folder), given, user_state, step, keep, comm, share_frozen=share_frozen, background=True)
 
 
-def _begin(
+def _start_saving(
     folder: Path,
-    given: dict[str, Any],
-    mine: dict[str, Any],
+    parts: dict[str, Any],
+    user_state: dict[str, Any],
     step: int,
     keep: int,
     comm: MPI.Comm | None,
@@ -125,89 +127,94 @@ def _begin(
 
     wire = channel(comm).wire
     table = DTensorTable()
-    first = wire.rank == 0
-    model = given["model"]
+    is_root = wire.rank == 0
+    model = parts["model"]
     with raise_on_all_ranks(wire, CheckpointError):
-        step = _whole("step", step, 0)
-        keep = _whole("keep", keep, 1)
-        given = named_parts(given)
+        step = _checked_integer("step", step, 0)
+        keep = _checked_integer("keep", keep, 1)
+        parts = named_parts(parts)
     require_equal(wire, "step and keep", (step, keep), CheckpointError)
     require_equal(wire, "share_frozen and way to save", (bool(share_frozen), background), CheckpointError)
     with raise_on_all_ranks(wire, CheckpointError):
-        mine = {name: plain(value, name, table.reference) for name, value in mine.items()}
-        parts, compared, spread = _states(given, first, table)
-    apart = _apart(wire, compared | mine) if wire.size > 1 else []
-    if own := [name for name in given if name in apart]:
-        found = difference(compared[own[0]], comm)
-        if first:
+        user_state = {name: plain(value, name, table.reference) for name, value in user_state.items()}
+        states, compared, dtensors = _collect_states(parts, is_root, table)
+    differing = _differing_names(wire, compared | user_state) if wire.size > 1 else []
+    if differing_parts := [name for name in parts if name in differing]:
+        first_difference = describe_difference(compared[differing_parts[0]], comm)
+        if is_root:
             warn(
-                f"each rank's own {' and '.join(own)} will be saved, as {found}, and only {wire.size} ranks can "
-                "resume from it. If all should have the same: broadcast_parameters, broadcast_optimizer_state"
+                f"each rank's own {' and '.join(differing_parts)} will be saved, as {first_difference}, and only "
+                f"{wire.size} ranks can resume from it. If all should have the same: broadcast_parameters, "
+                "broadcast_optimizer_state"
             )
 
-    sharded: dict[str, Any] = {name: part for name, part in given.items() if is_sharded(part)}
+    sharded: dict[str, Any] = {name: part for name, part in parts.items() if is_sharded(part)}
     if table.prepare(model, wire):
         sharded[TABLE] = table
     with raise_on_all_ranks(wire, CheckpointError) if sharded else nullcontext():
         sharded = {name: plain(part.sharded_state_dict(), name) for name, part in sharded.items()}
-    frozen = _take_frozen(wire, model, parts, sharded) if share_frozen and "model" not in apart else None
+    frozen = _extract_frozen(wire, model, states, sharded) if share_frozen and "model" not in differing else None
     shards = ShardWriter(wire, sharded, None if background else SHARED)  # collecting a model takes messages
-    own_state = {name: part for name, part in (compared | parts).items() if name in apart and not first}
-    own_state |= {name: value for name, value in mine.items() if name in apart or first}
+    rank_state = {name: part for name, part in (compared | states).items() if name in differing and not is_root}
+    rank_state |= {name: value for name, value in user_state.items() if name in differing or is_root}
     with raise_on_all_ranks(wire, CheckpointError):
-        own_state["random"] = random_states(model)
-        packed = None if first else _packed(own_state)
-    contents: dict[str, Any] = {rank_file(wire.rank): own_state} if packed is None else {}
-    if gathered := {rank: each for rank, each in enumerate(wire.gather(packed) or ()) if each}:
-        contents[GATHERED] = {rank: torch.frombuffer(each, dtype=torch.uint8) for rank, each in gathered.items()}
-    if first:
-        contents[SHARED] = parts | shards.states
+        rank_state["random"] = random_states(model)
+        packed = None if is_root else _packed(rank_state)
+    contents: dict[str, Any] = {rank_file(wire.rank): rank_state} if packed is None else {}
+    if gathered := {rank: data for rank, data in enumerate(wire.gather(packed) or ()) if data}:
+        contents[GATHERED] = {rank: torch.frombuffer(data, dtype=torch.uint8) for rank, data in gathered.items()}
+    if is_root:
+        contents[SHARED] = states | shards.states
 
-    is_newest = TABLE in sharded or frozen or any(name != role_of(name) for name in given)
-    manifest = {"format": files.FORMAT, "version": NEWEST_VERSION if is_newest else VERSION, "step": step}
-    pending = PendingCheckpoint(wire, _folder(wire, folder), keep, manifest | {"ranks": wire.size, "apart": apart})
+    needs_newest_version = TABLE in sharded or frozen or any(name != role_of(name) for name in parts)
+    manifest = {"format": files.FORMAT, "version": NEWEST_VERSION if needs_newest_version else VERSION, "step": step}
+    pending = PendingCheckpoint(
+        wire, _target_folder(wire, folder), keep, manifest | {"ranks": wire.size, "apart": differing}
+    )
     with pending.removed_on_error():
-        pending.create_on_other_disks(needs_one_disk=bool(spread))
+        pending.create_on_other_disks(needs_one_disk=bool(dtensors))
         if frozen:
             pending.written |= frozen.save(pending.path)
             pending.manifest["frozen"] = frozen.digest
-        if spread:
-            pending.written |= _write_spread(wire, pending.path, spread)
+        if dtensors:
+            pending.written |= _write_dtensors(wire, pending.path, dtensors)
         with raise_on_all_ranks(wire, CheckpointError):
             if background:
                 snapshot = Snapshot(model)
-                shards.detach(snapshot.of)
-                pending.write_in_background(partial(_write_own, pending.path, snapshot.of(contents), shards), snapshot)
+                shards.copy_shards(snapshot.copy)
+                pending.write_in_background(
+                    partial(_write_rank_files, pending.path, snapshot.copy(contents), shards), snapshot
+                )
             else:
-                pending.written |= _write_own(pending.path, contents, shards)
+                pending.written |= _write_rank_files(pending.path, contents, shards)
         pending.written |= shards.collect_model(pending.path)
     return pending
 
 
-def _take_frozen(
-    wire: MPI.Intracomm, model: nn.Module, parts: dict[str, Any], sharded: dict[str, Any]
+def _extract_frozen(
+    wire: MPI.Intracomm, model: nn.Module, unsharded: dict[str, Any], sharded: dict[str, Any]
 ) -> FrozenWeights | None:
     """Take the frozen weights out of the model's state, which is in one of these two dicts."""
-    states = sharded if "model" in sharded else parts
+    states = sharded if "model" in sharded else unsharded
     frozen = FrozenWeights(wire, model, states["model"], is_sharded=states is sharded)
-    states["model"] = frozen.rest
+    states["model"] = frozen.remaining_state
     return frozen if frozen.names else None
 
 
-def _folder(wire: MPI.Intracomm, path: Path) -> Path:
+def _target_folder(wire: MPI.Intracomm, path: Path) -> Path:
     """Return the folder to write into: the path, or the folder of the checkpoint that it names."""
     with raise_on_all_ranks(wire, CheckpointError):
         if is_named := wire.rank == 0 and is_checkpoint(path):
-            note_named(path, saves=True)
+            record_named(path, saves=True)
     return folder_of(path) if wire.bcast(is_named) else path
 
 
-def _write_own(path: Path, contents: dict[str, Any], shards: ShardWriter) -> dict[str, Any]:
+def _write_rank_files(path: Path, contents: dict[str, Any], shards: ShardWriter) -> dict[str, Any]:
     """Write this rank's files, without a message to any other. Return the manifest's entries."""
-    written = shards.write_own(path)
+    written = shards.write_shard_file(path)
     written |= {name: files.write_tensors(path / name, content) for name, content in contents.items()}
     if written and SHARED not in written:  # rank 0 does so before the manifest
-        files.sync(path)
+        files.sync_directory(path)
     return written
 
 
@@ -232,66 +239,66 @@ def _packed(state: dict[str, Any]) -> bytearray | None:
     return bytearray(file.getbuffer())
 
 
-def _write_spread(wire: MPI.Intracomm, path: Path, spread: dict[str, Tensor]) -> dict[str, Any]:
+def _write_dtensors(wire: MPI.Intracomm, path: Path, dtensors: dict[str, Tensor]) -> dict[str, Any]:
     """Write the tensors of `fully_shard`. Return the manifest's entries for this rank's share of their files."""
     with raise_on_all_ranks(wire, CheckpointError):
-        with_torch(spread, path, wire.size)
+        save_or_load_dtensors(dtensors, path, wire.size)
         names = sorted(os.listdir(path / SHARDED)) if wire.rank == 0 else []
     names = wire.bcast(names)
     with raise_on_all_ranks(wire, CheckpointError):
         if wire.rank == 0:
-            files.sync(path / SHARDED)
+            files.sync_directory(path / SHARDED)
         return {f"{SHARDED}/{name}": files.entry_of(path / SHARDED / name) for name in names[wire.rank :: wire.size]}
 
 
-def _whole(name: str, value: Any, least: int) -> int:
-    if not isinstance(value, Integral) or value < least:
-        raise CheckpointError(f"{name} must be an integer of at least {least}, got {value!r}")
+def _checked_integer(name: str, value: Any, minimum: int) -> int:
+    if not isinstance(value, Integral) or value < minimum:
+        raise CheckpointError(f"{name} must be an integer of at least {minimum}, got {value!r}")
     return int(value)
 
 
-def _states(
-    given: dict[str, Any], first: bool, table: DTensorTable
+def _collect_states(
+    parts: dict[str, Any], is_root: bool, table: DTensorTable
 ) -> tuple[dict[str, Any], dict[str, Any], dict[str, Tensor]]:
     """Return the states of the unsharded parts, what of them the ranks compare, and the DTensors for torch to save."""
     # ZeroRedundancyOptimizer has its whole state on one rank, where it was consolidated.
-    alone = {name for name, part in given.items() if hasattr(part, "consolidate_state_dict")}
-    spread: dict[str, Tensor] = {}
+    consolidated = {name for name, part in parts.items() if hasattr(part, "consolidate_state_dict")}
+    dtensors: dict[str, Tensor] = {}
     states = {
-        name: _state(name, part, spread, table)
-        for name, part in given.items()
-        if not is_sharded(part) and (first or name not in alone)
+        name: _state_of(name, part, dtensors, table)
+        for name, part in parts.items()
+        if not is_sharded(part) and (is_root or name not in consolidated)
     }
-    states["kinds"] = kinds(given)
-    compared = {name: state for name, state in states.items() if name not in alone}
+    states["kinds"] = describe_parts(parts)
+    compared = {name: state for name, state in states.items() if name not in consolidated}
     if "model" in states:
         model = states["model"]
-        held = given["model"].state_dict(keep_vars=True)
-        parameters = {name for name, each in held.items() if isinstance(each, nn.Parameter)}
-        compared["model"] = {name: each for name, each in model.items() if name in parameters}
-        compared["buffers"] = {name: each for name, each in model.items() if name not in parameters}
-    return states, compared, spread
+        variables = parts["model"].state_dict(keep_vars=True)
+        parameters = {name for name, value in variables.items() if isinstance(value, nn.Parameter)}
+        compared["model"] = {name: value for name, value in model.items() if name in parameters}
+        compared["buffers"] = {name: value for name, value in model.items() if name not in parameters}
+    return states, compared, dtensors
 
 
-def _state(name: str, part: Any, spread: dict[str, Tensor], table: DTensorTable) -> Any:
+def _state_of(name: str, part: Any, dtensors: dict[str, Tensor], table: DTensorTable) -> Any:
     """Return a part's state. The DTensors that `fitted` can place go into `spread`, and all others into the table."""
     state = part.state_dict()
-    entries = {f"model.{key}" for key, each in state.items() if is_spread(each)} if name == "model" else ()
+    entries = {f"model.{key}" for key, value in state.items() if is_dtensor(value)} if name == "model" else ()
     has_parameters = name != "model" and bool(parameters_of(part))
 
-    def stand_in(place: str, tensor: Tensor) -> Any:
-        if place not in entries and not (has_parameters and re.match(rf"{re.escape(name)}\.state\.\d+\b", place)):
-            return table.reference(place, tensor)
-        spread[place] = tensor
+    def stand_in(location: str, tensor: Tensor) -> Any:
+        if location not in entries and not (has_parameters and re.match(rf"{re.escape(name)}\.state\.\d+\b", location)):
+            return table.reference(location, tensor)
+        dtensors[location] = tensor
         return torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
 
     return plain(state, name, stand_in)
 
 
-def _apart(wire: MPI.Intracomm, states: dict[str, Any]) -> list[str]:
+def _differing_names(wire: MPI.Intracomm, states: dict[str, Any]) -> list[str]:
     """The names of those that are not the same on all ranks."""
     with raise_on_all_ranks(wire, CheckpointError):
         digests = {name: digest(state) for name, state in states.items()}
-    every = wire.allgather(digests)
-    names = sorted(set().union(*every))
-    return [name for name in names if len({digests.get(name) for digests in every}) > 1]
+    all_digests = wire.allgather(digests)
+    names = sorted(set().union(*all_digests))
+    return [name for name in names if len({digests.get(name) for digests in all_digests}) > 1]

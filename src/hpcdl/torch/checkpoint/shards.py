@@ -54,15 +54,15 @@ def is_sharded(part: Any) -> bool:
 def with_shards(value: Any) -> Any:
     """Return the content of model.pt with a `SavedTensor` for each tensor that is in the shard files."""
     if type(value) is dict and EXTENTS in value:
-        extents = [Extent(shard_file(int(rank)), *where) for rank, *where in value[EXTENTS]]
+        extents = [Extent(shard_file(int(rank)), *location) for rank, *location in value[EXTENTS]]
         return SavedTensor(value["shape"], value["dtype"], extents, [*range(len(value["shape"]))])
     if isinstance(value, dict):
-        for key, each in value.items():
-            value[key] = with_shards(each)
+        for key, item in value.items():
+            value[key] = with_shards(item)
     return type(value)(map(with_shards, value)) if type(value) in (list, tuple) else value
 
 
-class _Offer(NamedTuple):
+class _ShardInfo(NamedTuple):
     """A shard as rank 0 sees it: its owner, its number there, and which elements of what it holds."""
 
     rank: int
@@ -85,33 +85,33 @@ class ShardWriter:
         self.states: dict[str, Any] = {}
         """On rank 0: the united states, for model.pt."""
         self._wire = wire
-        self._values = list[Tensor]()
+        self._tensors = list[Tensor]()
         self._to_write: list[int] = []
-        self._to_collect: list[tuple[tuple[Any, ...], _Offer]] = []
+        self._to_collect: list[tuple[tuple[Any, ...], _ShardInfo]] = []
         self._model_file = model_file if "model" in parts else None
         if not parts:
             return
         with raise_on_all_ranks(wire, CheckpointError):
-            mine = {name: mapped(part, self._offer) for name, part in parts.items()}
-        every = wire.gather(mine)
-        self._files: list[list[int]] = [[] for _ in every or ()]
-        self._file_bytes = [0] * len(self._files)
+            described = {name: mapped(part, self._register) for name, part in parts.items()}
+        all_described = wire.gather(described)
+        self._numbers_by_rank: list[list[int]] = [[] for _ in all_described or ()]
+        self._file_bytes = [0] * len(self._numbers_by_rank)
         with raise_on_all_ranks(wire, CheckpointError):
-            if every:
-                self.states = self._united(every, ())
-        self._to_write = wire.scatter(self._files)
+            if all_described:
+                self.states = self._merged(all_described, ())
+        self._to_write = wire.scatter(self._numbers_by_rank)
 
-    def detach(self, copied: Callable[[Tensor], Tensor]) -> None:
+    def copy_shards(self, copied: Callable[[Tensor], Tensor]) -> None:
         """Keep copies of the shards that this rank is to write, so that training may change the originals."""
         for number in self._to_write:
-            self._values[number] = copied(self._values[number])
+            self._tensors[number] = copied(self._tensors[number])
 
-    def write_own(self, path: Path) -> dict[str, Any]:
+    def write_shard_file(self, path: Path) -> dict[str, Any]:
         """Write this rank's shard file, if it has one. Return the manifest's entries."""
 
         def fill(file: Any) -> None:
             for number in self._to_write:
-                for data in _bytes_of(self._values[number]):
+                for data in _byte_chunks(self._tensors[number]):
                     file.write(data.data)
 
         name = shard_file(self._wire.rank)
@@ -124,16 +124,16 @@ class ShardWriter:
         wire = self._wire
         entries = {}
         with raise_on_all_ranks(wire, CheckpointError):
-            extents = self._placeholders(path / name) if wire.rank == 0 else []
-        offers = wire.bcast([offer for _, offer in self._to_collect])
+            extents = self._placeholder_extents(path / name) if wire.rank == 0 else []
+        shards = wire.bcast([shard for _, shard in self._to_collect])
         private = wire.Dup()  # collectives that are under way have receives posted on the wire
-        chunks = self._chunks(private, offers)
+        chunks = self._chunks_to_rank_0(private, shards)
         with raise_on_all_ranks(wire, CheckpointError):
             try:
                 if wire.rank == 0:
-                    with files.naming(path / name), open(path / name, "r+b") as file:
-                        for extent, offer in zip(extents, offers, strict=True):
-                            for chunk in chunks_of(extent, offer.dtype):
+                    with files.os_errors_with_path(path / name), open(path / name, "r+b") as file:
+                        for extent, shard in zip(extents, shards, strict=True):
+                            for chunk in chunks_of(extent, shard.dtype):
                                 file.seek(chunk.offset)
                                 file.write(next(chunks).data)
                         file.flush()
@@ -145,102 +145,107 @@ class ShardWriter:
                 private.Free()
         return entries
 
-    def _offer(self, value: Any) -> Any:
+    def _register(self, value: Any) -> Any:
         if isinstance(value, Tensor):
             if value.layout != torch.strided or not value.ndim:
                 return value.detach().to(HOST.name, copy=True)
             value = Shard.whole(value)
         if not isinstance(value, Shard):
             return value
-        self._values.append(value.values)
+        self._tensors.append(value.values)
         stop = value.start + value.values.numel()
         shape = torch.Size(value.shape)
-        return _Offer(self._wire.rank, len(self._values) - 1, value.start, stop, shape, value.values.dtype)
+        return _ShardInfo(self._wire.rank, len(self._tensors) - 1, value.start, stop, shape, value.values.dtype)
 
-    def _united(self, values: Sequence[Any], place: tuple[Any, ...]) -> Any:
+    def _merged(self, values: Sequence[Any], key_path: tuple[Any, ...]) -> Any:
         """Return what is saved for the values that the ranks have at this place of their states."""
         first = values[0]
-        if any(isinstance(each, _Offer) for each in values):
-            return self._tensor(_covering(values, ".".join(map(str, place))), place)
+        if any(isinstance(value, _ShardInfo) for value in values):
+            return self._assign_to_files(_covering_shards(values, ".".join(map(str, key_path))), key_path)
         if isinstance(first, dict):
-            united = copy.copy(first)
-            for key in dict.fromkeys(key for each in values for key in each):
-                united[key] = self._united([each[key] for each in values if key in each], (*place, key))
+            merged = copy.copy(first)
+            for key in dict.fromkeys(key for value in values for key in value):
+                merged[key] = self._merged([value[key] for value in values if key in value], (*key_path, key))
             if hasattr(first, "_metadata"):  # the versions of a model's modules
-                for each in values[1:]:
-                    united._metadata = {**getattr(each, "_metadata", {}), **united._metadata}  # type: ignore[attr-defined]
-            return united
+                for value in values[1:]:
+                    merged._metadata = {**getattr(value, "_metadata", {}), **merged._metadata}  # type: ignore[attr-defined]
+            return merged
         if type(first) in (list, tuple):
-            others = [each for each in values if type(each) is type(first) and len(each) == len(first)]
-            return type(first)(self._united(each, (*place, n)) for n, each in enumerate(zip(*others, strict=True)))
+            matching = [value for value in values if type(value) is type(first) and len(value) == len(first)]
+            return type(first)(
+                self._merged(items, (*key_path, n)) for n, items in enumerate(zip(*matching, strict=True))
+            )
         return first
 
-    def _tensor(self, offers: list[_Offer], place: tuple[Any, ...]) -> Any:
-        shape = offers[0].shape
-        dtype = offers[0].dtype
+    def _assign_to_files(self, shards: list[_ShardInfo], key_path: tuple[Any, ...]) -> Any:
+        shape = shards[0].shape
+        dtype = shards[0].dtype
         if not math.prod(shape):
             return torch.empty(shape, dtype=dtype, device=HOST.name)
-        if place[0] == "model" and self._model_file:
-            self._to_collect += [(place, offer) for offer in offers]
+        if key_path[0] == "model" and self._model_file:
+            self._to_collect += [(key_path, shard) for shard in shards]
             # Pages of zeros that are never written take no memory.
             return torch.from_numpy(np.zeros(math.prod(shape) * dtype.itemsize, np.uint8)).view(dtype).view(shape)
         extents = []
-        for offer in offers:
-            extents.append((offer.rank, self._file_bytes[offer.rank], offer.start, offer.stop))
-            self._files[offer.rank].append(offer.number)
-            self._file_bytes[offer.rank] += (offer.stop - offer.start) * dtype.itemsize
+        for shard in shards:
+            extents.append((shard.rank, self._file_bytes[shard.rank], shard.start, shard.stop))
+            self._numbers_by_rank[shard.rank].append(shard.number)
+            self._file_bytes[shard.rank] += (shard.stop - shard.start) * dtype.itemsize
         return {EXTENTS: extents, "shape": shape, "dtype": dtype}
 
-    def _placeholders(self, path: Path) -> list[Extent]:
+    def _placeholder_extents(self, path: Path) -> list[Extent]:
         """Return where each shard of the model belongs in this file."""
         content = open_tensors(path)
         extents = []
-        for place, offer in self._to_collect:
+        for key_path, shard in self._to_collect:
             saved: Any = content
-            for key in place:
+            for key in key_path:
                 saved = saved[key]
-            offset = saved.extents[0].offset + offer.start * offer.dtype.itemsize
-            extents.append(Extent(path.name, offset, offer.start, offer.stop))
+            offset = saved.extents[0].offset + shard.start * shard.dtype.itemsize
+            extents.append(Extent(path.name, offset, shard.start, shard.stop))
         return extents
 
-    def _chunks(self, wire: MPI.Intracomm, offers: list[_Offer]) -> Iterator[NDArray[np.uint8]]:
+    def _chunks_to_rank_0(self, wire: MPI.Intracomm, shards: list[_ShardInfo]) -> Iterator[NDArray[np.uint8]]:
         """On rank 0 yield the bytes of these shards in chunks. Other ranks send theirs, and yield nothing."""
-        for offer in offers:
-            if offer.rank == wire.rank == 0:
-                yield from _bytes_of(self._values[offer.number])
-            elif offer.rank == wire.rank:
-                for data in _bytes_of(self._values[offer.number]):
+        for shard in shards:
+            if shard.rank == wire.rank == 0:
+                yield from _byte_chunks(self._tensors[shard.number])
+            elif shard.rank == wire.rank:
+                for data in _byte_chunks(self._tensors[shard.number]):
                     with waiting(self._wire, "Ssend to rank 0", collective=False):
                         wire.Ssend(data, 0)
             elif wire.rank == 0:
-                for chunk in chunks_of(Extent(SHARED, 0, offer.start, offer.stop), offer.dtype):
-                    data = np.empty((chunk.stop - chunk.start) * offer.dtype.itemsize, np.uint8)
-                    with waiting(self._wire, f"Recv from rank {offer.rank}", collective=False):
-                        wire.Recv(data, offer.rank, 0)
+                for chunk in chunks_of(Extent(SHARED, 0, shard.start, shard.stop), shard.dtype):
+                    data = np.empty((chunk.stop - chunk.start) * shard.dtype.itemsize, np.uint8)
+                    with waiting(self._wire, f"Recv from rank {shard.rank}", collective=False):
+                        wire.Recv(data, shard.rank, 0)
                     yield data
 
 
-def _covering(offers: Sequence[Any], name: str) -> list[_Offer]:
+def _covering_shards(shards: Sequence[Any], name: str) -> list[_ShardInfo]:
     """Return the shards that make up the tensor, without duplicates. Raise CheckpointError if they do not."""
-    if not all(isinstance(each, _Offer) for each in offers) or len({(each.shape, each.dtype) for each in offers}) > 1:
+    if (
+        not all(isinstance(shard, _ShardInfo) for shard in shards)
+        or len({(shard.shape, shard.dtype) for shard in shards}) > 1
+    ):
         raise CheckpointError(f"the ranks' shards of {name} differ in shape or dtype")
     chosen = []
     covered = 0
-    size = math.prod(offers[0].shape)
-    for offer in sorted(offers, key=lambda each: (each.start, -each.stop)):
-        if offer.start < 0 or (offer.stop > size and offer.start < offer.stop):
+    size = math.prod(shards[0].shape)
+    for shard in sorted(shards, key=lambda shard: (shard.start, -shard.stop)):
+        if shard.start < 0 or (shard.stop > size and shard.start < shard.stop):
             raise CheckpointError(
-                f"{name} has {size} elements, but a shard has those from {offer.start} to {offer.stop}"
+                f"{name} has {size} elements, but a shard has those from {shard.start} to {shard.stop}"
             )
-        if offer.start <= covered < offer.stop:
-            chosen.append(offer)
-            covered = offer.stop
+        if shard.start <= covered < shard.stop:
+            chosen.append(shard)
+            covered = shard.stop
     if covered < size:
         raise CheckpointError(f"no rank has a shard of {name} with element {covered} of its {size}")
-    return chosen or [offers[0]]
+    return chosen or [shards[0]]
 
 
-def _bytes_of(tensor: Tensor) -> Iterator[NDArray[np.uint8]]:
+def _byte_chunks(tensor: Tensor) -> Iterator[NDArray[np.uint8]]:
     flat = as_bytes(tensor)
     for start in range(0, len(flat), files.CHUNK_BYTES):
         yield lent(flat[start : start + files.CHUNK_BYTES].cpu())

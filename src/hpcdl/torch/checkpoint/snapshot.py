@@ -28,7 +28,7 @@ class Snapshot:
         self._free: Buffers = _released.pop(owner, defaultdict(list))
         self._used: Buffers = defaultdict(list)
 
-    def of(self, state: Any) -> Any:
+    def copy(self, state: Any) -> Any:
         """Return a copy of a state, which training does not change. Tied tensors stay tied."""
         return self._copied(state, {})
 
@@ -47,12 +47,12 @@ class Snapshot:
                 copies[key] = self._on_host(value.detach())
             return copies[key]
         if isinstance(value, dict):
-            kept = copy.copy(value)  # a module's state has attributes too
-            for name, each in value.items():
-                kept[name] = self._copied(each, copies)
-            return kept
+            copied = copy.copy(value)  # a module's state has attributes too
+            for name, item in value.items():
+                copied[name] = self._copied(item, copies)
+            return copied
         if type(value) in (list, tuple, set):
-            return type(value)(self._copied(each, copies) for each in value)
+            return type(value)(self._copied(item, copies) for item in value)
         return value
 
     def _on_host(self, tensor: Tensor) -> Tensor:

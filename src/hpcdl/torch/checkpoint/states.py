@@ -27,9 +27,9 @@ from hpcdl.torch.objects import as_bytes, check_consistent
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["CheckpointError", "Stateful", "contents", "difference", "digest", "plain"]
+__all__ = ["CheckpointError", "Stateful", "contents", "describe_difference", "digest", "plain"]
 
-PLAIN = {type(None), bool, int, float, complex, str, bytes, torch.Size, torch.dtype, torch.device}
+PLAIN_TYPES = {type(None), bool, int, float, complex, str, bytes, torch.Size, torch.dtype, torch.device}
 
 
 class Stateful(Protocol):
@@ -63,19 +63,19 @@ def plain(value: Any, name: str, stand_in: Callable[[str, Tensor], Any] | None =
         if stand_in is None:
             raise CheckpointError(f"{name} is a DTensor, which cannot be saved here: give this rank's part as a Shard")
         return stand_in(name, value)
-    if isinstance(value, Tensor) or type(value) in PLAIN or _is_row(value):
+    if isinstance(value, Tensor) or type(value) in PLAIN_TYPES or _is_flat_sequence(value):
         return value
     if isinstance(value, dict):
         # The state of a module has more than its entries, which a copy takes along.
-        kept = copy.copy(value) if type(value) in (OrderedDict, Counter) else {}
-        for key, each in value.items():
-            kept[plain(key, f"a key of {name}")] = plain(each, f"{name}.{key}", stand_in)
-        return kept
+        converted = copy.copy(value) if type(value) in (OrderedDict, Counter) else {}
+        for key, item in value.items():
+            converted[plain(key, f"a key of {name}")] = plain(item, f"{name}.{key}", stand_in)
+        return converted
     if isinstance(value, list | tuple | deque | set | frozenset):
-        every = [plain(each, f"{name}[{number}]", stand_in) for number, each in enumerate(value)]
+        items = [plain(item, f"{name}[{number}]", stand_in) for number, item in enumerate(value)]
         if isinstance(value, tuple):
-            return tuple(every)
-        return set(every) if isinstance(value, set | frozenset) else every
+            return tuple(items)
+        return set(items) if isinstance(value, set | frozenset) else items
     if isinstance(value, PurePath | date):
         return str(value)
     for kind in (int, float, str):
@@ -87,50 +87,50 @@ def plain(value: Any, name: str, stand_in: Callable[[str, Tensor], Any] | None =
     )
 
 
-def _is_row(value: Any) -> bool:
+def _is_flat_sequence(value: Any) -> bool:
     """Numbers or strings in a row, such as a sampler's million: these are not looked at one by one."""
-    return type(value) in (list, tuple) and {*map(type, value)} <= PLAIN
+    return type(value) in (list, tuple) and {*map(type, value)} <= PLAIN_TYPES
 
 
 def digest(state: Any) -> bytes:
     """The same for states with the same bits. SHA-256 was the quickest, as processors have instructions for it."""
-    found = hashlib.sha256()
-    for name, each in _leaves(state):
-        if _has_bits(each):
-            found.update(f"{name} {each.dtype} {tuple(each.shape)}".encode())
-            found.update(lent(as_bytes(_dense(each)).cpu()).data)
+    sha256 = hashlib.sha256()
+    for name, leaf in _leaves(state):
+        if _has_data(leaf):
+            sha256.update(f"{name} {leaf.dtype} {tuple(leaf.shape)}".encode())
+            sha256.update(lent(as_bytes(_dense(leaf)).cpu()).data)
         else:
-            found.update(f"{name} {each!r}".encode())
-    return found.digest()
+            sha256.update(f"{name} {leaf!r}".encode())
+    return sha256.digest()
 
 
 def contents(state: Any) -> set[bytes]:
     """Return a digest of each value that holds something: all but None, zeros, infinities and empty ones."""
-    return {digest({name: each}) for name, each in _leaves(state) if not _is_blank(each)}
+    return {digest({name: leaf}) for name, leaf in _leaves(state) if not _is_blank(leaf)}
 
 
 def _is_blank(value: Any) -> bool:
     if isinstance(value, Tensor):
-        return _has_bits(value) and not as_bytes(_dense(value)).any()
+        return _has_data(value) and not as_bytes(_dense(value)).any()
     return not value or value in (math.inf, -math.inf)
 
 
-def difference(state: Any, comm: MPI.Comm | None) -> str:
+def describe_difference(state: Any, comm: MPI.Comm | None) -> str:
     """What is the first that is not the same on all ranks, if they differ; a collective call."""
-    tensors = {name: _dense(each) for name, each in _leaves(state) if _has_bits(each)}
+    tensors = {name: _dense(leaf) for name, leaf in _leaves(state) if _has_data(leaf)}
     return check_consistent(tensors, comm) or "its values are not the same on all ranks"
 
 
 def _leaves(value: Any, *names: Any) -> Iterator[tuple[str, Any]]:
     """What is no container, each with its place."""
-    if isinstance(value, dict) or (type(value) in (list, tuple) and not _is_row(value)):
-        for name, each in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _leaves(each, *names, name)
+    if isinstance(value, dict) or (type(value) in (list, tuple) and not _is_flat_sequence(value)):
+        for name, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _leaves(item, *names, name)
     else:
         yield ".".join(map(str, names)), value
 
 
-def _has_bits(value: Any) -> bool:
+def _has_data(value: Any) -> bool:
     return isinstance(value, Tensor) and not (value.is_quantized or value.is_meta)
 
 
