@@ -1,4 +1,4 @@
-"""What the ranks tell each other at the start of every collective call of a ShardedOptimizer, in one all-reduce."""
+"""The all-reduce that begins every collective call of a ShardedOptimizer, and the checksums that it carries."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ _SAME_CALLS_ADVICE = (
 
 
 class Combined(NamedTuple):
-    """What all ranks have said."""
+    """The flags and checksums of all ranks, combined."""
 
     flags: list[int]
-    """Each flag that any rank has set."""
+    """The bitwise or of each flag word."""
     are_equal: list[bool]
     """Whether all had the same value, for each checksum."""
 
@@ -40,7 +40,7 @@ class Combined(NamedTuple):
 def combine(
     comm: MPI.Comm | None, wire: MPI.Intracomm, call: str, flags: Sequence[int], checksums: Sequence[int]
 ) -> Combined:
-    """Wait for all ranks. MismatchError on all if their calls differ."""
+    """Combine all ranks' flags and checksums (a collective call). Raise MismatchError if their `call` differs."""
     words = np.array([crc32(call.encode()), *checksums], np.uint32)
     # A bit is equal on all ranks unless it is set in the union of the words and in that of their complements.
     union = hpcdl.allreduce(np.concatenate([words, ~words, np.array(flags, np.uint32)]), comm, op="bor")
@@ -54,7 +54,7 @@ def combine(
 
 
 def numeric_options(groups: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the numbers in the parameter groups as text, by name. Those on a GPU would have to be waited for."""
+    """Return the groups' numeric options as text, by name. Reading one on a GPU would block, so it is skipped."""
     return {
         f"{key} of group {index}": repr(value.tolist() if isinstance(value, Tensor) else value)
         for index, group in enumerate(groups)

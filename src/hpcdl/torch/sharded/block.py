@@ -1,8 +1,9 @@
-"""Parameters of one type and device in a flat buffer, and the exchanges between the owners of its shards.
+"""A block: parameters of one dtype and device in a flat buffer, with the reduce-scatter and all-gather of its shards.
 
 The ranks that share a copy of the parameters divide it into lanes, one each, and sum their gradients in shared memory.
-The ranks that have the same lane in different copies form a rail, and divide the lane by messages. On one node a rail
-is a single rank; with private copies there is one lane, whose rail is all ranks.
+The ranks that have the same lane in different copies form a rail, and divide the lane into shards by messages. On one
+node a rail is a single rank; with private copies there is one lane, whose rail is all ranks. On a CPU, a shard is
+summed and updated in tiles that fit the cache. An entry is a parameter with its place in a block.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 TILE = 1 << 19
-"""On a CPU so many elements are summed and then updated while they are in the cache. Shorter tiles cost more calls."""
+"""The elements of a tile on a CPU. Shorter tiles cost more calls."""
 CACHE_BYTES = 32 << 20
 """About a processor's last-level cache. Gradients of more than this have left it by the end of backward."""
 
@@ -44,7 +45,7 @@ class OverlapComms(NamedTuple):
 
 
 class Topology(NamedTuple):
-    """Who exchanges with whom."""
+    """This rank's lane, the number of lanes, and the communicators that a block is exchanged on."""
 
     comm: MPI.Comm | None
     lane: int
@@ -68,9 +69,9 @@ class Entry:
     address: int = 0
     version: int = 0
     storage: int = 0
-    """The address of the storage that the block has given it."""
+    """The address of the storage that the block has given the parameter."""
     is_external: bool = False
-    """Whether it lies in a tensor that the program has assigned to `.data` and still holds, so that it stays there."""
+    """Whether the program has assigned a tensor to `.data` and still holds it. The parameter then stays there."""
 
     def unflatten(self, flat: Tensor) -> Tensor:
         """Return a view of a vector of the parameter's length with the parameter's shape and strides."""
@@ -127,9 +128,7 @@ class Block:
         self._scratch = self.values.new_empty(
             min(TILE, length) if memory and has_gradients else 0, dtype=self.sum_dtype
         )
-        self._mean_factor = torch.tensor(
-            1 / topology.lanes, dtype=self.sum_dtype, device="cpu"
-        )  # a number is wrapped in each call
+        self._mean_factor = torch.tensor(1 / topology.lanes, dtype=self.sum_dtype, device="cpu")  # faster than a float
         self._averager = None
         if memory and has_gradients and self.dtype in DTYPES:
             self._averager = TileAverager(memory, self.dtype, self._scratch, topology.lane, topology.lanes)
@@ -137,9 +136,9 @@ class Block:
         self.mean = self.values.new_empty(
             self.shard.stop - self.shard.start if topology.overlap_comms and has_gradients else 0
         )
-        """Where `reduce_aside` puts this rank's shard of the mean gradient."""
+        """Where `reduce_overlapped` puts this rank's shard of the mean gradient."""
         self.prefers_stream = False
-        """Whether `auto` means `stream` in `reduce_aside`."""
+        """Whether `auto` means `stream` in `reduce_overlapped`."""
         self._known_users = 0
 
         self.uncopied: set[Entry] = set()
@@ -156,35 +155,36 @@ class Block:
 
     @property
     def gradients(self) -> Tensor:
+        """This rank's flat gradient buffer."""
         return self._node_gradients[self.topology.lane]
 
     @property
     def sums_in_memory(self) -> bool:
-        """Whether all ranks read each other's gradients."""
+        """Whether all ranks read each other's gradients in shared memory, so that no message is needed."""
         return bool(self._averager) and self.topology.rail.comm.size == 1 and not self.topology.node
 
     @property
     def can_reduce_rows(self) -> bool:
-        """Whether `reduce_rows` gives the bits of `reduce_aside`: `stream` adds each element in the same order."""
+        """Whether `reduce_rows` rounds as `reduce_overlapped` does: `stream` adds each element in the same order."""
         return (
             self.prefers_stream and self.topology.rail.algorithm in ("auto", "stream") and not self.topology.rail.dtype
         )
 
     @property
     def shards_of_copy(self) -> list[slice]:
-        """The shards that the ranks which share this copy update."""
+        """The shards of all ranks that share this copy of the parameters."""
         rail = self.topology.rail.comm
         return [slice(*pair) for pair in pairwise(self.bounds)][rail.rank :: rail.size]
 
     def offsets_of_rows(self, rows: Tensor) -> Tensor:
-        """Return where the elements of these rows lie, in a block that holds one contiguous matrix."""
+        """Return the flat offsets of these rows' elements, in a block that holds one contiguous matrix."""
         width = self.entries[0].shape[1]
         return (rows[:, None] * width + torch.arange(width)).view(-1)
 
     # ---- parameters ----------------------------------------------------------------------------------------------
 
     def store(self, entry: Entry) -> None:
-        """Take over this lane's part of a parameter's value, and have the parameter show the flat buffer."""
+        """Copy this lane's part of a changed parameter into `values`, and make its `.data` a view of the block."""
         parameter = entry.parameter
         has_moved = entry.has_moved()
         if self.memory or has_moved:
@@ -196,10 +196,10 @@ class Block:
         entry.version = version(parameter)
 
     def bind_data(self, entry: Entry, mapping: mmap.mmap | None) -> None:
-        """Have a parameter show its place in a mapping, or without one in `values`."""
+        """Make a parameter's `.data` a view of its span in the mapping, or in `values` if that is None."""
         if mapping is None:
             flat = self.values[entry.span]
-        else:  # a storage of its own: torch.save and safetensors go by storages
+        else:  # a separate storage, since torch.save and safetensors save whole storages
             offset = entry.span.start * self.dtype.itemsize
             flat = torch.frombuffer(mapping, dtype=self.dtype, count=entry.shape.numel(), offset=offset)
         entry.parameter.data = entry.unflatten(flat)
@@ -207,7 +207,7 @@ class Block:
         entry.storage = entry.parameter.untyped_storage().data_ptr()
 
     def record_storage_users(self) -> None:
-        """Note that only the parameters and the optimiser have views of `values`."""
+        """Count the views of `values` while the program has none, as the baseline for `has_aliases`."""
         self._known_users = storage_users(self.values)
 
     def has_aliases(self) -> bool:
@@ -233,7 +233,7 @@ class Block:
         return [entry for entry in self.entries if entry.has_moved() or (len(pages) and has_written_page(entry.span))]
 
     def discard_writes(self) -> None:
-        """Show the node's copy again, once all written parameters are stored."""
+        """Drop this rank's copy-on-write pages. All written parameters must have been stored."""
         if self.memory:
             self.memory.discard_writes()
 
@@ -242,7 +242,7 @@ class Block:
         run(self.topology.rail.allgather(self.values, self._rail_shards))
 
     def allgather_overlapped(self) -> Calls[None]:
-        """Return the calls of `publish`, after which all lanes of this copy are complete."""
+        """Yield the calls of a background `allgather`, after which all lanes of this copy are complete."""
         assert self.topology.overlap_comms
         rail_comm, node_comm = self.topology.overlap_comms
         yield from self.topology.rail._replace(comm=rail_comm).allgather(
@@ -254,43 +254,50 @@ class Block:
     # ---- gradients -----------------------------------------------------------------------------------------------
 
     def tiles(self, span: slice) -> Iterator[slice]:
-        """Cut a slice into the parts that are worked on at a time."""
+        """Cut a span into tiles. On a GPU it stays in one piece."""
         step = TILE if self.device.type == "cpu" else max(1, span.stop - span.start)
         return (slice(start, min(start + step, span.stop)) for start in range(span.start, span.stop, step))
 
     def reserve_gradients(self) -> None:
-        """Get the memory for this rank's gradients. OSError if /dev/shm is full."""
+        """Allocate this rank's gradient buffer in shared memory. Raise OSError if /dev/shm is full."""
         if self.memory and self._node_gradients:
             start = self.memory.stride * (1 + self.topology.lane)
             self.memory.reserve(start, start + self.memory.stride)
 
     def stop_copying_owned_gradients(self) -> None:
-        """Spare the copy of the gradients that lie wholly in this rank's shard. Only `means` can use them then."""
+        """Free the buffer space of the gradients that lie entirely in this rank's shard: no other rank reads them.
+
+        They then stay in `.grad`, where only `prepare_means` can use them.
+        """
         self.uncopied = {entry for entry in self.entries if overlap(entry.span, self.shard) == entry.span}
         if self.memory and self.uncopied:
             self.memory.release(*self._uncopied_byte_range(self.memory))
 
     def resume_copying_gradients(self) -> None:
-        """Make room for all gradients in `gradients` again."""
+        """Undo `stop_copying_owned_gradients`, so that `gradients` has room for all again."""
         if self.memory and self.uncopied:
             self.memory.reserve(*self._uncopied_byte_range(self.memory))
         self.uncopied = set()
 
     def copy_gradient(self, entry: Entry, gradient: Tensor, view: Tensor) -> None:
-        """Copy a parameter's dense `.grad` to the view of its place in `gradients`."""
+        """Copy a parameter's dense `.grad` to its `view` in `gradients`; a large one bypasses the cache."""
         if self._averager and entry in self.large_entries and self.values.nbytes > CACHE_BYTES:
             self._averager.copy_gradient(entry)
         else:
             view.copy_(gradient)
 
     def _uncopied_byte_range(self, memory: NodeMemory) -> tuple[int, int]:
+        """Return the offsets in shared memory between which the uncopied gradients would lie."""
         origin = memory.stride * (1 + self.topology.lane)
         itemsize = self.dtype.itemsize
         start, stop = min(entry.span.start for entry in self.uncopied), max(entry.span.stop for entry in self.uncopied)
         return origin + start * itemsize, origin + stop * itemsize
 
     def prepare_means(self, tiles: Sequence[tuple[slice, Parts]]) -> list[TileMean]:
-        """Prepare the node's mean gradient in these parts of tiles, or return the `mean` of all ranks there."""
+        """Return, for each tile, the means of its parameters' gradients and the function that computes them.
+
+        With overlap, `reduce_overlapped` has computed them already.
+        """
         if self.topology.overlap_comms:
             totals = ([self.mean[shifted(span, self.shard.start)] for _, span in parts] for _, parts in tiles)
             return [TileMean(tile_totals, lambda: None) for tile_totals in totals]
@@ -298,6 +305,7 @@ class Block:
         return self._averager.prepare(tiles, self.uncopied)
 
     def _average(self, terms: list[Tensor], total: Tensor) -> Tensor:
+        """Write the sum of the terms, divided by the number of lanes, to `total`, and return that."""
         if len(terms) > 1 and total.dtype == self.dtype:
             torch.add(terms.pop(0), terms.pop(0), out=total)
         else:
@@ -316,7 +324,7 @@ class Block:
         run(self.topology.rail.reduce_scatter(self.gradients, self._rail_shards))
 
     def reduce_overlapped(self) -> Calls[None]:
-        """Return the calls that put the mean over all ranks into `mean`, and only read the gradients."""
+        """Yield the calls that put this rank's shard of the mean gradient into `mean`; `gradients` is only read."""
         assert self.topology.overlap_comms
         rail_comm, node_comm = self.topology.overlap_comms
         lane_gradients = self.gradients[self.lane]
@@ -330,7 +338,7 @@ class Block:
         yield from rail.reduce_scatter_to(self.mean, lane_gradients, self._rail_shards, keep=not node_comm)
 
     def reduce_rows(self, rows: Tensor) -> Calls[None]:
-        """Return the calls that renew `mean` in these rows, which are sorted and the same on all ranks."""
+        """Yield the calls that update `mean` in these rows only, which are sorted and the same on all ranks."""
         assert self.topology.overlap_comms
         offsets = self.offsets_of_rows(rows)
         offsets = offsets[indices_within(offsets, self.lane)]
@@ -347,7 +355,7 @@ class Block:
         self.mean[offsets[in_shard] - self.shard.start] = total[in_shard]
 
     def _node_gradients_at(self, index: slice | Tensor) -> list[Tensor]:
-        """Return a part of the gradients of the node's ranks, this rank's first."""
+        """Return these elements of each gradient buffer on the node, this rank's first."""
         terms = [buffer[index] for buffer in self._node_gradients]
         terms.insert(0, terms.pop(self.topology.lane))
         return terms
@@ -363,7 +371,7 @@ class Block:
                 total.copy_(self._average(terms, self._scratch[: len(total)]))
 
     def gather_gradients(self) -> None:
-        """After `reduce`, give every rank all shards (a collective call)."""
+        """After `reduce_scatter`, give every rank all shards of the mean gradient (a collective call)."""
         run(self.topology.rail.allgather(self.gradients, self._rail_shards))
         if self.topology.lanes > 1:
             hpcdl.barrier(self.topology.comm)
@@ -373,7 +381,10 @@ class Block:
             hpcdl.barrier(self.topology.comm)
 
     def make_local(self, span: slice) -> None:
-        """After `reduce`, turn a part of `gradients` into this rank's term of a mean that has the same value."""
+        """After `reduce_scatter`, turn a span of `gradients` back into a local gradient with the same mean.
+
+        Each element's owner multiplies it by the number of ranks, and all other ranks zero it.
+        """
         owned = overlap(span, self.shard)
         self.gradients[span.start : min(owned.start, span.stop)].zero_()
         self.gradients[owned.stop : span.stop].zero_()
@@ -381,5 +392,5 @@ class Block:
 
 
 def indices_within(offsets: Tensor, span: slice) -> slice:
-    """Return which of the sorted places lie in a span."""
+    """Return the slice of the sorted `offsets` that lie in the span."""
     return slice(*torch.searchsorted(offsets, torch.tensor([span.start, span.stop])).tolist())

@@ -1,4 +1,8 @@
-"""What keeps the ranks of a ShardedOptimizer in step: each collective call begins with a meeting of all."""
+"""The control flow of a ShardedOptimizer: every collective call begins with an exchange of the ranks' status.
+
+An entry is a parameter with its place in a block, a flat buffer of which each rank updates one shard. With overlap,
+blocks are reduced early, during backward.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +40,14 @@ _open_coordinators: weakref.WeakSet[Coordinator] = weakref.WeakSet()
 
 
 class Status(NamedTuple):
-    """What the ranks have learned from each other at the start of a call."""
+    """What all ranks know after the exchange that begins a call."""
 
     used: dict[Entry, None]
     """The parameters that have a gradient on any rank, in order."""
     partly_used: list[Entry]
+    """Those of them that lack one on some rank."""
     written: list[Entry]
+    """The parameters that any rank may have written to."""
     has_same_buffer_layout: bool
     is_state_changed: bool
     """Whether any rank has gathered, assigned or removed state."""
@@ -60,7 +66,7 @@ def sharded_parameters() -> set[Tensor]:
 
 
 class Coordinator:
-    """The parts of one ShardedOptimizer. It has no `gradients` if somebody else reduces them."""
+    """Connects the parts of one ShardedOptimizer. `gradients` is None if `.grad` arrives already reduced."""
 
     def __init__(
         self,
@@ -94,9 +100,10 @@ class Coordinator:
     def collective_call(
         self, name: str, *, checks_writes: bool = False, stores_state: bool = False, view: StateView | None = None
     ) -> Iterator[Status]:
-        """Enclose a collective call. Inside, gradients are plain tensors, autograd is off, and `state` has the pieces.
+        """Enclose a collective call, in which gradients are plain tensors, autograd is off, and `state` is sharded.
 
-        With `stores_state` these have what the program has done to the whole state.
+        `checks_writes` also compares the ranks' parameters, options and buffers. `stores_state` first applies the
+        program's changes to `optimizer.state`.
         """
         if self._closed_because:
             raise RuntimeError(f"this ShardedOptimizer cannot be used: {self._closed_because}")
@@ -113,13 +120,13 @@ class Coordinator:
             yield status
 
     def wait_for_parameters(self) -> None:
-        """Complete the last step's all-gather, which needs no call of the other ranks."""
+        """Wait for the last step's all-gather. This is not a collective call."""
         if self.parameters.overlap:
             self.parameters.overlap.wait_for_parameters()
 
     @contextmanager
     def begin_step(self, options: dict[str, Any] | None = None) -> Iterator[Status]:
-        """As `call`, once the ranks have the same parameters, state and buffers. `options` are those of the step."""
+        """Enclose a step, after making the ranks' parameters, state and buffers equal. `options` are its arguments."""
         with self.collective_call("step()", checks_writes=True, stores_state=True) as status:
             if status.written:
                 self.parameters.accept_writes(status.written)
@@ -137,7 +144,7 @@ class Coordinator:
 
     @contextmanager
     def updating(self, *, allgathers: bool = True) -> Iterator[None]:
-        """Enclose an update. It ends with a barrier, at which one rank's error becomes that of all."""
+        """Enclose the optimiser's update. It ends with an all-reduce, after which any rank's error is raised on all."""
         failure = None
         snapshot = self.state_access.before_step()
         try:
@@ -156,7 +163,11 @@ class Coordinator:
                     raise failure
 
     def _exchange_status(self, call: str, *, checks_writes: bool = False) -> Status:
-        """Wait for all ranks, and catch up with what the program has changed since their last call."""
+        """Combine the ranks' status in one all-reduce, and raise on all of them if they disagree.
+
+        If there are new or newly trainable parameters, or the ranks' gradients are at different stages, that is put
+        right and the exchange repeated.
+        """
         parameters = self.parameters
         gradients = self.gradients
         self.state.finish_loading()
@@ -178,9 +189,7 @@ class Coordinator:
         options = agreement.numeric_options(self.shards.optimizer.param_groups) if checks_writes else {}
         buffers_checksum = self.buffers.checksum() if self.buffers and checks_writes else 0
         stage = gradients.stage.value if gradients else 0
-        if self.is_at_stage(
-            Stage.GATHERED
-        ):  # if the program has since written each rank's own values, they are averaged again
+        if self.is_at_stage(Stage.GATHERED):  # if the program has made them differ, they are averaged again
             stage = agreement.checksum_of_buffers(block.gradients for block in parameters.blocks)
         flags: list[int] = [bool(problem), self.state_access.is_changed]
         flags += [_flags_of(entry, entry.parameter in in_groups, entry in written) for entry in entries]
@@ -214,6 +223,7 @@ class Coordinator:
         return Status(used, partly_used, maybe_written, same_buffers, bool(is_state_changed), early_flags)
 
     def _register_parameters(self, new: Sequence[Entry], trainable: Sequence[Entry]) -> None:
+        """Add the `new` parameters, and move the `trainable` ones into blocks (a collective call)."""
         if self._independence and trainable and self.parameters.entries:
             self._independence.check_new_parameters()
         if new:
@@ -231,10 +241,11 @@ class Coordinator:
                     receive_partial = weakref.WeakMethod(self.gradients.receive_partial) if self.gradients else None
                     self.parameters.overlap.add(block, receive_partial)
             if self.gradients:
-                self.gradients.make_local()  # new blocks may keep gradients, which only `scatter` moves
+                self.gradients.make_local()  # only `reduce_scatter` moves the new blocks' uncopied gradients
             self.state_access.mark_for_sharding(trainable)
 
     def _close(self, reason: str) -> None:
+        """Make this optimiser unusable; later calls raise an error with the reason."""
         self._closed_because = reason
         _open_coordinators.discard(self)
         self.wait_for_parameters()
@@ -259,15 +270,13 @@ class Coordinator:
         self._heap.compact(4 * sum(block.values.nbytes for block in self.parameters.blocks if block.values.is_cpu))
 
     def is_at_stage(self, stage: Stage) -> bool:
-        """Return whether the gradients are ours to reduce, and have come so far."""
+        """Return whether this optimiser reduces the gradients, and they are at this stage."""
         return self.gradients is not None and self.gradients.stage is stage
 
     def reduce_scatter(self, status: Status) -> None:
-        """Reduce the gradients into the shards. The ranks must meet again before any changes its gradients."""
+        """Average the gradients into the shards. No rank may change its own before the next status exchange."""
         if self.gradients and self.is_at_stage(Stage.LOCAL):
-            if (
-                self.shards.has_uncopied_gradients
-            ):  # this loop needs them reduced ahead of the step, and will do so again
+            if self.shards.has_uncopied_gradients:  # the program needs the mean before each step
                 with raise_on_all_ranks(self._wire):
                     for block in self.parameters.blocks:
                         block.resume_copying_gradients()
@@ -281,7 +290,7 @@ class Coordinator:
             self.gradients.mark_scattered([*status.used])
 
     def finish_early_reductions(self, status: Status) -> list[Block]:
-        """Give the used blocks that are reduced early their `mean`, and return them."""
+        """Complete the `mean` of each used block that is reduced early, and return those blocks."""
         if not self.early:
             return []
         blocks = [block for block in status.blocks if block.topology.overlap_comms]
@@ -290,7 +299,7 @@ class Coordinator:
 
     @contextmanager
     def scaling(self, factor: float) -> Iterator[None]:
-        """Inside, each rank multiplies its own gradients by the factor, and the early means follow."""
+        """Enclose code that multiplies the local gradients by `factor`, and scale the early means to match."""
         if not (self.gradients and self.early and self.early.order):
             yield
             return
@@ -306,14 +315,14 @@ class Coordinator:
 
     @contextmanager
     def changing_exchange(self, name: str) -> Iterator[None]:
-        """As `call`, with no reduction under way."""
+        """Enclose a collective call that changes the algorithm or the wire dtype, with no reduction in flight."""
         with self.collective_call(name) as status:
             if self.early:
                 self.early.abandon(status.early_flags)
             yield
 
     def gather_gradients(self, status: Status) -> None:
-        """Give all ranks the whole mean of the gradients."""
+        """Give every rank the full mean of the gradients."""
         self.reduce_scatter(status)
         if self.gradients and self.is_at_stage(Stage.SCATTERED):
             for block in status.blocks:
@@ -321,12 +330,14 @@ class Coordinator:
             self.gradients.stage = Stage.GATHERED
 
     def _gather_state_on_lookup(self, view: StateView, entry: Entry) -> Any:
+        """Return a parameter's full state for `optimizer.state[parameter]` (a collective call)."""
         with self.collective_call(f"a use of optimizer.state of {entry.name}", view=view) as status:
             if status.is_state_changed:  # so a loop over all parameters needs memory for one at a time
                 self.state_access.store(include_referenced=False)
             return self.state.gather(entry)
 
     def _average_on_grad_read(self) -> None:
+        """Average all gradients because the program reads a `.grad` (a collective call)."""
         with self.collective_call(READING_GRAD) as status:
             if status.partly_used:  # the reader may have listed the gradients that its rank has
                 raise in_step(
@@ -345,6 +356,7 @@ def _describe_duplicate(parameters: Sequence[Tensor], entries: Sequence[Entry]) 
 
 
 def _flags_of(entry: Entry, is_in_groups: bool, is_written: bool) -> int:
+    """Return a parameter's flags for the status exchange."""
     parameter = entry.parameter
     has_gradient = parameter.grad is not None
     if entry.block is None:
@@ -355,7 +367,7 @@ def _flags_of(entry: Entry, is_in_groups: bool, is_written: bool) -> int:
 
 
 def _close_in_forked_child() -> None:
-    """A forked process, such as a DataLoader's worker, must not write to its parent's gradients."""
+    """Close all optimisers: a forked process, such as a DataLoader's worker, must not write to shared gradients."""
     for coordinator in [*_open_coordinators]:
         if coordinator.parameters.overlap:
             coordinator.parameters.overlap.forget_allgathers()

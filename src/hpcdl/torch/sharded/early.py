@@ -1,12 +1,12 @@
-"""The reduce-scatter of each block starts during backward, as soon as its gradients seem to be final.
+"""Early reduction: the reduce-scatter of each block of parameters starts as soon as its gradients seem to be final.
 
-No rank can know that they are: another pass may follow, or the program may change them. So the means go to buffers of
-their own, and the gradients stay each rank's. When the ranks next need the means they tell each other which blocks they
-have started, and changed since. Those that are behind catch up, and changed blocks are reduced again. A wrong guess
-costs time, and changes no bit.
+No rank can know that they are: another backward pass may follow, or the program may change them. So the means go to
+separate buffers, and the local gradients are kept. When the ranks next need the means, they exchange flags that say
+which blocks they have started, and changed since. Blocks that only some ranks have started are started by the others,
+and changed blocks are reduced again. A wrong guess costs time, but does not change the result.
 
-A tied embedding's gradient is final only when backward ends. As in ddp/tied.py its block starts first, with the output
-layer's part, and the rows that have changed since are reduced again.
+A tied embedding's gradient is final only when backward ends. As in ddp/tied.py, its block starts first with a partial
+gradient, that of the output layer, and the rows that change afterwards are reduced again.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 STARTED, CHANGED, PARTIAL, LATE = 1, 2, 4, 8
-"""The flags of a block. The last two are a tied embedding's: it has started with a part; no part came ahead."""
+"""A block's flags. A tied embedding is PARTIAL if it started with a partial gradient, and LATE if none arrived."""
 
 
 class EarlyReduction:
-    """Guesses that a block is final when it has changed as often as in the last step."""
+    """Starts a block's reduction when its gradients have changed as often as in the last step."""
 
     def __init__(self, queue: CallQueue, wire: MPI.Intracomm) -> None:
         self.is_paused = False
@@ -44,46 +44,50 @@ class EarlyReduction:
         self._wire = wire
         self._is_ordered = False
         self._schedule: list[Block] = []
-        """Those that the last step has used. All ranks start them in this order."""
+        """The blocks that the last step used. All ranks start them in this order."""
         self._change_counts = Counter[Block]()
         self._expected_counts = Counter[Block]()
         self._writer_streams: dict[Block, set[Stream]] = {}
         self._started_versions: dict[Block, int] = {}
-        """With the version that the gradients had then."""
+        """The started blocks, each with the version counter of its gradients at that time."""
         self._changed: set[Block] = set()
         self._last_ticket: Ticket | None = None
         self.tied: Block | None = None
         """The block of a tied embedding."""
         self._has_partial = self._is_late = self._awaits_rest = False
         self._changed_rows: Tensor | None = None
-        """1 for each row that has changed since that block started with a part."""
+        """1 for each row of the tied embedding that has changed since its reduction started."""
         self._steps_with_many_rows = self._late_steps = 0
-        """For how many steps in a row too many rows have changed, and no part has come on some rank."""
+        """Consecutive steps in which too many rows changed, and in which some rank had no partial gradient."""
 
     def add(self, block: Block) -> None:
-        """Take on a new block, whose place in the order the next step finds."""
+        """Register a new block. The next step determines its position in `order`."""
         self.order.append(block)
         self._is_ordered = False
 
     # ---- on each rank alone --------------------------------------------------------------------------------------
 
     def wants_partial(self, block: Block) -> bool:
-        """Note that the first part of the tied embedding's gradient is there. Return whether to start with it."""
+        """Record that the tied embedding's partial gradient has arrived. Return whether to start reducing it."""
         is_only_pass = not self.is_paused and not self._change_counts[block] and self._expected_counts[block] == 1
         self._has_partial = block is self.tied and is_only_pass and block.can_reduce_rows
         return self._has_partial and not self._started_versions and self._schedule[:1] == [block]
 
     def start_with_partial(self, block: Block) -> None:
-        """Start to reduce the tied embedding's block, which holds that part."""
+        """Start reducing the tied embedding's block, which holds the partial gradient."""
         self.start(block)
         self._awaits_rest = True
 
     def awaits_rest(self, block: Block) -> bool:
-        """Return whether the block still holds the part that it has started with."""
+        """Return whether the block still holds only the partial gradient that its reduction started with."""
         return self._awaits_rest and block is self.tied and version(block.gradients) == self._started_versions[block]
 
     def on_gradient(self, block: Block, changed_rows: Tensor | None = None) -> None:
-        """Note that backward has added to a gradient of the block; if it `awaits_rest`, to the marked rows only."""
+        """Record that backward has added to a gradient of the block.
+
+        `changed_rows` marks the rows that differ from a tied embedding's partial gradient. Without it, a reduction that
+        has started must be repeated in full.
+        """
         if block is self.tied:
             self._is_late = not self._has_partial
             self._has_partial = False
@@ -99,24 +103,24 @@ class EarlyReduction:
             self._writer_streams.setdefault(block, set()).add(device_of(block.values).current_stream())
 
     def on_access(self, block: Block) -> None:
-        """Note that the program may change a gradient of the block."""
+        """Record that the program may change a gradient of the block."""
         self.invalidate([block])
         if block in self._change_counts and not self.is_paused:
             self._change_counts[block] += 1
 
     def invalidate(self, blocks: Iterable[Block]) -> None:
-        """Have these blocks reduced again if they were started."""
+        """Mark those of the blocks that have started as needing another reduction."""
         self._changed.update(block for block in blocks if block in self._started_versions)
 
     def next_due(self) -> Block | None:
-        """Return the next block to start, if its time has come."""
+        """Return the next block of the schedule if its gradients seem final, else None."""
         if self.is_paused or not self._expected_counts or len(self._started_versions) >= len(self._schedule):
             return None
         block = self._schedule[len(self._started_versions)]
         return block if self._change_counts[block] >= self._expected_counts[block] else None
 
     def start(self, block: Block) -> None:
-        """Start to reduce the block's gradients as they are."""
+        """Queue the reduction of the block's current gradients, after the GPU streams that wrote them."""
         for stream in self._writer_streams.pop(block, ()):
             device = device_of(block.values)
             device.order(stream, device.current_stream())
@@ -129,7 +133,7 @@ class EarlyReduction:
         self._queue.poll()
 
     def flags(self, block: Block) -> int:
-        """Return what the other ranks need to know of a block."""
+        """Return the block's flags on this rank."""
         flags = 0
         if block is self.tied:
             if self._is_late:
@@ -146,15 +150,15 @@ class EarlyReduction:
                 flags |= CHANGED
         return flags
 
-    # ---- collective calls; `flags` are those of any rank -----------------------------------------------------------
+    # ---- collective calls; `flags` are combined over all ranks -----------------------------------------------------
 
     def abandon(self, flags: dict[Block, int]) -> None:
-        """Complete what any rank has started, and forget it."""
+        """Complete the reductions that any rank has started, and discard their results."""
         self._complete_reductions(flags, ())
         self.mark_reduced(())
 
     def finish(self, flags: dict[Block, int], used: Collection[Block]) -> None:
-        """Give the used blocks their `mean`, and begin anew."""
+        """Complete the `mean` of the used blocks, and take this step's order and counts as the guess for the next."""
         if used and not self._is_ordered:
             numbers = {block: number for number, block in enumerate(self.order)}
             rank_0_order = self._wire.bcast([numbers[block] for block in self._change_counts])
@@ -173,13 +177,14 @@ class EarlyReduction:
         self.mark_reduced(())
 
     def mark_reduced(self, blocks: Iterable[Block]) -> None:
-        """Take the `mean` of these blocks for that of their gradients as they are now, and of no other block."""
+        """Record that exactly these blocks have a `mean` that matches their current gradients."""
         self._started_versions = {block: version(block.gradients) for block in blocks}
         self._changed.clear()
         self._awaits_rest = False
         self._changed_rows = None
 
     def _complete_reductions(self, flags: dict[Block, int], used: Sequence[Block]) -> None:
+        """Start what other ranks have started, reduce the used blocks that are missing or stale, and wait for all."""
         for block in [
             block for block in self._schedule if flags[block] & STARTED and block not in self._started_versions
         ]:
@@ -193,7 +198,10 @@ class EarlyReduction:
             self._queue.wait(self._last_ticket)
 
     def _reduce_changed_rows(self, block: Block) -> Calls[None]:
-        """Reduce the rows again that have changed on any rank. If they are many for some steps, give up the parts."""
+        """Yield the calls that reduce the rows that changed on any rank, or the entire block if there are many.
+
+        After `MOST_MISSES` such steps in a row, partial gradients are no longer used.
+        """
         assert block.topology.overlap_comms
         changed = (
             torch.zeros(block.entries[0].shape[0], dtype=torch.uint8)

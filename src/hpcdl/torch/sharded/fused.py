@@ -1,6 +1,7 @@
-"""The steps of torch's fused Adam and AdamW on many tiles, prepared together.
+"""Direct calls of torch's fused Adam and AdamW kernels, one for each tile (a cache-sized part of a shard).
 
-Each tile pushes the interpreter out of the cache, so that the optimiser's own `step` would add a third to its kernel.
+Each tile evicts the interpreter from the cache, so calling the optimiser's `step` for each would add a third to the
+time.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def is_plain_fused_adam(optimizer: Optimizer) -> bool:
 
 
 def begin_step(optimizer: Optimizer, tiles: Sequence[Sequence[Operand]]) -> list[list[Callable[[], None]]] | None:
-    """Count a step, and return for each tile the calls that take it. None if the optimiser has state to create."""
+    """Increment the step counts, and return each tile's kernel calls. Return None if any state is still missing."""
     kernels = [_adam_kernel(group) for group in optimizer.param_groups]
     calls: list[list[Callable[[], None]]] = []
     steps = []
@@ -62,6 +63,7 @@ def begin_step(optimizer: Optimizer, tiles: Sequence[Sequence[Operand]]) -> list
 
 
 def _adam_kernel(group: dict[str, Any]) -> Callable[..., None]:
+    """Return torch's fused kernel with a parameter group's options bound."""
     beta1, beta2 = group["betas"]
     options = {name: group[name] for name in ("lr", "weight_decay", "eps", "amsgrad", "maximize")}
     return partial(fused_adam_kernel(decoupled=group["decoupled_weight_decay"]), beta1=beta1, beta2=beta2, **options)

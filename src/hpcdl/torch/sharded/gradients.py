@@ -1,4 +1,8 @@
-"""The gradients between backward and the step: each rank's own until the step or a reader needs the mean."""
+"""The gradients between backward and the step. They stay local until the step, or a read of `.grad`, needs the mean.
+
+An entry is a parameter with its place in a block, a flat buffer; its slot is the place of its gradient there. With
+overlap, blocks are reduced early, during backward (early.py).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ _NEED_NO_MEAN = {
 }
 """The functions whose result is right whether or not the gradient has been averaged."""
 _WRITES = {"zero_", "_foreach_zero_", "__set__"}
-"""Those of them that may change it."""
+"""Those of them that may change the gradient."""
 _VIEWS = {"data", "T", "mT", "H", "mH", "real", "imag", "__cuda_array_interface__"}
 """The properties that give access to the values."""
 _CONVERSIONS = {"to", "cpu", "cuda", "float", "double", "half", "bfloat16"}
@@ -38,11 +42,11 @@ class Stage(Enum):
     """What the gradient buffers hold."""
 
     LOCAL = auto()
-    """This rank's term of the mean."""
+    """This rank's gradient."""
     SCATTERED = auto()
     """The mean in this rank's shard, and nothing of use elsewhere."""
     GATHERED = auto()
-    """The mean."""
+    """The full mean."""
 
 
 class Gradient(Tensor):
@@ -54,6 +58,7 @@ class Gradient(Tensor):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run a function of torch, after averaging the gradients if it reads their values."""
         name = getattr(func, "__name__", "")
         kwargs = kwargs or {}
         if Incoming in types:
@@ -72,7 +77,7 @@ class Gradient(Tensor):
             if name in _CONVERSIONS and func(*args, **kwargs) is args[0]:
                 return args[0]
             if name not in _NEED_NO_MEAN or name in _WRITES:
-                reads = name not in _WRITES and not in_backward()  # there a hook sees its rank's own, as under DDP
+                reads = name not in _WRITES and not in_backward()  # as under DDP, hooks see local values
                 for argument in leaves_in((args, kwargs)):
                     if isinstance(argument, Gradient) and (owner := argument._owner()):
                         if reads:
@@ -107,21 +112,21 @@ class Slot:
     view: Tensor | None = None
     """In the block's buffer, with the parameter's shape."""
     generation: int = 0
-    """Counts the gradients that have lain there, to tell a reference to an earlier one."""
+    """Incremented for each new gradient, so that a stale reference is recognised."""
     is_zero: bool = True
     aliases: list[weakref.ref[Gradient]] = field(default_factory=list)
     """What `.data` and `detach()` returned while there was no `view`. They follow the gradient there."""
 
 
 class Gradients:
-    """Moves each gradient that others read into its block's buffer as backward produces it, and tracks the `stage`."""
+    """Copies gradients into their blocks as backward produces them, if other ranks read them, and tracks `stage`."""
 
     def __init__(self, average: Callable[[], Callable[[], None] | None], early: EarlyReduction | None) -> None:
         self.stage = Stage.LOCAL
         self.allows_local_reads = False
-        """Whether readers get this rank's values as they are."""
+        """Whether reading `.grad` gives this rank's values without averaging them."""
         self.is_first_step = True
-        """Then long-lived objects settle between the gradients, whose holes in the heap cannot be reused."""
+        """In that step long-lived objects are allocated between the gradients, whose holes then cannot be reused."""
         self._average = average
         self._early = early
         self._slots: dict[Entry, Slot] = {}
@@ -130,7 +135,7 @@ class Gradients:
         weakref.finalize(self, _remove_hooks, self._handles).atexit = False
 
     def add_parameters(self, entries: Iterable[Entry]) -> None:
-        """Hook new parameters, frozen ones too."""
+        """Register a gradient hook on each new parameter, including frozen ones."""
         for entry in entries:
             self._slots[entry] = Slot(entry.name)
             if (entry.parameter.is_floating_point() or entry.parameter.is_complex()) and entry.parameter.numel():
@@ -141,7 +146,7 @@ class Gradients:
             self._add_pre_hooks()
 
     def _add_pre_hooks(self) -> None:
-        """Have backward make the gradients local first. Loops that never reduce them early are spared these hooks."""
+        """Make backward call `make_local` before it accumulates. Only loops that reduce before the step need this."""
         while self._without_pre_hook:
             self._register_hook(
                 self._without_pre_hook.pop().parameter, Tensor.register_hook, _make_local_hook(weakref.ref(self))
@@ -153,14 +158,14 @@ class Gradients:
         parameter.requires_grad_(is_trainable)
 
     def close(self) -> None:
-        """Leave the parameters to another optimiser."""
+        """Remove the hooks and leave local gradients, so that another optimiser can take over the parameters."""
         with torch.no_grad():
             self.make_local()
         _remove_hooks(self._handles)
         self.allows_local_reads = True
 
     def before_reading(self, gradient: Gradient) -> None:
-        """Have the gradient hold the mean. A collective call, unless it does already."""
+        """Average the gradients unless that is done (a collective call). Raise RuntimeError if this one is stale."""
         if self.allows_local_reads:
             return
         is_current = gradient._generation == gradient._slot.generation
@@ -173,7 +178,7 @@ class Gradients:
             )
 
     def collect(self, after_each: Callable[[], None] = lambda: None) -> None:
-        """Take in the gradients that the program has assigned, and zero the slots of those that it has cleared."""
+        """Copy the gradients that the program has assigned into their slots, and zero the slots of cleared ones."""
         with as_plain_tensors():
             if assigned := [
                 entry for entry, slot in self._slots.items() if _is_outside_slot(entry.parameter.grad, slot)
@@ -186,6 +191,7 @@ class Gradients:
             self._zero_cleared(self._slots)
 
     def _zero_cleared(self, entries: Iterable[Entry]) -> None:
+        """Zero the slots of those parameters whose `.grad` has been set to None."""
         for entry in entries:
             slot = self._slots[entry]
             if entry.parameter.grad is None and not slot.is_zero:
@@ -195,7 +201,7 @@ class Gradients:
                 slot.is_zero = True
 
     def on_access(self, slot: Slot) -> None:
-        """Note that this rank's own gradient may be changed."""
+        """Tell the early reduction that the program may change this local gradient."""
         if self._early and self.stage is Stage.LOCAL and (block := slot.block and slot.block()):
             self._early.on_access(block)
 
@@ -210,7 +216,7 @@ class Gradients:
             early.poll()
 
     def receive_partial(self, entry: Entry, partial_gradient: Tensor) -> None:
-        """Start a tied embedding's reduction with the output layer's part, if it has no gradient yet."""
+        """Start a tied embedding's reduction with the output layer's gradient, if its `.grad` is still None."""
         slot = self._slots[entry]
         early = self._early
         if (
@@ -222,16 +228,16 @@ class Gradients:
             return
         if self._handles and early and entry.block and early.wants_partial(entry.block):
             self.make_local()
-            torch.add(partial_gradient, 0.0, out=slot.view)  # -0 + 0 is 0, as after the lookup's part
+            torch.add(partial_gradient, 0.0, out=slot.view)  # turns -0 into 0, as adding the lookup's would
             slot.generation = slot.generation + 1
             slot.is_zero = False
             early.start_with_partial(entry.block)
             early.poll()
 
     def _store(self, entry: Entry) -> Tensor | None:
-        """Move a gradient to its slot. If that held a part of it, return 1 for each row that has changed.
+        """Move a new gradient to its slot. If that held a partial gradient, return a mask of the changed rows.
 
-        The usual cases come first: with a cold cache, each call of torch counts.
+        The common cases are handled here rather than by `_copy_to_slot`: with a cold cache, each call of torch counts.
         """
         block = entry.block
         gradient = entry.parameter.grad
@@ -259,7 +265,7 @@ class Gradients:
         return None
 
     def _copy_to_slot(self, entry: Entry) -> None:
-        """Copy a parameter's gradient to its slot, which becomes its `.grad`."""
+        """Copy a parameter's gradient, dense or sparse, to its slot, and make `.grad` a view of the slot."""
         slot = self._slots[entry]
         gradient = entry.parameter.grad
         if gradient is None or not _is_outside_slot(gradient, slot) or not gradient.numel():
@@ -268,7 +274,7 @@ class Gradients:
         is_current = _is_current(gradient, slot)
         if view is None and entry.block and entry not in entry.block.uncopied:
             view = self._create_view(entry)
-        if view is None:  # it is kept, or was just unfrozen and gets a block when the ranks next meet
+        if view is None:  # it is uncopied, or was just unfrozen and gets a block in the next collective call
             if not is_current:
                 self._set_grad(entry, gradient if gradient.layout == torch.strided else gradient.detach().to_dense())
         elif (gradient.dtype, gradient.shape, gradient.device) == (view.dtype, view.shape, view.device):
@@ -285,7 +291,7 @@ class Gradients:
                 self._set_grad(entry, view)
 
     def make_local(self) -> None:
-        """Turn the gradients into terms of a mean, to which this rank can add without the others."""
+        """Turn scattered means back into local gradients with the same mean, so that backward can add to them."""
         if self.stage is Stage.SCATTERED:
             with as_plain_tensors(), torch.no_grad():
                 for entry, slot in self._slots.items():
@@ -298,7 +304,7 @@ class Gradients:
         self.stage = Stage.LOCAL
 
     def mark_scattered(self, used: Sequence[Entry]) -> None:
-        """Note that the blocks were reduced. A parameter that any rank has used gets a gradient on all."""
+        """Record that the blocks are reduced, and give a `.grad` to each parameter that only other ranks used."""
         self.stage = Stage.SCATTERED
         self._add_pre_hooks()
         for entry in used:
@@ -306,7 +312,7 @@ class Gradients:
                 self._set_grad(entry, self._create_view(entry))
 
     def _create_view(self, entry: Entry) -> Tensor:
-        """Give the parameter's slot its view, and return that."""
+        """Create and return the slot's view of the block's gradient buffer."""
         assert entry.block
         slot = self._slots[entry]
         slot.view = entry.unflatten(entry.block.gradients[entry.span])
@@ -314,6 +320,7 @@ class Gradients:
         return slot.view
 
     def _set_grad(self, entry: Entry, values: Tensor) -> None:
+        """Set the parameter's `.grad` to a new `Gradient` that shares the memory of `values`."""
         slot = self._slots[entry]
         gradient = as_instance(Gradient, values)
         slot.generation = slot.generation + 1
@@ -325,6 +332,7 @@ class Gradients:
 
 
 def _is_current(gradient: Tensor, slot: Slot) -> bool:
+    """Return whether this is the slot's latest `Gradient`."""
     return isinstance(gradient, Gradient) and gradient._slot is slot and gradient._generation == slot.generation
 
 
@@ -336,6 +344,8 @@ def _is_outside_slot(gradient: Tensor | None, slot: Slot) -> bool:
 
 
 def _make_local_hook(owner: Callable[[], Gradients | None]) -> Callable[[Tensor], None]:
+    """Return a hook that makes the gradients local before autograd adds to one. `owner` is a weak reference."""
+
     @torch.utils.hooks.unserializable_hook  # type: ignore[untyped-decorator]
     def hook(_: Tensor) -> None:
         if gradients := owner():
@@ -345,6 +355,7 @@ def _make_local_hook(owner: Callable[[], Gradients | None]) -> Callable[[Tensor]
 
 
 def _on_gradient(owner: Callable[[], Gradients | None], entry_ref: Callable[[], Entry | None], _: Tensor) -> None:
+    """Pass a new gradient to `Gradients.receive`. Both references are weak, so that the hook keeps nothing alive."""
     if (gradients := owner()) and (entry := entry_ref()):
         gradients.receive(entry)
 

@@ -9,7 +9,8 @@ from typing import NamedTuple
 from torch import Tensor
 
 ALIGNMENT = 64
-"""Fused kernels round a vector's tail differently. Cut at multiples of this, a tensor gets the bits of an uncut one."""
+"""Fused kernels round a vector's tail differently. A tensor that is split at multiples of this rounds as an unsplit
+one."""
 MAX_PADDING = 0.02
 """Shards of whole tensors are padded to one length, which a reduce-scatter needs, if that adds no more than this."""
 
@@ -22,16 +23,16 @@ class Layout(NamedTuple):
 
 
 def equal_shards(sizes: Sequence[int], shards: int) -> Layout:
-    """Return equal shards, which cut through tensors."""
+    """Return a layout whose shards have equal length, and so may split tensors."""
     *starts, total = accumulate(map(_aligned, sizes), initial=0)
     length = _aligned(-(-total // shards))
     return Layout(tuple(starts), tuple(length * shard for shard in range(shards + 1)))
 
 
 def whole_tensor_shards(sizes: Sequence[int], shards: int, earlier: Sequence[Layout] = ()) -> Layout:
-    """Return shards of whole tensors: each tensor, the largest first, goes to the shortest shard.
+    """Return a layout that splits no tensor: each, the largest first, goes to the shortest shard.
 
-    A shard counts together with those of the same number in the `earlier` layouts.
+    A shard's length includes that of the same rank's shards in the `earlier` layouts.
     """
     loads = [sum(layout.bounds[shard + 1] - layout.bounds[shard] for layout in earlier) for shard in range(shards)]
     lengths = [0] * shards
@@ -47,13 +48,13 @@ def whole_tensor_shards(sizes: Sequence[int], shards: int, earlier: Sequence[Lay
 
 
 def overlap(first: slice, second: slice) -> slice:
-    """Return what two slices have in common, which may be empty."""
+    """Return the intersection of two slices, which may be empty."""
     start = max(first.start, second.start)
     return slice(start, max(start, min(first.stop, second.stop)))
 
 
 def shifted(span: slice, origin: int) -> slice:
-    """Return the slice as counted from the origin."""
+    """Return the slice relative to `origin`."""
     return slice(span.start - origin, span.stop - origin)
 
 
@@ -65,7 +66,7 @@ def dense_strides(tensor: Tensor) -> tuple[int, ...]:
 
 
 def flattened(tensor: Tensor, strides: Sequence[int]) -> Tensor:
-    """Return the elements in the order in which they lie under these strides: a view if the tensor has them."""
+    """Return the elements as a vector, in the memory order of these strides: a view if the tensor has them."""
     if tensor.stride() == strides and tensor.is_contiguous():
         return tensor.view(-1)
     return tensor.permute(_outermost_first(strides)).contiguous().view(-1)
@@ -76,4 +77,5 @@ def _outermost_first(strides: Sequence[int]) -> list[int]:
 
 
 def _aligned(size: int) -> int:
+    """Round up to a multiple of `ALIGNMENT`."""
     return -(-size // ALIGNMENT) * ALIGNMENT

@@ -1,4 +1,7 @@
-"""The mean of a node's gradients, one tile at a time, in a single pass of the kernel."""
+"""The mean of a node's gradients in shared memory, computed by the kernel one tile (a cache-sized span) at a time.
+
+Each rank of the node has a gradient buffer, numbered by its `lane`. An uncopied gradient is read from `.grad` instead.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ if TYPE_CHECKING:
 DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)
 """Those that the kernel can average."""
 SCRATCH, SHARED, UNCOPIED = range(3)
-"""A routine's buffers. The kept gradients follow each other from KEPT on."""
+"""The numbers of a routine's buffers. The uncopied gradients follow each other from UNCOPIED on."""
 
 
 class PlacedParameter(Protocol):
@@ -31,11 +34,11 @@ class PlacedParameter(Protocol):
 
 
 Parts = Sequence[tuple[PlacedParameter, slice]]
-"""Parameters, each with a slice of the flat buffers."""
+"""The parameters in a tile, each with its span in the flat buffers."""
 
 
 class TileMean(NamedTuple):
-    """The mean gradient in each part of a tile. `compute` fills the `totals`, and overwrites those of other tiles."""
+    """The mean gradient of each parameter in a tile. `compute` fills `totals`, whose memory all tiles share."""
 
     totals: list[Tensor]
     compute: Callable[[], object]
@@ -44,7 +47,7 @@ class TileMean(NamedTuple):
 class _CompiledTile(NamedTuple):
     parts: Parts
     sources: list[int | None]
-    """The buffer with this rank's gradient of each part; None if it has no gradient."""
+    """For each parameter, the buffer with this rank's gradient; None if it has no gradient."""
     routine: kernel.Routine
     totals: list[Tensor]
 
@@ -63,7 +66,7 @@ class TileAverager:
         self._copy_routines: dict[PlacedParameter, kernel.Routine] = {}
 
     def copy_gradient(self, entry: PlacedParameter) -> None:
-        """Copy a parameter's `.grad` to this rank's buffer, past the cache where that is faster."""
+        """Copy a parameter's `.grad` to this rank's buffer, bypassing the cache where that is faster."""
         if entry not in self._copy_routines:
             start, stop = (index * self._dtype.itemsize for index in (entry.span.start, entry.span.stop))
             target = SHARED, self._memory.stride * (1 + self._lane) + start, False
@@ -72,10 +75,7 @@ class TileAverager:
         self._copy_routines[entry].run((*self._buffers, _bytes_of_gradient(entry)))
 
     def prepare(self, tiles: Sequence[tuple[slice, Parts]], uncopied: Collection[PlacedParameter]) -> list[TileMean]:
-        """Prepare the means of these parts of tiles. All at once, since computing one empties the cache.
-
-        This rank's gradients of the `kept` parameters are read from their `.grad`, and not from its buffer.
-        """
+        """Return the `TileMean` of each tile. All are prepared first, since computing one empties the cache."""
         gradients = {entry: _bytes_of_gradient(entry) for entry in uncopied}
         means = []
         for tile, parts in tiles:
@@ -94,6 +94,7 @@ class TileAverager:
         return means
 
     def _compile(self, tile: slice, parts: Parts, sources: list[int | None]) -> kernel.Routine:
+        """Return the routine that averages a tile's gradients into `scratch`, with one move for each parameter."""
         itemsize = self._dtype.itemsize
         sum_dtype = self._scratch.dtype
         moves = []

@@ -63,7 +63,7 @@ class NodeMemory:
         return pages
 
     def discard_writes(self) -> None:
-        """Have the private mapping show the file again."""
+        """Drop the pages that this process has written to, so that the private mapping shows the file again."""
         if len(pages := self.written_pages()):
             self.private.madvise(mmap.MADV_DONTNEED, int(pages[0]) * PAGE, int(pages[-1] - pages[0] + 1) * PAGE)
 
@@ -74,14 +74,14 @@ class NodeMemory:
             self.shared.madvise(mmap.MADV_REMOVE, first * PAGE, (last - first) * PAGE)
 
     def reserve(self, start: int, stop: int) -> None:
-        """Get the memory between two offsets. OSError if /dev/shm is full."""
+        """Allocate the pages between two offsets. Raise OSError if /dev/shm is full."""
         os.posix_fallocate(self._file, start, stop - start)
 
 
 def allocate(wire: MPI.Intracomm, node: tuple[int, ...], nbytes: int, *, has_gradients: bool) -> NodeMemory:
-    """Map zeroed memory for parameters of so many bytes (a collective call). OSError on all ranks if one cannot.
+    """Map zeroed shared memory for `nbytes` of parameters (a collective call). Raise OSError on all if one fails.
 
-    The gradient buffers are yet to be reserved.
+    The node's first rank creates the file, and the others open it. The gradient buffers must be reserved later.
     """
     from hpcdl.comm.memory import announced_by, opened  # starts MPI
 

@@ -158,6 +158,7 @@ class ShardedOptimizer(Optimizer):
         return getattr(self.optimizer, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
+        """Set the attribute on the wrapped optimiser, unless it is the wrapper's or a new private one."""
         inner = vars(self).get("optimizer")
         is_wrapper_attribute = inner is None or name in vars(self) or hasattr(type(self), name)
         if is_wrapper_attribute or (name.startswith("_") and not hasattr(inner, name)):
@@ -246,6 +247,7 @@ class ShardedOptimizer(Optimizer):
         return result
 
     def _step_shards(self, options: dict[str, Any]) -> None:
+        """Average the gradients, update this rank's shards, and all-gather the parameters (a collective call)."""
         with self._coordinator.begin_step(options) as status:
             has_means = all(block.sums_in_memory or block.topology.overlap_comms for block in status.blocks)
             states_before = len(self.state)
@@ -311,7 +313,7 @@ class ShardedOptimizer(Optimizer):
                 )
 
     def _average_gradients(self, status: Any) -> list[Tensor] | None:
-        """Average the gradients. Return the parameters if each `.grad` is whole, and None for shards."""
+        """Average the gradients. Return the used parameters if each `.grad` is complete, and None if it is sharded."""
         if self._coordinator.shards.is_replicated:
             self._coordinator.gather_gradients(status)
         if self._coordinator.gradients is None or self._coordinator.is_at_stage(Stage.GATHERED) or not status.used:
@@ -323,6 +325,7 @@ class ShardedOptimizer(Optimizer):
         return None
 
     def _norm_of_shards(self, status: Any, norm_type: float) -> float:
+        """Return the global norm of the sharded gradients (a collective call)."""
         norms = np.zeros(self._wire.size)
         norms[self._wire.rank] = self._coordinator.shards.gradient_norm(status.used, norm_type)
         return float(np.linalg.norm(hpcdl.allreduce(norms, self._comm), norm_type))
@@ -377,7 +380,7 @@ class ShardedOptimizer(Optimizer):
         with raise_on_all_ranks(self._wire):
             type(self.optimizer).add_param_group(self.optimizer, param_group)
         with self._coordinator.collective_call("add_param_group()"):
-            pass  # the meeting finds the new parameters
+            pass  # the status exchange finds the new parameters
 
     def set_algorithm(self, algorithm: str | Callable[..., Any]) -> None:
         """Replace `algorithm` (a collective call). Raise ValueError if it does not support the number of ranks."""

@@ -1,4 +1,9 @@
-"""overlap=True: the parameters lie in one block for each bucket, whose exchanges run while the model computes."""
+"""`overlap=True`: parameters are grouped into buckets, whose exchanges run while the model computes.
+
+Each bucket is a block, a flat buffer that is sharded among the ranks of a rail (block.py); an entry is a parameter with
+its place there. After a step, a block is guarded if its parameters wait for their all-gather on first use
+(drop_in/incoming.py). A large embedding, the table, gets a block to itself (table.py).
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ PARTS = 24
 MIN_BUCKET_BYTES = 64 << 10
 """A shorter bucket, as of the biases between two large weights, joins the next."""
 MIN_TABLE_FRACTION = 1 / 8
-"""An embedding with so much of the parameters is worth the further calls of table.py."""
+"""An embedding with this fraction of the parameters is worth the additional calls of table.py."""
 
 _queues: weakref.WeakValueDictionary[tuple[str, int], CallQueue] = weakref.WeakValueDictionary()
 """By channel and number. Optimisers that live at the same time need communicators of their own."""
@@ -93,7 +98,7 @@ class Overlap:
         return [[entries[number] for number in reversed(numbers)] for numbers in groups] + embedding_bucket
 
     def _largest_embedding(self, entries: Sequence[Entry]) -> Entry | None:
-        """Return the embedding whose rows are sent apart, if any: a long one in host memory, between few nodes."""
+        """Return the embedding to treat as the table, if any: a large one in host memory, between few nodes."""
         tables = {} if self._model is None else embeddings_of(self._model)
         largest = max((entry for entry in entries if entry.parameter in tables), key=_nbytes, default=None)
         if largest is None or _nbytes(largest) < MIN_TABLE_FRACTION * sum(map(_nbytes, entries)):
@@ -105,7 +110,7 @@ class Overlap:
         return None
 
     def add(self, block: Block, receive_partial: ReceivePartial | None) -> None:
-        """Take on a new block (a collective call)."""
+        """Register a new block, and set up the table if it holds the chosen embedding (a collective call)."""
         self.early.add(block)
         if block.entries[0] is self._embedding:
             assert self._model is not None and block.topology.overlap_comms
@@ -120,7 +125,7 @@ class Overlap:
             self._table = Table(block, self._channel, rail, receive_partial if block.prefers_stream else None)
 
     def communicators(self, rail: MPI.Intracomm, *, shares_copy: bool) -> OverlapComms:
-        """Return the queue's communicators for a block with this rail (a collective call)."""
+        """Return the communicators for the background exchanges of a block on this rail (a collective call)."""
         channel = self._channel
         node = None
         rail = self._opened_comm(
@@ -134,7 +139,7 @@ class Overlap:
         return OverlapComms(rail, node)
 
     def _opened_comm(self, comm: MPI.Intracomm) -> MPI.Intracomm:
-        """Make a communicator's first call, which may block. Later, some ranks may have calls in flight on it."""
+        """Return the communicator after its first call, which may block and so must precede any call in flight."""
         if comm not in self._communicators:
             self._communicators.append(comm)
             hpcdl.barrier(comm)
@@ -166,7 +171,7 @@ class Overlap:
                 self._arrivals[-1].guard()
 
     def end_step(self) -> None:
-        """Wait for the blocks that something may read unseen."""
+        """Wait for the all-gathers of the blocks that are not guarded."""
         for arrival in self._arrivals:
             if not arrival.is_guarded:
                 arrival.wait()
@@ -181,11 +186,11 @@ class Overlap:
             arrival.unguard()
 
     def forget_allgathers(self) -> None:
-        """In a forked process, forget the all-gathers. One of an interrupted step would never complete here."""
+        """Forget the all-gathers in a forked process, where one of an interrupted step would never complete."""
         self._arrivals = []
 
     def wait_for_parameters(self) -> None:
-        """Wait for all blocks."""
+        """Wait for all all-gathers."""
         for arrival in self._arrivals:
             arrival.wait()
         self._arrivals = []
@@ -196,7 +201,7 @@ def _nbytes(entry: Entry) -> int:
 
 
 def _can_guard(block: Block) -> bool:
-    """Return whether every use of the block's parameters would be seen."""
+    """Return whether every use of the block's parameters can be intercepted: no subclass, and no alias."""
     return all(type(entry.parameter) is nn.Parameter for entry in block.entries) and not block.has_aliases()
 
 
@@ -207,9 +212,9 @@ def _wait_quietly() -> None:
 
 @cache
 def _register_cleanup() -> None:
-    """The other ranks need this one's shards, MPI cannot end amid calls, and a forked process cannot wait.
+    """Wait for the all-gathers at exit, before a fork, and before mpi4py's object reductions, which hold the GIL.
 
-    Nor does a rank send any while mpi4py holds the GIL.
+    The other ranks need this rank's shards, MPI cannot end with calls in flight, and a forked process cannot wait.
     """
     from hpcdl.comm.object_reductions import before_first_reduction
     from hpcdl.comm.progress import engine
@@ -225,7 +230,7 @@ def _register_cleanup() -> None:
 
 
 def _forward_order(backward: Sequence[Block], model: nn.Module | None) -> list[int]:
-    """Return the blocks' numbers in reverse, but a module's own parameters before those of its children."""
+    """Return the blocks' indices in the order of forward: `backward` reversed, but a module before its children."""
     numbers = {entry.parameter: number for number, block in enumerate(backward) for entry in block.entries}
     priorities = [float(number) for number in range(len(backward))]
     for module in () if model is None else model.modules():
@@ -238,7 +243,7 @@ def _forward_order(backward: Sequence[Block], model: nn.Module | None) -> list[i
 
 
 def default_buckets(parameters: Sequence[Tensor], nodes: int, owners: int) -> list[list[int]]:
-    """Return the parameters' numbers as `group` does. `owners` is the number of ranks if tensors stay whole, else 0."""
+    """Return the parameters' indices by bucket. `owners` is the number of ranks if tensors stay whole, else 0."""
     if not parameters:
         return []
     sizes = sorted(parameter.nbytes for parameter in parameters)

@@ -1,4 +1,8 @@
-"""The optimiser's parameters: they start as rank 0's, move into blocks, and stay equal on all ranks."""
+"""The optimiser's parameters: they start with rank 0's values, move into blocks, and stay equal on all ranks.
+
+A block is a sharded flat buffer, and an entry is a parameter with its place in one; block.py explains lanes and rails.
+A parameter is external if the program has assigned a tensor to its `.data` and still holds that tensor.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +72,7 @@ class Parameters:
         self._shares_copy = share and is_regular and not self.channel.no_memory
 
     def new_entries(self, groups: Sequence[dict[str, Any]]) -> list[Entry]:
-        """Return entries for the groups' parameters that have none, for `add`."""
+        """Return an entry for each of the groups' parameters that has none yet."""
         labelled = [
             (f"parameter {position} of group {number}", parameter)
             for number, group in enumerate(groups)
@@ -82,7 +86,7 @@ class Parameters:
         )
 
     def add(self, new: Sequence[Entry]) -> None:
-        """Give these parameters rank 0's values (a collective call)."""
+        """Register the parameters, and give them rank 0's values (a collective call)."""
         with raise_on_all_ranks(self.channel.wire):
             _check_shardable(new, list(self.entries.values()))
         broadcast_parameters([(entry.name, entry.parameter) for entry in new], self.comm)
@@ -103,7 +107,7 @@ class Parameters:
         return blocks
 
     def _make_blocks(self, entries: Sequence[Entry]) -> Iterator[Block]:
-        """Yield the blocks of parameters of one type and device."""
+        """Yield the blocks for parameters of one dtype and device: one, or with overlap one for each bucket."""
         sends_messages = not (self._shares_copy and entries[0].parameter.is_cpu and len(self.channel.nodes) == 1)
         overlap = self.overlap if sends_messages else None
         size = self.channel.size
@@ -118,6 +122,7 @@ class Parameters:
             yield self._make_block(bucket, layouts[-1], overlaps=bool(overlap))
 
     def _make_block(self, entries: Sequence[Entry], block_layout: layout.Layout, *, overlaps: bool) -> Block:
+        """Return a block in the node's shared memory if possible, and otherwise in private memory."""
         channel = self.channel
         first = entries[0].parameter
         if self._shares_copy and first.device.type == "cpu":
@@ -140,6 +145,7 @@ class Parameters:
         )
 
     def _make_shared_block(self, entries: Sequence[Entry], block_layout: layout.Layout, topology: Topology) -> Block:
+        """Return a block in the node's shared memory. Raise OSError on all ranks if there is no room."""
         channel = self.channel
         first = entries[0].parameter
         node_memory = memory.allocate(
@@ -156,7 +162,7 @@ class Parameters:
     def _make_topology(
         self, algorithm: str | Callable[..., Any], like: Tensor, shares_copy: bool, overlaps: bool
     ) -> Topology:
-        """Return who exchanges with whom (a collective call). A bad algorithm is refused here, and not in a step."""
+        """Return a block's communicators (a collective call). Try the algorithm, so that a bad one fails now."""
         channel = self.channel
         node = None
         if shares_copy:
@@ -179,7 +185,7 @@ class Parameters:
         return Topology(self.comm, lane, lanes, Rail(rail, algorithm, dtype), node, overlap_comms)
 
     def set_algorithm(self, algorithm: str | Callable[..., Any]) -> None:
-        """Exchange by another algorithm (a collective call). If it is refused, nothing has changed."""
+        """Switch all blocks to another algorithm (a collective call). If it is refused, nothing has changed."""
         topologies = [
             self._make_topology(algorithm, block.values, bool(block.memory), bool(block.topology.overlap_comms))
             for block in self.blocks
@@ -194,7 +200,7 @@ class Parameters:
         self.set_algorithm(self._algorithm)
 
     def describe_conversion(self) -> str | None:
-        """Return what is wrong if a parameter no longer fits its place."""
+        """Return an error message if a parameter's dtype, shape or device, or its gradient's dtype, has changed."""
         for block in self.blocks:
             for entry in block.entries:
                 parameter = entry.parameter
@@ -212,15 +218,15 @@ class Parameters:
         return None
 
     def find_writes(self) -> tuple[set[Entry], int]:
-        """Return the parameters that this rank may have written to, and a checksum of the private ones.
+        """Return the parameters that this rank may have written to, and a checksum of the blocks in private memory.
 
-        There a write through `.data` leaves no other trace.
+        In those blocks only the checksum reveals a write through `.data`.
         """
         written = {entry for block in self.blocks for entry in block.written_entries()}
         return written, checksum_of_buffers(block.values for block in self.blocks if not block.memory)
 
     def allgather(self, blocks: Sequence[Block]) -> None:
-        """Send the updated shards of these blocks to the other copies (a collective call), or start to."""
+        """Send the blocks' updated shards to the other copies (a collective call). With overlap, only start to."""
         for block in blocks:
             if not block.topology.overlap_comms:
                 block.allgather()
@@ -228,7 +234,7 @@ class Parameters:
             self.overlap.start_allgathers(blocks)
 
     def end_update(self) -> None:
-        """Once all ranks have updated their shards: complete the parameters that cannot wait for their first use."""
+        """After all ranks' updates, wait for the parameters that cannot wait until used, and refresh external ones."""
         if self.overlap:
             self.overlap.end_step()
         for entry in self.external:
@@ -236,7 +242,7 @@ class Parameters:
             entry.parameter.data.copy_(entry.unflatten(entry.block.values[entry.span]))
 
     def find_external(self) -> str | None:
-        """Find the parameters that lie in a tensor which the program holds. Return what is wrong if two overlap."""
+        """Update the list of external parameters. Return an error message if two parameters share memory."""
         placed = [entry for entry in self.entries.values() if entry.block]
         moved = {entry: entry.parameter.untyped_storage().data_ptr() for entry in placed if entry.has_moved()}
         parameters_in_storage = Counter(moved.values())
@@ -249,14 +255,17 @@ class Parameters:
         return _describe_aliasing([*self.entries.values()]) if moved else None
 
     def mark_updated(self, used: Iterable[Entry]) -> None:
-        """Tell autograd that these have changed, as an update in place does."""
+        """Increment the used parameters' version counters, as an update in place does, and record all counters."""
         torch.autograd.graph.increment_version([entry.parameter for entry in used])
         for entry in self.entries.values():
             entry.version = version(entry.parameter)
 
     @contextmanager
     def writable(self) -> Iterator[None]:
-        """Inside, the model shows the shared mapping (a collective call), except where writes are not stored yet."""
+        """Enclose writes that go directly to the node's shared parameters (a collective call).
+
+        A block with earlier writes that are not stored yet stays copy-on-write.
+        """
         shared = [(block, block.memory) for block in self.blocks if block.memory and not block.written_entries()]
         for block, mappings in shared:
             for entry in block.entries:
@@ -271,7 +280,7 @@ class Parameters:
         hpcdl.barrier(self.comm)
 
     def accept_writes(self, written: Sequence[Entry]) -> None:
-        """Store what the program has written to these parameters (a collective call). MismatchError if ranks differ."""
+        """Store the program's writes to these parameters (a collective call). Raise MismatchError if ranks differ."""
         local_checksums = [crc32(as_bytes(entry.parameter).cpu().numpy().data) for entry in written]
         all_checksums = self.channel.wire.allgather(local_checksums)
         for entry, checksums in zip(written, zip(*all_checksums, strict=True), strict=True):
@@ -296,6 +305,7 @@ def _check_shardable(new: Sequence[Entry], known: Sequence[Entry]) -> None:
 
 
 def _describe_aliasing(entries: Sequence[Entry]) -> str | None:
+    """Return an error message if two of the parameters overlap in memory."""
     spans = [
         (str(parameter.device), parameter.data_ptr(), parameter.data_ptr() + parameter.nbytes, entry.name)
         for entry in entries

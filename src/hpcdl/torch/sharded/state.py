@@ -1,4 +1,8 @@
-"""The optimiser's state in torch's unsharded layout, joined from the pieces' states and cut into them."""
+"""Conversion between a sharded optimiser's state and the state dict of torch's unsharded optimiser.
+
+An entry is a parameter with its place in a flat buffer. A rank keeps state only for its pieces: the parts of parameters
+that lie in its shard. An element-wise optimiser's pieces are flat slices; any other gets whole tensors.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ class FlatSlice(NamedTuple):
 
 @dataclass
 class Uncut:
-    """An entry of the program's own in an element-wise optimiser's state, of which each piece has all."""
+    """A value that the program has added to an element-wise optimiser's state. Each piece holds all of it."""
 
     value: Any
 
@@ -51,7 +55,7 @@ class State:
     # ---- saving --------------------------------------------------------------------------------------------------
 
     def full_state_dict(self) -> dict[str, Any]:
-        """Return a copy of the whole state on every rank (a collective call)."""
+        """Return a copy of the full state on every rank (a collective call)."""
         local = self._local_state_dict()
         entries = self._entries()
         if self._shards.is_replicated:
@@ -69,7 +73,7 @@ class State:
             entries = self._entries()
             for index, entry in enumerate(entries):
                 if self._shards.elementwise and _is_split_and_not_c_order(entry):
-                    # A checkpoint's shards are runs in C order, which these are not: the first owner saves it whole.
+                    # A checkpoint's shards must be in C order, so the first owner saves the full tensor.
                     full = self._gathered({index: by_index.pop(index)} if index in by_index else {}, entries)
                     if any(piece.span.start == entry.span.start for piece in self._shards.pieces[entry]):
                         by_index.update(full)
@@ -78,7 +82,7 @@ class State:
         return local
 
     def _check_extras(self, local: dict[str, Any]) -> None:
-        """Raise MismatchError if the optimiser's own `state_dict` has added something of this rank's tensors only."""
+        """Raise MismatchError if a custom `state_dict` has added keys whose values differ between the ranks."""
         if self._shards.elementwise or self._shards.is_replicated:
             return
         extras = {
@@ -93,7 +97,7 @@ class State:
                     raise in_step(MismatchError(f"{problem}: pass independent=False"))
 
     def _local_state_dict(self) -> dict[str, Any]:
-        """Return the unsharded layout with what this rank has of it, where a cut tensor is a `Run`."""
+        """Return this rank's state, indexed as in an unsharded state dict, with a `FlatSlice` for each split tensor."""
         self.finish_loading()
         optimizer = self._optimizer
         entries = self._entries()
@@ -126,7 +130,7 @@ class State:
         return state_dict | {MASTER_WEIGHTS: masters} if self._shards.has_masters else state_dict
 
     def gather(self, entry: Entry) -> Any:
-        """Return a copy of one parameter's whole state on every rank (a collective call)."""
+        """Return a copy of one parameter's full state on every rank (a collective call)."""
         pieces = self._shards.pieces[entry]
         local = {}
         if states := [self._optimizer.state[piece.tensor] for piece in pieces if piece.tensor in self._optimizer.state]:
@@ -136,7 +140,7 @@ class State:
         return mapped(full, lambda value: value.clone() if isinstance(value, Tensor) else value)  # no views
 
     def _gathered(self, local: dict[Any, Any], entries: Sequence[Entry]) -> dict[Any, Any]:
-        """Return the whole values of all ranks' entries, by parameter number (a collective call)."""
+        """All-gather the ranks' `local` states, and return each parameter's full state by its index."""
         all_ranks = allgather_object(mapped(local, _host_copy), self._parameters.comm)
         keys = dict.fromkeys(key for of_rank in all_ranks for key in of_rank)
         full = {
@@ -151,7 +155,7 @@ class State:
     # ---- loading -------------------------------------------------------------------------------------------------
 
     def check(self, saved: dict[str, Any]) -> None:
-        """Raise ValueError if the state is not of these parameters."""
+        """Raise ValueError if the saved state does not fit the optimiser's groups and parameters."""
         saved_sizes = [len(group["params"]) for group in saved["param_groups"]]
         sizes = [len(group["params"]) for group in self._groups()]
         if saved_sizes != sizes:
@@ -161,7 +165,7 @@ class State:
             _check_shape("master weight", saved.get(MASTER_WEIGHTS, {}).get(index), entry)
 
     def check_entry(self, entry: Entry, state: Any) -> None:
-        """Raise TypeError or ValueError if a parameter's whole state cannot be cut."""
+        """Raise TypeError or ValueError if a parameter's full state cannot be split into pieces."""
         if self._shards.elementwise:
             if not isinstance(state, dict):
                 raise TypeError(f"the state of {entry.name} must be a dict, got {type(state).__name__}")
@@ -170,7 +174,11 @@ class State:
 
     @torch.no_grad()
     def load(self, saved: dict[str, Any], *, own_kernels: bool) -> None:
-        """Keep this rank's part of a whole state. A `SavedTensor` in it may be filled after this returns."""
+        """Load this rank's part of a full state dict. A `SavedTensor` in it may be filled after this returns.
+
+        With `own_kernels`, the optimiser keeps its choice of implementation, such as `fused`, rather than the saved
+        one.
+        """
         self._optimizer.state.clear()
         self._pending_copies.clear()
         release_freed_memory()
@@ -206,7 +214,7 @@ class State:
                 self._optimizer.state[tensor].update(originals)
 
     def set_state(self, entry: Entry, state: Any) -> None:
-        """Keep this rank's part of one parameter's whole state."""
+        """Replace one parameter's state by this rank's part of the full `state`."""
         self.remove_state(entry)
         self._optimizer.state.update(zip(self._state_keys(entry), self._split_state(state, entry), strict=True))
         self.finish_loading()
@@ -217,13 +225,13 @@ class State:
             self._optimizer.state.pop(tensor, None)
 
     def finish_loading(self) -> None:
-        """Finish a `load` whose tensors have been filled."""
+        """Make the copies that had to wait until the tensors of a `load` were filled."""
         while self._pending_copies:
             destination, source = self._pending_copies.pop()
             destination.copy_(source)
 
     def _split_state(self, state: Any, entry: Entry) -> list[Any]:
-        """Return the state of each of this rank's tensors of a parameter."""
+        """Split a parameter's full state into one state for each of its `_state_keys`."""
         tensors = self._state_keys(entry)
         pieces = self._shards.pieces.get(entry, [])
         if not (pieces and self._shards.elementwise):
@@ -246,7 +254,7 @@ class State:
         return states
 
     def _read_slice(self, saved: SavedTensor | Tensor, destination: Tensor, first_piece: Piece) -> None:
-        """Have this rank's part of a tensor with a parameter's shape filled from the whole one."""
+        """Arrange for `destination` to be filled with this rank's elements of a tensor with the parameter's shape."""
         entry = first_piece.entry
         start = _start_in_parameter(first_piece)
         saved = saved.to_dense() if isinstance(saved, Tensor) else saved  # SGD's momentum of a sparse gradient
@@ -268,7 +276,7 @@ class State:
         return [self._parameters.entries[parameter] for parameter in parameters_of(self._optimizer)]
 
     def _state_keys(self, entry: Entry) -> list[Tensor]:
-        """Return the keys of a parameter's state here. All ranks keep that of one that was never trainable."""
+        """Return the tensors that key a parameter's state on this rank: its pieces, or itself if it is unsharded."""
         if not entry.block or self._shards.is_replicated:
             return [entry.parameter]
         return [piece.tensor for piece in self._shards.pieces[entry]]
@@ -309,6 +317,7 @@ def _is_in_c_order(entry: Entry) -> bool:
 
 
 def _is_split_and_not_c_order(entry: Entry) -> bool:
+    """Return whether a shard boundary splits a parameter whose memory is not in C order, as with channels_last."""
     bounds = entry.block.bounds if entry.block else ()
     return any(entry.span.start < bound < entry.span.stop for bound in bounds) and not _is_in_c_order(entry)
 
@@ -319,7 +328,10 @@ def _joined_view(parts: Sequence[Tensor]) -> Tensor:
 
 
 def _joined_states(states: Sequence[dict[str, Any]], pieces: Sequence[Piece]) -> dict[str, Any]:
-    """Return one state for a parameter's pieces. Their tensors move together, so that no second copy is needed."""
+    """Return one state for a parameter's pieces, with a `FlatSlice` for each per-element tensor.
+
+    The pieces' tensors are moved into one storage if necessary, so that no second copy of them remains.
+    """
     joined = dict(states[0])
     for key in [key for key, value in joined.items() if _is_per_element(key, value)]:
         del joined[key]
@@ -334,6 +346,7 @@ def _joined_states(states: Sequence[dict[str, Any]], pieces: Sequence[Piece]) ->
 
 
 def _as_shard(value: Any, entry: Entry) -> Any:
+    """Turn a `FlatSlice` into a checkpoint's `Shard`, and return any other value unchanged."""
     if not isinstance(value, FlatSlice):
         return value
     is_whole = len(value.values) == entry.shape.numel()
@@ -341,14 +354,14 @@ def _as_shard(value: Any, entry: Entry) -> Any:
 
 
 def _host_copy(value: Any) -> Any:
-    """Return a copy to be pickled, which for a view would otherwise take its whole storage along."""
+    """Return a copy on the host for pickling, which for a view would otherwise include its entire storage."""
     if isinstance(value, FlatSlice):
         return FlatSlice(_host_copy(value.values), value.start)
     return value.detach().to("cpu", copy=True) if isinstance(value, Tensor) else value
 
 
 def _assembled(values: Sequence[Any], entry: Entry) -> Any:
-    """Return the whole of what several ranks hold of a parameter's state, on the parameter's device."""
+    """Assemble a parameter's full state from the ranks' parts, on the parameter's device."""
     first = values[0]
     device = entry.parameter.device
     if isinstance(first, FlatSlice):
@@ -362,11 +375,12 @@ def _assembled(values: Sequence[Any], entry: Entry) -> Any:
 
 
 def _allocated(value: Any) -> Any:
+    """Return the value with a new CPU tensor, filled later, for each `SavedTensor`."""
     return mapped(value, lambda leaf: _copied(leaf, None, False) if isinstance(leaf, SavedTensor) else leaf)
 
 
 def _copied_state(state: Any, like: Tensor, *, casts: bool) -> Any:
-    """Return a copy of the whole state of `like`, which need not be a dict."""
+    """Return a copy of the state of the tensor `like`. The state need not be a dict."""
     if not isinstance(state, dict):
         return mapped(state, partial(_copied, like=like, casts=casts))
     return {
@@ -376,7 +390,7 @@ def _copied_state(state: Any, like: Tensor, *, casts: bool) -> Any:
 
 
 def _copied(value: Any, like: Tensor | None, casts: bool) -> Any:
-    """Return a copy of a value of the state of `like`. With `casts` a tensor of its shape gets its dtype."""
+    """Return a copy of a state's value on the device of `like`. With `casts`, one of its shape gets its dtype too."""
     if isinstance(value, Tensor) and (like is None or value.layout != torch.strided):
         return value.clone() if like is None else value.to(like.device, copy=True)
     if not isinstance(value, Tensor | SavedTensor):

@@ -1,7 +1,8 @@
-"""The all-gather of a large embedding, which the forward pass needs first, but of which it needs few rows.
+"""The all-gather of a large embedding (the table), which the forward pass needs first, but of which it needs few rows.
 
-The table is gathered last. Meanwhile the ranks exchange the rows of their first lookups. A rank that has not looked up
-any when its table is complete asks for none, so the exchange ends whatever the programs do.
+The table is gathered last. Meanwhile the ranks exchange just the rows of their first lookups. A rank that has made no
+lookup when its table is complete requests no rows, so the exchange ends whatever the programs do. If the table is tied
+to the output layer, that layer's partial gradient starts the table's reduction (early.py).
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ if TYPE_CHECKING:
     from hpcdl.comm.channel import Channel
 
 ReceivePartial = Callable[[], Callable[[Entry, Tensor], None] | None]
-"""A weak reference to what takes the output layer's part of a tied table's gradient."""
+"""A weak reference to the method that receives a tied table's partial gradient."""
 
 
 class Table:
-    """The block of an embedding. `rail` is another communicator of the block's rail, for the rows."""
+    """The block of an embedding. `rail` is a second communicator of the ranks that exchange it, for the rows."""
 
     def __init__(
         self, block: Block, channel: Channel, rail: MPI.Intracomm, receive_partial: ReceivePartial | None
@@ -42,12 +43,16 @@ class Table:
         self.receive_partial = receive_partial
         self.queue = CallQueue(channel)
         self.needed_full_table = False
-        """Whether this step's forward pass needed the whole table first."""
+        """Whether this step's forward pass had to wait for the full table."""
         self._wire = channel.wire
         self._missed_steps = 0
 
     def sends_rows_first(self, *, is_guarded: bool) -> bool:
-        """Return whether rows go ahead in this step (a collective call). `is_seen`: this rank would see a lookup."""
+        """Return whether rows are sent before the table in this step (a collective call).
+
+        That requires all ranks to intercept lookups (`is_guarded`). It stops for good after `MOST_MISSES` steps in a
+        row that needed the full table anyway.
+        """
         if self._missed_steps == MOST_MISSES:
             return False
         reports = self._wire.allgather((self.needed_full_table, not is_guarded))
@@ -58,7 +63,7 @@ class Table:
 
 
 class TableArrival(Arrival):
-    """A table on its way. A tied one stays `Incoming` until the output layer uses it, whose node gets a hook."""
+    """A table's all-gather in flight. A tied table stays `Incoming` until the output layer uses it."""
 
     def __init__(self, table: Table, queue: CallQueue, *, sends_rows: bool) -> None:
         self._table = table
@@ -67,16 +72,17 @@ class TableArrival(Arrival):
         self._lock = threading.RLock()
         self._row_ticket: Ticket | None = None
         self._received_rows: tuple[Tensor, Tensor] | None = None
-        """The numbers of the rows that have come ahead, and their values."""
+        """The indices of the rows that have arrived before the table, and their values."""
         (self._entry,) = table.block.entries
         super().__init__([self._entry.parameter], queue, queue.add(self._gather(), table.block.values))
 
     def _gather(self) -> Calls[None]:
+        """Yield the calls of the all-gather. Then join the exchange of rows, if no lookup has done so."""
         yield from self._table.block.allgather_overlapped()
         self._request_rows(None)
 
     def _request_rows(self, rows: Tensor | None) -> bool:
-        """Start the exchange of rows, and return whether this call did."""
+        """Start the exchange of rows unless it has started already. Return whether this call started it."""
         with self._lock:
             may_request = self._may_request
             self._may_request = False
@@ -88,6 +94,7 @@ class TableArrival(Arrival):
         return may_request
 
     def _exchange_rows(self, wanted: Tensor) -> Calls[None]:
+        """Yield the calls that give all ranks the rows that any has marked in `wanted`, unless there are too many."""
         block = self._table.block
         rail = self._table.rail
         yield call("allreduce", wanted, rail, op="max")
@@ -104,30 +111,33 @@ class TableArrival(Arrival):
 
     @property
     def is_done(self) -> bool:
-        """Whether `complete` would return at once."""
+        """Whether `wait_for_values` would return at once."""
         return self.ticket.is_done and (self._row_ticket is None or self._row_ticket.is_done)
 
     def wait_for_values(self) -> None:
-        """Wait for the rows too: until they have left, the program must not write to the table."""
+        """Wait for the table and for the rows: until those are sent, the program must not write to the table."""
         super().wait_for_values()
         if self._row_ticket:
             self._table.queue.wait(self._row_ticket)
         self._received_rows = None
 
     def release(self) -> None:
-        """Leave a tied table to its output layer."""
+        """Stop guarding the table, unless it is tied: then the output layer's use must be intercepted."""
         if not self._table.receive_partial:
             self.wait()
 
     def before_forward(self, module: nn.Module) -> None:
-        """Wait, unless the module does nothing but a lookup."""
+        """Wait for the table, unless the module's forward is a plain lookup."""
         if getattr(module.forward, "__func__", None) is not nn.Embedding.forward:
             self._table.needed_full_table |= torch.is_grad_enabled() and not self._is_looked_up
             super().before_forward(module)
 
     @signals_postponed()
     def look_up(self, arguments: Sequence[Any], options: dict[str, Any]) -> Tensor | None:
-        """Return the result of `functional.embedding`. None if that would write to the table, or is being traced."""
+        """Compute `functional.embedding`, from the requested rows if possible, and otherwise from the full table.
+
+        Return None if the lookup would write to the table, is being traced, or has unusual indices.
+        """
         tokens, weight = arguments
         is_plain = type(tokens) is Tensor and tokens.is_cpu and tokens.layout is torch.strided and not tokens.is_nested
         if not is_plain or options.get("max_norm") is not None or in_transform() or in_trace():
@@ -148,7 +158,7 @@ class TableArrival(Arrival):
         return result
 
     def _overwrite_lookup(self, result: Tensor, tokens: Tensor) -> bool:
-        """Overwrite a lookup's result with the new rows. Return False if they do not come ahead."""
+        """Request the tokens' rows, and write them over a lookup's result. Return False if they are not sent first."""
         with outside_modes():
             tokens = tokens.reshape(-1).long().contiguous()
             if not self._request_rows(tokens):
@@ -163,7 +173,7 @@ class TableArrival(Arrival):
         return bool(received) or not len(tokens)
 
     def after_use(self, result: Any) -> None:
-        """Hook the node that gives a tied table the first part of its gradient."""
+        """Hook the autograd node of `result` that computes a tied table's partial gradient."""
         if (root := getattr(result, "grad_fn", None)) is None:
             return
         self._table.needed_full_table |= not self._is_looked_up
@@ -183,6 +193,7 @@ def _on_partial_gradient(
     gradients: Sequence[Tensor | None],
     _: object,
 ) -> None:
+    """Pass on a node's gradient of the table, if this backward pass will accumulate it into `.grad`."""
     if (
         (receive := receive_partial())
         and (gradient := gradients[input_index]) is not None

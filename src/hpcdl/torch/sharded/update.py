@@ -1,4 +1,9 @@
-"""The update of this rank's shards by the user's optimiser."""
+"""The update of this rank's shards by the user's optimiser.
+
+An entry is a parameter with its place in a block, a sharded flat buffer. An element-wise optimiser steps one tile (a
+cache-sized part of a shard) at a time, on pieces: the parts of parameters in that tile. Any other optimiser steps once,
+and its pieces are whole parameters. 16-bit pieces may have float32 master weights.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ HALF_DTYPES = (torch.bfloat16, torch.float16)
 
 @dataclass(eq=False)
 class Piece:
-    """What the optimiser takes for a parameter: a whole one, or the part of one that lies in a tile."""
+    """What the optimiser sees as one parameter: a whole one, or the part of one that lies in a tile."""
 
     entry: Entry
     span: slice
@@ -79,6 +84,8 @@ class Shards:
                 self.pieces[piece.entry].append(piece)
 
     def _make_piece(self, block: Block, entry: Entry, span: slice, masters: Tensor | None) -> Piece:
+        """Return the piece for a span of the block. `masters` are the master weights of this rank's shard, if any."""
+
         def view(flat: Tensor) -> Tensor:
             return (flat if self.elementwise else entry.unflatten(flat)).detach()
 
@@ -88,9 +95,9 @@ class Shards:
         return Piece(entry, span, values, values if self.elementwise else entry.parameter)
 
     def update(self, used: Collection[Entry], options: dict[str, Any], *, uses_block_means: bool) -> None:
-        """Step the pieces of the used parameters. With `sums` the means come from the blocks, and `.grad` stays local.
+        """Step the pieces of the used parameters. `options` go to the step of an optimiser that gets whole tensors.
 
-        `options` are further arguments of the step of an optimiser that gets whole tensors.
+        With `uses_block_means` the mean gradients come from `Block.prepare_means`, and `.grad` stays local.
         """
         group_of_parameter = {
             parameter: number
@@ -119,7 +126,7 @@ class Shards:
     def _step_fused(
         self, tiles: Sequence[Tile], means: Sequence[TileMean] | None, group_of_entry: dict[Entry, int]
     ) -> bool:
-        """Call the kernel of a fused Adam on each tile, or return False if its own `step` is needed."""
+        """Call torch's fused Adam kernel directly on each tile. Return False if the optimiser's `step` is needed."""
         is_plain = all(block.values.is_cpu and block.dtype in (torch.float32, torch.float64) for block, _, _ in tiles)
         if self._reduced or not is_plain or not fused.is_plain_fused_adam(self.optimizer):
             return False
@@ -159,7 +166,10 @@ class Shards:
     def _step_tile(
         self, pieces: Sequence[Piece], gradients: Sequence[Any], group_lists: dict[Entry, list[Tensor]]
     ) -> None:
-        """Step an element-wise optimiser, whose groups hold the `lists`. They are empty before and after."""
+        """Step an element-wise optimiser on one tile's pieces.
+
+        `group_lists` has the "params" list of each parameter's group. These lists are empty before and after.
+        """
         try:
             for piece, gradient in zip(pieces, gradients, strict=True):
                 if piece.tensor is not piece.values:
@@ -176,7 +186,7 @@ class Shards:
                 piece.values.copy_(piece.tensor)
 
     def _mean_gradient(self, piece: Piece) -> Tensor:
-        """Return the piece's part of the gradient that has been averaged."""
+        """Return the piece's part of the averaged gradient."""
         entry = piece.entry
         gradient = piece.entry.parameter.grad
         assert entry.block
@@ -191,6 +201,7 @@ class Shards:
     def _step_whole_tensors(
         self, pieces: Sequence[Piece], gradients: list[Tensor | None], options: dict[str, Any]
     ) -> None:
+        """Step an optimiser that gets whole tensors, with each one's `.data` and `.grad` replaced for the duration."""
         with ExitStack() as undo:
             for piece, gradient in zip(pieces, gradients, strict=True):
                 tensor = piece.tensor
@@ -209,6 +220,7 @@ class Shards:
                     piece.values.copy_(piece.tensor)
 
     def _converted_gradient(self, gradient: Tensor, piece: Piece) -> Tensor:
+        """Return the gradient in the piece's dtype, and sparse if the optimiser requires that."""
         if not self.elementwise and not gradient.is_sparse and needs_sparse(self.optimizer, piece.entry.parameter):
             gradient = gradient.to_sparse(1)
         return gradient if gradient.dtype == piece.tensor.dtype else gradient.to(piece.tensor.dtype)
@@ -237,7 +249,7 @@ def _prepare_means(tiles: Sequence[Tile]) -> list[TileMean]:
 
 
 def refresh_master(piece: Piece) -> None:
-    """Where the program has changed a 16-bit parameter, its master weight takes the new value."""
+    """Update the master weights wherever the program has changed the 16-bit parameter."""
     master = piece.tensor
     values = piece.values
     rounded = master.to(values.dtype)

@@ -1,4 +1,4 @@
-"""The user's optimiser: whether its tensors may be cut, and how it is run on some tensors only."""
+"""The user's optimiser: whether its tensors may be split, and how it is run on some tensors only."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ ELEMENTWISE = (
     *(optim.RMSprop, optim.Adagrad, optim.Adadelta, optim.Rprop, optim.ASGD),
 )
 SCALARS = ("step", "mu_product", "eta", "mu")
-"""What these keep once for a tensor. Only the name tells it from the other state of a 0-dimensional parameter."""
+"""The state that these keep once per tensor. For a 0-dimensional parameter, only the name shows that."""
 PER_ELEMENT = (
     *("momentum_buffer", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "square_avg", "grad_avg", "sum"),
     *("acc_delta", "prev", "step_size", "ax"),
 )
-"""What they keep in the parameter's shape. Any other entry is the program's."""
+"""The state that they keep in the parameter's shape. Any other key was added by the program."""
 FORWARDED = ("step", "state_dict", "load_state_dict", "add_param_group")
 NOT_FORWARDED = ("_sharded_by", UNSCALES_IN_STEP)
 """Attributes that the wrapper lacks. With the second, torch's GradScaler would leave unscaling to the step."""
@@ -62,7 +62,7 @@ def is_elementwise(optimizer: Optimizer) -> bool:
 
 
 def class_of(optimizer: Optimizer) -> type:
-    """Return its class, or the one of which that is the `light` form."""
+    """Return the optimiser's class, or its base class if it is a subclass made by `light`."""
     kind = type(optimizer)
     return kind.__bases__[0] if kind.__module__ == light.__module__ else kind
 
@@ -74,7 +74,7 @@ def copy_state_of_rank_0(optimizer: Optimizer, comm: MPI.Comm | None) -> None:
 
 
 def forward_calls(optimizer: Optimizer, wrapper: Optimizer) -> None:
-    """Have the optimiser's methods call those of its wrapper, for whoever holds it from before."""
+    """Redirect the optimiser's methods to its wrapper, for code that still holds the unwrapped optimiser."""
     owner = weakref.ref(wrapper)
 
     def forwarded(name: str) -> Callable[..., Any]:
@@ -91,7 +91,7 @@ def forward_calls(optimizer: Optimizer, wrapper: Optimizer) -> None:
 
 @contextmanager
 def restricted(optimizer: Optimizer, tensors: Sequence[list[Tensor]]) -> Iterator[None]:
-    """Inside, the optimiser has its class's methods and no hooks, and its groups hold these tensors."""
+    """Temporarily give the optimiser's groups these tensors, and remove its hooks and redirected methods."""
     attributes = vars(optimizer)
     parameters = [group["params"] for group in optimizer.param_groups]
     hooks = hooks_of(optimizer)
@@ -109,7 +109,7 @@ def restricted(optimizer: Optimizer, tensors: Sequence[list[Tensor]]) -> Iterato
 
 @contextmanager
 def restricted_to(optimizer: Optimizer, tensors: Mapping[Tensor, Tensor]) -> Iterator[None]:
-    """As `restricted`, with the tensors that stand for some parameters, in their order and with their names."""
+    """Like `restricted`, for only the parameters that are keys of `tensors`, each replaced by its value."""
     groups = optimizer.param_groups
     named = [(group, group["param_names"]) for group in groups if "param_names" in group]
     for group, names in named:

@@ -1,4 +1,9 @@
-"""How a parameter's state moves between its pieces and the whole that a program reads and changes."""
+"""Lets a program read and change a parameter's full state in `optimizer.state`, although it is stored in shards.
+
+A lookup gathers the full state into a `StateView`. The next step splits it again into this rank's pieces, the parts of
+the parameter in its shard. While the program refers to a full state, it is gathered again after each step. An entry is
+the optimiser's record of a parameter.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +22,9 @@ from hpcdl.torch.sharded.state import State
 from hpcdl.torch.sharded.update import Shards
 
 EMPTY_CHECKSUM = 0
-"""The checksum of what a lookup leaves in a defaultdict."""
+"""The checksum of the empty dict that a lookup leaves in a defaultdict."""
 WARN_BYTES, WARN_STEPS = 1 << 20, 10
-"""Gathering the state of a parameter of this size in this many steps is taken for a forgotten variable."""
+"""Gathering the state of a parameter of this size in this many steps suggests a forgotten variable."""
 
 
 class Snapshot(NamedTuple):
@@ -27,7 +32,7 @@ class Snapshot(NamedTuple):
 
     keys: list[int]
     items: dict[Entry, dict[Any, Any]]
-    """Of the parameters whose whole state is referred to."""
+    """The state's items, for the parameters whose full state the program refers to."""
 
 
 class StateAccess:
@@ -46,7 +51,7 @@ class StateAccess:
 
     @contextmanager
     def local_state_installed(self, view: StateView | None = None) -> Iterator[None]:
-        """Inside, the optimiser's `state` is that of this rank's pieces: of its current view, or of an earlier one."""
+        """Temporarily set the optimiser's `state` to this rank's pieces in `view`, by default the current view."""
         if self._shards.is_replicated:
             yield
             return
@@ -80,7 +85,7 @@ class StateAccess:
         return bool(self.view.full) or self.view.has_removals
 
     def mark_for_sharding(self, entries: Sequence[Entry]) -> None:
-        """Have the state that these parameters had before they got pieces cut by the next `store`."""
+        """Make the next `store` split the state that these parameters had before they were sharded."""
         view = self.view
         for entry in entries:
             if entry.parameter in view.unsharded:
@@ -88,14 +93,15 @@ class StateAccess:
                 view[entry.parameter] = view.local.pop(entry.parameter)
 
     def shard_initial_state(self) -> None:
-        """Cut the state that the optimiser came with (a collective call), whoever still holds it, as a checkpoint."""
+        """Split the state that the optimiser came with, and detach any references to it (a collective call)."""
         self.store()
         self.drop_full_states()
 
     def store(self, *, include_referenced: bool = True) -> None:
-        """Cut whole states into pieces, and free those that no rank refers to (a collective call).
+        """Split the full states into pieces, and free those that no rank refers to (a collective call).
 
-        Without `referenced` the others are left for later. MismatchError if the ranks have made different changes.
+        Without `include_referenced`, states that a rank refers to are left for later. Raise MismatchError if the ranks
+        have made different changes.
         """
         view = self.view
         entries = [*self._entries.values()]
@@ -144,7 +150,7 @@ class StateAccess:
         return bool(self.view.full) or before.keys != [*map(id, self.view.local)]
 
     def after_step(self, before: Snapshot) -> None:
-        """Find which parameters have state, and update the whole ones that are referred to (a collective call)."""
+        """Refresh the view's keys, and the full states that the program refers to (a collective call)."""
         view = self.view
         self.refresh_keys()
         self._warn_of_references()
@@ -165,6 +171,7 @@ class StateAccess:
             view.full[entry] = overwritten(old, new)
 
     def _warn_of_references(self) -> None:
+        """Warn once, on rank 0, if a large state has been gathered after `WARN_STEPS` steps."""
         if large := [entry.name for entry in self.view.full if entry.parameter.nbytes >= WARN_BYTES]:
             self._steps_with_gather += 1
             if self._steps_with_gather == WARN_STEPS and not self._wire.rank:
@@ -174,7 +181,7 @@ class StateAccess:
                 )
 
     def refresh_keys(self) -> None:
-        """Find which keys the state has on any rank (a collective call)."""
+        """Update the view's keys to those that have state on any rank (a collective call)."""
         if self._shards.is_replicated:
             return
         view = self.view
@@ -193,7 +200,7 @@ class StateAccess:
         view.unsharded = {key: None for key in local if key not in sharded and not view.entry(key)}
 
     def drop_full_states(self) -> None:
-        """Drop the whole states, so that references to them no longer follow the pieces."""
+        """Drop the full states, so that the program's references to them are no longer updated."""
         self.view.full.clear()
         self.view.has_removals = False
 

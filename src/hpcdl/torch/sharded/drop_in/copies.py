@@ -33,13 +33,13 @@ class Outcome(NamedTuple):
     values: dict[Tensor, Tensor]
     states: dict[Tensor, Any]
     shared: dict[str, Any]
-    """What belongs to no parameter, by a description. Every rank must come to the same."""
+    """The result of `shared_state`, which must be the same on every rank."""
     random_states: object
     """The states of the process's random generators if the steps have changed any, else None."""
 
 
 def copy_optimizer(optimizer: Optimizer, state: Mapping[Any, Any]) -> Optimizer:
-    """Return a deep copy with this state, for the same parameters and without hooks."""
+    """Return a deep copy with this state, the same parameters, no hooks, and a learning rate of at least `MIN_LR`."""
     clone = object.__new__(type(optimizer))
     hooks = hooks_of(optimizer)
     attributes = {key: value for key, value in vars(optimizer).items() if key not in (*hooks, *wrapped.FORWARDED)}
@@ -54,7 +54,7 @@ def copy_optimizer(optimizer: Optimizer, state: Mapping[Any, Any]) -> Optimizer:
 
 
 def master_stand_in(parameter: Tensor, optimizer: Optimizer, data: Tensor) -> Tensor:
-    """Return another object for the parameter, as its master weights are."""
+    """Return a new tensor of `data` that takes over the parameter's attributes and state, as master weights do."""
     tensor = data.detach().requires_grad_(parameter.requires_grad)
     vars(tensor).update(vars(parameter))
     if parameter in optimizer.state:
@@ -69,9 +69,9 @@ def cropped(tensor: Tensor, length: int) -> Tensor:
 
 @contextmanager
 def isolated(values: Mapping[Tensor, Tensor]) -> Iterator[Callable[[], object]]:
-    """Inside, the parameters have these values and no gradients. Prints, warnings and random draws leave no trace.
+    """Temporarily give the parameters these values and no gradients. Prints, warnings and random draws are undone.
 
-    Yield a function that returns `Outcome.drawn`.
+    Yield a function that returns `Outcome.random_states`.
     """
 
     def assign(parameter: Tensor, data: Tensor, gradient: Tensor | None) -> None:
@@ -117,7 +117,7 @@ class _MutedStream:
 
 
 def shared_state(optimizer: Optimizer) -> dict[str, Any]:
-    """Return what belongs to no parameter, by a description."""
+    """Return the optimiser's attributes, options and state that belong to no parameter, keyed by a description."""
     shared = {
         f"attribute {key}": value for key, value in vars(optimizer).items() if key not in ("state", "param_groups")
     }
@@ -128,10 +128,10 @@ def shared_state(optimizer: Optimizer) -> dict[str, Any]:
 
 
 def describe_randomness(outcome: Outcome, repeat: Callable[[], Outcome]) -> str | None:
-    """Say that the steps draw random numbers, if they do: each rank would draw other ones for its tensors.
+    """Return a message if the steps draw random numbers, which would differ between the ranks; else None.
 
-    The results on trial tensors need not show that, as where a power iteration converges from any start. Draws that do
-    not come again in the repetition were another thread's.
+    The results need not show that, as when a power iteration converges from any start. Draws that do not recur in
+    `repeat` were another thread's.
     """
     return (
         "its step draws random numbers"
@@ -141,7 +141,7 @@ def describe_randomness(outcome: Outcome, repeat: Callable[[], Outcome]) -> str 
 
 
 def describe_difference(one: Outcome, other: Outcome, parameters: Sequence[Tensor]) -> str | None:
-    """Say how two outcomes differ in these parameters or in what all share, if they do."""
+    """Return a message if two outcomes differ in these parameters or in the shared state; else None."""
     for parameter in parameters:
         has_states = parameter in one.states and parameter in other.states
         if not _is_close(one.values[parameter], other.values[parameter]) or (

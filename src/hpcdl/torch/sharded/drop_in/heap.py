@@ -15,7 +15,7 @@ LARGE_BYTES = 1 << 20
 TRIM_GROWTH = 1.02
 """The heap is trimmed when the process has grown by this factor."""
 TRIM_BACKOFF = 1.125
-"""And the number of steps by this one: a program whose memory varies gets few of the slow steps after a trim."""
+"""The step count must also have grown by this factor, since the steps after a trim are slow."""
 
 _libc = ctypes.PyDLL(None)  # keeps the GIL, which is faster for such short calls
 _IS_GLIBC = hasattr(_libc, "malloc_trim")
@@ -42,7 +42,7 @@ def merge_freed_memory() -> None:
 
 
 class Heap:
-    """Follows the process's memory from step to step."""
+    """Tracks the process's memory from step to step, and trims the heap when it grows."""
 
     def __init__(self) -> None:
         self._fillers: list[int] = []
@@ -50,9 +50,10 @@ class Heap:
         weakref.finalize(self, _free_all, self._fillers).atexit = False
 
     def compact(self, max_filler_bytes: int) -> None:
-        """Release the holes that parameters and state have left, and keep later tensors out of up to so many bytes.
+        """Trim the heap, and plug its large holes with up to `max_filler_bytes` of allocations that are never touched.
 
-        Tensors of each size would settle in holes of their own. At the end of the heap they share their pages.
+        Otherwise tensors of each size would settle in different holes. At the end of the heap they reuse the same
+        pages.
         """
         _free_all(self._fillers)
         self._trim()
@@ -70,9 +71,9 @@ class Heap:
             self._fillers.append(chunk)
 
     def after_step(self) -> None:
-        """Trim if the process has grown since the step after the last trim: tensors may have moved to other pages.
+        """Trim the heap if the process has grown since the step after the last trim.
 
-        Not if it is only back at its size before that trim: the program uses those pages between its steps.
+        Growth back to the size before that trim does not count: the program uses those pages between its steps.
         """
         self._steps += 1
         usual_bytes = max(self._settled_bytes, self._trimmed_bytes)

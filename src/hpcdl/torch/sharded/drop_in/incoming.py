@@ -1,7 +1,8 @@
-"""Parameters whose all-gather goes on after `step()` has returned. Whatever uses one first waits for its block.
+"""Parameters whose all-gather continues after `step()` has returned. Any use of one first waits for its values.
 
-Until then the parameter's class is `Incoming`, which sees all of torch's functions and methods. A hook on all modules
-covers native code that a module gives its own parameters to. Where neither would see a use, the step itself waits.
+Until then the parameter is guarded: its class is `Incoming`, which intercepts all of torch's functions and methods. A
+hook on all modules covers native code that a module passes its parameters to. Where neither would intercept a use, the
+step itself waits.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ _METADATA = {
     *("dtype", "itemsize", "element_size", "nbytes", "is_floating_point", "is_complex"),
     *("device", "is_cpu", "is_cuda", "is_meta", "get_device"),
 }
-"""The properties and methods that have nothing to do with the values."""
+"""The properties and methods that do not depend on the values."""
 
 
 class Arrival:
-    """The parameters of one block, and the ticket that brings their values."""
+    """The all-gather in flight of one block of parameters. `ticket` is its handle in the queue."""
 
     def __init__(self, parameters: Sequence[Tensor], queue: CallQueue, ticket: Ticket) -> None:
         self._parameters = parameters
@@ -47,7 +48,7 @@ class Arrival:
         self.is_guarded = False
 
     def guard(self) -> None:
-        """Have the first use of any of the parameters wait."""
+        """Make the first use of any of the parameters wait for the all-gather."""
         self.is_guarded = True
         before_compiling(_wait_before_compiling)
         with _lock:
@@ -59,19 +60,19 @@ class Arrival:
 
     @property
     def is_done(self) -> bool:
-        """Whether `complete` would return at once."""
+        """Whether `wait_for_values` would return at once."""
         return self.ticket.is_done
 
     def wait_for_values(self) -> None:
-        """Wait for the values."""
+        """Wait for the all-gather, but leave the parameters guarded."""
         self.queue.wait(self.ticket)
 
     def release(self) -> None:
-        """Stop guarding values that are complete."""
+        """Stop guarding the parameters, whose values have arrived."""
         self.wait()
 
     def before_forward(self, module: nn.Module) -> None:
-        """Prepare for the forward pass of a module that owns one of the parameters."""
+        """Wait and release, before the forward pass of a module that owns one of the parameters."""
         self.wait_for_values()
         self.release()
 
@@ -80,7 +81,7 @@ class Arrival:
         return None
 
     def after_use(self, result: Any) -> None:
-        """Take note of what the function has returned that ended the guard."""
+        """Called with the result of the function that ended the guard. Subclasses override it."""
 
     def wait(self) -> None:
         """Wait for the values, and make the parameters ordinary ones again."""
@@ -114,6 +115,7 @@ class Incoming(nn.Parameter):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run a function of torch, after waiting for the `Incoming` arguments unless it only uses their metadata."""
         name = getattr(func, "__name__", "")
         kwargs = kwargs or {}
         if name in ("__get__", "__set__", "__delete__"):
@@ -159,11 +161,12 @@ def wait_for_all() -> None:
 
 
 def _wait_before_compiling(_: object = None) -> None:
-    """Dynamo cannot trace a wait, so it must meet neither the class nor the hook."""
+    """Wait for all parameters: Dynamo cannot trace a wait, so it must see neither the class nor the hook."""
     wait_for_all()
 
 
 def _before_forward(module: nn.Module, _: object) -> None:
+    """The pre-hook of all modules: wait for what this one needs, and release the all-gathers that have ended."""
     if isinstance(module, torch.jit.ScriptModule) or in_transform() or in_trace():
         wait_for_all()
     if not module.training:  # torch's transformer layers take another path if a parameter below them is of a subclass

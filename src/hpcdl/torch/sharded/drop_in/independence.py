@@ -1,7 +1,7 @@
-"""Finds out whether an optimiser treats each tensor on its own, by stepping copies of it on small tensors.
+"""Finds out whether an optimiser updates each tensor independently, by stepping copies of it on small tensors.
 
-One copy gets all parameters, and two others get half of them each, as two ranks would. A global norm, a rate by
-position or a buffer outside of `state` makes their results differ. `probe.py` asks again before each step.
+One copy gets all parameters, and two others get half of them each, as two ranks would. A global norm, a learning rate
+by position or a buffer outside of `state` makes their results differ. `probe.py` tests again before each step.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ if TYPE_CHECKING:
 
 KNOWN_INDEPENDENT = (*wrapped.ELEMENTWISE, LARS, optim.Adafactor, optim.SparseAdam, optim.Muon)
 MAX_LENGTH = 8
-"""Of each dimension of a trial tensor, at most."""
+"""The maximum length of each dimension of a trial tensor."""
 GRADIENT_SCALES = (1.0, 30.0, 0.01, 1.0, 100.0, 1.0)
-"""Of the gradients in each trial step. The large ones set off clipping."""
+"""The scale of the gradients in each trial step. The large ones trigger clipping."""
 REMEDY = (
     "Give ShardedOptimizer independent=False to run it whole, or True if it treats each tensor on its own "
     "(hpcdl train: --independent off or on)"
@@ -60,7 +60,7 @@ REMEDY = (
 
 
 class IndependenceTest:
-    """Tries an optimiser of an unknown class: when it is wrapped, once it has several tensors, and before each step."""
+    """Tests an optimiser of an unknown class: when it is wrapped, once it has several tensors, and before each step."""
 
     def __init__(self, optimizer: Optimizer, wire: MPI.Intracomm, *, master_weights: bool) -> None:
         self._optimizer = optimizer
@@ -72,7 +72,7 @@ class IndependenceTest:
         self._has_warned = False
 
     def is_independent(self) -> bool:
-        """Return whether the ranks can each step some of its tensors (a collective call). If not, rank 0 warns."""
+        """Return whether the optimiser can be sharded (a collective call). If not, rank 0 warns."""
         if (problem := self._find_dependence(keeps_state=True)) and not self._wire.rank:
             warn(
                 f"{type(self._optimizer).__name__} is not sharded, and every rank keeps all its state, since "
@@ -102,12 +102,16 @@ class IndependenceTest:
             raise in_step(RuntimeError(f"{name} cannot be sharded: in step {step} {problem}. {REMEDY}"))
 
     def check_new_parameters(self) -> None:
-        """Raise RuntimeError on all ranks if new tensors show that it needs all at once (a collective call)."""
+        """Raise RuntimeError on all ranks if new parameters reveal a dependence between tensors (a collective call)."""
         if problem := self._find_dependence(keeps_state=False):
             name = type(self._optimizer).__name__
             raise in_step(RuntimeError(f"{name} cannot be sharded with its new parameters, since {problem}. {REMEDY}"))
 
     def _find_dependence(self, *, keeps_state: bool) -> str | None:
+        """Run the trial unless it is decided already, and return any rank's message, or None (a collective call).
+
+        Without `keeps_state` the trial starts from an empty state.
+        """
         if self._is_decided:
             return None
         optimizer = self._optimizer
@@ -131,7 +135,7 @@ class IndependenceTest:
 
 
 def _describe_dependence(optimizer: Optimizer, parameters: Sequence[Tensor], *, master_weights: bool) -> str | None:
-    """Return how the result depends on which tensors the optimiser gets, if it does."""
+    """Return a message if the result depends on which tensors the optimiser gets; else None."""
     trained = [parameter for parameter in parameters if parameter.requires_grad and parameter.numel()]
     if not trained:
         return None
@@ -160,8 +164,9 @@ def _describe_dependence(optimizer: Optimizer, parameters: Sequence[Tensor], *, 
 
 
 def _run_probe(probe: Probe, max_elements: int) -> str | None:
+    """Return the probe's message. If it raises, retry without borrowed state, and then without cropping too."""
     for borrows_state in (True, False):
-        with suppress(Exception):  # a state that is cropped or lent need not fit its tensor
+        with suppress(Exception):  # a cropped or borrowed state need not fit its tensor
             return probe.describe_dependence(max_elements, borrows_state=borrows_state)
     return probe.describe_dependence(max_elements, crops=False, borrows_state=False)
 
@@ -169,7 +174,10 @@ def _run_probe(probe: Probe, max_elements: int) -> str | None:
 def _run_trial(
     optimizer: Optimizer, parameters: Sequence[Tensor], owned: Sequence[Tensor], *, masters: bool, loss: float
 ) -> Outcome:
-    """Step a copy of the optimiser on its `own` parameters. With `masters` 16-bit ones are other objects to it."""
+    """Step a copy of the optimiser on the `owned` parameters, cropped and with random values and gradients.
+
+    With `masters`, 16-bit parameters are replaced by other tensor objects, as master weights are.
+    """
     generator = torch.Generator()
     calls = list[None]()
     with _Cropping(parameters):
@@ -206,7 +214,7 @@ def _run_trial(
 
 
 class _Cropping(TorchFunctionMode):
-    """Inside, a deep copy of a tensor is cropped if all its long dimensions are those of parameters."""
+    """A mode that crops the deep copy of a tensor if each of its long dimensions is also one of a parameter."""
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._lengths = {length for parameter in parameters for length in parameter.shape}

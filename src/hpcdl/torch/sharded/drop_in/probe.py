@@ -1,7 +1,7 @@
-"""Does the optimiser's next step on some tensors depend on the others? Copies of it take that step to find out.
+"""Tests whether the optimiser's next step on this rank's tensors depends on the others, by stepping copies of it.
 
-They start from its present state and options, on tensors of up to a given size. So they see what the trial of a new
-optimiser on tiny tensors cannot: a dependence that begins late, comes in some steps only, or concerns large tensors.
+The copies start from its current state and options, on samples: tensors cropped to a given size. So they find what the
+first trial on tiny tensors cannot: a dependence that begins late, occurs in some steps only, or needs large tensors.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from hpcdl.torch.sharded.drop_in.copies import (
 )
 
 USUAL_ELEMENTS, MAX_ELEMENTS = 1 << 14, 1 << 22
-"""The elements of a tensor in every step's probe, and in any. In between, n elements have the chance USUAL / n."""
+"""The least and the greatest size limit of a sample. A limit of n or more has the probability USUAL_ELEMENTS / n."""
 GRADIENT_FACTOR = 100.0
-"""How much larger the other tensors' gradients are in the second copy. That sets off clipping."""
+"""How much larger the other tensors' gradients are in the second copy. That triggers clipping."""
 
 
 class Sample(NamedTuple):
@@ -46,11 +46,11 @@ class Sample(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """One step of an optimiser, for some of its parameters."""
+    """The test of one step, for the parameters that this rank owns."""
 
     optimizer: Optimizer
     owned: Mapping[Tensor, Tensor]
-    """By parameter, what the optimiser takes for it: itself, or its master weights."""
+    """For each owned parameter, the tensor that the optimiser updates: itself, or its master weights."""
     others: Sequence[Tensor]
     options: Mapping[str, Any]
     seed: int
@@ -58,10 +58,10 @@ class Probe(NamedTuple):
     def describe_dependence(
         self, max_elements: int, factor: float = GRADIENT_FACTOR, *, crops: bool = True, borrows_state: bool = True
     ) -> str | None:
-        """Say how the step depends on the others, on tensors of at most `most` elements. Raise what the step raises.
+        """Return a message if the step on owned tensors depends on the others; else None. The step may raise.
 
-        The others' gradients change by `factor`. Without `crops` larger tensors are left out. With `lends` they get
-        a state like that of the own tensors.
+        It compares two steps, between which the others' gradients change by `factor`. Tensors above `max_elements` are
+        cropped, or without `crops` left out. With `borrows_state` the others get a state like that of an owned tensor.
         """
         owned = [parameter for parameter in self.owned if crops or parameter.numel() <= max_elements]
         others = [parameter for parameter in self.others if crops or parameter.numel() <= max_elements]
@@ -80,7 +80,7 @@ class Probe(NamedTuple):
         problem = self._compare_runs(subjects, partial(self._step, samples), partial(self._step, samples, factor))
         if problem or len(subjects) == 1:
             return problem
-        # For their number or position. Only own tensors have their true state, which a step may take from any one.
+        # Test whether the tensors' number or position matters. Use owned ones: only they have their true state.
         both = {subject: self._sample(subject, USUAL_ELEMENTS if crops else max_elements) for subject in subjects}
         alone = {subjects[1]: both[subjects[1]]}
         is_batched = both[subjects[0]].values.shape == both[subjects[1]].values.shape  # which may round differently
@@ -91,6 +91,7 @@ class Probe(NamedTuple):
     def _compare_runs(
         self, subjects: Sequence[Tensor], run: Callable[[], Outcome], other_run: Callable[[], Outcome]
     ) -> str | None:
+        """Return a message if `run` draws random numbers, or reproducibly differs from `other_run` in the subjects."""
         first = run()
         if problem := describe_randomness(first, run):
             return problem
@@ -109,6 +110,7 @@ class Probe(NamedTuple):
         )
 
     def _sample(self, parameter: Tensor, max_elements: int) -> Sample:
+        """Return a parameter's values and state, cropped to at most `max_elements`."""
         tensor = self.owned.get(parameter, parameter)
         length = max(parameter.shape, default=1)
         while math.prod(min(size, length) for size in parameter.shape) > max_elements:
@@ -121,7 +123,7 @@ class Probe(NamedTuple):
         return Sample(cropped(tensor, length), mapped(self.optimizer.state.get(tensor), crop))
 
     def _with_borrowed_state(self, donor: Sample, values: Tensor) -> Sample:
-        """Return a sample with a state like the donor's, if one can be made: another rank has the true one."""
+        """Return a sample of `values` with the donor's state resized, if it can be: another rank has the true state."""
         values = values.to(donor.values)
         unfitting = list[Tensor]()
 
@@ -137,6 +139,10 @@ class Probe(NamedTuple):
         return Sample(values, None if unfitting or donor.values.ndim != values.ndim else deepcopy(state))
 
     def _step(self, samples: Mapping[Tensor, Sample], factor: float = 1.0) -> Outcome:
+        """Step a copy of the optimiser on the samples, with random gradients.
+
+        Unless `factor` is 1, the gradients of other ranks' tensors are scaled by `-factor`, and their values by -2.
+        """
         state = defaultdict[Any, Any](
             dict, {parameter: sample.state for parameter, sample in samples.items() if sample.state}
         )
@@ -170,5 +176,5 @@ class Probe(NamedTuple):
 
 
 def max_elements_for(step: int) -> int:
-    """Return the elements that a tensor may have in this step's probe: the same on all ranks, and with no period."""
+    """Return the size limit of this step's samples: pseudo-random, and the same on all ranks."""
     return min(MAX_ELEMENTS, int(USUAL_ELEMENTS / (1 - Random(step).random())))

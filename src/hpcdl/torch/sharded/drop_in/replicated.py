@@ -15,13 +15,13 @@ from hpcdl.torch.sharded.coordinator import Coordinator
 
 
 def step(coordinator: Coordinator, closure: Callable[[], Any] | None, options: dict[str, Any]) -> Any:
-    """Take a step (a collective call). Return what the optimiser does, with this rank's loss in place of the mean."""
+    """Take a step (a collective call). Return the optimiser's result, with this rank's loss in place of the mean."""
     optimizer = coordinator.shards.optimizer
     parameters = coordinator.parameters
     losses: list[tuple[Any, Any]] = []
 
     def averaging_closure() -> Any:
-        """The optimiser may call it often, and decide by its loss."""
+        """Run the closure, and average its gradients and its loss, on which the optimiser may base decisions."""
         assert closure is not None
         with torch.enable_grad():
             loss = closure()
@@ -56,6 +56,7 @@ def step(coordinator: Coordinator, closure: Callable[[], Any] | None, options: d
 
 
 def _mean_loss(loss: Any, coordinator: Coordinator) -> Any:
+    """Return the mean over the ranks of a tensor or a number, and any other value unchanged."""
     if isinstance(loss, Tensor):
         return hpcdl.allreduce(loss.detach().clone(), coordinator.parameters.comm, op="mean")
     if isinstance(loss, Real):

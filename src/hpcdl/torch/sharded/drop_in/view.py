@@ -1,4 +1,7 @@
-"""`optimizer.state` as a program sees it: whole and by parameter, although each rank stores only its pieces."""
+"""`optimizer.state` as a program sees it: each parameter's full state, although a rank stores only its pieces.
+
+A piece is the part of a parameter in this rank's shard, and an entry is the optimiser's record of a parameter.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ if TYPE_CHECKING:
 class StateView(MutableMapping[Any, Any]):
     """Behaves as torch's `defaultdict(dict)`. Looking up a parameter's sharded state gathers it (a collective call).
 
-    The result is a plain dict of plain tensors. It is cut again at the next step, with what the program has done to it.
+    The result is a plain dict of plain tensors. The next step shards it again, including the program's changes.
     """
 
     def __init__(
@@ -32,9 +35,9 @@ class StateView(MutableMapping[Any, Any]):
         self.present: dict[Entry, None] = {}
         """The sharded parameters that have state on any rank."""
         self.full: dict[Entry, Any] = {}
-        """Those that were gathered or assigned. These take precedence over their pieces."""
+        """The states that were gathered or assigned. These take precedence over their pieces."""
         self.unsharded: dict[Any, None] = {}
-        """The other keys: parameters that were never trainable, and what is no parameter."""
+        """The other keys: parameters that were never trainable, and keys that are not parameters."""
         self.has_removals = False
         self._entries = entries
         self.gather = gather
@@ -158,7 +161,7 @@ def is_referenced(container: Any, key: Any) -> bool:
 
 
 def overwritten(old: Any, new: Any) -> Any:
-    """Return `old` with the contents of `new`, so that references to it follow; or `new` if it is of another form."""
+    """Copy `new` into `old` in place and return `old`, so that references stay valid. Return `new` if it cannot be."""
     if isinstance(old, Tensor) and isinstance(new, Tensor):
         if (old.shape, old.dtype, old.layout) == (new.shape, new.dtype, new.layout):
             with suppress(RuntimeError):  # an expanded tensor, or one that was made in inference mode
