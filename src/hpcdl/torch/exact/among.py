@@ -56,7 +56,7 @@ class Everybody:
 
 
 def try_gather(among: Among, value: Any) -> list[Any] | None:
-    """Return all members' values in their order, by all-reduces alone. None on all of them if one was lost."""
+    """All-gather a picklable value, using only all-reduces. Return None on all members if one of them failed."""
     pickled = np.frombuffer(pickle.dumps(value), np.uint8)
     position = among.members.index(among.rank)
     lengths = np.zeros(len(among.members), np.int64)
@@ -72,5 +72,5 @@ def try_gather(among: Among, value: Any) -> list[Any] | None:
 
 
 def host_vector(values: Sequence[float]) -> Tensor:
-    """A float32 tensor on the host, whatever torch's default device is."""
+    """Return a float32 tensor on the host, whatever torch's default device is."""
     return torch.from_numpy(np.array(values, np.float32))

@@ -1,6 +1,6 @@
 """Sums that do not depend on their order, of terms whose size is not known beforehand.
 
-`WholeSums` takes its scale from the step before, and has the terms computed again if that does not suit. Here every
+`FixedPointSums` takes its scale from the previous step, and recomputes the terms if that does not fit. Here every
 number is cut at the same binary places into bins, and a tensor's two highest bins in use are summed as integers. That
 takes twice the memory, but one pass and no state. After Demmel and Nguyen 2015, Parallel Reproducible Summation.
 """
@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 BIN_BITS = 40
-"""Of a bin. A sum keeps at least as many below its tensor's largest term."""
+"""The width of a bin. A sum keeps at least this many bits below its tensor's largest term."""
 MOST_TERMS = 2 ** (63 - BIN_BITS)
 LOWEST_BIN, NOT_FINITE = -20, 100
-"""Numbers of bins: float64 can scale to all from the lowest on, and has none as high as the other."""
+"""The lowest bin that float64 can scale to, and a bin above all finite numbers, which marks an overflow or NaN."""
 
 
 class BinnedSums:
@@ -35,7 +35,7 @@ class BinnedSums:
         self.words = torch.from_numpy(flat)
         self._words_by_name = dict(zip(like, np.split(flat, np.cumsum(lengths, dtype=int)), strict=False))
         self.tops = dict.fromkeys(like, LOWEST_BIN)
-        """Each tensor's high words count multiples of 2**(BITS * top)."""
+        """Each tensor's highest bin: its high words count multiples of 2**(BIN_BITS * top)."""
 
     def add(self, name: str, tensor: Tensor, weight: float = 1.0) -> None:
         """Add a tensor times a weight."""
@@ -53,7 +53,7 @@ class BinnedSums:
                 )  # towards 0, so a bin does not depend on those below it
 
     def align(self, tops: Mapping[str, int]) -> None:
-        """Move up to these bins where they are higher. The words are then as if they had been there from the start."""
+        """Raise each tensor's highest bin to that in `tops`. The words become as if it had been used from the start."""
         for name, top in tops.items():
             if (shift := top - self.tops[name]) > 0:
                 high, low = self._bins(name)
@@ -71,4 +71,5 @@ class BinnedSums:
         out.copy_((values.view(torch.complex128) if out.is_complex() else values).view(out.shape))
 
     def _bins(self, name: str) -> list[NDArray[Any]]:
+        """Return a tensor's high words and low words."""
         return np.split(self._words_by_name[name], 2)

@@ -1,4 +1,8 @@
-"""Exact sums formed on the model's GPU, with the same bits as on the host."""
+"""Fixed-point sums of gradients on the model's GPU, bitwise equal to those on the host (sums.py).
+
+Each element is a high and a low 32-bit word. Tensors are numbered by `index`. Short ones are deferred: they stay floats
+until all ranks have agreed on their scale.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +41,14 @@ class DeviceSums(FixedPointSums):
         self.begin()
 
     def begin(self, parts: int = 1) -> None:
-        """Start from zero, and from the buffers as they are."""
+        """Zero the sums, and snapshot the running statistics."""
         self._order_after_last_stream()
         super().begin(parts)
         self._deferred: list[tuple[int, Tensor]] = []
         self._peaks: list[tuple[int, Tensor]] = []
 
     def add(self, index: int, tensor: Tensor) -> None:
-        """Add a micro-batch's gradient of that parameter."""
+        """Add a micro-batch's gradient of a parameter, or its change of a buffer."""
         self._order_after_last_stream()
         values = dense(tensor.detach()).to(self._torch_device, torch.float32).reshape(-1)
         if len(values):
@@ -70,7 +74,7 @@ class DeviceSums(FixedPointSums):
         return super().largest()
 
     def add_up(self, reduce: Callable[[Tensor], object], *, average: bool = False) -> bool:
-        """Sum or average over all ranks' micro-batches. False if a rank was lost."""
+        """Sum or average over all ranks' micro-batches, and convert to floats. Return False if a rank failed."""
         self._order_after_last_stream()
         for index, values in self._deferred:
             self._device.protect(values, self._stream)
@@ -102,7 +106,7 @@ class DeviceSums(FixedPointSums):
             self._stream = stream
 
     def _add_fixed(self, index: int, values: Tensor) -> None:
-        """Do what `add_fixed` does on the host."""
+        """Round the values to fixed point and add them to the sum, as the kernel's `add_fixed` does on the host."""
         coarse, fine = self._rounding_constants(index)
         high = self._high[index]
         low = self._low[index]

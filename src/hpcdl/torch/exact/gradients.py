@@ -1,4 +1,8 @@
-"""Bitwise reproducible gradients: assigns micro-batches (parts) to the ranks, and sums them in fixed point."""
+"""Bitwise reproducible gradients: assigns micro-batches (parts) to the ranks, and sums them in fixed point.
+
+Each tensor has a fixed-point scale, its grid. A step is computed again if a scale does not fit, or a rank fails. An
+audit has a second rank recompute a micro-batch and compare hashes of the gradients, to detect faulty hardware.
+"""
 
 from __future__ import annotations
 
@@ -95,11 +99,6 @@ class ExactGradients:
         compare_parameters: bool = True,
         algorithm: Any = "auto",
     ) -> None:
-        """Create the fixed-point gradient sums, and the check that all ranks hold the same model (collective).
-
-        `audit` is the fraction of micro-batches (parts) that a second rank recomputes, to detect silent corruption.
-        `among` is a fault-tolerant group of ranks to use instead of `comm`. Without it, rank 0's model is broadcast.
-        """
         from mpi4py import MPI
 
         comm = comm or MPI.COMM_WORLD
@@ -108,7 +107,7 @@ class ExactGradients:
         self.seed = seed
         self.audit = audit
         self.steps = 0
-        # True while a micro-batch is run only as a check, so that its gradients must not be added to the sum.
+        # True while a micro-batch is only rerun, so that its gradients must not be added to the sum.
         self.again = False
         self.counted: list[int] = []  # the indices of the micro-batches that this rank has added to the sum
         self.weight = 0.0
@@ -123,16 +122,15 @@ class ExactGradients:
         self._hashes: list[int] | None = None
         """A hash of each gradient of the current part, if that is audited."""
         self._idle_ranks_run = False
-        """Whether forward writes to parameters, so that even an idle rank must run it to keep its model the same."""
+        """Set when forward writes to parameters: a rank without micro-batches must then run one, to stay equal."""
         self.between: Callable[[list[int]], Iterable[int]] = iter
         """Wraps the loop over this rank's micro-batch indices. Replace it to run code between them, which may raise."""
 
     def parts(self, given: Sequence[Part]) -> Iterator[Part]:
         """Yield this rank's micro-batches of those given. When the loop ends, `.grad` holds the sum over all.
 
-        They are assigned by the ranks' speeds, and their gradients are all-reduced in fixed point. A few are audited: a
-        second rank computes them too, to detect faulty hardware. All this is repeated if the gradients were too large
-        or small for the fixed-point scale, an audit disagreed, forward wrote to parameters, or a rank failed.
+        The micro-batches are yielded again if a fixed-point scale did not fit, an audit disagreed, forward wrote to
+        parameters, or a rank failed.
         """
         done = False
         sums = self._sums
@@ -153,13 +151,13 @@ class ExactGradients:
                     if part in disputed or position in auditors(owners[part], len(members), self.steps)
                 ]
                 to_compute = sorted({*self.counted, *to_audit})
-                # If forward changes parameters, an idle rank must run it too, or its model would fall behind.
+                # If forward changes parameters, an idle rank must run it too, or its model would differ.
                 if not to_compute and self._idle_ranks_run:
                     to_compute = [0]
                 hashes = {part: [0] * len(sums.named) for part in audited if part in to_compute}
                 sums.begin(len(given))
                 busy_s = 0.0
-                for part in self.between(to_compute):  # plain iteration, unless the caller has set a hook
+                for part in self.between(to_compute):
                     seed = self.seed_of(part)
                     began = perf_counter()
                     seed_all(seed)
@@ -201,7 +199,7 @@ class ExactGradients:
         Call it in the body of `for part in exact.parts(...)`. The total has the same bits on any number of ranks. A
         count outside 0 to 2**40 makes it NaN on all of them.
         """
-        if not self.again:  # a micro-batch that is rerun as a check must not count twice
+        if not self.again:  # a rerun micro-batch must not count twice
             self._sums.weigh(float(count))
 
     def state_dict(self) -> dict[str, Any]:
@@ -217,10 +215,7 @@ class ExactGradients:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from a `state_dict()`. ValueError if it has a newer format, or is of another model.
-
-        It restores the step count, each tensor's fixed-point scale ("grids"), and each rank's time per micro-batch.
-        """
+        """Resume from a `state_dict()`. Raise ValueError if it has a newer format, or is of another model."""
         version_of(state, "the state of ExactGradients")
         if len(state["grids"]) != len(self._sums.grids):
             raise ValueError(
@@ -233,22 +228,16 @@ class ExactGradients:
         self._guard.is_first_step = True
 
     def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Among | None, algorithm: Any) -> FixedPointSums:
-        """Create the fixed-point accumulators of the gradients, on the model's device if the all-reduce can use it.
-
-        A gradient is converted to integers with a scale chosen from its magnitude in the previous step. That of a small
-        tensor (up to SHORT elements) varies too much, so it is kept as floats until this step's magnitude is known.
-        `in_memory` lets the ranks of a single node add their sums directly in shared memory.
-        """
+        """Create the fixed-point sums, on the model's device if the all-reduce supports its memory."""
         # The all-reduce of a fault-tolerant group (`among`) supports only host memory, and MPI's own may too.
         make = HostSums if among or algorithm == "native" else sums_for
         return make(model, comm, MAX_DEFERRED, in_memory=among is None and algorithm == "auto")
 
     @contextmanager
     def _collecting_gradients(self) -> Iterator[None]:
-        """Inside this context, hooks move each gradient from `.grad` into its parameter's fixed-point accumulator.
+        """Enclose a step in which hooks move each gradient into the sums.
 
-        On exit the random generators are restored: each micro-batch reseeds them, so their state would otherwise depend
-        on which micro-batches this rank ran.
+        The random generators are restored on exit, or their state would depend on which micro-batches this rank ran.
         """
         with keeping_random_states(), ExitStack() as undo:
             for index, (_, parameter) in enumerate(self._sums.named):
@@ -259,11 +248,7 @@ class ExactGradients:
             yield
 
     def _on_gradient(self, index: int, parameter: Tensor) -> None:
-        """Move a new gradient of parameter `number` into its fixed-point accumulator, while it is in the CPU's cache.
-
-        If two ranks compute this micro-batch to detect faulty hardware, also hash the gradient, for them to compare. A
-        micro-batch that is run only as a check (`again`) is not added, or it would count twice.
-        """
+        """Move a new gradient into the sums, unless the micro-batch is only a rerun. Hash it if it is audited."""
         assert parameter.grad is not None
         if self._hashes is not None:
             self._hashes[index] = crc32(host_floats(parameter.grad).data, self._hashes[index])
@@ -272,11 +257,10 @@ class ExactGradients:
         parameter.grad = None
 
     def _agree_on_scales(self, parts: int, seconds: float) -> bool:
-        """Choose each tensor's fixed-point scale from its largest gradient magnitude on any rank (a collective call).
+        """Choose each tensor's scale from its largest magnitude on any rank (a collective call).
 
-        The same message compares the number of micro-batches (`parts`) and checksums of the model, and shares each
-        rank's `seconds` per micro-batch. Return False if the micro-batches must be computed again: a rank failed or was
-        excluded, forward wrote to parameters, or gradients were already rounded with an unsuitable scale.
+        The same all-reduce compares the number of micro-batches and the models, and shares each rank's `seconds` per
+        micro-batch. Return False if the step must be computed again.
         """
         # One all-reduce with "max" carries it all: `-parts` yields the minimum, and each rank fills only its own time.
         times = [seconds * (rank == self._among.rank) for rank in range(max(self._among.members) + 1)]
@@ -290,7 +274,6 @@ class ExactGradients:
         maxima = maxima[SUMMARY_FIELDS:]
         if most != -fewest:
             problem = f"the ranks have split the batch of step {self.steps + 1} into {-fewest:.0f} to {most:.0f} parts"
-            # `in_step` marks an error that all ranks raise, so the communicator stays usable.
             raise in_step(MismatchError(f"{problem}: all must pass the whole batch, split identically"))
         if not parts:
             raise ValueError("a batch must have at least 1 part, got 0")
@@ -303,11 +286,10 @@ class ExactGradients:
         return self._check_state(summary, parts) and self._sums.fit(maxima[len(times) :], parts)
 
     def _check_state(self, summary: Summary, parts: int) -> bool:
-        """Check that all ranks hold the same model. Return False if the `parts` micro-batches must be computed again.
+        """Verify that all ranks hold the same model. Return False if the step must be computed again.
 
-        `state` combines the ranks' model checksums and flags. If forward wrote to parameters, one more run, with no
-        rank idle, may be needed to verify that the write has the same result everywhere. If checking for faulty
-        hardware is on (`audit`), a rank whose model differs from the majority's counts as faulty.
+        A write to parameters in forward may need one more run, with no rank idle, to show that it is the same
+        everywhere. With `audit`, a rank whose model differs from the majority's counts as faulty.
         """
         among = self._among
         if self._guard.needs_repetition(summary, parts) and not self._idle_ranks_run:
@@ -321,18 +303,17 @@ class ExactGradients:
                 raise
             fault = f"has silent data corruption: in step {self.steps + 1} its {error.tensor} differed"
             fault_error = FaultyRankError(f"rank {among.rank} on {gethostname()} {fault}")
-            # Here `part` means part ways: exclude the faulty ranks if the group can shrink, else raise on all ranks.
+            # Exclude the faulty ranks if the group can shrink, else raise on all ranks.
             among.part(fault_error if among.rank in error.outvoted else None)
             return False
 
     def _audit_part(
         self, part: int, members: Sequence[int], owner: int, hashes: Row | None, disputed: dict[int, dict[int, Row]]
     ) -> bool:
-        """Compare the gradient hashes of the ranks that computed micro-batch `part`, to find faulty hardware.
+        """Compare the gradient hashes of the ranks that computed micro-batch `part` (a collective call).
 
-        It is a collective call. Return False if the step must be computed again: the hashes differ, or a rank failed.
-        `owner` is the position in `members` of the rank that it was assigned to, and `local` has this rank's hashes.
-        After a mismatch it enters `disputed`: all ranks compute it in the rerun, and the majority shows who is faulty.
+        Return False if they differ, or a rank failed. After a first mismatch the micro-batch enters `disputed`: all
+        ranks compute it in the rerun, and the majority shows who is faulty. `owner` is a position in `members`.
         """
         if part in disputed:
             ranks = [*members]
@@ -357,6 +338,6 @@ class ExactGradients:
                 f"rank {self._among.rank} on {gethostname()}{others} has silent data corruption: in step "
                 f"{self.steps + 1} gradients of {self._sums.named[index][0]} differed"
             )
-        # Here `part` means part ways: exclude a rank with an error if the group can shrink, else raise on all ranks.
+        # Exclude a rank with an error if the group can shrink, else raise on all ranks.
         self._among.part(error)
         return not faulty

@@ -1,7 +1,8 @@
-"""Check that a model's parameters and buffers do not depend on which rank computed which micro-batch.
+"""Verifies that a model's parameters and buffers do not depend on which rank computed which micro-batch (part).
 
 Moving averages are averaged over the micro-batches. Other changes in `forward` are accepted only if all micro-batches
-end with the same bits: a step counter, a cache that is built once, a weight that is masked.
+end with the same bits: a step counter, a cache that is built once, a weight that is masked. A rank records the first
+problem that it finds, and all ranks raise it together at the end of the step.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from hpcdl.torch.exact.own_buffers import ACCUMULATES, CustomBuffers
 from hpcdl.torch.private import version
 
 Reduce = Callable[[Tensor, str], bool]
-"""An all-reduce in place, which returns False if a rank was lost."""
+"""An all-reduce in place, which returns False if a rank failed."""
 
 STATISTICS = {
     "_NormBase": ("running_mean", "running_var", "num_batches_tracked"),
@@ -38,7 +39,10 @@ SAMPLED_TENSORS, SAMPLED_ELEMENTS, FULL_CHECK_STEPS = 2, 4096, 64
 
 
 class Summary(NamedTuple):
-    """What a rank reports after its micro-batches. The ranks take the maximum of each field."""
+    """What a rank reports after its micro-batches. The ranks take the maximum of each field.
+
+    The maximum of a negated hash gives its minimum, so the two cancel exactly if the hash is the same on all ranks.
+    """
 
     sample_hash: float
     negated_sample_hash: float
@@ -60,7 +64,7 @@ class DriftError(MismatchError):
 
 
 def declared_rules(module: nn.Module) -> Mapping[str, str]:
-    """Return a module's `exact_state`: "mean" or "local" by the name of a tensor of its own."""
+    """Return a module's validated `exact_state`, which maps names of its tensors to "mean" or "local"."""
     # Not getattr: nn.Module is slow to say that it lacks an attribute.
     rules: Mapping[str, str] | None = vars(module).get("exact_state", getattr(type(module), "exact_state", None))
     if rules is None:
@@ -75,7 +79,7 @@ def declared_rules(module: nn.Module) -> Mapping[str, str]:
 
 
 def is_averaged(module: nn.Module, name: str) -> bool:
-    """Is this buffer declared or known to be a running statistic?"""
+    """Return whether the module's buffer is declared or known to be a running statistic."""
     if rule := declared_rules(module).get(name):
         return rule == "mean"
     # Spectral norm: every micro-batch takes the same step of the power iteration.
@@ -120,13 +124,13 @@ class StateGuard:
             model, {name: owner for name, owner in owners.items() if not is_averaged(*owner)}
         )
         self._written_in_forward = set[str]()
-        """Parameters that a forward pass has written to."""
+        """The names of the parameters that a forward pass has written to."""
         self._saw_repetition = False
         self.is_first_step = True
         """In the first step all parameters are hashed, because a write to `.data` leaves no trace."""
 
     def broadcastable(self) -> dict[str, Tensor]:
-        """Return the tensors that the ranks must hold alike and that a broadcast can write to."""
+        """Return the tensors that must be equal on all ranks and that a broadcast can write to, by name."""
         return {
             name: tensor
             for name, tensor in (self._tensors("_parameters") | self._tensors("_buffers")).items()
@@ -166,7 +170,7 @@ class StateGuard:
         self.remember_parameters()
 
     def remember_parameters(self) -> None:
-        """Take the parameters as they are now for those at the start of the step."""
+        """Record the parameters' current versions and hashes as those at the start of the step."""
         self._parameters = self._tensors("_parameters")
         self._versions = [version(parameter) for parameter in self._parameters.values()]
         hashed = [name for name in self._parameters if self.is_first_step or name in self._written_in_forward]
@@ -174,7 +178,7 @@ class StateGuard:
         self._hashes_after: dict[str, list[Tensor]] = {name: [] for name in hashed}
 
     def end_part(self) -> None:
-        """Note what a micro-batch has changed. Running statistics must have been restored."""
+        """Record what a micro-batch has changed. Running statistics must have been restored."""
         self._parts_done += 1
         self._check_buffers()
         for (name, parameter), before in zip(self._parameters.items(), self._versions, strict=True):
@@ -187,7 +191,7 @@ class StateGuard:
             self._hash_parameters()
 
     def summary(self) -> Summary:
-        """Return what the other ranks must know; this waits for the device once."""
+        """Evaluate the step's hashes, record any problem, and return this rank's `Summary`. Waits for the GPU once."""
         self._check_parameters()
         if self._parts_done > 2:
             self._hash_parameters()
@@ -232,12 +236,15 @@ class StateGuard:
         )
 
     def needs_repetition(self, summary: Summary, parts: int) -> bool:
-        """Must the ranks compute again, to show that a change of parameters happens once and on all of them?"""
+        """Return whether a rerun is needed to show that forward changes parameters only once, and on all ranks."""
         unproven = summary.was_idle or (parts > 1 and not summary.saw_repetition)
         return bool(summary.changed_parameters and not summary.has_problem and unproven)
 
     def check(self, summary: Summary, parts: int, reduce: Reduce, rank: int, ranks: int) -> bool:
-        """Raise the same error on all ranks if the result would depend on them. Return False if a rank was lost."""
+        """Raise the same error on all ranks if the result would depend on their number, or their models differ.
+
+        `summary` is the maximum over all ranks. Return False if a rank failed during an all-reduce.
+        """
         unproven = self.needs_repetition(summary, parts)
         if unproven and self._changed_parameters:
             self._record_problem(
@@ -263,12 +270,13 @@ class StateGuard:
     # ---- on this rank --------------------------------------------------------------------------------------------
 
     def _find_modules(self) -> None:
+        """List each module with its name prefix and its declared rules."""
         self._modules = [
             (path and f"{path}.", module, declared_rules(module)) for path, module in self._model.named_modules()
         ]
 
     def _tensors(self, kind: str) -> dict[str, Tensor]:
-        """The parameters or buffers by name, without those declared local."""
+        """Return the model's "_parameters" or "_buffers" by name, without those declared local."""
         return {
             prefix + name: tensor
             for prefix, module, rules in self._modules
@@ -277,6 +285,7 @@ class StateGuard:
         }
 
     def _snapshot(self, name: str, buffer: Tensor) -> tuple[torch.Size, torch.dtype, Tensor | None]:
+        """Return a buffer's shape and dtype, and a copy of its bits unless its changes are averaged."""
         return buffer.shape, buffer.dtype, None if name in self._averaged else bits(buffer).clone()
 
     def _hash_parameters(self) -> None:
@@ -284,6 +293,7 @@ class StateGuard:
             hashes.append(checksum(self._parameters[name]))
 
     def _check_buffers(self) -> None:
+        """Record a problem for buffers that forward has removed, reshaped or created late, and queue comparisons."""
         buffers = self._tensors("_buffers")
         for name in self._buffer_snapshots.keys() - buffers.keys():
             self._record_problem(name, "is removed in forward")
@@ -303,6 +313,7 @@ class StateGuard:
                 self._differences.append((name, _count_differences(bits(now), before)))
 
     def _check_parameters(self) -> None:
+        """Record a problem if a parameter was replaced in forward, or unfrozen after the sums were set up."""
         self._find_modules()
         for name, parameter in self._tensors("_parameters").items():
             if self._parameters.get(name) is not parameter:
@@ -314,7 +325,7 @@ class StateGuard:
                 )
 
     def _record_unequal_writes(self, tables: list[dict[str, int | str]]) -> None:
-        """Name a buffer to which the micro-batches, one for each table, have not all written the same."""
+        """Record a problem for a buffer that accumulates, or whose hash differs between the micro-batches' `tables`."""
         for name in sorted({name for table in tables for name in table}):
             values = {table.get(name) for table in tables}
             if ACCUMULATES in values:
@@ -325,6 +336,7 @@ class StateGuard:
                 )
 
     def _record_problem(self, name: str, reason: str, *, may_average: bool = False) -> None:
+        """Record an error message about a tensor, with the remedy, unless there is one already."""
         attribute = name.rpartition(".")[2]
         rule = f'{{"{attribute}": "local"}} if it is a cache, or its value does not affect training'
         if may_average:
@@ -335,12 +347,16 @@ class StateGuard:
         )
 
     def _replicated_tensors(self, *, with_caches: bool) -> dict[str, Tensor]:
-        """The tensors that all ranks must hold alike. An evaluation on one rank may grow a non-persistent buffer."""
+        """Return the tensors that must be equal on all ranks.
+
+        Non-persistent buffers count only `with_caches`, since an evaluation on one rank may grow them.
+        """
         caches = {prefix + name for prefix, module, _ in self._modules for name in module._non_persistent_buffers_set}
         names = self._initial_buffers if with_caches else self._initial_buffers - caches
         return self._parameters | {name: buffer for name, buffer in self._tensors("_buffers").items() if name in names}
 
     def _hash_sample(self) -> list[Tensor]:
+        """Return checksums of a few slices of the model. The slices rotate with the step, and so cover all of it."""
         tensors = [*self._replicated_tensors(with_caches=False).values()] if self._compares else []
         if not tensors:
             return []
@@ -355,7 +371,10 @@ class StateGuard:
     # ---- between the ranks ---------------------------------------------------------------------------------------
 
     def _compare_all_tensors(self, is_first_step: bool, reduce: Reduce, rank: int, ranks: int) -> bool:
-        """Compare all tensors. A rank without a micro-batch may lack the buffers that forward creates."""
+        """Raise DriftError on all ranks if any tensor differs between them. Return False if a rank failed.
+
+        Buffers that forward creates are compared only between the ranks that have run a micro-batch.
+        """
         replicated = _hashes(self._replicated_tensors(with_caches=is_first_step).items() if self._compares else ())
         created = _hashes(item for item in self._tensors("_buffers").items() if item[0] not in self._initial_buffers)
         created_range = (_digest(created), -_digest(created)) if self._parts_done else (-inf, -inf)
@@ -398,18 +417,19 @@ def _count_differences(now: Tensor, before: Tensor) -> Tensor:
 
 
 def _hashes(named: Iterable[tuple[str, Tensor]]) -> dict[str, str]:
+    """Return each tensor's shape and checksum as a string, by name."""
     tensors = dict(named)
     values = read([checksum(tensor) for tensor in tensors.values()])
     return {name: f"{[*tensor.shape]} {value}" for (name, tensor), value in zip(tensors.items(), values, strict=True)}
 
 
 def _digest(value: object) -> int:
-    """A hash that a float32 holds exactly."""
+    """Return a 24-bit hash of a JSON value, which a float32 holds exactly."""
     return crc32(json.dumps(value, sort_keys=True).encode()) >> 8
 
 
 def _allgather_by_reduce(value: object, reduce: Reduce, rank: int, ranks: int) -> dict[int, Any] | None:
-    """Every rank's value by all-reduces, the only call that survivors have; None if a rank was lost."""
+    """Return every rank's JSON value, or None if a rank failed. A fault-tolerant group has only all-reduces."""
     text = np.frombuffer(json.dumps(value).encode(), np.uint8)
     longest = torch.from_numpy(np.array([len(text)]))
     if not reduce(longest, "max"):

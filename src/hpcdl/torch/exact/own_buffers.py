@@ -1,9 +1,10 @@
-"""Find out how a model's own buffers change in forward, and so whether exact sums may average the changes.
+"""Finds out how a model's custom buffers change in forward, and so whether exact sums may average the changes.
 
 Every micro-batch starts from the step's buffers, which then move by the mean of the changes. That is right for a moving
 average, and for a buffer to which all micro-batches write the same. It is wrong for a sum, a maximum or a queue. Names
-do not tell these apart, so a micro-batch is repeated with the buffer shifted: a moving average keeps a part of the
-shift in every element, while the others keep all of it or nothing.
+do not tell these apart, so a micro-batch is rerun with the buffer shifted: a moving average keeps a part of the shift
+in every element, while the others keep all of it or nothing. A generator here yields when its caller must rerun the
+micro-batch.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class CustomBuffers:
         self._moving_averages: dict[str, int] = {}
         """The moving averages, each with the most elements that an examined micro-batch has left unchanged."""
         self._accumulates: dict[str, bool] = {}
-        """The other buffers that have been examined."""
+        """For each other buffer that has been examined, whether every micro-batch adds to it."""
 
     def begin(self, buffers: Mapping[str, Tensor]) -> None:
         """Remember those of the buffers that are in `owners`, before the step's first micro-batch."""
@@ -62,7 +63,7 @@ class CustomBuffers:
         self.write_hashes: list[dict[str, int | str]] = []
         """For each micro-batch, a hash of each changed buffer that is not a moving average."""
         self.unrepresentable = ""
-        """A buffer with a change that exact sums cannot hold."""
+        """The name of a buffer with a change that exact sums cannot hold, if any."""
 
     def take(self) -> dict[str, tuple[Tensor, Tensor]]:
         """Undo a micro-batch's changes, and return the old and new value of each changed buffer."""
@@ -76,7 +77,7 @@ class CustomBuffers:
         return {name: (self._initial[name].value, new) for name, new in self._new_values.items()}
 
     def examine(self) -> Iterator[None]:
-        """Classify the buffers that `take` has found changed, unless that is done."""
+        """Classify the changed buffers that need it, and record the hashes of those that are not moving averages."""
         if unknown := [name for name in self._new_values if self._needs_classifying(name)]:
             yield from self._classify(unknown)
         others = {name: new for name, new in self._new_values.items() if name not in self._moving_averages}
@@ -98,10 +99,11 @@ class CustomBuffers:
         return name not in self._accumulates and (new.is_floating_point() or not self._is_step_counter(name))
 
     def _is_step_counter(self, name: str) -> bool:
-        """Has the buffer moved as a step counter does?"""
+        """Return whether the micro-batch has changed every element by exactly 1."""
         return bool(((self._new_values[name].double() - self._initial[name].value.double()).abs() == 1).all())
 
     def _classify(self, names: list[str]) -> Iterator[None]:
+        """Enter each named buffer into `_moving_averages` or `_accumulates`, by rerunning the micro-batch."""
         before = {name: self._initial[name].value for name in self._new_values}
         # From the state after the micro-batch too: the first one often initialises an average.
         for state in (before, self._new_values):
@@ -119,7 +121,10 @@ class CustomBuffers:
             self._accumulates[name] = repeats and not self._is_step_counter(name)
 
     def _decays(self, name: str, state: State, result: Tensor) -> Generator[None, None, bool]:
-        """Does every element keep a part of a shift? With two shifts, as a maximum may keep a part of one."""
+        """Return whether every element of the buffer keeps only a part of a shift, as a moving average does.
+
+        `result` is its value after a run from `state`. Two shifts are tried, since a maximum may keep a part of one.
+        """
         start = state[name]
         eps = torch.finfo(result.dtype).eps
         magnitude = float(torch.maximum(start.abs().max(), result.abs().max()))
@@ -140,7 +145,10 @@ class CustomBuffers:
         return True
 
     def _rerun_from(self, state: State) -> Generator[None, None, State]:
-        """Have the micro-batch repeated from this state, and undo that, in the modules' plain attributes too."""
+        """Rerun the micro-batch from these buffer values, and return the new ones.
+
+        Afterwards the buffers and the modules' plain attributes are restored.
+        """
         attributes = [(vars(module), vars(module).copy()) for module in self._model.modules()]
         self._write_buffers(state)
         try:
@@ -163,7 +171,7 @@ class CustomBuffers:
         return not torch.equal(bits(now), bits(self._initial[name].value))
 
     def _current_buffers(self) -> State:
-        """The buffers that have kept their shape and type. StateGuard refuses the others."""
+        """Return the buffers that have kept their shape and dtype. StateGuard refuses the others."""
         buffers = {}
         for name, initial in self._initial.items():
             now = buffer_of(*self.owners[name])
@@ -172,7 +180,7 @@ class CustomBuffers:
         return buffers
 
     def _write_buffers(self, state: State) -> None:
-        """Write to the buffers' own memory: a tensor that forward has assigned may be a view of the input."""
+        """Write the values to the buffers' original memory: a tensor assigned in forward may be a view of the input."""
         for name, value in state.items():
             module, key = self.owners[name]
             initial = self._initial[name]

@@ -13,11 +13,11 @@ from hpcdl.torch.random_states import keeping_random_states as keeping_random_st
 from hpcdl.torch.random_states import seed_all as seed_all
 
 MAX_CALLS = 16
-"""Of so many forward passes the arguments are kept, as an evaluation may run many that no backward pass follows."""
+"""The most forward passes that are recorded: an evaluation may run many that no backward pass follows."""
 
 
 class Replay:
-    """Keeps the arguments of a model's forward passes until the micro-batch ends, to run them again."""
+    """Records the arguments of a model's forward passes until the micro-batch ends, to run them again."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
@@ -25,14 +25,14 @@ class Replay:
         self._previous_override: Any = None
 
     def record(self) -> None:
-        """Keep the next forward pass."""
+        """Record the next forward pass."""
         # Not a hook: ScriptModules take none, and Module.compile() would trace it. Copies leave this attribute out.
         if (override := call_override(self._model)) != self._recording_call:
             self._previous_override = override
             set_call_override(self._model, self._recording_call)
 
     def run(self) -> None:
-        """Run the kept passes, with the same random numbers each time."""
+        """Run the recorded passes, with the same random numbers each time."""
         self._unhook()
         # A pass that fails leaves its buffers unexplained, and they are then refused on all ranks.
         with keeping_random_states(), torch.enable_grad(), suppress(Exception):
@@ -43,11 +43,12 @@ class Replay:
                     self._model(*args, **kwargs)
 
     def clear(self) -> None:
-        """Forget the kept passes."""
+        """Forget the recorded passes."""
         self._unhook()
         self._calls = []
 
     def _recording_call(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the model, and record its arguments and the autocast dtypes in effect."""
         self._unhook()
         autocasts = {
             device: torch.get_autocast_dtype(device) for device in ("cpu", "cuda") if torch.is_autocast_enabled(device)

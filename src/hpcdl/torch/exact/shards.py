@@ -1,4 +1,7 @@
-"""Exact sums of a model whose parameters are sharded by rows: each rank sums all terms of its own rows."""
+"""Exact sums for a model whose parameters are sharded by rows: each rank sums all micro-batches' gradients of its rows.
+
+Tensors are numbered by `index`, and a part is a micro-batch.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def sharded_like(like: DTensor, rows: Tensor) -> DTensor:
 
 
 class ShardSums(HostSums):
-    """A sharded parameter's gradient waits for `exchange`. Buffers and the other parameters are summed as usual."""
+    """Holds a sharded parameter's gradient until `exchange`. Buffers and other parameters are summed as usual."""
 
     takes_shards = True
 
@@ -41,7 +44,7 @@ class ShardSums(HostSums):
         }
 
     def add(self, index: int, tensor: Tensor) -> None:
-        """Add a micro-batch's whole gradient of that parameter."""
+        """Add a micro-batch's full gradient of a parameter, or queue it for `exchange` if that is sharded."""
         if index in self._unsent:
             self._unsent[index].append(host_floats(tensor))
         else:
@@ -55,7 +58,10 @@ class ShardSums(HostSums):
             self._send_to_owners(indices)
 
     def _send_to_owners(self, indices: list[int]) -> None:
-        """A message begins with a flag for each term, as a rank may have no gradient of a parameter."""
+        """Send one queued gradient for each index in an all-to-all, split by rows, and add the rows that arrive.
+
+        Each message begins with a flag for each term, since a rank may have no gradient of a parameter.
+        """
         size = self._comm.size
         shapes = [self.named[index][1].shape for index in indices]
         widths = [-(-shape[0] // size) * shape[1:].numel() for shape in shapes]
@@ -76,7 +82,7 @@ class ShardSums(HostSums):
                 super().add(index, torch.from_numpy(message[start : start + self._lengths[index]].copy()))
 
     def add_up(self, reduce: Callable[[Tensor], object], *, average: bool = False) -> bool:
-        """All-reduce only the sums that all ranks hold: the others have all their terms already."""
+        """All-reduce only the sums of replicated tensors: a shard's owner has all its terms already."""
 
         def reduce_replicated(_: Tensor) -> object:
             indices = [index for index in range(len(self._lengths)) if index not in self._unsent]
@@ -126,7 +132,7 @@ class ShardGradients(ExactGradients):
         self.exchange = self._sums.exchange
 
     def parts(self, given: Sequence[Part]) -> Iterator[Part]:
-        """Yield this rank's micro-batches. All ranks get equally many, if they can: each waits for the slowest."""
+        """Yield this rank's micro-batches. They are divided evenly, since every pass waits for the slowest rank."""
         for name, parameter in self._model.named_parameters():
             if parameter.requires_grad and name not in self._indices:
                 raise in_step(
@@ -136,7 +142,7 @@ class ShardGradients(ExactGradients):
         return super().parts(given)
 
     def begin_pass(self, *, has_part: bool = True) -> bool:
-        """Return whether any rank has a part to run (a collective call)."""
+        """Return whether any rank has a micro-batch to run (a collective call)."""
         return bool(hpcdl.allreduce(np.array([int(has_part)]), self._comm, op="max")[0])
 
     def take(self, name: str, gathered: Tensor) -> None:
@@ -149,6 +155,7 @@ class ShardGradients(ExactGradients):
         return ShardSums(model, comm)
 
     def _agree_on_scales(self, parts: int, seconds: float) -> bool:
+        """Run idle passes until all ranks have finished their micro-batches, then agree on the scales."""
         self._hashes = None
         self.again = True
         while self.begin_pass(has_part=False):

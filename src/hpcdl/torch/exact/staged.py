@@ -1,4 +1,4 @@
-"""Exact sums of a model in stages, where several micro-batches are under way at once."""
+"""Exact sums for a pipeline stage, where several micro-batches (parts) are in flight at once."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ Buffers = dict[tuple[nn.Module, str], Any]
 class StageGradients(ExactGradients):
     """One stage's part of the sums that `ExactGradients` forms for the whole model, with the same bits.
 
-        for parts in exact.attempts(count, own):    # all stages of a replica get the same parts
+        for parts in exact.attempts(count, mine):   # all stages of a replica get the same parts
             ...                                     # each pass of each part inside `forward` or `backward`
 
-    - `replicas`: the ranks that hold this stage. `everybody`: those of all stages.
+    - `replicas`: the ranks that hold this stage. `all_stages`: the ranks of all stages.
     - `passed_on`: the parameters that an earlier stage has too. Their `.grad` is left to the caller, to be sent there.
     - `shared`: the names of buffers that another stage has too. They must not change in forward.
     """
@@ -50,7 +50,7 @@ class StageGradients(ExactGradients):
         self._in_flight: dict[int, tuple[Buffers, Replay]] = {}
 
     def attempts(self, count: int, replica_parts: Sequence[int]) -> Iterator[list[int]]:
-        """Yield this replica's parts of so many, again until they suit all stages. Then `.grad` holds the sum."""
+        """Yield this replica's parts, out of `count`, until the scales fit on all stages. Then set `.grad`."""
         sums = self._sums
         self.counted = [*replica_parts]
         self.again = not replica_parts
@@ -76,7 +76,7 @@ class StageGradients(ExactGradients):
 
     @contextmanager
     def forward(self, part: int) -> Iterator[None]:
-        """Enclose a part's forward pass. It gets its own copy of the step's buffers, as its graph may save them."""
+        """Enclose a part's forward pass, which gets a copy of the step's buffers, since its graph may save them."""
         copies = {buffer: buffer.detach().clone() for buffer in self._buffers.values()}
         _install_buffers({owner: copies[buffer] for owner, buffer in self._buffers.items()})
         replay = Replay(self._stage)
@@ -89,7 +89,7 @@ class StageGradients(ExactGradients):
 
     @contextmanager
     def backward(self, part: int) -> Iterator[None]:
-        """Enclose its backward pass, and then add what the part has changed in its buffers."""
+        """Enclose a part's backward pass, and then add what the part has changed in its buffers."""
         buffers, replay = self._in_flight.pop(part)
         sums = self._sums
         custom = self._guard.custom_buffers
@@ -109,7 +109,10 @@ class StageGradients(ExactGradients):
             super()._on_gradient(index, parameter)
 
     def _agree_on_all_stages(self, count: int) -> bool:
-        """As in the whole model, one tensor that does not suit its grid gives those of all stages new ones."""
+        """Compare the replicas and choose the fixed-point scales. Return False if the step must be computed again.
+
+        As for an unsplit model, one tensor whose scale does not fit gives new scales to all, so on all stages.
+        """
         message = host_vector([*self._guard.summary(), *self._sums.largest()])
         self._among.reduce(message, "max")
         maxima = message.tolist()

@@ -1,8 +1,11 @@
 """Sums of gradients that do not depend on their order, as they are added in fixed point.
 
-Each element is two 32-bit integers: a multiple of its tensor's scale, and the remainder on a much finer scale. One word
-would not do: Adam gives a rare token's embedding a full step for a gradient a billion times below the tensor's largest.
-Nor would a scale for each row, which must be chosen before the step shows which rows are large.
+Each element is two 32-bit words: the high one is a multiple of its tensor's scale (its grid), and the low one the
+remainder on a much finer scale. One word would not do: Adam gives a rare token's embedding a full step for a gradient a
+billion times below the tensor's largest. Nor would a scale for each row, which must be chosen before the step shows
+which rows are large.
+
+`index` numbers the trainable parameters and then the buffers. A part is a micro-batch.
 """
 
 from __future__ import annotations
@@ -34,14 +37,16 @@ SPARE_BITS = 4
 FINEST_GRID, HUGE = 100, 2.0**110
 """The high word's finest scale is 2**-100, and numbers above HUGE count as infinite: float32 ends soon after both."""
 DIGITS, DIGIT_BITS, FRACTION_BITS = 8, 12, 40
-"""The micro-batches' weights are summed in fixed point too, in digits so small that all ranks' sum fits 32 bits."""
+"""The micro-batches' weights are summed in fixed point too, in digits small enough for all ranks' sum to fit 32
+bits."""
 
 
 class FixedPointSums(ABC):
     """The sums over a step's micro-batches of a model's gradients, and of the changes of its running statistics.
 
-    Buffers, and gradients of up to `held` elements, wait as floats until their largest on all ranks is known. Longer
-    gradients are rounded as they come, to the grid that suited the step before.
+    Buffers, and gradients of up to `max_deferred` elements, are deferred: they stay floats until their largest
+    magnitude on all ranks is known. Longer gradients are rounded as they arrive, to the grid that fitted the previous
+    step.
     """
 
     takes_shards = False
@@ -54,7 +59,7 @@ class FixedPointSums(ABC):
             raise TypeError(
                 f"{complex_names[0]} is complex, and exact sums require real numbers: store it with torch.view_as_real"
             )
-        # Every buffer has a number, and so a grid in checkpoints.
+        # Every buffer has an index, and so a grid in checkpoints.
         self._buffer_indices = {name: index for index, (name, _) in enumerate(model.named_buffers(), len(self.named))}
         self._owners = {self._buffer_indices[name]: owner for name, owner in summable_buffers(model).items()}
         self._statistics = [index for index, owner in self._owners.items() if is_averaged(*owner)]
@@ -71,21 +76,22 @@ class FixedPointSums(ABC):
         """Each tensor's high words count multiples of 2**-grid."""
 
     def _length(self, parameter: Tensor) -> int:
-        """How many of its elements this rank sums."""
+        """Return how many of the parameter's elements this rank sums."""
         return parameter.numel()
 
     def _gradient(self, parameter: Tensor, total: Tensor) -> Tensor:
+        """Return a flat sum with the parameter's shape, dtype, device and strides."""
         total = total.view(parameter.shape).to(parameter)
-        # Fused optimisers take for granted that a gradient lies as its parameter does.
+        # Fused optimisers assume that a gradient has its parameter's strides.
         return total if parameter.is_contiguous() else torch.empty_like(parameter).copy_(total)
 
     def _buffers(self, indices: Iterable[int]) -> dict[int, Tensor]:
-        """These buffers by number. Forward may assign new ones; StateGuard refuses those that do not fit."""
+        """Return these buffers by index. Forward may assign new ones; StateGuard refuses those that do not fit."""
         buffers = {index: buffer_of(*self._owners[index]) for index in indices}
         return {index: buffer for index, buffer in buffers.items() if buffer is not None}
 
     def begin(self, parts: int = 1) -> None:
-        """Start from zero, and from the buffers as they are. `parts` may be left out if all gradients wait."""
+        """Zero the sums, and snapshot the running statistics. `parts` may be omitted if all gradients are deferred."""
         self._parts = parts
         self._weight = 0
         self._initial_statistics = {
@@ -96,7 +102,7 @@ class FixedPointSums(ABC):
 
     @abstractmethod
     def add(self, index: int, tensor: Tensor) -> None:
-        """Add a micro-batch's gradient of that parameter."""
+        """Add a micro-batch's gradient of a parameter, or its change of a buffer."""
 
     def weigh(self, weight: float) -> None:
         """Add to the sum of the micro-batches' weights."""
@@ -121,7 +127,7 @@ class FixedPointSums(ABC):
 
     @torch.no_grad()
     def end_part(self, *, counts: bool = True) -> None:
-        """Add what a micro-batch has changed in the running statistics, and undo it: each begins with the same."""
+        """Undo a micro-batch's changes to the running statistics, and add them to the sums if it `counts`."""
         for index, now in self._buffers(self._statistics).items():
             before = self._initial_statistics.get(index)
             if before is None or now.shape != before.shape or now.numel() != self._lengths[index]:
@@ -138,7 +144,11 @@ class FixedPointSums(ABC):
                 self.add(self._buffer_indices[name], _change(before, now))
 
     def fit(self, largest: Sequence[float], parts: int) -> bool:
-        """Choose grids for the largest numbers of all ranks. False: some were rounded to one that did not suit them."""
+        """Choose grids from each tensor's largest magnitude on any rank.
+
+        Return False if a gradient was already rounded to a grid that does not fit: the step must then be computed
+        again.
+        """
         term_bits = min(HIGH_BITS, 31 - parts.bit_length())
         self._largest = [*largest]
         self._parts = parts
@@ -155,16 +165,16 @@ class FixedPointSums(ABC):
         return fits
 
     def regrid(self) -> None:
-        """Take the grids that `fit` has found best, before the micro-batches are computed again."""
+        """Switch to the grids that `fit` has chosen, before the micro-batches are computed again."""
         self.grids = self._next_grids
 
     @abstractmethod
     def add_up(self, reduce: Callable[[Tensor], object], *, average: bool = False) -> bool:
-        """Sum or average over all ranks' micro-batches. False if that all-reduce says so, as somebody was lost."""
+        """Sum or average over all ranks' micro-batches, and convert to floats. Return False if a rank failed."""
 
     @torch.no_grad()
     def hand_over(self) -> None:
-        """Give the parameters their gradients, and the buffers their mean change."""
+        """Set each parameter's `.grad` to its sum, and add to each buffer its mean change."""
         for index, (_, parameter) in enumerate(self.named):
             parameter.grad = None
             if self._counts[index]:
@@ -191,13 +201,17 @@ class FixedPointSums(ABC):
         return not torch.equal(now, before)
 
     def _conversion_arguments(self, index: int, count: int, average: bool) -> tuple[tuple[int, int], float, float]:
-        """Return the last arguments of `fixed_to_floats` for `count` terms. The scale is NaN after an overflow."""
+        """Return the arguments of `fixed_to_floats` for a sum of `count` terms.
+
+        They are the bias of the high and the low word, the low word's weight, and the scale, which is NaN after an
+        overflow.
+        """
         unit = 2.0 ** -self.grids[index]
         finite = self._largest[index] < inf
         low_bits = self._low_bits()
         if finite and count * max(round(self._largest[index] / unit), 2 ** (low_bits - 1)) >= 2**31:
             raise OverflowError(f"{count} backward passes do not fit into one sum: make each a part of its own")
-        # Each term has brought the constant's bits along, and int32 has wrapped round.
+        # Each term has also added the bit pattern of its rounding constant, modulo 2**32.
         bits = np.array(self._rounding_constants(index), np.float32).view(np.int32).tolist()
         high, low = ((count * pattern + 2**31) % 2**32 - 2**31 for pattern in bits)
         divisor = self._parts if average or index >= len(self.named) else 1
@@ -206,14 +220,14 @@ class FixedPointSums(ABC):
 
     @abstractmethod
     def _total(self, index: int) -> Tensor:
-        """A sum's memory as floats."""
+        """Return a sum's high words viewed as floats, which hold the result after `add_up`."""
 
 
 class HostSums(FixedPointSums):
     """Sums in host memory.
 
-    With `in_memory`, where all ranks are on one node, each adds up a share of all ranks' numbers and turns it back into
-    floats while it is in the cache, which saves the all-reduce's second half.
+    With `in_memory`, if all ranks are on one node, each adds up a share of all ranks' words in shared memory, and
+    converts it to floats while it is in the cache. That saves the all-reduce's second half.
     """
 
     def __init__(self, model: nn.Module, comm: MPI.Comm, max_deferred: float, *, in_memory: bool) -> None:
@@ -235,12 +249,12 @@ class HostSums(FixedPointSums):
         self.begin()
 
     def begin(self, parts: int = 1) -> None:
-        """Start from zero, and from the buffers as they are."""
+        """Zero the sums, and snapshot the running statistics."""
         super().begin(parts)
         self._deferred: list[tuple[int, NDArray[Any]]] = []
 
     def add(self, index: int, tensor: Tensor) -> None:
-        """Add a micro-batch's gradient of that parameter."""
+        """Add a micro-batch's gradient of a parameter, or its change of a buffer."""
         values = host_floats(tensor)
         if self._is_deferred[index]:
             self._deferred.append((index, values))
@@ -250,7 +264,7 @@ class HostSums(FixedPointSums):
         self._record_magnitude(index, float(largest))
 
     def add_up(self, reduce: Callable[[Tensor], object], *, average: bool = False) -> bool:
-        """Sum or average over all ranks' micro-batches. False if that all-reduce says so, as somebody was lost."""
+        """Sum or average over all ranks' micro-batches, and convert to floats. Return False if a rank failed."""
         while self._deferred:
             self._add_fixed(*self._deferred.pop())
         tensors = len(self._lengths)
@@ -271,7 +285,7 @@ class HostSums(FixedPointSums):
         return not in_memory or reduce(counts) is not False  # a barrier: all have written their shares
 
     def _add_fixed(self, index: int, values: NDArray[Any]) -> float:
-        """Add the values to the sum, and return their largest magnitude."""
+        """Round the values to fixed point and add them to the sum. Return their largest magnitude."""
         is_first = not self._counts[index]
         self._counts[index] += 1
         high, low = self._high[index], self._low[index]
@@ -287,7 +301,7 @@ def dense(tensor: Tensor) -> Tensor:
 
 
 def host_floats(tensor: Tensor) -> NDArray[np.float32]:
-    """Its numbers in a row, on the host; not copied if they lie so already."""
+    """Return the elements as a flat float32 array on the host, without a copy if possible."""
     return dense(tensor).float().numpy(force=True).ravel()
 
 
@@ -296,5 +310,5 @@ def _change(before: Tensor, now: Tensor) -> Tensor:
 
 
 def _finite_base(buffer: Tensor) -> Tensor:
-    """What a buffer's change is counted from; a running minimum begins as infinity."""
+    """Return the value that a buffer's change is measured from: 0 where it is not finite, as in a new minimum."""
     return buffer.double().nan_to_num(0.0, 0.0, 0.0)
