@@ -1,4 +1,4 @@
-"""Tensors that `fully_shard` spreads over the ranks, which torch.distributed.checkpoint saves and loads."""
+"""The DTensors of `fully_shard`, which torch.distributed.checkpoint saves and loads."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ if TYPE_CHECKING:
 
 
 def is_dtensor(tensor: Any) -> bool:
-    """Return whether it is a DTensor, without importing that class."""
+    """Return whether the value is a DTensor, without importing that class."""
     return hasattr(tensor, "to_local")
 
 
 def distributed_like(value: Tensor, like: Any) -> Tensor:
-    """Return a whole tensor, which all ranks have, in the shards of another."""
+    """Return a full tensor, which all ranks have, as a DTensor with the mesh and placements of `like`."""
     replicated = type(like).from_local(value.to(like.device), like.device_mesh, run_check=False)
     distributed: Tensor = replicated.redistribute(placements=like.placements)
     return distributed
 
 
 def save_or_load_dtensors(dtensors: dict[str, Tensor], path: Path, ranks: int, reader: Reader | None = None) -> None:
-    """Save shards by torch.distributed.checkpoint, or load them from a reader: collective in torch's default group."""
+    """Save the DTensors, or load them if there is a `reader`. This is collective in torch's default group."""
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.api import CheckpointException
 
@@ -43,7 +43,7 @@ def save_or_load_dtensors(dtensors: dict[str, Tensor], path: Path, ranks: int, r
             dcp.save(dtensors, checkpoint_id=path / SHARDED)  # type: ignore[attr-defined]
         else:
             dcp.load(dtensors, storage_reader=reader)  # type: ignore[attr-defined]
-    except CheckpointException as error:  # on all ranks; and it is no Exception
+    except CheckpointException as error:  # raised on all ranks, and not a subclass of Exception
         rank, (reason, _) = next(iter(error.failures.items()))
         line = str(reason).partition("\n")[0]
         raise CheckpointError(f"{path / SHARDED}: {line} (on rank {rank} of {ranks})") from error

@@ -27,7 +27,7 @@ TABLE, REFERENCE = "dtensors", "hpcdl.dtensor"
 
 
 class DTensorTable:
-    """Collects the DTensors of a checkpoint. It is `Sharded`, as far as saving goes."""
+    """Collects the DTensors of a checkpoint. It implements the saving half of `Sharded`."""
 
     def __init__(self) -> None:
         self.tensors: dict[str, Any] = {}
@@ -35,7 +35,7 @@ class DTensorTable:
         self._counts = Counter[str]()
 
     def reference(self, name: str, tensor: Any) -> dict[str, str]:
-        """Add a DTensor, and return what stands for it: the same on the ranks of its mesh, and on no others."""
+        """Add a DTensor, and return the reference that replaces it. Exactly the ranks of its mesh get the same key."""
         self._counts[name] += 1  # {"a.b": x} and {"a": {"b": y}} have one name
         mesh_hash = zlib.crc32(repr(_ranks_of(tensor)).encode())
         key = f"{name} ({self._counts[name]}, mesh {mesh_hash:08x})"
@@ -43,7 +43,7 @@ class DTensorTable:
         return {REFERENCE: key}
 
     def prepare(self, model: nn.Module, wire: MPI.Intracomm) -> bool:
-        """Cut the tensors into shards (a collective call). Return whether any rank has one."""
+        """Build the table of this rank's shards (a collective call). Return whether any rank has a DTensor."""
         keys_by_rank = dict(wire.allgather((dist.get_rank() if self.tensors else None, set(self.tensors))))
         if not any(keys_by_rank.values()):
             return False
@@ -75,7 +75,7 @@ def _dtensors_of(model: nn.Module) -> dict[str, Any]:
 
 
 def _first_element(tensor: Any) -> int | None:
-    """Return where this rank's elements begin in the whole tensor; None unless they are consecutive rows."""
+    """Return the offset of this rank's elements in the full tensor; None unless they are consecutive rows."""
     from torch.distributed.tensor import Shard as ByDimension
 
     split = [(axis, placement) for axis, placement in enumerate(tensor.placements) if not placement.is_replicate()]
@@ -92,6 +92,7 @@ def _first_element(tensor: Any) -> int | None:
 
 
 def _local_shard(tensor: Any) -> Shard:
+    """Return this rank's elements as a `Shard`. If they are not consecutive, gather the tensor and split it evenly."""
     if (start := _first_element(tensor)) is not None:
         return Shard(tensor.to_local(), start, tensor.shape)
     ranks = _ranks_of(tensor)
@@ -102,7 +103,10 @@ def _local_shard(tensor: Any) -> Shard:
 
 
 def _describe_layout(tensor: Any, model_dtensors: dict[str, Any]) -> dict[str, Any]:
-    """Describe how a tensor is sharded, if possible by an entry of the model: that follows the number of ranks."""
+    """Describe a DTensor's mesh and placements, if possible by naming a tensor of the model that has the same.
+
+    The model's tensors have the right mesh also when it is loaded on another number of ranks.
+    """
     mesh = tensor.device_mesh
     placements = tensor.placements
     on_mesh = [name for name, dtensor in model_dtensors.items() if dtensor.device_mesh == mesh]
@@ -127,7 +131,7 @@ def _describe_layout(tensor: Any, model_dtensors: dict[str, Any]) -> dict[str, A
 
 
 def resolve_references(states: dict[str, Any], table: dict[str, Any], model: nn.Module, ranks: int) -> dict[str, Any]:
-    """Return the states with a tensor for each reference, which `fill` then reads. All ranks call it."""
+    """Return the states with a tensor for each reference to the table, which `fill` then reads. All ranks call it."""
     model_dtensors = _dtensors_of(model)
     layouts = dict.fromkeys(entry["mesh"] for entry in table.values() if entry["mesh"] and not entry["mesh_of"])
     meshes = {layout: _new_mesh(ranks, *layout) for layout in layouts}
@@ -152,7 +156,7 @@ def resolve_references(states: dict[str, Any], table: dict[str, Any], model: nn.
 
 
 def _new_mesh(ranks: int, device: str, shape: tuple[int, ...], names: tuple[str, ...] | None) -> Any:
-    """Return a mesh of all ranks like a saved one that was not the model's, or None if there can be none."""
+    """Return a mesh of all ranks with a saved shape (any length, if it is 1-D), or None if that does not fit."""
     from torch.distributed.device_mesh import init_device_mesh
 
     shape = (ranks,) if len(shape) == 1 else shape
@@ -162,7 +166,7 @@ def _new_mesh(ranks: int, device: str, shape: tuple[int, ...], names: tuple[str,
 
 
 def _destination(entry: dict[str, Any], mesh: Any, placements: Any) -> Any:
-    """Return a DTensor on the mesh that is to be filled; without a mesh that fits, a whole CPU tensor."""
+    """Return an empty DTensor that `fill` reads the entry into; a full CPU tensor if no mesh fits."""
     from torch.distributed import tensor as dtensor
 
     saved = entry["values"]

@@ -20,7 +20,7 @@ from hpcdl.torch.checkpoint.mapping import load_mapped
 FORMAT = "hpcdl checkpoint"
 MANIFEST, SHARED, GATHERED, SHARDED = "manifest.json", "model.pt", "ranks.pt", "sharded"
 FROZEN = "frozen.pt"
-"""The model's frozen weights, if they are kept apart. A folder's checkpoints share this file by hard links."""
+"""The model's frozen weights, if they are saved separately. A folder's checkpoints share this file by hard links."""
 COMMON = (SHARED, FROZEN)
 """The files that rank 0 reads for all."""
 KEEP = "keep"
@@ -72,7 +72,7 @@ class _HashingFile:
 
 @contextmanager
 def os_errors_with_path(path: Path) -> Iterator[None]:
-    """Turn an OSError into a CheckpointError with this path. Those of writing and closing a file have none."""
+    """Turn an OSError into a CheckpointError that names the path, which errors of writing and closing lack."""
     try:
         yield
     except OSError as error:
@@ -89,7 +89,7 @@ def write(path: Path, fill: Callable[[Any], object]) -> dict[str, Any]:
             file.flush()
             os.fsync(file.fileno())
         except Exception as error:
-            # torch.save has words of its own for a full disk.
+            # torch.save replaces the error of a full disk with an obscure one.
             reason = hashing.error or error
             raise CheckpointError(f"{path}: {getattr(reason, 'strerror', None) or reason}") from error
     os.replace(temporary, path)
@@ -100,7 +100,7 @@ def write_tensors(path: Path, content: dict[Any, Any]) -> dict[str, Any]:
     """Write a file with `torch.save`, and check that it loads. Return its entry in the manifest."""
     entry = write(path, lambda file: torch.save(content, file))
     try:
-        # What cannot be loaded is no checkpoint. Mapped, no tensor is read: this costs next to nothing.
+        # The file is only mapped, so no tensor is read, and this is cheap.
         load_mapped(path)
     except Exception as error:
         reason = str(error).partition("\n")[0]
@@ -109,7 +109,7 @@ def write_tensors(path: Path, content: dict[Any, Any]) -> dict[str, Any]:
 
 
 def write_manifest(path: Path, manifest: dict[str, Any]) -> None:
-    """Complete the checkpoint in this directory."""
+    """Durably write the manifest, which completes the checkpoint in this directory."""
     sync_directory(path)  # the other files' names must be durable first
     write(path / MANIFEST, lambda file: file.write(_manifest_text(manifest).encode()))
     sync_directory(path)
@@ -117,7 +117,7 @@ def write_manifest(path: Path, manifest: dict[str, Any]) -> None:
 
 
 def _manifest_text(manifest: dict[str, Any]) -> str:
-    """A manifest as text, with a checksum of its own."""
+    """Return the manifest as JSON, with its checksum added."""
     checksum = hashlib.sha256(json.dumps(manifest).encode()).hexdigest()
     return json.dumps({**manifest, "sha256": checksum}, indent=1) + "\n"
 
@@ -144,11 +144,12 @@ def read_manifest(path: Path) -> dict[str, Any]:
 
 
 def is_newer(manifest: dict[str, Any]) -> bool:
-    """Return whether a later hpcdl has written this manifest."""
+    """Return whether a later release of hpcdl has written this manifest."""
     return bool(manifest["format"] == FORMAT and manifest["version"] > NEWEST_VERSION)
 
 
 def _is_well_formed(manifest: dict[str, Any]) -> bool:
+    """Return whether the manifest has a step, a rank count, and a size for each file, with valid file names only."""
     files = manifest.get("files")
     if not isinstance(files, dict) or SHARED not in files or not {"step", "ranks"} <= manifest.keys():
         return False
@@ -184,15 +185,15 @@ def verify(path: Path, entry: dict[str, Any]) -> None:
 
 
 def sync_directory(folder: Path) -> None:
-    """Have the names in a folder safely on the disk."""
+    """Flush a directory's entries to the disk, where permissions and the file system allow it."""
     try:
         descriptor = os.open(folder, os.O_RDONLY)
     except PermissionError:
-        return  # one may make a folder in a place that one may not read
+        return  # a directory can be writable but not readable
     try:
         os.fsync(descriptor)
     except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some file systems can sync files alone
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some file systems can sync only files
             raise OSError(error.errno, error.strerror, str(folder)) from error
     finally:
         os.close(descriptor)

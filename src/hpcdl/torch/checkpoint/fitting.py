@@ -1,4 +1,8 @@
-"""Whether a saved state fits a model, an optimizer, a scheduler or a scaler, and where its tensors go."""
+"""Whether a saved state fits a part (a model, an optimizer, a scheduler or a scaler), and where its tensors go.
+
+A `SavedTensor` is still on the disk; `read_into` gives it a destination, which is filled later. A meta tensor in a
+saved state stands for a DTensor that torch.distributed.checkpoint has saved.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +25,9 @@ from hpcdl.torch.optimizer_state import parameters_of
 def matched_states(
     path: Path, saved: dict[str, Any], parts: dict[str, Any]
 ) -> tuple[dict[str, Any], dict[str, Tensor]]:
-    """Return the states as these parts take them, and by name the tensors that torch.distributed.checkpoint must fill.
+    """Return the saved states with the parts' names and sharding, and the DTensors for torch to fill, by name.
 
-    Raise CheckpointError if a state is of something else. Nothing is changed.
+    Raise CheckpointError if a state does not fit its part. Nothing is changed.
     """
     model_state = parts["model"].state_dict()
     is_stage = is_sharded(parts["model"]) and any(
@@ -59,7 +63,7 @@ def matched_states(
 
 
 def with_destinations(state: Any, part: Any) -> Any:
-    """Return the state with a real tensor for each saved one, to be filled later: the part's own where it has one."""
+    """Return the state with a destination for each `SavedTensor`: the part's existing tensor where that fits."""
     if isinstance(part, nn.Module):
         current = part.state_dict()
         state = copy.copy(state)
@@ -75,7 +79,7 @@ def with_destinations(state: Any, part: Any) -> Any:
 
 
 def _destination(saved: Any, like: Any, current: Any) -> Any:
-    """Have a saved tensor read into `own` if that fits, else into a tensor with the device and layout of `like`."""
+    """Return the tensor that `saved` will be read into: `current` if that fits, else a new one like `like`."""
     if not isinstance(saved, SavedTensor) or not _can_hold(like, saved):
         return saved
     if not _can_hold(current, saved) or current.dtype != saved.dtype:
@@ -85,12 +89,16 @@ def _destination(saved: Any, like: Any, current: Any) -> Any:
 
 
 def _can_hold(tensor: Any, saved: SavedTensor) -> bool:
+    """Return whether the saved tensor can be read directly into this one: an ordinary dense tensor of its shape."""
     ordinary = type(tensor) in (Tensor, nn.Parameter) or is_dtensor(tensor)
     return ordinary and tensor.layout == torch.strided and not tensor.is_meta and tensor.shape == saved.shape
 
 
 def _distributed_state(name: str, value: Any, like: Tensor, dtensors: dict[str, Tensor]) -> Any:
-    """The saved tensors in a value as one like this has them: spread over ranks, or whole."""
+    """Return a saved value with its tensors sharded as `like` is, if that is a DTensor of their shape.
+
+    Each meta tensor becomes an empty tensor, which is also added to `dtensors` under its name.
+    """
     if type(value) is dict:
         return {key: _distributed_state(f"{name}.{key}", item, like, dtensors) for key, item in value.items()}
     if type(value) in (list, tuple):
@@ -108,7 +116,7 @@ def _distributed_state(name: str, value: Any, like: Tensor, dtensors: dict[str, 
 
 
 def _renamed_like(model_state: dict[str, Any], saved: dict[str, Any]) -> dict[str, Any]:
-    """The saved state of a model with the names that it has here."""
+    """Return a saved model state with the keys of `model_state`, which may differ in wrappers such as "module."."""
     if saved.keys() == model_state.keys():
         return saved
     # Several names have one core where a real submodule is called "module"; wrappers do not change their order.
@@ -128,6 +136,7 @@ def _renamed_like(model_state: dict[str, Any], saved: dict[str, Any]) -> dict[st
 
 
 def _describe(value: Any) -> str:
+    """Return a tensor's dtype and shape, or another value's type, for comparison and for messages."""
     if isinstance(value, Tensor | SavedTensor):
         return f"{str(value.dtype).removeprefix('torch.')} {tuple(value.shape)}"
     return type(value).__name__

@@ -45,7 +45,7 @@ def create_directory(path: Path) -> bool:
 
 
 def create_next(folder: Path, number: int) -> int:
-    """Create the checkpoint with this number, or the next that no other job has taken. Return its number."""
+    """Create the directory with this number, or with the next that no other job has taken. Return its number."""
     while not create_directory(checkpoint_path(folder, number)):
         number += 1
     return number
@@ -70,7 +70,7 @@ def locked(path: Path) -> Iterator[bool]:
 
 
 def is_abandoned(path: Path) -> bool:
-    """Return whether it is an unfinished checkpoint that nobody is writing. Another program's directory is not."""
+    """Return whether the directory is an unfinished checkpoint that nobody is writing, and holds no other files."""
     try:
         with locked(path) as is_free:
             return is_free and all(map(UNFINISHED.fullmatch, os.listdir(path)))
@@ -82,7 +82,7 @@ def is_abandoned(path: Path) -> bool:
 
 
 def is_checkpoint(path: Path) -> bool:
-    """Return whether the directory is one checkpoint, under whatever name, and not a folder of them."""
+    """Return whether the directory is a single checkpoint, whatever its name, rather than a folder of them."""
     if not path.is_dir() or complete_numbers_in(path):
         return False
     if (path / rank_file(0)).exists() and (NAME.fullmatch(path.name) or (path / MANIFEST).exists()):

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 MIN_BYTES = 1 << 20
-"""Fewer frozen bytes than these stay in model.pt."""
+"""Frozen weights smaller than this stay in model.pt."""
 
 
 class FrozenWeights:
@@ -40,10 +40,10 @@ class FrozenWeights:
         self.names: list[str] = wire.bcast(names)
         self._local_weights = {name: state[name] for name in self.names if name in state}
         self.remaining_state = copy.copy(state)
-        """The state with the name of the file in place of each of them."""
+        """The state, with the name of the file in place of each frozen weight."""
         self.remaining_state.update(dict.fromkeys(self._local_weights, FROZEN))
         self.digest = ""
-        """Tells these values from others. `save` sets it."""
+        """A hash of the frozen weights of all ranks. `save` sets it."""
 
     def save(self, path: Path) -> dict[str, Any]:
         """Link an earlier checkpoint's file into this one, or else write it. Return the manifest's entries."""
@@ -63,7 +63,7 @@ class FrozenWeights:
         return written | shards.collect_model(path)
 
     def _link_earlier_file(self, path: Path) -> dict[str, Any] | None:
-        """Return the entry of the file that was linked; None if the newest one of these values is unusable."""
+        """Hard-link the newest earlier file with the same digest into `path`. Return its manifest entry, or None."""
         for earlier in candidates(path.parent):
             manifest = {}
             with suppress(CheckpointError, OSError):
@@ -85,6 +85,7 @@ class FrozenWeights:
 
 
 def _frozen_names(model: nn.Module, state: dict[str, Any]) -> list[str]:
+    """Return the names of the parameters that need no gradient; none if they total less than `MIN_BYTES`."""
     variables = model.state_dict(keep_vars=True)
     dtensor_names = {
         name for name, tensor in state.items() if isinstance(tensor, Tensor) and tensor.is_meta
@@ -99,4 +100,5 @@ def _frozen_names(model: nn.Module, state: dict[str, Any]) -> list[str]:
 
 
 def _digestible(value: Any) -> Any:
+    """Return a `Shard` as a dict of its values and its position, so that `digest` covers both."""
     return {"values": value.values, "place": (value.start, *value.shape)} if isinstance(value, Shard) else value

@@ -40,6 +40,7 @@ class _Record:
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
+        """Return an inert record for the index's classes, allow torch's sizes and dtypes, and refuse all else."""
         if module in _RECORDS or (module, name) in _UNUSED:
             return type("Record", (_Record,), {})  # a class of its own, since a pickle can set attributes on it
         if module == "torch" and (name == "Size" or isinstance(vars(torch).get(name), torch.dtype)):
@@ -64,7 +65,7 @@ class Reader(filesystem.FileSystemReader):
 
 
 def _rebuild_index(index: dict[str, Any], folder: Path) -> metadata.Metadata:
-    """Return an index of tensors only: torch unpickles any other entry, again unrestricted."""
+    """Build torch's index from the records, with tensors only: torch would unpickle any other entry unrestricted."""
     tensors: dict[str, Any] = {
         name: _tensor_metadata(record.state) for name, record in index["state_dict_metadata"].items()
     }
@@ -86,6 +87,7 @@ def _tensor_metadata(entry: dict[str, Any]) -> metadata.TensorStorageMetadata:
 
 
 def _existing_file(folder: Path, name: str) -> Path:
+    """Return the path of a file directly in the folder. Raise ValueError if there is none with this name."""
     if "/" in name or not (folder / name).is_file():
         raise ValueError(f"the folder has no file {name!r}")
     return folder / name

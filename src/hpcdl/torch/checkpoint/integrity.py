@@ -21,7 +21,7 @@ class CorruptCheckpointError(CheckpointError):
 
 
 def manifest_of(wire: MPI.Intracomm, path: Path) -> dict[str, Any]:
-    """Return the manifest that rank 0 reads (a collective call). Raise Damaged if it is corrupt."""
+    """Return the manifest, which rank 0 reads (a collective call). Raise CorruptCheckpointError if it is corrupt."""
     with raise_on_all_ranks(wire, CorruptCheckpointError):
         manifest = read_manifest(path) if wire.rank == 0 else None
     received: dict[str, Any] = wire.bcast(manifest)
@@ -29,17 +29,17 @@ def manifest_of(wire: MPI.Intracomm, path: Path) -> dict[str, Any]:
 
 
 def verify_files(wire: MPI.Intracomm, path: Path, files: dict[str, Any], *, reread: bool) -> None:
-    """Raise Damaged on all ranks unless these files match their entries in the manifest.
-
-    A file that this process has verified, and that has not been changed since, is read only if `again`.
-    """
+    """Raise CorruptCheckpointError on all ranks unless these files match their entries in the manifest."""
     with raise_on_all_ranks(wire, CorruptCheckpointError):
         for name in _files_of_rank(wire, files):
             verify_file(path / name, files[name], reread=reread)
 
 
 def verify_file(file: Path, entry: dict[str, Any], *, reread: bool) -> None:
-    """Raise CheckpointError unless a file matches its entry, and remember it if it does."""
+    """Raise CheckpointError unless a file matches its manifest entry.
+
+    A file that this process has verified, and that has not changed since, is read only with `reread`.
+    """
     key, status = _identity_and_status(file, entry)
     previous = _verified.pop(key, None)
     if reread or status is None or status != previous:
@@ -65,7 +65,7 @@ def replicated_files(files: dict[str, Any]) -> dict[str, Any]:
 
 
 def _files_of_rank(wire: MPI.Intracomm, files: dict[str, Any]) -> list[str]:
-    """Return this rank's share. Where it can, a rank verifies what it wrote: the disk may be its node's own."""
+    """Return the files that this rank verifies. Where possible it wrote them, since the disk may be node-local."""
     names = [name for name in (*COMMON, GATHERED) if name in files] if wire.rank == 0 else []
     by_rank = [name for name in files if name.startswith(("rank-", "shard-"))]
     names += [name for name in by_rank if int(Path(name).stem.partition("-")[2]) % wire.size == wire.rank]
@@ -73,7 +73,7 @@ def _files_of_rank(wire: MPI.Intracomm, files: dict[str, Any]) -> list[str]:
 
 
 def _identity_and_status(file: Path, entry: dict[str, Any]) -> tuple[object, tuple[Any, ...] | None]:
-    """Return what identifies a file, and what changes with its content."""
+    """Return a file's key in `_verified`, and values that change with its content (None if it is missing)."""
     try:
         status = file.stat()
     except OSError:

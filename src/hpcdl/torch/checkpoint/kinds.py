@@ -1,4 +1,4 @@
-"""What kind of optimiser, scheduler or scaler a state belongs to: to another kind it would mean something else."""
+"""The type of a saved optimiser, scheduler or scaler (a part), so that its state loads only into that type."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def type_names() -> dict[str, str]:
 
 
 def describe_parts(parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """Describe each part but the model: its type and, of an optimiser, its groups and parameters."""
+    """Describe each part but the model: its type and, for an optimiser, its groups and parameters."""
     names = {id(parameter): core(name) for name, parameter in parts["model"].named_parameters()}
     described = {}
     for name, part in parts.items():
@@ -68,7 +68,7 @@ def describe_parts(parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
 
 def describe_mismatch(saved: dict[str, Any], current: dict[str, Any]) -> tuple[str, str] | None:
-    """Return the first difference of two such descriptions, in words for each; None if the state fits."""
+    """Return the first difference between two results of `describe_parts`, as a phrase for each; else None."""
     if saved["type"] != current["type"]:
         names = type_names()
         return f"kind {names.get(saved['type'], saved['type'])}", f"kind {names.get(current['type'], current['type'])}"

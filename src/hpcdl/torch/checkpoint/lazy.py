@@ -1,4 +1,8 @@
-"""Tensors that stay in a checkpoint's files until they are read, chunk by chunk, into their destinations."""
+"""Tensors that stay in a checkpoint's files until they are read, chunk by chunk, into their destinations.
+
+`read_into` gives a `SavedTensor` a destination, and `fill` then reads all of them. An extent is a run of a tensor's
+elements in a file.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +124,7 @@ def saved_tensors_in(value: Any) -> list[SavedTensor]:
 
 
 def allocated(value: Any) -> Any:
-    """Return the value with a new CPU tensor for each saved one. `fill` gives them their elements."""
+    """Return the value with a new CPU tensor for each `SavedTensor`. `fill` later reads their elements."""
 
     def destination(leaf: Any) -> Any:
         if not isinstance(leaf, SavedTensor):
@@ -161,12 +165,13 @@ def open_tensors(path: Path) -> dict[Any, Any]:
 
 
 def _axis_order(tensor: Tensor) -> list[int]:
+    """Return the tensor's axes in memory order, the outermost first."""
     axes = range(tensor.ndim)
     return [*axes] if tensor.is_contiguous() else sorted(axes, key=lambda axis: -tensor.stride()[axis])
 
 
 def _is_dense(tensor: Tensor) -> bool:
-    """Return whether it is nothing but its elements, and these lie together in some order."""
+    """Return whether the tensor is plain data without gaps, so that its bytes can be read directly."""
     if type(tensor) is not Tensor or tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized:
         return False
     is_special = tensor.is_meta or tensor.requires_grad or tensor.is_conj() or tensor.is_neg() or not tensor.numel()
@@ -174,7 +179,11 @@ def _is_dense(tensor: Tensor) -> bool:
 
 
 def _mapping_address(path: Path, tensors: list[Tensor]) -> int | None:
-    """Return the one address of the file's mapping at which each tensor's storage is a record of the archive."""
+    """Return the address at which torch has mapped the file that the tensors lie in, or None if it is ambiguous.
+
+    At that address, each tensor's storage coincides with a record of the zip archive. A file with another byte order
+    gives None too.
+    """
     records = set()
     with zipfile.ZipFile(path) as archive, open(path, "rb", buffering=0) as file:
         for entry in archive.infolist():
@@ -256,7 +265,7 @@ def _in_c_order(saved: SavedTensor) -> bool:
 
 
 def chunks_of(extent: Extent, dtype: torch.dtype) -> Iterator[Extent]:
-    """Cut an extent into parts of at most `CHUNK_BYTES`."""
+    """Split an extent into parts of at most `CHUNK_BYTES`."""
     step = files.CHUNK_BYTES // dtype.itemsize
     for start in range(extent.start, extent.stop, step):
         offset = extent.offset + (start - extent.start) * dtype.itemsize
@@ -271,6 +280,7 @@ def _read_bytes(path: Path, offset: int, into: NDArray[np.uint8]) -> None:
 
 
 def _read_chunks(saved: SavedTensor, path: Path, buffer: NDArray[np.uint8]) -> Chunks:
+    """Yield the chunks that the tensor's destinations need, each read into `buffer`."""
     for chunk in (chunk for extent in _needed_extents(saved) for chunk in chunks_of(extent, saved.dtype)):
         data = buffer[: (chunk.stop - chunk.start) * saved.dtype.itemsize]
         _read_bytes(path / chunk.file, chunk.offset, data)
@@ -280,6 +290,10 @@ def _read_chunks(saved: SavedTensor, path: Path, buffer: NDArray[np.uint8]) -> C
 def _broadcast_chunks(
     saved: SavedTensor, path: Path, buffer: NDArray[np.uint8], wire: MPI.Intracomm, errors: list[Exception]
 ) -> Chunks:
+    """Yield all of a tensor's chunks, which rank 0 reads into `buffer` and broadcasts.
+
+    A failed read is appended to `errors`, and the broadcasts continue, so that no rank hangs.
+    """
     for chunk in chunks_of(saved.extents[0], saved.dtype):
         data = buffer[: (chunk.stop - chunk.start) * saved.dtype.itemsize]
         if wire.rank == 0 and not errors:
@@ -316,6 +330,7 @@ def _copy_to_destinations(saved: SavedTensor, chunks: Chunks) -> None:
 
 
 def _copy_slice(source: Tensor, destination: Tensor, start: int) -> None:
+    """Fill `destination`, which may be a DTensor, with the elements of `source` from `start` in C order."""
     if source.shape != destination.shape:
         source = source.reshape(-1)[start : start + destination.numel()].view(destination.shape)
     destination.copy_(distributed_like(source, destination) if is_dtensor(destination) else source)

@@ -1,4 +1,8 @@
-"""Finding the newest complete checkpoint, verifying it, and loading it."""
+"""Finding the newest complete checkpoint, verifying it, and loading it.
+
+The parts of a checkpoint are the states of the model, the optimizer and so on, by name. Large tensors stay on the disk
+as `SavedTensor` until they have a destination, and `fill` reads them (lazy.py).
+"""
 
 from __future__ import annotations
 
@@ -55,14 +59,14 @@ class Checkpoint(NamedTuple):
 
 
 class Content(NamedTuple):
-    """What lies in a checkpoint for this rank."""
+    """What a checkpoint holds for this rank."""
 
     path: Path
     version: int
     ranks: int
     step: int
     parts: dict[str, Any]
-    lacking: list[str]  # the parts that are each rank's own, if there are other ranks now
+    lacking: list[str]  # the per-rank parts that are not loaded, as on another number of ranks
     root: dict[str, Any]  # on rank 0: its `sampler` and `extra`, even if they are lacking
     lazy: Sequence[SavedTensor] = ()  # the tensors of the model and the optimizer, which are still on the disk
 
@@ -130,7 +134,7 @@ def load_content(content: Content, parts: dict[str, Any], comm: MPI.Comm | None)
 
     wire = channel(comm).wire
     saved = content.parts
-    # The model is the last to change, as it alone cannot refuse its state any more.
+    # The model is loaded last, since the others may still refuse their states.
     order = ("optimizer", "scheduler", "scaler", "model")
     with raise_on_all_ranks(wire, CheckpointError):
         wanted = named_parts({name: parts.get(name) for name in order})
@@ -183,7 +187,10 @@ def _load_dtensors(wire: MPI.Intracomm, path: Path, dtensors: dict[str, torch.Te
 def _overwriting_shared_parameters(
     parts: dict[str, Any], states: dict[str, Any], wire: MPI.Intracomm
 ) -> Iterator[None]:
-    """Have a ShardedOptimizer's ranks load a model that is the same for all into their one copy of its parameters."""
+    """Enclose the loading of a model, which goes directly into any ShardedOptimizer's shared parameters.
+
+    That requires all ranks to load the same model.
+    """
     optimizers = [part for name, part in parts.items() if role_of(name) == "optimizer"]
     sharing = [optimizer for optimizer in optimizers if hasattr(optimizer, "overwriting_parameters")]
     saved = saved_tensors_in(states["model"])
@@ -196,7 +203,7 @@ def _overwriting_shared_parameters(
 
 
 def _read_named(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
-    """Read this checkpoint, and no other in its place."""
+    """Read exactly this checkpoint. Raise CheckpointError if it is missing, incomplete or corrupt."""
     with raise_on_all_ranks(wire, CheckpointError):
         problem = None
         if wire.rank == 0 and not (path / MANIFEST).is_file():
@@ -221,7 +228,7 @@ def _read_named(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Conte
 
 
 def _read_newest_intact(wire: MPI.Intracomm, folder: Path, per_rank: bool | None) -> tuple[Content | None, list[str]]:
-    """The newest checkpoint that is whole, and a line on each newer one that is not."""
+    """Return the newest intact checkpoint's content, or None, and the reason why each newer one was skipped."""
     with raise_on_all_ranks(wire, CheckpointError):
         numbers = numbers_in(folder)
         complete = complete_numbers_in(folder) if wire.rank == 0 else []
@@ -229,7 +236,7 @@ def _read_newest_intact(wire: MPI.Intracomm, folder: Path, per_rank: bool | None
     complete = wire.bcast(complete)
     first_finder = next((rank for rank, numbers in enumerate(numbers_by_rank) if numbers), None)
     if first_finder and not numbers_by_rank[0]:
-        # Else a training whose rank 0 has come to another node would begin anew, and nobody would know.
+        # Otherwise a run whose rank 0 has moved to another node would silently start from scratch.
         _raise_reason_of_rank_0(
             wire,
             f"rank {first_finder} finds checkpoints, rank 0 finds none in {folder}: start it where it can see them",
@@ -252,14 +259,14 @@ def _read_newest_intact(wire: MPI.Intracomm, folder: Path, per_rank: bool | None
 
 
 def _read_checkpoint(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Content:
-    """One checkpoint, every file of it checked before anything is used."""
+    """Verify one checkpoint's files, and return its content for this rank (a collective call)."""
     is_root = wire.rank == 0
     manifest = manifest_of(wire, path)
-    # Not damage: to resume from an older checkpoint instead would throw away the newer steps.
+    # A newer format is not corruption: resuming from an older checkpoint would discard steps.
     version = version_of(manifest, wire.bcast(str(path)), CheckpointError, NEWEST_VERSION)
     files = manifest["files"]
     ranks = manifest["ranks"]
-    differing = manifest.get("apart", ["sampler", "extra"])  # which an older one does not tell
+    differing = manifest.get("apart", ["sampler", "extra"])  # older manifests lack this key
     if per_rank and ranks != wire.size:
         _raise_reason_of_rank_0(
             wire,
@@ -289,7 +296,7 @@ def _read_checkpoint(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> 
         if packed_state is not None:
             rank_state = torch.load(io.BytesIO(packed_state), map_location=HOST.name, weights_only=True)
     root = {name: rank_state.get(name) for name in ("sampler", "extra")} if is_root else {}
-    if version > 1 or not per_rank:  # what all ranks have alike is saved by rank 0 alone
+    if version > 1 or not per_rank:  # only rank 0 saves what is equal on all ranks
         common = broadcast_state(wire, {name: value for name, value in root.items() if name not in differing})
         rank_state = rank_state | common if per_rank else common
     parts["model"].update(rank_state.get("buffers", {}))
@@ -332,5 +339,5 @@ def broadcast_state(wire: MPI.Intracomm, state: dict[str, Any]) -> dict[str, Any
 
 
 def _raise_reason_of_rank_0(wire: MPI.Intracomm, reason: str) -> NoReturn:
-    """Raise on all ranks what rank 0 says: the folder may have another name on theirs."""
+    """Raise CheckpointError with rank 0's message on all ranks, on which the folder may have another name."""
     raise CheckpointError(wire.bcast(reason))

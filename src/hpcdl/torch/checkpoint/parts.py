@@ -13,9 +13,9 @@ Several = Stateful | Sequence[Stateful | None] | Mapping[str, Stateful | None] |
 
 
 def named_parts(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return each object under a name of its own, such as "optimizer[1]". A list's first has the plain name.
+    """Return each object under a unique name, such as "optimizer[1]". A list's first keeps the plain name.
 
-    Raise CheckpointError for one that has no state.
+    Raise CheckpointError for an object that has no state.
     """
     parts = {}
     for name, value in given.items():

@@ -33,6 +33,7 @@ class PendingCheckpoint:
     """A checkpoint that `start_checkpoint` has begun. It is complete only after all ranks have called `wait`."""
 
     def __init__(self, wire: MPI.Intracomm, folder: Path, keep: int, manifest: dict[str, Any]) -> None:
+        """Remove surplus checkpoints, and create and lock the new one's directory (a collective call)."""
         self._wire = wire
         self._keep = keep
         self.manifest = manifest
@@ -124,6 +125,7 @@ class PendingCheckpoint:
             raise
 
     def _complete(self) -> None:
+        """Wait for all ranks' files, and write the manifest on rank 0 (a collective call)."""
         wire = self._wire
         path = self.path
         with raise_on_all_ranks(wire, CheckpointError):
@@ -132,13 +134,13 @@ class PendingCheckpoint:
         with raise_on_all_ranks(wire, CheckpointError):
             if wire.rank == 0:
                 files.write_manifest(path, {**self.manifest, "files": entries})
-        # The next save reads it back, but by then it would be the only one.
+        # Verify it now: by the next save it would be the only checkpoint.
         if self._keep == 1 and not is_intact(wire, path):
             raise CheckpointError(f"{wire.bcast(path)} does not read back as it was written: check the disk")
 
 
 def _write_and_verify(write: Callable[[], Entries], snapshot: Snapshot, path: Path) -> Entries:
-    """Write the files and verify them, which spares the next save that."""
+    """Write the files and verify them, so that the next save need not. Return their manifest entries."""
     written = write()
     snapshot.release()
     for name, entry in written.items():
@@ -147,6 +149,7 @@ def _write_and_verify(write: Callable[[], Entries], snapshot: Snapshot, path: Pa
 
 
 def _warn_incomplete(path: Path | None, lock: ExitStack) -> None:
+    """Unlock a checkpoint that was dropped before `wait`, and warn on rank 0, which alone has a `path`."""
     lock.close()
     if path:
         with suppress(Exception):  # a warning may have been made an error, which nobody could catch here

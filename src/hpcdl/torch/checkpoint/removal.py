@@ -17,7 +17,7 @@ _removals: list[Thread] = []
 
 
 def remove(path: Path) -> None:
-    """Remove a checkpoint. Of a symbolic link, only the link."""
+    """Remove a checkpoint. If it is a symbolic link, remove only the link."""
     if path.is_symlink():
         path.unlink(missing_ok=True)
     else:
@@ -27,7 +27,7 @@ def remove(path: Path) -> None:
 
 
 def start_removal(path: Path) -> None:
-    """Remove a checkpoint's names now. Freeing an open file's blocks is left to its last `close`, here in a thread."""
+    """Unlink a checkpoint's files now, but keep them open, so that a thread's `close` does the slow freeing."""
     descriptors: list[int] = []
     with suppress(OSError):
         files = [] if path.is_symlink() else [file for file in path.iterdir() if file.is_file()]
@@ -47,6 +47,7 @@ def finish_removals() -> None:
 
 
 def _close(descriptors: list[int], path: Path) -> None:
+    """Close the files of a removed checkpoint, and remove its directory if it is still there."""
     for descriptor in descriptors:
         with suppress(OSError):
             os.close(descriptor)

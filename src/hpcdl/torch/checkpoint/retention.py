@@ -1,6 +1,7 @@
 """Which checkpoints of a folder are kept, and the removal of the others.
 
 The same rule applies before a save and after it, so that whatever a killed job has left is gone before room is needed.
+A protected checkpoint is never removed, and does not count towards `keep`.
 """
 
 from __future__ import annotations
@@ -26,9 +27,10 @@ _to_protect: dict[Path, set[int]] = {}
 
 
 def record_named(path: Path, *, saves: bool) -> None:
-    """Note, on rank 0, that a checkpoint is loaded by name, or that new ones are to be saved beside it.
+    """Record, on rank 0, that a checkpoint is loaded by name or, with `saves`, that new ones are saved beside it.
 
-    If there are later ones, the run has gone back: they and the named one are not its to remove.
+    If there are later ones, the run has gone back: the next save protects them and the named one. `saves` always
+    protects the named one.
     """
     folder = folder_of(path).resolve()
     path = path.resolve()
@@ -37,7 +39,7 @@ def record_named(path: Path, *, saves: bool) -> None:
     later = {number for number in complete if number > max(named, default=-1)}
     identity = path, (path / MANIFEST).stat().st_mtime_ns if (path / MANIFEST).exists() else 0
     if saves and identity in _named_checkpoints:
-        later = set()  # what has come since is this run's own
+        later = set()  # this run has saved the later ones itself
     _named_checkpoints.add(identity)
     if later or saves:
         _to_protect.setdefault(folder, set()).update(named, later)
@@ -54,7 +56,7 @@ def prune(
 ) -> None:
     """Remove unfinished checkpoints, and all but `keep` complete ones (a collective call).
 
-    `visible` are the numbers that this rank saw before the save, and `new` is the checkpoint that it has written.
+    `existing` are the numbers that this rank saw before the save, and `new` is the checkpoint that it has written.
     `in_background` leaves it to a thread to free the disk space, and the next call waits for that.
     """
     is_root = wire.rank == 0
@@ -84,7 +86,7 @@ def prune(
 
 
 def _unprotected(folder: Path) -> list[int]:
-    """Return the complete checkpoints that count towards `keep`, the newest first."""
+    """Write the pending `KEEP` files, and return the complete checkpoints that are unprotected, the newest first."""
     complete = sorted(complete_numbers_in(folder), reverse=True)
     for number in _to_protect.get(folder.resolve(), set()).intersection(complete):
         if not _is_protected(path := checkpoint_path(folder, number)):
@@ -95,6 +97,7 @@ def _unprotected(folder: Path) -> list[int]:
 
 
 def _is_protected(path: Path) -> bool:
+    """Return whether the checkpoint has a `KEEP` file, is read-only, or has a newer format."""
     if (path / KEEP).exists() or not os.access(path, os.W_OK):
         return True
     with suppress(CheckpointError, OSError):
@@ -103,7 +106,7 @@ def _is_protected(path: Path) -> bool:
 
 
 def _surplus(wire: MPI.Intracomm, folder: Path, unprotected: list[int], keep: int, new: int | None) -> list[int]:
-    """Return all but the newest `keep` that are intact. Corrupt ones stay while there are too few of those."""
+    """Return the numbers to remove: all but the newest `keep` intact ones. Corrupt ones stay if too few are intact."""
     if len(unprotected) <= keep:
         return []
     intact: list[int] = []

@@ -1,4 +1,8 @@
-"""Writing a checkpoint."""
+"""Writing a checkpoint.
+
+Its parts are the model, the optimizer and so on, by name. Rank 0 writes the states that are equal on all ranks. Each
+rank writes its shards and the states that differ, or sends them to rank 0 if they are small.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +126,7 @@ def _start_saving(
     share_frozen: bool,
     background: bool,
 ) -> PendingCheckpoint:
-    """Do all of a save but its manifest."""
+    """Write all of a checkpoint but its manifest (a collective call). With `background`, a thread does the writing."""
     from hpcdl.comm.channel import channel  # starts MPI
 
     wire = channel(comm).wire
@@ -194,7 +198,7 @@ def _start_saving(
 def _extract_frozen(
     wire: MPI.Intracomm, model: nn.Module, unsharded: dict[str, Any], sharded: dict[str, Any]
 ) -> FrozenWeights | None:
-    """Take the frozen weights out of the model's state, which is in one of these two dicts."""
+    """Take the frozen weights out of the model's state, which is in one of the two dicts. None if it has none."""
     states = sharded if "model" in sharded else unsharded
     frozen = FrozenWeights(wire, model, states["model"], is_sharded=states is sharded)
     states["model"] = frozen.remaining_state
@@ -210,7 +214,7 @@ def _target_folder(wire: MPI.Intracomm, path: Path) -> Path:
 
 
 def _write_rank_files(path: Path, contents: dict[str, Any], shards: ShardWriter) -> dict[str, Any]:
-    """Write this rank's files, without a message to any other. Return the manifest's entries."""
+    """Write this rank's files without communicating, and return their manifest entries."""
     written = shards.write_shard_file(path)
     written |= {name: files.write_tensors(path / name, content) for name, content in contents.items()}
     if written and SHARED not in written:  # rank 0 does so before the manifest
@@ -235,7 +239,7 @@ def _packed(state: dict[str, Any]) -> bytearray | None:
     if file.tell() > GATHERED_BYTES:
         return None
     file.seek(0)
-    torch.load(file, map_location=HOST.name, weights_only=True)  # what cannot be loaded is no checkpoint
+    torch.load(file, map_location=HOST.name, weights_only=True)  # check that it loads
     return bytearray(file.getbuffer())
 
 
@@ -260,7 +264,10 @@ def _checked_integer(name: str, value: Any, minimum: int) -> int:
 def _collect_states(
     parts: dict[str, Any], is_root: bool, table: DTensorTable
 ) -> tuple[dict[str, Any], dict[str, Any], dict[str, Tensor]]:
-    """Return the states of the unsharded parts, what of them the ranks compare, and the DTensors for torch to save."""
+    """Return the unsharded parts' states, the states that the ranks compare, and the DTensors for torch to save.
+
+    For the comparison, the model's state is split into its parameters and its "buffers".
+    """
     # ZeroRedundancyOptimizer has its whole state on one rank, where it was consolidated.
     consolidated = {name for name, part in parts.items() if hasattr(part, "consolidate_state_dict")}
     dtensors: dict[str, Tensor] = {}
@@ -281,7 +288,11 @@ def _collect_states(
 
 
 def _state_of(name: str, part: Any, dtensors: dict[str, Tensor], table: DTensorTable) -> Any:
-    """Return a part's state. The DTensors that `fitted` can place go into `spread`, and all others into the table."""
+    """Return a part's state in plain types, with a placeholder for each DTensor.
+
+    The DTensors of the model and of an optimizer's per-parameter state are added to `dtensors`, and all others to
+    `table`.
+    """
     state = part.state_dict()
     entries = {f"model.{key}" for key, value in state.items() if is_dtensor(value)} if name == "model" else ()
     has_parameters = name != "model" and bool(parameters_of(part))
@@ -296,7 +307,7 @@ def _state_of(name: str, part: Any, dtensors: dict[str, Tensor], table: DTensorT
 
 
 def _differing_names(wire: MPI.Intracomm, states: dict[str, Any]) -> list[str]:
-    """The names of those that are not the same on all ranks."""
+    """Return the names of the states that differ between the ranks (a collective call)."""
     with raise_on_all_ranks(wire, CheckpointError):
         digests = {name: digest(state) for name, state in states.items()}
     all_digests = wire.allgather(digests)

@@ -1,6 +1,7 @@
 """States of which each rank holds a part: a sharded optimizer, or a model in pipeline stages.
 
 They are saved in the layout of the unsharded state, so any number of ranks can load them, with or without sharding.
+Each rank describes its shards to rank 0, which decides where they are written.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def with_shards(value: Any) -> Any:
 
 
 class _ShardInfo(NamedTuple):
-    """A shard as rank 0 sees it: its owner, its number there, and which elements of what it holds."""
+    """A shard without its data: its rank, its number on that rank, and its range in a tensor of this shape."""
 
     rank: int
     number: int
@@ -81,9 +82,9 @@ class ShardWriter:
     """
 
     def __init__(self, wire: MPI.Intracomm, parts: dict[str, Any], model_file: str | None = SHARED) -> None:
-        """`parts` are this rank's states by shard. Without a `model_file` a model is saved as an optimizer is."""
+        """`parts` are this rank's sharded states. Without a `model_file`, a model goes to the shard files too."""
         self.states: dict[str, Any] = {}
-        """On rank 0: the united states, for model.pt."""
+        """On rank 0: the merged states, for model.pt."""
         self._wire = wire
         self._tensors = list[Tensor]()
         self._to_write: list[int] = []
@@ -146,6 +147,7 @@ class ShardWriter:
         return entries
 
     def _register(self, value: Any) -> Any:
+        """Keep a tensor or a `Shard` for writing, and return its `_ShardInfo`. Scalars and sparse ones are copied."""
         if isinstance(value, Tensor):
             if value.layout != torch.strided or not value.ndim:
                 return value.detach().to(HOST.name, copy=True)
@@ -158,7 +160,7 @@ class ShardWriter:
         return _ShardInfo(self._wire.rank, len(self._tensors) - 1, value.start, stop, shape, value.values.dtype)
 
     def _merged(self, values: Sequence[Any], key_path: tuple[Any, ...]) -> Any:
-        """Return what is saved for the values that the ranks have at this place of their states."""
+        """Merge the values that the ranks have at `key_path` of their states into the one that model.pt holds."""
         first = values[0]
         if any(isinstance(value, _ShardInfo) for value in values):
             return self._assign_to_files(_covering_shards(values, ".".join(map(str, key_path))), key_path)
@@ -178,6 +180,11 @@ class ShardWriter:
         return first
 
     def _assign_to_files(self, shards: list[_ShardInfo], key_path: tuple[Any, ...]) -> Any:
+        """Decide where a tensor's shards are written, and return its placeholder for model.pt.
+
+        For a model that is a tensor of zeros, which `collect_model` overwrites. Otherwise it lists extents in the shard
+        files.
+        """
         shape = shards[0].shape
         dtype = shards[0].dtype
         if not math.prod(shape):
@@ -246,6 +253,7 @@ def _covering_shards(shards: Sequence[Any], name: str) -> list[_ShardInfo]:
 
 
 def _byte_chunks(tensor: Tensor) -> Iterator[NDArray[np.uint8]]:
+    """Yield a tensor's bytes on the host, at most `CHUNK_BYTES` at a time."""
     flat = as_bytes(tensor)
     for start in range(0, len(flat), files.CHUNK_BYTES):
         yield lent(flat[start : start + files.CHUNK_BYTES].cpu())

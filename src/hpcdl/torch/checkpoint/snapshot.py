@@ -20,10 +20,10 @@ _released: weakref.WeakKeyDictionary[nn.Module, Buffers] = weakref.WeakKeyDictio
 
 
 class Snapshot:
-    """Copies states to host memory. It reuses that of the model's last snapshot: page faults cost more than copying."""
+    """Copies states to host memory. It reuses the model's last snapshot's, as page faults cost more than copying."""
 
     def __init__(self, model: nn.Module) -> None:
-        owner = next(model.children(), model)  # a divided model comes in a new wrapper each time
+        owner = next(model.children(), model)  # a sharded or staged model gets a new wrapper each time
         self._owner = weakref.ref(owner)
         self._free: Buffers = _released.pop(owner, defaultdict(list))
         self._used: Buffers = defaultdict(list)
@@ -39,6 +39,7 @@ class Snapshot:
         self._free, self._used = defaultdict(list), defaultdict(list)
 
     def _copied(self, value: Any, copies: dict[object, Tensor]) -> Any:
+        """Return a recursive copy. `copies` has the tensors copied so far, so that aliases share one copy."""
         if isinstance(value, Tensor) and not value.is_meta:
             key: object = id(value)
             with suppress(RuntimeError):  # a sparse tensor has no address
@@ -56,6 +57,7 @@ class Snapshot:
         return value
 
     def _on_host(self, tensor: Tensor) -> Tensor:
+        """Return a copy on the host, in a free buffer of the last snapshot if one matches."""
         if type(tensor) is not Tensor or tensor.layout != torch.strided or tensor.is_quantized or tensor.is_nested:
             return tensor.to(HOST.name, copy=True)
         kind = tensor.shape, tensor.stride(), tensor.dtype

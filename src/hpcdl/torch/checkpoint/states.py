@@ -33,7 +33,7 @@ PLAIN_TYPES = {type(None), bool, int, float, complex, str, bytes, torch.Size, to
 
 
 class Stateful(Protocol):
-    """An optimizer, a scheduler, a scaler: whatever gives its state and takes it back."""
+    """An object with a state, such as an optimizer, a scheduler or a scaler."""
 
     def state_dict(self) -> dict[str, Any]: ...
 
@@ -41,10 +41,10 @@ class Stateful(Protocol):
 
 
 def plain(value: Any, name: str, stand_in: Callable[[str, Tensor], Any] | None = None) -> Any:
-    """The same in types that torch loads without running code, or what is nearest to it.
+    """Convert a value to the nearest types that torch loads without running code, or raise CheckpointError.
 
-    Who saves when his job is stopped has no second try: what can be kept is kept. A DTensor is replaced by what
-    `stand_in` returns for its name and itself, and is refused without that.
+    It is lenient, since a job that is being stopped cannot save again. A DTensor is replaced by `stand_in(name,
+    tensor)`, and is refused without that function.
     """
     if isinstance(value, Shard):
         return value
@@ -88,12 +88,12 @@ def plain(value: Any, name: str, stand_in: Callable[[str, Tensor], Any] | None =
 
 
 def _is_flat_sequence(value: Any) -> bool:
-    """Numbers or strings in a row, such as a sampler's million: these are not looked at one by one."""
+    """Return whether it is a list or tuple of scalars, such as a sampler's indices, which needs no recursion."""
     return type(value) in (list, tuple) and {*map(type, value)} <= PLAIN_TYPES
 
 
 def digest(state: Any) -> bytes:
-    """The same for states with the same bits. SHA-256 was the quickest, as processors have instructions for it."""
+    """Return a hash of a state's names and bits. SHA-256 was the fastest, as processors have instructions for it."""
     sha256 = hashlib.sha256()
     for name, leaf in _leaves(state):
         if _has_data(leaf):
@@ -105,7 +105,7 @@ def digest(state: Any) -> bytes:
 
 
 def contents(state: Any) -> set[bytes]:
-    """Return a digest of each value that holds something: all but None, zeros, infinities and empty ones."""
+    """Return a digest of each non-trivial value in a state: all but None, zeros, infinities and empty ones."""
     return {digest({name: leaf}) for name, leaf in _leaves(state) if not _is_blank(leaf)}
 
 
@@ -116,13 +116,13 @@ def _is_blank(value: Any) -> bool:
 
 
 def describe_difference(state: Any, comm: MPI.Comm | None) -> str:
-    """What is the first that is not the same on all ranks, if they differ; a collective call."""
+    """Describe the first difference in a state that is known to differ between the ranks (a collective call)."""
     tensors = {name: _dense(leaf) for name, leaf in _leaves(state) if _has_data(leaf)}
     return check_consistent(tensors, comm) or "its values are not the same on all ranks"
 
 
 def _leaves(value: Any, *names: Any) -> Iterator[tuple[str, Any]]:
-    """What is no container, each with its place."""
+    """Yield each value that is not a container, or is a flat sequence, with its dotted path."""
     if isinstance(value, dict) or (type(value) in (list, tuple) and not _is_flat_sequence(value)):
         for name, item in value.items() if isinstance(value, dict) else enumerate(value):
             yield from _leaves(item, *names, name)
@@ -135,7 +135,7 @@ def _has_data(value: Any) -> bool:
 
 
 def _dense(tensor: Tensor) -> Tensor:
-    """As check_consistent takes it: sparse ones it does not, nor those of which several elements are one in memory."""
+    """Return the tensor as `check_consistent` accepts it: neither sparse nor expanded."""
     if tensor.layout != torch.strided:
         return tensor.to_dense()
     return tensor.contiguous() if 0 in tensor.stride() else tensor
