@@ -109,15 +109,9 @@ def _describe_layout(tensor: Any, model_dtensors: dict[str, Any]) -> dict[str, A
     """
     mesh = tensor.device_mesh
     placements = tensor.placements
-    on_mesh = [name for name, dtensor in model_dtensors.items() if dtensor.device_mesh == mesh]
-    same_layout = next(
-        (
-            name
-            for name in on_mesh
-            if (model_dtensors[name].shape, model_dtensors[name].placements) == (tensor.shape, placements)
-        ),
-        "",
-    )
+    on_mesh = {name: dtensor for name, dtensor in model_dtensors.items() if dtensor.device_mesh == mesh}
+    layout = tensor.shape, placements
+    same_layout = next((name for name, dtensor in on_mesh.items() if (dtensor.shape, dtensor.placements) == layout), "")
     spans_all = mesh.size() == dist.get_world_size()
     return {
         "dimensions": [getattr(placement, "dim", None) for placement in placements],

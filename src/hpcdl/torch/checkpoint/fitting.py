@@ -30,9 +30,9 @@ def matched_states(
     Raise CheckpointError if a state does not fit its part. Nothing is changed.
     """
     model_state = parts["model"].state_dict()
-    is_stage = is_sharded(parts["model"]) and any(
-        name not in model_state for name, _ in parts["model"].named_parameters()
-    )
+    model = parts["model"]
+    # A pipeline stage has only some of the saved tensors.
+    is_stage = is_sharded(model) and any(name not in model_state for name, _ in model.named_parameters())
     states = {**saved, "model": copy.copy(saved["model"] if is_stage else _renamed_like(model_state, saved["model"]))}
     saved_model = states["model"]
     dtensors = dict[str, Tensor]()

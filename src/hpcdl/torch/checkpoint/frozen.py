@@ -87,9 +87,8 @@ class FrozenWeights:
 def _frozen_names(model: nn.Module, state: dict[str, Any]) -> list[str]:
     """Return the names of the parameters that need no gradient; none if they total less than `MIN_BYTES`."""
     variables = model.state_dict(keep_vars=True)
-    dtensor_names = {
-        name for name, tensor in state.items() if isinstance(tensor, Tensor) and tensor.is_meta
-    }  # in sharded/
+    # A meta tensor stands for a DTensor, which torch.distributed.checkpoint saves.
+    dtensor_names = {name for name, tensor in state.items() if isinstance(tensor, Tensor) and tensor.is_meta}
     frozen = {
         name: tensor
         for name, tensor in variables.items()

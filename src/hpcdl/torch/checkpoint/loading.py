@@ -208,12 +208,10 @@ def _read_named(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> Conte
         problem = None
         if wire.rank == 0 and not (path / MANIFEST).is_file():
             reason = f"was never completed: it has no {MANIFEST}" if path.exists() else "does not exist"
-            others = ", ".join(
-                checkpoint_path(path.parent, number).name for number in sorted(complete_numbers_in(path.parent))[-5:]
-            )
-            problem = f"{path} {reason}; " + (
-                f"the newest in {path.parent} are {others}" if others else "name a folder"
-            )
+            newest = sorted(complete_numbers_in(path.parent))[-5:]
+            others = ", ".join(checkpoint_path(path.parent, number).name for number in newest)
+            advice = f"the newest in {path.parent} are {others}" if others else "name a folder"
+            problem = f"{path} {reason}; {advice}"
     if problem := wire.bcast(problem):
         raise CheckpointError(problem)
     try:

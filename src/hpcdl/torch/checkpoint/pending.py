@@ -42,9 +42,9 @@ class PendingCheckpoint:
         self._lock = ExitStack()
         self._error = ""
         self._is_complete = False
-        self._owns_directory = is_root = (
-            wire.rank == 0
-        )  # one rank on each disk: the one that creates the directory there
+        is_root = wire.rank == 0
+        self._owns_directory = is_root
+        """True on one rank of each disk: the one that creates the directory there, and removes it after an error."""
         with raise_on_all_ranks(wire, CheckpointError):
             self._existing_numbers = numbers_in(folder)
         number = 1 + max(wire.allgather(max(self._existing_numbers, default=0)))

@@ -48,9 +48,8 @@ class BinnedSums:
                 high, low = self._bins(name)
                 fraction, integer = np.modf(values * 2.0 ** (-BIN_BITS * self.tops[name]))
                 high += integer.astype(np.int64)
-                low += (fraction * 2.0**BIN_BITS).astype(
-                    np.int64
-                )  # towards 0, so a bin does not depend on those below it
+                # Rounded towards 0, so that a bin does not depend on those below it.
+                low += (fraction * 2.0**BIN_BITS).astype(np.int64)
 
     def align(self, tops: Mapping[str, int]) -> None:
         """Raise each tensor's highest bin to that in `tops`. The words become as if it had been used from the start."""
@@ -65,9 +64,8 @@ class BinnedSums:
         """Write a sum to a tensor. It is all NaN if a term was not finite."""
         high, low = self._bins(name)
         top = self.tops[name]
-        values = torch.from_numpy(high + low * 2.0**-BIN_BITS) * (
-            np.nan if top == NOT_FINITE else 2.0 ** (BIN_BITS * top)
-        )
+        scale = np.nan if top == NOT_FINITE else 2.0 ** (BIN_BITS * top)
+        values = torch.from_numpy(high + low * 2.0**-BIN_BITS) * scale
         out.copy_((values.view(torch.complex128) if out.is_complex() else values).view(out.shape))
 
     def _bins(self, name: str) -> list[NDArray[Any]]:

@@ -268,9 +268,7 @@ class ExactGradients:
         if not self._among.reduce(message, "max"):  # a rank failed during the all-reduce
             return False
         most, fewest, *maxima = message.tolist()
-        summary = Summary(
-            *maxima[:SUMMARY_FIELDS]
-        )  # the model's checksums, and flags for what forward has changed in it
+        summary = Summary(*maxima[:SUMMARY_FIELDS])
         maxima = maxima[SUMMARY_FIELDS:]
         if most != -fewest:
             problem = f"the ranks have split the batch of step {self.steps + 1} into {-fewest:.0f} to {most:.0f} parts"

@@ -89,7 +89,8 @@ class ShardSums(HostSums):
             pieces = [self._counts[len(self._lengths) :]]
             for index in indices:
                 pieces += self._high[index], self._low[index], self._counts[index : index + 1]
-            done = reduce(torch.from_numpy(joined := np.concatenate(pieces)))
+            joined = np.concatenate(pieces)
+            done = reduce(torch.from_numpy(joined))
             for piece, total in zip(pieces, np.split(joined, np.cumsum([*map(len, pieces)])), strict=False):
                 piece[:] = total
             return done

@@ -67,9 +67,8 @@ class FixedPointSums(ABC):
         for index, buffer in self._buffers(self._owners).items():
             lengths[index] = buffer.numel()
         self._lengths = lengths
-        self._is_deferred = [parameter.numel() <= max_deferred for _, parameter in self.named] + [True] * len(
-            self._buffer_indices
-        )
+        self._is_deferred = [parameter.numel() <= max_deferred for _, parameter in self.named]
+        self._is_deferred += [True] * len(self._buffer_indices)
         self._counts = np.zeros(len(lengths) + DIGITS + 1, np.int32)
         """The number of terms in each sum, then the weight's digits and the number of invalid weights."""
         self.grids = [0] * len(lengths)

@@ -125,17 +125,15 @@ class Block:
             if has_gradients:
                 buffers.append(torch.zeros_like(buffers[0]))
         self.values, *self._node_gradients = buffers
-        self._scratch = self.values.new_empty(
-            min(TILE, length) if memory and has_gradients else 0, dtype=self.sum_dtype
-        )
+        scratch_length = min(TILE, length) if memory and has_gradients else 0
+        self._scratch = self.values.new_empty(scratch_length, dtype=self.sum_dtype)
         self._mean_factor = torch.tensor(1 / topology.lanes, dtype=self.sum_dtype, device="cpu")  # faster than a float
         self._averager = None
         if memory and has_gradients and self.dtype in DTYPES:
             self._averager = TileAverager(memory, self.dtype, self._scratch, topology.lane, topology.lanes)
 
-        self.mean = self.values.new_empty(
-            self.shard.stop - self.shard.start if topology.overlap_comms and has_gradients else 0
-        )
+        mean_length = self.shard.stop - self.shard.start if topology.overlap_comms and has_gradients else 0
+        self.mean = self.values.new_empty(mean_length)
         """Where `reduce_overlapped` puts this rank's shard of the mean gradient."""
         self.prefers_stream = False
         """Whether `auto` means `stream` in `reduce_overlapped`."""
@@ -245,9 +243,8 @@ class Block:
         """Yield the calls of a background `allgather`, after which all lanes of this copy are complete."""
         assert self.topology.overlap_comms
         rail_comm, node_comm = self.topology.overlap_comms
-        yield from self.topology.rail._replace(comm=rail_comm).allgather(
-            self.values, self._rail_shards, is_last=not node_comm
-        )
+        rail = self.topology.rail._replace(comm=rail_comm)
+        yield from rail.allgather(self.values, self._rail_shards, is_last=not node_comm)
         if node_comm:
             yield call("barrier", node_comm, is_last=True)
 
@@ -346,9 +343,8 @@ class Block:
             return
         total = self.gradients[offsets]
         if self.topology.overlap_comms.node:
-            total = self._average(self._node_gradients_at(offsets), torch.empty_like(total, dtype=self.sum_dtype)).to(
-                self.dtype
-            )
+            total = self._average(self._node_gradients_at(offsets), torch.empty_like(total, dtype=self.sum_dtype))
+            total = total.to(self.dtype)
         total = torch.cat([total, total.new_zeros(padding(len(total)))])
         yield call("allreduce", total, self.topology.overlap_comms.rail, op="mean", algorithm="stream")
         in_shard = indices_within(offsets, self.shard)

@@ -185,10 +185,10 @@ class EarlyReduction:
 
     def _complete_reductions(self, flags: dict[Block, int], used: Sequence[Block]) -> None:
         """Start what other ranks have started, reduce the used blocks that are missing or stale, and wait for all."""
-        for block in [
-            block for block in self._schedule if flags[block] & STARTED and block not in self._started_versions
-        ]:
-            self.start(block)
+        started_by_any = [block for block in self._schedule if flags[block] & STARTED]
+        for block in started_by_any:
+            if block not in self._started_versions:
+                self.start(block)
         for block in used:
             if flags[block] & (STARTED | CHANGED) != STARTED:
                 self.start(block)
@@ -203,11 +203,9 @@ class EarlyReduction:
         After `MOST_MISSES` such steps in a row, partial gradients are no longer used.
         """
         assert block.topology.overlap_comms
-        changed = (
-            torch.zeros(block.entries[0].shape[0], dtype=torch.uint8)
-            if self._changed_rows is None
-            else self._changed_rows
-        )
+        changed = self._changed_rows
+        if changed is None:
+            changed = torch.zeros(block.entries[0].shape[0], dtype=torch.uint8)
         for comm in filter(None, block.topology.overlap_comms):
             yield call("allreduce", changed, comm, op="max")
         rows = changed.nonzero()[:, 0]

@@ -148,9 +148,8 @@ class Gradients:
     def _add_pre_hooks(self) -> None:
         """Make backward call `make_local` before it accumulates. Only loops that reduce before the step need this."""
         while self._without_pre_hook:
-            self._register_hook(
-                self._without_pre_hook.pop().parameter, Tensor.register_hook, _make_local_hook(weakref.ref(self))
-            )
+            parameter = self._without_pre_hook.pop().parameter
+            self._register_hook(parameter, Tensor.register_hook, _make_local_hook(weakref.ref(self)))
 
     def _register_hook(self, parameter: Tensor, register: Callable[..., Any], hook: Callable[[Tensor], None]) -> None:
         is_trainable = parameter.requires_grad
@@ -180,9 +179,8 @@ class Gradients:
     def collect(self, after_each: Callable[[], None] = lambda: None) -> None:
         """Copy the gradients that the program has assigned into their slots, and zero the slots of cleared ones."""
         with as_plain_tensors():
-            if assigned := [
-                entry for entry, slot in self._slots.items() if _is_outside_slot(entry.parameter.grad, slot)
-            ]:
+            assigned = [entry for entry, slot in self._slots.items() if _is_outside_slot(entry.parameter.grad, slot)]
+            if assigned:
                 self.make_local()
                 for entry in assigned:
                     self._copy_to_slot(entry)
@@ -197,7 +195,7 @@ class Gradients:
             if entry.parameter.grad is None and not slot.is_zero:
                 if slot.view is not None:
                     slot.view.zero_()
-                slot.generation = slot.generation + 1
+                slot.generation += 1
                 slot.is_zero = True
 
     def on_access(self, slot: Slot) -> None:
@@ -229,7 +227,7 @@ class Gradients:
         if self._handles and early and entry.block and early.wants_partial(entry.block):
             self.make_local()
             torch.add(partial_gradient, 0.0, out=slot.view)  # turns -0 into 0, as adding the lookup's would
-            slot.generation = slot.generation + 1
+            slot.generation += 1
             slot.is_zero = False
             early.start_with_partial(entry.block)
             early.poll()
@@ -323,7 +321,7 @@ class Gradients:
         """Set the parameter's `.grad` to a new `Gradient` that shares the memory of `values`."""
         slot = self._slots[entry]
         gradient = as_instance(Gradient, values)
-        slot.generation = slot.generation + 1
+        slot.generation += 1
         slot.is_zero = False
         gradient._owner = weakref.ref(self)
         gradient._slot = slot

@@ -68,7 +68,8 @@ class TileAverager:
     def copy_gradient(self, entry: PlacedParameter) -> None:
         """Copy a parameter's `.grad` to this rank's buffer, bypassing the cache where that is faster."""
         if entry not in self._copy_routines:
-            start, stop = (index * self._dtype.itemsize for index in (entry.span.start, entry.span.stop))
+            start = entry.span.start * self._dtype.itemsize
+            stop = entry.span.stop * self._dtype.itemsize
             target = SHARED, self._memory.stride * (1 + self._lane) + start, False
             move = Move(target, ((UNCOPIED, 0, False),), stop - start, how=STREAM)
             self._copy_routines[entry] = kernel.Routine([move], "uint8", "sum", stop - start, 1)
@@ -80,16 +81,17 @@ class TileAverager:
         means = []
         for tile, parts in tiles:
             tile_gradients = [gradients.get(entry) for entry, _ in parts]
-            sources = [
-                SHARED if entry not in gradients else None if gradients[entry] is None else UNCOPIED + number
-                for number, (entry, _) in enumerate(parts)
-            ]
+            sources: list[int | None] = []
+            for number, (entry, _) in enumerate(parts):
+                if entry not in gradients:
+                    sources.append(SHARED)
+                else:
+                    sources.append(None if gradients[entry] is None else UNCOPIED + number)
             compiled = self._tiles.get(tile.start)
             if compiled is None or (compiled.parts, compiled.sources) != (parts, sources):
                 totals = [self._scratch[shifted(span, tile.start)] for _, span in parts]
-                compiled = self._tiles[tile.start] = _CompiledTile(
-                    parts, sources, self._compile(tile, parts, sources), totals
-                )
+                compiled = _CompiledTile(parts, sources, self._compile(tile, parts, sources), totals)
+                self._tiles[tile.start] = compiled
             means.append(TileMean(compiled.totals, partial(compiled.routine.run, (*self._buffers, *tile_gradients))))
         return means
 

@@ -154,9 +154,8 @@ class Overlap:
             self._forward_order = [self._backward_order[number] for number in numbers]
         defers = self._can_defer and not has_compiled()
         order = [block for block in self._forward_order if block in blocks]
-        guarded = {
-            block for block in order if defers and _can_guard(block)
-        }  # before the all-gathers, which make aliases
+        # Before the all-gathers start, since they make aliases.
+        guarded = {block for block in order if defers and _can_guard(block)}
         table = self._table if self._table and self._table.block in order else None
         sends_rows = bool(table and table.sends_rows_first(is_guarded=table.block in guarded))
         if table and sends_rows:

@@ -81,9 +81,8 @@ class Parameters:
         ]
         named = self._model.named_parameters() if labelled and self._model is not None else ()
         names = {parameter: name for name, parameter in named}
-        return list(
-            {parameter: Entry(parameter, names.get(parameter, label)) for label, parameter in labelled}.values()
-        )
+        entries = {parameter: Entry(parameter, names.get(parameter, label)) for label, parameter in labelled}
+        return list(entries.values())
 
     def add(self, new: Sequence[Entry]) -> None:
         """Register the parameters, and give them rank 0's values (a collective call)."""
@@ -114,11 +113,10 @@ class Parameters:
         layouts: list[layout.Layout] = []
         for bucket in overlap.make_buckets(entries, elementwise=self._elementwise) if overlap else [entries]:
             sizes = [entry.shape.numel() for entry in bucket]
-            layouts.append(
-                layout.equal_shards(sizes, size)
-                if self._elementwise
-                else layout.whole_tensor_shards(sizes, size, layouts)
-            )
+            if self._elementwise:
+                layouts.append(layout.equal_shards(sizes, size))
+            else:
+                layouts.append(layout.whole_tensor_shards(sizes, size, layouts))
             yield self._make_block(bucket, layouts[-1], overlaps=bool(overlap))
 
     def _make_block(self, entries: Sequence[Entry], block_layout: layout.Layout, *, overlaps: bool) -> Block:
@@ -127,22 +125,16 @@ class Parameters:
         first = entries[0].parameter
         if self._shares_copy and first.device.type == "cpu":
             try:
-                return self._make_shared_block(
-                    entries, block_layout, self._make_topology(self._algorithm, first, True, overlaps)
-                )
+                topology = self._make_topology(self._algorithm, first, shares_copy=True, overlaps=overlaps)
+                return self._make_shared_block(entries, block_layout, topology)
             except OSError as error:
                 self._shares_copy = False
                 if not channel.rank:
                     warn(f"each rank keeps its own copy of the parameters, as /dev/shm cannot hold one: {error}")
                 for entry in entries:
                     entry.address = 0  # it may lie in the shared copy already
-        return Block(
-            entries,
-            block_layout,
-            self._make_topology(self._algorithm, first, False, overlaps),
-            None,
-            has_gradients=self._has_gradients,
-        )
+        topology = self._make_topology(self._algorithm, first, shares_copy=False, overlaps=overlaps)
+        return Block(entries, block_layout, topology, None, has_gradients=self._has_gradients)
 
     def _make_shared_block(self, entries: Sequence[Entry], block_layout: layout.Layout, topology: Topology) -> Block:
         """Return a block in the node's shared memory. Raise OSError on all ranks if there is no room."""

@@ -112,9 +112,8 @@ class Shards:
                 for piece in owned
                 if piece.entry.parameter in group_of_parameter
             ]
-            self._step_whole_tensors(
-                pieces, [self._mean_gradient(piece) if piece.entry in used else None for piece in pieces], options
-            )
+            gradients = [self._mean_gradient(piece) if piece.entry in used else None for piece in pieces]
+            self._step_whole_tensors(pieces, gradients, options)
             return
         tiles = [(block, tile, [piece for piece in owned if piece.entry in used]) for block, tile, owned in self._tiles]
         tiles = [(block, tile, pieces) for block, tile, pieces in tiles if pieces]

@@ -120,9 +120,9 @@ class StateAccess:
         for number in sorted({number for of_rank in all_checksums for number in of_rank}):
             entry = entries[number]
             entry_checksums = [of_rank.get(number, EMPTY_CHECKSUM) for of_rank in all_checksums]
-            if rank := next(
-                (rank for rank, checksum in enumerate(entry_checksums) if checksum != entry_checksums[0]), 0
-            ):
+            differing = [rank for rank, checksum in enumerate(entry_checksums) if checksum != entry_checksums[0]]
+            if differing:
+                rank = differing[0]
                 problem = f"optimizer.state of {entry.name} was changed, and differs between rank 0 and rank {rank}"
                 raise in_step(MismatchError(f"{problem}: make the same change on all ranks"))
             if number not in checksums:  # another rank has looked it up

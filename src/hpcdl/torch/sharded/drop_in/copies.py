@@ -133,11 +133,9 @@ def describe_randomness(outcome: Outcome, repeat: Callable[[], Outcome]) -> str 
     The results need not show that, as when a power iteration converges from any start. Draws that do not recur in
     `repeat` were another thread's.
     """
-    return (
-        "its step draws random numbers"
-        if outcome.random_states and outcome.random_states == repeat().random_states
-        else None
-    )
+    if outcome.random_states and outcome.random_states == repeat().random_states:
+        return "its step draws random numbers"
+    return None
 
 
 def describe_difference(one: Outcome, other: Outcome, parameters: Sequence[Tensor]) -> str | None:

@@ -120,9 +120,8 @@ class IndependenceTest:
         state = optimizer.state
         try:
             optimizer.state = state if keeps_state else defaultdict(dict)
-            if not any(
-                is_dtensor(parameter) or tensor_problem(parameter) for parameter in parameters
-            ):  # those are refused later
+            # Unsupported parameters are refused later.
+            if not any(is_dtensor(parameter) or tensor_problem(parameter) for parameter in parameters):
                 problem = _describe_dependence(optimizer, parameters, master_weights=self._master_weights)
         except Exception as error:
             problem = f"a trial step on small tensors raised {type(error).__name__}: {error}"
@@ -153,11 +152,9 @@ def _describe_dependence(optimizer: Optimizer, parameters: Sequence[Tensor], *, 
             return problem
     by_size = sorted(trained, key=Tensor.numel, reverse=True)
     probe = Probe(optimizer, {parameter: parameter for parameter in by_size[::2]}, by_size[1::2], {}, 0)
-    for max_elements, factor in (
-        (MAX_ELEMENTS, GRADIENT_FACTOR),
-        (USUAL_ELEMENTS, math.inf),
-    ):  # some skip the whole step after an overflow
-        with suppress(Exception), torch.no_grad(), as_plain_tensors():  # others refuse that gradient
+    # Some optimisers skip the whole step after an infinite gradient, and others raise an error.
+    for max_elements, factor in (MAX_ELEMENTS, GRADIENT_FACTOR), (USUAL_ELEMENTS, math.inf):
+        with suppress(Exception), torch.no_grad(), as_plain_tensors():
             if problem := probe.describe_dependence(max_elements, factor):
                 return problem
     return None
