@@ -20,7 +20,7 @@ from transformers import AutoModelForCausalLM  # noqa: E402
 
 from hpcdl.data import DataError  # noqa: E402
 from hpcdl.tasks import finetune  # noqa: E402
-from hpcdl.torch.checkpoint.files import SHARED  # noqa: E402
+from hpcdl.torch.checkpoint.files import MODEL_FILE  # noqa: E402
 
 pytestmark = pytest.mark.thorough
 
@@ -142,7 +142,7 @@ def test_frozen_weights_keep_their_16_bits_under_a_16_bit_precision(stored, prec
     words = ["train", *task, "--precision", precision, "--checkpoint", "saved", "--resume", "--max-steps"]
     succeeded(command(*words, 1))
     assert "resuming" in succeeded(command(*words, 2, "--output", "tuned")).stderr
-    saved = torch.load(max(folder.glob(f"saved/*/{SHARED}")))["model"]
+    saved = torch.load(max(folder.glob(f"saved/*/{MODEL_FILE}")))["model"]
     frozen = {re.sub(r"base_model\.model\.|base_layer\.", "", k): v for k, v in saved.items() if "lora_" not in k}
     torch.testing.assert_close(frozen, {k: v.to(getattr(torch, held)) for k, v in weights.items()}, rtol=0, atol=0)
     assert {each.dtype for each in load_file(folder / "tuned" / "adapter_model.safetensors").values()} == {

@@ -96,7 +96,7 @@ def test_frozen_weights_are_written_once_while_they_stay_and_each_checkpoint_is_
     assert_loads(folder / "copy", MPI.COMM_SELF, adapted(0))
     assert_loads(changed, comm, model)
     whole = save_checkpoint(folder / "whole", model=model, comm=comm)
-    assert_close(torch.load(whole / files.SHARED)["model"], model.state_dict())
+    assert_close(torch.load(whole / files.MODEL_FILE)["model"], model.state_dict())
 
 
 @pytest.mark.filterwarnings("ignore:.*written again")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch.distributed as dist
 from torch import Tensor
 
-from hpcdl.torch.checkpoint.files import SHARDED, CheckpointError
+from hpcdl.torch.checkpoint.files import DTENSOR_FOLDER, CheckpointError
 
 if TYPE_CHECKING:
     from hpcdl.torch.checkpoint.index import Reader
@@ -40,10 +40,10 @@ def save_or_load_dtensors(dtensors: dict[str, Tensor], path: Path, ranks: int, r
         )
     try:
         if reader is None:
-            dcp.save(dtensors, checkpoint_id=path / SHARDED)  # type: ignore[attr-defined]
+            dcp.save(dtensors, checkpoint_id=path / DTENSOR_FOLDER)  # type: ignore[attr-defined]
         else:
             dcp.load(dtensors, storage_reader=reader)  # type: ignore[attr-defined]
     except CheckpointException as error:  # raised on all ranks, and not a subclass of Exception
         rank, (reason, _) = next(iter(error.failures.items()))
         line = str(reason).partition("\n")[0]
-        raise CheckpointError(f"{path / SHARDED}: {line} (on rank {rank} of {ranks})") from error
+        raise CheckpointError(f"{path / DTENSOR_FOLDER}: {line} (on rank {rank} of {ranks})") from error

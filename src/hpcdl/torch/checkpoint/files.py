@@ -18,10 +18,10 @@ from hpcdl.errors import HpcdlError
 from hpcdl.torch.checkpoint.mapping import load_mapped
 
 FORMAT = "hpcdl checkpoint"
-MANIFEST, SHARED, GATHERED, SHARDED = "manifest.json", "model.pt", "ranks.pt", "sharded"
+MANIFEST, MODEL_FILE, RANKS_FILE, DTENSOR_FOLDER = "manifest.json", "model.pt", "ranks.pt", "sharded"
 FROZEN = "frozen.pt"
 """The model's frozen weights, if they are saved separately. A folder's checkpoints share this file by hard links."""
-COMMON = (SHARED, FROZEN)
+COMMON_FILES = (MODEL_FILE, FROZEN)
 """The files that rank 0 reads for all."""
 KEEP = "keep"
 """An empty file that exempts its checkpoint from removal."""
@@ -151,7 +151,7 @@ def is_newer(manifest: dict[str, Any]) -> bool:
 def _is_well_formed(manifest: dict[str, Any]) -> bool:
     """Return whether the manifest has a step, a rank count, and a size for each file, with valid file names only."""
     files = manifest.get("files")
-    if not isinstance(files, dict) or SHARED not in files or not {"step", "ranks"} <= manifest.keys():
+    if not isinstance(files, dict) or MODEL_FILE not in files or not {"step", "ranks"} <= manifest.keys():
         return False
     return all(
         LISTED_FILE.fullmatch(name) and isinstance(entry, dict) and "bytes" in entry for name, entry in files.items()

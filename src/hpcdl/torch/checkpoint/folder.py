@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from hpcdl.torch.checkpoint.files import FORMAT, LISTED_FILE, MANIFEST, SHARDED, rank_file, sync_directory
+from hpcdl.torch.checkpoint.files import DTENSOR_FOLDER, FORMAT, LISTED_FILE, MANIFEST, rank_file, sync_directory
 
 NAME = re.compile(r"checkpoint-(\d{6,})")
-UNFINISHED = re.compile(rf"({LISTED_FILE.pattern})(\.partial)?|{SHARDED}|manifest\.json\.partial|\.nfs\w+")
+UNFINISHED = re.compile(rf"({LISTED_FILE.pattern})(\.partial)?|{DTENSOR_FOLDER}|manifest\.json\.partial|\.nfs\w+")
 """What the directory of an unfinished checkpoint may hold. NFS renames a removed file that is still open."""
 
 

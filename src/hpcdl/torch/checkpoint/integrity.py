@@ -6,7 +6,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.comm.errors import raise_on_all_ranks
-from hpcdl.torch.checkpoint.files import COMMON, FROZEN, GATHERED, CheckpointError, rank_file, read_manifest, verify
+from hpcdl.torch.checkpoint.files import (
+    COMMON_FILES,
+    FROZEN,
+    RANKS_FILE,
+    CheckpointError,
+    rank_file,
+    read_manifest,
+    verify,
+)
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -66,7 +74,7 @@ def replicated_files(files: dict[str, Any]) -> dict[str, Any]:
 
 def _files_of_rank(wire: MPI.Intracomm, files: dict[str, Any]) -> list[str]:
     """Return the files that this rank verifies. Where possible it wrote them, since the disk may be node-local."""
-    names = [name for name in (*COMMON, GATHERED) if name in files] if wire.rank == 0 else []
+    names = [name for name in (*COMMON_FILES, RANKS_FILE) if name in files] if wire.rank == 0 else []
     by_rank = [name for name in files if name.startswith(("rank-", "shard-"))]
     names += [name for name in by_rank if int(Path(name).stem.partition("-")[2]) % wire.size == wire.rank]
     return names + [name for name in files if "/" in name][wire.rank :: wire.size]

@@ -27,7 +27,7 @@ from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import waiting
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.dtensors import distributed_like, is_dtensor
-from hpcdl.torch.checkpoint.files import COMMON, CheckpointError
+from hpcdl.torch.checkpoint.files import COMMON_FILES, CheckpointError
 from hpcdl.torch.checkpoint.mapping import load_mapped
 
 if TYPE_CHECKING:
@@ -215,8 +215,8 @@ def fill(tensors: Sequence[SavedTensor], path: Path, wire: MPI.Intracomm) -> Non
     """
     from mpi4py import MPI
 
-    common = [saved for saved in tensors if saved.extents[0].file in COMMON]
-    in_rank_files = [saved for saved in tensors if saved.extents[0].file not in COMMON and saved.destinations]
+    common = [saved for saved in tensors if saved.extents[0].file in COMMON_FILES]
+    in_rank_files = [saved for saved in tensors if saved.extents[0].file not in COMMON_FILES and saved.destinations]
     wanted = np.array([bool(saved.destinations) for saved in common], np.uint8)
     with waiting(wire, "Allreduce"):
         wire.Allreduce(MPI.IN_PLACE, wanted, MPI.BOR)

@@ -24,13 +24,13 @@ from hpcdl.logs import warn
 from hpcdl.torch.checkpoint.dtensors import save_or_load_dtensors
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, resolve_references
 from hpcdl.torch.checkpoint.files import (
-    COMMON,
+    COMMON_FILES,
+    DTENSOR_FOLDER,
     FROZEN,
-    GATHERED,
     MANIFEST,
+    MODEL_FILE,
     NEWEST_VERSION,
-    SHARDED,
-    SHARED,
+    RANKS_FILE,
     CheckpointError,
     rank_file,
 )
@@ -178,7 +178,7 @@ def _load_dtensors(wire: MPI.Intracomm, path: Path, dtensors: dict[str, torch.Te
     from hpcdl.torch.checkpoint.index import Reader  # imports torch.distributed.checkpoint, which takes a second
 
     with raise_on_all_ranks(wire, CheckpointError):
-        reader = Reader(path / SHARDED)
+        reader = Reader(path / DTENSOR_FOLDER)
     with raise_on_all_ranks(wire, CheckpointError):
         save_or_load_dtensors(dtensors, path, wire.size, reader)
 
@@ -194,7 +194,7 @@ def _overwriting_shared_parameters(
     optimizers = [part for name, part in parts.items() if role_of(name) == "optimizer"]
     sharing = [optimizer for optimizer in optimizers if hasattr(optimizer, "overwriting_parameters")]
     saved = saved_tensors_in(states["model"])
-    is_common = all(extent.file in COMMON for tensor in saved for extent in tensor.extents)
+    is_common = all(extent.file in COMMON_FILES for tensor in saved for extent in tensor.extents)
     with ExitStack() as entered:
         if sharing and all(wire.allgather(is_common)):
             for optimizer in sharing:
@@ -275,13 +275,13 @@ def _read_checkpoint(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> 
     has_file = rank_file(wire.rank) in files and (per_rank or is_root)
     verify_files(wire, path, files if per_rank else replicated_files(files), reread=True)
     with raise_on_all_ranks(wire, CorruptCheckpointError):
-        parts = with_shards(open_tensors(path / SHARED)) if is_root else {}
+        parts = with_shards(open_tensors(path / MODEL_FILE)) if is_root else {}
         if is_root and not isinstance(parts.get("model"), dict):
-            raise CheckpointError(f"{path / SHARED} holds no model")
+            raise CheckpointError(f"{path / MODEL_FILE} holds no model")
         if is_root and FROZEN in files:
             parts["model"].update(open_tensors(path / FROZEN)["model"])
         rank_state = open_tensors(path / rank_file(wire.rank)) if has_file else {}
-        gathered = open_tensors(path / GATHERED) if is_root and per_rank and GATHERED in files else {}
+        gathered = open_tensors(path / RANKS_FILE) if is_root and per_rank and RANKS_FILE in files else {}
     parts = broadcast_state(wire, parts)
     lazy = saved_tensors_in([parts, rank_state, gathered])
     parts = _allocate_small_tensors(parts)
@@ -306,14 +306,14 @@ def _read_checkpoint(wire: MPI.Intracomm, path: Path, per_rank: bool | None) -> 
 def _allocate_small_tensors(parts: dict[str, Any]) -> dict[str, Any]:
     """Give a destination to all tensors but those of the model, the optimizer's state and the table of DTensors."""
     large = ("model", "buffers", "optimizer", TABLE)
-    eager = {name: part if role_of(name) in large else allocated(part) for name, part in parts.items()}
-    for name, part in eager.items():
+    result = {name: part if role_of(name) in large else allocated(part) for name, part in parts.items()}
+    for name, part in result.items():
         if role_of(name) == "optimizer" and isinstance(part, dict):
-            eager[name] = {
+            result[name] = {
                 key: mapped(value, _allocated_if_scalar) if key == "state" else allocated(value)
                 for key, value in part.items()
             }
-    return eager
+    return result
 
 
 def _allocated_if_scalar(value: Any) -> Any:

@@ -24,7 +24,14 @@ from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.dtensors import is_dtensor, save_or_load_dtensors
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, DTensorTable
-from hpcdl.torch.checkpoint.files import GATHERED, NEWEST_VERSION, SHARDED, SHARED, CheckpointError, rank_file
+from hpcdl.torch.checkpoint.files import (
+    DTENSOR_FOLDER,
+    MODEL_FILE,
+    NEWEST_VERSION,
+    RANKS_FILE,
+    CheckpointError,
+    rank_file,
+)
 from hpcdl.torch.checkpoint.folder import folder_of, is_checkpoint
 from hpcdl.torch.checkpoint.frozen import FrozenWeights
 from hpcdl.torch.checkpoint.kinds import describe_parts
@@ -158,7 +165,7 @@ def _start_saving(
     with raise_on_all_ranks(wire, CheckpointError) if sharded else nullcontext():
         sharded = {name: plain(part.sharded_state_dict(), name) for name, part in sharded.items()}
     frozen = _extract_frozen(wire, model, states, sharded) if share_frozen and "model" not in differing else None
-    shards = ShardWriter(wire, sharded, None if background else SHARED)  # collecting a model takes messages
+    shards = ShardWriter(wire, sharded, None if background else MODEL_FILE)  # collecting a model takes messages
     rank_state = {name: part for name, part in (compared | states).items() if name in differing and not is_root}
     rank_state |= {name: value for name, value in user_state.items() if name in differing or is_root}
     with raise_on_all_ranks(wire, CheckpointError):
@@ -166,9 +173,9 @@ def _start_saving(
         packed = None if is_root else _packed(rank_state)
     contents: dict[str, Any] = {rank_file(wire.rank): rank_state} if packed is None else {}
     if gathered := {rank: data for rank, data in enumerate(wire.gather(packed) or ()) if data}:
-        contents[GATHERED] = {rank: torch.frombuffer(data, dtype=torch.uint8) for rank, data in gathered.items()}
+        contents[RANKS_FILE] = {rank: torch.frombuffer(data, dtype=torch.uint8) for rank, data in gathered.items()}
     if is_root:
-        contents[SHARED] = states | shards.states
+        contents[MODEL_FILE] = states | shards.states
 
     needs_newest_version = TABLE in sharded or frozen or any(name != role_of(name) for name in parts)
     manifest = {"format": files.FORMAT, "version": NEWEST_VERSION if needs_newest_version else VERSION, "step": step}
@@ -217,7 +224,7 @@ def _write_rank_files(path: Path, contents: dict[str, Any], shards: ShardWriter)
     """Write this rank's files without communicating, and return their manifest entries."""
     written = shards.write_shard_file(path)
     written |= {name: files.write_tensors(path / name, content) for name, content in contents.items()}
-    if written and SHARED not in written:  # rank 0 does so before the manifest
+    if written and MODEL_FILE not in written:  # rank 0 does so before the manifest
         files.sync_directory(path)
     return written
 
@@ -247,12 +254,15 @@ def _write_dtensors(wire: MPI.Intracomm, path: Path, dtensors: dict[str, Tensor]
     """Write the tensors of `fully_shard`. Return the manifest's entries for this rank's share of their files."""
     with raise_on_all_ranks(wire, CheckpointError):
         save_or_load_dtensors(dtensors, path, wire.size)
-        names = sorted(os.listdir(path / SHARDED)) if wire.rank == 0 else []
+        names = sorted(os.listdir(path / DTENSOR_FOLDER)) if wire.rank == 0 else []
     names = wire.bcast(names)
     with raise_on_all_ranks(wire, CheckpointError):
         if wire.rank == 0:
-            files.sync_directory(path / SHARDED)
-        return {f"{SHARDED}/{name}": files.entry_of(path / SHARDED / name) for name in names[wire.rank :: wire.size]}
+            files.sync_directory(path / DTENSOR_FOLDER)
+        return {
+            f"{DTENSOR_FOLDER}/{name}": files.entry_of(path / DTENSOR_FOLDER / name)
+            for name in names[wire.rank :: wire.size]
+        }
 
 
 def _checked_integer(name: str, value: Any, minimum: int) -> int:
@@ -294,11 +304,13 @@ def _state_of(name: str, part: Any, dtensors: dict[str, Tensor], table: DTensorT
     `table`.
     """
     state = part.state_dict()
-    entries = {f"model.{key}" for key, value in state.items() if is_dtensor(value)} if name == "model" else ()
+    model_keys = {f"model.{key}" for key, value in state.items() if is_dtensor(value)} if name == "model" else ()
     has_parameters = name != "model" and bool(parameters_of(part))
 
     def stand_in(location: str, tensor: Tensor) -> Any:
-        if location not in entries and not (has_parameters and re.match(rf"{re.escape(name)}\.state\.\d+\b", location)):
+        if location not in model_keys and not (
+            has_parameters and re.match(rf"{re.escape(name)}\.state\.\d+\b", location)
+        ):
             return table.reference(location, tensor)
         dtensors[location] = tensor
         return torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")

@@ -23,7 +23,7 @@ from hpcdl.arrays.torch import lent
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import waiting
 from hpcdl.torch.checkpoint import files
-from hpcdl.torch.checkpoint.files import SHARED, CheckpointError, shard_file
+from hpcdl.torch.checkpoint.files import MODEL_FILE, CheckpointError, shard_file
 from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, Shard, chunks_of, mapped, open_tensors
 from hpcdl.torch.objects import as_bytes
 
@@ -81,7 +81,7 @@ class ShardWriter:
     so that model.pt holds the whole model for whoever opens it with `torch.load`.
     """
 
-    def __init__(self, wire: MPI.Intracomm, parts: dict[str, Any], model_file: str | None = SHARED) -> None:
+    def __init__(self, wire: MPI.Intracomm, parts: dict[str, Any], model_file: str | None = MODEL_FILE) -> None:
         """`parts` are this rank's sharded states. Without a `model_file`, a model goes to the shard files too."""
         self.states: dict[str, Any] = {}
         """On rank 0: the merged states, for model.pt."""
@@ -222,7 +222,7 @@ class ShardWriter:
                     with waiting(self._wire, "Ssend to rank 0", collective=False):
                         wire.Ssend(data, 0)
             elif wire.rank == 0:
-                for chunk in chunks_of(Extent(SHARED, 0, shard.start, shard.stop), shard.dtype):
+                for chunk in chunks_of(Extent(MODEL_FILE, 0, shard.start, shard.stop), shard.dtype):
                     data = np.empty((chunk.stop - chunk.start) * shard.dtype.itemsize, np.uint8)
                     with waiting(self._wire, f"Recv from rank {shard.rank}", collective=False):
                         wire.Recv(data, shard.rank, 0)

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from random import Random
 
-Row = Sequence[int]
+Hashes = Sequence[int]
 """One hash for each parameter's gradient in a micro-batch."""
 
 
@@ -27,7 +27,7 @@ def auditors(owner: int, ranks: int, step: int) -> set[int]:
     return {(owner + 1 + step % (ranks - 1)) % ranks} if ranks > 1 else set()
 
 
-def faulty_ranks(disputed: Mapping[int, Row], all_rows: Mapping[int, Row]) -> dict[int, int]:
+def faulty_ranks(disputed: Mapping[int, Hashes], all_rows: Mapping[int, Hashes]) -> dict[int, int]:
     """Return the ranks that disagree with the majority, each with the index of its first differing gradient.
 
     `disputed` has the hashes of the two ranks that disagreed, and `all_rows` those of all ranks after they have
@@ -46,6 +46,6 @@ def faulty_ranks(disputed: Mapping[int, Row], all_rows: Mapping[int, Row]) -> di
     return faulty
 
 
-def _first_difference(one: Row, other: Row) -> int:
+def _first_difference(one: Hashes, other: Hashes) -> int:
     """Return the index of the first hash that differs."""
     return next(index for index, pair in enumerate(zip(one, other, strict=True)) if pair[0] != pair[1])

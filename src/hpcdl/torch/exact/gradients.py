@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from hpcdl.errors import FaultyRankError, MismatchError, in_step
 from hpcdl.torch.exact.among import Among, Everybody, host_vector
-from hpcdl.torch.exact.audit import Row, audited_parts, auditors, faulty_ranks
+from hpcdl.torch.exact.audit import Hashes, audited_parts, auditors, faulty_ranks
 from hpcdl.torch.exact.device_sums import sums_for
 from hpcdl.torch.exact.model_state import DriftError, StateGuard, Summary
 from hpcdl.torch.exact.sums import FixedPointSums, HostSums, host_floats
@@ -135,7 +135,7 @@ class ExactGradients:
         done = False
         sums = self._sums
         audited = audited_parts(self.audit, len(given), self.seed, self.steps)
-        disputed: dict[int, dict[int, Row]] = {}  # each failed audit's gradient hashes, by micro-batch and rank
+        disputed: dict[int, dict[int, Hashes]] = {}  # each failed audit's gradient hashes, by micro-batch and rank
         self._idle_ranks_run = False
         self._guard.begin(self.steps)  # record the model's state, to see what forward changes
         with self._collecting_gradients():
@@ -306,7 +306,12 @@ class ExactGradients:
             return False
 
     def _audit_part(
-        self, part: int, members: Sequence[int], owner: int, hashes: Row | None, disputed: dict[int, dict[int, Row]]
+        self,
+        part: int,
+        members: Sequence[int],
+        owner: int,
+        hashes: Hashes | None,
+        disputed: dict[int, dict[int, Hashes]],
     ) -> bool:
         """Compare the gradient hashes of the ranks that computed micro-batch `part` (a collective call).
 
@@ -323,7 +328,7 @@ class ExactGradients:
             table[ranks.index(self._among.rank)] = [1, *hashes]
         if not self._among.reduce(torch.from_numpy(table), "sum"):  # a rank failed during the all-reduce
             return False
-        rows: dict[int, Row] = {rank: row[1:] for rank, row in zip(ranks, table.tolist(), strict=True) if row[0]}
+        rows: dict[int, Hashes] = {rank: row[1:] for rank, row in zip(ranks, table.tolist(), strict=True) if row[0]}
         if part not in disputed:
             if len(set(map(tuple, rows.values()))) > 1:
                 disputed[part] = rows

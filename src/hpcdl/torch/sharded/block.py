@@ -23,7 +23,7 @@ from hpcdl.torch.embeddings import padding
 from hpcdl.torch.private import shares_storage, storage_users, version
 from hpcdl.torch.sharded.drop_in.heap import LARGE_BYTES
 from hpcdl.torch.sharded.layout import Layout, flattened, overlap, shifted
-from hpcdl.torch.sharded.means import DTYPES, Parts, TileAverager, TileMean
+from hpcdl.torch.sharded.means import DTYPES, TileAverager, TileMean, TileParts
 from hpcdl.torch.sharded.memory import PAGE, NodeMemory
 from hpcdl.torch.sharded.rail import Rail
 
@@ -290,7 +290,7 @@ class Block:
         start, stop = min(entry.span.start for entry in self.uncopied), max(entry.span.stop for entry in self.uncopied)
         return origin + start * itemsize, origin + stop * itemsize
 
-    def prepare_means(self, tiles: Sequence[tuple[slice, Parts]]) -> list[TileMean]:
+    def prepare_means(self, tiles: Sequence[tuple[slice, TileParts]]) -> list[TileMean]:
         """Return, for each tile, the means of its parameters' gradients and the function that computes them.
 
         With overlap, `reduce_overlapped` has computed them already.

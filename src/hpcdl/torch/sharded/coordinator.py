@@ -143,7 +143,7 @@ class Coordinator:
                 raise
 
     @contextmanager
-    def updating(self, *, allgathers: bool = True) -> Iterator[None]:
+    def updating(self, *, ends_update: bool = True) -> Iterator[None]:
         """Enclose the optimiser's update. It ends with an all-reduce, after which any rank's error is raised on all."""
         failure = None
         snapshot = self.state_access.before_step()
@@ -153,7 +153,7 @@ class Coordinator:
             failure = error
         flags = np.array([failure is not None, self.state_access.is_stale(snapshot)])
         has_failed, is_stale = hpcdl.allreduce(flags, self._comm, op="max")
-        if allgathers:
+        if ends_update:
             self.parameters.end_update()
         if is_stale:
             self.state_access.after_step(snapshot)

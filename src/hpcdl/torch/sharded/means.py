@@ -33,7 +33,7 @@ class PlacedParameter(Protocol):
     strides: tuple[int, ...]
 
 
-Parts = Sequence[tuple[PlacedParameter, slice]]
+TileParts = Sequence[tuple[PlacedParameter, slice]]
 """The parameters in a tile, each with its span in the flat buffers."""
 
 
@@ -45,7 +45,7 @@ class TileMean(NamedTuple):
 
 
 class _CompiledTile(NamedTuple):
-    parts: Parts
+    parts: TileParts
     sources: list[int | None]
     """For each parameter, the buffer with this rank's gradient; None if it has no gradient."""
     routine: kernel.Routine
@@ -75,7 +75,9 @@ class TileAverager:
             self._copy_routines[entry] = kernel.Routine([move], "uint8", "sum", stop - start, 1)
         self._copy_routines[entry].run((*self._buffers, _bytes_of_gradient(entry)))
 
-    def prepare(self, tiles: Sequence[tuple[slice, Parts]], uncopied: Collection[PlacedParameter]) -> list[TileMean]:
+    def prepare(
+        self, tiles: Sequence[tuple[slice, TileParts]], uncopied: Collection[PlacedParameter]
+    ) -> list[TileMean]:
         """Return the `TileMean` of each tile. All are prepared first, since computing one empties the cache."""
         gradients = {entry: _bytes_of_gradient(entry) for entry in uncopied}
         means = []
@@ -95,7 +97,7 @@ class TileAverager:
             means.append(TileMean(compiled.totals, partial(compiled.routine.run, (*self._buffers, *tile_gradients))))
         return means
 
-    def _compile(self, tile: slice, parts: Parts, sources: list[int | None]) -> kernel.Routine:
+    def _compile(self, tile: slice, parts: TileParts, sources: list[int | None]) -> kernel.Routine:
         """Return the routine that averages a tile's gradients into `scratch`, with one move for each parameter."""
         itemsize = self._dtype.itemsize
         sum_dtype = self._scratch.dtype

@@ -248,7 +248,7 @@ class State:
             elif key in wrapped.SCALARS or value is None:
                 parts = [copy.deepcopy(value) for _ in pieces]
             else:
-                parts = [Uncut(mapped(value, partial(_copied, like=tensors[0], casts=False)))] * len(pieces)
+                parts = [Uncut(mapped(value, partial(_copied_value, like=tensors[0], casts=False)))] * len(pieces)
             for piece_state, part in zip(states, parts, strict=True):
                 piece_state[key] = part
         return states
@@ -376,20 +376,20 @@ def _assembled(values: Sequence[Any], entry: Entry) -> Any:
 
 def _allocated(value: Any) -> Any:
     """Return the value with a new CPU tensor, filled later, for each `SavedTensor`."""
-    return mapped(value, lambda leaf: _copied(leaf, None, False) if isinstance(leaf, SavedTensor) else leaf)
+    return mapped(value, lambda leaf: _copied_value(leaf, None, False) if isinstance(leaf, SavedTensor) else leaf)
 
 
 def _copied_state(state: Any, like: Tensor, *, casts: bool) -> Any:
     """Return a copy of the state of the tensor `like`. The state need not be a dict."""
     if not isinstance(state, dict):
-        return mapped(state, partial(_copied, like=like, casts=casts))
+        return mapped(state, partial(_copied_value, like=like, casts=casts))
     return {
-        key: mapped(value, partial(_copied, like=None if key in wrapped.SCALARS else like, casts=casts))
+        key: mapped(value, partial(_copied_value, like=None if key in wrapped.SCALARS else like, casts=casts))
         for key, value in state.items()
     }
 
 
-def _copied(value: Any, like: Tensor | None, casts: bool) -> Any:
+def _copied_value(value: Any, like: Tensor | None, casts: bool) -> Any:
     """Return a copy of a state's value on the device of `like`. With `casts`, one of its shape gets its dtype too."""
     if isinstance(value, Tensor) and (like is None or value.layout != torch.strided):
         return value.clone() if like is None else value.to(like.device, copy=True)

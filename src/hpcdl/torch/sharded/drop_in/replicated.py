@@ -39,7 +39,7 @@ def step(coordinator: Coordinator, closure: Callable[[], Any] | None, options: d
     with coordinator.begin_step() as status:
         coordinator.gather_gradients(status)
     with (
-        coordinator.updating(allgathers=False),
+        coordinator.updating(ends_update=False),
         wrapped.restricted(optimizer, [group["params"] for group in optimizer.param_groups]),
     ):
         result = wrapped.step(optimizer, *arguments, **options)
