@@ -36,7 +36,7 @@ WAITS = [Fault(*row) for row in [
      "pass"),
     ("a bucket is reduced before another stream has written its gradients",
      "torch/sharded/early.py", "gpu/test_sharded",
-     "(device := device_of(block.values)).order(stream, device.current_stream())",
+     "device.order(stream, device.current_stream())",
      "pass"),
 
     # ---- a call's turn
