@@ -56,10 +56,10 @@ def uses_gpus(source: str) -> bool:
 
 
 def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
-    """Return the sbatch options for the command line `given`, on the first partition that fits.
+    """Return the sbatch options for the command line `given`.
 
-    GPUs are requested by --device, or if the program's text `source` uses them and a partition has some. Raise Refused
-    if the request exceeds what the partition has.
+    It takes the first partition that matches --partition, --constraint and the device, and raises Refused if that one
+    is too small. GPUs are requested by --device, or if the program's text `source` uses them and a partition has some.
     """
     all_partitions = partitions()
     matching = [each for each in all_partitions if given.partition in (None, each.name) and each.has(given.constraint)]

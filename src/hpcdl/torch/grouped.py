@@ -1,4 +1,4 @@
-"""Many tensors as few long vectors, for code outside a training loop: one all-reduce for each type (tensor fusion)."""
+"""Tensor fusion for code outside a training loop: many tensors are all-reduced as a few long vectors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _latest: weakref.WeakKeyDictionary[Any, weakref.ref[Work]] = weakref.WeakKeyDict
 def grouped_allreduce(
     tensors: Sequence[Tensor], comm: MPI.Comm | None = None, *, op: str | MPI.Op = "sum", algorithm: str = "auto"
 ) -> list[Tensor]:
-    """All-reduce each tensor in place, fusing those of one dtype into one message, and return the tensors.
+    """All-reduce each tensor in place, fusing those of one dtype and device up to 32 MiB, and return the tensors.
 
     The tensors must be dense, and may have any dtype, shape and layout, or be empty. All ranks must pass matching
     tensors in the same order; otherwise all raise the same `MismatchError` or TypeError. The default is the sum,
