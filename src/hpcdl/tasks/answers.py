@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from hpcdl.compat.imports import old_names
 from hpcdl.tasks.messages import Message, chat_of, is_conversation, messages_of, text_of
 from hpcdl.tasks.records import Record
-from hpcdl.tasks.templates import Template, Written, shared
+from hpcdl.tasks.templates import Rendered, Template, common_prefix_length
 
 __getattr__ = old_names(__name__)
 
@@ -39,13 +39,13 @@ class Encoded(NamedTuple):
 def encode(record: Record, tokenizer: Any, chat: bool) -> Encoded:
     """Return what is trained of a record. Raise ValueError for a bad one."""
     # What is used is taken out.
-    fields = {name: each for name, each in record.fields.items() if name not in record.columns and _has_value(each)}
+    fields = {name: field for name, field in record.fields.items() if name not in record.columns and _has_value(field)}
     (first, *rest), troubles = record.values, list[str]()
     if rest and record.columns[0] == "instruction" and "input" in fields and not is_conversation(first):  # Alpaca
         texts = text_of(first or "", "instruction"), text_of(fields.pop("input"), "input")
         first = "\n\n".join(filter(str.strip, texts))
     if not rest and (is_conversation(first) or record.columns[0] in ("messages", "conversations")):
-        kind, answered = "chat", _conversation(tokenizer, [], messages_of(first), fields, troubles.append)
+        kind, answered = "chat", _encode_conversation(tokenizer, [], messages_of(first), fields, troubles.append)
     elif not rest:
         if chat:
             raise ValueError(f"--chat requires a prompt and a completion, got the one column {record.columns[0]}")
@@ -55,14 +55,14 @@ def encode(record: Record, tokenizer: Any, chat: bool) -> Encoded:
     elif not chat and not any(map(is_conversation, record.values)):
         kind, answered = (
             "joined",
-            completed_text(tokenizer, *map(filled, (first, *rest), record.columns), note=troubles.append),
+            completed_text(tokenizer, *map(require_text, (first, *rest), record.columns), note=troubles.append),
         )
     else:
         prompt, completion = (
-            messages_of(value if is_conversation(value) else [{"role": role, "content": filled(value, name)}])
+            messages_of(value if is_conversation(value) else [{"role": role, "content": require_text(value, name)}])
             for value, name, role in zip((first, *rest), record.columns, ("user", "assistant"), strict=True)
         )
-        kind, answered = "chat", _conversation(tokenizer, prompt, completion, fields, troubles.append)
+        kind, answered = "chat", _encode_conversation(tokenizer, prompt, completion, fields, troubles.append)
     return Encoded(answered, kind, [*filter(None, fields)], troubles)
 
 
@@ -70,7 +70,7 @@ def _has_value(value: Any) -> bool:
     return bool(value.strip()) if isinstance(value, str) else value not in (None, [], {})
 
 
-def filled(value: Any, name: str) -> str:
+def require_text(value: Any, name: str) -> str:
     """Return a column's text. Raise ValueError if it is blank."""
     if not (text := text_of(value, name)).strip():
         raise ValueError(f"{name} is empty")
@@ -82,34 +82,40 @@ def filled(value: Any, name: str) -> str:
 
 def conversation(tokenizer: Any, messages: list[Message], fields: Mapping[str, Any]) -> Answered:
     """Return a conversation in the chat template. The answers are the assistant's turns, with what ends a turn."""
-    return _conversation(tokenizer, [], messages, dict(fields), lambda trouble: None)
+    return _encode_conversation(tokenizer, [], messages, dict(fields), lambda trouble: None)
 
 
 def completed_conversation(
     tokenizer: Any, prompt: list[Message], completion: list[Message], fields: Mapping[str, Any]
 ) -> Answered:
     """Return both in the chat template. The answers are the assistant's turns in the completion."""
-    return _conversation(tokenizer, prompt, completion, dict(fields), lambda trouble: None)
+    return _encode_conversation(tokenizer, prompt, completion, dict(fields), lambda trouble: None)
 
 
 def template_of(tokenizer: Any) -> Template:
     """Return a tokenizer's chat template. Raise ValueError if it has none."""
-    return _template(tokenizer, str(tokenizer.chat_template))
+    return _cached_template(tokenizer, str(tokenizer.chat_template))
 
 
 @lru_cache(maxsize=4)
-def _template(tokenizer: Any, source: str) -> Template:
+def _cached_template(tokenizer: Any, source: str) -> Template:
     return Template(tokenizer)
 
 
-def _conversation(
-    tokenizer: Any, prompt: list[Message], rest: list[Message], fields: dict[str, Any], note: Callable[[str], None]
+def _encode_conversation(
+    tokenizer: Any,
+    prompt: list[Message],
+    completion: list[Message],
+    fields: dict[str, Any],
+    note: Callable[[str], None],
 ) -> Answered:
     """Train on the answers among `rest`. The columns that are used are taken out of `fields`."""
-    messages = _with_system(prompt + rest, fields)
-    others = range(len(messages) - len(rest), len(messages))
-    turns = [at for at in others if messages[at]["role"] == "assistant"] or ([*others] if prompt else [])
-    answers = [at for at in turns if messages[at].get("weight", 1)]
+    messages = _with_system_prompt(prompt + completion, fields)
+    completion_indices = range(len(messages) - len(completion), len(messages))
+    turns = [index for index in completion_indices if messages[index]["role"] == "assistant"] or (
+        [*completion_indices] if prompt else []
+    )
+    answers = [index for index in turns if messages[index].get("weight", 1)]
     if not answers:
         raise ValueError("no message is an answer to train on, with the role assistant")
     template = template_of(tokenizer)
@@ -117,28 +123,28 @@ def _conversation(
     chat = chat_of(messages, tools, fields.pop("chat_template_kwargs", None))
     has_mask = not prompt and answers == turns and _GENERATION.search(str(tokenizer.chat_template))
     try:
-        written = template.write(chat, answers, needs_spans=not has_mask)
+        rendered = template.write(chat, answers, needs_spans=not has_mask)
     except ValueError as error:
-        is_longer = len(messages) > len(prompt + rest)
-        raise ValueError(f"{error}{' (message 1 is the column of the system prompt)' * is_longer}") from error
-    for name in written.left_out:
+        has_added_system = len(messages) > len(prompt + completion)
+        raise ValueError(f"{error}{' (message 1 is the column of the system prompt)' * has_added_system}") from error
+    for name in rendered.left_out:
         note(f"are trained without {name}, which the chat template leaves out")
-    tokens, ends = _tokenized(tokenizer, written)
-    trained = [any(span.start < last <= span.end for span in written.spans) for last in ends]
+    tokens, ends = _tokens_and_ends(tokenizer, rendered)
+    trained = [any(span.start < token_end <= span.end for span in rendered.spans) for token_end in ends]
     if has_mask:
-        trained = _as_the_template_marks(template, written, ends, trained)
-    if not all(trained[_token_at(ends, each)] for each in written.own):
+        trained = _generation_mask(template, rendered, ends, trained)
+    if not all(trained[_token_at(ends, position)] for position in rendered.answer_ends):
         note("have a part of an answer without a loss, as the chat template counts it to the prompt")
-    if any(trained[_token_at(ends, each)] for each in written.others):
+    if any(trained[_token_at(ends, position)] for position in rendered.other_ends):
         note("have a loss on more than the answers, as the chat template's {% generation %} asks")
-    if any(span.closed == span.stop for span in written.spans):
+    if any(span.closed == span.stop for span in rendered.spans):
         note("have an answer that the chat template ends with no stop token, so the model may not learn to stop")
     return Answered(tokens, trained)
 
 
-def _with_system(messages: list[Message], fields: dict[str, Any]) -> list[Message]:
+def _with_system_prompt(messages: list[Message], fields: dict[str, Any]) -> list[Message]:
     """Put a column's system prompt first. If the conversation has another one, the column stays unused."""
-    name = next((each for each in SYSTEM_COLUMNS if isinstance(fields.get(each), str)), None)
+    name = next((column for column in SYSTEM_COLUMNS if isinstance(fields.get(column), str)), None)
     if name and messages[0]["role"] not in ("system", "developer"):
         return [{"role": "system", "content": text_of(fields.pop(name), name)}, *messages]
     if name and fields[name].strip() == messages[0]["content"].strip():
@@ -146,33 +152,40 @@ def _with_system(messages: list[Message], fields: dict[str, Any]) -> list[Messag
     return messages
 
 
-def _tokenized(tokenizer: Any, written: Written) -> tuple[list[int], list[int]]:
+def _tokens_and_ends(tokenizer: Any, rendered: Rendered) -> tuple[list[int], list[int]]:
     """Return the tokens, and where each ends in the text. A slow tokenizer tells only between which spans' edges."""
     options = {"add_special_tokens": False, "verbose": False}
     if tokenizer.is_fast:
-        found = tokenizer(written.text, return_offsets_mapping=True, **options)
-        return found["input_ids"], [end for _, end in found["offset_mapping"]]
-    tokens, ends = tokenizer(written.text, **options)["input_ids"], list[int]()
-    for edge in sorted({len(written.text), *(each for span in written.spans for each in span)}):
-        ends += [edge] * (shared(tokenizer(written.text[:edge], **options)["input_ids"], tokens) - len(ends))
+        encoding = tokenizer(rendered.text, return_offsets_mapping=True, **options)
+        return encoding["input_ids"], [end for _, end in encoding["offset_mapping"]]
+    tokens, ends = tokenizer(rendered.text, **options)["input_ids"], list[int]()
+    for edge in sorted({len(rendered.text), *(position for span in rendered.spans for position in span)}):
+        ends += [edge] * (
+            common_prefix_length(tokenizer(rendered.text[:edge], **options)["input_ids"], tokens) - len(ends)
+        )
     return tokens, ends
 
 
-def _token_at(ends: list[int], place: int) -> int:
+def _token_at(ends: list[int], position: int) -> int:
     """Return the index of the token that has the character before this place."""
-    return min(bisect_left(ends, place), len(ends) - 1)
+    return min(bisect_left(ends, position), len(ends) - 1)
 
 
-def _as_the_template_marks(template: Template, written: Written, ends: list[int], ours: list[bool]) -> list[bool]:
+def _generation_mask(template: Template, rendered: Rendered, ends: list[int], span_mask: list[bool]) -> list[bool]:
     """Return the mask of a template with {% generation %}: with each answer's end, and without its prompt."""
-    found = template.render(written.chat, tokenize=True, return_dict=True, return_assistant_tokens_mask=True)
-    theirs = [*map(bool, found["assistant_masks"])] + [False] * (len(ends) - len(found["assistant_masks"]))
-    if written.spans and not any(theirs[_token_at(ends, each)] for each in written.others):
-        theirs = [one and other for one, other in zip(theirs, ours, strict=True)]
-    for span in written.spans:
-        if any(each and span.start < last <= span.end for last, each in zip(ends, theirs, strict=True)):
-            theirs = [each or span.stop < last <= span.closed for last, each in zip(ends, theirs, strict=True)]
-    return theirs
+    encoding = template.render(rendered.chat, tokenize=True, return_dict=True, return_assistant_tokens_mask=True)
+    mask = [*map(bool, encoding["assistant_masks"])] + [False] * (len(ends) - len(encoding["assistant_masks"]))
+    if rendered.spans and not any(mask[_token_at(ends, position)] for position in rendered.other_ends):
+        mask = [is_marked and is_in_span for is_marked, is_in_span in zip(mask, span_mask, strict=True)]
+    for span in rendered.spans:
+        if any(
+            is_trained and span.start < token_end <= span.end for token_end, is_trained in zip(ends, mask, strict=True)
+        ):
+            mask = [
+                is_trained or span.stop < token_end <= span.closed
+                for token_end, is_trained in zip(ends, mask, strict=True)
+            ]
+    return mask
 
 
 # ---- plain text ------------------------------------------------------------------------------------------------------
@@ -182,13 +195,15 @@ def completed_text(
     tokenizer: Any, prompt: str, completion: str, *, note: Callable[[str], object] = lambda _: None
 ) -> Answered:
     """Return the two strings joined, and the end-of-text token. The answer is all that follows the prompt."""
-    alone, joined = tokenizer([prompt, prompt + ended(tokenizer, completion)], verbose=False)["input_ids"]
-    if (lost := alone[shared(alone, joined) :]) and {*lost} - {*tokenizer.all_special_ids}:
+    prompt_tokens, tokens = tokenizer([prompt, prompt + ended(tokenizer, completion)], verbose=False)["input_ids"]
+    if (merged := prompt_tokens[common_prefix_length(prompt_tokens, tokens) :]) and {*merged} - {
+        *tokenizer.all_special_ids
+    }:
         note(
             "have a prompt whose last token merges with the completion, so generation starts from other tokens than "
             "training (end the prompt at the end of a word, and move spaces and newlines to the completion)"
         )
-    return after(alone, joined)
+    return answer_after(prompt_tokens, tokens)
 
 
 def ended(tokenizer: Any, text: str) -> str:
@@ -197,7 +212,7 @@ def ended(tokenizer: Any, text: str) -> str:
     return text if text.endswith(end) else text + end
 
 
-def after(prompt: list[int], tokens: list[int]) -> Answered:
+def answer_after(prompt: list[int], tokens: list[int]) -> Answered:
     """Train on what follows the prompt. A token that spans the boundary belongs to the answer."""
-    length = shared(prompt, tokens)
-    return Answered(tokens, [at >= length for at in range(len(tokens))])
+    length = common_prefix_length(prompt, tokens)
+    return Answered(tokens, [index >= length for index in range(len(tokens))])

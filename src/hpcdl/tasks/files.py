@@ -29,14 +29,14 @@ def read_bytes(path: Path) -> bytes:
         raise DataError(f"{path}: {error.strerror}") from error
     # A browser may compress a download that is compressed already.
     for _ in range(2):
-        if kind := next((name for name, start in COMPRESSED.items() if re.match(start, content)), None):
+        if kind := next((name for name, magic in COMPRESSED.items() if re.match(magic, content)), None):
             module = import_module(kind)  # some builds of Python lack bz2 or lzma
             try:
                 content = module.decompress(content)
             except (EOFError, OSError, ValueError, zlib.error, getattr(module, "LZMAError", OSError)) as error:
                 raise DataError(f"{path}: damaged: {error}") from error
-    for kind, start in ARCHIVES.items():
-        if re.match(start, content):
+    for kind, magic in ARCHIVES.items():
+        if re.match(magic, content):
             raise DataError(f"{path} is a {kind} archive: unpack it first")
     return content
 

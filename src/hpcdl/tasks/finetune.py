@@ -65,15 +65,15 @@ def model(
         raise DataError(f"--lora-alpha must be a positive number, got {lora_alpha:g}")
     if frozen_dtype not in pretrained.DTYPES:
         raise DataError(f"--frozen-dtype must be float32, bfloat16 or float16, got {frozen_dtype!r}")
-    given = {"lora-alpha": lora_alpha, "lora-targets": lora_targets != "all-linear"}
-    given["frozen-dtype"] = frozen_dtype != "float32"
-    if not lora and (name := next(filter(given.get, given), None)):
+    lora_options = {"lora-alpha": lora_alpha, "lora-targets": lora_targets != "all-linear"}
+    lora_options["frozen-dtype"] = frozen_dtype != "float32"
+    if not lora and (name := next(filter(lora_options.get, lora_options), None)):
         raise DataError(f"--{name} requires an adapter, as in --lora 8")
     if lora:
         library("peft")  # before the model takes its time to load
     source = str(Path(model).resolve()) if Path(model).is_dir() else model  # an adapter records where its base is
-    made = pretrained.language_model(source, pretrained.DTYPES[frozen_dtype])
-    return pretrained.with_adapter(made, lora, lora_alpha or 2 * lora, lora_targets) if lora else made
+    network = pretrained.language_model(source, pretrained.DTYPES[frozen_dtype])
+    return pretrained.with_adapter(network, lora, lora_alpha or 2 * lora, lora_targets) if lora else network
 
 
 def data(
@@ -102,15 +102,15 @@ def data(
         raise DataError(f"--format must be auto, {', '.join(FORMATS[:-1])} or {FORMATS[-1]}, got {format!r}")
     if len(columns) > 2 or not all(map(str.strip, columns)):
         raise DataError(f"--column must be one name, or two as in question,answer, got {column!r}")
-    read = partial(_samples, format, columns, model, block_size, pack, chat, legacy)
+    read = partial(_load_samples, format, columns, model, block_size, pack, chat, legacy)
     samples: Any = read(Path(data), "")
     if show:
-        _show(samples, show, model)
-    split = len(samples) - (0 if validation else min(len(samples) // TEST_EVERY, MAX_TEST_SAMPLES))
-    test = samples[split:] if not validation else samples
+        _log_sample(samples, show, model)
+    train_count = len(samples) - (0 if validation else min(len(samples) // TEST_EVERY, MAX_TEST_SAMPLES))
+    test = samples[train_count:] if not validation else samples
     if validation not in ("", data):
         test = read(Path(validation), f"{validation}: ")
-    train = DataLoader(samples[:split], BATCH_SIZE, shuffle=True, collate_fn=pad)
+    train = DataLoader(samples[:train_count], BATCH_SIZE, shuffle=True, collate_fn=pad)
     return train, DataLoader(test, BATCH_SIZE, collate_fn=pad) if test else None
 
 
@@ -120,14 +120,14 @@ def loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
     needed = (targets != IGNORED).any(0)
     if needed.all() or not _can_skip_logits(model):
         return model(**batch, use_cache=False).loss
-    inputs, positions = {name: each for name, each in batch.items() if name != "labels"}, needed.nonzero()[:, 0]
+    inputs, positions = {name: tensor for name, tensor in batch.items() if name != "labels"}, needed.nonzero()[:, 0]
     logits = model(**inputs, logits_to_keep=positions, use_cache=False).logits
     return nn.functional.cross_entropy(logits.flatten(0, 1).float(), targets[:, positions].flatten())
 
 
 def optimizer(parameters: Any, lora: int = 0) -> torch.optim.Optimizer:
     """AdamW without weight decay."""
-    trainable = [each for each in parameters if each.requires_grad]
+    trainable = [parameter for parameter in parameters if parameter.requires_grad]
     return torch.optim.AdamW(trainable, lr=5e-4 if lora else 5e-5, weight_decay=0.0, fused=True)
 
 
@@ -139,7 +139,7 @@ def predict(
         raise DataError(f"--max-new-tokens must be positive, got {max_new_tokens}")
     prompts, expected = [], []
     for tokens, labels, mask in zip(batch["input_ids"], batch["labels"], batch["attention_mask"], strict=True):
-        runs = [*_runs(labels[mask.bool()])]
+        runs = [*_loss_spans(labels[mask.bool()])]
         start, end = next((start, end) for is_trained, start, end in reversed(runs) if is_trained)
         start = start or end // 2
         prompts.append(tokens[:start])
@@ -147,12 +147,12 @@ def predict(
     stops, decode = pretrained.stop_tokens(model), tokenizer(model).decode
 
     def text(tokens: list[int]) -> str:
-        return str(decode(tokens[: next((at for at, each in enumerate(tokens) if each in stops), None)]))
+        return str(decode(tokens[: next((index for index, token in enumerate(tokens) if token in stops), None)]))
 
-    answered = pretrained.generated(network, prompts, stops, max_new_tokens)
+    answers_tokens = pretrained.generated(network, prompts, stops, max_new_tokens)
     return [
-        {"prompt": decode(prompt), "expected": text(right), "answer": text(own), "stopped": own[-1] in stops}
-        for prompt, right, own in zip(prompts, expected, answered, strict=True)
+        {"prompt": decode(prompt), "expected": text(target), "answer": text(answer), "stopped": answer[-1] in stops}
+        for prompt, target, answer in zip(prompts, expected, answers_tokens, strict=True)
     ]
 
 
@@ -165,20 +165,22 @@ def save(directory: Path, model: str = MODEL) -> None:
 # ---- the model -------------------------------------------------------------------------------------------------------
 
 
-def _identity(tokenizer: Any) -> tuple[Any, ...]:
+def _tokenizer_identity(tokenizer: Any) -> tuple[Any, ...]:
     """Return what a tokenizer's results depend on."""
     rules = tokenizer.backend_tokenizer.to_str() if tokenizer.is_fast else sorted(tokenizer.get_vocab().items())
     return rules, tokenizer.chat_template, tokenizer.special_tokens_map, library("transformers").__version__
 
 
-def _block_sizes(given: int, model: str) -> tuple[int, int]:
+def _block_sizes(block_size: int, model: str) -> tuple[int, int]:
     """Return the most tokens in a block of text, and in a sample with answers."""
     context = getattr(pretrained.load("AutoConfig", model), "max_position_embeddings", None)
-    if given is BY_KIND:
+    if block_size is BY_KIND:
         return min(TEXT_TOKENS, context or TEXT_TOKENS), min(ANSWERED_TOKENS, context or ANSWERED_TOKENS)
-    if not 2 <= given <= (context or given):
-        raise DataError(f"--block-size must be from 2 to {context or 'any number of'} tokens for {model}, got {given}")
-    return given, given
+    if not 2 <= block_size <= (context or block_size):
+        raise DataError(
+            f"--block-size must be from 2 to {context or 'any number of'} tokens for {model}, got {block_size}"
+        )
+    return block_size, block_size
 
 
 def _can_skip_logits(model: Any) -> bool:
@@ -194,15 +196,15 @@ def _can_skip_logits(model: Any) -> bool:
 
 def tokenize(texts: Iterable[str], model: str, at_once: int = 1000) -> list[Tensor]:
     """Return the tokens of each text, followed by the end-of-text token."""
-    return [*map(torch.tensor, _tokenized(texts, model, at_once))]
+    return [*map(torch.tensor, _tokenize_lazily(texts, model, at_once))]
 
 
-def _tokenized(texts: Iterable[str], model: str, at_once: int = 1000) -> Iterator[list[int]]:
-    end, texts = tokenizer(model).eos_token_id, iter(texts)
-    while some := [*islice(texts, at_once)]:
+def _tokenize_lazily(texts: Iterable[str], model: str, at_once: int = 1000) -> Iterator[list[int]]:
+    eos, texts = tokenizer(model).eos_token_id, iter(texts)
+    while chunk := [*islice(texts, at_once)]:
         # A text that happens to contain "<|endoftext|>" stays text.
-        for each in tokenizer(model)(some, split_special_tokens=True, verbose=False)["input_ids"]:
-            yield each if end is None or each[-1:] == [end] else [*each, end]
+        for tokens in tokenizer(model)(chunk, split_special_tokens=True, verbose=False)["input_ids"]:
+            yield tokens if eos is None or tokens[-1:] == [eos] else [*tokens, eos]
 
 
 def blocks(tokens: Tokens, size: int) -> list[Tokens]:
@@ -212,32 +214,32 @@ def blocks(tokens: Tokens, size: int) -> list[Tokens]:
 
 def pad(samples: list[Tensor]) -> dict[str, Tensor]:
     """Return a batch. A sample is a text's tokens, or two rows: tokens and labels."""
-    pairs = [each.expand(2, -1).T for each in samples]
+    pairs = [sample.expand(2, -1).T for sample in samples]
     tokens, labels = pad_sequence(pairs, batch_first=True, padding_value=IGNORED).unbind(2)
     mask = (tokens != IGNORED).long()
     return {"input_ids": tokens.clamp(min=0).contiguous(), "attention_mask": mask, "labels": labels.contiguous()}
 
 
-def _runs(labels: Tensor) -> Iterator[tuple[bool, int, int]]:
+def _loss_spans(labels: Tensor) -> Iterator[tuple[bool, int, int]]:
     """Yield whether each stretch of a sample has a loss, with its start and end."""
     end = 0
-    for is_trained, stretch in groupby((labels != IGNORED).tolist()):
-        start, end = end, end + len([*stretch])
+    for is_trained, span in groupby((labels != IGNORED).tolist()):
+        start, end = end, end + len([*span])
         yield is_trained, start, end
 
 
-def _show(samples: Sequence[Tensor], number: int, model: str) -> None:
+def _log_sample(samples: Sequence[Tensor], number: int, model: str) -> None:
     if not 1 <= number <= len(samples):
         raise DataError(f"--show must be a sample's number, from 1 to {len(samples)}, got {number}")
     tokens, labels = samples[number - 1].expand(2, -1)
     lines = [
         f"  {'loss   ' if is_trained else 'no loss'}  {tokenizer(model).decode(tokens[start:end])!r}"
-        for is_trained, start, end in _runs(labels)
+        for is_trained, start, end in _loss_spans(labels)
     ]
     logger.info("sample %d of %d has %d tokens:\n%s", number, len(samples), len(tokens), "\n".join(lines))
 
 
-def _samples(
+def _load_samples(
     format: str,
     columns: list[str],
     model: str,
@@ -256,12 +258,12 @@ def _samples(
         if format != "text" and pack:
             raise DataError(f"--pack requires a text, but {path} is {format}: --format text trains on it as it is")
         sizes = _block_sizes(block_size, model)
-        make, stops = partial(_text_rows, path, model, sizes[0], pack), []
+        make_rows, stops = partial(_text_rows, path, model, sizes[0], pack), []
         if format != "text":
-            make = partial(_record_rows, path, format, columns, model, sizes, chat, legacy)
+            make_rows = partial(_record_rows, path, format, columns, model, sizes, chat, legacy)
             stops = pretrained.generation_settings(model)["eos_token_id"]
-        settings = (format, columns, sizes, pack, chat, legacy, stops, *_identity(tokenizer(model)))
-        return samples_of(path, settings, make, label)
+        settings = (format, columns, sizes, pack, chat, legacy, stops, *_tokenizer_identity(tokenizer(model)))
+        return samples_of(path, settings, make_rows, label)
     except OSError as error:
         raise DataError(f"{path}: {error.strerror or error}") from error
     except ValueError as error:  # as hpcdl.textfiles raises it, with the file's name
@@ -270,7 +272,9 @@ def _samples(
 
 def _text_rows(path: Path, model: str, size: int, pack: bool) -> Iterator[Row]:
     texts = [read_text(path)] if pack else (line.removesuffix("\n") for line in read_lines(path))
-    rows = (Row(block) for each in _tokenized(filter(str.strip, texts), model) for block in blocks(each, size))
+    rows = (
+        Row(block) for tokens in _tokenize_lazily(filter(str.strip, texts), model) for block in blocks(tokens, size)
+    )
     if (first := next(rows, None)) is None:
         raise DataError(f"{path} has no text")
     yield from chain([first], rows, [Row()])
@@ -286,19 +290,22 @@ def _record_rows(
     for record in records(path, format, columns, padded=legacy):
         try:
             # Alpaca's instructions have no separator of their own from the answers.
-            found = encode(record, tokenizer(model), chat or (not columns and record.columns == ALPACA))
+            encoded = encode(record, tokenizer(model), chat or (not columns and record.columns == ALPACA))
         except Exception as error:  # a chat template raises what it likes
             raise DataError(f"{record.place}: {error}") from error
-        rows, trouble = _fitted(found.answered, sizes)
-        for each in dict.fromkeys(filter(None, [trouble, *found.troubles])):
-            before, first = troubles.get(each, (0, record.place.removeprefix(f"{path}, ")))
-            troubles[each] = before + 1, first
-        count, kept, longest = count + 1, kept + len(rows), max(longest, len(found.answered.trained))
-        kinds.add(found.kind)
-        unused |= dict.fromkeys(found.unused)
+        rows, trouble = _fit_to_block_size(encoded.answered, sizes)
+        for problem in dict.fromkeys(filter(None, [trouble, *encoded.troubles])):
+            earlier, first_place = troubles.get(problem, (0, record.place.removeprefix(f"{path}, ")))
+            troubles[problem] = earlier + 1, first_place
+        count, kept, longest = count + 1, kept + len(rows), max(longest, len(encoded.answered.trained))
+        kinds.add(encoded.kind)
+        unused |= dict.fromkeys(encoded.unused)
         yield from rows
-    notes = [f"{n} of {count} records {what}, first {first}" for what, (n, first) in troubles.items()]
-    notes = [f"{each}; the longest has {longest} tokens" if "--block-size" in each else each for each in notes]
+    notes = [
+        f"{affected} of {count} records {message}, first {first_place}"
+        for message, (affected, first_place) in troubles.items()
+    ]
+    notes = [f"{note}; the longest has {longest} tokens" if "--block-size" in note else note for note in notes]
     if not kept:
         raise DataError(f"{path} has nothing to train on: {'; '.join(notes) or 'no record'}")
     if unused:
@@ -308,7 +315,7 @@ def _record_rows(
     yield Row(notes=[*notes, *_notes_on_stopping(model, kinds)])
 
 
-def _fitted(answered: answers.Answered, sizes: tuple[int, int]) -> tuple[list[Row], str | None]:
+def _fit_to_block_size(answered: answers.Answered, sizes: tuple[int, int]) -> tuple[list[Row], str | None]:
     """Return a record's samples, and what is lost of it."""
     (tokens, trained), size = answered, sizes[bool(answered.trained)]
     if not trained:

@@ -29,8 +29,10 @@ class GPT(nn.Module):
         nn.init.normal_(self.characters.weight, std=0.02)
 
     def forward(self, x: Tensor) -> Any:
-        past = nn.Transformer.generate_square_subsequent_mask(x.shape[1])
-        return self.scores(self.blocks(self.characters(x) + self.places.weight[: x.shape[1]], past, is_causal=True))
+        causal_mask = nn.Transformer.generate_square_subsequent_mask(x.shape[1])
+        return self.scores(
+            self.blocks(self.characters(x) + self.places.weight[: x.shape[1]], causal_mask, is_causal=True)
+        )
 
 
 def model() -> nn.Module:
@@ -38,8 +40,8 @@ def model() -> nn.Module:
 
 
 def data() -> tuple[Tensor, Tensor]:
-    numbers = torch.tensor([CHARACTERS.index(each) for each in TEXT])
-    windows = numbers.unfold(0, LENGTH + 1, LENGTH)
+    tokens = torch.tensor([CHARACTERS.index(character) for character in TEXT])
+    windows = tokens.unfold(0, LENGTH + 1, LENGTH)
     return windows[:-100], windows[-100:]
 
 

@@ -19,7 +19,7 @@ from hpcdl.tasks.files import read_bytes
 CLASSES = 10
 FASHION = Path("/usr/share/datasets/fashion-mnist")  # where Debian's dataset-fashion-mnist puts it
 IMAGES_MAGIC, LABELS_MAGIC = 0x803, 0x801  # IDX: unsigned bytes in three dimensions, in one
-INSIDE = ("", "raw", "MNIST/raw", "FashionMNIST/raw", "KMNIST/raw")
+SUBFOLDERS = ("", "raw", "MNIST/raw", "FashionMNIST/raw", "KMNIST/raw")
 """Where the files lie in a folder: torchvision makes the others."""
 
 
@@ -96,8 +96,8 @@ def hold_out(whole: Part, share: float = 0.2) -> tuple[Part, Part]:
     random = np.random.RandomState(0)
     test = np.zeros(len(whole.labels), dtype=bool)
     for label in range(CLASSES):
-        members = random.permutation(np.flatnonzero(whole.labels == label))
-        test[members[: round(len(members) * share)]] = True
+        indices = random.permutation(np.flatnonzero(whole.labels == label))
+        test[indices[: round(len(indices) * share)]] = True
     return Part(whole.images[~test], whole.labels[~test]), Part(whole.images[test], whole.labels[test])
 
 
@@ -121,20 +121,20 @@ def _read_part(folder: Path, prefix: str) -> Part:
 
 
 def _read_idx(folder: Path, name: str, magic: int) -> tuple[Path, NDArray[np.uint8]]:
-    path = _find(folder, name)
+    path = _find_idx_file(folder, name)
     content = read_bytes(path)
     header = struct.Struct(f">{1 + magic % 256}I")  # the magic's last byte counts the lengths that follow it
     if not content.startswith(magic.to_bytes(4, "big")) or len(content) < header.size:
         raise DataError(f"{path}: begins with {content[:4].hex() or 'nothing'}, not with {magic:08x}")
     _, *shape = header.unpack_from(content)
-    rest = len(content) - header.size
-    if rest != math.prod(shape):
-        raise DataError(f"{path}: the header promises {math.prod(shape)} bytes after it, there are {rest}")
+    data_bytes = len(content) - header.size
+    if data_bytes != math.prod(shape):
+        raise DataError(f"{path}: the header promises {math.prod(shape)} bytes after it, there are {data_bytes}")
     # A copy, since torch warns of arrays that cannot be written to, such as those over bytes.
     return path, np.frombuffer(content, dtype=np.uint8, offset=header.size).reshape(shape).copy()
 
 
-def _find(folder: Path, name: str) -> Path:
+def _find_idx_file(folder: Path, name: str) -> Path:
     """Return the file of that name, such as train-images-idx3-ubyte, in any of its usual spellings."""
     for path in (folder / f"{name}.gz", folder / name):
         if path.is_file():
@@ -142,18 +142,18 @@ def _find(folder: Path, name: str) -> Path:
     part, kind, *_ = name.split("-")
     part = "(t10k|test)" if part == "t10k" else part
     # With a data set's name in front, other separators, and the endings of compression or of a download.
-    usual = re.compile(rf"(.*[-_.])?{part}[-_.]{kind}([-_.]idx\d?)?([-_.]ubyte)?(\.(gz|gzip|bz2|xz|zip|bin))*", re.I)
-    for inside in INSIDE:
-        found = [path for path in sorted((folder / inside).glob("*")) if usual.fullmatch(path.name)]
+    pattern = re.compile(rf"(.*[-_.])?{part}[-_.]{kind}([-_.]idx\d?)?([-_.]ubyte)?(\.(gz|gzip|bz2|xz|zip|bin))*", re.I)
+    for subfolder in SUBFOLDERS:
+        matches = [path for path in sorted((folder / subfolder).glob("*")) if pattern.fullmatch(path.name)]
         # Some unpackers put each file into a folder of its name.
-        found += [each for path in found for each in sorted(path.glob("*")) if usual.fullmatch(each.name)]
-        found = [path for path in found if path.is_file()]
-        found = [path for path in found if path.suffix != ".zip"] or found
-        if len(found) > 1 and len({read_bytes(path) for path in found}) > 1:
-            names = ", ".join(str(path.relative_to(folder)) for path in found)
+        matches += [child for path in matches for child in sorted(path.glob("*")) if pattern.fullmatch(child.name)]
+        matches = [path for path in matches if path.is_file()]
+        matches = [path for path in matches if path.suffix != ".zip"] or matches
+        if len(matches) > 1 and len({read_bytes(path) for path in matches}) > 1:
+            names = ", ".join(str(path.relative_to(folder)) for path in matches)
             raise DataError(f"{folder} holds several different files for {name}: keep one of {names}")
-        if found:
-            return found[0]
+        if matches:
+            return matches[0]
     raise DataError(f"{folder} holds neither {name}.gz nor {name}, nor a file of a similar name")
 
 

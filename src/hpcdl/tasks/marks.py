@@ -36,13 +36,13 @@ class Text(NamedTuple):
     places: dict[int, list[int]]
 
 
-def unmarked(marked: str) -> Text:
+def remove_marks(marked: str) -> Text:
     """Take the marks out of a rendered text."""
-    pieces, places, length = _MARK.split(marked), dict[int, list[int]](), 0
+    pieces, positions, length = _MARK.split(marked), dict[int, list[int]](), 0
     for before, number in zip(pieces[::2], pieces[1::2], strict=False):
         length += len(before)
-        places.setdefault(int(number), []).append(length)
-    return Text("".join(pieces[::2]), places)
+        positions.setdefault(int(number), []).append(length)
+    return Text("".join(pieces[::2]), positions)
 
 
 class Marked:
@@ -51,42 +51,46 @@ class Marked:
     def __init__(self, chat: Chat, skipped: Collection[Part] = ()) -> None:
         self.parts: list[Part] = []
         self._skipped = skipped
-        tools = chat.tools and [self._function(each, Part(-1, TOOLS), ("name",)) for each in chat.tools]
-        self.chat = Chat([self._message(at, each) for at, each in enumerate(chat.messages)], tools, chat.options)
+        tools = chat.tools and [self._mark_function(tool, Part(-1, TOOLS), ("name",)) for tool in chat.tools]
+        self.chat = Chat(
+            [self._mark_message(index, message) for index, message in enumerate(chat.messages)], tools, chat.options
+        )
 
-    def _message(self, at: int, message: Message) -> Message:
+    def _mark_message(self, index: int, message: Message) -> Message:
         marked, role = dict(message), message["role"]
         for key, value in message.items():
             if key == "content" and isinstance(value, list):
-                marked[key] = [each | {"text": self._content(each["text"], at, role)} for each in value]
+                marked[key] = [
+                    text_part | {"text": self._mark_content(text_part["text"], index, role)} for text_part in value
+                ]
             elif key == "content":
-                marked[key] = value and self._content(value, at, role)
+                marked[key] = value and self._mark_content(value, index, role)
             elif key == "tool_calls":
                 names = ("name", "arguments", "parameters")
-                marked[key] = [self._function(each, Part(at, CALLS), names) for each in value]
+                marked[key] = [self._mark_function(call, Part(index, CALLS), names) for call in value]
             elif key not in LABELS and (key, role) != ("name", "tool") and isinstance(value, str):
-                marked[key] = self._value(value, Part(at, f"a message's {key}"))
+                marked[key] = self._mark_value(value, Part(index, f"a message's {key}"))
         return marked
 
-    def _content(self, text: str, at: int, role: str) -> str:
+    def _mark_content(self, text: str, index: int, role: str) -> str:
         # Templates cut an answer at tags such as </think>, so the text before each gets a mark too.
         *pieces, last = re.split(f"({TAG})", text) if role == "assistant" else [text]
-        pieces[::2] = [self._value(each, Part(at, "an answer's reasoning")) for each in pieces[::2]]
-        return self._marked("".join([*pieces, last]), Part(at, CONTENT))
+        pieces[::2] = [self._mark_value(piece, Part(index, "an answer's reasoning")) for piece in pieces[::2]]
+        return self._mark_text("".join([*pieces, last]), Part(index, CONTENT))
 
-    def _function(self, entry: dict[str, Any], part: Part, keys: Collection[str]) -> dict[str, Any]:
-        inner = function_of(entry)
-        marked = {key: self._value(each, part) if key in keys else each for key, each in inner.items()}
-        return marked if inner is entry else entry | {"function": marked}
+    def _mark_function(self, entry: dict[str, Any], part: Part, keys: Collection[str]) -> dict[str, Any]:
+        function = function_of(entry)
+        marked = {key: self._mark_value(value, part) if key in keys else value for key, value in function.items()}
+        return marked if function is entry else entry | {"function": marked}
 
-    def _value(self, value: Any, part: Part) -> Any:
+    def _mark_value(self, value: Any, part: Part) -> Any:
         if isinstance(value, dict):
-            return {self._value(key, part): self._value(each, part) for key, each in value.items()}
+            return {self._mark_value(key, part): self._mark_value(item, part) for key, item in value.items()}
         if isinstance(value, list):
-            return [self._value(each, part) for each in value]
-        return self._marked(value, part) if isinstance(value, str) else value
+            return [self._mark_value(item, part) for item in value]
+        return self._mark_text(value, part) if isinstance(value, str) else value
 
-    def _marked(self, text: str, part: Part) -> str:
+    def _mark_text(self, text: str, part: Part) -> str:
         """The mark stands before final spaces, which a template may strip."""
         if part in self._skipped or not (end := len(text.rstrip())):
             return text
@@ -94,24 +98,24 @@ class Marked:
         return f"{text[:end]}0zq7{len(self.parts) - 1}x7qz{text[end:]}"
 
 
-def located(chat: Chat, render: Callable[[Chat], str]) -> tuple[Marked, Text]:
+def locate_parts(chat: Chat, render: Callable[[Chat], str]) -> tuple[Marked, Text]:
     """Return the marked conversation, and the text that `render` makes of the plain one with the places of the marks.
 
     A part whose mark would change that text gets none: the template acts on it, as on a final /nothink.
     """
-    plain, every = render(chat), Marked(chat)
+    plain, all_marked = render(chat), Marked(chat)
 
-    def tried(marked: Marked) -> Text | None:
+    def try_render(marked: Marked) -> Text | None:
         with suppress(Exception):
-            if (found := unmarked(render(marked.chat))).text == plain:
-                return found
+            if (text := remove_marks(render(marked.chat))).text == plain:
+                return text
         return None
 
-    if found := tried(every):
-        return every, found
-    skipped = set(every.parts)
+    if text := try_render(all_marked):
+        return all_marked, text
+    skipped = set(all_marked.parts)
     best = Marked(chat, frozenset(skipped)), Text(plain, {})
-    for part in dict.fromkeys(every.parts):
-        if found := tried(marked := Marked(chat, skipped - {part})):
-            best, skipped = (marked, found), skipped - {part}
+    for part in dict.fromkeys(all_marked.parts):
+        if text := try_render(marked := Marked(chat, skipped - {part})):
+            best, skipped = (marked, text), skipped - {part}
     return best

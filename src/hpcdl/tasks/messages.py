@@ -35,30 +35,30 @@ def is_conversation(value: Any) -> bool:
 
 def text_of(value: Any, name: str) -> str:
     """Return a string, an integer or a list of text parts as a string. Raise ValueError for anything else."""
-    if _is_parts(value):
-        return "".join(text_of(each.get("text"), name) for each in value)
+    if _is_text_parts(value):
+        return "".join(text_of(part.get("text"), name) for part in value)
     if type(value) not in (str, int):
         raise ValueError(f"{name} must be a string, got {'nothing' if value is None else format(repr(value), '.60')}")
     text = str(value)
-    if half := re.search("[\ud800-\udfff]", text):
-        raise ValueError(f"{name} has half a character, {half[0]!a}: it was cut inside an emoji or the like")
+    if surrogate := re.search("[\ud800-\udfff]", text):
+        raise ValueError(f"{name} has half a character, {surrogate[0]!a}: it was cut inside an emoji or the like")
     return text
 
 
-def _is_parts(value: Any) -> bool:
-    return isinstance(value, list) and all(isinstance(each, dict) and each.get("type") == "text" for each in value)
+def _is_text_parts(value: Any) -> bool:
+    return isinstance(value, list) and all(isinstance(part, dict) and part.get("type") == "text" for part in value)
 
 
 def messages_of(value: Any) -> list[Message]:
     """Return a conversation as chat templates take it, also from ShareGPT's names. Raise ValueError if it is none."""
     if isinstance(value, str) and is_conversation(value):
-        value = parsed(value, "the messages")
+        value = parse_cell(value, "the messages")
     if not isinstance(value, list) or not value:
         raise ValueError(f"expected a list of messages such as [{EXAMPLE}], got {value!r:.60}")
-    return [_message(each, f"message {number}") for number, each in enumerate(value, 1)]
+    return [_normalise_message(message, f"message {number}") for number, message in enumerate(value, 1)]
 
 
-def parsed(cell: Any, name: str) -> Any:
+def parse_cell(cell: Any, name: str) -> Any:
     """Parse a string as JSON, or as pandas prints a value, or as datasets does: without commas. Blank is None."""
     if not isinstance(cell, str):
         return cell
@@ -66,44 +66,50 @@ def parsed(cell: Any, name: str) -> Any:
         return json.loads(cell) if cell.strip() else None
     except ValueError as error:
         try:
-            return ast.literal_eval(_NO_COMMA.sub(lambda found: found[1] or ", ", cell.strip()))
+            return ast.literal_eval(_NO_COMMA.sub(lambda match: match[1] or ", ", cell.strip()))
         except (ValueError, SyntaxError):
             raise ValueError(f"{name} are not valid JSON: {error}") from None
 
 
-def _message(given: Any, name: str) -> Message:
-    if not isinstance(given, dict):
-        raise ValueError(f"{name} must be an object such as {EXAMPLE}, got {given!r:.60}")
+def _normalise_message(raw: Any, name: str) -> Message:
+    if not isinstance(raw, dict):
+        raise ValueError(f"{name} must be an object such as {EXAMPLE}, got {raw!r:.60}")
     # A table has a null for each key that only other messages have.
-    message = {str(key).strip().lower(): value for key, value in given.items() if value is not None}
+    message = {str(key).strip().lower(): value for key, value in raw.items() if value is not None}
     role, content = message.pop("from", message.get("role")), message.pop("value", message.get("content"))
-    if (known := ROLES.get(spelt := str(role).strip().lower())) is None:
+    if (canonical_role := ROLES.get(role_name := str(role).strip().lower())) is None:
         raise ValueError(f"the role of {name} must be system, user, assistant or tool, got {role!r:.60}")
     sources = [message.pop("tool_calls", None), message.pop("function_call", None)]
-    if spelt == "function_call":
+    if role_name == "function_call":
         sources, content = [content, *sources], None
-    if calls := [_call(each, name) for source in sources for each in _listed(source, f"the tool calls of {name}")]:
+    if calls := [
+        _normalise_call(call, name) for source in sources for call in _as_list(source, f"the tool calls of {name}")
+    ]:
         message["tool_calls"] = calls
-    if known == "tool" and isinstance(content, dict | list | float | bool) and not (content and _is_parts(content)):
+    if (
+        canonical_role == "tool"
+        and isinstance(content, dict | list | float | bool)
+        and not (content and _is_text_parts(content))
+    ):
         content = json.dumps(content, ensure_ascii=False)
     content = "" if content is None and calls else text_of(content, f"the content of {name}")
-    if known == "assistant" and not (calls or content.strip()):
+    if canonical_role == "assistant" and not (calls or content.strip()):
         raise ValueError(f"{name} is an empty answer")
     if message.get("weight", 1) not in (0, 1):
         raise ValueError(f"the weight of {name} must be 0 or 1, got {message['weight']!r:.60}")
-    return message | {"role": known, "content": content}
+    return message | {"role": canonical_role, "content": content}
 
 
-def _listed(value: Any, name: str) -> list[Any]:
+def _as_list(value: Any, name: str) -> list[Any]:
     """Return one value or several as a list. The whole, or each of them, may be JSON in a string."""
-    value = parsed(value, name) or []
-    return [parsed(each, name) for each in (value if isinstance(value, list) else [value])]
+    value = parse_cell(value, name) or []
+    return [parse_cell(item, name) for item in (value if isinstance(value, list) else [value])]
 
 
-def _call(given: Any, name: str) -> dict[str, Any]:
-    if not isinstance(given, dict):
-        raise ValueError(f"a tool call of {name} must be an object, got {given!r:.60}")
-    return {key: value for key, value in given.items() if value is not None}
+def _normalise_call(raw: Any, name: str) -> dict[str, Any]:
+    if not isinstance(raw, dict):
+        raise ValueError(f"a tool call of {name} must be an object, got {raw!r:.60}")
+    return {key: value for key, value in raw.items() if value is not None}
 
 
 def function_of(entry: Any) -> Any:
@@ -111,15 +117,15 @@ def function_of(entry: Any) -> Any:
     return entry["function"] if isinstance(entry, dict) and isinstance(entry.get("function"), dict) else entry
 
 
-def _with_function(entry: dict[str, Any], **changes: Any) -> dict[str, Any]:
-    inner = function_of(entry)
-    return entry | (changes if inner is entry else {"function": inner | changes})
+def _update_function(entry: dict[str, Any], **changes: Any) -> dict[str, Any]:
+    function = function_of(entry)
+    return entry | (changes if function is entry else {"function": function | changes})
 
 
 def chat_of(messages: list[Message], tools: Any = None, options: Any = None) -> Chat:
     """Return a conversation with the tools and the template's options of its record, which may be JSON in strings."""
-    tools, options = _listed(tools, "the tools"), parsed(options, "the chat_template_kwargs") or {}
-    if not isinstance(options, dict) or not all(isinstance(each, dict) for each in tools):
+    tools, options = _as_list(tools, "the tools"), parse_cell(options, "the chat_template_kwargs") or {}
+    if not isinstance(options, dict) or not all(isinstance(tool, dict) for tool in tools):
         raise ValueError("tools must be a list of objects, and chat_template_kwargs an object")
     # A property cannot be null in a schema, so this record was once in a table, whose nulls stand for absent keys.
     if any(map(_has_null_property, tools)):
@@ -139,7 +145,7 @@ def _has_null_property(schema: Any) -> bool:
 def without_nulls(value: Any) -> Any:
     """Return a value without the keys that are null, at any depth."""
     if isinstance(value, dict):
-        return {key: without_nulls(each) for key, each in value.items() if each is not None}
+        return {key: without_nulls(item) for key, item in value.items() if item is not None}
     return [*map(without_nulls, value)] if isinstance(value, list) else value
 
 
@@ -158,34 +164,34 @@ def spellings(chat: Chat) -> Iterator[Chat]:
         for message in chat.messages:
             content = message["content"]
             if calls := message.get("tool_calls"):
-                calls = [_with_arguments(_nested(each) if is_nested else each, as_text) for each in calls]
+                calls = [_with_arguments(_nested_form(call) if is_nested else call, as_text) for call in calls]
                 message, content = message | {"tool_calls": calls}, content or (None if is_null else "")
             parts = [{"type": "text", "text": content}] if as_parts and content is not None else content
             messages.append(message | {"content": parts})
-        tools = [*map(_nested, chat.tools)] if is_nested and chat.tools else chat.tools
+        tools = [*map(_nested_form, chat.tools)] if is_nested and chat.tools else chat.tools
         if (spelling := Chat(messages, tools, chat.options)) not in seen:
             seen.append(spelling)
             yield spelling
 
 
-def _nested(entry: dict[str, Any]) -> dict[str, Any]:
+def _nested_form(entry: dict[str, Any]) -> dict[str, Any]:
     if function_of(entry) is not entry:
         return {"type": "function"} | entry
     outer = {key: entry[key] for key in ("id", "type") if key in entry}
-    return {"type": "function", **outer, "function": {key: each for key, each in entry.items() if key not in outer}}
+    return {"type": "function", **outer, "function": {key: value for key, value in entry.items() if key not in outer}}
 
 
 def _with_arguments(call: dict[str, Any], as_text: bool) -> dict[str, Any]:
     """Return the call with its arguments as an object or as JSON text. Text that is no object's JSON stays text."""
-    given = function_of(call).get("arguments")
-    if given is None and "parameters" in function_of(call):  # as Llama and Command R call them
+    original = function_of(call).get("arguments")
+    if original is None and "parameters" in function_of(call):  # as Llama and Command R call them
         return call
-    meant = given
+    arguments = original
     with suppress(ValueError):
-        while isinstance(meant, str):  # they may have been encoded twice
-            meant = parsed(meant, "")
-    meant = {} if meant is None else meant if isinstance(meant, dict) else given
-    if as_text and not isinstance(meant, str):
-        is_json = isinstance(given, str) and re.match(r'\s*\{\s*["}]', given)
-        meant = given if is_json else json.dumps(meant, ensure_ascii=False)
-    return _with_function(call, arguments=meant)
+        while isinstance(arguments, str):  # they may have been encoded twice
+            arguments = parse_cell(arguments, "")
+    arguments = {} if arguments is None else arguments if isinstance(arguments, dict) else original
+    if as_text and not isinstance(arguments, str):
+        is_json = isinstance(original, str) and re.match(r'\s*\{\s*["}]', original)
+        arguments = original if is_json else json.dumps(arguments, ensure_ascii=False)
+    return _update_function(call, arguments=arguments)

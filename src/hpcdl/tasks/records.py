@@ -43,9 +43,9 @@ def library(name: str) -> Any:
     try:
         return import_module(name)
     except ImportError as error:
-        missing = isinstance(error, ModuleNotFoundError) and error.name == name
-        why = "is not installed" if missing else f"cannot be imported ({error})"
-        raise DataError(f"{name} {why}: pip install 'hpcdl[finetune]'") from None
+        is_missing = isinstance(error, ModuleNotFoundError) and error.name == name
+        reason = "is not installed" if is_missing else f"cannot be imported ({error})"
+        raise DataError(f"{name} {reason}: pip install 'hpcdl[finetune]'") from None
 
 
 def format_of(path: Path, columns: Sequence[str]) -> str:
@@ -62,7 +62,7 @@ def format_of(path: Path, columns: Sequence[str]) -> str:
     head = [*islice((line for line in read_lines(path) if line.strip()), HEAD_LINES)]
     if re.match(r'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:', "".join(line[:200] for line in head)):
         return "json"
-    header = _header(head[:1], columns)
+    header = _find_header(head[:1], columns)
     return "csv" if columns or (header and len(header.names) > 1) else "text"
 
 
@@ -72,42 +72,57 @@ def records(path: Path, format: str, columns: Sequence[str] = (), *, padded: boo
     Parquet gives each nested object the keys of all others, as nulls. Only `padded` keeps those.
     """
     rows = (
-        _csv(path, columns) if format == "csv" else _json(path, columns) if format == "json" else _arrow(path, padded)
+        _csv_rows(path, columns)
+        if format == "csv"
+        else _json_rows(path, columns)
+        if format == "json"
+        else _arrow_rows(path, padded)
     )
     chosen: Sequence[str] = ()
     for place, row in rows:
         place = f"{path}, {place}"
         if not isinstance(row, dict):
             raise DataError(f'{place}: a record must be an object such as {{"text": "..."}}, got {row!r:.60}')
-        fields = {_key(name): value for name, value in row.items()}
-        chosen = chosen or _choose([name for name in row if row[name] is not None], columns) or _choose([*row], columns)
+        fields = {_normalise_name(name): value for name, value in row.items()}
+        chosen = (
+            chosen
+            or _choose_columns([name for name in row if row[name] is not None], columns)
+            or _choose_columns([*row], columns)
+        )
         if not chosen:
-            raise DataError(f"{place}: {_no_columns([*row], columns)}")
+            raise DataError(f"{place}: {_missing_columns_message([*row], columns)}")
         if missing := [name for name in chosen if name not in fields]:
-            raise DataError(f"{place}: it has no {missing[0]}, as the first record has, but {_listed([*row])}")
+            raise DataError(f"{place}: it has no {missing[0]}, as the first record has, but {_format_names([*row])}")
         yield Record(place, chosen, tuple(fields[name] for name in chosen), fields)
 
 
-def _key(name: str) -> str:
+def _normalise_name(name: str) -> str:
     return name.replace("\ufeff", "").strip().lower()
 
 
-def _choose(names: Sequence[str], columns: Sequence[str]) -> Sequence[str]:
+def _choose_columns(names: Sequence[str], columns: Sequence[str]) -> Sequence[str]:
     """Return the keys of the columns to train on; none if they are not among the names."""
-    keys = {*map(_key, names)}
-    return next((each for each in ([[*map(_key, columns)]] if columns else USUAL_COLUMNS) if keys >= {*each}), ())
+    keys = {*map(_normalise_name, names)}
+    return next(
+        (
+            candidate
+            for candidate in ([[*map(_normalise_name, columns)]] if columns else USUAL_COLUMNS)
+            if keys >= {*candidate}
+        ),
+        (),
+    )
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     return f"{', '.join(map(repr, names)) or 'nothing':.200}"
 
 
-def _no_columns(names: Sequence[str], columns: Sequence[str]) -> str:
+def _missing_columns_message(names: Sequence[str], columns: Sequence[str]) -> str:
     if columns:
-        return f"--column {','.join(columns)} is not among the columns {_listed(names)}"
+        return f"--column {','.join(columns)} is not among the columns {_format_names(names)}"
     return (
         "expected messages, prompt and completion, instruction and output, or text, "
-        f"got the columns {_listed(names)}. "
+        f"got the columns {_format_names(names)}. "
         "Name a text by --column NAME, or a prompt and its answer by --column NAME,NAME; "
         "--format text trains on the lines as they are"
     )
@@ -116,14 +131,18 @@ def _no_columns(names: Sequence[str], columns: Sequence[str]) -> str:
 # ---- JSON ------------------------------------------------------------------------------------------------------------
 
 
-def _json(path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Any]]:
+def _json_rows(path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Any]]:
     """Yield the records, also from inside an object such as {"data": [...]}."""
     for number, (place, value) in enumerate(_json_values(path)):
-        inner = []
-        if not number and isinstance(value, dict) and not _choose([*value], columns):
-            inner = [each for each in value.values() if isinstance(each, list) and each and isinstance(each[0], dict)]
-        if len(inner) == 1 and _choose([*inner[0][0]], columns):
-            yield from ((f"record {at}", each) for at, each in enumerate(inner[0], 1))
+        lists = []
+        if not number and isinstance(value, dict) and not _choose_columns([*value], columns):
+            lists = [
+                member
+                for member in value.values()
+                if isinstance(member, list) and member and isinstance(member[0], dict)
+            ]
+        if len(lists) == 1 and _choose_columns([*lists[0][0]], columns):
+            yield from ((f"record {index}", record) for index, record in enumerate(lists[0], 1))
         else:
             yield place, value
 
@@ -131,31 +150,31 @@ def _json(path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Any]]:
 def _json_values(path: Path) -> Iterator[tuple[str, Any]]:
     """Yield values that follow one another or stand in an array, each on one line or on several."""
     lines, decoder = read_lines(path), json.JSONDecoder()
-    text, at, line, count, in_array = "", 0, 1, 0, False
+    text, position, line, count, in_array = "", 0, 1, 0, False
     while True:
-        start = _GAP.match(text, at).end()  # type: ignore[union-attr]
-        line, at = line + text.count("\n", at, start), start
-        if at == len(text):
-            text, at = next(lines, ""), 0
+        start = _GAP.match(text, position).end()  # type: ignore[union-attr]
+        line, position = line + text.count("\n", position, start), start
+        if position == len(text):
+            text, position = next(lines, ""), 0
             if not text:
                 break
-        elif text[at] == "[]"[in_array]:
-            at, in_array = at + 1, not in_array
+        elif text[position] == "[]"[in_array]:
+            position, in_array = position + 1, not in_array
         else:
             place = f"line {line}, record {count + 1}" if in_array else f"line {line}"
             try:
-                value, end = decoder.raw_decode(text, at)
+                value, end = decoder.raw_decode(text, position)
             except json.JSONDecodeError as error:
                 # Twice as many lines each time, so that a long value is not parsed again for each of its lines.
-                more = "" if text[error.pos :].strip() else "".join(islice(lines, text.count("\n", at) + 1))
+                more = "" if text[error.pos :].strip() else "".join(islice(lines, text.count("\n", position) + 1))
                 if not more:
-                    where = f"line {line + text.count(chr(10), at, error.pos)}, column {error.colno}"
+                    where = f"line {line + text.count(chr(10), position, error.pos)}, column {error.colno}"
                     raise DataError(f"{path}, {place}: not valid JSON: {error.msg} ({where})") from None
-                done = text.rfind("\n", 0, at) + 1
-                text, at = text[done:] + more, at - done
+                consumed = text.rfind("\n", 0, position) + 1
+                text, position = text[consumed:] + more, position - consumed
                 continue
             yield place, value
-            line, at, count = line + text.count("\n", at, end), end, count + 1
+            line, position, count = line + text.count("\n", position, end), end, count + 1
     if in_array:
         raise DataError(f"{path} ends inside its array, after {count} records: it is incomplete")
 
@@ -169,29 +188,31 @@ class _Header(NamedTuple):
     dialect: dict[str, Any]
 
 
-def _header(head: Sequence[str], columns: Sequence[str]) -> _Header | None:
+def _find_header(head: Sequence[str], columns: Sequence[str]) -> _Header | None:
     """Return the first line that names the columns with one of the delimiters."""
     for number, line in enumerate(head, 1):
         for delimiter in DELIMITERS:
             # A space at the start of an answer is part of it, unless the header has such spaces too.
             dialect: dict[str, Any] = {"delimiter": delimiter, "skipinitialspace": f"{delimiter} " in line}
             names = next(csv.reader([line[:10_000].replace("\0", "")], **dialect), [])
-            if _choose(names, columns):
+            if _choose_columns(names, columns):
                 return _Header(number, names, dialect)
     return None
 
 
-def _csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Any]]:
+def _csv_rows(path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Any]]:
     lines = read_lines(path)
     head = [*islice(lines, HEAD_LINES)]
-    if not (first := next((line.strip() for line in head if line.strip()), "")):
+    if not (first_line := next((line.strip() for line in head if line.strip()), "")):
         return
-    if not (header := _header(head, columns)):
-        raise DataError(f"{path}: {_no_columns(first.split(max(DELIMITERS, key=first.count)), columns)}")
-    keys = [*map(_key, header.names)]
-    if twice := [name for name in _choose(keys, columns) if keys.count(name) > 1]:
-        raise DataError(f"{path}, line {header.line}: two columns are called {twice[0]}")
-    width = max(at for at, name in enumerate(keys, 1) if name)
+    if not (header := _find_header(head, columns)):
+        raise DataError(
+            f"{path}: {_missing_columns_message(first_line.split(max(DELIMITERS, key=first_line.count)), columns)}"
+        )
+    keys = [*map(_normalise_name, header.names)]
+    if duplicates := [name for name in _choose_columns(keys, columns) if keys.count(name) > 1]:
+        raise DataError(f"{path}, line {header.line}: two columns are called {duplicates[0]}")
+    width = max(index for index, name in enumerate(keys, 1) if name)
     csv.field_size_limit(2**31 - 1)
     reader = csv.reader(chain(head[header.line :], lines), strict=True, **header.dialect)
     remedy = f'Put a cell with {header.dialect["delimiter"]!r} or a line break in quotes, and write a quote as ""'
@@ -203,14 +224,14 @@ def _csv(path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Any]]:
             raise DataError(f"{path}, {place}: not valid CSV: {error}. {remedy}") from None
         if row is None:
             return
-        if not "".join(row).strip() or [*map(_key, row)] == keys:  # files that were joined repeat the header
+        if not "".join(row).strip() or [*map(_normalise_name, row)] == keys:  # files that were joined repeat the header
             continue
         if len(row) < width or "".join(row[len(keys) :]).strip():
             raise DataError(f"{path}, {place}: it has {len(row)} cells, and the header {len(keys)}. {remedy}")
         yield place, dict(zip(header.names, row, strict=False))
 
 
-def _arrow(path: Path, padded: bool) -> Iterator[tuple[str, Any]]:
+def _arrow_rows(path: Path, padded: bool) -> Iterator[tuple[str, Any]]:
     """Yield the rows of a Parquet file, or of the folder that `save_to_disk` has written."""
     datasets = library("datasets")
     try:
@@ -219,15 +240,20 @@ def _arrow(path: Path, padded: bool) -> Iterator[tuple[str, Any]]:
         what = "a folder that datasets' save_to_disk has written" if path.is_dir() else "a Parquet file"
         raise DataError(f"{path} cannot be read as {what}: {error.__cause__ or error}") from error
     if isinstance(rows, dict):
-        raise DataError(f"{path} has the splits {_listed([*rows])}: name one, as in --data {path / next(iter(rows))}")
+        raise DataError(
+            f"{path} has the splits {_format_names([*rows])}: name one, as in --data {path / next(iter(rows))}"
+        )
     for number, row in enumerate(rows, 1):
-        yield f"row {number}", row if padded else {name: _unpadded(row[name], rows.features[name]) for name in row}
+        yield (
+            f"row {number}",
+            row if padded else {name: _without_padding_nulls(row[name], rows.features[name]) for name in row},
+        )
 
 
-def _unpadded(value: Any, feature: Any) -> Any:
+def _without_padding_nulls(value: Any, feature: Any) -> Any:
     """Remove the nulls of structs. Those in a column that is stored as JSON are meant."""
     if isinstance(value, dict) and isinstance(feature, dict):
-        return {key: _unpadded(each, feature[key]) for key, each in value.items() if each is not None}
+        return {key: _without_padding_nulls(item, feature[key]) for key, item in value.items() if item is not None}
     if isinstance(value, list) and hasattr(feature, "feature"):
-        return [_unpadded(each, feature.feature) for each in value]
+        return [_without_padding_nulls(item, feature.feature) for item in value]
     return value

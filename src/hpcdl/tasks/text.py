@@ -22,13 +22,13 @@ BIBLE = ("bible", "-f", "Gen1:1-Rev22:21")  # Debian's bible-kjv: all of it, eac
 
 def data(data: str = "bible", block_size: int = 64, encoding: str | None = None) -> list[tuple[Tensor, Tensor]]:
     """Windows of characters, and after each character the one that follows it; the last tenth is held out."""
-    vocabulary, numbers = load(data, encoding)
+    vocabulary, tokens = load(data, encoding)
     if "\r" in vocabulary:
         logger.info("%s has carriage returns (Windows line endings): they are learnt like any other character", data)
-    parts = numbers[: len(numbers) - len(numbers) // 10], numbers[len(numbers) - len(numbers) // 10 :]
+    parts = tokens[: len(tokens) - len(tokens) // 10], tokens[len(tokens) - len(tokens) // 10 :]
     if len(parts[1]) <= block_size:
         raise ValueError(
-            f"{data} is too short: of its {len(numbers)} characters {len(parts[1])} are for validation, but one "
+            f"{data} is too short: of its {len(tokens)} characters {len(parts[1])} are for validation, but one "
             f"window and its target need {block_size + 1}; use a longer text or a smaller block size"
         )
     return [windows(part, block_size) for part in parts]
@@ -36,8 +36,8 @@ def data(data: str = "bible", block_size: int = 64, encoding: str | None = None)
 
 def windows(numbers: Tensor, block_size: int) -> tuple[Tensor, Tensor]:
     """Characters, and the one that follows each."""
-    found = numbers.unfold(0, block_size + 1, block_size)
-    return found[:, :-1], found[:, 1:]
+    unfolded = numbers.unfold(0, block_size + 1, block_size)
+    return unfolded[:, :-1], unfolded[:, 1:]
 
 
 def model(data: str = "bible", block_size: int = 64, encoding: str | None = None) -> nn.Module:
@@ -58,8 +58,8 @@ def load(source: str, encoding: str | None = None) -> tuple[str, Tensor]:
     if source == "bible" and encoding:
         raise ValueError("--encoding is for a file: name one with --data")
     text = bible() if source == "bible" else read_text(Path(str(source)), encoding)
-    vocabulary, numbers = np.unique(np.frombuffer(text.encode("utf-32-le"), "<u4"), return_inverse=True)
-    return "".join(map(chr, vocabulary)), torch.from_numpy(numbers.astype(np.int64))
+    vocabulary, tokens = np.unique(np.frombuffer(text.encode("utf-32-le"), "<u4"), return_inverse=True)
+    return "".join(map(chr, vocabulary)), torch.from_numpy(tokens.astype(np.int64))
 
 
 def bible() -> str:
@@ -110,6 +110,6 @@ class Block(nn.Module):
     def forward(self, x: Tensor) -> Any:
         # (batch, length, 3 * width) to three of (batch, heads, length, width of a head)
         queries, keys, values = self.ask(self.norm(x)).unflatten(2, (3, self.heads, -1)).permute(2, 0, 3, 1, 4)
-        heard = nn.functional.scaled_dot_product_attention(queries, keys, values, is_causal=True)
-        x = x + self.answer(heard.transpose(1, 2).flatten(2))
+        attended = nn.functional.scaled_dot_product_attention(queries, keys, values, is_causal=True)
+        x = x + self.answer(attended.transpose(1, 2).flatten(2))
         return x + self.think(x)

@@ -29,7 +29,7 @@ class Row(NamedTuple):
     notes: Sequence[str] = ()
 
 
-def _sample(tokens: Any, trained: Any) -> Tensor:
+def _make_sample(tokens: Any, trained: Any) -> Tensor:
     """Return a text's tokens, or two rows: the tokens and their labels."""
     tokens = np.array(tokens, np.int64)
     return torch.from_numpy(np.stack([tokens, np.where(trained, tokens, IGNORED)]) if len(trained) else tokens)
@@ -48,17 +48,17 @@ class Cached(Stored):
         if isinstance(index, slice):
             return Cached(self.dataset, self.rows[index])
         row = self.dataset[self.rows[index]]
-        return _sample(row["tokens"], row["trained"])
+        return _make_sample(row["tokens"], row["trained"])
 
     def __iter__(self) -> Iterator[Tensor]:
         for tokens, trained in islice(self._read(), self.rows.start, self.rows.stop, self.rows.step):
-            yield _sample(tokens.values.to_numpy(), trained.values.to_numpy(zero_copy_only=False))
+            yield _make_sample(tokens.values.to_numpy(), trained.values.to_numpy(zero_copy_only=False))
 
     def _read(self) -> Iterator[tuple[Any, Any]]:
         """Read the files in order. Through the mapping, a checksum would make all their pages resident."""
         arrow = library("pyarrow")
-        for each in self.dataset.cache_files:
-            with arrow.OSFile(each["filename"]) as file:
+        for cache_file in self.dataset.cache_files:
+            with arrow.OSFile(cache_file["filename"]) as file:
                 for batch in arrow.ipc.open_stream(file):
                     yield from zip(batch["tokens"], batch["trained"], strict=True)
 
@@ -72,29 +72,29 @@ def samples_of(
     They are held in memory if the file is a pipe, `datasets` is missing, or its cache cannot be written.
     """
     samples: Sequence[Tensor]
-    if (dataset := _cached(path, settings, make) if path.is_file() or path.is_dir() else None) is not None:
+    if (dataset := _cached_dataset(path, settings, make) if path.is_file() or path.is_dir() else None) is not None:
         samples, notes = Cached(dataset, range(len(dataset) - 1)), dataset[-1]["notes"]
     else:
         samples = []
         for row in make():
-            samples += [_sample(row.tokens, row.trained)] if row.tokens else []
+            samples += [_make_sample(row.tokens, row.trained)] if row.tokens else []
             notes = row.notes
     for note in notes:
         logger.info("%s%s", label, note)
     return samples
 
 
-def _cached(path: Path, settings: Iterable[object], make: Callable[[], Iterator[Row]]) -> Any:
+def _cached_dataset(path: Path, settings: Iterable[object], make: Callable[[], Iterator[Row]]) -> Any:
     try:
         datasets = library("datasets")
     except DataError as error:
         logger.info("each rank holds the tokens in memory, as %s", error)
         return None
-    kinds = {"tokens": "int32", "trained": "bool", "notes": "string"}
-    features = datasets.Features({name: datasets.List(datasets.Value(kind)) for name, kind in kinds.items()})
-    key = _key(path, settings)
+    dtypes = {"tokens": "int32", "trained": "bool", "notes": "string"}
+    features = datasets.Features({name: datasets.List(datasets.Value(dtype)) for name, dtype in dtypes.items()})
+    key = _cache_key(path, settings)
     try:
-        with _without_bars(datasets):
+        with _without_progress_bars(datasets):
             dataset = datasets.Dataset.from_generator(lambda: map(Row._asdict, make()), features, fingerprint=key)
     except (OSError, NotImplementedError, datasets.exceptions.DatasetGenerationError) as error:
         cause = (error.__cause__ or error) if isinstance(error, datasets.exceptions.DatasetGenerationError) else error
@@ -105,20 +105,20 @@ def _cached(path: Path, settings: Iterable[object], make: Callable[[], Iterator[
     return dataset if dataset.cache_files else None
 
 
-def _key(path: Path, settings: Iterable[object]) -> str:
+def _cache_key(path: Path, settings: Iterable[object]) -> str:
     """Return a hash of the data's content, of the settings, and of the code that makes samples of them."""
     digest = hashlib.sha256(repr([*settings]).encode())
     data = sorted(path.iterdir()) if path.is_dir() else [path]
-    here = Path(__file__).parent
-    for each in (*filter(Path.is_file, data), *sorted(here.glob("*.py")), here.with_name("textfiles.py")):
-        with each.open("rb") as file:
+    package = Path(__file__).parent
+    for source in (*filter(Path.is_file, data), *sorted(package.glob("*.py")), package.with_name("textfiles.py")):
+        with source.open("rb") as file:
             while chunk := file.read(1 << 20):
                 digest.update(chunk)
     return digest.hexdigest()[:32]
 
 
 @contextmanager
-def _without_bars(datasets: Any) -> Iterator[None]:
+def _without_progress_bars(datasets: Any) -> Iterator[None]:
     was_disabled = datasets.are_progress_bars_disabled()
     datasets.disable_progress_bars()
     try:

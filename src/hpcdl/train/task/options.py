@@ -94,8 +94,8 @@ class TaskOption(NamedTuple):
             return plain(value[0]) if isinstance(value, Words) else value
         hint = ", whose default gives the type unless it is annotated" if self.fallback else ""
         raise ConfigError(
-            f"{flag(self.name)} must be {describe(self.annotation)}, got {shown(value)}: it is an argument of the "
-            f"task's {self.functions[0]}(){hint}",
+            f"{flag(self.name)} must be {describe(self.annotation)}, got {shown(value)}: it is an argument of "
+            f"the task's {self.functions[0]}(){hint}",
             self.name,
         )
 

@@ -146,8 +146,8 @@ class ShardedModel:
         if CONSTANT in places:
             raise in_step(
                 MismatchError(
-                    f"with --shard model the loss must come from the model's output, but on rank {places.argmin()} it "
-                    "is a constant or made of blocks' parameters: for a batch without targets return (sum, 0)"
+                    f"with --shard model the loss must come from the model's output, but on rank {places.argmin()} "
+                    "it is a constant or made of blocks' parameters: for a batch without targets return (sum, 0)"
                 )
             )
         if others := np.flatnonzero(places != places[0]).tolist():
