@@ -4,10 +4,10 @@ import random
 from dataclasses import replace
 
 import pytest
+from hpcdl.collectives import Link
 from train_lines import request
 
-from hpcdl.collectives import Link
-from hpcdl.train.callbacks.advice import Observed, Step, Times, advice, expected_gains, times_of
+from hpcdl.train.callbacks.advice import Observed, Step, Times, advice, expected_gains, summarise_times
 from hpcdl.train.config.modes import MODES
 from hpcdl.tuning.model import Shape
 
@@ -98,7 +98,7 @@ def steps(computing, exchange_s):
 
 
 def test_waiting_for_a_slow_rank_is_not_the_network():
-    times = times_of(steps([[1.0] * 9, [1.0] * 9, [5.0] * 9, [1.0] * 9], 0.2))
+    times = summarise_times(steps([[1.0] * 9, [1.0] * 9, [5.0] * 9, [1.0] * 9], 0.2))
     assert advice(replace(run(), times=times)) == [
         "the ranks waited for each other 62% of the time, and only 4% is the exchange itself: rank 2 is the slowest, "
         "so sending less would gain little"
@@ -109,7 +109,7 @@ def test_waiting_for_a_slow_rank_is_not_the_network():
 @pytest.mark.thorough(but="0.1")
 def test_nor_is_waiting_for_another_rank_in_each_step(exchange_s):
     slow = random.Random(0).choices(range(4), k=400)
-    times = times_of(steps([[9.0 if each == rank else 1.0 for each in slow] for rank in range(4)], exchange_s))
+    times = summarise_times(steps([[9.0 if each == rank else 1.0 for each in slow] for rank in range(4)], exchange_s))
     assert times.exchange_s == pytest.approx(exchange_s) and times.slowest is None
     assert ("--compress" in "".join(advice(replace(run(), times=times)))) == (exchange_s > 1)
 
@@ -122,7 +122,7 @@ def test_where_waiting_cannot_be_told_apart_the_link_decides():
 
 def test_only_exposed_communication_is_counted(monkeypatch):
     """A step computes for 3 s and waits for 2, and backward hides another 2."""
-    monkeypatch.setattr("hpcdl.train.callbacks.advice.MOST_OPTIONS", 99)
+    monkeypatch.setattr("hpcdl.train.callbacks.advice.MAX_OPTIONS", 99)
     observed = replace(run(), times=Times(5.0, 2.0, 2.0, hidden_s=2.0))
     assert advice(observed)[0].startswith("communication took 40% of the time")
     gains = expected_gains(observed)

@@ -17,7 +17,7 @@ from torch import nn
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.logs import logger
 from hpcdl.torch.checkpoint import CheckpointError
-from hpcdl.train.callbacks import Callback, Output, Preemption, built_in
+from hpcdl.train.callbacks import Callback, Output, Preemption, make_callbacks
 from hpcdl.train.checkpoint import callback_states, state
 from hpcdl.train.checkpoint.data_checksums import checksums_of
 from hpcdl.train.checkpoint.description import describe_run
@@ -114,7 +114,7 @@ class Run:
         self.is_extra_evaluation = False
         """Whether an evaluation runs only because the run ends here. It must not affect a longer, resumed run."""
         self.meter = Meter()
-        self.callbacks = built_in(config, callbacks)
+        self.callbacks = make_callbacks(config, callbacks)
         self.extra_settings: dict[str, Any] = {}
         """Additional entries for the log's "start" record, besides the configuration."""
         self.resumed_from: Checkpoint | None = None
@@ -391,7 +391,7 @@ class Run:
                 if callback not in notified:
                     callback.on_step(self, result)
             except Interrupted:
-                names = [name for name, _ in callback_states.named(self.callbacks[:number])]
+                names = [name for name, _ in callback_states.named_callbacks(self.callbacks[:number])]
                 result = replace(result, sums={name: float(each) for name, each in result.sums.items()})
                 self.unfinished = Unfinished(self.progress.previous_step, self.stopped_by, None, result, names)
                 raise
@@ -403,7 +403,9 @@ class Run:
             self.progress.previous_step, self._metrics = left.previous_step, left.metrics
             self.stopped_by = self.stopped_by or left.stopped_by
             if left.result:
-                notified = [each for name, each in callback_states.named(self.callbacks) if name in left.notified]
+                notified = [
+                    each for name, each in callback_states.named_callbacks(self.callbacks) if name in left.notified
+                ]
                 self._notify_step(left.result, notified)
 
     def _step(self, results: Iterator[StepResult], logs: bool) -> StepResult | None:

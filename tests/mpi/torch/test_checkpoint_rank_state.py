@@ -164,9 +164,9 @@ def test_a_rank_that_writes_alone_has_the_states_of_all(comm):
     run = SimpleNamespace(comm=MPI.COMM_SELF, strategy=SimpleNamespace(group=CommGroup(comm)))
     states = {"Visits 1": {"state": [comm.rank]}, "Average 1": {"state": 1}}
     digests = comm.allgather(callback_states.digests(states))
-    common, by_rank, _ = comm.bcast(callback_states.divided(states, digests, run))
+    common, by_rank, _ = comm.bcast(callback_states.split_states(states, digests, run))
     saved = {"ranks": 1, "callbacks": common, "callbacks_by_rank": by_rank}
-    assert callback_states.restored(run, saved, None, None) == states
+    assert callback_states.states_to_load(run, saved, None, None) == states
 
 
 def test_what_only_the_main_rank_records_resumes_on_any_number_of_ranks(comm, folder):

@@ -24,7 +24,7 @@ from hpcdl.torch import (  # noqa: E402
 )
 from hpcdl.torch.checkpoint import Content  # noqa: E402
 from hpcdl.train import Local, Synchronous, read  # noqa: E402
-from hpcdl.train.checkpoint.state import accepted  # noqa: E402
+from hpcdl.train.checkpoint.state import check_and_migrate  # noqa: E402
 from hpcdl.train.migrations import from_b8bc976 as migrate_b8bc976  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -102,10 +102,10 @@ def test_a_mode_with_settings_of_its_own_resumes_from_version_1(comm: MPI.Intrac
     trainer = type("Mine", (Local,), {"settings": {"beta": 0.5}})(training.noise(20, torch.float32), comm)
     progress = {"ranks": comm.size, "epochs": [], "skipped": 0, "sums": {}, "common": {"steps": 1}}
     content = Content(folder, 1, comm.size, 1, {"kinds": {}, "sampler": {"beta": 0.5, **progress}}, [], {})
-    assert accepted(content, trainer._run).parts["sampler"]["common"] == {"steps": 1}
+    assert check_and_migrate(content, trainer._run).parts["sampler"]["common"] == {"steps": 1}
     trainer.settings = {"beta": 0.9}
     with pytest.raises(CheckpointError, match=r"with beta 0\.5, this one has 0\.9"):
-        accepted(content, trainer._run)
+        check_and_migrate(content, trainer._run)
 
 
 @pytest.mark.parametrize(

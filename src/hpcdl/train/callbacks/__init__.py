@@ -30,7 +30,7 @@ __all__ = [
 ]
 
 
-def built_in(config: TrainConfig, given: Iterable[Callback]) -> list[Callback]:
+def make_callbacks(config: TrainConfig, user_callbacks: Iterable[Callback]) -> list[Callback]:
     """Return the callbacks that the configuration asks for, with the given ones in their place.
 
     Those that save come last, so that a checkpoint holds what the others made of its step.
@@ -51,10 +51,10 @@ def built_in(config: TrainConfig, given: Iterable[Callback]) -> list[Callback]:
         callbacks += [JsonLog(config.log_dir), TensorBoard(config.log_dir)]
     if config.report_to:
         callbacks.append(ReportTo(config.report_to.split(",")))
-    for each in given:
-        if not isinstance(each, Callback):
-            raise TypeError(f"callbacks must be instances of hpcdl.train.Callback, got {each!r}")
-        callbacks.append(each)
+    for callback in user_callbacks:
+        if not isinstance(callback, Callback):
+            raise TypeError(f"callbacks must be instances of hpcdl.train.Callback, got {callback!r}")
+        callbacks.append(callback)
     if config.checkpoint is not None:
         callbacks += [Preemption(config.checkpoint), Checkpointer(config.checkpoint, config.checkpoint_every)]
     return callbacks

@@ -53,44 +53,44 @@ class Preemption(Callback):
 
     def __init__(self, folder: str | Path) -> None:
         self.folder = folder
-        self._opened = ExitStack()
-        self._flag: StopFlag | None = None
-        self._passes = 0
+        self._cleanup = ExitStack()
+        self._stop_flag: StopFlag | None = None
+        self._passes_since_poll = 0
         """About how many micro-batches each rank has run since it last asked for a signal."""
 
     def on_start(self, run: RunState) -> None:
         """Catch the signals."""
         if threading.current_thread() is threading.main_thread():
-            self._flag = self._opened.enter_context(run.strategy.stop_flag())
+            self._stop_flag = self._cleanup.enter_context(run.strategy.stop_flag())
         self._long_steps = LongSteps(run.strategy, self.poll)
 
     def next_step(self) -> AbstractContextManager[None]:
         """Return the context of the next step, which a signal may end with `Interrupted` if it is long."""
-        return self._long_steps.next_step() if self._flag else nullcontext()
+        return self._long_steps.next_step() if self._stop_flag else nullcontext()
 
     def on_step(self, run: RunState, result: StepResult) -> None:
         """Ask whether a signal has come."""
-        self._passes += max(result.steps, run.strategy.passes_in(result.samples))
-        is_long = self._passes >= MANY_PASSES
-        if self._flag and (result.is_sync_point or (is_long and run.strategy.stops_between_sync_points)):
-            self._passes = 0
+        self._passes_since_poll += max(result.steps, run.strategy.passes_in(result.samples))
+        is_long = self._passes_since_poll >= MANY_PASSES
+        if self._stop_flag and (result.is_sync_point or (is_long and run.strategy.stops_between_sync_points)):
+            self._passes_since_poll = 0
             # The flag answers for its previous call. A second call waits for all ranks, and answers for now.
-            if self._flag() or (is_long and result.is_sync_point and self._flag()):
+            if self._stop_flag() or (is_long and result.is_sync_point and self._stop_flag()):
                 self.suspend(run)
 
     def poll(self) -> None:
         """Raise `Interrupted` if a signal has come (a collective call)."""
-        if self._flag and self._flag():
+        if self._stop_flag and self._stop_flag():
             raise Interrupted
 
     def suspend(self, run: RunState) -> None:
         """Save and end the run, after a signal (a collective call)."""
-        run.suspend(self.folder, (self._flag and self._flag.reason) or "a signal")
+        run.suspend(self.folder, (self._stop_flag and self._stop_flag.reason) or "a signal")
 
     def close(self, error: BaseException | None) -> None:
         """Give the signals their earlier meaning."""
-        self._flag = None
-        self._opened.__exit__(error and type(error), error, error and error.__traceback__)  # type: ignore[arg-type]
+        self._stop_flag = None
+        self._cleanup.__exit__(error and type(error), error, error and error.__traceback__)  # type: ignore[arg-type]
 
 
 def _save(run: RunState, folder: str | Path, *, background: bool) -> None:

@@ -16,7 +16,16 @@ from hpcdl.comm.waits import waiting
 from hpcdl.diagnostics import spared
 from hpcdl.diagnostics.exposure import Meter
 from hpcdl.diagnostics.record import traffic
-from hpcdl.train.callbacks.advice import FACTOR, MUCH, Observed, Step, Times, advice, overlap_line, times_of
+from hpcdl.train.callbacks.advice import (
+    FACTOR,
+    HIGH_WAIT_FRACTION,
+    Observed,
+    Step,
+    Times,
+    advice,
+    overlap_line,
+    summarise_times,
+)
 from hpcdl.train.callbacks.base import Callback
 from hpcdl.train.config import PipelineConfig, SyncConfig
 from hpcdl.train.config.modes import ServedConfig
@@ -29,7 +38,7 @@ if TYPE_CHECKING:
     from hpcdl.train.progress import Result, StepResult
 
 KEPT_STEPS = 4096
-LEAST_S, LEAST_ON_ONE_NODE_S = 0.25, 3.0
+MIN_WAIT_S, MIN_WAIT_ON_ONE_NODE_S = 0.25, 3.0
 """Less waiting in all says little and is not worth a line; on one node it is mostly that of ranks sharing cores."""
 PROBE_BYTES = 256 << 10
 """A fifth of a second at 10 Mbit/s."""
@@ -42,7 +51,7 @@ class Communication(Callback):
         self._steps: deque[tuple[int, Step]] = deque(maxlen=KEPT_STEPS)
         """The times of the last results, each with the number of steps after it."""
         self._link: Link | None = None
-        self._counted = 0
+        self._measured_steps = 0
         """The steps that `_times` is the mean of."""
 
     def on_setup(self, run: RunState) -> None:
@@ -52,7 +61,7 @@ class Communication(Callback):
         comm = run.strategy.start_comm
         self._nodes, self._spared_before = channel(comm).shape, spared.calls.copy()
         self._sent_before, self._saved_before = hpcdl.sent_bytes(), traffic.saved_bytes
-        self._least_s = LEAST_S if len(self._nodes.sizes) > 1 else LEAST_ON_ONE_NODE_S
+        self._min_wait_s = MIN_WAIT_S if len(self._nodes.sizes) > 1 else MIN_WAIT_ON_ONE_NODE_S
         self._meter = Meter() if len(self._nodes.sizes) > 1 and not isinstance(run.config.mode, ServedConfig) else None
         if isinstance(run.config.mode, ServedConfig) or run.strategy.fails_alone:
             self._link = measure_link(comm)
@@ -66,7 +75,7 @@ class Communication(Callback):
         waited_s, hidden_s = max(0.0, waited_s - sums.get("compressing_s", 0.0)), 0.0
         if self._meter:
             exposed_s, hidden_s = self._meter.read(seconds)
-            waited_s = exposed_s if _is_unmeasured(run) else waited_s
+            waited_s = exposed_s if _step_omits_waits(run) else waited_s
         self._steps.append((run.progress.step, Step(seconds, waited_s, hidden_s)))
 
     def on_end(self, run: RunState, result: Result) -> None:
@@ -75,15 +84,18 @@ class Communication(Callback):
         if saved := traffic.saved_bytes - self._saved_before:
             sent = hpcdl.sent_bytes() - self._sent_before
             result.lines.insert(0, f"lossless coding saved {saved / 1e6:,.1f} of this rank's {sent / 1e6:,.1f} MB")
-        if run.is_interrupted or not (times := self._times(run)):
+        if run.is_interrupted or not (times := self._mean_times(run)):
             return
-        if times.waited_s * self._counted >= self._least_s and times.waited_s > MUCH * times.step_s:
+        if (
+            times.waited_s * self._measured_steps >= self._min_wait_s
+            and times.waited_s > HIGH_WAIT_FRACTION * times.step_s
+        ):
             result.lines[:0] = self._advice(run, times)
         if self._meter and times.step_s:
             result.lines[:0] = [overlap_line(times)]
 
     def _advice(self, run: RunState, times: Times) -> list[str]:
-        shapes = [tuple(each.shape) for each in run.model.parameters() if each.requires_grad]
+        shapes = [tuple(parameter.shape) for parameter in run.model.parameters() if parameter.requires_grad]
         if isinstance(run.config.mode, PipelineConfig):  # a rank has only its stage
             shapes = [(run.strategy.parameters, 1)]
         batch, samples = FACTOR * run.growth.first, run.task.train.length
@@ -98,35 +110,35 @@ class Communication(Callback):
         )
         return advice(replace(observed, link=self._link or measure_link(run.comm)))
 
-    def _times(self, run: RunState) -> Times | None:
+    def _mean_times(self, run: RunState) -> Times | None:
         """Return the same on all ranks of the group; None if there are no steps to go by."""
         mode = run.config.mode
         if isinstance(mode, ServedConfig):
-            return self._of_workers(run, mode)
+            return self._mean_worker_times(run, mode)
         ranks = run.strategy.group.gather({step: tuple(times) for step, times in self._steps})
         steps = sorted(set.intersection(*map(set, ranks)))[2:]  # the first step also makes plans and connections
         if len(ranks) == 1 or not steps:
             return None
-        times = times_of([[Step(*own[step]) for step in steps] for own in ranks])
+        times = summarise_times([[Step(*rank_times[step]) for step in steps] for rank_times in ranks])
         if isinstance(mode, PipelineConfig):  # its ranks wait for the pipeline to fill
             times = times._replace(exchange_s=None)
-        self._counted = len(steps)
+        self._measured_steps = len(steps)
         return times
 
-    def _of_workers(self, run: RunState, mode: ServedConfig) -> Times | None:
-        later = [step for _, step in self._steps][1:]
-        seconds, waited_s = sum(each.seconds for each in later), sum(each.waited_s for each in later)
-        updates = self._steps[-1][0] - self._steps[0][0] if later else 0
+    def _mean_worker_times(self, run: RunState, mode: ServedConfig) -> Times | None:
+        steps = [step for _, step in self._steps][1:]
+        seconds, waited_s = sum(step.seconds for step in steps), sum(step.waited_s for step in steps)
+        updates = self._steps[-1][0] - self._steps[0][0] if steps else 0
         if not (seconds and updates and run.is_main):
             return None
         # Backup workers and a bound on the staleness make workers wait for each other.
-        is_free = hasattr(mode, "staleness_bound") and mode.staleness_bound is None
+        is_unsynchronised = hasattr(mode, "staleness_bound") and mode.staleness_bound is None
         count = updates * getattr(mode, "push_every", self._nodes.size - 1)  # of the workers' steps
-        self._counted = count
-        return Times(seconds / count, waited_s / count, waited_s / count if is_free else None)
+        self._measured_steps = count
+        return Times(seconds / count, waited_s / count, waited_s / count if is_unsynchronised else None)
 
 
-def _is_unmeasured(run: RunState) -> bool:
+def _step_omits_waits(run: RunState) -> bool:
     """Whether the exchange is inside the optimiser's step or the passes, and so timed by the flight recorder."""
     mode = run.config.mode
     return isinstance(mode, SyncConfig) and bool(mode.shard) and not hasattr(run.strategy.module, "reducer")
@@ -136,14 +148,14 @@ def measure_link(comm: MPI.Intracomm) -> Link:
     """Return the latency and bandwidth between the first two nodes, by a few messages (a collective call)."""
     from hpcdl.comm.channel import channel
 
-    own = channel(comm)
-    if len(own.nodes) == 1:
+    comm_channel = channel(comm)
+    if len(comm_channel.nodes) == 1:
         return BUILT_IN.between
-    wire, (first, second) = own.other("link"), (node[0] for node in own.nodes[:2])
+    wire, (first, second) = comm_channel.other("link"), (node[0] for node in comm_channel.nodes[:2])
     seconds, empty = [], np.empty(0, np.uint8)
     # The first long message uses up what a shaped link allows in a burst.
     for nbytes in (0, 0, 0, 0, PROBE_BYTES, PROBE_BYTES):
-        data, began = np.zeros(nbytes, np.uint8), perf_counter()
+        data, start_time = np.zeros(nbytes, np.uint8), perf_counter()
         with waiting(wire, "Recv", collective=False):
             if wire.rank == first:
                 wire.Send(data, second)
@@ -151,9 +163,9 @@ def measure_link(comm: MPI.Intracomm) -> Link:
             elif wire.rank == second:
                 wire.Recv(data, first)
                 wire.Send(empty, first)
-        seconds.append(perf_counter() - began)
+        seconds.append(perf_counter() - start_time)
     round_trip = min(seconds[:4])
     # So long a message waits for the receiver's consent, which is a second round trip.
-    sending = max(seconds[-1] - 2 * round_trip, seconds[-1] / 10)
-    link: Link = wire.bcast(BUILT_IN.between._replace(alpha=round_trip / 2, beta=sending / PROBE_BYTES), first)
+    transfer_s = max(seconds[-1] - 2 * round_trip, seconds[-1] / 10)
+    link: Link = wire.bcast(BUILT_IN.between._replace(alpha=round_trip / 2, beta=transfer_s / PROBE_BYTES), first)
     return link

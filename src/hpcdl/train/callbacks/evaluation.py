@@ -64,9 +64,9 @@ class Best:
     def announce(self) -> None:
         """Say in which direction the metric is taken, and how to change that if it was guessed."""
         better, prefix = ("lower", "min") if self.maximise else ("higher", "max")
-        other = f": if {better} is better, pass --keep-best {prefix}:{self.metric}"
+        hint = f": if {better} is better, pass --keep-best {prefix}:{self.metric}"
         is_obvious = self.metric in ("test_loss", "accuracy")
-        logger.info("%s looks for %s%s", self.option, self.goal, other if self.is_guessed and not is_obvious else "")
+        logger.info("%s looks for %s%s", self.option, self.goal, hint if self.is_guessed and not is_obvious else "")
 
     def improves(self, run: RunState, metrics: Mapping[str, float]) -> bool:
         """Note an evaluation, and return whether it is the best. The run fails if it lacks the metric."""
@@ -123,8 +123,8 @@ class EarlyStopping(Callback):
 
     def _stop_if_due(self, run: RunState) -> None:
         if self.waited >= self.patience:
-            since = self.best.metric if self.best.value is None else self.best
-            run.stop(f"early stopping, as {self.waited} evaluation{'s' * (self.waited > 1)} did not improve on {since}")
+            best = self.best.metric if self.best.value is None else self.best
+            run.stop(f"early stopping, as {self.waited} evaluation{'s' * (self.waited > 1)} did not improve on {best}")
 
     def state_dict(self) -> dict[str, Any]:
         """Return the best value, and the evaluations since."""

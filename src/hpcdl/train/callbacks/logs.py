@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from hpcdl.comm.errors import any_problem
 from hpcdl.logs import logger
 from hpcdl.train.callbacks.base import Callback
-from hpcdl.train.checkpoint.state import unusable
+from hpcdl.train.checkpoint.state import folder_problem
 from hpcdl.train.config.flat import OPTIONS
 
 if TYPE_CHECKING:
@@ -45,11 +45,11 @@ class Records(Callback):
 
     def on_start(self, run: RunState) -> None:
         """Begin the log."""
-        self._is_mine(run)
+        self._open_if_main(run)
 
     def on_change(self, run: RunState, change: Change) -> None:
         """Begin it here if this rank has become the main one."""
-        self._is_mine(run)
+        self._open_if_main(run)
 
     def on_log(self, run: RunState, figures: Figures) -> None:
         """Write a "train" record."""
@@ -70,7 +70,7 @@ class Records(Callback):
         if run.is_main and not run.is_interrupted and (outcome := run.strategy.outcome()):
             self._record(run, "end", run.progress.epoch, outcome)
 
-    def _is_mine(self, run: RunState) -> bool:
+    def _open_if_main(self, run: RunState) -> bool:
         """Return whether this rank writes, and open the log when it first does."""
         if run.is_main and not self._is_open:
             self._is_open = True
@@ -78,34 +78,37 @@ class Records(Callback):
         return run.is_main
 
     def _record(self, run: RunState, kind: str, epoch: int, values: Mapping[str, float]) -> None:
-        if self._is_mine(run):
+        if self._open_if_main(run):
             values = dict(values)
             if "samples_per_s" in values:
-                values |= {f"{unit}_per_s": values["samples_per_s"] * n for unit, n in _units(run.task).items()}
+                values |= {
+                    f"{unit}_per_s": values["samples_per_s"] * count
+                    for unit, count in _units_per_sample(run.task).items()
+                }
             if "plain_s" in values:  # logs have had both names
                 values["plain_reduction_s"] = values["plain_s"]
             self.write(kind, run.progress.step, epoch, values)
 
 
-class _InFolder(Records):
+class _FolderLog(Records):
     def __init__(self, folder: str | Path) -> None:
         self.folder = Path(folder)
 
     def on_setup(self, run: RunState) -> None:
         comm = run.strategy.start_comm
-        is_checked = comm.rank == 0 and not run.strategy.has_joined
-        if problem := any_problem(comm, unusable("--log-dir", self.folder) if is_checked else None):
+        checks_folder = comm.rank == 0 and not run.strategy.has_joined
+        if problem := any_problem(comm, folder_problem("--log-dir", self.folder) if checks_folder else None):
             raise ValueError(problem)
 
-    def _is_mine(self, run: RunState) -> bool:
+    def _open_if_main(self, run: RunState) -> bool:
         try:
-            return super()._is_mine(run)
+            return super()._open_if_main(run)
         except OSError as error:
             logger.warning("the log ends here, as %s cannot be written: %s", self.folder, error.strerror)
             return True
 
 
-class JsonLog(_InFolder):
+class JsonLog(_FolderLog):
     """Append one JSON object a line to log.jsonl in a folder. docs/reference/formats.md lists the records."""
 
     _file: TextIO | None = None
@@ -113,49 +116,51 @@ class JsonLog(_InFolder):
     def open(self, run: RunState) -> None:
         """Write the "start" record."""
         self._file = open(self.folder / "log.jsonl", "a", encoding="utf-8")  # noqa: SIM115 - see close
-        self._put({"kind": "start", "time": time.time(), "step": run.learner.steps, "settings": self.settings(run)})
+        self._write_record(
+            {"kind": "start", "time": time.time(), "step": run.learner.steps, "settings": self.settings(run)}
+        )
 
     def write(self, kind: str, step: int, epoch: int, values: Mapping[str, float]) -> None:
         """Write a record of numbers. JSON has no NaN, so what is not finite is null."""
         finite = {name: value if math.isfinite(value) else None for name, value in values.items()}
-        place = {"kind": kind, "step": step, "epoch": epoch}
-        self._put(place | finite | place)
+        header = {"kind": kind, "step": step, "epoch": epoch}
+        self._write_record(header | finite | header)
 
     def on_change(self, run: RunState, change: Change) -> None:
         """Write a "loss" record."""
-        if self._is_mine(run):
-            place = {"kind": "loss", "step": run.learner.steps, "epoch": run.progress.epoch + 1}
-            self._put({**place, **change._asdict(), "lost": [*map(list, change.lost)]})
+        if self._open_if_main(run):
+            header = {"kind": "loss", "step": run.learner.steps, "epoch": run.progress.epoch + 1}
+            self._write_record({**header, **change._asdict(), "lost": [*map(list, change.lost)]})
 
     def on_end(self, run: RunState, result: Result) -> None:
         """Write an "end" or a "stop" record, if there is one."""
         super().on_end(run, result)
-        if run.is_interrupted and self._is_mine(run):
+        if run.is_interrupted and self._open_if_main(run):
             stop = {"reason": run.stopped_by, "checkpoint": str(run.last_checkpoint)}
-            self._put({"kind": "stop", "step": run.progress.step, **stop})
+            self._write_record({"kind": "stop", "step": run.progress.step, **stop})
 
     def close(self, error: BaseException | None) -> None:
         """Close the file."""
         self._is_open = False
-        self._close()
+        self._close_file()
 
-    def _close(self) -> None:
+    def _close_file(self) -> None:
         file, self._file = self._file, None
         if file:
             with suppress(OSError):  # it tries to flush once more
                 file.close()
 
-    def _put(self, record: dict[str, Any]) -> None:
+    def _write_record(self, record: dict[str, Any]) -> None:
         if self._file:
             try:
-                self._file.write(json.dumps(record, default=plain) + "\n")
+                self._file.write(json.dumps(record, default=json_default) + "\n")
                 self._file.flush()
             except OSError as error:  # a full disk, say
                 logger.warning("%s ends here: %s", self._file.name, error.strerror)
-                self._close()
+                self._close_file()
 
 
-class TensorBoard(_InFolder):
+class TensorBoard(_FolderLog):
     """Write the same figures as TensorBoard's scalars, if tensorboardX is installed."""
 
     _writer: Any = None
@@ -182,13 +187,13 @@ class TensorBoard(_InFolder):
             writer.close()
 
 
-def _units(task: Task) -> dict[str, int]:
+def _units_per_sample(task: Task) -> dict[str, int]:
     """Return what a sample of a built-in task consists of, and how many it has; nothing for a user's task."""
     if not task.is_built_in or task.name not in ("digits", "text"):
         return {}
     return {"characters": task.options["block_size"]} if task.name == "text" else {"images": 1}
 
 
-def plain(value: Any) -> Any:
+def json_default(value: Any) -> Any:
     """Return a setting in a form that JSON has."""
     return vars(value) if is_dataclass(value) and not isinstance(value, type) else str(value)

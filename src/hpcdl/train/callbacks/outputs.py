@@ -33,9 +33,9 @@ class Output(Callback):
 
     def __init__(self, directory: str | Path) -> None:
         self.directory = directory
-        self._is_held = False
+        self._has_earlier_model = False
         """Whether the folder has an earlier model."""
-        self._id = ""
+        self._candidate_id = ""
         """Tells this run's held model from that of another run."""
         self._has_replaced = self._has_succeeded = False
         self._replacement: Replacement | None = None
@@ -45,7 +45,7 @@ class Output(Callback):
         """Refuse a folder that cannot be written, before any work is done."""
         check_output(self.directory, run.strategy.start_comm, run.model)
         if not run.strategy.has_joined:
-            self._is_held = _of_rank_0(run.strategy.start_comm, lambda: has_model(Path(self.directory)))
+            self._has_earlier_model = _run_on_rank_0(run.strategy.start_comm, lambda: has_model(Path(self.directory)))
             if run.is_main and (earlier := earlier_of(Path(self.directory))).is_dir():
                 logger.warning(
                     "a run was killed at its end, after it had replaced the model in %s: the model before that is in "
@@ -58,27 +58,29 @@ class Output(Callback):
         if run.is_interrupted or (run.history and not math.isfinite(run.history[-1].loss)):
             return
         try:
-            self._id = f"the last model, of step {run.progress.step}"
+            self._candidate_id = f"the last model, of step {run.progress.step}"
             self._export(run)
         except OutputError as error:
             result.fail(str(error))
         else:
-            result.lines.append(f"the model is in {self._hand_over(run, result)}")
+            result.lines.append(f"the model is in {self._promote_if_succeeded(run, result)}")
 
     def _export(self, run: RunState) -> None:
         directory = Path(self.directory)
-        run.export(directory / CANDIDATE if self._is_held else directory)
-        if self._is_held:
-            _on_writer(run, lambda: mark_candidate(directory, self._id))
+        run.export(directory / CANDIDATE if self._has_earlier_model else directory)
+        if self._has_earlier_model:
+            _run_on_writer(run, lambda: mark_candidate(directory, self._candidate_id))
 
-    def _hand_over(self, run: RunState, result: Result) -> str:
+    def _promote_if_succeeded(self, run: RunState, result: Result) -> str:
         """Put a held model in place if the run has succeeded. Return where the model is, in words."""
         directory = Path(self.directory)
         try:
-            if not (self._is_held and _on_writer(run, lambda: is_candidate(directory, self._id))):
+            if not (
+                self._has_earlier_model and _run_on_writer(run, lambda: is_candidate(directory, self._candidate_id))
+            ):
                 return str(self.directory)
             if result.status == 0:
-                _on_writer(run, lambda: self._replace(run))
+                _run_on_writer(run, lambda: self._replace(run))
                 self._has_replaced = True
                 return str(self.directory)
         except OutputError as error:
@@ -98,10 +100,10 @@ class Output(Callback):
             self._has_succeeded = not problem
             if problem:
                 result.fail(None if result.status else problem)
-                result.lines.append(self._undone)
+                result.lines.append(self._undo_message)
 
     @property
-    def _undone(self) -> str:
+    def _undo_message(self) -> str:
         candidate = Path(self.directory) / CANDIDATE
         return f"the run has failed: its model is now in {candidate}, and the earlier one is back in {self.directory}"
 
@@ -113,12 +115,12 @@ class Output(Callback):
             replacement.keep()
         elif replacement:
             try:
-                replacement.undo(self._id)
+                replacement.undo(self._candidate_id)
             except OSError as failure:
                 earlier = earlier_of(replacement.directory)
                 logger.error("cannot put the earlier model back from %s into %s: %s", earlier, self.directory, failure)
             else:
-                logger.warning("%s", self._undone)
+                logger.warning("%s", self._undo_message)
 
 
 class KeepBest(Output):
@@ -135,13 +137,15 @@ class KeepBest(Output):
         require_test_set(run, self.best.option)
         super().on_setup(run)
         if run.resumed_from and self.best.value is not None:
-            is_there = _of_rank_0(run.strategy.start_comm, lambda: is_candidate(Path(self.directory), self._id))
-            if not (is_there or self._is_held):
+            has_candidate = _run_on_rank_0(
+                run.strategy.start_comm, lambda: is_candidate(Path(self.directory), self._candidate_id)
+            )
+            if not (has_candidate or self._has_earlier_model):
                 logger.info(
                     "%s lacks the best model so far (%s): keeping the best from here on", self.directory, self.best
                 )
                 self.best.value = None
-            self._is_held |= is_there
+            self._has_earlier_model |= has_candidate
 
     def on_start(self, run: RunState) -> None:
         """Say in which direction the metric is taken."""
@@ -152,8 +156,9 @@ class KeepBest(Output):
         """Write the model if it is the best."""
         before = self.best.state_dict()
         if self.best.improves(run, metrics):
-            self._id = (
-                self._id or f"the best model since {self.best.metric} {self.best.value!r} at step {self.best.step}"
+            self._candidate_id = (
+                self._candidate_id
+                or f"the best model since {self.best.metric} {self.best.value!r} at step {self.best.step}"
             )
             try:
                 self._export(run)
@@ -169,27 +174,27 @@ class KeepBest(Output):
             super().on_end(run, result)
         else:
             result.lines.append(
-                f"the best model ({self.best}) is in {self._hand_over(run, result)}; it has {self.best.goal}"
+                f"the best model ({self.best}) is in {self._promote_if_succeeded(run, result)}; it has {self.best.goal}"
             )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the best value, and where its model is."""
-        return self.best.state_dict() | {"id": self._id, "is_held": self._is_held}
+        return self.best.state_dict() | {"id": self._candidate_id, "is_held": self._has_earlier_model}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume with it."""
-        self._is_held = state.get("is_held", False)
+        self._has_earlier_model = state.get("is_held", False)
         if self.best.load_state_dict(state):
-            self._id = state.get("id", "")
+            self._candidate_id = state.get("id", "")
 
 
-def _of_rank_0(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
+def _run_on_rank_0(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
     """Run an action on the folder on rank 0. Return its result, or raise OutputError, on all ranks."""
     with raise_on_all_ranks(comm, OutputError):
-        mine = action() if comm.rank == 0 else None
-    found: T = watched(comm).bcast(mine)
-    return found
+        value = action() if comm.rank == 0 else None
+    result: T = watched(comm).bcast(value)
+    return result
 
 
-def _on_writer(run: RunState, action: Callable[[], T]) -> T | None:
-    return run.strategy.write(lambda comm: _of_rank_0(comm, action), "the model")
+def _run_on_writer(run: RunState, action: Callable[[], T]) -> T | None:
+    return run.strategy.write(lambda comm: _run_on_rank_0(comm, action), "the model")

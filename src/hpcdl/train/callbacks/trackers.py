@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import watched
 from hpcdl.logs import logger
-from hpcdl.train.callbacks.logs import Records, plain
+from hpcdl.train.callbacks.logs import Records, json_default
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState
@@ -38,17 +38,19 @@ class Mlflow:
     def __init__(self, key: str) -> None:
         import mlflow
 
-        self._mlflow, self._is_ours = mlflow, mlflow.active_run() is None
-        if self._is_ours:
+        self._mlflow, self._owns_run = mlflow, mlflow.active_run() is None
+        if self._owns_run:
             earlier = mlflow.search_runs(filter_string=f"tags.`{self.TAG}` = '{key}'", output_format="list")
             mlflow.start_run(earlier[0].info.run_id if earlier else None, tags={self.TAG: key})
 
     def describe(self, settings: Mapping[str, Any]) -> None:
         """Log parameters. These cannot change, so what a resumed run has changed becomes a tag."""
-        before = self._mlflow.get_run(self._mlflow.active_run().info.run_id).data.params
-        now = {_valid_for_mlflow(name): str(value) for name, value in settings.items()}
-        self._mlflow.log_params({name: value for name, value in now.items() if name not in before})
-        self._mlflow.set_tags({f"resumed.{name}": each for name, each in now.items() if before.get(name, each) != each})
+        logged = self._mlflow.get_run(self._mlflow.active_run().info.run_id).data.params
+        current = {_valid_for_mlflow(name): str(value) for name, value in settings.items()}
+        self._mlflow.log_params({name: value for name, value in current.items() if name not in logged})
+        self._mlflow.set_tags(
+            {f"resumed.{name}": value for name, value in current.items() if logged.get(name, value) != value}
+        )
 
     def log(self, values: Mapping[str, float], step: int) -> None:
         """Queue metrics, so that no rank waits for the server."""
@@ -58,7 +60,7 @@ class Mlflow:
     def finish(self, status: int, is_interrupted: bool) -> None:
         """Send what is queued, and end the run unless the program has started it."""
         self._mlflow.flush_async_logging()
-        if self._is_ours:
+        if self._owns_run:
             self._mlflow.end_run("KILLED" if is_interrupted else "FAILED" if status else "FINISHED")
 
 
@@ -72,7 +74,7 @@ class Wandb:
     def __init__(self, key: str) -> None:
         import wandb
 
-        self._is_ours = wandb.run is None
+        self._owns_run = wandb.run is None
         self._run = wandb.run or wandb.init(
             id=os.environ.get("WANDB_RUN_ID") or key, resume=None if "WANDB_RESUME" in os.environ else "allow"
         )
@@ -90,7 +92,7 @@ class Wandb:
 
     def finish(self, status: int, is_interrupted: bool) -> None:
         """End the run, unless the program has started it."""
-        if self._is_ours:
+        if self._owns_run:
             if is_interrupted:
                 self._run.mark_preempting()
             self._run.finish(exit_code=status)
@@ -121,29 +123,31 @@ class ReportTo(Records):
     def _connect(self) -> str | None:
         """Start the trackers that are not running. Return why one of them cannot start."""
         assert self._key is not None
-        for name in [each for each in self._names if each not in self._trackers]:
+        for name in [wanted for wanted in self._names if wanted not in self._trackers]:
             try:
                 self._trackers[name] = TRACKERS[name](self._key)
             except Exception as error:
                 is_missing = isinstance(error, ModuleNotFoundError) and error.name == name
-                why = f"it is not installed: pip install {name}" if is_missing else f"{type(error).__name__}: {error}"
-                return f"--report-to {name}: {why}"
+                reason = (
+                    f"it is not installed: pip install {name}" if is_missing else f"{type(error).__name__}: {error}"
+                )
+                return f"--report-to {name}: {reason}"
         return None
 
     def open(self, run: RunState) -> None:
         """Send the settings. A rank that takes over from a failed one connects first."""
         if problem := self._connect():
             logger.warning("%s", problem)
-        settings = json.loads(json.dumps(self.settings(run), default=plain))
+        settings = json.loads(json.dumps(self.settings(run), default=json_default))
         for name, tracker in [*self._trackers.items()]:
-            with self._sending(name):
+            with self._dropping_on_error(name):
                 tracker.describe({key: value for key, value in settings.items() if value is not None})
 
     def write(self, kind: str, step: int, epoch: int, values: Mapping[str, float]) -> None:
         """Send each number under the name that it has in TensorBoard."""
         for name, tracker in [*self._trackers.items()]:
-            with self._sending(name):
-                tracker.log({f"{kind}/{key}": float(each) for key, each in {**values, "epoch": epoch}.items()}, step)
+            with self._dropping_on_error(name):
+                tracker.log({f"{kind}/{key}": float(value) for key, value in {**values, "epoch": epoch}.items()}, step)
 
     def on_end(self, run: RunState, result: Result) -> None:
         """Keep the result, which later callbacks may still make a failure."""
@@ -154,7 +158,7 @@ class ReportTo(Records):
         """End the trackers' runs."""
         status = self._result.status if self._result and not error else 1
         for name, tracker in [*self._trackers.items()]:
-            with self._sending(name):
+            with self._dropping_on_error(name):
                 tracker.finish(status, self._is_interrupted or isinstance(error, KeyboardInterrupt))
         self._trackers, self._is_open = {}, False
 
@@ -167,7 +171,7 @@ class ReportTo(Records):
         self._key = state["key"]
 
     @contextmanager
-    def _sending(self, name: str) -> Iterator[None]:
+    def _dropping_on_error(self, name: str) -> Iterator[None]:
         """A tracker that fails is left out from then on: that must not end the training."""
         try:
             yield

@@ -22,7 +22,7 @@ class RankStateWarning(RuntimeWarning):
     """Other ranks than those that saved a callback's state have resumed from rank 0's."""
 
 
-class Divided(NamedTuple):
+class SplitStates(NamedTuple):
     """The states by the callbacks' names. `common` and `by_rank` are the same on all ranks.
 
     `by_rank` describes each state that differs: `ranks` is their number; `others` is the state of all ranks but 0, if
@@ -31,73 +31,75 @@ class Divided(NamedTuple):
 
     common: dict[str, Any]
     by_rank: dict[str, dict[str, Any]]
-    own: dict[str, Any]
+    local: dict[str, Any]
 
 
-def named(callbacks: list[Callback]) -> Iterator[tuple[str, Callback]]:
+def named_callbacks(callbacks: list[Callback]) -> Iterator[tuple[str, Callback]]:
     """Name each by its class, so that a resumed run may have more or fewer of them."""
     counts = Counter[str]()
-    for each in callbacks:
-        counts[name := type(each).__name__] += 1
-        yield f"{name} {counts[name]}", each
+    for callback in callbacks:
+        counts[name := type(callback).__name__] += 1
+        yield f"{name} {counts[name]}", callback
 
 
 def digests(states: dict[str, Any]) -> dict[str, bytes] | str:
     """Return what the ranks compare of their states, or why one of them cannot be saved."""
     try:
-        return {name: digest(_plain(name, state)[0]) for name, state in states.items()}
+        return {name: digest(_storable_state(name, state)[0]) for name, state in states.items()}
     except CheckpointError as error:
         return str(error)
 
 
-def _plain(name: str, state: dict[str, Any]) -> tuple[dict[str, Any], bool]:
+def _storable_state(name: str, state: dict[str, Any]) -> tuple[dict[str, Any], bool]:
     """Return a state as it would be saved, and whether it has a DTensor."""
     table = DTensorTable()
     return plain(state, f"the state of {name}", table.reference), bool(table.tensors)
 
 
-def divided(states: dict[str, Any], every: Sequence[Any], run: RunState) -> Divided:
+def split_states(states: dict[str, Any], all_digests: Sequence[Any], run: RunState) -> SplitStates:
     """Divide the states by all ranks' `digests` (a collective call). CheckpointError, on all, if one has a problem."""
-    if problem := next((each for each in every if isinstance(each, str)), None):
+    if problem := next((digests for digests in all_digests if isinstance(digests, str)), None):
         raise CheckpointError(problem)
-    group, result = run.strategy.group, Divided({}, {}, {})
-    for name in sorted({name for theirs in every for name in theirs}):
-        first, *rest = (theirs.get(name) for theirs in every)
+    group, result = run.strategy.group, SplitStates({}, {}, {})
+    for name in sorted({name for rank_digests in all_digests for name in rank_digests}):
+        first, *rest = (rank_digests.get(name) for rank_digests in all_digests)
         if set(rest) <= {first}:
             result.common[name] = states[name]
             continue
-        state, has_dtensors = _plain(name, states.get(name, {}))
+        state, has_dtensors = _storable_state(name, states.get(name, {}))
         result.by_rank[name] = {
-            "ranks": len(every),
-            "others": _state_of_others(state, has_dtensors, group) if len(set(rest)) == 1 else None,
-            "states": group.gather(state) if run.comm.size < len(every) else None,
+            "ranks": len(all_digests),
+            "others": _state_of_other_ranks(state, has_dtensors, group) if len(set(rest)) == 1 else None,
+            "states": group.gather(state) if run.comm.size < len(all_digests) else None,
         }
-        result.own[name] = states.get(name, {})
+        result.local[name] = states.get(name, {})
     return result
 
 
-def _state_of_others(state: dict[str, Any], has_dtensors: bool, group: Group) -> dict[str, Any] | None:
+def _state_of_other_ranks(state: dict[str, Any], has_dtensors: bool, group: Group) -> dict[str, Any] | None:
     """Return rank 1's state if it holds nothing that rank 0's lacks, as when only the main rank records something."""
     main, *rest = group.gather(contents(state) if group.rank < 2 and not has_dtensors else None)
     if main is None or not rest or rest[0] is None or not rest[0] <= main:
         return None
-    return next((each for each in group.gather(state if group.rank == 1 else None) if each is not None), None)
+    return next(
+        (gathered for gathered in group.gather(state if group.rank == 1 else None) if gathered is not None), None
+    )
 
 
-def for_these_ranks(run: RunState, saved: dict[str, Any], root: Any, where: object) -> dict[str, Any]:
+def adapt_to_world_size(run: RunState, saved: dict[str, Any], root_state: Any, path: object) -> dict[str, Any]:
     """Return the trainer's state with rank 0's in place of the states by rank that these ranks cannot take.
 
     A collective call, in which the main rank warns of each. `root` is what rank 0 has saved of its own.
     """
     by_rank, states = dict(saved.get("callbacks_by_rank", {})), {}
-    for name, _ in named(run.callbacks):
+    for name, _ in named_callbacks(run.callbacks):
         entry = by_rank.get(name)
         if entry and entry["others"] is None and not _has_same_ranks(run, saved, entry):
             del by_rank[name]
-            states[name] = entry["states"][0] if entry["states"] else root and root["callbacks"][name]
+            states[name] = entry["states"][0] if entry["states"] else root_state and root_state["callbacks"][name]
             if run.comm.rank == 0:
                 warn(
-                    f"{where}: each of {entry['ranks']} ranks has saved its own state of the callback "
+                    f"{path}: each of {entry['ranks']} ranks has saved its own state of the callback "
                     f"{name.rpartition(' ')[0]}, and all {run.strategy.group.size} ranks continue from rank 0's. "
                     f"Resume on {entry['ranks']} ranks to give each its own",
                     RankStateWarning,
@@ -112,14 +114,14 @@ def _has_same_ranks(run: RunState, saved: dict[str, Any], entry: dict[str, Any])
     return bool(entry["ranks"] == run.strategy.group.size and (entry["states"] or saved["ranks"] == run.comm.size))
 
 
-def restored(run: RunState, saved: dict[str, Any], own: Any, root: Any) -> dict[str, Any]:
+def states_to_load(run: RunState, saved: dict[str, Any], rank_state: Any, root_state: Any) -> dict[str, Any]:
     """Return this rank's states, from the trainer's replicated state, this rank's own, and on rank 0 that rank's."""
     states, rank = dict(saved["callbacks"]), run.strategy.group.rank
     for name, entry in saved.get("callbacks_by_rank", {}).items():
         if _has_same_ranks(run, saved, entry):
-            states[name] = entry["states"][rank] if entry["states"] else own["callbacks"][name]
+            states[name] = entry["states"][rank] if entry["states"] else rank_state["callbacks"][name]
         elif entry["others"] is not None and rank:
             states[name] = entry["others"]
         elif entry["others"] is not None:
-            states[name] = entry["states"][0] if entry["states"] else root["callbacks"][name]
+            states[name] = entry["states"][0] if entry["states"] else root_state["callbacks"][name]
     return {name: state for name, state in states.items() if state}

@@ -24,34 +24,34 @@ if TYPE_CHECKING:
 
 PIECE_BYTES, PIECES = 1 << 20, 64
 """A longer file is read in this many pieces, evenly spread."""
-MOST_FILES = 10_000
+MAX_FILES = 10_000
 """Of a folder."""
 
 
 def checksums_of(task: Task, batches: Batches, config: TrainConfig) -> dict[str, str]:
     """Return checksums by the name of what they cover; none if the run's description covers all samples."""
-    if config.checkpoint is None or all(each.fingerprint for each in (task.train, task.test) if each):
+    if config.checkpoint is None or all(samples.fingerprint for samples in (task.train, task.test) if samples):
         return {}
     # The name holds what else these samples depend on, so that they are compared only with their like.
     sizes = "+".join(str(probe.whole[0]) for probe in batches.probes)
     readers = f" of {batches.loading.size} ranks" if task.train.is_stream or task.train.sampler else ""
-    found = {f"the first {sizes} training samples{readers}": digest([probe.whole for probe in batches.probes])}
-    outputs = [Path(each).resolve() for each in (config.checkpoint, config.log_dir, config.output) if each]
-    written = {folder for each in outputs for folder in (each, *each.parents)}
+    checksums = {f"the first {sizes} training samples{readers}": digest([probe.whole for probe in batches.probes])}
+    outputs = [Path(path).resolve() for path in (config.checkpoint, config.log_dir, config.output) if path]
+    output_folders = {folder for output in outputs for folder in (output, *output.parents)}
     for name, value in task.options.items():
         if not isinstance(value, str):
             continue
         with suppress(OSError):  # the task may not need what cannot be read
             if os.path.isfile(value):
-                found[f"the file of {flag(name)}"] = _of_file(value)
-            elif name == "data" and os.path.isdir(value) and Path(value).resolve() not in written:
-                found["the folder of --data"] = str(fingerprint([*islice(_listing(value), MOST_FILES)]))
-    return found
+                checksums[f"the file of {flag(name)}"] = _file_checksum(value)
+            elif name == "data" and os.path.isdir(value) and Path(value).resolve() not in output_folders:
+                checksums["the folder of --data"] = str(fingerprint([*islice(_list_files(value), MAX_FILES)]))
+    return checksums
 
 
-def warn_of_changes(path: Path, saved: Mapping[str, str], now: Mapping[str, str]) -> None:
+def warn_of_changes(path: Path, saved: Mapping[str, str], current: Mapping[str, str]) -> None:
     """Warn if a checksum differs from the checkpoint's."""
-    if changed := [name for name in now if saved.get(name, now[name]) != now[name]]:
+    if changed := [name for name in current if saved.get(name, current[name]) != current[name]]:
         logger.warning(
             "the data has changed since %s was saved (%s), so this run will differ from an unbroken one: "
             "restore the data, or start a new run in another --checkpoint folder",
@@ -60,7 +60,7 @@ def warn_of_changes(path: Path, saved: Mapping[str, str], now: Mapping[str, str]
         )
 
 
-def _of_file(path: str) -> str:
+def _file_checksum(path: str) -> str:
     size, checksum = os.path.getsize(path), 0
     with open(path, "rb") as file:
         for start in range(0, size, max(PIECE_BYTES, -(-size // PIECES))):
@@ -69,10 +69,10 @@ def _of_file(path: str) -> str:
     return f"{checksum:08x}/{size}"
 
 
-def _listing(folder: str) -> Iterator[tuple[str, int]]:
+def _list_files(folder: str) -> Iterator[tuple[str, int]]:
     """Yield the relative name and the size of each file that is not hidden, in a fixed order."""
-    for inner, folders, files in os.walk(folder):
+    for parent, folders, files in os.walk(folder):
         folders[:] = sorted(name for name in folders if not name.startswith("."))
         for name in sorted(name for name in files if not name.startswith(".")):
-            file = os.path.join(inner, name)
+            file = os.path.join(parent, name)
             yield os.path.relpath(file, folder), os.path.getsize(file)

@@ -57,25 +57,31 @@ def describe_run(run: RunState) -> dict[str, Any]:
     }
 
 
-def require_same(whose: str, theirs: Mapping[str, Any], ours: Mapping[str, Any], error: type[Exception]) -> None:
+def require_same(prefix: str, saved: Mapping[str, Any], current: Mapping[str, Any], error: type[Exception]) -> None:
     """Raise `error` if two trainings differ. It names the first difference, and the flags that remove all of them."""
-    theirs, ours = dict(theirs), dict(ours)
-    before, now = theirs.get("task_options", {}), ours.get("task_options", {})
+    saved, current = dict(saved), dict(current)
+    saved_options, current_options = saved.get("task_options", {}), current.get("task_options", {})
     # A task's file may gain or lose options, and the files that they name may move.
-    changed = [name for name in now if name in before and _word(before[name]) != _word(now[name])]
-    changed = [name for name in changed if not _is_path(now[name])]
-    theirs["task_options"], ours["task_options"] = ({name: each[name] for name in changed} for each in (before, now))
-    differing = [name for name in ours if not _equal(theirs.get(name), ours[name])]
+    changed = [
+        name
+        for name in current_options
+        if name in saved_options and _format_argument(saved_options[name]) != _format_argument(current_options[name])
+    ]
+    changed = [name for name in changed if not _is_path(current_options[name])]
+    saved["task_options"], current["task_options"] = (
+        {name: options[name] for name in changed} for options in (saved_options, current_options)
+    )
+    differing = [name for name in current if not _are_equal(saved.get(name), current[name])]
     if not differing:
         return
     first = differing[0]
-    flags = [flag for name in differing if name in theirs for flag in _flags(name, theirs[name], ours[name])]
-    passed = " ".join(dict.fromkeys(f"{flag} {_word(value)}" for flag, value in flags if value is not None))
+    flags = [flag for name in differing if name in saved for flag in _restoring_flags(name, saved[name], current[name])]
+    passed = " ".join(dict.fromkeys(f"{flag} {_format_argument(value)}" for flag, value in flags if value is not None))
     dropped = " ".join(flag for flag, value in flags if value is None)
     remedy = " and ".join(filter(None, [passed and f"pass {passed}", dropped and f"leave out {dropped}"]))
     raise error(
-        f"{whose} a run with {LABELS.get(first, first)} {_shown(first, theirs.get(first))}, "
-        f"this one has {_shown(first, ours[first])}{remedy and f': {remedy}'}"
+        f"{prefix} a run with {LABELS.get(first, first)} {_format_setting(first, saved.get(first))}, "
+        f"this one has {_format_setting(first, current[first])}{remedy and f': {remedy}'}"
     )
 
 
@@ -83,52 +89,52 @@ def _is_path(value: Any) -> bool:
     return isinstance(value, str) and os.path.exists(value)
 
 
-def _equal(theirs: Any, ours: Any) -> bool:
-    if isinstance(theirs, float) and isinstance(ours, float):  # a rate may have been scaled and scaled back
-        return math.isclose(theirs, ours, rel_tol=1e-9)
-    return bool(theirs == ours)
+def _are_equal(saved: Any, current: Any) -> bool:
+    if isinstance(saved, float) and isinstance(current, float):  # a rate may have been scaled and scaled back
+        return math.isclose(saved, current, rel_tol=1e-9)
+    return bool(saved == current)
 
 
-def _flags(name: str, theirs: Any, ours: Any) -> Iterator[tuple[str, Any]]:
+def _restoring_flags(name: str, saved: Any, current: Any) -> Iterator[tuple[str, Any]]:
     """Yield the flags that turn our setting into theirs, each with its value, or with None if it must be left out."""
     values = {}
     if name in FLAGGED:
-        values = {name: theirs}
+        values = {name: saved}
     elif name == "task_options":
-        values = theirs
-    elif name == "compression" and not theirs:
+        values = saved
+    elif name == "compression" and not saved:
         values = {"compress": None}
     elif name == "compression":
-        same = ours and ours["method"] == theirs["method"]
-        values = {} if same else {"compress": theirs["method"]}
-        if theirs["exchange"] != (ours["exchange"] if ours else "flat"):
-            values["exchange"] = theirs["exchange"]
-        for option, value in theirs["options"].items() if same else ():
-            if value != ours["options"].get(option):
+        is_same_method = current and current["method"] == saved["method"]
+        values = {} if is_same_method else {"compress": saved["method"]}
+        if saved["exchange"] != (current["exchange"] if current else "flat"):
+            values["exchange"] = saved["exchange"]
+        for option, value in saved["options"].items() if is_same_method else ():
+            if value != current["options"].get(option):
                 values[option if option in SHARED else f"compress_{option}"] = value
     for option, value in values.items():
         yield f"--{option.replace('_', '-')}", value
 
 
-def _word(value: Any) -> str:
+def _format_argument(value: Any) -> str:
     """Return a value as it is typed on a command line."""
     if isinstance(value, list | tuple):
-        return ",".join(map(_word, value))
+        return ",".join(map(_format_argument, value))
     return f"{value:.12g}" if isinstance(value, float) else str(value)
 
 
-def _shown(name: str, value: Any) -> str:
+def _format_setting(name: str, value: Any) -> str:
     if name == "optimizer":
         return str(type_names().get(value, value))
     if not isinstance(value, dict):
-        return _word(value)
+        return _format_argument(value)
     if name == "data":
-        more = {key: each for key, each in value.items() if key not in ("train", "test") and each is not None}
-        return f"{value['train']} training and {value['test']} test samples{_listed(more)}"
+        details = {key: item for key, item in value.items() if key not in ("train", "test") and item is not None}
+        return f"{value['train']} training and {value['test']} test samples{_format_options(details)}"
     if name == "compression":
-        return f"compressed by {value['method']} {value['exchange']}{_listed(value['options'])}"
-    return _listed(value).lstrip()
+        return f"compressed by {value['method']} {value['exchange']}{_format_options(value['options'])}"
+    return _format_options(value).lstrip()
 
 
-def _listed(values: Mapping[str, Any]) -> str:
-    return f" ({', '.join(f'{name} {_word(value)}' for name, value in values.items())})" if values else ""
+def _format_options(values: Mapping[str, Any]) -> str:
+    return f" ({', '.join(f'{name} {_format_argument(value)}' for name, value in values.items())})" if values else ""

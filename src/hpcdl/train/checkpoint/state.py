@@ -52,28 +52,30 @@ NEWEST_VERSION = 4
 # ---- where the run is ------------------------------------------------------------------------------------------------
 
 
-def position_of(run: RunState) -> dict[str, Any]:
+def loop_state(run: RunState) -> dict[str, Any]:
     """Return the state of the loop, the batches and the callbacks."""
     return {
         "progress": run.progress.state_dict(),
         "batches": run.batches.state_dict(),
-        "epochs": [dict(each) for each in run.history],
+        "epochs": [dict(epoch) for epoch in run.history],
         "ends_inside_epoch": run.ends_inside_epoch,
         "last_lr": run.last_lr,
         "callbacks": {
-            name: state for name, each in callback_states.named(run.callbacks) if (state := each.state_dict())
+            name: state
+            for name, callback in callback_states.named_callbacks(run.callbacks)
+            if (state := callback.state_dict())
         },
     }
 
 
-def go_to(run: RunState, position: dict[str, Any]) -> None:
+def load_loop_state(run: RunState, position: dict[str, Any]) -> None:
     """Load what `position_of` returned."""
     run.progress.load_state_dict(position["progress"])
     run.batches.load_state_dict(position["batches"])
     run.history[:] = map(Figures, position["epochs"])
     run.ends_inside_epoch, run.last_lr = position["ends_inside_epoch"], position["last_lr"]
     run.learner.steps = run.progress.step
-    for name, callback in callback_states.named(run.callbacks):
+    for name, callback in callback_states.named_callbacks(run.callbacks):
         if name in position["callbacks"]:
             callback.load_state_dict(position["callbacks"][name])
 
@@ -93,47 +95,49 @@ def start_saving(run: RunState, folder: Path) -> PendingCheckpoint | None:
 
 def _write(run: RunState, folder: Path, saver: Callable[..., T]) -> T | None:
     strategy, state = run.strategy, run.strategy.state()
-    shared = {"format": FORMAT, "version": VERSION, "run": run.settings, **position_of(run)}
-    states = shared.pop("callbacks")
+    replicated = {"format": FORMAT, "version": VERSION, "run": run.settings, **loop_state(run)}
+    states = replicated.pop("callbacks")
     # In one exchange: --fault counts the messages of a run.
-    every = strategy.group.gather((run.meter.sums, run.meter.taken, callback_states.digests(states)))
-    sums, logged_sums, digests = zip(*every, strict=True)
-    shared |= {"sums": _total(sums), "logged_sums": _total(logged_sums), "released": run.task.is_released}
-    shared |= {"data_checksums": run.data_checksums} if run.data_checksums else {}
-    shared |= {"groups": _hyperparameters(run), "initial_groups": run.initial_groups}
-    callbacks = callback_states.divided(states, digests, run)
-    own = {"sums": run.meter.sums, "logged_sums": run.meter.taken, **state.per_rank}
+    gathered = strategy.group.gather((run.meter.sums, run.meter.taken, callback_states.digests(states)))
+    sums, logged_sums, digests = zip(*gathered, strict=True)
+    replicated |= {"sums": _add_sums(sums), "logged_sums": _add_sums(logged_sums), "released": run.task.is_released}
+    replicated |= {"data_checksums": run.data_checksums} if run.data_checksums else {}
+    replicated |= {"groups": _group_hyperparameters(run), "initial_groups": run.initial_groups}
+    callbacks = callback_states.split_states(states, digests, run)
+    per_rank = {"sums": run.meter.sums, "logged_sums": run.meter.taken, **state.per_rank}
     if callbacks.by_rank:
-        shared["callbacks_by_rank"] = callbacks.by_rank
-        own["callbacks"] = callbacks.own
+        replicated["callbacks_by_rank"] = callbacks.by_rank
+        per_rank["callbacks"] = callbacks.local
     if run.unfinished:
-        shared["unfinished"] = asdict(run.unfinished)
-        own["unfinished"] = asdict(run.unfinished)  # with this rank's sums of the step
+        replicated["unfinished"] = asdict(run.unfinished)
+        per_rank["unfinished"] = asdict(run.unfinished)  # with this rank's sums of the step
     optimizer: Any = run.learner.optimizer
     is_list = isinstance(getattr(optimizer, "optimizer", optimizer), JointOptimizer)
-    shared["version"] = max(LISTS_VERSION if is_list else VERSION, *(ADDED_IN.get(key, VERSION) for key in shared))
+    replicated["version"] = max(
+        LISTS_VERSION if is_list else VERSION, *(ADDED_IN.get(key, VERSION) for key in replicated)
+    )
 
     def write(comm: MPI.Intracomm) -> T:
         # Rank 0's, as other rank counts get only what all ranks saved alike, and stages' optimisers differ.
-        sampler = watched(comm).bcast(shared)
+        sampler = watched(comm).bcast(replicated)
         sampler |= {"ranks": comm.size, "common": state.replicated, "callbacks": callbacks.common}
         with strategy.consensus():
             parts = strategy.stateful() | {"keep": run.config.keep_checkpoints, "share_frozen": True}
-            return saver(folder, step=run.progress.step, sampler=sampler, extra=own, comm=comm, **parts)
+            return saver(folder, step=run.progress.step, sampler=sampler, extra=per_rank, comm=comm, **parts)
 
     return strategy.write(write, f"the checkpoint of step {run.progress.step}")
 
 
-def _total(sums: Iterable[dict[str, float]]) -> dict[str, float]:
+def _add_sums(sums: Iterable[dict[str, float]]) -> dict[str, float]:
     total = Meter()
-    for each in sums:
-        total.add(each)
+    for rank_sums in sums:
+        total.add(rank_sums)
     return total.sums
 
 
-def _hyperparameters(run: RunState) -> list[dict[str, Any]]:
+def _group_hyperparameters(run: RunState) -> list[dict[str, Any]]:
     groups = run.learner.optimizer.param_groups
-    return [{name: value for name, value in each.items() if name not in ("params", "param_names")} for each in groups]
+    return [{name: value for name, value in group.items() if name not in ("params", "param_names")} for group in groups]
 
 
 # ---- resuming --------------------------------------------------------------------------------------------------------
@@ -152,14 +156,14 @@ def open_folder(run: RunState, folder: Path, *, resumes: bool) -> None:
     if is_named and not resumes:
         problem: str | None = f"--checkpoint: {folder} names one checkpoint: pass --resume, or name another folder"
     elif is_named:  # the resume says so if it is missing
-        problem = unusable("--checkpoint", folder_of(folder)) if folder.exists() else None
-    elif not (problem := unusable("--checkpoint", folder)) and not resumes and any(folder.glob("checkpoint-*")):
+        problem = folder_problem("--checkpoint", folder_of(folder)) if folder.exists() else None
+    elif not (problem := folder_problem("--checkpoint", folder)) and not resumes and any(folder.glob("checkpoint-*")):
         problem = f"--checkpoint: {folder} holds checkpoints: pass --resume, or name another folder"
     if problem := any_problem(comm, problem):
         raise CheckpointError(problem)
     if not resumes:
         return
-    with warnings.catch_warnings(record=True) as passed_over, raise_on_all_ranks(comm, CheckpointError):
+    with warnings.catch_warnings(record=True) as caught, raise_on_all_ranks(comm, CheckpointError):
         warnings.simplefilter("always")
         try:
             checkpoint = run.resume(folder)
@@ -167,7 +171,7 @@ def open_folder(run: RunState, folder: Path, *, resumes: bool) -> None:
             raise CheckpointError(f"--resume: {error}") from error
     name = checkpoint and checkpoint.path.name
     require_equal(comm, f"checkpoint in {folder}, a folder that all nodes see", name, CheckpointError)
-    for warning in passed_over:
+    for warning in caught:
         if warning.category is callback_states.RankStateWarning:
             warn(str(warning.message))
         else:
@@ -180,7 +184,7 @@ def open_folder(run: RunState, folder: Path, *, resumes: bool) -> None:
         logger.info("new checkpoints go to %s: name that folder to resume from the newest", folder_of(folder))
 
 
-def unusable(option: str, folder: Path) -> str | None:
+def folder_problem(option: str, folder: Path) -> str | None:
     """Say why a folder cannot be made or written to, if so."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -195,9 +199,9 @@ def resume(run: RunState, folder: Path) -> Checkpoint | None:
     content = read_newest(folder, strategy.needs_same_ranks or None, comm)
     if content is None:
         return None
-    with _read_as_saved(run, content):
-        content = accepted(content, run)
-    parts, chosen = strategy.stateful(), _hyperparameters(run)
+    with _task_as_released(run, content):
+        content = check_and_migrate(content, run)
+    parts, configured_groups = strategy.stateful(), _group_hyperparameters(run)
     saved = content.parts["sampler"]
     is_current = "progress" in saved
     if not is_current:  # the releases' pipelines saved no optimiser here, and their servers nothing but the model
@@ -206,54 +210,57 @@ def resume(run: RunState, folder: Path) -> Checkpoint | None:
         _replay_schedule(run, content.step)
     checkpoint = load_content(content, parts, comm)
     saved = checkpoint.sampler  # with its DTensors
-    own = checkpoint.extra if saved["ranks"] == comm.size else None
-    sums = _own_sums("sums", saved, own, strategy.group.size)
+    per_rank = checkpoint.extra if saved["ranks"] == comm.size else None
+    sums = _rank_sums("sums", saved, per_rank, strategy.group.size)
     if not is_current:  # the releases weighted losses by samples, not by targets
         sums |= {name: sums[name] * strategy.loss.targets_per_sample for name in ("loss", "counted") if name in sums}
     run.meter = Meter(
-        sums, _own_sums("logged_sums", saved, own, strategy.group.size) if "logged_sums" in saved else None
+        sums, _rank_sums("logged_sums", saved, per_rank, strategy.group.size) if "logged_sums" in saved else None
     )
     if parts.get("optimizer") is None and is_current:
         _set_hyperparameters(run, saved["groups"])
     try:
         if is_current:
-            go_to(run, saved | {"callbacks": callback_states.restored(run, saved, own, content.root.get("extra"))})
+            load_loop_state(
+                run,
+                saved | {"callbacks": callback_states.states_to_load(run, saved, per_rank, content.root.get("extra"))},
+            )
         else:
-            _go_to_released(run, checkpoint.step, saved)
-        strategy.load_state(saved["common"] | {"ranks": saved["ranks"]}, own)
+            _load_released_position(run, checkpoint.step, saved)
+        strategy.load_state(saved["common"] | {"ranks": saved["ranks"]}, per_rank)
     except ValueError as error:
         raise CheckpointError(f"{checkpoint.path}: {error}") from error
-    run.unfinished = _unfinished((own or saved).get("unfinished"))
+    run.unfinished = _load_unfinished((per_rank or saved).get("unfinished"))
     if learner.scheduler is None:  # without a schedule they are for whoever resumes to choose
-        _set_hyperparameters(run, newly_chosen(chosen, saved.get("initial_groups")))
+        _set_hyperparameters(run, newly_chosen(configured_groups, saved.get("initial_groups")))
     if not is_current:
         run.last_lr = learner.lr
     # In the releases' checkpoints all ranks have the same random state.
-    if own is None or (strategy.random_stream and not is_current):
+    if per_rank is None or (strategy.random_stream and not is_current):
         separate_streams(run.config.seed, strategy.random_stream, checkpoint.step)
     return checkpoint
 
 
-def _unfinished(saved: dict[str, Any] | None) -> Unfinished | None:
+def _load_unfinished(saved: dict[str, Any] | None) -> Unfinished | None:
     if saved is None:
         return None
     return Unfinished(**saved | {"result": saved["result"] and StepResult(**saved["result"])})
 
 
-def _own_sums(key: str, saved: dict[str, Any], own: dict[str, Any] | None, ranks: int) -> dict[str, float]:
+def _rank_sums(key: str, saved: dict[str, Any], per_rank: dict[str, Any] | None, ranks: int) -> dict[str, float]:
     """Return this rank's sums; on another number of ranks, an equal share of the total."""
-    return dict(own[key]) if own else {name: total / ranks for name, total in saved[key].items()}
+    return dict(per_rank[key]) if per_rank else {name: total / ranks for name, total in saved[key].items()}
 
 
 @contextmanager
-def _read_as_saved(run: RunState, content: Content) -> Iterator[None]:
+def _task_as_released(run: RunState, content: Content) -> Iterator[None]:
     """For a run that the release has started, read the task as it did. A refusal inside undoes that."""
     strategy, learner = run.strategy, run.learner
     if run.task.is_released or not is_released(content.parts.get("sampler")):
         yield
         return
-    before = [(vars(each), dict(vars(each))) for each in (run, strategy, learner)]
-    groups, task, optimizer = _hyperparameters(run), run.task, learner.optimizer
+    saved_attributes = [(vars(owner), dict(vars(owner))) for owner in (run, strategy, learner)]
+    groups, task, optimizer = _group_hyperparameters(run), run.task, learner.optimizer
     run.task = continued(task)
     strategy.task, strategy.host_task = as_released(strategy.task), as_released(strategy.host_task)
     if reorders := bool(task.train.sampler or task.train.drop_last):
@@ -261,27 +268,27 @@ def _read_as_saved(run: RunState, content: Content) -> Iterator[None]:
         run.batches = strategy.batches = strategy.make_batches()
         run.batches.min_samples = min_samples
     if task.scheduler or (reorders and learner.scheduler) or strategy.name == "elastic":
-        fresh = strategy.make_optimizer(strategy.optimized)
-        for group, new in zip(optimizer.param_groups, fresh.param_groups, strict=False):
+        new_optimizer = strategy.make_optimizer(strategy.optimized)
+        for group, new in zip(optimizer.param_groups, new_optimizer.param_groups, strict=False):
             group.pop("initial_lr", None)
             group.update(new | {"params": group["params"]})
         learner.scheduler = strategy.make_scheduler(optimizer)
     try:
         yield
     except CheckpointError:
-        for attributes, saved in before:
+        for attributes, saved in saved_attributes:
             attributes.update(saved)
         _set_hyperparameters(run, groups)
         raise
 
 
 def _set_hyperparameters(run: RunState, groups: list[dict[str, Any]]) -> None:
-    mine = run.learner.optimizer.param_groups
-    for number, group in enumerate(mine):
-        if len(groups) == len(mine):
-            group.update(groups[number])
-        elif same := [each for each in groups if each.get("initial_lr") == group.get("initial_lr")]:
-            group["lr"] = same[0]["lr"]  # a stage with other groups than rank 0's
+    current_groups = run.learner.optimizer.param_groups
+    for index, group in enumerate(current_groups):
+        if len(groups) == len(current_groups):
+            group.update(groups[index])
+        elif matching := [saved for saved in groups if saved.get("initial_lr") == group.get("initial_lr")]:
+            group["lr"] = matching[0]["lr"]  # a stage with other groups than rank 0's
 
 
 def _replay_schedule(run: RunState, steps: int) -> None:
@@ -292,7 +299,7 @@ def _replay_schedule(run: RunState, steps: int) -> None:
             run.learner.advance()
 
 
-def _go_to_released(run: RunState, step: int, saved: dict[str, Any]) -> None:
+def _load_released_position(run: RunState, step: int, saved: dict[str, Any]) -> None:
     """The releases recorded only the step and the finished epochs."""
     progress = run.progress
     run.history[:] = map(Figures, saved["epochs"])
@@ -302,23 +309,25 @@ def _go_to_released(run: RunState, step: int, saved: dict[str, Any]) -> None:
     run.strategy.locate()
 
 
-def accepted(content: Content, run: RunState) -> Content:
+def check_and_migrate(content: Content, run: RunState) -> Content:
     """Return the checkpoint, migrated if a release wrote it (a collective call). Nothing is loaded yet.
 
     Raise CheckpointError, on all ranks, if it is of a newer format or of another run.
     """
     parts, path = content.parts, content.path
-    oldest = content.version == 1 and "kinds" not in parts
-    if oldest and "sampler" not in parts:  # it did not record that this is the same on all ranks
+    is_oldest_format = content.version == 1 and "kinds" not in parts
+    if is_oldest_format and "sampler" not in parts:  # it did not record that this is the same on all ranks
         parts = parts | broadcast_state(watched(run.comm), content.root)
     with raise_on_all_ranks(run.comm, CheckpointError):
-        saved, whose = parts.get("sampler"), f"{path} is of"
+        saved, prefix = parts.get("sampler"), f"{path} is of"
         keys = saved.keys() if isinstance(saved, dict) else set()
-        if oldest and "accumulation" in keys:
+        if is_oldest_format and "accumulation" in keys:
             migration = Migration(parts["sampler"], parts["extra"], content.ranks, run)
-            migration.check(whose, parts)
-            step, shared, own = migration.state(content.step)
-            return content._replace(step=step, parts=parts | migration.parts(parts) | {"sampler": shared, "extra": own})
+            migration.check(prefix, parts)
+            step, replicated, per_rank = migration.state(content.step)
+            return content._replace(
+                step=step, parts=parts | migration.parts(parts) | {"sampler": replicated, "extra": per_rank}
+            )
         if content.version == 1 and "epochs" in keys and keys & {"common", "samples"}:
             state = migrate_b8bc976.migrated(parts["sampler"], path, run)
         elif "format" in keys and parts["sampler"]["format"] == FORMAT:
@@ -330,8 +339,8 @@ def accepted(content: Content, run: RunState) -> Content:
             )
         else:
             raise CheckpointError(f"{path} holds no trainer's state: load it with hpcdl.torch.load_checkpoint")
-        require_same(whose, state["run"], run.settings, CheckpointError)
+        require_same(prefix, state["run"], run.settings, CheckpointError)
     if run.comm.rank == 0:
         data_checksums.warn_of_changes(path, state.get("data_checksums", {}), run.data_checksums)
-    state = callback_states.for_these_ranks(run, state, content.root.get("extra"), path)
+    state = callback_states.adapt_to_world_size(run, state, content.root.get("extra"), path)
     return content._replace(parts=parts | {"sampler": state})

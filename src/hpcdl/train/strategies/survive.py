@@ -24,7 +24,7 @@ from hpcdl.torch.nested import moved
 from hpcdl.torch.optimizer_state import load_state
 from hpcdl.torch.versions import VERSION, version_of
 from hpcdl.train.checkpoint.description import require_same
-from hpcdl.train.checkpoint.state import go_to, position_of
+from hpcdl.train.checkpoint.state import load_loop_state, loop_state
 from hpcdl.train.config import SameResultConfig
 from hpcdl.train.data import GlobalBatch
 from hpcdl.train.export.output import OutputError
@@ -222,7 +222,7 @@ class AmongSurvivors(Strategy):
             **moved(parts, torch.device("cpu")),
             "version": VERSION,
             "replicated": self.state().replicated,
-            "position": position_of(self.run),
+            "position": loop_state(self.run),
             "members": (self._first, self._gone, self._unproven, self._start is not None),
             "settings": self.run.settings,
             "threads": torch.get_num_threads(),
@@ -236,7 +236,7 @@ class AmongSurvivors(Strategy):
             if each is not None:
                 load_state(each, state[name])
         self.load_state(state["replicated"], None)
-        go_to(self.run, state["position"])
+        load_loop_state(self.run, state["position"])
         self._first, self._gone, self._unproven, replaces = state["members"]
         self._start, self.has_joined = self._start if replaces else None, True
         self._tell(f"step {self.learner.steps + 1}")  # as the others do at this place
