@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch.nn.utils.rnn import pack_sequence, pad_sequence  # noqa: E402
 
 from hpcdl.train.evaluation.metrics import WholeSetMetrics  # noqa: E402
-from hpcdl.train.evaluation.predictions import joined, on_host  # noqa: E402
+from hpcdl.train.evaluation.predictions import join_predictions, on_host  # noqa: E402
 
 ROWS = [torch.arange(1, length + 1) for length in (1, 3, 2, 5, 4, 2, 1)]
 Pair = namedtuple("Pair", "first second")
@@ -25,7 +25,7 @@ class Output:
 
 def whole(predict, size=3):
     batches = [ROWS[start : start + size] for start in range(0, len(ROWS), size)]
-    return joined([on_host((predict(batch),)) for batch in batches], [*map(len, batches)])[0]
+    return join_predictions([on_host((predict(batch),)) for batch in batches], [*map(len, batches)])[0]
 
 
 def lengths(rows):

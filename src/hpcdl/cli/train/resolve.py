@@ -20,7 +20,7 @@ from hpcdl.train.config.fields import SECONDS, SWITCH, ConfigError, Option, TooL
 from hpcdl.train.config.flat import from_options
 from hpcdl.train.config.modes import FAULTS
 from hpcdl.train.config.recipe_options import DECAYS
-from hpcdl.train.config.values import Words, convert, shown
+from hpcdl.train.config.values import Words, convert, format_value
 from hpcdl.train.task.options import REQUIRED, TaskOption, check_names
 
 OURS = "hpcdl."
@@ -269,7 +269,7 @@ def typed_value(option: Option, value: Any) -> Any:
         why = f": {error}" if option.rule is FAULTS and str(error) else ""
         why += " in quotes" if isinstance(value, str) and str not in option.types else ""
         raise ConfigError(
-            f"{flag(option.name)} must be {option.rule.words}, got {shown(value)}{why}", option.name
+            f"{flag(option.name)} must be {option.rule.words}, got {format_value(value)}{why}", option.name
         ) from error
     return typed
 

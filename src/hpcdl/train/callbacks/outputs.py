@@ -13,7 +13,14 @@ from hpcdl.logs import logger
 from hpcdl.train.callbacks.base import Callback
 from hpcdl.train.callbacks.evaluation import Best, require_test_set
 from hpcdl.train.export.output import OutputError, check_output, promote_candidate
-from hpcdl.train.export.staging import CANDIDATE, Replacement, earlier_of, has_model, is_candidate, mark_candidate
+from hpcdl.train.export.staging import (
+    CANDIDATE,
+    Replacement,
+    earlier_model_folder,
+    has_model,
+    is_candidate,
+    mark_candidate,
+)
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -46,7 +53,7 @@ class Output(Callback):
         check_output(self.directory, run.strategy.start_comm, run.model)
         if not run.strategy.has_joined:
             self._has_earlier_model = _run_on_rank_0(run.strategy.start_comm, lambda: has_model(Path(self.directory)))
-            if run.is_main and (earlier := earlier_of(Path(self.directory))).is_dir():
+            if run.is_main and (earlier := earlier_model_folder(Path(self.directory))).is_dir():
                 logger.warning(
                     "a run was killed at its end, after it had replaced the model in %s: the model before that is in "
                     "%s until this run succeeds",
@@ -117,7 +124,7 @@ class Output(Callback):
             try:
                 replacement.undo(self._candidate_id)
             except OSError as failure:
-                earlier = earlier_of(replacement.directory)
+                earlier = earlier_model_folder(replacement.directory)
                 logger.error("cannot put the earlier model back from %s into %s: %s", earlier, self.directory, failure)
             else:
                 logger.warning("%s", self._undo_message)

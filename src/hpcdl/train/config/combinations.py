@@ -17,16 +17,20 @@ ADAPTIVE = ("adam", "rmsprop", "adagrad")
 STARTS_LOW = "the schedule starts at its lowest learning rate"
 
 
-def _methods(why: Callable[[type[CompressionConfig]], str]) -> dict[str, str]:
-    return {f"compress {name}": why(kind) for name, kind in COMPRESSIONS.items() if why(kind)}
+def _refused_methods(reason_of: Callable[[type[CompressionConfig]], str]) -> dict[str, str]:
+    return {
+        f"compress {name}": reason_of(config_class)
+        for name, config_class in COMPRESSIONS.items()
+        if reason_of(config_class)
+    }
 
 
 REFUSED: dict[str, dict[str, str]] = {
     **{f"mode {name}": dict(kind.refuses) for name, kind in MODES.items() if kind.refuses},
     "split": refusals.SPLIT_LAYERS,
     **{name.replace("_", "-"): dict(kind.refuses) for name, kind in VARIANTS.items()},
-    "shard model": _methods(lambda kind: kind.why_not_by_shard) | refusals.SHARDED_MODEL,
-    "algorithm native": _methods(lambda kind: kind.why_not_by_mpi) | {"wire-dtype": NO_16_BITS},
+    "shard model": _refused_methods(lambda kind: kind.why_not_by_shard) | refusals.SHARDED_MODEL,
+    "algorithm native": _refused_methods(lambda kind: kind.why_not_by_mpi) | {"wire-dtype": NO_16_BITS},
     "compress fp16": {"wire-dtype bfloat16": "both set the dtype of all that is sent"},
     "compress bf16": {"wire-dtype float16": "both set the dtype of all that is sent"},
     "compress signsgd": {"clip-norm": "all majority votes have the same norm: add --compress-feedback"},
@@ -45,22 +49,24 @@ UNLESS = {
 
 def check_combinations(options: Mapping[str, Any]) -> None:
     """Raise ConfigError for the first two options that cannot be combined. None of them has its default value."""
-    for one, others in REFUSED.items():
-        if first := _typed(options, one):
-            for other, why in others.items():
-                has_meaning = any(_typed(options, each) for each in UNLESS.get((one, other), ()))
-                if (second := _typed(options, other)) and not has_meaning:
-                    raise ConfigError(f"{first} cannot be combined with {second}: {why}", _name(other), _name(one))
+    for option, conflicts in REFUSED.items():
+        if first := _as_flag(options, option):
+            for other, reason in conflicts.items():
+                is_allowed = any(_as_flag(options, exception) for exception in UNLESS.get((option, other), ()))
+                if (second := _as_flag(options, other)) and not is_allowed:
+                    raise ConfigError(
+                        f"{first} cannot be combined with {second}: {reason}", _option_name(other), _option_name(option)
+                    )
 
 
-def _name(entry: str) -> str:
+def _option_name(entry: str) -> str:
     return entry.partition(" ")[0].replace("-", "_")
 
 
-def _typed(options: Mapping[str, Any], entry: str) -> str | None:
+def _as_flag(options: Mapping[str, Any], entry: str) -> str | None:
     """Return an entry of the table as it is typed on a command line, if it is among the options."""
     name, _, wanted = entry.partition(" ")
-    value = options.get(_name(entry))
+    value = options.get(_option_name(entry))
     if value is None or wanted not in ("", value):
         return None
     return f"--{name}" if value is True else f"--{name} {value}"

@@ -71,9 +71,9 @@ class CompressionConfig:
 
     def make(self, **shared: Any) -> Method:
         """Return a new method with these options, plus the `shared` options that it accepts and that are not None."""
-        takes = signature(maker(self.name)).parameters
-        taken = {name: value for name, value in shared.items() if name in takes and value is not None}
-        return make(self.name, **taken, **dict(changed(self)))
+        parameters = signature(maker(self.name)).parameters
+        accepted = {name: value for name, value in shared.items() if name in parameters and value is not None}
+        return make(self.name, **accepted, **dict(changed(self)))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -209,25 +209,25 @@ def config_from_source(name: str) -> type[CompressionConfig]:
 
     They are read from its constructor's defaults and its docstring. Its file is parsed, as importing it loads torch.
     """
-    module, _, made = METHODS[name].partition(".")
+    module, _, class_name = METHODS[name].partition(".")
     tree = ast.parse(files("hpcdl.compress").joinpath(f"{module}.py").read_text(encoding="utf-8"))
-    kind = next(each for each in tree.body if isinstance(each, ast.ClassDef) and each.name == made)
-    text, fields = ast.get_docstring(kind) or name, []
-    helps = dict(re.findall(r"^- `(\w+)`: (.*?)\.?$", text, re.MULTILINE))
-    for function in (each for each in kind.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"):
+    class_node = next(node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == class_name)
+    docstring, fields = ast.get_docstring(class_node) or name, []
+    helps = dict(re.findall(r"^- `(\w+)`: (.*?)\.?$", docstring, re.MULTILINE))
+    for function in (node for node in class_node.body if isinstance(node, ast.FunctionDef) and node.name == "__init__"):
         for argument, default in [*zip(function.args.args[::-1], function.args.defaults[::-1], strict=False)][::-1]:
             value = default.value if isinstance(default, ast.Constant) else None
             if argument.arg not in SHARED and (rule := RULES.get(type(value))):
                 fields.append((argument.arg, type(value), option(value, rule, helps.get(argument.arg, ""))))
-    names = {"name": name, "__doc__": text.partition("\n")[0], "__module__": __name__}
+    namespace = {"name": name, "__doc__": docstring.partition("\n")[0], "__module__": __name__}
     return make_dataclass(
-        f"{made}Config", fields, bases=(CompressionConfig,), namespace=names, frozen=True, kw_only=True
+        f"{class_name}Config", fields, bases=(CompressionConfig,), namespace=namespace, frozen=True, kw_only=True
     )
 
 
 RULES: dict[type, Rule] = {bool: SWITCH, int: NATURAL, float: NON_NEGATIVE}
-_WRITTEN = {each.name: each for each in CompressionConfig.__subclasses__()}
-COMPRESSIONS = {name: _WRITTEN.get(name) or config_from_source(name) for name in METHODS}
+_DECLARED = {config_class.name: config_class for config_class in CompressionConfig.__subclasses__()}
+COMPRESSIONS = {name: _DECLARED.get(name) or config_from_source(name) for name in METHODS}
 """The options of each method, by the name that --compress takes."""
 
 
@@ -237,11 +237,11 @@ def with_run_options(method: Method, shared: Mapping[str, Any]) -> Method:
     The object is not changed, and shares its state with the result. Raise ConfigError if it has other values.
     """
     for name, default in defaults(method.name).items():
-        if (value := shared.get(name)) is None or (present := getattr(method, name, value)) == value:
+        if (value := shared.get(name)) is None or (current := getattr(method, name, value)) == value:
             continue
-        if present != default:
+        if current != default:
             raise ConfigError(
-                f"{name} is {value:g} for the run, but {present:g} for {type(method).__name__}: set only one", name
+                f"{name} is {value:g} for the run, but {current:g} for {type(method).__name__}: set only one", name
             )
         method = copy(method)
         setattr(method, name, value)
@@ -250,7 +250,7 @@ def with_run_options(method: Method, shared: Mapping[str, Any]) -> Method:
 
 def changed_switches(method: Method) -> Iterator[tuple[str, Any]]:
     """Yield the switches of a method's object that differ from their defaults, by the names of their flags."""
-    kind: type = COMPRESSIONS.get(method.name, CompressionConfig)
-    for each in options_of(kind):
-        if each.rule is SWITCH and (value := getattr(method, each.name, each.default)) != each.default:
-            yield PREFIX + each.name, value
+    config_class: type = COMPRESSIONS.get(method.name, CompressionConfig)
+    for declared in options_of(config_class):
+        if declared.rule is SWITCH and (value := getattr(method, declared.name, declared.default)) != declared.default:
+            yield PREFIX + declared.name, value

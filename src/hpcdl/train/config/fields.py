@@ -98,12 +98,12 @@ class Option(NamedTuple):
         """Raise ConfigError unless the value has the option's type and obeys its rule."""
         if value is None and NoneType in self.types:
             return
-        if not (any(_is_a(value, kind) for kind in self.types) and self.rule.allows(value)):
+        if not (any(_has_type(value, kind) for kind in self.types) and self.rule.allows(value)):
             raise self.refusal(value)
-        for each in value if isinstance(value, list | tuple) else [value]:
-            most = self.rule.most or (LARGEST_INT if isinstance(each, Integral) else math.inf)
-            if isinstance(each, Real) and each > most:  # type: ignore[operator]
-                raise TooLargeError(f"{flag(self.name)} must be at most {most}, got {each}", self.name)
+        for item in value if isinstance(value, list | tuple) else [value]:
+            maximum = self.rule.most or (LARGEST_INT if isinstance(item, Integral) else math.inf)
+            if isinstance(item, Real) and item > maximum:  # type: ignore[operator]
+                raise TooLargeError(f"{flag(self.name)} must be at most {maximum}, got {item}", self.name)
 
     def refusal(self, value: Any) -> ConfigError:
         """Return the error for a wrong value."""
@@ -111,30 +111,30 @@ class Option(NamedTuple):
 
 
 @cache
-def options_of(kind: type) -> tuple[Option, ...]:
+def options_of(config_class: type) -> tuple[Option, ...]:
     """Return the options of a configuration dataclass, inherited ones first."""
     return tuple(
-        Option(each.name, _types(kind, each.name), each.default, **each.metadata)
-        for each in dataclasses.fields(kind)
-        if "rule" in each.metadata
+        Option(field.name, _field_types(config_class, field.name), field.default, **field.metadata)
+        for field in dataclasses.fields(config_class)
+        if "rule" in field.metadata
     )
 
 
 def check_fields(config: Any, prefix: str = "") -> None:
     """Raise ConfigError for the first option of a configuration that has a wrong type or value."""
-    kind: type = type(config)
-    for each in options_of(kind):
-        if (spelt := each.spelt(value := getattr(config, each.name))) is not value:
-            object.__setattr__(config, each.name, spelt)  # it is frozen
-        each._replace(name=prefix + each.name).check(getattr(config, each.name))
+    config_class: type = type(config)
+    for declared in options_of(config_class):
+        if (canonical := declared.spelt(value := getattr(config, declared.name))) is not value:
+            object.__setattr__(config, declared.name, canonical)  # it is frozen
+        declared._replace(name=prefix + declared.name).check(getattr(config, declared.name))
 
 
 def changed(config: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each option that differs from its default."""
-    kind: type = type(config)
-    for each in options_of(kind):
-        if (value := getattr(config, each.name)) != each.default:
-            yield prefix + each.name, value
+    config_class: type = type(config)
+    for declared in options_of(config_class):
+        if (value := getattr(config, declared.name)) != declared.default:
+            yield prefix + declared.name, value
 
 
 def require(config: Any, name: str, other: str) -> None:
@@ -143,26 +143,28 @@ def require(config: Any, name: str, other: str) -> None:
         raise ConfigError(f"{flag(name)} requires {flag(other)}", name)
 
 
-def members(annotation: Any) -> tuple[Any, ...]:
+def union_members(annotation: Any) -> tuple[Any, ...]:
     """Return the members of a union, or the annotation alone."""
     return get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
 
 
-def _types(kind: type, name: str) -> tuple[Any, ...]:
+def _field_types(config_class: type, name: str) -> tuple[Any, ...]:
     # Not get_type_hints, which would evaluate the other fields too: their types may need torch.
-    owner = next(each for each in kind.__mro__ if name in vars(each).get("__annotations__", ()) or name in vars(each))
-    annotation = next(each.type for each in dataclasses.fields(kind) if each.name == name)
+    owner = next(
+        base for base in config_class.__mro__ if name in vars(base).get("__annotations__", ()) or name in vars(base)
+    )
+    annotation = next(field.type for field in dataclasses.fields(config_class) if field.name == name)
     if isinstance(annotation, str):
         annotation = eval(annotation, vars(sys.modules[owner.__module__]))
-    return members(annotation)
+    return union_members(annotation)
 
 
-def _is_a(value: Any, kind: Any) -> bool:
-    if get_origin(kind) is tuple:
+def _has_type(value: Any, annotation: Any) -> bool:
+    if get_origin(annotation) is tuple:
         is_list = isinstance(value, Sequence) and not isinstance(value, str)
-        return is_list and all(_is_a(each, get_args(kind)[0]) for each in value)
-    if kind in (int, float):
-        return isinstance(value, Integral if kind is int else Real) and not isinstance(value, bool)
-    if isinstance(kind, type) and issubclass(kind, PathLike):
+        return is_list and all(_has_type(item, get_args(annotation)[0]) for item in value)
+    if annotation in (int, float):
+        return isinstance(value, Integral if annotation is int else Real) and not isinstance(value, bool)
+    if isinstance(annotation, type) and issubclass(annotation, PathLike):
         return isinstance(value, PathLike)
-    return isinstance(value, get_origin(kind) or kind)
+    return isinstance(value, get_origin(annotation) or annotation)

@@ -13,8 +13,8 @@ from hpcdl.train.config.recipe import Recipe
 from hpcdl.train.config.run import PaceConfig, TrainConfig
 
 
-def _as_help(kind: type) -> str:
-    text = (kind.__doc__ or "").partition("\n")[0].removesuffix(".")
+def _help_from_docstring(config_class: type) -> str:
+    text = (config_class.__doc__ or "").partition("\n")[0].removesuffix(".")
     return text[:1].lower() + text[1:]
 
 
@@ -26,27 +26,29 @@ MODE = Rule(
 METHOD = one_of(*COMPRESSIONS)._replace(metavar="METHOD")
 SELECTORS = (
     Option("mode", (str,), "sync", MODE, f"the training mode: {MODE.words}", ""),
-    *(Option(name, (bool,), False, SWITCH, _as_help(kind), "") for name, kind in VARIANTS.items()),
+    *(Option(name, (bool,), False, SWITCH, _help_from_docstring(kind), "") for name, kind in VARIANTS.items()),
     Option("compress", (str, type(None)), None, METHOD, f"compress the gradients: {METHOD.words}", ""),
 )
 """The options that choose a dataclass."""
 
 
-def _owners() -> dict[str, dict[str, Option]]:
-    kinds: list[tuple[str, type, str]] = [(f"--mode {name}", kind, "") for name, kind in MODES.items()]
-    kinds += [(flag(name), kind, "") for name, kind in VARIANTS.items()]
-    kinds += [(f"--compress {name}", kind, PREFIX) for name, kind in COMPRESSIONS.items()]
-    found: dict[str, dict[str, Option]] = {}
-    for owner, kind, prefix in kinds:
-        for each in options_of(kind):
-            found.setdefault(prefix + each.name, {})[owner] = each._replace(name=prefix + each.name)
-    return found
+def _options_by_owner() -> dict[str, dict[str, Option]]:
+    owners: list[tuple[str, type, str]] = [(f"--mode {name}", config_class, "") for name, config_class in MODES.items()]
+    owners += [(flag(name), config_class, "") for name, config_class in VARIANTS.items()]
+    owners += [(f"--compress {name}", config_class, PREFIX) for name, config_class in COMPRESSIONS.items()]
+    by_name: dict[str, dict[str, Option]] = {}
+    for owner, config_class, prefix in owners:
+        for declared in options_of(config_class):
+            by_name.setdefault(prefix + declared.name, {})[owner] = declared._replace(name=prefix + declared.name)
+    return by_name
 
 
-OWNERS = _owners()
+OWNERS = _options_by_owner()
 """The options of modes and compression methods: each by the flags that select those that have it."""
 OPTIONS: dict[str, Option] = {
-    each.name: each for group in (*map(options_of, (Recipe, TrainConfig, PaceConfig)), SELECTORS) for each in group
+    declared.name: declared
+    for group in (*map(options_of, (Recipe, TrainConfig, PaceConfig)), SELECTORS)
+    for declared in group
 } | {name: next(iter(owners.values())) for name, owners in OWNERS.items()}
 """All options by name."""
 
@@ -60,46 +62,52 @@ def from_options(options: Mapping[str, Any]) -> TrainConfig:
         if name not in OPTIONS:
             raise ConfigError(f"unrecognised option {flag(name)}", name)
         OPTIONS[name].check(value)
-    left = dict(options)
-    mode = left["mode"] = ALIASES.get(chosen := left.get("mode", "sync"), chosen)
+    remaining = dict(options)
+    mode = remaining["mode"] = ALIASES.get(mode_name := remaining.get("mode", "sync"), mode_name)
     # The table comes first, as its errors give a reason.
-    check_combinations({name: value for name, value in left.items() if value != OPTIONS[name].default})
-    del left["mode"]
-    variants = [name for name in VARIANTS if left.pop(name, False)]
+    check_combinations({name: value for name, value in remaining.items() if value != OPTIONS[name].default})
+    del remaining["mode"]
+    variants = [name for name in VARIANTS if remaining.pop(name, False)]
     source = None if mode in MODES else mode
     if source and "survive" not in variants:  # a strategy of the user's takes the options of synchronous training
         mode = "sync"
     if variants and (mode, variants[-1]) not in MODE_VARIANTS:
         raise ConfigError(f"{flag(variants[0])} cannot be combined with --mode {mode}", variants[0], "mode")
-    kind = MODE_VARIANTS[mode, variants[-1]] if variants else MODES[mode]
-    own = _take(left, kind)
-    if method := left.pop("compress", None):
-        if "compress" not in kind.__dataclass_fields__:
+    mode_class = MODE_VARIANTS[mode, variants[-1]] if variants else MODES[mode]
+    mode_options = _pop_options(remaining, mode_class)
+    if method := remaining.pop("compress", None):
+        if "compress" not in mode_class.__dataclass_fields__:
             raise ConfigError(f"--compress cannot be combined with --mode {mode}", "compress", "mode")
-        own["compress"] = COMPRESSIONS[method](**_take(left, COMPRESSIONS[method], PREFIX))
-    recipe, pace, common = (_take(left, each) for each in (Recipe, PaceConfig, TrainConfig))
-    for name, value in left.items():
-        if not _asks_for_nothing(name, value, kind):
+        mode_options["compress"] = COMPRESSIONS[method](**_pop_options(remaining, COMPRESSIONS[method], PREFIX))
+    recipe, pace, common = (_pop_options(remaining, config_class) for config_class in (Recipe, PaceConfig, TrainConfig))
+    for name, value in remaining.items():
+        if not _is_no_op(name, value, mode_class):
             raise ConfigError(f"{flag(name)} requires {requirement(name)}", name)
-    made: Any = kind(**own)
+    mode_config: Any = mode_class(**mode_options)
     if source:
-        made = CustomConfig(source, sync=None if made == MODES["sync"]() else made)
-    return TrainConfig(recipe=Recipe(**recipe), mode=made, pace=PaceConfig(**pace), **common)
+        mode_config = CustomConfig(source, sync=None if mode_config == MODES["sync"]() else mode_config)
+    return TrainConfig(recipe=Recipe(**recipe), mode=mode_config, pace=PaceConfig(**pace), **common)
 
 
 def requirement(name: str) -> str:
     """Return what selects the modes or methods that have an option, such as "--mode elastic, gossip or local"."""
     owners = [*OWNERS[name]]
-    same_flag = [at > 0 and owners[at - 1].split()[0] == each.split()[0] for at, each in enumerate(owners)]
-    return listed([each.split()[-1] if same else each for each, same in zip(owners, same_flag, strict=True)])
+    same_flag = [index > 0 and owners[index - 1].split()[0] == owner.split()[0] for index, owner in enumerate(owners)]
+    return listed(
+        [owner.split()[-1] if is_same_flag else owner for owner, is_same_flag in zip(owners, same_flag, strict=True)]
+    )
 
 
-def _take(left: dict[str, Any], kind: type, prefix: str = "") -> dict[str, Any]:
-    return {each.name: left.pop(prefix + each.name) for each in options_of(kind) if prefix + each.name in left}
+def _pop_options(remaining: dict[str, Any], config_class: type, prefix: str = "") -> dict[str, Any]:
+    return {
+        declared.name: remaining.pop(prefix + declared.name)
+        for declared in options_of(config_class)
+        if prefix + declared.name in remaining
+    }
 
 
-def _asks_for_nothing(name: str, value: Any, kind: type[ModeConfig]) -> bool:
+def _is_no_op(name: str, value: Any, mode_class: type[ModeConfig]) -> bool:
     """Whether the mode does anyway what an option of other modes says."""
     if name == "overlap":
-        return bool(value == "auto" or (value in ("off", False) and issubclass(kind, SameResultConfig)))
+        return bool(value == "auto" or (value in ("off", False) and issubclass(mode_class, SameResultConfig)))
     return value is None or (value is False and OPTIONS[name].default is False)

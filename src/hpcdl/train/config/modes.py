@@ -47,11 +47,11 @@ MICRO_BATCHES = 8
 """The number of micro-batches in a bitwise reproducible step, unless their size is given."""
 
 
-def _algorithm() -> Any:
+def _algorithm_option() -> Any:
     return option(None, NAME, "the all-reduce algorithm (default: auto; a resumed run keeps the saved one)")
 
 
-def _shard() -> Any:
+def _shard_option() -> Any:
     return option(
         None,
         one_of("optimizer", "model"),
@@ -60,7 +60,7 @@ def _shard() -> Any:
     )
 
 
-def _independent() -> Any:
+def _independent_option() -> Any:
     return option(
         "auto",
         OVERLAP,
@@ -69,11 +69,11 @@ def _independent() -> Any:
     )
 
 
-def _bucket_cap_mb() -> Any:
+def _bucket_cap_option() -> Any:
     return option(25.0, POSITIVE.up_to(2**40), "gradients are reduced in buckets of up to this many MiB")
 
 
-def _overlap() -> Any:
+def _overlap_option() -> Any:
     return option(
         "auto",
         OVERLAP,
@@ -137,17 +137,17 @@ class SyncConfig(CompressedConfig):
     """
 
     name, strategy = "sync", f"{STRATEGIES}.sync:SyncStrategy"
-    algorithm: str | Callable[..., Any] | None = _algorithm()
+    algorithm: str | Callable[..., Any] | None = _algorithm_option()
     bucket_cap_mb: float | None = option(
         None,
         POSITIVE.up_to(2**40),
         "gradients are reduced in buckets of up to this many MiB "
         "(default: 25; with --mode sync between nodes, chosen from the model's size)",
     )
-    overlap: str | bool = _overlap()
+    overlap: str | bool = _overlap_option()
     exchange: str = option("flat", one_of("flat", "by_node"), "compress among all ranks, or only between nodes")
-    shard: str | None = _shard()
-    independent: str | bool = _independent()
+    shard: str | None = _shard_option()
+    independent: str | bool = _independent_option()
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -167,9 +167,9 @@ class SameResultConfig(ModeConfig):
         "clients, such as 0.01. A mismatch names the rank, host and parameter, and ends the run; with --survive it "
         "continues without that rank",
     )
-    algorithm: str | Callable[..., Any] | None = _algorithm()
-    shard: str | None = _shard()
-    independent: str | bool = _independent()
+    algorithm: str | Callable[..., Any] | None = _algorithm_option()
+    shard: str | None = _shard_option()
+    independent: str | bool = _independent_option()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -203,7 +203,7 @@ class ServedConfig(CompressedConfig):
         "unless Open MPI was started with --with-ft ulfm",
     )
 
-    def _workers(self, ranks: int, servers: int) -> int:
+    def _count_workers(self, ranks: int, servers: int) -> int:
         if ranks <= servers:
             raise ConfigError(
                 f"--mode {self.name} needs more ranks than servers ({servers}), got {ranks}: start at least "
@@ -240,7 +240,7 @@ class ParameterServerConfig(ServedConfig):
 
     def check_ranks(self, ranks: int) -> None:
         """Raise ConfigError unless there is at least one worker, and at least `softsync` workers."""
-        workers = self._workers(ranks, self.servers)
+        workers = self._count_workers(ranks, self.servers)
         if (self.softsync or 1) > workers:
             raise ConfigError(f"--softsync must be at most the number of workers ({workers}), got {self.softsync}")
 
@@ -255,7 +255,7 @@ class BackupWorkersConfig(ServedConfig):
 
     def check_ranks(self, ranks: int) -> None:
         """Raise ConfigError unless there are more workers than backups."""
-        if self.backups >= (workers := self._workers(ranks, 1)):
+        if self.backups >= (workers := self._count_workers(ranks, 1)):
             raise ConfigError(f"--backups must be less than the number of workers ({workers}), got {self.backups}")
 
 
@@ -269,7 +269,7 @@ class ElasticConfig(CompressedConfig):
     moving_rate: float = option(
         0.9, POSITIVE, "how far the centre moves towards the mean; a rank moves by this divided by the number of ranks"
     )
-    algorithm: str | Callable[..., Any] | None = _algorithm()
+    algorithm: str | Callable[..., Any] | None = _algorithm_option()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -288,7 +288,7 @@ class LocalConfig(CompressedConfig):
     name, strategy = "local", f"{STRATEGIES}.averaging:LocalStrategy"
     refuses = refusals.OWN_STEPS
     every: int = option(8, POSITIVE_INT, EVERY)
-    algorithm: str | Callable[..., Any] | None = _algorithm()
+    algorithm: str | Callable[..., Any] | None = _algorithm_option()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -312,7 +312,7 @@ class DiLoCoConfig(CompressedConfig):
         "a rank continues from X times its own parameters plus 1 - X times the outer ones (default: from the outer "
         "ones plus its unsent changes)",
     )
-    algorithm: str | Callable[..., Any] | None = _algorithm()
+    algorithm: str | Callable[..., Any] | None = _algorithm_option()
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -339,7 +339,7 @@ class FederatedConfig(CompressedConfig):
     drop_out: float = option(
         0.0, BELOW_ONE.up_to(0.999), "client dropout: the probability that a sampled client does not report"
     )
-    algorithm: str | Callable[..., Any] | None = _algorithm()
+    algorithm: str | Callable[..., Any] | None = _algorithm_option()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -365,11 +365,11 @@ class PipelineConfig(CompressedConfig):
     stages: int = option(2, POSITIVE_INT, "number of pipeline stages")
     split: int = option(1, POSITIVE_INT, "tensor-parallel size: linear layers are split among N ranks")
     pipeline_schedule: str = option("1f1b", one_of("1f1b", "gpipe"), "the order of forward and backward passes")
-    algorithm: str | Callable[..., Any] | None = _algorithm()
-    bucket_cap_mb: float = _bucket_cap_mb()
-    overlap: str | bool = _overlap()
-    shard: str | None = _shard()
-    independent: str | bool = _independent()
+    algorithm: str | Callable[..., Any] | None = _algorithm_option()
+    bucket_cap_mb: float = _bucket_cap_option()
+    overlap: str | bool = _overlap_option()
+    shard: str | None = _shard_option()
+    independent: str | bool = _independent_option()
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -378,8 +378,10 @@ class PipelineConfig(CompressedConfig):
 
     def check_ranks(self, ranks: int) -> None:
         """Raise ConfigError unless the number of ranks is a multiple of the ranks of one replica."""
-        if ranks % (each := self.stages * self.split):
-            raise ConfigError(f"the number of ranks must be a multiple of --stages times --split ({each}), got {ranks}")
+        if ranks % (replica_ranks := self.stages * self.split):
+            raise ConfigError(
+                f"the number of ranks must be a multiple of --stages times --split ({replica_ranks}), got {ranks}"
+            )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -411,18 +413,18 @@ class CustomConfig(ModeConfig):
     @cached_property
     def source_class(self) -> type:
         """The strategy's class, loaded from its file if necessary. Raises ConfigError if it cannot be loaded."""
-        return _class_in_file(self.source) if isinstance(self.source, str) else self.source
+        return _load_class(self.source) if isinstance(self.source, str) else self.source
 
 
-def _class_in_file(source: str) -> type:
+def _load_class(source: str) -> type:
     file, _, name = source.rpartition(":")
     try:
-        found = run_path(file).get(name)
+        loaded = run_path(file).get(name)
     except Exception as error:
         raise ConfigError(f"--mode {source}: {type(error).__name__}: {error}", "mode") from error
-    if not isinstance(found, type):
+    if not isinstance(loaded, type):
         raise ConfigError(f"--mode {source}: {file} has no class {name}", "mode")
-    return found
+    return loaded
 
 
 MODES: dict[str, type[ModeConfig]] = {

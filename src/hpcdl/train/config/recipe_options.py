@@ -131,8 +131,10 @@ class RecipeOptions:
         if self.schedule == "step" and not self.falls:
             raise ConfigError(f"--schedule step requires at least 2 epochs, got {self.epochs}", "schedule")
         if self.schedule == "step" and self.falls[-1] >= self.epochs:
-            typed = ",".join(map(str, self.falls))
-            raise ConfigError(f"--milestones must be less than --epochs ({self.epochs}), got {typed}", "milestones")
+            milestones = ",".join(map(str, self.falls))
+            raise ConfigError(
+                f"--milestones must be less than --epochs ({self.epochs}), got {milestones}", "milestones"
+            )
 
     # ---- the length of the run -----------------------------------------------------------------------------------
 
@@ -183,7 +185,7 @@ class RecipeOptions:
 
         `lr` and `momentum` are those of the optimiser that was created for this global batch size.
         """
-        fixed: dict[str, Any] = {
+        common: dict[str, Any] = {
             "schedule": self.schedule,
             "warmup_epochs": float(self.warmup_epochs),
             "epochs": self.epoch_limit,
@@ -193,7 +195,7 @@ class RecipeOptions:
             "weight_decay": float(self.weight_decay or 0),
             "exclude_lr": self.exclude_lr,
         }
-        fixed |= {"max_steps": self.max_steps, "warmup_steps": self.warmup_steps or None}
+        common |= {"max_steps": self.max_steps, "warmup_steps": self.warmup_steps or None}
         optional = {
             "milestones": [*self.falls],
             "gamma": self.gamma or LOWEST,
@@ -203,19 +205,19 @@ class RecipeOptions:
             "low_momentum": min(LOW_MOMENTUM if self.low_momentum is None else self.low_momentum, momentum),
         }
         if self.schedule in DECAYS:
-            return fixed | {"min_lr": self.min_lr}
-        return fixed | {name: value for name, value in optional.items() if self.schedule in OF[name]}
+            return common | {"min_lr": self.min_lr}
+        return common | {name: value for name, value in optional.items() if self.schedule in OF[name]}
 
     def words(self, optimizer: Optimizer) -> str:
         """Return a one-line description of the optimiser and the options that were set."""
-        given = [each for each in changed(self) if each[0] not in ("epochs", "optimizer", "lr", "momentum")]
-        more = "".join(f", {name.replace('_', ' ')} {value}" for name, value in given)
-        name = " + ".join(type(each).__name__ for each in getattr(optimizer, "members", [optimizer]))
+        given = [item for item in changed(self) if item[0] not in ("epochs", "optimizer", "lr", "momentum")]
+        details = "".join(f", {name.replace('_', ' ')} {value}" for name, value in given)
+        name = " + ".join(type(member).__name__ for member in getattr(optimizer, "members", [optimizer]))
         lr, betas = map(optimizer.param_groups[0].get, ("lr", "betas"))
         momentum = (
-            f"betas {' '.join(f'{each:g}' for each in betas)}" if betas else f"momentum {momentum_of(optimizer):g}"
+            f"betas {' '.join(f'{beta:g}' for beta in betas)}" if betas else f"momentum {momentum_of(optimizer):g}"
         )
-        return f"{name}, lr {'its own' if lr is None else format(lr, 'g')}, {momentum}{more}"
+        return f"{name}, lr {'its own' if lr is None else format(lr, 'g')}, {momentum}{details}"
 
 
 def default_milestones(length: int) -> tuple[int, ...]:

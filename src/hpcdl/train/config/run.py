@@ -211,21 +211,23 @@ class TrainConfig:
     def options(self) -> dict[str, Any]:
         """Return the options that differ from their defaults, by the names that they have in a configuration file."""
         mode = self.mode_options
-        found = dict(changed(self)) | dict(changed(self.recipe)) | dict(changed(mode))
+        options = dict(changed(self)) | dict(changed(self.recipe)) | dict(changed(mode))
         if self.recipe.epochs_given:
-            found["epochs"] = self.recipe.epochs
+            options["epochs"] = self.recipe.epochs
         if isinstance(self.pace, PaceConfig):
-            found |= changed(self.pace)
-        if variant := [name for name, kind in VARIANTS.items() if isinstance(mode, kind)]:
-            found[variant[-1]] = True
+            options |= changed(self.pace)
+        if variants := [name for name, config_class in VARIANTS.items() if isinstance(mode, config_class)]:
+            options[variants[-1]] = True
         if isinstance(self.mode, CustomConfig):
-            found["mode"] = self.mode.source
-        elif not (isinstance(mode, SyncConfig) or mode.name in (each.name for each in VARIANTS.values())):
-            found["mode"] = mode.name
+            options["mode"] = self.mode.source
+        elif not (
+            isinstance(mode, SyncConfig) or mode.name in (config_class.name for config_class in VARIANTS.values())
+        ):
+            options["mode"] = mode.name
         if method := getattr(mode, "compress", None):
-            found["compress"] = method.name
-            found |= changed(method, PREFIX) if isinstance(method, CompressionConfig) else changed_switches(method)
-        return found
+            options["compress"] = method.name
+            options |= changed(method, PREFIX) if isinstance(method, CompressionConfig) else changed_switches(method)
+        return options
 
     def for_task(self, task: Task) -> TrainConfig:
         """Return the configuration with the task's number of epochs, unless the recipe sets the length of the run."""
@@ -234,8 +236,8 @@ class TrainConfig:
     def check_ranks(self, ranks: int) -> None:
         """Raise ConfigError if the run is impossible on this number of ranks."""
         self.mode.check_ranks(ranks)
-        if (slow := self.pace.slow_rank or 0) >= ranks:
-            raise ConfigError(f"--slow-rank must be less than the number of ranks ({ranks}), got {slow}")
+        if (slow_rank := self.pace.slow_rank or 0) >= ranks:
+            raise ConfigError(f"--slow-rank must be less than the number of ranks ({ranks}), got {slow_rank}")
 
     def make_pace(self) -> Pace:
         """Return the `Pace` that sets the minimum duration of the steps."""

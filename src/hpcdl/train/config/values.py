@@ -12,7 +12,7 @@ from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, Literal, get_args, get_origin
 
-from hpcdl.train.config.fields import listed, members
+from hpcdl.train.config.fields import listed, union_members
 
 BOOLEANS = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 LISTS = (list, tuple, set, frozenset, Sequence, MutableSequence, Collection, Iterable)
@@ -28,22 +28,24 @@ def convert(value: Any, annotation: Any) -> Any:
 
     Only words are parsed: the string "3" in a file is not an integer. Without a known type, words are Python literals.
     """
-    kinds = _members(annotation)
+    kinds = _flat_members(annotation)
     if NoneType in kinds and _is_none(value, kinds):
         return None
     # Any word is a text, so the other members of a union come first.
-    for kind in sorted((each for each in kinds if each is not NoneType), key=lambda each: _takes_any_word(each)):
+    for kind in sorted(
+        (member for member in kinds if member is not NoneType), key=lambda member: _is_text_type(member)
+    ):
         with suppress(ValueError, TypeError, OverflowError):
-            return _convert(value, kind)
-    raise ValueError(f"must be {describe(annotation)}, got {shown(value)}")
+            return _convert_to(value, kind)
+    raise ValueError(f"must be {describe(annotation)}, got {format_value(value)}")
 
 
 def describe(annotation: Any) -> str:
     """Return the values of a type in words, such as "a list of integers or None"."""
-    return listed([*dict.fromkeys(word for kind in _members(annotation) for word in _describe(kind))])
+    return listed([*dict.fromkeys(word for kind in _flat_members(annotation) for word in _describe_type(kind))])
 
 
-def shown(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Return a value for a message."""
     if isinstance(value, Words):
         return repr(" ".join(value)) if value else "no value"
@@ -59,38 +61,38 @@ def plain(word: str) -> Any:
     return word
 
 
-def _members(annotation: Any) -> tuple[Any, ...]:
+def _flat_members(annotation: Any) -> tuple[Any, ...]:
     if get_origin(annotation) is Annotated:
-        return _members(get_args(annotation)[0])
-    found = members(annotation)
-    return found if len(found) == 1 else tuple(kind for each in found for kind in _members(each))
+        return _flat_members(get_args(annotation)[0])
+    direct = union_members(annotation)
+    return direct if len(direct) == 1 else tuple(kind for member in direct for kind in _flat_members(member))
 
 
 def _is_none(value: Any, kinds: Sequence[Any]) -> bool:
     if not isinstance(value, Words):
         return value is None
-    is_text = any(_takes_any_word(each) or get_origin(each) is Literal for each in kinds)
+    is_text = any(_is_text_type(kind) or get_origin(kind) is Literal for kind in kinds)
     return value == ("None",) or (not is_text and " ".join(value).lower() in ("none", "null"))
 
 
-def _is_a(kind: Any, *bases: type) -> bool:
+def _is_subclass(kind: Any, *bases: type) -> bool:
     origin = get_origin(kind) or kind
     return isinstance(origin, type) and issubclass(origin, bases)
 
 
-def _takes_any_word(kind: Any) -> bool:
-    return _is_a(kind, str, PathLike) and not _is_a(kind, Enum)
+def _is_text_type(kind: Any) -> bool:
+    return _is_subclass(kind, str, PathLike) and not _is_subclass(kind, Enum)
 
 
 def _choices(kind: Any) -> dict[str, Any] | None:
     if get_origin(kind) is Literal:
-        return {str(each): each for each in get_args(kind)}
-    if _is_a(kind, Enum):
-        return {str(each.value): each for each in kind} | dict(kind.__members__)
+        return {str(choice): choice for choice in get_args(kind)}
+    if _is_subclass(kind, Enum):
+        return {str(member.value): member for member in kind} | dict(kind.__members__)
     return None
 
 
-def _convert(value: Any, kind: Any) -> Any:
+def _convert_to(value: Any, kind: Any) -> Any:
     if (get_origin(kind) or kind) in LISTS:
         return _convert_list(value, kind)
     is_word = isinstance(value, Words)
@@ -100,23 +102,23 @@ def _convert(value: Any, kind: Any) -> Any:
         raise ValueError
     if is_word and len(value) > 1:
         if kind is Any:
-            return [_convert(Words([each]), Any) for each in value]
+            return [_convert_to(Words([word]), Any) for word in value]
         raise ValueError
     value = value[0] if is_word else value
     if (choices := _choices(kind)) is not None:
         if str(value) not in choices:
             raise ValueError
         return choices[str(value)]
-    if _takes_any_word(kind):
+    if _is_text_type(kind):
         if not isinstance(value, str):
             raise ValueError
         if is_word and value[:1] in ("'", '"') and isinstance(unquoted := plain(value), str):
             value = unquoted
-        return value if _is_a(kind, str) else Path(value)
-    return _checked(_parse(value, kind) if is_word else value, kind)
+        return value if _is_subclass(kind, str) else Path(value)
+    return _require_type(_parse_word(value, kind) if is_word else value, kind)
 
 
-def _parse(word: str, kind: Any) -> Any:
+def _parse_word(word: str, kind: Any) -> Any:
     if kind is bool:
         return BOOLEANS.get(word.lower())
     if kind is float:
@@ -127,10 +129,12 @@ def _parse(word: str, kind: Any) -> Any:
     return int(value) if kind is int and isinstance(value, float) and "e" in word.lower() and value % 1 == 0 else value
 
 
-def _checked(value: Any, kind: Any) -> Any:
+def _require_type(value: Any, kind: Any) -> Any:
     if kind is float and type(value) is int:
         return float(value)
-    if (kind in (bool, int, float) and type(value) is not kind) or (_is_a(kind, Mapping) and type(value) is not dict):
+    if (kind in (bool, int, float) and type(value) is not kind) or (
+        _is_subclass(kind, Mapping) and type(value) is not dict
+    ):
         raise ValueError
     return value
 
@@ -140,30 +144,33 @@ def _convert_list(value: Any, kind: Any) -> Any:
     if isinstance(value, Words):
         if not value:
             raise ValueError
-        value = [Words([each]) for each in value] if len(value) > 1 else _items(value[0])
+        value = [Words([word]) for word in value] if len(value) > 1 else _split_items(value[0])
     if not isinstance(value, list | tuple):
         raise ValueError
-    origin, inner = get_origin(kind) or kind, get_args(kind) or (Any,)
-    fixed = origin is tuple and get_args(kind) and inner[-1] is not ...
-    items = [convert(*pair) for pair in zip(value, inner if fixed else [inner[0]] * len(value), strict=True)]
+    origin, item_types = get_origin(kind) or kind, get_args(kind) or (Any,)
+    has_fixed_length = origin is tuple and get_args(kind) and item_types[-1] is not ...
+    items = [
+        convert(*pair)
+        for pair in zip(value, item_types if has_fixed_length else [item_types[0]] * len(value), strict=True)
+    ]
     return origin(items) if origin in (tuple, set, frozenset) else items
 
 
-def _items(word: str) -> list[Any]:
+def _split_items(word: str) -> list[Any]:
     inner = word.strip()
     if re.fullmatch(r"\[.*\]|\(.*\)", inner, re.DOTALL):
         inner = inner[1:-1]
     if re.search(r"[\[('\"]", inner) and isinstance(literal := plain(word), list | tuple):  # nested, or quoted
         return [*literal]
-    return [Words([each.strip()]) for each in inner.removesuffix(",").split(",")] if inner.strip() else []
+    return [Words([item.strip()]) for item in inner.removesuffix(",").split(",")] if inner.strip() else []
 
 
-def _describe(kind: Any) -> list[str]:
+def _describe_type(kind: Any) -> list[str]:
     if (choices := _choices(kind)) is not None:
-        return [*(kind.__members__ if _is_a(kind, Enum) else choices)]
+        return [*(kind.__members__ if _is_subclass(kind, Enum) else choices)]
     if (origin := get_origin(kind) or kind) in LISTS:
-        inner = get_args(kind)
-        if origin is tuple and inner and inner[-1] is not ...:
-            return [f"a list of {len(inner)} values ({', '.join(map(describe, inner))})"]
-        return [f"a list (each {describe(inner[0])})" if inner and inner[0] is not Any else "a list"]
-    return ["a path" if _is_a(kind, PathLike) else NAMES.get(origin, "a value")]
+        item_types = get_args(kind)
+        if origin is tuple and item_types and item_types[-1] is not ...:
+            return [f"a list of {len(item_types)} values ({', '.join(map(describe, item_types))})"]
+        return [f"a list (each {describe(item_types[0])})" if item_types and item_types[0] is not Any else "a list"]
+    return ["a path" if _is_subclass(kind, PathLike) else NAMES.get(origin, "a value")]

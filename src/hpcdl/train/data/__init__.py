@@ -48,22 +48,22 @@ def make_batches(
     - `even_shares`: a batch is first split among the ranks, and then each rank's part into micro-batches.
     - `lockstep`: the ranks may meet in every step, to check that a stream ends on all of them together.
     """
-    samples, chosen = task.train, batch_size or task.batch_size(config.batch_size)
-    size_in = chosen if callable(chosen) else lambda epoch: chosen
+    samples, size = task.train, batch_size or task.batch_size(config.batch_size)
+    batch_size_in = size if callable(size) else lambda epoch: size
     loading = Loading(
-        size_in,
+        batch_size_in,
         data_rank,
         data_size,
         micro_batch or config.micro_batch,
         config.seed,
         drop_last=bool(config.drop_last or samples.drop_last),
-        keep_batches=size_in(0) == samples.batch_size,
+        keep_batches=batch_size_in(0) == samples.batch_size,
         workers=samples.workers if config.workers is None else config.workers,
         prefetch=config.prefetch,
         on_demand=on_demand,
         even_shares=even_shares,
     )
-    _report_loader(samples, loading)
+    _log_ignored_loader_settings(samples, loading)
     if loading.prefetch and not loading.workers:
         logger.info("--prefetch has no effect without workers: add --workers")
     return open_batches(samples, loading, group or Alone(), lockstep=lockstep)
@@ -83,23 +83,27 @@ def open_batches(samples: Samples, loading: Loading, group: Group, *, lockstep: 
     return IndexedBatches(samples, loading)
 
 
-def _report_loader(samples: Samples, loading: Loading) -> None:
+def _log_ignored_loader_settings(samples: Samples, loading: Loading) -> None:
     """Name each setting of the task's DataLoader that does not hold as written."""
-    loader, batch = samples.loader, loading.batch_size(0)
+    loader, batch_size = samples.loader, loading.batch_size(0)
     if loader is None:
         return
     if samples.is_unbatched:
-        logger.info("the DataLoader has batch_size=None: its items are taken for samples, in lists of up to %d", batch)
-    elif getattr(loader.batch_sampler, "batch_size", None) == 1 and batch != 1:
+        logger.info(
+            "the DataLoader has batch_size=None: its items are taken for samples, in lists of up to %d", batch_size
+        )
+    elif getattr(loader.batch_sampler, "batch_size", None) == 1 and batch_size != 1:
         shuffled = ", shuffled" if is_bare(loader) else ""
         logger.info(
-            "the DataLoader has torch's default batch_size of 1: the global batch size is %d%s", batch, shuffled
+            "the DataLoader has torch's default batch_size of 1: the global batch size is %d%s", batch_size, shuffled
         )
-    elif samples.batch_size not in (None, batch):
-        what = "batch_size" if loader.batch_size else "batch_sampler's batches"
-        logger.info("the global batch size %d replaces the DataLoader's %s", batch, what)
+    elif samples.batch_size not in (None, batch_size):
+        setting = "batch_size" if loader.batch_size else "batch_sampler's batches"
+        logger.info("the global batch size %d replaces the DataLoader's %s", batch_size, setting)
     elif samples.sampler and (replicas := samples.sampler.replicas) > 1:
-        logger.info("the global batch size is %d: the DataLoader's batch_size times num_replicas=%d", batch, replicas)
+        logger.info(
+            "the global batch size is %d: the DataLoader's batch_size times num_replicas=%d", batch_size, replicas
+        )
     if type(loader).__iter__ is not DataLoader.__iter__:
         name = type(loader).__name__
         logger.warning("%s.__iter__ is not called: move what it does to the batches into collate_fn or loss()", name)

@@ -106,8 +106,8 @@ class Loading:
 
 def share(count: int, rank: int, size: int) -> range:
     """Return a rank's contiguous part of `count` items; the first ranks get the remainder."""
-    each, remainder = divmod(count, size)
-    return range(rank * each + min(rank, remainder), (rank + 1) * each + min(rank + 1, remainder))
+    quotient, remainder = divmod(count, size)
+    return range(rank * quotient + min(rank, remainder), (rank + 1) * quotient + min(rank + 1, remainder))
 
 
 def split(samples: int, ranks: int, micro_batch: int | None, min_samples: int = 1) -> list[int]:
@@ -117,8 +117,8 @@ def split(samples: int, ranks: int, micro_batch: int | None, min_samples: int = 
         return [len(share(samples, part, parts)) for part in range(parts)]
     sizes = [min(micro_batch, samples - start) for start in range(0, samples, micro_batch)]
     if len(sizes) > 1 and sizes[-1] < min_samples <= micro_batch:
-        both = sizes[-2] + sizes[-1]
-        sizes[-2:] = [both - min_samples, min_samples] if both >= 2 * min_samples else [both]
+        last_two = sizes[-2] + sizes[-1]
+        sizes[-2:] = [last_two - min_samples, min_samples] if last_two >= 2 * min_samples else [last_two]
     return sizes
 
 
@@ -143,26 +143,26 @@ class Batches(ABC):
         """The position of the next batch."""
         self.min_samples = 1
         """The smallest micro-batch that a split should leave: 2 for a model with batch norm."""
-        self._running: Generator[GlobalBatch] | None = None
+        self._generator: Generator[GlobalBatch] | None = None
 
     def __iter__(self) -> Iterator[GlobalBatch]:
         return self
 
     def __next__(self) -> GlobalBatch:
-        self._running = self._running or self._generate()
+        self._generator = self._generator or self._generate()
         try:
-            batch = next(self._running)
+            batch = next(self._generator)
         except BaseException:
-            self._running = None
+            self._generator = None
             raise
         self.epoch, self.step = (batch.epoch + 1, 0) if batch.ends_epoch else (batch.epoch, batch.step + 1)
         return batch
 
     def close(self) -> None:
         """Stop the workers. Further iteration starts new ones."""
-        if self._running:
-            self._running.close()
-        self._running = None
+        if self._generator:
+            self._generator.close()
+        self._generator = None
 
     def seek(self, epoch: int, step: int) -> None:
         """Continue with this step of this epoch, both counted from 0."""
@@ -196,20 +196,24 @@ class Batches(ABC):
         The batch size changes only at the milestones. A sampler's epochs may all differ, so they are counted one by
         one; in a run of more than `COUNTED_EPOCHS`, all are taken to have the samples of the first.
         """
-        if (first := self.steps_in(0)) is None:
+        if (first_epoch_steps := self.steps_in(0)) is None:
             return None
-        whole, rest = divmod(epochs, 1)
-        whole = int(whole)
-        starts: Sequence[int] = sorted({0, whole, *(each for each in milestones if each < whole)})
+        full_epochs, fraction = divmod(epochs, 1)
+        full_epochs = int(full_epochs)
+        starts: Sequence[int] = sorted(
+            {0, full_epochs, *(milestone for milestone in milestones if milestone < full_epochs)}
+        )
         if not self.samples.sampler:
             counts = [self.steps_in(epoch) or 0 for epoch in starts]
-        elif whole <= COUNTED_EPOCHS:
-            starts = range(whole + 1)
+        elif full_epochs <= COUNTED_EPOCHS:
+            starts = range(full_epochs + 1)
             counts = [self.steps_in(epoch) or 0 for epoch in starts]
         else:
-            counts = [-(-first * self.loading.batch_size(0) // self.loading.batch_size(epoch)) for epoch in starts]
+            counts = [
+                -(-first_epoch_steps * self.loading.batch_size(0) // self.loading.batch_size(epoch)) for epoch in starts
+            ]
         spans = zip(counts, pairwise(starts), strict=False)
-        return sum(count * (stop - start) for count, (start, stop) in spans) + round(rest * counts[-1])
+        return sum(count * (stop - start) for count, (start, stop) in spans) + round(fraction * counts[-1])
 
     @property
     @abstractmethod
@@ -235,14 +239,14 @@ class Batches(ABC):
         loading = self.loading
         if loading.even_shares:
             shares = split(samples, loading.size, None, self.min_samples)
-            cuts = [split(each, 1, loading.micro_batch, self.min_samples) for each in shares]
-            first, stop = (sum(map(len, cuts[:rank])) for rank in (loading.rank, loading.rank + 1))
-            return [size for cut in cuts for size in cut], range(first, stop)
+            sizes_by_rank = [split(rank_samples, 1, loading.micro_batch, self.min_samples) for rank_samples in shares]
+            first, stop = (sum(map(len, sizes_by_rank[:rank])) for rank in (loading.rank, loading.rank + 1))
+            return [size for rank_sizes in sizes_by_rank for size in rank_sizes], range(first, stop)
         sizes = split(samples, loading.size, loading.micro_batch, self.min_samples)
         return sizes, share(len(sizes), loading.rank, loading.size)
 
     def _steps(self, samples: int, epoch: int) -> int:
-        batch = self.loading.batch_size(epoch)
-        if self.loading.drop_last and samples < batch:
-            raise DataError(f"drop_last leaves no batch: {samples} samples are fewer than the batch size {batch}")
-        return samples // batch if self.loading.drop_last else -(-samples // batch)
+        batch_size = self.loading.batch_size(epoch)
+        if self.loading.drop_last and samples < batch_size:
+            raise DataError(f"drop_last leaves no batch: {samples} samples are fewer than the batch size {batch_size}")
+        return samples // batch_size if self.loading.drop_last else -(-samples // batch_size)

@@ -31,7 +31,7 @@ def fingerprint(samples: Any) -> str | None:
     """Return a checksum of samples that lie in memory as tensors, arrays or lists; None for any other Dataset."""
     checksum = 0
     try:
-        for chunk in _chunks(samples):
+        for chunk in _checksum_input(samples):
             checksum = zlib.crc32(chunk, checksum)
     except _Opaque:
         return None
@@ -40,23 +40,23 @@ def fingerprint(samples: Any) -> str | None:
 
 def digest(batch: Any) -> str:
     """Return a checksum of whatever can be read of a batch, also inside objects of the task's own classes."""
-    return str(fingerprint([*_leaves(batch, DEPTH)]))
+    return str(fingerprint([*_leaf_values(batch, DEPTH)]))
 
 
-def _leaves(value: Any, depth: int) -> Iterator[Any]:
+def _leaf_values(value: Any, depth: int) -> Iterator[Any]:
     if isinstance(value, Tensor):
         yield (value if value.layout == strided else value.to_dense()).as_subclass(Tensor)
     elif isinstance(value, np.ndarray):
-        yield from _leaves(value.tolist(), depth) if value.dtype.hasobject else [np.asarray(value)]
+        yield from _leaf_values(value.tolist(), depth) if value.dtype.hasobject else [np.asarray(value)]
     elif isinstance(value, str | os.PathLike):
         yield os.path.basename(value) if os.path.isabs(value) else str(value)  # nodes may keep files in other folders
     elif isinstance(value, int | float | bytes | np.generic):
         yield repr(value).encode()
     elif depth and not callable(value):
-        named = value if isinstance(value, Mapping) else getattr(value, "__dict__", None)
+        attributes = value if isinstance(value, Mapping) else getattr(value, "__dict__", None)
         slots = [getattr(value, name, None) for name in getattr(value, "__slots__", ())]
-        for each in value if isinstance(value, list | tuple) else named.values() if named else slots:
-            yield from _leaves(each, depth - 1)
+        for member in value if isinstance(value, list | tuple) else attributes.values() if attributes else slots:
+            yield from _leaf_values(member, depth - 1)
 
 
 def source_of(data: Any) -> str | None:
@@ -82,7 +82,7 @@ def byte_chunks(values: Any) -> Iterator[bytes]:
         yield values.tobytes()
 
 
-def _chunks(value: Any) -> Iterator[Any]:
+def _checksum_input(value: Any) -> Iterator[Any]:
     if isinstance(value, np.generic):
         value = value.item()
     if type(value) is Tensor and value.layout == strided:
@@ -96,15 +96,15 @@ def _chunks(value: Any) -> Iterator[Any]:
     elif isinstance(value, str) and not os.path.isabs(value):  # the files that samples name may move
         yield value.encode("utf-8", "surrogatepass") + b"\0"
     elif type(value) in (list, range) or isinstance(value, tuple | Stored):
-        for each in value:
-            yield from _chunks(each)
+        for item in value:
+            yield from _checksum_input(item)
     elif type(value) is dict or isinstance(value, UserDict):
-        yield from _chunks([*value.values()])
+        yield from _checksum_input([*value.values()])
     elif type(value) is TensorDataset:
-        yield from _chunks(value.tensors)
+        yield from _checksum_input(value.tensors)
     elif type(value) is Subset:
-        yield from _chunks((value.dataset, value.indices))
+        yield from _checksum_input((value.dataset, value.indices))
     elif type(value) is ConcatDataset:
-        yield from _chunks(value.datasets)
+        yield from _checksum_input(value.datasets)
     else:
         raise _Opaque

@@ -55,7 +55,7 @@ class IndexedBatches(Batches):
         if not self.samples.sampler:
             return self._steps(len(self.samples), epoch)
         if epoch not in self._step_counts:
-            self._step_counts[epoch] = len(self._batch_sizes(self._order(epoch), epoch))
+            self._step_counts[epoch] = len(self._batch_sizes(self._epoch_order(epoch), epoch))
         return self._step_counts[epoch]
 
     def state_dict(self) -> dict[str, Any]:
@@ -77,28 +77,32 @@ class IndexedBatches(Batches):
 
     def load_probes(self) -> list[Probe]:
         """Load the probes again."""
-        first = self._order(0).indices[:PROBE_SAMPLES]
-        spans = probe_spans(len(first), self._probe_size)
-        requests = [{n: _Request(0, span.start, first[span]) for n, span in enumerate(each)} for each in spans]
+        first_indices = self._epoch_order(0).indices[:PROBE_SAMPLES]
+        spans = probe_spans(len(first_indices), self._probe_size)
+        requests = [
+            {number: _Request(0, span.start, first_indices[span]) for number, span in enumerate(probe)}
+            for probe in spans
+        ]
         # In a worker if there are any: a dataset may open files on first use, which forked workers must not share.
-        loaded = self._loader(requests) if self.loading.workers else map(self._fetcher.__getitem__, requests)
+        loaded = self._start_loader(requests) if self.loading.workers else map(self._fetcher.__getitem__, requests)
         batches = [
-            [(len(span), data[n]) for n, span in enumerate(each)] for data, each in zip(loaded, spans, strict=True)
+            [(len(span), data[number]) for number, span in enumerate(probe)]
+            for data, probe in zip(loaded, spans, strict=True)
         ]
         return [Probe(whole, parts) for whole, *parts in batches]
 
     def batch_of(self, indices: Indices, total: int) -> GlobalBatch:
         """Return a batch of `total` samples, of which this rank has those with these dataset indices."""
         sizes = split(len(indices), 1, self.loading.micro_batch, self.min_samples) if len(indices) else []
-        own, starts = range(len(sizes)), [0, *accumulate(sizes)]
+        local, starts = range(len(sizes)), [0, *accumulate(sizes)]
         sizes += [total - len(indices)] if total > len(indices) else []
 
         def load(number: int) -> Any:
             return self.samples(indices[starts[number] : starts[number + 1]])
 
-        return GlobalBatch(self.epoch, self.step, False, sizes, own, self.loading.seed, load, indices)
+        return GlobalBatch(self.epoch, self.step, False, sizes, local, self.loading.seed, load, indices)
 
-    def _order(self, epoch: int) -> Epoch:
+    def _epoch_order(self, epoch: int) -> Epoch:
         if self.loading.shuffle or self.samples.sampler:
             return self.samples.epoch(self.loading.seed, epoch)
         return Epoch(np.arange(len(self.samples)))
@@ -106,31 +110,37 @@ class IndexedBatches(Batches):
     def _batch_sizes(self, order: Epoch, epoch: int) -> list[int]:
         if self._keeps_batches and order.sizes:
             return order.sizes
-        total, batch = len(order.indices), self.loading.batch_size(epoch)
-        return [min(batch, total - step * batch) for step in range(self._steps(total, epoch))]
+        total, batch_size = len(order.indices), self.loading.batch_size(epoch)
+        return [min(batch_size, total - step * batch_size) for step in range(self._steps(total, epoch))]
 
-    def _plan(self, first_epoch: int, first_step: int) -> Iterator[tuple[GlobalBatch, list[_Request]]]:
+    def _plan_batches(self, first_epoch: int, first_step: int) -> Iterator[tuple[GlobalBatch, list[_Request]]]:
         for epoch in count(first_epoch):
-            order = self._order(epoch)
-            totals = self._batch_sizes(order, epoch)
-            starts = [0, *accumulate(totals)]
-            for step in range(first_step if epoch == first_epoch else 0, len(totals)):
-                sizes, own = self._split(totals[step])
+            order = self._epoch_order(epoch)
+            batch_sizes = self._batch_sizes(order, epoch)
+            starts = [0, *accumulate(batch_sizes)]
+            for step in range(first_step if epoch == first_epoch else 0, len(batch_sizes)):
+                sizes, local = self._split(batch_sizes[step])
                 positions = accumulate(sizes, initial=starts[step])
                 requests = [
-                    _Request(epoch, at, order.indices[at : at + n]) for n, at in zip(sizes, positions, strict=False)
+                    _Request(epoch, position, order.indices[position : position + size])
+                    for size, position in zip(sizes, positions, strict=False)
                 ]
-                indices, load = order.indices[starts[step] : starts[step + 1]], partial(self._load, requests, {})
+                indices, load = (
+                    order.indices[starts[step] : starts[step + 1]],
+                    partial(self._load_micro_batch, requests, {}),
+                )
                 yield (
-                    GlobalBatch(epoch, step, step == len(totals) - 1, sizes, own, self.loading.seed, load, indices),
+                    GlobalBatch(
+                        epoch, step, step == len(batch_sizes) - 1, sizes, local, self.loading.seed, load, indices
+                    ),
                     requests,
                 )
 
-    def _load(self, requests: list[_Request], prefetched: dict[int, Any], number: int) -> Any:
+    def _load_micro_batch(self, requests: list[_Request], prefetched: dict[int, Any], number: int) -> Any:
         # Given out once: a loss may change its batch in place, and a micro-batch may be computed again.
         return prefetched.pop(number) if number in prefetched else self._fetcher.load(requests[number])
 
-    def _loader(self, requests: Any) -> Iterator[dict[int, Any]]:
+    def _start_loader(self, requests: Any) -> Iterator[dict[int, Any]]:
         loading = self.loading
         options = {"sampler": requests, "batch_size": None, "collate_fn": lambda item: item}
         return iter(
@@ -138,15 +148,15 @@ class IndexedBatches(Batches):
         )
 
     def _generate(self) -> Generator[GlobalBatch]:
-        plan = self._plan(self.epoch, self.step)
+        plan = self._plan_batches(self.epoch, self.step)
         loaded: Iterator[dict[int, Any]] = repeat({})
         if self.loading.workers or pins_memory(self.samples):
-            plan, ahead = tee(plan)
+            plan, plan_ahead = tee(plan)
             # A dataset that needs worker_init_fn cannot load another rank's micro-batch in this process.
             load_all = self.loading.on_demand and getattr(self.samples.loader, "worker_init_fn", None)
-            loaded = self._loader(
-                {number: each for number, each in enumerate(requests) if load_all or number in batch.own}
-                for batch, requests in ahead
+            loaded = self._start_loader(
+                {number: request for number, request in enumerate(requests) if load_all or number in batch.own}
+                for batch, requests in plan_ahead
             )
         for (batch, requests), prefetched in zip(plan, loaded, strict=False):
-            yield replace(batch, load=partial(self._load, requests, prefetched))
+            yield replace(batch, load=partial(self._load_micro_batch, requests, prefetched))

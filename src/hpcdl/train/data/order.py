@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, Sampler, SequentialSampler
 
 from hpcdl.torch.sampler import ExactSampler
-from hpcdl.train.data.randomness import IterationState, preserved, reseed, seed_of
+from hpcdl.train.data.randomness import IterationState, preserving_generators, reseed, seed_of
 
 Indices: TypeAlias = NDArray[np.int64]
 
@@ -57,7 +57,7 @@ class SamplerOrder:
         self.name, self.yields_batches = type(sampler).__name__, yields_batches
         self.replicas = sampler.num_replicas if isinstance(sampler, DistributedSampler) else 1
         """The number of ranks whose batches together are one global batch."""
-        self._sampler, self._length, self._generator = _undistributed(sampler, length), length, generator
+        self._sampler, self._length, self._generator = _global_sampler(sampler, length), length, generator
         self._samplers = [self._sampler, getattr(self._sampler, "sampler", None)]
         self._state = IterationState(*self._samplers, generator)
         self.initial = self._state.get()
@@ -70,22 +70,22 @@ class SamplerOrder:
 
     def __call__(self, seed: int, epoch: int) -> Epoch:
         """Return an epoch's order. The sampler is left in its initial state."""
-        done, state = -1, self.initial
+        last_epoch, state = -1, self.initial
         if self._last and self._last[0] == seed and self._last[1] <= epoch:
-            _, done, order, state = self._last
+            _, last_epoch, order, state = self._last
         self._state.set(state)
-        with preserved():
-            for number in range(done + 1, epoch + 1):
+        with preserving_generators():
+            for number in range(last_epoch + 1, epoch + 1):
                 reseed(seed_of(seed, "sampler", number))
-                order = self._run(number)
+                order = self._draw_epoch(number)
         self._last = seed, epoch, order, self._state.get()
         self._state.set(self.initial)
         return order
 
-    def _run(self, epoch: int) -> Epoch:
-        for each in self._samplers:
-            if hasattr(each, "set_epoch"):
-                each.set_epoch(epoch)
+    def _draw_epoch(self, epoch: int) -> Epoch:
+        for sampler in self._samplers:
+            if hasattr(sampler, "set_epoch"):
+                sampler.set_epoch(epoch)
         # A DataLoader draws its workers' seed first, from a generator that the sampler may share.
         torch.empty((), dtype=torch.int64, device="cpu").random_(generator=self._generator)
         limit = MAX_REPEATS * max(self._length, len(self._sampler) if isinstance(self._sampler, Sized) else 0)
@@ -105,18 +105,18 @@ class SamplerOrder:
         return Epoch(indices, sizes)
 
 
-def _undistributed(sampler: Any, length: int) -> Any:
+def _global_sampler(sampler: Any, length: int) -> Any:
     """Return a sampler of all ranks' samples together, without the repeats that make their shards equally long."""
     if isinstance(sampler, ExactSampler):
         return range(length)
     if isinstance(sampler, DistributedSampler):
-        whole = copy(sampler)
-        whole.num_replicas, whole.rank = 1, 0
-        whole.num_samples = whole.total_size = min(sampler.total_size, len(sampler.dataset))  # type: ignore[arg-type]
-        return whole
+        merged = copy(sampler)
+        merged.num_replicas, merged.rank = 1, 0
+        merged.num_samples = merged.total_size = min(sampler.total_size, len(sampler.dataset))  # type: ignore[arg-type]
+        return merged
     if isinstance(getattr(sampler, "sampler", None), DistributedSampler | ExactSampler):
         outer = copy(sampler)
-        outer.sampler = _undistributed(sampler.sampler, length)
+        outer.sampler = _global_sampler(sampler.sampler, length)
         return outer
     if isinstance(sampler, Iterator) and not isinstance(sampler, Sampler | Sized):
         raise TypeError(f"the sampler, a {type(sampler).__name__}, can be read only once: pass a list or a Sampler")

@@ -24,18 +24,22 @@ def seed_of(*key: object) -> int:
     return int.from_bytes(blake2b(" ".join(map(str, key)).encode(), digest_size=4).digest(), "little")
 
 
-def own_generators(*owners: Any) -> list[Any]:
+def find_generators(*owners: Any) -> list[Any]:
     """Return the generators that datasets, samplers or collators hold, or that their code names as globals."""
-    found, seen, level = [], dict[int, Any](), [*owners]
+    generators, seen, level = [], dict[int, Any](), [*owners]
     for _ in range(DEPTH):
-        fresh = {id(each): each for each in level if id(each) not in seen}
-        seen |= fresh
-        found += [each for each in fresh.values() if isinstance(each, GENERATORS)]
-        level = [part for each in fresh.values() for part in _parts(each)]
-    return [each for each in found if each is not torch.default_generator and not isinstance(each, random.SystemRandom)]
+        unseen = {id(value): value for value in level if id(value) not in seen}
+        seen |= unseen
+        generators += [value for value in unseen.values() if isinstance(value, GENERATORS)]
+        level = [referent for value in unseen.values() for referent in _referents(value)]
+    return [
+        generator
+        for generator in generators
+        if generator is not torch.default_generator and not isinstance(generator, random.SystemRandom)
+    ]
 
 
-def _parts(owner: Any) -> list[Any]:
+def _referents(owner: Any) -> list[Any]:
     if isinstance(owner, (*GENERATORS, type, ModuleType, torch.Tensor, np.ndarray, str, int, float)):
         return []
     if isinstance(owner, list | tuple | dict):
@@ -45,13 +49,13 @@ def _parts(owner: Any) -> list[Any]:
     if isinstance(owner, MethodType):
         return [owner.__self__, owner.__func__]
     if isinstance(owner, FunctionType):
-        named = [owner.__globals__.get(name) for name in owner.__code__.co_names] + [*(owner.__defaults__ or ())]
+        referenced = [owner.__globals__.get(name) for name in owner.__code__.co_names] + [*(owner.__defaults__ or ())]
         for cell in owner.__closure__ or ():
             try:
-                named.append(cell.cell_contents)
+                referenced.append(cell.cell_contents)
             except ValueError:  # not assigned yet
                 continue
-        return [each for each in named if isinstance(each, GENERATORS)]
+        return [value for value in referenced if isinstance(value, GENERATORS)]
     return [*getattr(owner, "__dict__", {}).values(), *(getattr(type(owner), name, None) for name in METHODS)]
 
 
@@ -62,12 +66,12 @@ def get_state(generator: Any) -> Any:
     if isinstance(generator, random.Random):
         return generator.getstate()
     is_legacy = isinstance(generator, np.random.RandomState)
-    return _without_arrays(generator.get_state(legacy=False) if is_legacy else generator.bit_generator.state)
+    return _arrays_to_lists(generator.get_state(legacy=False) if is_legacy else generator.bit_generator.state)
 
 
-def _without_arrays(state: Any) -> Any:
+def _arrays_to_lists(state: Any) -> Any:
     if isinstance(state, dict):
-        return {name: _without_arrays(each) for name, each in state.items()}
+        return {name: _arrays_to_lists(value) for name, value in state.items()}
     return state.tolist() if isinstance(state, np.ndarray) else state
 
 
@@ -81,19 +85,19 @@ def set_state(generator: Any, state: Any) -> None:
         generator.set_state(state)
 
 
-def reseed(seed: int, own: Sequence[Any] = ()) -> None:
+def reseed(seed: int, generators: Sequence[Any] = ()) -> None:
     """Seed the global generators of torch (on the host), NumPy and `random`, and those in `own`."""
     torch.default_generator.manual_seed(seed)
     np.random.seed(seed)
     random.seed(seed)
-    for number, generator in enumerate(own):
-        other = seed_of(seed, number)
+    for number, generator in enumerate(generators):
+        derived_seed = seed_of(seed, number)
         if isinstance(generator, torch.Generator):
-            generator.manual_seed(other)
+            generator.manual_seed(derived_seed)
         elif isinstance(generator, np.random.Generator):
-            generator.bit_generator.state = type(generator.bit_generator)(other).state
+            generator.bit_generator.state = type(generator.bit_generator)(derived_seed).state
         else:
-            generator.seed(other)
+            generator.seed(derived_seed)
 
 
 def _global_states() -> tuple[Any, Any, Any]:
@@ -107,14 +111,14 @@ def _set_global_states(states: tuple[Any, Any, Any]) -> None:
 
 
 @contextmanager
-def preserved(own: Sequence[Any] = ()) -> Iterator[None]:
+def preserving_generators(generators: Sequence[Any] = ()) -> Iterator[None]:
     """Afterwards the global generators and those in `own` continue as if nothing had been drawn inside."""
-    states, own_states = _global_states(), [get_state(each) for each in own]
+    global_states, generator_states = _global_states(), [get_state(generator) for generator in generators]
     try:
         yield
     finally:
-        _set_global_states(states)
-        for generator, state in zip(own, own_states, strict=True):
+        _set_global_states(global_states)
+        for generator, state in zip(generators, generator_states, strict=True):
             set_state(generator, state)
 
 
@@ -122,13 +126,13 @@ class PrivateRandomness:
     """A sequence of global random numbers for code that is interleaved with training, such as a stream."""
 
     def __init__(self, seed: int) -> None:
-        with preserved():
+        with preserving_generators():
             reseed(seed)
             self._states = _global_states()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in the sequence, as data that a checkpoint can hold."""
-        return {"torch": self._states[0], "numpy": _without_arrays(self._states[1]), "python": self._states[2]}
+        return {"torch": self._states[0], "numpy": _arrays_to_lists(self._states[1]), "python": self._states[2]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a `state_dict()`."""
@@ -137,7 +141,7 @@ class PrivateRandomness:
     @contextmanager
     def active(self) -> Iterator[None]:
         """Inside, the global generators continue this sequence."""
-        with preserved():
+        with preserving_generators():
             _set_global_states(self._states)
             yield
             self._states = _global_states()
@@ -147,23 +151,27 @@ class IterationState:
     """What a sampler or a stream carries from one pass to the next: its generators and its integer attributes."""
 
     def __init__(self, *owners: Any) -> None:
-        self._generators = own_generators(*owners)
+        self._generators = find_generators(*owners)
         self._attributes = [getattr(owner, "__dict__", {}) for owner in owners]
         self._counters = [
-            {name: value for name, value in each.items() if type(value) is int} for each in self._attributes
+            {name: value for name, value in attributes.items() if type(value) is int} for attributes in self._attributes
         ]
 
     def get(self) -> dict[str, Any]:
         """Return the generators' states, and the attributes that have changed since this object was made."""
         counters = [
-            {name: now[name] for name, value in first.items() if type(now.get(name)) is int and now[name] != value}
-            for first, now in zip(self._counters, self._attributes, strict=True)
+            {
+                name: current[name]
+                for name, value in initial.items()
+                if type(current.get(name)) is int and current[name] != value
+            }
+            for initial, current in zip(self._counters, self._attributes, strict=True)
         ]
-        return {"generators": [get_state(each) for each in self._generators], "counters": counters}
+        return {"generators": [get_state(generator) for generator in self._generators], "counters": counters}
 
     def set(self, state: dict[str, Any]) -> None:
         """Restore what `get` returned."""
         for generator, saved in zip(self._generators, state["generators"], strict=False):
             set_state(generator, saved)
-        for attributes, first, changed in zip(self._attributes, self._counters, state["counters"], strict=False):
-            attributes.update(first | changed)
+        for attributes, initial, changed in zip(self._attributes, self._counters, state["counters"], strict=False):
+            attributes.update(initial | changed)

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset,
 
 from hpcdl.train.data.fingerprint import byte_chunks, fingerprint
 from hpcdl.train.data.order import Epoch, Indices, SamplerOrder, has_plain_batches, sampler_order
-from hpcdl.train.data.randomness import own_generators, preserved, reseed, seed_of
+from hpcdl.train.data.randomness import find_generators, preserving_generators, reseed, seed_of
 
 READY_BATCHES = (
     "a DataLoader with batch_size=None yields ready batches, which cannot be split among ranks: "
@@ -38,36 +38,36 @@ class Samples:
         self.sampler: SamplerOrder | None = None
         self.dataset = _as_dataset(given if self.loader is None else self.loader.dataset)
         self.is_stream = isinstance(self.dataset, IterableDataset)
-        self.length = _length(self.dataset)
+        self.length = _length_or_none(self.dataset)
         """The number of samples in an epoch; None for a stream that does not tell."""
         if self.length == 0:
             raise ValueError("no sample in a dataset: check its path and filters, and return None for no test set")
         if self.loader is not None:
-            self._read(self.loader)
+            self._adopt_loader(self.loader)
         self._is_sliced = isinstance(self.dataset, _Columns) and self.collate is default_collate
 
-    def _read(self, loader: DataLoader[Any]) -> None:
-        batches: Any = loader.batch_sampler
+    def _adopt_loader(self, loader: DataLoader[Any]) -> None:
+        batch_sampler: Any = loader.batch_sampler
         self.collate, self.workers = loader.collate_fn, loader.num_workers
-        if batches is None:
-            self._read_unbatched(loader)
+        if batch_sampler is None:
+            self._adopt_unbatched_loader(loader)
             return
         if not self.is_stream:
             self.sampler = sampler_order(loader, len(self.dataset))
         if self.sampler:
             self.length = len(self.sampler(0, 0).indices)
         if has_plain_batches(loader):
-            size = batches.batch_size * (self.sampler.replicas if self.sampler else 1)
-            self.batch_size, self.drop_last = None if batches.batch_size == 1 else size, batches.drop_last
+            size = batch_sampler.batch_size * (self.sampler.replicas if self.sampler else 1)
+            self.batch_size, self.drop_last = None if batch_sampler.batch_size == 1 else size, batch_sampler.drop_last
         elif self.sampler:
             self.batch_size = max(self.sampler(0, 0).sizes or ())
 
-    def _read_unbatched(self, loader: DataLoader[Any]) -> None:
+    def _adopt_unbatched_loader(self, loader: DataLoader[Any]) -> None:
         """With batch_size=None, take each item for a sample, and give the collator a list of them."""
         if self.is_stream:
             raise ValueError(READY_BATCHES)
         try:
-            with preserved(self.generators):
+            with preserving_generators(self.generators):
                 self.collate([self.dataset[0], self.dataset[0]])
             self.sampler = sampler_order(loader, len(self.dataset))
             self.length = len(self.order(0, 0))
@@ -81,9 +81,14 @@ class Samples:
 
     def without_batching(self) -> Samples:
         """Return the whole dataset with its collator and workers, but not the DataLoader's order or batch size."""
-        whole = copy(self)
-        whole.sampler, whole.batch_size, whole.drop_last, whole.length = None, None, False, _length(self.dataset)
-        return whole
+        result = copy(self)
+        result.sampler, result.batch_size, result.drop_last, result.length = (
+            None,
+            None,
+            False,
+            _length_or_none(self.dataset),
+        )
+        return result
 
     def __len__(self) -> int:
         if self.length is None:
@@ -101,23 +106,25 @@ class Samples:
         """Return a batch whose random augmentation follows from the seed and each sample's position in the epoch."""
         if self._is_sliced:
             return self(indices)
-        with preserved(self.generators):
-            return self._load(indices, lambda what, at: reseed(seed_of(seed, what, position + at), self.generators))
+        with preserving_generators(self.generators):
+            return self._load(
+                indices, lambda purpose, offset: reseed(seed_of(seed, purpose, position + offset), self.generators)
+            )
 
-    def _load(self, indices: Indices, seed: Callable[[str, int], None]) -> Any:
+    def _load(self, indices: Indices, reseed_for: Callable[[str, int], None]) -> Any:
         if self.is_stream:
             raise TypeError("a stream's samples cannot be loaded by index")
         if self._is_sliced:
             return self.dataset.take(indices)
         if _fetches_batches(self.dataset):
-            seed("sample", 0)
+            reseed_for("sample", 0)
             samples = self.dataset.__getitems__(indices.tolist())
         else:
             samples = []
             for offset, index in enumerate(indices.tolist()):
-                seed("sample", offset)
+                reseed_for("sample", offset)
                 samples.append(self.dataset[index])
-        seed("collate", 0)
+        reseed_for("collate", 0)
         return self.collate(samples)
 
     def epoch(self, seed: int, epoch: int) -> Epoch:
@@ -138,7 +145,7 @@ class Samples:
     @cached_property
     def generators(self) -> list[Any]:
         """The random generators that the dataset and the collator hold."""
-        return own_generators(self.dataset, self.collate)
+        return find_generators(self.dataset, self.collate)
 
     @property
     def _source(self) -> Any:
@@ -151,8 +158,8 @@ class Samples:
         tensors = source.tensors if isinstance(source, TensorDataset) else source
         tensors = tensors if isinstance(tensors, tuple) else (tensors,)
         checksum = 0
-        if all(isinstance(each, Tensor) for each in tensors):
-            for chunk in (chunk for each in tensors for chunk in byte_chunks(each)):
+        if all(isinstance(tensor, Tensor) for tensor in tensors):
+            for chunk in (chunk for tensor in tensors for chunk in byte_chunks(tensor)):
                 checksum = zlib.crc32(chunk, checksum)
         return checksum
 
@@ -175,7 +182,7 @@ class _Columns:
             self._columns, self._pack = [source], lambda values: next(iter(values))
         else:
             self._columns = [*(source.tensors if isinstance(source, TensorDataset) else source)]
-        lengths = {len(each) for each in self._columns}
+        lengths = {len(column) for column in self._columns}
         if len(lengths) != 1:
             raise ValueError(f"tensors of {sorted(lengths)} samples: they must have as many")
 
@@ -183,14 +190,14 @@ class _Columns:
         return len(self._columns[0])
 
     def __getitem__(self, index: int) -> Any:
-        return self._pack(each[index] for each in self._columns)
+        return self._pack(column[index] for column in self._columns)
 
     def take(self, indices: Indices) -> Any:
         """Return these rows as a batch."""
-        return self._pack(_rows(each, indices) for each in self._columns)
+        return self._pack(_take_rows(column, indices) for column in self._columns)
 
 
-def _rows(column: Any, indices: Indices) -> Any:
+def _take_rows(column: Any, indices: Indices) -> Any:
     if isinstance(column, Tensor):
         return column[torch.from_numpy(indices)]
     if isinstance(column, np.ndarray) and column.dtype.kind in "biufc":
@@ -215,44 +222,44 @@ def _is_array(value: Any) -> bool:
     return isinstance(value, Tensor | np.ndarray) and value.ndim > 0
 
 
-def _as_dataset(given: Any) -> Any:
-    if isinstance(given, IterableDataset):
-        return given
-    if _is_columns(given):
-        return _Columns(given)
-    if hasattr(given, "iloc") and hasattr(given, "columns"):  # whose items are columns
+def _as_dataset(source: Any) -> Any:
+    if isinstance(source, IterableDataset):
+        return source
+    if _is_column_data(source):
+        return _Columns(source)
+    if hasattr(source, "iloc") and hasattr(source, "columns"):  # whose items are columns
         raise TypeError(
             "a DataFrame does not say which columns are inputs: return arrays, such as "
             "(frame[names].to_numpy('float32'), frame['label'].to_numpy())"
         )
-    if isinstance(given, Iterator):
+    if isinstance(source, Iterator):
         raise TypeError(
-            f"a {type(given).__name__} can be read only once: return the function that makes it, or an IterableDataset"
+            f"a {type(source).__name__} can be read only once: return the function that makes it, or an IterableDataset"
         )
-    if hasattr(given, "__getitem__") and not isinstance(given, str | bytes):
-        if not isinstance(given, Sized):
-            raise TypeError(f"{type(given).__name__} must have __len__, or be an IterableDataset")
-        return given
-    if callable(given) or (isinstance(given, Iterable) and not isinstance(given, str | bytes)):
-        return _Stream(given)
-    raise TypeError(f"samples must be a Dataset, a DataLoader, a list or tensors, got {type(given).__name__}")
+    if hasattr(source, "__getitem__") and not isinstance(source, str | bytes):
+        if not isinstance(source, Sized):
+            raise TypeError(f"{type(source).__name__} must have __len__, or be an IterableDataset")
+        return source
+    if callable(source) or (isinstance(source, Iterable) and not isinstance(source, str | bytes)):
+        return _Stream(source)
+    raise TypeError(f"samples must be a Dataset, a DataLoader, a list or tensors, got {type(source).__name__}")
 
 
-def _is_columns(given: Any) -> bool:
-    if isinstance(given, TensorDataset):
-        kind = type(given)
-        overridden = kind.__getitem__ is not TensorDataset.__getitem__ or kind.__len__ is not TensorDataset.__len__
-        return not overridden and not hasattr(given, "__getitems__")
-    if isinstance(given, Mapping):
-        return len(given) > 0 and all(isinstance(key, str) for key in given)
-    if isinstance(given, tuple):
-        return len(given) > 0 and all(map(_is_array, given))
-    if isinstance(given, list) and len(given) == 2 and all(map(_is_array, given)):
-        return len(given[0]) == len(given[1]) and given[0].shape != given[1].shape  # [x, y], and not two samples
-    return isinstance(given, Tensor) or (isinstance(given, np.ndarray) and given.dtype.kind in "biufc")
+def _is_column_data(source: Any) -> bool:
+    if isinstance(source, TensorDataset):
+        cls = type(source)
+        overridden = cls.__getitem__ is not TensorDataset.__getitem__ or cls.__len__ is not TensorDataset.__len__
+        return not overridden and not hasattr(source, "__getitems__")
+    if isinstance(source, Mapping):
+        return len(source) > 0 and all(isinstance(key, str) for key in source)
+    if isinstance(source, tuple):
+        return len(source) > 0 and all(map(_is_array, source))
+    if isinstance(source, list) and len(source) == 2 and all(map(_is_array, source)):
+        return len(source[0]) == len(source[1]) and source[0].shape != source[1].shape  # [x, y], and not two samples
+    return isinstance(source, Tensor) or (isinstance(source, np.ndarray) and source.dtype.kind in "biufc")
 
 
-def _length(dataset: Any) -> int | None:
+def _length_or_none(dataset: Any) -> int | None:
     try:
         return len(dataset)
     except (TypeError, NotImplementedError):
@@ -265,7 +272,7 @@ def _fetches_batches(dataset: Any) -> bool:
     """Whether it has a `__getitems__` that does not bypass a subclass's own `__getitem__`."""
     if type(dataset) is Subset:
         return _fetches_batches(dataset.dataset)
-    for kind in type(dataset).__mro__:
-        if vars(kind).keys() & {"__getitem__", "__getitems__"}:
-            return vars(kind).get("__getitems__") is not None
+    for cls in type(dataset).__mro__:
+        if vars(cls).keys() & {"__getitem__", "__getitems__"}:
+            return vars(cls).get("__getitems__") is not None
     return False

@@ -19,7 +19,7 @@ def unite_shards(samples: Samples | None, group: Group) -> None:
     """
     sampler = samples.sampler if samples else None
     states = group.gather(sampler and sampler.initial["generators"])
-    if samples is None or sampler is None or group.size == 1 or any(each is None for each in states):
+    if samples is None or sampler is None or group.size == 1 or any(state is None for state in states):
         return
     sampler.restart(sampler.initial | {"generators": states[0]})
     if len(set(group.gather(fingerprint(samples.order(0, 0))))) == 1:
@@ -28,7 +28,7 @@ def unite_shards(samples: Samples | None, group: Group) -> None:
     indices, length = _union(first), len(samples.dataset)
     # Shards are made equally long by repeating or dropping fewer samples than there are ranks.
     are_shards = sum(map(len, first)) - len(indices) < group.size
-    are_orders = all(np.array_equal(np.sort(each), indices) for each in first)
+    are_orders = all(np.array_equal(np.sort(order), indices) for order in first)
     is_fixed = np.array_equal(indices, _union(second))
     if not (are_shards or are_orders) or not (is_fixed or length - len(indices) < group.size):
         return
@@ -37,13 +37,13 @@ def unite_shards(samples: Samples | None, group: Group) -> None:
         samples.sampler, samples.length = SamplerOrder(subset, length, None, yields_batches=False), len(indices)
     else:
         samples.sampler, samples.length = None, length
-    batch = max(group.gather(samples.batch_size or 0))
-    samples.batch_size = batch * (group.size if are_shards and sampler.replicas == 1 else 1) or None
+    batch_size = max(group.gather(samples.batch_size or 0))
+    samples.batch_size = batch_size * (group.size if are_shards and sampler.replicas == 1 else 1) or None
     logger.info(
         "the sampler %s yields other indices on each rank: all their %d samples are shuffled together%s",
         sampler.name,
         samples.length,
-        f", and the DataLoader's batch_size counts as {samples.batch_size} for all ranks" if batch else "",
+        f", and the DataLoader's batch_size counts as {samples.batch_size} for all ranks" if batch_size else "",
     )
 
 

@@ -15,13 +15,20 @@ from hpcdl.data import DataError
 from hpcdl.logs import logger
 from hpcdl.train.data.batches import PROBE_SAMPLES, Batches, GlobalBatch, Loading, Probe, probe_spans, share, split
 from hpcdl.train.data.fingerprint import digest
-from hpcdl.train.data.randomness import IterationState, PrivateRandomness, own_generators, preserved, reseed, seed_of
+from hpcdl.train.data.randomness import (
+    IterationState,
+    PrivateRandomness,
+    find_generators,
+    preserving_generators,
+    reseed,
+    seed_of,
+)
 from hpcdl.train.data.samples import Samples
 from hpcdl.train.data.workers import make_loader
 from hpcdl.train.ranks.group import Group
 
 
-class _Read(NamedTuple):
+class _CollatedBatch(NamedTuple):
     """A batch that was read: its micro-batches' sizes, which are this rank's, and their data by number."""
 
     sizes: list[int]
@@ -39,51 +46,54 @@ class StreamedBatches(Batches):
     def __init__(self, samples: Samples, loading: Loading, group: Group, *, lockstep: bool, notes: bool) -> None:
         super().__init__(samples, loading)
         self._group, self._lockstep = group, lockstep
-        self._note: Callable[..., None] = logger.info if notes else logger.debug
+        self._log: Callable[..., None] = logger.info if notes else logger.debug
         self._state = IterationState(samples.dataset)
         self._initial = self._state.get()
-        self._starts = [self._initial]
+        self._epoch_start_states = [self._initial]
         """The stream's state at the start of this epoch: each rank's if it shards itself."""
         self._bookmarks: list[dict[str, Any] | None] = []
         """Where a stream with a state_dict is within this epoch, likewise; without, a resume reads up to there."""
-        self._collator_generators = own_generators(samples.collate)
+        self._collator_generators = find_generators(samples.collate)
         # The order of a stream depends on the number of workers above 1, so only the task may choose more.
         self.workers = samples.workers if samples.workers > 1 else min(1, loading.workers)
         if loading.workers != self.workers:
-            self._note("the stream is read by %d worker(s): its DataLoader's num_workers decides", self.workers)
-        self._probes, self.is_sharded = self._examine()
+            self._log("the stream is read by %d worker(s): its DataLoader's num_workers decides", self.workers)
+        self._probes, self.is_sharded = self._probe_stream()
 
-    def _examine(self) -> tuple[list[Probe], bool]:
+    def _probe_stream(self) -> tuple[list[Probe], bool]:
         """Read the first samples, and find out whether workers and ranks get different ones."""
-        error, heads = None, []
-        self._untouched = self._bookmark(self._randomness(0))
+        error, worker_probes = None, []
+        self._initial_bookmark = self._make_bookmark(self._epoch_randomness(0))
         try:
-            heads = [
-                *islice(self._read(0, PROBE_SAMPLES, self._collate_probes, self._randomness(0)), 1 + (self.workers > 1))
+            worker_probes = [
+                *islice(
+                    self._read_stream(0, PROBE_SAMPLES, self._collate_probes, self._epoch_randomness(0)),
+                    1 + (self.workers > 1),
+                )
             ]
-            marks = [digest([probe.whole for probe in head]) for head in heads]
-            if len(marks) > 1 and marks[0] == marks[1]:
-                self._note("each of the %d workers would yield the whole stream: it is read by one", self.workers)
+            digests = [digest([probe.whole for probe in probes]) for probes in worker_probes]
+            if len(digests) > 1 and digests[0] == digests[1]:
+                self._log("each of the %d workers would yield the whole stream: it is read by one", self.workers)
                 self.workers = 1
         except Exception as raised:
-            error, marks = raised, []
+            error, digests = raised, []
         self.rewind()
-        told = self._group.gather((error and f"{type(error).__name__}: {error}", marks[:1]))
-        if problem := next((text for text, _ in told if text), None):
+        reports = self._group.gather((error and f"{type(error).__name__}: {error}", digests[:1]))
+        if problem := next((message for message, _ in reports if message), None):
             raise DataError(f"the stream cannot be read: {problem}") from error
-        if not any(mark for _, mark in told):
+        if not any(first_digest for _, first_digest in reports):
             raise DataError("the stream yields no sample")
-        is_sharded = any(mark != told[0][1] for _, mark in told)
+        is_sharded = any(first_digest != reports[0][1] for _, first_digest in reports)
         if is_sharded and self.loading.on_demand:
             raise DataError(
                 "the stream yields other samples on each rank, but this mode needs the same batches on all of them: "
                 "do not shard it by rank, and seed its shuffle"
             )
         if is_sharded:
-            self._note("the stream yields other samples on each rank: each is taken to be that rank's own shard")
-        if not all(mark for _, mark in told):
-            heads = next(each for each in self._group.gather(heads) if each)
-        return heads[0], is_sharded
+            self._log("the stream yields other samples on each rank: each is taken to be that rank's own shard")
+        if not all(first_digest for _, first_digest in reports):
+            worker_probes = next(gathered for gathered in self._group.gather(worker_probes) if gathered)
+        return worker_probes[0], is_sharded
 
     @property
     def probes(self) -> list[Probe]:
@@ -98,20 +108,20 @@ class StreamedBatches(Batches):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position, which is the same on all ranks."""
-        starts = self._starts if self.epoch or not self.is_sharded else []
-        return super().state_dict() | {"starts": starts, "bookmarks": self._bookmarks} | self._readers
+        starts = self._epoch_start_states if self.epoch or not self.is_sharded else []
+        return super().state_dict() | {"starts": starts, "bookmarks": self._bookmarks} | self._reader_counts
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a `state_dict()`. Raise DataError if other readers would lose or repeat samples."""
-        for name, now in self._readers.items():
-            if state["step"] and state.get(name, now) != now:
+        for name, current in self._reader_counts.items():
+            if state["step"] and state.get(name, current) != current:
                 raise DataError(
                     f"the stream shards itself, and was saved within an epoch with {state[name]} {name} reading it, "
-                    f"but this run has {now}: resume with {state[name]} {name}"
+                    f"but this run has {current}: resume with {state[name]} {name}"
                 )
         super().load_state_dict(state)
-        fits = len(state.get("starts", ())) == self._readers["ranks"]
-        self._starts = state["starts"] if fits else [self._initial]
+        has_same_ranks = len(state.get("starts", ())) == self._reader_counts["ranks"]
+        self._epoch_start_states = state["starts"] if has_same_ranks else [self._initial]
         self._bookmarks = state.get("bookmarks", [])
 
     def seek(self, epoch: int, step: int) -> None:
@@ -122,19 +132,19 @@ class StreamedBatches(Batches):
     def rewind(self) -> None:
         """Also give the stream its first position and random states."""
         super().rewind()
-        if self._untouched:
-            self.samples.dataset.load_state_dict(deepcopy(self._untouched["stream"]))
+        if self._initial_bookmark:
+            self.samples.dataset.load_state_dict(deepcopy(self._initial_bookmark["stream"]))
         self._state.set(self._initial)
 
     @property
-    def _readers(self) -> dict[str, int]:
+    def _reader_counts(self) -> dict[str, int]:
         return {"ranks": self._group.size if self.is_sharded else 1, "workers": max(1, self.workers)}
 
-    def _randomness(self, epoch: int) -> PrivateRandomness:
+    def _epoch_randomness(self, epoch: int) -> PrivateRandomness:
         """Return the global random numbers of a pass, which are those of the first worker."""
         return PrivateRandomness(seed_of(seed_of(self.loading.seed, "stream", epoch), 0))
 
-    def _bookmark(self, randomness: PrivateRandomness) -> dict[str, Any] | None:
+    def _make_bookmark(self, randomness: PrivateRandomness) -> dict[str, Any] | None:
         """Return the stream's own position, if it has one that a checkpoint can hold and that loses no sample."""
         stream = self.samples.dataset
         has_state = hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict")
@@ -146,7 +156,7 @@ class StreamedBatches(Batches):
             return None
         return {"stream": deepcopy(state), "own": self._state.get(), "random": randomness.state_dict()}
 
-    def _read(
+    def _read_stream(
         self,
         epoch: int,
         batch_size: int,
@@ -174,84 +184,92 @@ class StreamedBatches(Batches):
             yield batch
 
     def _collate(self, samples: list[Any], *key: object) -> Any:
-        with preserved(self._collator_generators):
+        with preserving_generators(self._collator_generators):
             reseed(seed_of(self.loading.seed, "collate", *key), self._collator_generators)
             return self.samples.collate(samples)
 
     def _collate_probes(self, samples: list[Any]) -> list[Probe]:
         batches = [
-            [(len(span), self._collate([samples[at] for at in span])) for span in spans]
+            [(len(span), self._collate([samples[index] for index in span])) for span in spans]
             for spans in probe_spans(len(samples), self._probe_size)
         ]
         return [Probe(whole, parts) for whole, *parts in batches]
 
-    def _collate_step(self, epoch: int, skipped: int, numbers: Iterator[int], samples: list[Any]) -> _Read:
+    def _collate_step(
+        self, epoch: int, skipped: int, batch_numbers: Iterator[int], samples: list[Any]
+    ) -> _CollatedBatch:
         """Split a batch and collate this rank's part. It runs in the workers, each of which counts its own batches."""
-        info, nth = get_worker_info(), next(numbers)
+        info, batch_number = get_worker_info(), next(batch_numbers)
         if self.is_sharded:
             sizes = split(len(samples), 1, self.loading.micro_batch, self.min_samples)
-            own = range(len(sizes))
+            local = range(len(sizes))
         else:
-            sizes, own = self._split(len(samples))
-        wanted = range(len(sizes)) if self.loading.on_demand else own
-        if nth < skipped // max(1, self.workers):
+            sizes, local = self._split(len(samples))
+        wanted = range(len(sizes)) if self.loading.on_demand else local
+        if batch_number < skipped // max(1, self.workers):
             wanted = range(0)
         starts = [0, *accumulate(sizes)]
-        key = epoch, self._group.rank * self.is_sharded, info.id if info else 0, nth
-        return _Read(sizes, own, {n: self._collate(samples[starts[n] : starts[n + 1]], *key, n) for n in wanted})
+        key = epoch, self._group.rank * self.is_sharded, info.id if info else 0, batch_number
+        return _CollatedBatch(
+            sizes,
+            local,
+            {number: self._collate(samples[starts[number] : starts[number + 1]], *key, number) for number in wanted},
+        )
 
     def _generate(self) -> Generator[GlobalBatch]:
         skipped = self.step
         for epoch in count(self.epoch):
-            yield from self._epoch(epoch, skipped)
+            yield from self._epoch_batches(epoch, skipped)
             skipped = 0
 
-    def _epoch(self, epoch: int, skipped: int) -> Iterator[GlobalBatch]:
+    def _epoch_batches(self, epoch: int, skipped: int) -> Iterator[GlobalBatch]:
         group, batch_size = self._group, self.loading.batch_size(epoch)
         if self.is_sharded:
             batch_size = max(1, len(share(batch_size, group.rank, group.size)))
-        self._state.set(self._starts[group.rank if len(self._starts) > 1 else 0])
+        self._state.set(self._epoch_start_states[group.rank if len(self._epoch_start_states) > 1 else 0])
         bookmark = self._bookmarks[group.rank * self.is_sharded] if self._bookmarks and not self.workers else None
-        randomness, jumped = self._randomness(epoch), skipped if bookmark else 0
-        collate = partial(self._collate_step, epoch, skipped, count(jumped))
-        reads = self._read(epoch, batch_size, collate, randomness, self.loading.drop_last, bookmark)
-        reads = islice(reads, skipped - jumped, None)
-        ahead = next(reads, None)
+        randomness, bookmarked_steps = self._epoch_randomness(epoch), skipped if bookmark else 0
+        collate = partial(self._collate_step, epoch, skipped, count(bookmarked_steps))
+        collated = self._read_stream(epoch, batch_size, collate, randomness, self.loading.drop_last, bookmark)
+        collated = islice(collated, skipped - bookmarked_steps, None)
+        upcoming = next(collated, None)
         for step in count(skipped):
-            bookmark = self._bookmark(randomness) if ahead else None
-            read, ahead = ahead or _Read([], range(0), {}), next(reads, None)
-            end = None if ahead else self._state.get()
-            sizes, own, ends = self._agree(read, end)
-            self._bookmarks = [] if ends else group.gather(bookmark) if self.is_sharded else [bookmark]
+            bookmark = self._make_bookmark(randomness) if upcoming else None
+            current, upcoming = upcoming or _CollatedBatch([], range(0), {}), next(collated, None)
+            end_state = None if upcoming else self._state.get()
+            sizes, local, end_states = self._agree_on_batch(current, end_state)
+            self._bookmarks = [] if end_states else group.gather(bookmark) if self.is_sharded else [bookmark]
             if not sizes:
                 self._state.set(self._initial)
-                why = (
+                reason = (
                     "it is shorter than when it was saved" if skipped else "drop_last or an earlier pass has left none"
                 )
-                raise DataError(f"the stream has no batch for step {step + 1} of epoch {epoch + 1}: {why}")
-            if ends:
-                self._starts = ends
+                raise DataError(f"the stream has no batch for step {step + 1} of epoch {epoch + 1}: {reason}")
+            if end_states:
+                self._epoch_start_states = end_states
                 self._state.set(self._initial)  # for whoever reads the same stream next
-            data = {number - read.own.start + own.start: each for number, each in read.data.items()}
-            yield GlobalBatch(epoch, step, bool(ends), sizes, own, self.loading.seed, partial(self._take, data))
-            if ends:
+            data = {number - current.own.start + local.start: micro_data for number, micro_data in current.data.items()}
+            yield GlobalBatch(
+                epoch, step, bool(end_states), sizes, local, self.loading.seed, partial(self._micro_batch_data, data)
+            )
+            if end_states:
                 return
 
-    def _take(self, data: dict[int, Any], number: int) -> Any:
+    def _micro_batch_data(self, data: dict[int, Any], number: int) -> Any:
         # A loss may change its batch in place, and a micro-batch that is dealt out may be computed again.
         return deepcopy(data[number]) if self.loading.on_demand else data[number]
 
-    def _agree(self, read: _Read, end: Any) -> tuple[list[int], range, list[Any]]:
+    def _agree_on_batch(self, batch: _CollatedBatch, end_state: Any) -> tuple[list[int], range, list[Any]]:
         """Return all micro-batches' sizes, the numbers of this rank's, and the stream's states if the epoch ends."""
         if self.is_sharded:
-            told = self._group.gather((read.sizes, end))
-            first = sum(len(sizes) for sizes, _ in told[: self._group.rank])
-            ends = [state for _, state in told]
-            sizes = [size for sizes, _ in told for size in sizes]
-            return sizes, range(first, first + len(read.sizes)), ends if all(ends) else []
-        if self._lockstep and len(set(self._group.gather((sum(read.sizes), end is None)))) > 1:
+            gathered = self._group.gather((batch.sizes, end_state))
+            first = sum(len(sizes) for sizes, _ in gathered[: self._group.rank])
+            end_states = [state for _, state in gathered]
+            sizes = [size for sizes, _ in gathered for size in sizes]
+            return sizes, range(first, first + len(batch.sizes)), end_states if all(end_states) else []
+        if self._lockstep and len(set(self._group.gather((sum(batch.sizes), end_state is None)))) > 1:
             raise DataError("the stream begins with the same samples on all ranks, but ends earlier on some")
-        return read.sizes, read.own, [end] if end else []
+        return batch.sizes, batch.own, [end_state] if end_state else []
 
 
 def _is_storable(state: Any) -> bool:

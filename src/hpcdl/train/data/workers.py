@@ -29,12 +29,14 @@ def make_loader(
     samples: Samples, dataset: Any, workers: int, prefetch: int | None, seed: int, **options: Any
 ) -> DataLoader[Any]:
     """Return a DataLoader of `dataset` with the worker settings of the task's own. It draws no global random number."""
-    given = samples.loader
+    task_loader = samples.loader
     if workers:
         options |= {
-            "prefetch_factor": prefetch or getattr(given, "prefetch_factor", None) or PREFETCH,
-            "timeout": getattr(given, "timeout", 0),
-            "worker_init_fn": partial(_start_worker, samples.dataset, getattr(given, "worker_init_fn", None), seed),
+            "prefetch_factor": prefetch or getattr(task_loader, "prefetch_factor", None) or PREFETCH,
+            "timeout": getattr(task_loader, "timeout", 0),
+            "worker_init_fn": partial(
+                _init_worker, samples.dataset, getattr(task_loader, "worker_init_fn", None), seed
+            ),
             # A spawned worker would run the main script again and start MPI; a forked one never calls MPI.
             "multiprocessing_context": "fork",
         }
@@ -42,24 +44,24 @@ def make_loader(
     return DataLoader(dataset, num_workers=workers, pin_memory=pins_memory(samples), generator=generator, **options)
 
 
-def _start_worker(dataset: Any, initialise: Callable[[int], None] | None, seed: int, worker: int) -> None:
-    _outlive_preemption()
+def _init_worker(dataset: Any, initialise: Callable[[int], None] | None, seed: int, worker: int) -> None:
+    _ignore_scheduler_signals()
     object.__setattr__(get_worker_info(), "dataset", dataset)  # the task's code expects its own dataset there
     reseed(seed_of(seed, worker))
     if initialise:
         initialise(worker)
 
 
-def _outlive_preemption() -> None:
+def _ignore_scheduler_signals() -> None:
     """Obey only the rank's own signals: a scheduler signals every process, and the rank still has to save."""
     if not hasattr(signal, "sigwaitinfo"):
         return
     parent = os.getppid()
 
-    def wait() -> None:
+    def exit_on_parent_signal() -> None:
         while signal.sigwaitinfo(SIGNALS).si_pid != parent:
             pass
         os._exit(0)
 
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-    threading.Thread(target=wait, daemon=True).start()
+    threading.Thread(target=exit_on_parent_signal, daemon=True).start()

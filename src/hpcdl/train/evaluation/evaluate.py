@@ -35,9 +35,9 @@ def eval_batch_size(task: Task, config: Any, batches: Batches) -> int:
     """Return the samples of one forward pass: as configured, else the test DataLoader's, else as in training."""
     loading = batches.loading
     test = task.test
-    asked = test and test.batch_size and test.batch_size // (test.sampler.replicas if test.sampler else 1)
-    if asked:
-        return int(config.eval_batch_size or min(asked, config.micro_batch or asked))
+    loader_size = test and test.batch_size and test.batch_size // (test.sampler.replicas if test.sampler else 1)
+    if loader_size:
+        return int(config.eval_batch_size or min(loader_size, config.micro_batch or loader_size))
     return int(
         config.eval_batch_size or min(MAX_BATCH, loading.micro_batch or -(-loading.batch_size(0) // loading.size))
     )
@@ -75,25 +75,25 @@ def evaluate(
     if test is None:
         return {}
     # A DataLoader's drop_last refers to its own batches.
-    per_round = test.batch_size if test.drop_last and test.batch_size else batch_size * group.size
+    global_batch_size = test.batch_size if test.drop_last and test.batch_size else batch_size * group.size
     loading = Loading(
-        lambda epoch: per_round,
+        lambda epoch: global_batch_size,
         group.rank,
         group.size,
         batch_size,
         shuffle=False,
-        drop_last=test.drop_last and per_round == test.batch_size,
+        drop_last=test.drop_last and global_batch_size == test.batch_size,
         workers=test.workers if workers is None else workers,
     )
     if trial:
         loading = replace(loading, batch_size=lambda epoch: batch_size, rank=0, size=1)
-        loading = replace(loading, drop_last=loading.drop_last and batch_size <= per_round)
+        loading = replace(loading, drop_last=loading.drop_last and batch_size <= global_batch_size)
     failures = _Failures(group, task, is_trial=bool(trial))
     whole_set = None
-    with failures.caught("metrics()"):
+    with failures.catching("metrics()"):
         whole_set = WholeSetMetrics(task.metrics) if task.metrics else None
     rows: list[tuple[tuple[int, int], dict[str, tuple[float, float]]]] = []
-    with _evaluating(model), closing(open_batches(test, loading, group, lockstep=False, notes=False)) as batches:
+    with _evaluation_mode(model), closing(open_batches(test, loading, group, lockstep=False, notes=False)) as batches:
         try:
             for batch in batches:
                 if poll:
@@ -107,31 +107,31 @@ def evaluate(
                     output = None
                     with within():
                         if whole_set or on_predictions:
-                            with failures.caught("predict()"):
-                                output = on_host(task.predict(model, move(_shallow(micro.data))))
-                        with failures.caught("measure() or loss()"):
+                            with failures.catching("predict()"):
+                                output = on_host(task.predict(model, move(_shallow_copy(micro.data))))
+                        with failures.catching("measure() or loss()"):
                             measured = _measure(model, task, loss, micro, move)
                             rows += [((batch.step, micro.number), measured)] if micro.samples else []
                     outputs += [(output, micro.samples)] if micro.samples else []
-                failures.share()
-                every = group.gather(outputs) if whole_set or on_predictions else []
+                failures.raise_on_all_ranks()
+                all_outputs = group.gather(outputs) if whole_set or on_predictions else []
                 if on_predictions:
-                    for each in chain(*every):
-                        on_predictions(*each)
+                    for prediction in chain(*all_outputs):
+                        on_predictions(*prediction)
                 if whole_set:
-                    with failures.caught("metrics()"):
-                        for each in chain(*every[: 1 if trial and not batches.is_sharded else None]):
-                            whole_set.update(*each)
+                    with failures.catching("metrics()"):
+                        for prediction in chain(*all_outputs[: 1 if trial and not batches.is_sharded else None]):
+                            whole_set.update(*prediction)
                 if batch.ends_epoch or batch.step + 1 == trial:
                     break
         finally:
             if trial:
                 batches.rewind()
-        found = _means([row for _, row in sorted(chain(*group.gather(rows)), key=lambda row: row[0])])
-        with failures.caught("metrics()"):
-            found |= whole_set.compute() if whole_set else {}
-        failures.share()
-        return found
+        metrics = _weighted_means([row for _, row in sorted(chain(*group.gather(rows)), key=lambda row: row[0])])
+        with failures.catching("metrics()"):
+            metrics |= whole_set.compute() if whole_set else {}
+        failures.raise_on_all_ranks()
+        return metrics
 
 
 class TrialError(Exception):
@@ -154,28 +154,31 @@ class _Failures:
         self._report: tuple[str, str, bool, bool] | None = None
 
     @contextmanager
-    def caught(self, function: str) -> Iterator[None]:
+    def catching(self, function: str) -> Iterator[None]:
         try:
             yield
         except Exception as error:
             if not self._is_trial:
                 raise
-            kind = type(error).__name__
-            text = f"{location(error, self._task)}{kind} in {function}: {' '.join(str(error).split())}"
+            error_type = type(error).__name__
+            text = f"{location(error, self._task)}{error_type} in {function}: {' '.join(str(error).split())}"
             text += failed_layer(error)
             if (name := failed_function(error, self._task)) and name in self._task.functions:
                 text += f"; hpcdl calls {SIGNATURES[name]}"
             if self._error is None:
-                models = of_model(error, self._task) if self._task.path else None
-                self._error, self._report = error, (models or text, kind, function == "metrics()", bool(models))
+                model_error = of_model(error, self._task) if self._task.path else None
+                self._error, self._report = (
+                    error,
+                    (model_error or text, error_type, function == "metrics()", bool(model_error)),
+                )
 
-    def share(self) -> None:
+    def raise_on_all_ranks(self) -> None:
         if self._is_trial and (report := next(filter(None, self._group.gather(self._report)), None)):
             raise TrialError(*report) from self._error
 
 
 @contextmanager
-def _evaluating(model: Any) -> Iterator[None]:
+def _evaluation_mode(model: Any) -> Iterator[None]:
     modes = [(module, module.training) for module in model.modules()] if isinstance(model, nn.Module) else []
     if modes:
         model.eval()
@@ -189,7 +192,7 @@ def _evaluating(model: Any) -> Iterator[None]:
             module.training = training
 
 
-def _shallow(data: Any) -> Any:
+def _shallow_copy(data: Any) -> Any:
     """Return a batch from which a task's function may remove keys."""
     return copy(data) if isinstance(data, Mapping) else data
 
@@ -197,12 +200,12 @@ def _shallow(data: Any) -> Any:
 def _with_gradients_if_needed(function: Callable[[Any, Any], Any], model: Any, data: Any) -> Any:
     """Call a task's function, again with autograd if it takes gradients itself, as a gradient penalty does."""
     try:
-        return function(model, _shallow(data))
+        return function(model, _shallow_copy(data))
     except RuntimeError as error:
         if "does not require grad" not in str(error):
             raise
     with torch.enable_grad():
-        return function(model, _shallow(data))
+        return function(model, _shallow_copy(data))
 
 
 def _measure(
@@ -210,39 +213,39 @@ def _measure(
 ) -> dict[str, tuple[float, float]]:
     """Return the mean and the weight of the loss and of each metric on one micro-batch."""
     loss = loss or Loss(task.loss, usual_labels(micro.data, model))
-    counted, data = loss.count(micro.data), move(micro.data)
+    label_count, data = loss.count(micro.data), move(micro.data)
     has_only_a_loss = task.measure is accuracy and task.loss is not cross_entropy
     try:
-        measured, seen = loss.observe(_with_gradients_if_needed, task.measure, model, data)
+        measured, loss_call = loss.observe(_with_gradients_if_needed, task.measure, model, data)
     except Exception as error:
         if not has_only_a_loss:
             raise
         logger.debug("the default accuracy does not apply to this task: %s", error)
-        measured, seen = {}, None
+        measured, loss_call = {}, None
     if not isinstance(measured, Mapping):
         raise TypeError(f"measure() must return a dict of metrics, got {type(measured).__name__}")
     measured = dict(measured)
     if "loss" not in measured or has_only_a_loss:
-        measured["loss"], seen = loss.observe(_with_gradients_if_needed, task.loss, model, data)
-    mean, count = loss.unpack(measured.pop("loss"), micro.samples if counted is None else counted, seen)
-    found = {"test_loss": (float(mean), count)}
-    if seen:  # class weights apply to the loss alone
-        count = seen.valid
+        measured["loss"], loss_call = loss.observe(_with_gradients_if_needed, task.loss, model, data)
+    mean, count = loss.unpack(measured.pop("loss"), micro.samples if label_count is None else label_count, loss_call)
+    metrics = {"test_loss": (float(mean), count)}
+    if loss_call:  # class weights apply to the loss alone
+        count = loss_call.valid
     for name, value in measured.items():
         if hasattr(value, "compute"):
             raise TypeError(f"measure() must return numbers, got an object for {name!r}: return it from metrics()")
         if is_counted(value):
             total, weight = map(float, value)
-            found[name] = total / weight if weight else 0.0, weight
+            metrics[name] = total / weight if weight else 0.0, weight
         else:
-            found[name] = float(value), count
-    return found
+            metrics[name] = float(value), count
+    return metrics
 
 
-def _means(rows: list[dict[str, tuple[float, float]]]) -> dict[str, float]:
-    found = {}
+def _weighted_means(rows: list[dict[str, tuple[float, float]]]) -> dict[str, float]:
+    means = {}
     for name in dict.fromkeys(name for row in rows for name in row):
         pairs = [row[name] for row in rows if name in row and row[name][1]]
         total = sum(weight for _, weight in pairs)
-        found[name] = sum(mean * weight for mean, weight in pairs) / total if total else math.nan
-    return found
+        means[name] = sum(mean * weight for mean, weight in pairs) / total if total else math.nan
+    return means

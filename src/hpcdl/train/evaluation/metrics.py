@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpcdl.train.evaluation.predictions import joined
+from hpcdl.train.evaluation.predictions import join_predictions
 
 
 class WholeSetMetrics:
@@ -27,30 +27,34 @@ class WholeSetMetrics:
         self._objects: dict[str, Any] | None = None
         parameters = signature(function).parameters.values()
         self._required = [
-            each.name for each in parameters if each.default is Parameter.empty and each.kind is not each.VAR_KEYWORD
+            parameter.name
+            for parameter in parameters
+            if parameter.default is Parameter.empty and parameter.kind is not parameter.VAR_KEYWORD
         ]
         if not self._required:
-            made = function()
-            self._objects = {"": made} if hasattr(made, "compute") else dict(made)
-            for name, each in self._objects.items():
-                if not hasattr(each, "update") or not hasattr(each, "compute"):
-                    raise TypeError(f"metrics() must return objects with update and compute, got {each!r} for {name!r}")
-                if hasattr(each, "reset"):
-                    each.reset()
-                for metric in each.modules() if isinstance(each, torch.nn.Module) else ():
+            returned = function()
+            self._objects = {"": returned} if hasattr(returned, "compute") else dict(returned)
+            for name, metric_object in self._objects.items():
+                if not hasattr(metric_object, "update") or not hasattr(metric_object, "compute"):
+                    raise TypeError(
+                        f"metrics() must return objects with update and compute, got {metric_object!r} for {name!r}"
+                    )
+                if hasattr(metric_object, "reset"):
+                    metric_object.reset()
+                for metric in metric_object.modules() if isinstance(metric_object, torch.nn.Module) else ():
                     if hasattr(metric, "distributed_available_fn"):  # every rank's object sees all samples
                         vars(metric)["distributed_available_fn"] = lambda: False
 
     def update(self, output: Any, samples: int = 0) -> None:
         """Add what `predict` returned for one batch of this many samples."""
-        output = self._arguments(output)
+        output = self._as_arguments(output)
         if self._objects is None:
             self._outputs.append(output)
             self._samples.append(samples)
-        for each in (self._objects or {}).values():
-            each.update(*output)
+        for metric in (self._objects or {}).values():
+            metric.update(*output)
 
-    def _arguments(self, output: Any) -> tuple[Any, ...]:
+    def _as_arguments(self, output: Any) -> tuple[Any, ...]:
         """A function of several arguments may also get them from a list, or by name from a dict."""
         if len(names := self._required) > 1:
             if isinstance(output, Mapping) and output.keys() >= {*names}:
@@ -62,22 +66,24 @@ class WholeSetMetrics:
     def compute(self) -> dict[str, float]:
         """Return the metrics by name. A vector gives one for each element, such as f1_0 and f1_1."""
         if self._objects is None:
-            values = self._function(*joined(self._outputs, self._samples))
+            values = self._function(*join_predictions(self._outputs, self._samples))
             if not isinstance(values, Mapping):
                 raise TypeError(f"metrics() must return a dict of numbers, got {type(values).__name__}")
-            return dict(_numbers("", values))
-        found: dict[str, float] = {}
-        for name, each in self._objects.items():
-            value = each.compute()
-            found |= dict(_numbers(name or ("" if isinstance(value, Mapping) else type(each).__name__), value))
-        return found
+            return dict(_flatten_metrics("", values))
+        metrics: dict[str, float] = {}
+        for name, metric in self._objects.items():
+            value = metric.compute()
+            metrics |= dict(
+                _flatten_metrics(name or ("" if isinstance(value, Mapping) else type(metric).__name__), value)
+            )
+        return metrics
 
 
-def _numbers(name: str, value: Any) -> Iterator[tuple[str, float]]:
+def _flatten_metrics(name: str, value: Any) -> Iterator[tuple[str, float]]:
     if isinstance(value, Tensor | np.ndarray):
         value = value.squeeze().tolist()
     if isinstance(value, Mapping | list | tuple):
-        for key, each in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from _numbers(f"{name}_{key}" if name else str(key), each)
+        for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
+            yield from _flatten_metrics(f"{name}_{key}" if name else str(key), item)
     else:
         yield name, float(value)

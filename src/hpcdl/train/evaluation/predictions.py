@@ -32,21 +32,25 @@ def on_host(output: Any) -> Any:
     if isinstance(output, np.ndarray):
         return output.copy()
     members = members_of(output)
-    return output if members is None else _rebuilt(output, {key: on_host(each) for key, each in members.items()})
+    return (
+        output
+        if members is None
+        else _rebuild_container(output, {key: on_host(member) for key, member in members.items()})
+    )
 
 
-def joined(outputs: Sequence[tuple[Any, ...]], samples: Sequence[int]) -> tuple[Any, ...]:
+def join_predictions(outputs: Sequence[tuple[Any, ...]], samples: Sequence[int]) -> tuple[Any, ...]:
     """Return the arguments of `metrics`, given those of each batch and its number of samples.
 
     Dicts, tuples and dataclasses are joined field by field, arrays along their first dimension, and lists item by item.
     Arrays whose other dimensions differ between batches are padded, if something can mark the padding. If nothing can,
     they become lists with an array for each sample. Raise ValueError if the batches have different structures.
     """
-    if len(lengths := {len(each) for each in outputs}) > 1:
+    if len(lengths := {len(output) for output in outputs}) > 1:
         raise ValueError(f"predict() must return equally many values for all batches, got {sorted(lengths)}")
     ragged: list[_Ragged] = []
-    builders = [_join(parts, samples, ragged) for parts in zip(*outputs, strict=True)]
-    padding = _padding(ragged)
+    builders = [_make_joiner(parts, samples, ragged) for parts in zip(*outputs, strict=True)]
+    padding = _choose_padding(ragged)
     return tuple(build(padding) for build in builders)
 
 
@@ -60,24 +64,24 @@ def members_of(value: Any) -> dict[Any, Any] | None:
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
     if is_dataclass(value) and not isinstance(value, type):
-        return {each.name: getattr(value, each.name) for each in fields(value)}
+        return {field.name: getattr(value, field.name) for field in fields(value)}
     return dict(vars(value)) if isinstance(value, SimpleNamespace) else None
 
 
-def _rebuilt(like: Any, members: dict[Any, Any]) -> Any:
+def _rebuild_container(template: Any, members: dict[Any, Any]) -> Any:
     """Return a container of the same kind with these members."""
-    if isinstance(like, list | tuple):
+    if isinstance(template, list | tuple):
         values = [*members.values()]
-        return type(like)(*values) if hasattr(like, "_fields") else type(like)(values)
-    if isinstance(like, Mapping) and not hasattr(like, "__setitem__"):
+        return type(template)(*values) if hasattr(template, "_fields") else type(template)(values)
+    if isinstance(template, Mapping) and not hasattr(template, "__setitem__"):
         return members
-    twin = copy(like)
+    result = copy(template)
     for key, value in members.items():
-        if isinstance(like, Mapping):
-            twin[key] = value
+        if isinstance(template, Mapping):
+            result[key] = value
         else:
-            object.__setattr__(twin, key, value)  # it may be frozen
-    return twin
+            object.__setattr__(result, key, value)  # it may be frozen
+    return result
 
 
 def _has_fields(parts: Sequence[Any], samples: Sequence[int]) -> bool:
@@ -87,11 +91,11 @@ def _has_fields(parts: Sequence[Any], samples: Sequence[int]) -> bool:
     if len({len(part) for part in parts}) > 1:
         return False
     pairs = [*zip(parts, samples, strict=True)]
-    is_batched = all(_is_batch(each, count) for part, count in pairs for each in part)
+    is_batched = all(_is_batch(item, count) for part, count in pairs for item in part)
     is_by_sample = all(len(part) == count for part, count in pairs)
     if isinstance(parts[0], list):
         return is_batched and not is_by_sample and len(parts[0]) > 1
-    return is_batched or (not is_by_sample and any(getattr(each, "ndim", 0) for each in parts[0]))
+    return is_batched or (not is_by_sample and any(getattr(item, "ndim", 0) for item in parts[0]))
 
 
 def _is_batch(value: Any, samples: int) -> bool:
@@ -100,30 +104,36 @@ def _is_batch(value: Any, samples: int) -> bool:
     members = members_of(value)
     if isinstance(value, list | tuple) and len(value) == samples:
         return True
-    return bool(members and all(_is_batch(each, samples) for each in members.values()))
+    return bool(members and all(_is_batch(member, samples) for member in members.values()))
 
 
-def _join(parts: Sequence[Any], samples: Sequence[int], ragged: list[_Ragged]) -> Callable[[_Padding | None], Any]:
+def _make_joiner(
+    parts: Sequence[Any], samples: Sequence[int], ragged: list[_Ragged]
+) -> Callable[[_Padding | None], Any]:
     """Return what builds the joined value. The padding is known only once all ragged arrays have been seen."""
     first = parts[0]
     if all(part is None for part in parts):
         return lambda _: None
     if all(isinstance(part, Tensor) for part in parts) or all(isinstance(part, np.ndarray) for part in parts):
         arrays = _with_batch_dimension(parts, samples)
-        if len({each.shape[1:] for each in arrays}) == 1:
-            return lambda _: _concatenated(arrays)
-        ragged.append(leaf := _Ragged(arrays))
-        return leaf.joined
-    every = [each for each in map(members_of, parts) if each is not None]
-    if len(every) == len(parts) and (not isinstance(first, list | tuple) or _has_fields(parts, samples)):
-        if other := next((each for each in every if each.keys() != every[0].keys()), None):
-            raise ValueError(f"predict() must return the same keys for all batches, got {[*every[0]]} and {[*other]}")
-        builders = {key: _join([each[key] for each in every], samples, ragged) for key in every[0]}
-        return lambda padding: _rebuilt(first, {key: build(padding) for key, build in builders.items()})
-    return lambda _: [each for part in parts for each in (part if _has_items(part) else [part])]
+        if len({array.shape[1:] for array in arrays}) == 1:
+            return lambda _: _concatenate(arrays)
+        ragged.append(ragged_arrays := _Ragged(arrays))
+        return ragged_arrays.joined
+    part_members = [members for members in map(members_of, parts) if members is not None]
+    if len(part_members) == len(parts) and (not isinstance(first, list | tuple) or _has_fields(parts, samples)):
+        if other := next((members for members in part_members if members.keys() != part_members[0].keys()), None):
+            raise ValueError(
+                f"predict() must return the same keys for all batches, got {[*part_members[0]]} and {[*other]}"
+            )
+        builders = {
+            key: _make_joiner([members[key] for members in part_members], samples, ragged) for key in part_members[0]
+        }
+        return lambda padding: _rebuild_container(first, {key: build(padding) for key, build in builders.items()})
+    return lambda _: [item for part in parts for item in (part if _is_sequence_like(part) else [part])]
 
 
-def _has_items(part: Any) -> bool:
+def _is_sequence_like(part: Any) -> bool:
     return isinstance(part, Iterable) and not isinstance(part, str | bytes | Mapping) and getattr(part, "ndim", 1) > 0
 
 
@@ -132,12 +142,12 @@ def _has_items(part: Any) -> bool:
 
 def _with_batch_dimension(parts: Sequence[Any], samples: Sequence[int]) -> list[Any]:
     """Give a dimension to scalars, and to a batch of one sample that `squeeze()` has taken it from."""
-    most = max(part.ndim for part in parts)
+    max_ndim = max(part.ndim for part in parts)
     pairs = zip(parts, samples, strict=True)
-    return [part[None] if not part.ndim or (count == 1 and part.ndim < most) else part for part, count in pairs]
+    return [part[None] if not part.ndim or (count == 1 and part.ndim < max_ndim) else part for part, count in pairs]
 
 
-def _concatenated(arrays: Sequence[Any]) -> Any:
+def _concatenate(arrays: Sequence[Any]) -> Any:
     return torch.cat([*arrays]) if isinstance(arrays[0], Tensor) else np.concatenate(arrays)
 
 
@@ -153,47 +163,49 @@ class _Ragged:
     """The arrays of all batches, which differ in a dimension other than the first."""
 
     def __init__(self, arrays: list[Any]) -> None:
-        self.arrays, self.is_paddable = arrays, len({each.ndim for each in arrays}) == 1
+        self.arrays, self.is_paddable = arrays, len({array.ndim for array in arrays}) == 1
         self.value: float | None = None
         """The value with which the task has padded them, if that shows."""
         self.at_start, self.kind = False, "O"
         if self.is_paddable:
-            values = [each.to_dense().numpy() if isinstance(each, Tensor) else each for each in arrays]
+            values = [array.to_dense().numpy() if isinstance(array, Tensor) else array for array in arrays]
             self.kind = values[0].dtype.kind
             self.is_paddable = self.kind in "biufc"
         if self.is_paddable:
-            axis = next(at for at in range(1, values[0].ndim) if len({each.shape[at] for each in values}) > 1)
-            rows = [np.moveaxis(each, axis, 1).reshape(len(each), each.shape[axis], -1) for each in values if each.size]
-            if any((each == IGNORE_INDEX).any() for each in rows if self.kind in "if"):
+            axis = next(dim for dim in range(1, values[0].ndim) if len({array.shape[dim] for array in values}) > 1)
+            batches = [
+                np.moveaxis(array, axis, 1).reshape(len(array), array.shape[axis], -1) for array in values if array.size
+            ]
+            if any((batch == IGNORE_INDEX).any() for batch in batches if self.kind in "if"):
                 self.value = IGNORE_INDEX
-            elif (value := _trailing(rows)) is not None:
+            elif (value := _trailing_padding_value(batches)) is not None:
                 self.value = value
             else:
-                self.value = _trailing([each[:, ::-1] for each in rows])
+                self.value = _trailing_padding_value([batch[:, ::-1] for batch in batches])
                 self.at_start = self.value is not None
 
     def joined(self, padding: _Padding | None) -> Any:
         """Return one padded array, or else a list of the samples."""
         if padding is None or not self.is_paddable:
-            return [sample for each in self.arrays for sample in each]
+            return [sample for array in self.arrays for sample in array]
         value = (padding.integer if self.kind == "i" else 0) if self.value is None else self.value
-        first, widths = self.arrays[0], [*map(max, zip(*(each.shape[1:] for each in self.arrays), strict=True))]
+        first, widths = self.arrays[0], [*map(max, zip(*(array.shape[1:] for array in self.arrays), strict=True))]
         shape, start = (sum(map(len, self.arrays)), *widths), 0
-        whole = (
+        padded = (
             torch.full(shape, value, dtype=first.dtype)
             if isinstance(first, Tensor)
             else np.full(shape, value, first.dtype)
         )
-        for each in self.arrays:
-            spans = zip(each.shape[1:], widths, strict=True)
-            places = [slice(width - size, width) if padding.at_start else slice(size) for size, width in spans]
-            index = (slice(start, start + len(each)), *places)
-            whole[index] = each.to_dense() if isinstance(each, Tensor) else each
-            start += len(each)
-        return whole
+        for array in self.arrays:
+            spans = zip(array.shape[1:], widths, strict=True)
+            slices = [slice(width - size, width) if padding.at_start else slice(size) for size, width in spans]
+            index = (slice(start, start + len(array)), *slices)
+            padded[index] = array.to_dense() if isinstance(array, Tensor) else array
+            start += len(array)
+        return padded
 
 
-def _trailing(batches: list[Any]) -> float | None:
+def _trailing_padding_value(batches: list[Any]) -> float | None:
     """Return the value that fills the ends of rows and stands nowhere else, while each batch has a row without it.
 
     The batches have the shape (rows, positions, values at a position).
@@ -201,10 +213,10 @@ def _trailing(batches: list[Any]) -> float | None:
     if not batches:
         return None
     # Each candidate is counted once for a batch in which a row ends with it.
-    values, counts = np.unique(np.concatenate([np.unique(each[:, -1, 0]) for each in batches]), return_counts=True)
-    likeliest = np.argsort(-counts, kind="stable")[:CANDIDATES]
-    for value, count in zip(values[likeliest].tolist(), counts[likeliest], strict=True):
-        masks = [(np.isnan(each) if value != value else each == value).all(2) for each in batches]
+    values, counts = np.unique(np.concatenate([np.unique(batch[:, -1, 0]) for batch in batches]), return_counts=True)
+    most_frequent = np.argsort(-counts, kind="stable")[:CANDIDATES]
+    for value, count in zip(values[most_frequent].tolist(), counts[most_frequent], strict=True):
+        masks = [(np.isnan(batch) if value != value else batch == value).all(2) for batch in batches]
         is_at_end = all((mask[:, 1:] >= mask[:, :-1]).all() and not mask[:, -1].all() for mask in masks)
         # A rare class may come last by chance.
         if is_at_end and (value in (0, -1) or value != value or (count > 1 and 2 * count >= len(batches))):
@@ -212,12 +224,12 @@ def _trailing(batches: list[Any]) -> float | None:
     return None
 
 
-def _padding(ragged: Sequence[_Ragged]) -> _Padding | None:
+def _choose_padding(ragged: Sequence[_Ragged]) -> _Padding | None:
     """Return how to pad; None if there are only floats, in which padding would pass for values."""
-    shown = [each for each in ragged if each.value is not None]
-    if not shown and not any(each.kind in "bi" for each in ragged):
+    padded = [arrays for arrays in ragged if arrays.value is not None]
+    if not padded and not any(arrays.kind in "bi" for arrays in ragged):
         return None
-    integers = [each.value for each in shown if each.kind == "i" and each.value is not None]
+    integers = [arrays.value for arrays in padded if arrays.kind == "i" and arrays.value is not None]
     integer = IGNORE_INDEX if IGNORE_INDEX in integers or not integers else integers[-1]
-    sides = {each.at_start for each in shown if each.value != IGNORE_INDEX}
+    sides = {arrays.at_start for arrays in padded if arrays.value != IGNORE_INDEX}
     return _Padding(integer, sides == {True})

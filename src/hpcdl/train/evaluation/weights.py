@@ -80,32 +80,37 @@ def load_weights(path: Path, model: nn.Module, comm: MPI.Intracomm) -> Loaded:
 @contextmanager
 def _frozen_as_saved(model: nn.Module, saved: Mapping[str, Any]) -> Iterator[None]:
     """Inside, frozen weights have a checkpoint's dtype, which may be that of another --precision."""
-    dtypes = {core(name): getattr(each, "dtype", None) for name, each in saved.items()}
+    dtypes = {core(name): getattr(tensor, "dtype", None) for name, tensor in saved.items()}
     changed = []
-    for name, each in model.named_parameters():
+    for name, parameter in model.named_parameters():
         dtype = dtypes.get(core(name))
-        if not each.requires_grad and each.is_floating_point() and dtype and dtype.is_floating_point:
-            changed.append((each, each.dtype))
-            each.data = each.data.to(dtype)
+        if not parameter.requires_grad and parameter.is_floating_point() and dtype and dtype.is_floating_point:
+            changed.append((parameter, parameter.dtype))
+            parameter.data = parameter.data.to(dtype)
     try:
         yield
     finally:
-        for each, dtype in changed:
-            each.data = each.data.to(dtype)
+        for parameter, dtype in changed:
+            parameter.data = parameter.data.to(dtype)
 
 
 def _warn_of_other_base(folder: Path, model: Any) -> None:
     """It is no error, as the base model may have been moved or downloaded."""
     if hasattr(model, "peft_config"):
-        theirs = json.loads((folder / ADAPTER).read_bytes()).get("base_model_name_or_path")
-        ours = _adapter_config(model).base_model_name_or_path
-        if theirs and ours and theirs != ours and os.path.realpath(theirs) != os.path.realpath(ours):
+        saved_base = json.loads((folder / ADAPTER).read_bytes()).get("base_model_name_or_path")
+        current_base = _adapter_config(model).base_model_name_or_path
+        if (
+            saved_base
+            and current_base
+            and saved_base != current_base
+            and os.path.realpath(saved_base) != os.path.realpath(current_base)
+        ):
             logger.warning(
                 "the adapter in %s was trained on the base model %s, and is evaluated on %s: the result is wrong "
                 "unless these are the same model",
                 folder,
-                theirs,
-                ours,
+                saved_base,
+                current_base,
             )
 
 
@@ -123,14 +128,14 @@ def _load_output(folder: Path, model: Any) -> None:
         import peft
 
         saved = peft.load_peft_weights(str(folder), device="cpu")
-        own = peft.get_peft_model_state_dict(model)
-        if differing := sorted(saved.keys() ^ own.keys()):
+        current = peft.get_peft_model_state_dict(model)
+        if differing := sorted(saved.keys() ^ current.keys()):
             raise ValueError(f"only one of its adapter and the task's has {differing[0]}: pass the training's options")
-        theirs = json.loads((folder / ADAPTER).read_bytes())
-        for name in filter(theirs.__contains__, SCALE):
-            if theirs[name] != (ours := getattr(_adapter_config(model), name, theirs[name])):
+        saved_config = json.loads((folder / ADAPTER).read_bytes())
+        for name in filter(saved_config.__contains__, SCALE):
+            if saved_config[name] != (actual := getattr(_adapter_config(model), name, saved_config[name])):
                 raise ValueError(
-                    f"its adapter has {name} {theirs[name]}, the task's {ours}: pass the training's options"
+                    f"its adapter has {name} {saved_config[name]}, the task's {actual}: pass the training's options"
                 )
         peft.set_peft_model_state_dict(model, saved)
     elif hasattr(model, "save_pretrained") and hasattr(model, "from_pretrained"):
@@ -142,4 +147,4 @@ def _load_output(folder: Path, model: Any) -> None:
         except ImportError as error:
             raise ValueError("reading it needs safetensors: pip install 'hpcdl[train]'") from error
         names = {plain_name(model, name): name for name in model.state_dict()}
-        model.load_state_dict({names.get(name, name): each for name, each in load_file(folder / WEIGHTS).items()})
+        model.load_state_dict({names.get(name, name): tensor for name, tensor in load_file(folder / WEIGHTS).items()})

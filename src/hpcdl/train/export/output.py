@@ -87,13 +87,13 @@ def save_output(
     the model is written in that case.
     """
     model = unwrapped(model)
-    if state is None and any(hasattr(each, "full_tensor") for each in model.parameters()):
+    if state is None and any(hasattr(parameter, "full_tensor") for parameter in model.parameters()):
         shards = model.state_dict()
-        state = Streamed(shards, ((name, _whole(each)) for name, each in shards.items()))
+        state = Streamed(shards, ((name, _full_tensor(shard)) for name, shard in shards.items()))
     with raise_on_all_ranks(comm, OutputError):  # type: ignore[arg-type]
         try:
             if comm.rank == root:
-                _write(Path(directory), model, state, getattr(task, "save", None))
+                _write_output(Path(directory), model, state, getattr(task, "save", None))
         finally:
             if isinstance(state, Streamed):  # also after an error: the other ranks are still sending
                 deque(state.tensors, maxlen=0)
@@ -107,12 +107,12 @@ def promote_candidate(replacement: Replacement, model: nn.Module) -> None:
 
 def unwrapped(model: nn.Module) -> nn.Module:
     """Return the model inside torch.compile and data-parallel wrappers."""
-    while inner := _inner_name(model):
+    while inner := _wrapped_attribute(model):
         model = model.get_submodule(inner)
     return model
 
 
-def _inner_name(module: nn.Module | None) -> str | None:
+def _wrapped_attribute(module: nn.Module | None) -> str | None:
     if isinstance(module, DistributedDataParallel | nn.parallel.DistributedDataParallel | nn.DataParallel):
         return "module"
     return "_orig_mod" if module is not None and "_orig_mod" in module._modules else None
@@ -125,18 +125,18 @@ def plain_name(model: nn.Module, name: str) -> str:
     for part in name.split("."):
         while isinstance(module, DistributedDataParallel):  # which adds none
             module = module.module
-        if part != _inner_name(module):
+        if part != _wrapped_attribute(module):
             kept.append(part)
         module = None if module is None else module._modules.get(part)
     return ".".join(kept)
 
 
-def _whole(tensor: Any) -> Any:
+def _full_tensor(tensor: Any) -> Any:
     return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
 
 
-def _write(directory: Path, model: nn.Module, state: Mapping[str, Tensor] | Streamed | None, save: Any) -> None:
-    failure = None
+def _write_output(directory: Path, model: nn.Module, state: Mapping[str, Tensor] | Streamed | None, save: Any) -> None:
+    save_error = None
     try:
         with staging(directory) as staged:
             _write_model(staged, model, state)
@@ -144,15 +144,15 @@ def _write(directory: Path, model: nn.Module, state: Mapping[str, Tensor] | Stre
                 if save:
                     save(staged)
             except Exception as error:  # hours of training must not be lost for a tokenizer
-                failure = error
+                save_error = error
             written = publish(staged)
     except Exception as error:
         reason = getattr(error, "strerror", None) or f"{type(error).__name__}: {error}"
         raise OutputError(f"cannot save the model in {directory}: {reason}") from error
     _warn_of_other_weights(directory, model, written)
-    if failure:
-        reason = f"{type(failure).__name__}: {failure}"
-        raise OutputError(f"the model is saved in {directory}, but the task's save() failed: {reason}") from failure
+    if save_error:
+        reason = f"{type(save_error).__name__}: {save_error}"
+        raise OutputError(f"the model is saved in {directory}, but the task's save() failed: {reason}") from save_error
 
 
 def _warn_of_other_weights(directory: Path, model: nn.Module, written: list[str]) -> None:
@@ -165,20 +165,20 @@ def _warn_of_other_weights(directory: Path, model: nn.Module, written: list[str]
 
 def _write_model(folder: Path, model: Any, state: Mapping[str, Tensor] | Streamed | None) -> None:
     saves_itself = hasattr(model, "save_pretrained")
-    own = model.state_dict() if state is None else state
-    shapes, tensors = own if isinstance(own, Streamed) else (own, iter(own.items()))
+    source = model.state_dict() if state is None else state
+    shapes, tensors = source if isinstance(source, Streamed) else (source, iter(source.items()))
     names = {name: plain_name(model, name) for name in shapes}
     if saves_itself and state is None and all(name == plain for name, plain in names.items()):
         model.save_pretrained(str(folder))
     elif saves_itself and _takes_state_dict(model):
-        on_host = isinstance(own, Streamed)  # the whole need not fit on one GPU
-        whole = {names[name]: each.to(HOST.name) if on_host else each for name, each in tensors}
-        model.save_pretrained(str(folder), state_dict=whole)
+        on_host = isinstance(source, Streamed)  # the whole need not fit on one GPU
+        state_dict = {names[name]: tensor.to(HOST.name) if on_host else tensor for name, tensor in tensors}
+        model.save_pretrained(str(folder), state_dict=state_dict)
     elif saves_itself and state is None:
         model.save_pretrained(str(folder))
     else:
-        shapes = {names[name]: each for name, each in shapes.items()}
-        write_safetensors(folder / WEIGHTS, shapes, ((names[name], each) for name, each in tensors))
+        shapes = {names[name]: tensor for name, tensor in shapes.items()}
+        write_safetensors(folder / WEIGHTS, shapes, ((names[name], tensor) for name, tensor in tensors))
 
 
 def _takes_state_dict(model: Any) -> bool:

@@ -39,15 +39,15 @@ CHUNK_BYTES = 16 << 20
 
 def check_storable(state: Mapping[str, object]) -> None:
     """Raise TypeError if a state dict has an entry that the format cannot hold."""
-    for name, each in state.items():
-        if not isinstance(each, Tensor):
-            kind = f"a {type(each).__name__}"
-        elif each.layout != torch.strided or _dtype(each) not in DTYPES:
-            kind = f"a tensor of {each.dtype if each.layout == torch.strided else each.layout}"
+    for name, value in state.items():
+        if not isinstance(value, Tensor):
+            actual = f"a {type(value).__name__}"
+        elif value.layout != torch.strided or _dtype_name(value) not in DTYPES:
+            actual = f"a tensor of {value.dtype if value.layout == torch.strided else value.layout}"
         else:
             continue
         raise TypeError(
-            f"{name} of the model's state dict is {kind}, which safetensors cannot hold: make it a dense tensor, or "
+            f"{name} of the model's state dict is {actual}, which safetensors cannot hold: make it a dense tensor, or "
             "give the model a method save_pretrained(directory)"
         )
 
@@ -58,9 +58,13 @@ def write_safetensors(path: Path, shapes: Mapping[str, Tensor], tensors: Iterabl
     header: dict[str, object] = {"__metadata__": {"format": "pt"}}
     starts, end = {}, 0
     for name in sorted(shapes, key=lambda name: -shapes[name].element_size()):  # so that each is aligned
-        like = shapes[name]
-        starts[name], end = end, end + like.numel() * like.element_size()
-        header[name] = {"dtype": DTYPES[_dtype(like)], "shape": [*like.shape], "data_offsets": [starts[name], end]}
+        tensor_meta = shapes[name]
+        starts[name], end = end, end + tensor_meta.numel() * tensor_meta.element_size()
+        header[name] = {
+            "dtype": DTYPES[_dtype_name(tensor_meta)],
+            "shape": [*tensor_meta.shape],
+            "data_offsets": [starts[name], end],
+        }
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     with open(path, "wb") as file:
@@ -70,12 +74,12 @@ def write_safetensors(path: Path, shapes: Mapping[str, Tensor], tensors: Iterabl
                 raise ValueError(f"{name}, {tensor.dtype} {tuple(tensor.shape)}, is not among the tensors to write")
             file.seek(8 + len(text) + starts.pop(name))
             for chunk in _chunks(tensor.detach()):
-                file.write(_little_endian(chunk).numpy().data)
+                file.write(_little_endian_bytes(chunk).numpy().data)
     if starts:
         raise ValueError(f"no values were given for {', '.join(starts)}")
 
 
-def _dtype(tensor: Tensor) -> str:
+def _dtype_name(tensor: Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 
@@ -91,7 +95,7 @@ def _chunks(tensor: Tensor) -> Iterator[Tensor]:
             yield from _chunks(row)
 
 
-def _little_endian(chunk: Tensor) -> Tensor:
+def _little_endian_bytes(chunk: Tensor) -> Tensor:
     flat = chunk.to(HOST.name).resolve_conj().resolve_neg().contiguous()
     data = flat.as_strided((flat.numel(),), (1,)).view(torch.uint8)
     width = chunk.element_size() // (2 if chunk.is_complex() else 1)

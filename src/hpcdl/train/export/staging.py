@@ -37,7 +37,7 @@ def staging(directory: Path) -> Iterator[Path]:
 
 def has_model(directory: Path) -> bool:
     """Return whether the folder has a file that may belong to a model: any but logs and hidden ones."""
-    return any(each.is_file() and not each.name.startswith((".", *LOGS)) for each in directory.iterdir())
+    return any(path.is_file() and not path.name.startswith((".", *LOGS)) for path in directory.iterdir())
 
 
 def mark_candidate(directory: Path, name: str) -> None:
@@ -60,8 +60,8 @@ class Replacement:
         self.directory = directory.resolve()
         self.written: list[str] = []
         self._backups: dict[Path, Path] = {}
-        self._earlier: list[str] = []
-        self._aside = earlier_of(self.directory)
+        self._earlier_files: list[str] = []
+        self._earlier_folder = earlier_model_folder(self.directory)
 
     def apply(self) -> None:
         """Replace the folder's model by the candidate's files.
@@ -71,34 +71,34 @@ class Replacement:
         """
         candidate = self.directory / CANDIDATE
         self.keep()  # of a job that was killed
-        self._earlier = [*_unchanged(self.directory), *[RECORD] * (self.directory / RECORD).is_file()]
-        _link_all(self.directory, self._earlier, self._aside)
+        self._earlier_files = [*_unchanged_files(self.directory), *[RECORD] * (self.directory / RECORD).is_file()]
+        _link_all(self.directory, self._earlier_files, self._earlier_folder)
         with staging(self.directory) as staged:
             ignore = shutil.ignore_patterns(RECORD, MARK, STAGING)
-            shutil.copytree(candidate, staged, ignore=ignore, copy_function=_link, dirs_exist_ok=True)
+            shutil.copytree(candidate, staged, ignore=ignore, copy_function=_link_or_copy, dirs_exist_ok=True)
             publish(staged, self.written, self._backups)
         (candidate / MARK).unlink()
         shutil.rmtree(candidate, ignore_errors=True)
 
     def keep(self) -> None:
         """Make the replacement final by deleting the preserved previous model."""
-        shutil.rmtree(self._aside, ignore_errors=True)
+        shutil.rmtree(self._earlier_folder, ignore_errors=True)
 
     def undo(self, name: str) -> None:
         """Make the new files the candidate of this name again, and give the folder back what it had."""
         directory = self.directory
-        written = [each for each in self.written if (directory / each).is_file()]
+        written = [file for file in self.written if (directory / file).is_file()]
         if not is_candidate(directory, name):
             with staging(directory / CANDIDATE) as staged:
                 _link_all(directory, written, staged)
                 publish(staged)
             mark_candidate(directory, name)
-        for each in self._earlier:
-            (directory / each).parent.mkdir(parents=True, exist_ok=True)
-            (self._aside / each).replace(directory / each)
-        for each in {*written, RECORD} - {*self._earlier}:
-            (directory / each).unlink(missing_ok=True)
-            for parent in Path(each).parents[:-1]:
+        for file in self._earlier_files:
+            (directory / file).parent.mkdir(parents=True, exist_ok=True)
+            (self._earlier_folder / file).replace(directory / file)
+        for file in {*written, RECORD} - {*self._earlier_files}:
+            (directory / file).unlink(missing_ok=True)
+            for parent in Path(file).parents[:-1]:
                 with suppress(OSError):  # it has other files
                     (directory / parent).rmdir()
         for path, backup in self._backups.items():
@@ -107,7 +107,7 @@ class Replacement:
         self.keep()
 
 
-def earlier_of(directory: Path) -> Path:
+def earlier_model_folder(directory: Path) -> Path:
     """Return where a replaced model waits: outside its folder if possible, which callbacks may pack or upload."""
     directory = directory.resolve()
     if os.path.ismount(directory) or not os.access(directory.parent, os.W_OK):
@@ -118,10 +118,10 @@ def earlier_of(directory: Path) -> Path:
 def _link_all(source: Path, names: list[str], target: Path) -> None:
     for name in names:
         (target / name).parent.mkdir(parents=True, exist_ok=True)
-        _link(str(source / name), str(target / name))
+        _link_or_copy(str(source / name), str(target / name))
 
 
-def _link(source: str, target: str) -> None:
+def _link_or_copy(source: str, target: str) -> None:
     try:
         os.link(source, target)
     except OSError:  # the file system has no hard links
@@ -135,54 +135,58 @@ def publish(staged: Path, written: list[str] | None = None, backups: dict[Path, 
     renamed to NAME.bak. `written` and `backups` record these moves as they are made.
     """
     directory, written, backups = staged.parent, [] if written is None else written, {} if backups is None else backups
-    files = [each for each in staged.rglob("*") if each.is_file()]
+    files = [path for path in staged.rglob("*") if path.is_file()]
     # The weights come last: once they are there, so is all that belongs to them.
-    files.sort(key=lambda each: (each.suffix == ".safetensors", each))
-    ours = _unchanged(directory)
-    new = {each.relative_to(staged).as_posix(): _stamp(each) for each in files}
+    files.sort(key=lambda path: (path.suffix == ".safetensors", path))
+    replaceable = _unchanged_files(directory)
+    new_files = {path.relative_to(staged).as_posix(): _size_and_mtime(path) for path in files}
     for name in OPTIONAL:
-        if name not in ours and os.path.lexists(directory / name):
-            new.pop(name, None)
+        if name not in replaceable and os.path.lexists(directory / name):
+            new_files.pop(name, None)
     record = staged / RECORD
-    record.write_text(json.dumps([*ours.items(), *new.items()]))  # both, in case the job is killed half-way
+    record.write_text(
+        json.dumps([*replaceable.items(), *new_files.items()])
+    )  # both, in case the job is killed half-way
     for file in (*files, record):
         with suppress(OSError):  # some versions of safetensors ignore the umask; some file systems have no modes
             file.chmod(file.stat().st_mode | record.stat().st_mode)
         with open(file, "rb") as opened:
             os.fsync(opened.fileno())
     record.replace(directory / RECORD)
-    for name in new:
+    for name in new_files:
         for parent in reversed(Path(name).parents):
             if not (directory / parent).is_dir():
-                _set_aside(directory / parent, backups)
+                _rename_to_backup(directory / parent, backups)
                 (directory / parent).mkdir()
-        if name not in ours:
-            _set_aside(directory / name, backups)
+        if name not in replaceable:
+            _rename_to_backup(directory / name, backups)
         (staged / name).replace(directory / name)
         written.append(name)
-    for name in ours.keys() - new.keys():  # an earlier run's adapter, say, would be loaded instead of this model
+    for name in (
+        replaceable.keys() - new_files.keys()
+    ):  # an earlier run's adapter, say, would be loaded instead of this model
         (directory / name).unlink()
     return written
 
 
-def _stamp(file: Path) -> list[int]:
+def _size_and_mtime(file: Path) -> list[int]:
     status = file.lstat()
     return [status.st_size, status.st_mtime_ns]
 
 
-def _unchanged(directory: Path) -> dict[str, list[int]]:
+def _unchanged_files(directory: Path) -> dict[str, list[int]]:
     """Return the recorded files that are still as they were written."""
-    found = {}
+    files = {}
     with suppress(OSError, ValueError, TypeError):  # without a readable record, every file is the user's
         for name, stamp in json.loads((directory / RECORD).read_text()):
-            inside = not Path(name).is_absolute() and ".." not in Path(name).parts
-            if inside and (directory / name).is_file() and _stamp(directory / name) == stamp:
-                found[name] = stamp
-    return found
+            is_inside = not Path(name).is_absolute() and ".." not in Path(name).parts
+            if is_inside and (directory / name).is_file() and _size_and_mtime(directory / name) == stamp:
+                files[name] = stamp
+    return files
 
 
-def _set_aside(path: Path, backups: dict[Path, Path]) -> None:
+def _rename_to_backup(path: Path, backups: dict[Path, Path]) -> None:
     if os.path.lexists(path):
         names = (path.with_name(f"{path.name}.bak{number or ''}") for number in count())
-        backup = backups[path] = path.rename(next(each for each in names if not os.path.lexists(each)))
+        backup = backups[path] = path.rename(next(candidate for candidate in names if not os.path.lexists(candidate)))
         logger.warning("%s was in the way of the output, and has been renamed to %s", path, backup.name)

@@ -21,7 +21,7 @@ from torch import nn
 from hpcdl.logs import logger
 from hpcdl.torch.random_states import keeping_random_states
 from hpcdl.train.config.fields import ConfigError
-from hpcdl.train.data.randomness import own_generators, preserved
+from hpcdl.train.data.randomness import find_generators, preserving_generators
 from hpcdl.train.task.blocks import blocks_of
 from hpcdl.train.task.checks import eagerly
 from hpcdl.train.task.recomputation import Recomputation, Trial
@@ -81,8 +81,8 @@ def check_recomputation(
             return error
         return None
 
-    generators = own_generators(task.loss, *(type(each).forward for each in modules))
-    with eagerly(), keeping_random_states(), preserved(generators), _on_trial(model, task.loss) as trial:
+    generators = find_generators(task.loss, *(type(each).forward for each in modules))
+    with eagerly(), keeping_random_states(), preserving_generators(generators), _on_trial(model, task.loss) as trial:
         run(attempt) if run else attempt(model)
     if problem := next(filter(None, group.gather(str(trial.errors[0]) if trial.errors else None)), None):
         raise ConfigError(problem)

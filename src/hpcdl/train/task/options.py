@@ -14,7 +14,7 @@ from pathlib import Path, PurePath
 from typing import Any, NamedTuple, Optional
 
 from hpcdl.train.config.fields import ConfigError, flag, listed
-from hpcdl.train.config.values import Words, convert, describe, plain, shown
+from hpcdl.train.config.values import Words, convert, describe, format_value, plain
 
 PASSED = {"model": 0, "data": 0, "metrics": 0, "optimizer": 1, "scheduler": 1, "save": 1}
 PASSED |= {"loss": 2, "measure": 2, "predict": 2, "strategy": 3}
@@ -94,7 +94,7 @@ class TaskOption(NamedTuple):
             return plain(value[0]) if isinstance(value, Words) else value
         hint = ", whose default gives the type unless it is annotated" if self.fallback else ""
         raise ConfigError(
-            f"{flag(self.name)} must be {describe(self.annotation)}, got {shown(value)}: it is an argument of "
+            f"{flag(self.name)} must be {describe(self.annotation)}, got {format_value(value)}: it is an argument of "
             f"the task's {self.functions[0]}(){hint}",
             self.name,
         )
