@@ -18,7 +18,7 @@ from hpcdl.torch.exact.shards import ShardSums  # noqa: E402
 from hpcdl.train import Callback, Recipe  # noqa: E402
 from hpcdl.train.config import SameResultConfig, SyncConfig  # noqa: E402
 from hpcdl.train.layouts.sharded_model import layout as sharded_model  # noqa: E402
-from hpcdl.train.layouts.sharded_model.prefetch import StartedAllGather  # noqa: E402
+from hpcdl.train.layouts.sharded_model.prefetch import AsyncAllGather  # noqa: E402
 from hpcdl.train.ranks.consistency import hash_line  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(3), pytest.mark.usefixtures("world"), pytest.mark.thorough]
@@ -138,7 +138,7 @@ def test_backward_continues_while_a_block_is_reduced(comm, monkeypatch):
 
 
 def test_between_nodes_the_next_block_is_gathered_while_one_computes(comm, monkeypatch):
-    events, gather = [], StartedAllGather.__call__
+    events, gather = [], AsyncAllGather.__call__
 
     def loss(model, batch):
         x = batch[0]
@@ -154,7 +154,7 @@ def test_between_nodes_the_next_block_is_gathered_while_one_computes(comm, monke
             self.step = "".join(events)
             events.clear()
 
-    monkeypatch.setattr(StartedAllGather, "__call__", lambda *a, **k: (events.append("G"), gather(*a, **k))[1])
+    monkeypatch.setattr(AsyncAllGather, "__call__", lambda *a, **k: (events.append("G"), gather(*a, **k))[1])
     with on_nodes(comm, "1+1+1") as nodes:
         train(replace(chain(), loss=loss), nodes, SyncConfig(shard="model"), [seen := Start()], batch_size=24)
     assert seen.step == "GGfGfGfGff" + "GGbGbGbGbb"

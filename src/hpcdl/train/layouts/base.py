@@ -78,10 +78,10 @@ class Layout:
     def end_step(self) -> None:
         """The update is done."""
 
-    def loss_terms(self, taken: bool) -> dict[str, float]:
+    def loss_terms(self, is_applied: bool) -> dict[str, float]:
         """Return this rank's sums of the other entries of a loss dict in this step."""
         terms = self.strategy.loss.terms.take()
-        return terms if taken else {}
+        return terms if is_applied else {}
 
     def settle(self) -> None:
         """Complete the exchanges after which all replicas have the same model."""

@@ -37,8 +37,8 @@ class ScatteredGradients(Gradients):
     def scale(self, factor: float) -> None:
         """Multiply this rank's terms, and the means that are on their way (a collective call)."""
         with self._optimizer.scaling_gradients(factor):
-            for _, each in super().named():
-                each.mul_(factor)
+            for _, gradient in super().named():
+                gradient.mul_(factor)
 
     def reduced(self) -> AbstractContextManager[Reduced]:
         """Reduce-scatter, unless that is done."""
@@ -53,19 +53,22 @@ class ShardedOptimizerLayout(ShardedLayout):
         model = super().setup(make_model, device)
         if self.scatters:
             broadcast_parameters([*model.named_buffers()], self.comm)
-        self._is_small = sum(each.nbytes for each in model.parameters() if not nn.parameter.is_lazy(each)) < LEAST_BYTES
+        self._is_small = (
+            sum(parameter.nbytes for parameter in model.parameters() if not nn.parameter.is_lazy(parameter))
+            < LEAST_BYTES
+        )
         return model
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         """Shard it."""
         options: dict[str, Any] = {"reduced": True, "overlap": self.wants_overlap and spans_nodes(self.comm)}
-        self._kept: dict[str, Any] = {}
+        self._bucket_settings: dict[str, Any] = {}
         if self.scatters:
-            self._kept = self._buckets()
+            self._bucket_settings = self._choose_buckets()
             options = {"algorithm": self._algorithm, "wire_dtype": torch_dtype(self._wire_dtype)}
             options["broadcast_buffers"] = False
-            if self._kept["overlap"] and self.wants_overlap:
-                options |= {"overlap": True, "bucket_cap_mb": self._kept["bucket_cap_mb"]}
+            if self._bucket_settings["overlap"] and self.wants_overlap:
+                options |= {"overlap": True, "bucket_cap_mb": self._bucket_settings["bucket_cap_mb"]}
         elif self.strategy.is_reproducible:  # the unsharded run has no master weights
             options["master_weights"] = False
         options["independent"] = independence(self.config)
@@ -78,7 +81,7 @@ class ShardedOptimizerLayout(ShardedLayout):
         self.summary += ", overlap on" * (self.scatters and sharded.overlaps)
         return sharded
 
-    def _buckets(self) -> dict[str, Any]:
+    def _choose_buckets(self) -> dict[str, Any]:
         """Return whether there may be buckets, and their cap. The bits depend on both, so a resumed run keeps them."""
         saved = of_resumed_run(self.config, self.comm, lambda state: state.get("common") or {})
         overlap, cap = self.overlap not in ("off", False), self.mode.bucket_cap_mb
@@ -123,4 +126,4 @@ class ShardedOptimizerLayout(ShardedLayout):
 
     def state(self) -> dict[str, Any]:
         """Return the optimiser's buckets."""
-        return self._kept
+        return self._bucket_settings

@@ -92,7 +92,7 @@ class ExactStageSums(StageSums):
         def loss(number: int, output: Any) -> Tensor:
             after_model = partial(restore_random, random_states(self.strategy.module), self.strategy.module)
             value, count = weighted(
-                number, micro_batches[number], calls.returning(output, self.strategy.model, after_model)
+                number, micro_batches[number], calls.proxy_returning(output, self.strategy.model, after_model)
             )
             exact.weigh(count)
             values.append(value.detach())
@@ -101,7 +101,7 @@ class ExactStageSums(StageSums):
         started: list[tuple[Any, Any]] = []
         for number, micro in enumerate(micro_batches):
             with self.strategy.learner.autocast():  # on a copy, as the loss may change its batch
-                given = calls.input_of(partial(weighted, number, deepcopy(micro)), self.strategy.model)
+                given = calls.capture_model_input(partial(weighted, number, deepcopy(micro)), self.strategy.model)
             started.append((given, random_states(self.strategy.module)))
         started = [each or (None, None) for each in self.layout.to_first_stage(started, len(parts))]
         hooks = _AsInOneProcess(self, parts, [states for _, states in started])

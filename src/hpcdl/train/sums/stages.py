@@ -77,7 +77,7 @@ class StageSums(Sums[GlobalBatch]):
     def _passes(self, batch: GlobalBatch) -> tuple[float, float]:
         """Give the stage the gradient of the whole batch. Return this rank's terms of its loss and valid targets."""
         strategy, pipeline, learner = self.strategy, self.layout.pipeline, self.strategy.learner
-        micro_batches = calls.from_first_part(batch.micro_batches, pipeline) if pipeline.last else []
+        micro_batches = calls.broadcast_in_stage(batch.micro_batches, pipeline) if pipeline.last else []
         values: list[Any] = []
         counts: list[float] = []
 
@@ -86,13 +86,15 @@ class StageSums(Sums[GlobalBatch]):
                 return strategy.loss.weighted(model, micro, batch.samples)
 
         def loss(number: int, output: Any) -> Tensor:
-            value, count = weighted(micro_batches[number], calls.returning(output, strategy.model))
+            value, count = weighted(micro_batches[number], calls.proxy_returning(output, strategy.model))
             values.append(value.detach())
             counts.append(count)
             return learner.scaler.scale(value) if learner.scaler else value
 
         with learner.autocast():  # on copies, as the loss may change its batch
-            inputs = [calls.input_of(partial(weighted, deepcopy(micro)), strategy.model) for micro in micro_batches]
+            inputs = [
+                calls.capture_model_input(partial(weighted, deepcopy(micro)), strategy.model) for micro in micro_batches
+            ]
         pipeline.run(self.layout.to_first_stage(inputs, len(batch.own)), loss, lambda _: learner.autocast())
         return (total_of(values), sum(counts)) if pipeline.last and pipeline.mesh.part == 0 else (0.0, 0.0)
 

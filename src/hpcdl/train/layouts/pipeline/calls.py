@@ -22,11 +22,11 @@ class UnsupportedLossError(ValueError, AttributeError):
     """The loss uses the model in a way that a pipeline cannot serve. `hasattr` takes it as a missing attribute."""
 
 
-class _Called(BaseException):
+class _ModelCalled(BaseException):
     """Ends the loss function where it calls the model; `except Exception` there does not catch it."""
 
 
-class _Callable:
+class _ModelProxy:
     """A model that can only be called, and asked for its plain attributes."""
 
     def __init__(self, call: Callable[[Any], Any], model: nn.Module) -> None:
@@ -50,27 +50,27 @@ class _Callable:
         raise UnsupportedLossError(f"loss() cannot use model[{index}] in a pipeline, as no rank has the whole model")
 
 
-def input_of(loss: Callable[[Any], object], model: nn.Module) -> Any:
+def capture_model_input(loss: Callable[[Any], object], model: nn.Module) -> Any:
     """Run `loss(model)` up to its call of the model, and return the argument."""
 
     def stop(inputs: Any) -> NoReturn:
-        raise _Called(inputs)
+        raise _ModelCalled(inputs)
 
     try:
-        loss(_Callable(stop, model))
-    except _Called as called:
+        loss(_ModelProxy(stop, model))
+    except _ModelCalled as called:
         return called.args[0]
     raise UnsupportedLossError(ONE_CALL)
 
 
-def returning(output: Any, model: nn.Module, on_call: Callable[[], object] = lambda: None) -> Any:
+def proxy_returning(output: Any, model: nn.Module, on_call: Callable[[], object] = lambda: None) -> Any:
     """Return a stand-in for the model that gives this output, once."""
 
     def call(_: Any) -> Any:
         on_call()
         return output
 
-    return _Callable(call, model)
+    return _ModelProxy(call, model)
 
 
 def check_repeatable(first: Any, second: Any) -> None:
@@ -82,13 +82,13 @@ def check_repeatable(first: Any, second: Any) -> None:
         )
 
 
-def from_first_part(value: T, pipeline: Pipeline) -> T:
+def broadcast_in_stage(value: T, pipeline: Pipeline) -> T:
     """Return the value of the first of the ranks that split this stage's layers; a collective call among them."""
     mesh = pipeline.mesh
     link = Link(mesh.mesh.get_group("part"), pipeline.link.device)
     if mesh.part:
-        theirs: T = link.receive(0).value
-        return theirs
+        received: T = link.receive(0).value
+        return received
     for part in range(1, mesh.shape[2]):
         link.send(part, pack(value))
     return value
@@ -108,13 +108,13 @@ class RemoteModel(nn.Module):
 
     def __init__(self, pipeline: Pipeline, model: nn.Module) -> None:
         super().__init__()
-        vars(self).update({name: each for name, each in vars(model).items() if name not in vars(self)})
+        vars(self).update({name: value for name, value in vars(model).items() if name not in vars(self)})
         self._pipeline = pipeline
 
     def forward(self, inputs: Any) -> Any:
         """Return the last stage's output."""
         pipeline = self._pipeline
-        request = _around(pipeline, _Request(from_first_part(inputs, pipeline)))
+        request = _send_through_stages(pipeline, _Request(broadcast_in_stage(inputs, pipeline)))
         if request.error:
             raise RuntimeError(request.error)
         return pipeline.stage(request.value)
@@ -138,12 +138,12 @@ def on_last_stage(
         pipeline.stage.eval()
     try:
         if not pipeline.last:
-            _serve(pipeline, within, poll)
+            _serve_forward_passes(pipeline, within, poll)
             return None
         try:
             return function(RemoteModel(pipeline, model))
         finally:
-            _around(pipeline, None)
+            _send_through_stages(pipeline, None)
     finally:
         if not trains:
             pipeline.stage.train(modes[0][1])
@@ -153,11 +153,11 @@ def on_last_stage(
 
 def poll_on_all_stages(pipeline: Pipeline, poll: Callable[[], None]) -> None:
     """Inside `on_last_stage`: make the collective call `poll`, together with the stages that serve this one."""
-    _around(pipeline, _Request(None, is_poll=True))
+    _send_through_stages(pipeline, _Request(None, is_poll=True))
     poll()
 
 
-def _around(pipeline: Pipeline, request: _Request | None) -> Any:
+def _send_through_stages(pipeline: Pipeline, request: _Request | None) -> Any:
     """Send a request from the last stage to the first, and return what the stages before the last make of it."""
     if pipeline.first:
         return request
@@ -165,13 +165,13 @@ def _around(pipeline: Pipeline, request: _Request | None) -> Any:
     return pipeline.link.receive(pipeline.mesh.stage - 1).value
 
 
-def _serve(
+def _serve_forward_passes(
     pipeline: Pipeline, within: Callable[[], AbstractContextManager[Any]], poll: Callable[[], None] | None
 ) -> None:
-    here, link = pipeline.mesh.stage, pipeline.link
-    while request := link.receive((here - 1) % pipeline.mesh.shape[1]).value:
+    stage, link = pipeline.mesh.stage, pipeline.link
+    while request := link.receive((stage - 1) % pipeline.mesh.shape[1]).value:
         if poll and request.is_poll:
-            link.send(here + 1, pack(request))
+            link.send(stage + 1, pack(request))
             with suppress(Interrupted):  # the last stage gets it too, and ends the passes
                 poll()
             continue
@@ -179,6 +179,6 @@ def _serve(
             with within():
                 packed = pack(request if request.error else _Request(pipeline.stage(request.value)))
         except Exception as error:
-            packed = pack(_Request(None, f"stage {here}: {type(error).__name__}: {error}"))
-        link.send(here + 1, packed)
-    link.send(here + 1, pack(None))
+            packed = pack(_Request(None, f"stage {stage}: {type(error).__name__}: {error}"))
+        link.send(stage + 1, packed)
+    link.send(stage + 1, pack(None))

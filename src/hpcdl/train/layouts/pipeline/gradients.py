@@ -26,25 +26,29 @@ class StageGradients(Gradients):
     """Of a split layer it shows this rank's part. `whole` is the skeleton of the whole model."""
 
     def __init__(
-        self, stage: nn.Module, whole: nn.Module, pipeline: Pipeline, comm: MPI.Comm, scaler: GradScaler | None
+        self, stage: nn.Module, model: nn.Module, pipeline: Pipeline, comm: MPI.Comm, scaler: GradScaler | None
     ) -> None:
         super().__init__(stage)
-        self._whole, self._pipeline, self._comm, self._scaler = whole, pipeline, comm, scaler
+        self._full_model, self._pipeline, self._comm, self._scaler = model, pipeline, comm, scaler
 
     def named(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the stage's gradients as plain tensors."""
-        return ((name, own(each)) for name, each in super().named())
+        return ((name, own(gradient)) for name, gradient in super().named())
 
     def reduced(self) -> AbstractContextManager[Reduced]:
         """Return them, with the norm over all stages."""
-        return nullcontext(Reduced([each for _, each in self.named()], self._norm))
+        return nullcontext(Reduced([gradient for _, gradient in self.named()], self._norm))
 
-    def _counts(self, parameter: Tensor) -> bool:
+    def _counts_in_norm(self, parameter: Tensor) -> bool:
         """Whether this rank's gradient of a parameter counts in the norm: that of one replica and stage does."""
         return self._pipeline.mesh.replica == 0 and parameter.grad is not None and self._pipeline.owns(parameter)
 
     def _norm(self) -> Tensor | float:
-        counted = [own(each.grad) for each in self.model.parameters() if each.grad is not None and self._counts(each)]
+        counted = [
+            own(parameter.grad)
+            for parameter in self.model.parameters()
+            if parameter.grad is not None and self._counts_in_norm(parameter)
+        ]
         squares = np.array([total_of([*squared_norms(counted)])], np.float64)
         return math.sqrt(hpcdl.allreduce(squares, self._comm)[0])
 
@@ -59,12 +63,15 @@ class ExactStageGradients(StageGradients):
     """Takes the norm with the roundings of torch's `clip_grad_norm_` on the whole model."""
 
     def _norm(self) -> Tensor:
-        whole = [*self._whole.parameters()]
-        has_gradient, norms = table = np.zeros((2, len(whole)))
-        for number, each in enumerate(whole):
-            if each.grad is not None and self._counts(each):
-                has_gradient[number], norms[number] = 1, nn.utils.get_total_norm(stored_values(each.grad)).item()
+        parameters = [*self._full_model.parameters()]
+        has_gradient, norms = table = np.zeros((2, len(parameters)))
+        for index, parameter in enumerate(parameters):
+            if parameter.grad is not None and self._counts_in_norm(parameter):
+                has_gradient[index], norms[index] = 1, nn.utils.get_total_norm(stored_values(parameter.grad)).item()
         hpcdl.allreduce(table, self._comm)
-        place = self._pipeline.link.device
-        each_norm = [torch.tensor(norms[at], dtype=whole[at].dtype, device=place) for at in has_gradient.nonzero()[0]]
-        return nn.utils.get_total_norm(each_norm)
+        device = self._pipeline.link.device
+        tensor_norms = [
+            torch.tensor(norms[position], dtype=parameters[position].dtype, device=device)
+            for position in has_gradient.nonzero()[0]
+        ]
+        return nn.utils.get_total_norm(tensor_norms)

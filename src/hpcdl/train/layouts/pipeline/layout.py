@@ -39,7 +39,7 @@ from hpcdl.train.layouts.pipeline.sharded import ShardedStageOptimizer
 from hpcdl.train.layouts.pipeline.state import (
     StagedModel,
     StagedOptimizer,
-    gathered,
+    gather_state,
     load_stage_optimizer,
     skeleton,
 )
@@ -82,7 +82,7 @@ class PipelineLayout(Layout):
         self.mode, self.mesh = mode, mesh_of(mode.stages, mode.split)
         strategy.data_rank, strategy.data_size = self.mesh.replica, self.mesh.shape[0]
         self._replicas = _Replicas(self.mesh)
-        self._leader = (mode.stages - 1) * mode.split
+        self._last_stage_rank = (mode.stages - 1) * mode.split
         """The first rank of the first replica's last stage."""
         samples, micro_batch = -(-strategy.batch_size // strategy.data_size), self.config.micro_batch
         self.micro_batches = -(-samples // micro_batch) if micro_batch else 2 * mode.stages
@@ -92,7 +92,7 @@ class PipelineLayout(Layout):
     def use(self, algorithm: Any) -> None:
         """Sum over replicas and parts of layers by this algorithm; None leaves that of the process group."""
         groups: list[Any] = [self.mesh.mesh.get_group(name) for name in ("data", "part")]
-        groups = [each for each in groups if isinstance(each, ProcessGroupHpcdl)]
+        groups = [group for group in groups if isinstance(group, ProcessGroupHpcdl)]
         for group in groups if algorithm else ():
             group.set_algorithm(algorithm)
         self.algorithm = algorithm or (groups[0].algorithm("allreduce") if groups else "auto")
@@ -101,8 +101,8 @@ class PipelineLayout(Layout):
     def summary(self) -> str:  # type: ignore[override]
         """The mesh in words."""
         mode = self.mode
-        words = f"{self.strategy.data_size} replicas x {mode.stages} stages x {mode.split} parts of layers"
-        return words + ", sharded optimiser" * bool(mode.shard)
+        text = f"{self.strategy.data_size} replicas x {mode.stages} stages x {mode.split} parts of layers"
+        return text + ", sharded optimiser" * bool(mode.shard)
 
     @property
     def replicas(self) -> Group:
@@ -112,24 +112,24 @@ class PipelineLayout(Layout):
     @property
     def replicas_comm(self) -> MPI.Intracomm:
         """The ranks that hold the same part of the same stage. Its first use is a collective call."""
-        comm, each = self.comm, self.mode.stages * self.mode.split
-        split = partial(watched(comm).Split, comm.rank % each, comm.rank)
-        return channel(comm).other(f"replicas of {each} ranks", cast("Callable[[], MPI.Intracomm]", split))
+        comm, replica_ranks = self.comm, self.mode.stages * self.mode.split
+        split = partial(watched(comm).Split, comm.rank % replica_ranks, comm.rank)
+        return channel(comm).other(f"replicas of {replica_ranks} ranks", cast("Callable[[], MPI.Intracomm]", split))
 
     # ---- building ------------------------------------------------------------------------------------------------
 
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
         """Build the model, and keep this rank's stage, whose layers have the names that they have in the whole."""
-        whole = make_model(place=self.config.device is None)  # which then only looks where the model is
+        full_model = make_model(place=self.config.device is None)  # which then only looks where the model is
         mode, has_spare_core = self.mode, cores_per_rank(self.comm) > 1
         self.overlaps = mode.overlap == "on" or (mode.overlap == "auto" and (has_spare_core or not device.is_host))
-        given = [name for name, value in changed(mode) if value != "off"]
-        asked = [name for name in given if name in ("bucket_cap_mb", "overlap", "shard")]
-        for name in asked if self.strategy.data_size == 1 else ():
+        changed_options = [name for name, value in changed(mode) if value != "off"]
+        replica_options = [name for name in changed_options if name in ("bucket_cap_mb", "overlap", "shard")]
+        for name in replica_options if self.strategy.data_size == 1 else ():
             logger.info("%s applies among replicas, and these ranks are only one", flag(name))
         with raise_on_all_ranks(self.comm):  # one stage may not fit on its GPU
             self.pipeline = Pipeline(
-                whole,
+                full_model,
                 self.mesh,
                 loss=None,
                 # Exact sums have the same micro-batches on any stages, even too few to fill them.
@@ -145,9 +145,9 @@ class PipelineLayout(Layout):
             )
         # The first stage is ahead of the last by a pass for each stage, and must not wait for it.
         self.pipeline.between = partial(self.strategy.polled, every=PASSES_BETWEEN_POLLS + mode.stages - 1)
-        self.model = self.strategy.model = skeleton(whole, self.pipeline.stage)
-        placed = zip(self.model._modules.items(), self.pipeline.stage_of, strict=True)
-        stage: OrderedDict[str, Any] = OrderedDict(layer for layer, number in placed if number == self.mesh.stage)
+        self.model = self.strategy.model = skeleton(full_model, self.pipeline.stage)
+        layer_stages = zip(self.model._modules.items(), self.pipeline.stage_of, strict=True)
+        stage: OrderedDict[str, Any] = OrderedDict(layer for layer, number in layer_stages if number == self.mesh.stage)
         return nn.Sequential(stage)
 
     def make_loss(self) -> Loss:
@@ -165,14 +165,16 @@ class PipelineLayout(Layout):
             same_result=self.strategy.is_reproducible,
             run_model=False,
         )
-        found = self._on_last_stage(lambda whole: check_task(self.strategy.task, whole, batches, self._replicas))
+        loss_on_last_stage = self._on_last_stage(
+            lambda full_model: check_task(self.strategy.task, full_model, batches, self._replicas)
+        )
         # The loss may need larger micro-batches, which all stages must count alike.
         batches.min_samples, size = watched(self.comm).bcast(
-            (batches.min_samples, batches.loading.micro_batch), self._leader
+            (batches.min_samples, batches.loading.micro_batch), self._last_stage_rank
         )
         batches.loading = replace(batches.loading, micro_batch=size)
         agreed = watched(self.comm).bcast(
-            found and replace(found, function=cross_entropy), self._leader
+            loss_on_last_stage and replace(loss_on_last_stage, function=cross_entropy), self._last_stage_rank
         )  # which can be pickled
         if self.config.activation_checkpointing:
             run = partial(
@@ -181,7 +183,7 @@ class PipelineLayout(Layout):
             check_recomputation(self.strategy.task, self.model, batches, self.strategy.start_group, run)
         return replace(agreed, function=self.strategy.task.loss)  # type: ignore[no-any-return]
 
-    def _try_loss(self, whole: nn.Module | None) -> None:
+    def _try_loss(self, full_model: nn.Module | None) -> None:
         """Run the loss up to its call of the model, and to its end on the ranks that can call the whole."""
         data = self.strategy.batches.filler().data
 
@@ -190,10 +192,10 @@ class PipelineLayout(Layout):
                 return self.strategy.task.loss(model, deepcopy(data))
 
         try:
-            inputs = calls.input_of(loss, self.model)
-            calls.check_repeatable(inputs, calls.input_of(loss, self.model))
-            if whole is not None:
-                loss(calls.returning(whole(inputs), self.model))
+            inputs = calls.capture_model_input(loss, self.model)
+            calls.check_repeatable(inputs, calls.capture_model_input(loss, self.model))
+            if full_model is not None:
+                loss(calls.proxy_returning(full_model(inputs), self.model))
         except calls.UnsupportedLossError as error:
             raise ValueError(str(error)) from error
         except Exception as error:  # it may need training mode or gradients; a real fault comes again in the first step
@@ -221,8 +223,8 @@ class PipelineLayout(Layout):
 
     def gradients(self, optimizer: torch.optim.Optimizer) -> Gradients:
         """Return this stage's gradients, with the norm of all stages."""
-        kind = ExactStageGradients if self.strategy.is_reproducible else StageGradients
-        return kind(self.strategy.module, self.model, self.pipeline, self.comm, self.strategy.scaler)
+        gradients_class = ExactStageGradients if self.strategy.is_reproducible else StageGradients
+        return gradients_class(self.strategy.module, self.model, self.pipeline, self.comm, self.strategy.scaler)
 
     # ---- training ------------------------------------------------------------------------------------------------
 
@@ -261,18 +263,18 @@ class PipelineLayout(Layout):
         if poll := self.strategy.poll:
             options["poll"] = partial(calls.poll_on_all_stages, self.pipeline, poll)
 
-        def attempt(whole: nn.Module) -> dict[str, float] | TrialError | Interrupted:
+        def evaluate_or_error(full_model: nn.Module) -> dict[str, float] | TrialError | Interrupted:
             try:
-                return self.strategy.evaluate_among(self._replicas, model=whole, **options)
+                return self.strategy.evaluate_among(self._replicas, model=full_model, **options)
             except (TrialError, Interrupted) as error:
                 return error
 
-        found: dict[str, float] | TrialError | Interrupted = watched(self.comm).bcast(
-            self._on_last_stage(attempt, cast=True), self._leader
+        outcome: dict[str, float] | TrialError | Interrupted = watched(self.comm).bcast(
+            self._on_last_stage(evaluate_or_error, cast=True), self._last_stage_rank
         )
-        if isinstance(found, TrialError | Interrupted):
-            raise found
-        return found
+        if isinstance(outcome, TrialError | Interrupted):
+            raise outcome
+        return outcome
 
     def _on_last_stage(self, function: Callable[[nn.Module], T], *, cast: bool = False) -> T | None:
         within = partial(autocast, self.config.precision if cast else "fp32", self.strategy.module)
@@ -280,12 +282,14 @@ class PipelineLayout(Layout):
 
     def spread(self) -> float:
         """Return the largest difference of a parameter between replicas."""
-        values = nn.ParameterList(nn.Parameter(own(each.detach()), False) for each in self.strategy.module.parameters())
+        values = nn.ParameterList(
+            nn.Parameter(own(parameter.detach()), False) for parameter in self.strategy.module.parameters()
+        )
         return max(self.strategy.group.gather(spread(values, self.replicas_comm)))
 
     def hash_line(self) -> str:
         """Hash the whole model on the first rank."""
-        digest = sha256_of_tensors(each for _, each in gathered(self.model, self.pipeline))
+        digest = sha256_of_tensors(tensor for _, tensor in gather_state(self.model, self.pipeline))
         return f"sha256 of the model: {watched(self.comm).bcast(digest)}"
 
     # ---- files ---------------------------------------------------------------------------------------------------
@@ -307,7 +311,7 @@ class PipelineLayout(Layout):
 
     def export(self, directory: Path) -> None:
         """Send the tensors to rank 0 one at a time."""
-        state = Streamed(self.model.state_dict(), gathered(self.model, self.pipeline))
+        state = Streamed(self.model.state_dict(), gather_state(self.model, self.pipeline))
         save_output(directory, self.model, self.strategy.task, comm=self.comm, state=state)
 
 

@@ -42,78 +42,88 @@ class ShardedStageOptimizer:
                 f"{type(optimizer).__name__} may need whole tensors, which --split divides: use one of torch's "
                 "element-wise optimisers, such as SGD or AdamW, or leave out --shard or --split"
             )
-        self.optimizer, self._whole = optimizer, [_lists(group) for group in optimizer.param_groups]
+        self.optimizer, self._full_groups = optimizer, [_parameter_lists(group) for group in optimizer.param_groups]
         self._comm, parameters = comm, parameters_of(optimizer)
-        self._numbers = [number for number, each in enumerate(parameters) if not each.is_meta]
-        self._split = {n: each for n, each in enumerate(parameters) if isinstance(each, DTensor) and is_split(each)}
-        self._locals: dict[Any, Tensor] = {
-            each: local_tensor(each).requires_grad_(each.requires_grad)
-            for each in parameters
-            if isinstance(each, DTensor)
+        self._stage_indices = [index for index, parameter in enumerate(parameters) if not parameter.is_meta]
+        self._split_parameters = {
+            index: parameter
+            for index, parameter in enumerate(parameters)
+            if isinstance(parameter, DTensor) and is_split(parameter)
+        }
+        self._local_tensors: dict[Any, Tensor] = {
+            parameter: local_tensor(parameter).requires_grad_(parameter.requires_grad)
+            for parameter in parameters
+            if isinstance(parameter, DTensor)
         }
         """Not views: a DTensor must follow when the sharded optimiser moves its memory."""
-        for each in parameters:
-            if each.is_meta:
-                optimizer.state.pop(each, None)
-            elif each in self._locals and each in optimizer.state:  # Adagrad starts with some
-                optimizer.state[self._locals[each]] = mapped(optimizer.state.pop(each), own)
+        for parameter in parameters:
+            if parameter.is_meta:
+                optimizer.state.pop(parameter, None)
+            elif parameter in self._local_tensors and parameter in optimizer.state:  # Adagrad starts with some
+                optimizer.state[self._local_tensors[parameter]] = mapped(optimizer.state.pop(parameter), own)
         for group in optimizer.param_groups:
             if "param_names" in group:
                 named = zip(group["param_names"], group["params"], strict=True)
-                group["param_names"] = [name for name, each in named if not each.is_meta]
-            group["params"] = [self._locals.get(each, each) for each in group["params"] if not each.is_meta]
+                group["param_names"] = [name for name, parameter in named if not parameter.is_meta]
+            group["params"] = [
+                self._local_tensors.get(parameter, parameter) for parameter in group["params"] if not parameter.is_meta
+            ]
         self.sharded = ShardedOptimizer(optimizer, stage, comm=comm, reduced=True, **options)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
         """The groups, with the parameters of all stages."""
-        return [group | its for group, its in zip(self.optimizer.param_groups, self._whole, strict=True)]
+        return [
+            group | full_group for group, full_group in zip(self.optimizer.param_groups, self._full_groups, strict=True)
+        ]
 
     def clear_split_gradients(self) -> None:
         """Complete `zero_grad`, which reaches only the local tensors of split layers."""
-        for each in self._locals:
-            each.grad = None
+        for parameter in self._local_tensors:
+            parameter.grad = None
 
     @torch.no_grad()
     def share_split_gradients(self) -> None:
         """Give the local tensors their gradients, in the same memory: unscaling and clipping change both."""
-        for each, local in self._locals.items():
-            if each.grad is not None:
-                if each.grad.placements != each.placements:
-                    each.grad = each.grad.redistribute(placements=each.placements)
-                local.grad = own(each.grad)
+        for parameter, local in self._local_tensors.items():
+            if parameter.grad is not None:
+                if parameter.grad.placements != parameter.placements:
+                    parameter.grad = parameter.grad.redistribute(placements=parameter.placements)
+                local.grad = own(parameter.grad)
 
     def sharded_state_dict(self) -> dict[str, Any]:
         """Return the groups, and this rank's shard of the state."""
-        state = _renumbered(self.sharded.sharded_state_dict(), dict(enumerate(self._numbers)), self.param_groups)
+        state = _renumber_state(
+            self.sharded.sharded_state_dict(), dict(enumerate(self._stage_indices)), self.param_groups
+        )
         for entries in (state[name] for name in BY_PARAMETER if name in state):
-            for number, parameter in self._split.items():
-                if (entry := _in_whole(entries.get(number), parameter, self._comm)) is not None:
-                    entries[number] = entry
+            for index, parameter in self._split_parameters.items():
+                if (entry := _as_global_shards(entries.get(index), parameter, self._comm)) is not None:
+                    entries[index] = entry
         return state
 
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
         """Have this rank's shard of the state filled."""
-        state, parts = dict(state), list[tuple[SavedTensor, Any, DTensor]]()
+        state, pending_reads = dict(state), list[tuple[SavedTensor, Any, DTensor]]()
 
-        def local(parameter: DTensor, saved: Any) -> Any:
+        def local_placeholder(parameter: DTensor, saved: Any) -> Any:
             """Return a stand-in for this rank's part of a saved tensor, which notes what is to be read from it."""
             if isinstance(saved, DTensor):  # a tensor that was read at once is split already
                 return own(saved)
             if not (isinstance(saved, SavedTensor | Tensor) and is_split(parameter) and saved.shape == parameter.shape):
                 return saved
             part = SavedTensor(own(parameter).shape, saved.dtype, (), range(saved.ndim))
-            parts.append((part, saved, parameter))
+            pending_reads.append((part, saved, parameter))
             return part
 
         for name in (name for name in BY_PARAMETER if name in state):
             entries = state[name] = dict(state[name])
-            for number, each in enumerate(parameters_of(self)):
-                if isinstance(each, DTensor) and number in entries:
-                    entries[number] = mapped(entries[number], partial(local, each))
-        numbers = {number: place for place, number in enumerate(self._numbers)}
-        self.sharded.load_sharded_state_dict(_renumbered(state, numbers, self.optimizer.param_groups))
-        for part, saved, parameter in parts:
+            for index, candidate in enumerate(parameters_of(self)):
+                if isinstance(candidate, DTensor) and index in entries:
+                    entries[index] = mapped(entries[index], partial(local_placeholder, candidate))
+        stage_positions = {index: position for position, index in enumerate(self._stage_indices)}
+        self.sharded.load_sharded_state_dict(_renumber_state(state, stage_positions, self.optimizer.param_groups))
+        for part, saved, parameter in pending_reads:
             for destination, start in part.destinations:
                 _read_local(saved, parameter, destination.view(-1), start)
 
@@ -122,51 +132,53 @@ class ShardedStageOptimizer:
         return self.sharded.overwriting_parameters()
 
 
-def _lists(group: dict[str, Any]) -> dict[str, Any]:
+def _parameter_lists(group: dict[str, Any]) -> dict[str, Any]:
     """Return a group's parameters, and their names if it has them."""
     return {name: group[name] for name in LISTS if name in group}
 
 
-def _renumbered(saved: dict[str, Any], numbers: dict[int, int], groups: list[dict[str, Any]]) -> dict[str, Any]:
+def _renumber_state(saved: dict[str, Any], new_indices: dict[int, int], groups: list[dict[str, Any]]) -> dict[str, Any]:
     """Return an optimiser's state dict for these groups. Parameters that are not in `numbers` are left out."""
-    places, found = count(), dict(saved)
-    found["param_groups"] = [
-        options | _lists(group) | {"params": [next(places) for _ in group["params"]]}
+    positions, state = count(), dict(saved)
+    state["param_groups"] = [
+        options | _parameter_lists(group) | {"params": [next(positions) for _ in group["params"]]}
         for options, group in zip(saved["param_groups"], groups, strict=True)
     ]
     for name in saved.keys() & BY_PARAMETER:
-        kept = (key for key in saved[name] if key in numbers or not isinstance(key, int))
-        found[name] = {numbers.get(key, key): saved[name][key] for key in kept}
-    return found
+        kept = (key for key in saved[name] if key in new_indices or not isinstance(key, int))
+        state[name] = {new_indices.get(key, key): saved[name][key] for key in kept}
+    return state
 
 
-def _in_whole(entry: Any, parameter: DTensor, replicas: MPI.Comm) -> Any:
+def _as_global_shards(entry: Any, parameter: DTensor, replicas: MPI.Comm) -> Any:
     """Return the state of a local tensor as shards of the whole parameter's. Collective if it is split by columns."""
-    entry = mapped(entry, lambda each: Shard.whole(each) if isinstance(each, Tensor) and each.ndim else each)
+    entry = mapped(entry, lambda value: Shard.whole(value) if isinstance(value, Tensor) and value.ndim else value)
     if parameter.placements[0].is_shard(0):
         start, shape = start_of_rows(parameter), parameter.shape
         return mapped(
-            entry, lambda each: Shard(each.values, start + each.start, shape) if isinstance(each, Shard) else each
+            entry, lambda value: Shard(value.values, start + value.start, shape) if isinstance(value, Shard) else value
         )
     # Consecutive elements of some columns are not consecutive in the whole, so they are joined and cut anew.
-    held = [each for each in allgather_object(mapped(entry, _on_host), replicas) if each is not None]
-    shards = zip(*(leaves(each, Shard) for each in held), strict=True)
+    replica_entries = [
+        gathered for gathered in allgather_object(mapped(entry, _shard_on_host), replicas) if gathered is not None
+    ]
+    shards = zip(*(leaves(gathered, Shard) for gathered in replica_entries), strict=True)
 
-    def cut_anew(value: Any) -> Any:
+    def reshard_by_rows(value: Any) -> Any:
         if not isinstance(value, Shard):
             return value
         flat = value.values.new_empty(own(parameter).numel(), device=parameter.device)
-        for each in next(shards):
-            flat[each.start : each.start + len(each.values)] = each.values
+        for shard in next(shards):
+            flat[shard.start : shard.start + len(shard.values)] = shard.values
         columns = flat.view(own(parameter).shape)
         rows = as_shard(DTensor.from_local(columns, parameter.device_mesh, parameter.placements, run_check=False))
         start, stop = (rows.values.numel() * rank // replicas.size for rank in (replicas.rank, replicas.rank + 1))
         return Shard(rows.values.reshape(-1)[start:stop].clone(), rows.start + start, rows.shape)
 
-    return mapped(held[0], cut_anew) if held else None
+    return mapped(replica_entries[0], reshard_by_rows) if replica_entries else None
 
 
-def _on_host(value: Any) -> Any:
+def _shard_on_host(value: Any) -> Any:
     """Return a shard as a flat copy to be pickled: a view would take its whole storage along."""
     if not isinstance(value, Shard):
         return value
@@ -179,7 +191,7 @@ def _read_local(saved: SavedTensor | Tensor, parameter: DTensor, flat: Tensor, s
         read_into(saved, flat, start_of_rows(parameter) + start)
         return
     width, stop = own(parameter).shape[1], start + len(flat)
-    left = parameter.device_mesh.get_local_rank() * width
+    first_column = parameter.device_mesh.get_local_rank() * width
     for row in range(start // width, -(-stop // width)):
         low, high = max(start, row * width), min(stop, (row + 1) * width)
-        read_into(saved, flat[low - start : high - start], row * parameter.shape[1] + left + low % width)
+        read_into(saved, flat[low - start : high - start], row * parameter.shape[1] + first_column + low % width)

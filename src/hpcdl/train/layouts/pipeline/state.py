@@ -21,31 +21,31 @@ from hpcdl.torch.pipeline.stages import Pipeline, is_split, own
 
 def skeleton(model: nn.Module, stage: nn.Module) -> nn.Module:
     """Return a copy of the model that shares the stage's layers, and has all others on the meta device."""
-    kept = chain(stage.modules(), stage.parameters(), stage.buffers(), model.buffers(recurse=False))
-    memo: dict[int, Any] = {id(each): each for each in kept}
-    for each in chain(model.parameters(), model.buffers()):
-        if id(each) not in memo:
-            empty = torch.empty(each.shape, dtype=each.dtype, device="meta")
-            memo[id(each)] = nn.Parameter(empty, each.requires_grad) if isinstance(each, nn.Parameter) else empty
+    shared = chain(stage.modules(), stage.parameters(), stage.buffers(), model.buffers(recurse=False))
+    memo: dict[int, Any] = {id(value): value for value in shared}
+    for tensor in chain(model.parameters(), model.buffers()):
+        if id(tensor) not in memo:
+            empty = torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
+            memo[id(tensor)] = nn.Parameter(empty, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else empty
     return copy.deepcopy(model, memo)
 
 
-def entries(model: nn.Module, pipeline: Pipeline) -> Iterator[tuple[str, Any, int]]:
+def entries_with_stage(model: nn.Module, pipeline: Pipeline) -> Iterator[tuple[str, Any, int]]:
     """Yield each name and value of a skeleton's state dict, with the stage that holds it."""
     stages = dict(zip(model._modules, pipeline.stage_of, strict=True))
     for name, value in model.state_dict().items():
         yield name, value, stages.get(name.partition(".")[0], 0)
 
 
-def gathered(model: nn.Module, pipeline: Pipeline) -> Iterator[tuple[str, Tensor]]:
+def gather_state(model: nn.Module, pipeline: Pipeline) -> Iterator[tuple[str, Tensor]]:
     """Yield the whole model's tensors on the first rank, one at a time. All ranks must run it to its end."""
     mesh = pipeline.mesh
-    for name, value, stage in entries(model, pipeline) if mesh.replica == 0 else ():
-        whole = value.full_tensor() if stage == mesh.stage and isinstance(value, DTensor) else value
+    for name, value, stage in entries_with_stage(model, pipeline) if mesh.replica == 0 else ():
+        tensor = value.full_tensor() if stage == mesh.stage and isinstance(value, DTensor) else value
         if mesh.part == 0 and pipeline.first:
-            yield name, pipeline.link.receive(stage).value if stage else whole
+            yield name, pipeline.link.receive(stage).value if stage else tensor
         elif mesh.part == 0 and stage == mesh.stage:
-            pipeline.link.send(0, pack(whole))
+            pipeline.link.send(0, pack(tensor))
 
 
 class StagedModel(nn.Module):
@@ -55,11 +55,13 @@ class StagedModel(nn.Module):
         super().__init__()
         self._modules, self._buffers = model._modules, model._buffers
         self._non_persistent_buffers_set = model._non_persistent_buffers_set
-        here = pipeline.mesh.stage
-        self._own = {
-            name: value for name, value, stage in entries(model, pipeline) if stage == here or name in self._buffers
+        this_stage = pipeline.mesh.stage
+        self._local = {
+            name: value
+            for name, value, stage in entries_with_stage(model, pipeline)
+            if stage == this_stage or name in self._buffers
         }
-        self._shards = mapped(self._own, as_shard)
+        self._shards = mapped(self._local, as_shard)
 
     def sharded_state_dict(self) -> dict[str, Any]:
         """Return this stage's entries."""
@@ -69,12 +71,12 @@ class StagedModel(nn.Module):
         """Have this stage's tensors filled."""
         # Not the tensors of `_own`: a sharded optimiser may show other memory while it is overwritten.
         for name, value in self.state_dict().items():
-            if name not in self._own:
+            if name not in self._local:
                 continue
             if name.rpartition(".")[2] == "_extra_state":
                 self.get_submodule(name.rpartition(".")[0]).set_extra_state(allocated(state[name]))
             else:
-                read_part(state[name], value)
+                read_local_part(state[name], value)
 
 
 class StagedOptimizer:
@@ -82,10 +84,12 @@ class StagedOptimizer:
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self.optimizer = optimizer
-        self._own = {number: each for number, each in enumerate(parameters_of(optimizer)) if not each.is_meta}
+        self._local = {
+            index: parameter for index, parameter in enumerate(parameters_of(optimizer)) if not parameter.is_meta
+        }
         state = optimizer.state_dict()
-        own_state = {number: each for number, each in state["state"].items() if number in self._own}
-        self._shards = state | {"state": mapped(own_state, as_shard)}
+        local_state = {index: entry for index, entry in state["state"].items() if index in self._local}
+        self._shards = state | {"state": mapped(local_state, as_shard)}
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -98,26 +102,30 @@ class StagedOptimizer:
 
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
         """Allocate the state of this stage's parameters, and have it filled."""
-        saved = {number: each for number, each in state["state"].items() if number in self._own}
-        empty = {number: _empty_state(each, self._own[number]) for number, each in saved.items()}
+        saved = {index: entry for index, entry in state["state"].items() if index in self._local}
+        empty = {index: _empty_state(entry, self._local[index]) for index, entry in saved.items()}
         load_state(self.optimizer, state | {"state": empty})
-        for number, each in saved.items():  # only now, as the optimiser may have copied the tensors
-            _read_state(each, self.optimizer.state[self._own[number]])
+        for index, entry in saved.items():  # only now, as the optimiser may have copied the tensors
+            _read_state(entry, self.optimizer.state[self._local[index]])
 
 
 def load_stage_optimizer(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
     """Load the state dict of an optimiser that had only this stage's parameters, as release b8bc976 saved it."""
-    own_parameters = [(number, each) for number, each in enumerate(parameters_of(optimizer)) if not each.is_meta]
-    theirs = [(number, group) for group in saved["param_groups"] for number in group["params"]]
-    if len(theirs) != len(own_parameters):
-        raise ValueError(f"its optimiser has {len(theirs)} parameters on this stage, this one {len(own_parameters)}")
+    local_parameters = [
+        (number, parameter) for number, parameter in enumerate(parameters_of(optimizer)) if not parameter.is_meta
+    ]
+    saved_parameters = [(number, group) for group in saved["param_groups"] for number in group["params"]]
+    if len(saved_parameters) != len(local_parameters):
+        raise ValueError(
+            f"its optimiser has {len(saved_parameters)} parameters on this stage, this one {len(local_parameters)}"
+        )
     state, groups = {}, {}
-    for (number, parameter), (old, group) in zip(own_parameters, theirs, strict=True):
+    for (number, parameter), (saved_index, group) in zip(local_parameters, saved_parameters, strict=True):
         groups[number] = group
-        if entry := saved["state"].get(old):
+        if entry := saved["state"].get(saved_index):
             state[number] = {key: _split_like(value, parameter) for key, value in entry.items()}
     merged = [
-        group | next((groups[n] for n in group["params"] if n in groups), {}) | {"params": group["params"]}
+        group | next((groups[index] for index in group["params"] if index in groups), {}) | {"params": group["params"]}
         for group in optimizer.state_dict()["param_groups"]
     ]
     load_state(optimizer, {"state": state, "param_groups": merged})
@@ -145,7 +153,7 @@ def start_of_rows(value: DTensor) -> int:
     return min(len(value), -(-len(value) // mesh.size()) * mesh.get_local_rank()) * value.shape[1:].numel()
 
 
-def read_part(saved: SavedTensor | Tensor, destination: Tensor) -> None:
+def read_local_part(saved: SavedTensor | Tensor, destination: Tensor) -> None:
     """Have a tensor filled, or this rank's part of a split one."""
     local = own(destination.detach())
     if isinstance(saved, DTensor):  # a tensor that was read at once is split already
@@ -172,7 +180,7 @@ def _empty_state(entry: Any, parameter: Tensor) -> Any:
 
 def _read_state(saved: Any, loaded: Any) -> None:
     if isinstance(saved, SavedTensor | Tensor) and saved.ndim:
-        read_part(saved, loaded)
+        read_local_part(saved, loaded)
     elif isinstance(saved, dict | list | tuple):
         for key in saved if isinstance(saved, dict) else range(len(saved)):
             _read_state(saved[key], loaded[key])

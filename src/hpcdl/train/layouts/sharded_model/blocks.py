@@ -11,10 +11,10 @@ from torch import nn
 
 def check_shardable(model: nn.Module) -> None:
     """Raise ValueError if `fully_shard` would fail on the model, or lose an update."""
-    for name, each in model.named_parameters():
-        if nn.parameter.is_lazy(each) or each.is_meta:
+    for name, parameter in model.named_parameters():
+        if nn.parameter.is_lazy(parameter) or parameter.is_meta:
             raise ValueError(f"--shard model: {name} has no values yet: initialise it in model()")
-        if hasattr(each, "to_local"):
+        if hasattr(parameter, "to_local"):
             raise ValueError(f"--shard model: {name} is sharded already: pass a plain model")
     for name, module in model.named_modules():
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and (module.sparse or module.max_norm):
@@ -24,18 +24,18 @@ def check_shardable(model: nn.Module) -> None:
             )
 
 
-def replicated_in(model: nn.Module, blocks: Iterable[nn.Module]) -> list[nn.Parameter]:
+def replicated_parameters(model: nn.Module, blocks: Iterable[nn.Module]) -> list[nn.Parameter]:
     """Return the parameters that `fully_shard` cannot take: scalars, integers, and a block's second trainable dtype."""
     groups = [[*block.parameters()] for block in blocks]
-    in_blocks = {each for group in groups for each in group}
-    groups.append([each for each in model.parameters() if each not in in_blocks])
-    found = []
+    in_blocks = {parameter for group in groups for parameter in group}
+    groups.append([parameter for parameter in model.parameters() if parameter not in in_blocks])
+    replicated = []
     for group in groups:
         sizes = Counter[torch.dtype]()
-        for each in group:
-            sizes[each.dtype] += each.numel() * each.requires_grad
-        for each in group:
-            is_odd = each.requires_grad and each.dtype != sizes.most_common(1)[0][0]
-            if is_odd or not (each.ndim and each.numel() and each.is_floating_point()):
-                found.append(each)
-    return found
+        for parameter in group:
+            sizes[parameter.dtype] += parameter.numel() * parameter.requires_grad
+        for parameter in group:
+            has_minority_dtype = parameter.requires_grad and parameter.dtype != sizes.most_common(1)[0][0]
+            if has_minority_dtype or not (parameter.ndim and parameter.numel() and parameter.is_floating_point()):
+                replicated.append(parameter)
+    return replicated

@@ -32,15 +32,15 @@ LARGE_BYTES = 64 << 10
 """Smaller parameters are not worth a mapping, of which Linux allows a process 65,530."""
 
 
-def on_disk(like: Tensor, folder: Path | None = None) -> Tensor:
+def empty_on_disk(like: Tensor, folder: Path | None = None) -> Tensor:
     """Return an uninitialised CPU tensor whose pages the system may write out; an ordinary one if the disk is full."""
     if like.numel() * like.element_size() >= LARGE_BYTES:
         with suppress(OSError), NamedTemporaryFile(dir=folder) as file:
-            return _mapping(file, like)
+            return _map_file(file, like)
     return torch.empty(like.shape, dtype=like.dtype, device=HOST.name)
 
 
-def _mapping(file: IO[bytes], like: Tensor) -> Tensor:
+def _map_file(file: IO[bytes], like: Tensor) -> Tensor:
     nbytes = like.numel() * like.element_size()
     if hasattr(os, "posix_fallocate"):  # a full disk would be a bus error later
         os.posix_fallocate(file.fileno(), 0, nbytes)
@@ -50,29 +50,37 @@ def _mapping(file: IO[bytes], like: Tensor) -> Tensor:
     return torch.from_file(file.name, True, like.numel(), dtype=like.dtype, device=HOST.name).view(like.shape)
 
 
-def build(make_model: Callable[[], nn.Module], comm: MPI.Intracomm) -> nn.Module:
+def build_outside_memory(make_model: Callable[[], nn.Module], comm: MPI.Intracomm) -> nn.Module:
     """Return the model, whose parameters have their values on rank 0 only (a collective call)."""
     with ExitStack() as stack:
         scratch = None
         with suppress(OSError):
             scratch = stack.enter_context(NamedTemporaryFile()) if comm.rank else None
-        evicted = _Evicted(scratch)
-        with _watching(evicted.add):
+        evictor = _Evictor(scratch)
+        with _reporting_new_parameters(evictor.add):
             model = make_model()
     # What model() has derived from parameters, or has kept outside the model, must have rank 0's values too.
-    own = {*model.parameters()}
-    if any(each not in own for each in evicted.alive().values()):
+    parameters = {*model.parameters()}
+    if any(tensor not in parameters for tensor in evictor.alive().values()):
         gc.collect()
-    others: dict[str, Tensor] = {f"parameter {at}": each for at, each in evicted.alive().items() if each not in own}
-    for each in others.values() if comm.rank else ():
-        each.data = each.data.clone()
+    outside: dict[str, Tensor] = {
+        f"parameter {index}": tensor for index, tensor in evictor.alive().items() if tensor not in parameters
+    }
+    for tensor in outside.values() if comm.rank else ():
+        tensor.data = tensor.data.clone()
     for name, module in model.named_modules():
-        held = (vars(module) | module._buffers).items()
-        others |= {f"{name}.{key}": each for key, each in held if isinstance(each, Tensor) and each not in own}
-    kinds = {name: (each.shape, each.dtype) for name, each in others.items() if _is_writable(each)}
-    everybody = watched(comm).allgather(kinds)
-    alike = [name for name in everybody[0] if all(each.get(name) == everybody[0][name] for each in everybody)]
-    broadcast_parameters([(name, others[name].detach()) for name in alike], comm)
+        attributes = (vars(module) | module._buffers).items()
+        outside |= {
+            f"{name}.{key}": value for key, value in attributes if isinstance(value, Tensor) and value not in parameters
+        }
+    signatures = {name: (tensor.shape, tensor.dtype) for name, tensor in outside.items() if _is_writable(tensor)}
+    all_signatures = watched(comm).allgather(signatures)
+    matching = [
+        name
+        for name in all_signatures[0]
+        if all(rank_signatures.get(name) == all_signatures[0][name] for rank_signatures in all_signatures)
+    ]
+    broadcast_parameters([(name, outside[name].detach()) for name in matching], comm)
     return model
 
 
@@ -80,13 +88,13 @@ def _is_writable(tensor: Tensor) -> bool:
     return not tensor_problem(tensor) and 0 not in tensor.stride()
 
 
-class _Evicted:
+class _Evictor:
     """Moves parameters out of memory: each to a file of its own, or all onto the pages of `scratch`."""
 
     def __init__(self, scratch: IO[bytes] | None) -> None:
         self._scratch = scratch
-        self._seen: list[weakref.ref[nn.Parameter]] = []
-        self._waiting: list[weakref.ref[nn.Parameter]] = []
+        self._created: list[weakref.ref[nn.Parameter]] = []
+        self._deferred: list[weakref.ref[nn.Parameter]] = []
         self._known: weakref.WeakValueDictionary[int, nn.Parameter] = weakref.WeakValueDictionary()
         self._mapped: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
 
@@ -98,43 +106,51 @@ class _Evicted:
             return
         if id(parameter) not in self._known:
             self._known[id(parameter)] = parameter
-            self._seen.append(weakref.ref(parameter))
-        waiting, self._waiting = [*self._waiting, weakref.ref(parameter)], []
-        for reference in waiting:
-            if (each := reference()) is None or each.untyped_storage() in self._mapped:
+            self._created.append(weakref.ref(parameter))
+        pending, self._deferred = [*self._deferred, weakref.ref(parameter)], []
+        for reference in pending:
+            if (candidate := reference()) is None or candidate.untyped_storage() in self._mapped:
                 continue
-            if shares_storage(each):
-                self._waiting.append(reference)
+            if shares_storage(candidate):
+                self._deferred.append(reference)
                 continue
             with suppress(OSError):
-                each.data = _mapping(self._scratch, each) if self._scratch else on_disk(each).copy_(each.detach())
-                self._mapped.add(each.untyped_storage())
+                candidate.data = (
+                    _map_file(self._scratch, candidate)
+                    if self._scratch
+                    else empty_on_disk(candidate).copy_(candidate.detach())
+                )
+                self._mapped.add(candidate.untyped_storage())
 
     def alive(self) -> dict[int, nn.Parameter]:
         """Return the large parameters that still exist, by the order in which they were made."""
-        return {number: each for number, reference in enumerate(self._seen) if (each := reference()) is not None}
+        return {
+            number: parameter
+            for number, reference in enumerate(self._created)
+            if (parameter := reference()) is not None
+        }
 
 
 @contextmanager
-def _watching(add: Callable[[nn.Parameter | None], None]) -> Iterator[None]:
+def _reporting_new_parameters(add: Callable[[nn.Parameter | None], None]) -> Iterator[None]:
     """Report each parameter that is registered, copied (as in nn.TransformerEncoder) or converted (by `to`)."""
     module_class: Any = nn.Module
     parameter_class: Any = nn.Parameter
-    convert, copy = module_class._apply, parameter_class.__deepcopy__
+    original_apply, original_deepcopy = module_class._apply, parameter_class.__deepcopy__
 
-    def converted(module: nn.Module, *arguments: Any, **options: Any) -> Any:
-        result = convert(module, *arguments, **options)
-        for each in module.parameters(recurse=False):
-            add(each)
+    def reporting_apply(module: nn.Module, *arguments: Any, **options: Any) -> Any:
+        result = original_apply(module, *arguments, **options)
+        for parameter in module.parameters(recurse=False):
+            add(parameter)
         return result
 
-    def copied(parameter: nn.Parameter, memo: dict[int, Any]) -> Any:
-        add(result := copy(parameter, memo))
+    def reporting_deepcopy(parameter: nn.Parameter, memo: dict[int, Any]) -> Any:
+        add(result := original_deepcopy(parameter, memo))
         return result
 
     with register_module_parameter_registration_hook(lambda module, name, parameter: add(parameter)):
-        module_class._apply, parameter_class.__deepcopy__ = converted, copied
+        module_class._apply, parameter_class.__deepcopy__ = reporting_apply, reporting_deepcopy
         try:
             yield
         finally:
-            module_class._apply, parameter_class.__deepcopy__ = convert, copy
+            module_class._apply, parameter_class.__deepcopy__ = original_apply, original_deepcopy

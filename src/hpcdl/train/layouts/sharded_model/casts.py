@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from hpcdl.torch.private import version
 
-PROBE = 64
+PREFIX_ELEMENTS = 64
 """So many elements tell most other tensors from a weight."""
 
 
@@ -31,7 +31,7 @@ class _Cast(NamedTuple):
         return self.weight.detach().to(self.dtype).as_strided(*self.view)
 
 
-class _Kept(NamedTuple):
+class _KeptTensor(NamedTuple):
     """Any other tensor. Under a hook autograd does not check that it is unchanged."""
 
     values: Tensor
@@ -61,7 +61,7 @@ class Casts:
         """Return the context for a forward pass. Hooks inside it, such as a checkpoint's, take precedence."""
         return torch.autograd.graph.saved_tensors_hooks(partial(self._pack, dtype), lambda saved: saved.tensor())
 
-    def _pack(self, dtype: torch.dtype, tensor: Tensor) -> _Cast | _Kept:
+    def _pack(self, dtype: torch.dtype, tensor: Tensor) -> _Cast | _KeptTensor:
         tensor = tensor.detach()
         if tensor.dtype == dtype and type(tensor) is Tensor and tensor.layout == torch.strided and not tensor.is_nested:
             # By value: the copy of a frozen weight has no node in the graph that would name it.
@@ -69,10 +69,10 @@ class Casts:
             for weight in self._weights:
                 if weight.numel() == count and _is_cast(tensor.as_strided([count], [1], 0), weight.detach()):
                     return _Cast(weight, dtype, (tensor.shape, tensor.stride(), int(tensor.storage_offset())))
-        return _Kept(tensor, version(tensor))
+        return _KeptTensor(tensor, version(tensor))
 
 
 def _is_cast(flat: Tensor, weight: Tensor) -> bool:
     if weight.dtype == flat.dtype or weight.device != flat.device or not weight.is_contiguous():
         return False
-    return all(flat[part].equal(weight.view(-1)[part].to(flat.dtype)) for part in (slice(PROBE), slice(None)))
+    return all(flat[part].equal(weight.view(-1)[part].to(flat.dtype)) for part in (slice(PREFIX_ELEMENTS), slice(None)))

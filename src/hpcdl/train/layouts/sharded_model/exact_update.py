@@ -19,7 +19,7 @@ from hpcdl.train.layouts.sharded_model.module import ShardedModel
 from hpcdl.train.layouts.sharded_model.shards import local
 
 
-def whole(value: Any) -> Any:
+def full_tensor(value: Any) -> Any:
     """Return all of a sharded tensor (a collective call), and anything else as it is."""
     with torch.no_grad():
         return value.full_tensor().detach() if isinstance(value, DTensor) else value
@@ -28,26 +28,32 @@ def whole(value: Any) -> Any:
 class _Window:
     """The elements of a parameter that the optimiser gets: all, or this rank's between multiples of ALIGNMENT."""
 
-    def __init__(self, parameter: DTensor, *, is_whole: bool) -> None:
+    def __init__(self, parameter: DTensor, *, is_full: bool) -> None:
         mesh, total = parameter.device_mesh, parameter.numel()
         start = min(total, -(-len(parameter) // mesh.size()) * parameter.shape[1:].numel() * mesh.get_local_rank())
-        self._parameter, self._is_whole, self._rows = parameter, is_whole, local(parameter).shape
-        stop = start + self._rows.numel()
-        self._before = start if is_whole else start % ALIGNMENT
-        self._after = min(-stop % ALIGNMENT, total - stop)
+        self._parameter, self._is_full, self._local_shape = parameter, is_full, local(parameter).shape
+        stop = start + self._local_shape.numel()
+        self._left_padding = start if is_full else start % ALIGNMENT
+        self._right_padding = min(-stop % ALIGNMENT, total - stop)
 
-    def widened(self, value: Any) -> Any:
+    def to_plain(self, value: Any) -> Any:
         """Return a plain tensor for a sharded one. It is a view if no padding is needed."""
-        if self._is_whole or not isinstance(value, DTensor):
-            return whole(value)
+        if self._is_full or not isinstance(value, DTensor):
+            return full_tensor(value)
         flat = local(value).reshape(-1)
-        return nn.functional.pad(flat, (self._before, self._after)) if self._before or self._after else flat
+        return (
+            nn.functional.pad(flat, (self._left_padding, self._right_padding))
+            if self._left_padding or self._right_padding
+            else flat
+        )
 
-    def narrowed(self, value: Any) -> Any:
+    def to_sharded(self, value: Any) -> Any:
         """The inverse. A step count stays as it is."""
         if not isinstance(value, Tensor) or not value.ndim:
             return value
-        rows = value.reshape(-1)[self._before : self._before + self._rows.numel()].view(self._rows)
+        rows = value.reshape(-1)[self._left_padding : self._left_padding + self._local_shape.numel()].view(
+            self._local_shape
+        )
         return sharded_like(self._parameter, rows if rows.numel() == value.numel() else rows.clone())
 
 
@@ -63,44 +69,47 @@ class ExactRowGradients(RowGradients):
             )
         super().__init__(sharded)
         self.optimizer = optimizer
-        self._hidden: dict[Tensor, Tensor | None] = {}
+        self._hidden_gradients: dict[Tensor, Tensor | None] = {}
 
     def _norm(self) -> Tensor:
         """Take each norm of the whole gradient, which is gathered for that (a collective call)."""
-        gradients = [each.grad for each in self.model.parameters() if each.grad is not None]
-        return nn.utils.get_total_norm([nn.utils.get_total_norm(whole(each)) for each in gradients])
+        gradients = [parameter.grad for parameter in self.model.parameters() if parameter.grad is not None]
+        return nn.utils.get_total_norm([nn.utils.get_total_norm(full_tensor(gradient)) for gradient in gradients])
 
     @contextmanager
     def updating(self) -> Iterator[None]:
         """Step inside the optimiser's own `step`, which a scaler and a scheduler must see (a collective call)."""
-        with self.optimizer.register_step_pre_hook(self._step), self.optimizer.register_step_post_hook(self._restore):
+        with (
+            self.optimizer.register_step_pre_hook(self._step_each_parameter),
+            self.optimizer.register_step_post_hook(self._restore_gradients),
+        ):
             yield
 
     @torch.no_grad()
-    def _step(self, *_: object) -> None:
+    def _step_each_parameter(self, *_: object) -> None:
         """Update one parameter at a time, which bounds the copies. Hide its gradient from the step that follows."""
         groups = self.optimizer.param_groups
         for group in groups:
-            for each in group["params"]:
-                if each.grad is not None:
-                    self._step_one(each, [other is group for other in groups])
-                    self._hidden[each], each.grad = each.grad, None
+            for parameter in group["params"]:
+                if parameter.grad is not None:
+                    self._step_parameter(parameter, [other is group for other in groups])
+                    self._hidden_gradients[parameter], parameter.grad = parameter.grad, None
 
-    def _step_one(self, parameter: Tensor, in_group: list[bool]) -> None:
+    def _step_parameter(self, parameter: Tensor, in_group: list[bool]) -> None:
         optimizer, state, plain, window = self.optimizer, self.optimizer.state, parameter, None
         if isinstance(parameter, DTensor):
-            window = _Window(parameter, is_whole=not is_elementwise(optimizer))
-            plain = window.widened(parameter)
-            plain.grad = window.widened(parameter.grad)
-            state[plain] = {key: window.widened(each) for key, each in state.get(parameter, {}).items()}
-        with restricted(optimizer, [[plain] * is_its for is_its in in_group]):
+            window = _Window(parameter, is_full=not is_elementwise(optimizer))
+            plain = window.to_plain(parameter)
+            plain.grad = window.to_plain(parameter.grad)
+            state[plain] = {key: window.to_plain(value) for key, value in state.get(parameter, {}).items()}
+        with restricted(optimizer, [[plain] * is_member for is_member in in_group]):
             optimizer.step()
         if window:
-            local(parameter).copy_(local(window.narrowed(plain)))
-            if found := state.pop(plain):
-                state[parameter] = {key: window.narrowed(each) for key, each in found.items()}
+            local(parameter).copy_(local(window.to_sharded(plain)))
+            if new_state := state.pop(plain):
+                state[parameter] = {key: window.to_sharded(value) for key, value in new_state.items()}
 
-    def _restore(self, *_: object) -> None:
-        while self._hidden:
-            parameter, gradient = self._hidden.popitem()
+    def _restore_gradients(self, *_: object) -> None:
+        while self._hidden_gradients:
+            parameter, gradient = self._hidden_gradients.popitem()
             parameter.grad = gradient

@@ -25,7 +25,7 @@ class ShardScaler(GradScaler):
 
     def unscale_(self, optimizer: torch.optim.Optimizer) -> None:
         """Show the scaler ordinary tensors (a collective call)."""
-        with restricted(optimizer, [[*map(_with_local_gradient, each["params"])] for each in optimizer.param_groups]):
+        with restricted(optimizer, [[*map(_with_local_gradient, group["params"])] for group in optimizer.param_groups]):
             super().unscale_(optimizer)
 
 
@@ -44,15 +44,17 @@ class RowGradients(Gradients):
 
     def named(self) -> Iterator[tuple[str, Tensor]]:
         """Yield this rank's rows."""
-        return ((name, local(each)) for name, each in super().named())
+        return ((name, local(gradient)) for name, gradient in super().named())
 
     def reduced(self) -> AbstractContextManager[Reduced]:
         """Return the rows, with the norm over all ranks."""
-        return nullcontext(Reduced([each for _, each in self.named()], self._norm))
+        return nullcontext(Reduced([gradient for _, gradient in self.named()], self._norm))
 
     def _norm(self) -> Tensor | float:
         comm = self._sharded.comm
-        counted = [local(each) for _, each in super().named() if isinstance(each, DTensor) or comm.rank == 0]
+        counted = [
+            local(gradient) for _, gradient in super().named() if isinstance(gradient, DTensor) or comm.rank == 0
+        ]
         squares = np.zeros(comm.size)
         squares[comm.rank] = float(squared_norms(counted).sum())
         return math.sqrt(hpcdl.allreduce(squares, comm).sum())

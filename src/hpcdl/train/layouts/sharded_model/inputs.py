@@ -37,25 +37,25 @@ class WritableInputs:
 
     def __init__(self, block: nn.Module) -> None:
         self._block = block
-        self._given: list[Tensor] = []
+        self._originals: list[Tensor] = []
         self._aliases: list[tuple[Tensor, Tensor, Any]] = []
         """Each input, its alias, and the node of the graph that made the alias."""
-        block.register_forward_pre_hook(self._replace, prepend=True, with_kwargs=True)
+        block.register_forward_pre_hook(self._alias_inputs, prepend=True, with_kwargs=True)
 
     def enclose(self) -> None:
         """Add the hooks that run first and last."""
-        self._block.register_forward_pre_hook(self._note, prepend=True, with_kwargs=True)
-        self._block.register_forward_hook(self._finish, always_call=True)
+        self._block.register_forward_pre_hook(self._record_inputs, prepend=True, with_kwargs=True)
+        self._block.register_forward_hook(self._write_back, always_call=True)
 
-    def _note(self, _: nn.Module, args: Any, kwargs: Any) -> None:
-        self._given = []
-        mapped((args, kwargs), lambda each: self._given.append(each) if _is_tracked(each) else None)
+    def _record_inputs(self, _: nn.Module, args: Any, kwargs: Any) -> None:
+        self._originals = []
+        mapped((args, kwargs), lambda value: self._originals.append(value) if _is_tracked(value) else None)
 
-    def _replace(self, _: nn.Module, args: Any, kwargs: Any) -> Any:
-        given, self._given = iter(self._given), []
+    def _alias_inputs(self, _: nn.Module, args: Any, kwargs: Any) -> Any:
+        originals, self._originals = iter(self._originals), []
 
         def aliased(value: Any) -> Any:
-            if not _is_tracked(value) or (original := next(given)) is value:
+            if not _is_tracked(value) or (original := next(originals)) is value:
                 return value
             for known, alias, _ in self._aliases:
                 if known is original:
@@ -66,13 +66,13 @@ class WritableInputs:
 
         return mapped((args, kwargs), aliased)
 
-    def _finish(self, _: nn.Module, args: Any, output: Any) -> Any:
+    def _write_back(self, _: nn.Module, args: Any, output: Any) -> Any:
         aliases, self._aliases = self._aliases, []
         for original, alias, node in aliases:
             if is_changed := alias.grad_fn is not node:
                 with keeping_version(original):  # its values are the same already, and backward may need them
                     original.copy_(alias)
-            output = _replaced(output, alias, original if is_changed else None)
+            output = _replace_alias(output, alias, original if is_changed else None)
         return output
 
 
@@ -80,6 +80,6 @@ def _is_tracked(value: Any) -> bool:
     return type(value) in (Tensor, nn.Parameter) and value.requires_grad and torch.is_grad_enabled()
 
 
-def _replaced(output: Any, alias: Tensor, original: Tensor | None) -> Any:
+def _replace_alias(output: Any, alias: Tensor, original: Tensor | None) -> Any:
     """An unchanged input is returned as a copy: its gradient must pass the hook that gathers the parameters."""
     return mapped(output, lambda each: each if each is not alias else alias.clone() if original is None else original)

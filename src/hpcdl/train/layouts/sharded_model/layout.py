@@ -37,8 +37,8 @@ from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.export.output import Streamed, save_output, unwrapped
 from hpcdl.train.layouts.pipeline.state import StagedOptimizer
 from hpcdl.train.layouts.sharded import ShardedLayout
-from hpcdl.train.layouts.sharded_model.building import build
-from hpcdl.train.layouts.sharded_model.exact_update import ExactRowGradients, whole
+from hpcdl.train.layouts.sharded_model.building import build_outside_memory
+from hpcdl.train.layouts.sharded_model.exact_update import ExactRowGradients, full_tensor
 from hpcdl.train.layouts.sharded_model.gradients import RowGradients, ShardScaler
 from hpcdl.train.layouts.sharded_model.module import ShardedModel
 from hpcdl.train.layouts.sharded_model.narrow import NarrowReduceScatter
@@ -49,7 +49,7 @@ from hpcdl.train.layouts.sharded_model.overlap import (
     plain_reduce_scatter,
 )
 from hpcdl.train.layouts.sharded_model.quantised import QuantisedReduceScatter
-from hpcdl.train.layouts.sharded_model.shards import SavedModel, gathered, local
+from hpcdl.train.layouts.sharded_model.shards import SavedModel, gather_state, local
 from hpcdl.train.progress import Interrupted
 from hpcdl.train.ranks.consistency import hash_line, spread
 from hpcdl.train.ranks.process_group import start_process_group
@@ -67,7 +67,7 @@ class ShardedModelLayout(ShardedLayout):
     _method: Method | None = None
     _quantised: QuantisedReduceScatter | None = None
     _overlap: Overlap | None = None
-    _is_narrow = False
+    _is_compressed = False
 
     def scatter_by(self, algorithm: Any, wire_dtype: str | None, method: Method | None) -> None:
         """Refuse a compression that has no reduce-scatter."""
@@ -88,7 +88,7 @@ class ShardedModelLayout(ShardedLayout):
         # A group of its own, whose algorithm a checkpoint may change.
         self._group: Any = dist.new_group(backend="hpcdl", pg_options=backend.options(algorithm=algorithm))
         return_freed_memory()
-        self.model = self.strategy.model = build(lambda: make_model(place=False), self.comm)
+        self.model = self.strategy.model = build_outside_memory(lambda: make_model(place=False), self.comm)
         self.sharded = ShardedModel(self.model, group_mesh(self._group, device.type), device, self.comm)
         release_freed_memory()
         blocks = len(self.sharded.blocks)
@@ -97,7 +97,7 @@ class ShardedModelLayout(ShardedLayout):
             self.summary += f", gradients compressed by {self._method.name}"
             if device.is_host and not spans_nodes(self.comm):
                 logger.info(IN_MEMORY)
-        if self._overlaps():
+        if self._can_overlap():
             self.sharded.prefetch()
             self._overlap = Overlap(dist.new_group(backend="hpcdl", pg_options=backend.options(algorithm=algorithm)))
             self.summary += ", overlap on"
@@ -110,7 +110,7 @@ class ShardedModelLayout(ShardedLayout):
             )
         return self.model
 
-    def _overlaps(self) -> bool:
+    def _can_overlap(self) -> bool:
         """Return whether blocks are gathered and reduced while others compute (a collective call)."""
         from hpcdl.comm.progress import has_threads  # starts MPI
 
@@ -126,21 +126,23 @@ class ShardedModelLayout(ShardedLayout):
         self._set_reduction(algorithm, wire_dtype)
 
     def _set_reduction(self, algorithm: Any, wire_dtype: str | None) -> None:
-        narrow, overlap = self._narrow(algorithm, wire_dtype), self._overlap
+        compressed, overlap = self._compressed_reduction(algorithm, wire_dtype), self._overlap
         if overlap:
-            self.sharded.reduce_by(partial(OverlappedReduceScatter, overlap, narrow or plain_reduce_scatter))
-        elif narrow or self._is_narrow:
-            self.sharded.reduce_by(lambda _: narrow or PlainReduceScatter())
-        self._is_narrow = narrow is not None
+            self.sharded.reduce_by(partial(OverlappedReduceScatter, overlap, compressed or plain_reduce_scatter))
+        elif compressed or self._is_compressed:
+            self.sharded.reduce_by(lambda _: compressed or PlainReduceScatter())
+        self._is_compressed = compressed is not None
 
-    def _narrow(self, algorithm: Any, name: str | None) -> QuantisedReduceScatter | NarrowReduceScatter | None:
+    def _compressed_reduction(
+        self, algorithm: Any, wire_dtype: str | None
+    ) -> QuantisedReduceScatter | NarrowReduceScatter | None:
         """Return the reduce-scatter that compresses, or sends 16 bits between nodes, if that was asked for."""
         method = self._method
         if isinstance(method, QSGD):
             self._quantised = QuantisedReduceScatter(Wire(own_communicator(self.comm, "gradients"), algorithm), method)
             return self._quantised
-        if method or (name and spans_nodes(self.comm)):
-            dtype = method.dtype if isinstance(method, Half) else getattr(torch, str(name))
+        if method or (wire_dtype and spans_nodes(self.comm)):
+            dtype = method.dtype if isinstance(method, Half) else getattr(torch, str(wire_dtype))
             wire = Wire(own_communicator(self.comm, "gradients"), algorithm, dtype)
             return NarrowReduceScatter(wire)
         return None
@@ -170,9 +172,9 @@ class ShardedModelLayout(ShardedLayout):
 
     def passes(self, batch: GlobalBatch) -> Sequence[MicroBatch]:
         """Every rank runs as many as the busiest."""
-        own = batch.micro_batches
-        most = int(hpcdl.allreduce(np.array([len(own)]), self.comm, op="max")[0])
-        return [*own, *(self.strategy.batches.filler() for _ in range(most - len(own)))]
+        local = batch.micro_batches
+        max_passes = int(hpcdl.allreduce(np.array([len(local)]), self.comm, op="max")[0])
+        return [*local, *(self.strategy.batches.filler() for _ in range(max_passes - len(local)))]
 
     def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None) -> tuple[Tensor, float]:
         """Add a micro-batch's gradient to the shards (a collective call)."""
@@ -187,18 +189,18 @@ class ShardedModelLayout(ShardedLayout):
         """Every rank runs the same number of forward passes."""
         if self.strategy.task.test is None:
             return {}
-        options: dict[str, Any] = {"equal_passes": True, "within": self._evaluating}
+        options: dict[str, Any] = {"equal_passes": True, "within": self._evaluation_pass}
         options |= {"poll": self.strategy.poll} if trial is None else {"trial": trial}
 
-        def attempt() -> dict[str, float] | Interrupted:
+        def evaluate_or_error() -> dict[str, float] | Interrupted:
             try:
                 return self.strategy.evaluate_among(self.strategy.group, **options)
             except Interrupted as error:  # `fully_shard` must finish its forward pass, or the model stays gathered
                 return error
 
-        if isinstance(found := self.sharded.run(attempt), Interrupted):
-            raise found
-        return found
+        if isinstance(outcome := self.sharded.run(evaluate_or_error), Interrupted):
+            raise outcome
+        return outcome
 
     @contextmanager
     def _autocast(self) -> Iterator[None]:
@@ -209,20 +211,20 @@ class ShardedModelLayout(ShardedLayout):
             yield  # the cache would keep a 16-bit copy of every block
 
     @contextmanager
-    def _evaluating(self) -> Iterator[None]:
+    def _evaluation_pass(self) -> Iterator[None]:
         with self._autocast():
             yield
-        self.sharded.meet()
+        self.sharded.check_same_position()
 
     def spread(self) -> float:
         """Only replicated parameters can differ. It is infinite if a shard is not finite."""
-        is_sound = all(is_finite(local(each)) for each in self.model.parameters())
-        apart = spread(nn.ParameterList(self.sharded.replicated), self.comm)
-        return apart if all(self.strategy.group.gather(is_sound)) else math.inf
+        are_finite = all(is_finite(local(parameter)) for parameter in self.model.parameters())
+        difference = spread(nn.ParameterList(self.sharded.replicated), self.comm)
+        return difference if all(self.strategy.group.gather(are_finite)) else math.inf
 
     def hash_line(self) -> str:
         """Gather one tensor at a time."""
-        return hash_line(self.model, whole)
+        return hash_line(self.model, full_tensor)
 
     def stateful(self) -> dict[str, Any]:
         """The model and the optimiser are saved by shard."""
@@ -236,5 +238,5 @@ class ShardedModelLayout(ShardedLayout):
         """Send rank 0 one tensor at a time. `save_pretrained` gets all at once, in temporary files."""
         model = unwrapped(self.model)
         state = model.state_dict(keep_vars=True)
-        tensors = gathered(state, self.comm, directory if hasattr(model, "save_pretrained") else None)
+        tensors = gather_state(state, self.comm, directory if hasattr(model, "save_pretrained") else None)
         save_output(directory, model, self.strategy.task, comm=self.comm, state=Streamed(state, tensors))

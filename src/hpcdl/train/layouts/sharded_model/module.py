@@ -22,7 +22,7 @@ from hpcdl.comm.waits import watched
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.checkpoint.lazy import mapped
 from hpcdl.torch.objects import broadcast_parameters
-from hpcdl.train.layouts.sharded_model.blocks import check_shardable, replicated_in
+from hpcdl.train.layouts.sharded_model.blocks import check_shardable, replicated_parameters
 from hpcdl.train.layouts.sharded_model.casts import Casts
 from hpcdl.train.layouts.sharded_model.inputs import WritableInputs
 from hpcdl.train.layouts.sharded_model.prefetch import Prefetch
@@ -57,47 +57,51 @@ class ShardedModel:
     def __init__(self, model: nn.Module, mesh: DeviceMesh, device: Device, comm: MPI.Intracomm) -> None:
         with raise_on_all_ranks(comm, ValueError):
             check_shardable(model)
-        kinds = {name: f"{each.dtype} {tuple(each.shape)}" for name, each in model.named_parameters()}
-        require_equal(comm, "parameters", kinds, ValueError)
+        signatures = {
+            name: f"{parameter.dtype} {tuple(parameter.shape)}" for name, parameter in model.named_parameters()
+        }
+        require_equal(comm, "parameters", signatures, ValueError)
         self.model, self.comm, self.blocks = model, comm, blocks_of(model)
-        self.replicated = replicated_in(model, self.blocks.values())
+        self.replicated = replicated_parameters(model, self.blocks.values())
         self._root: Any = _Root(model)
-        self._numbers = {name: number for number, name in enumerate(kinds)}
-        self._used, self._watched = np.zeros(len(kinds)), set[int]()
+        self._indices = {name: index for index, name in enumerate(signatures)}
+        self._used, self._hooked = np.zeros(len(signatures)), set[int]()
         self._casts = Casts()
         self._units: dict[Any, list[Tensor]] = {}
         """The modules under `fully_shard`, each with its sharded parameters."""
-        self._take: Callable[[str, Tensor], None] | None = None
+        self._take_gradient: Callable[[str, Tensor], None] | None = None
         self._shard(mesh, device)
 
     def _shard(self, mesh: DeviceMesh, device: Device) -> None:
         model, comm, replicated = self.model, self.comm, {*self.replicated}
-        for each in model.parameters():
-            each.data = each.data.to(device.name) if each in replicated else each.data.contiguous()
+        for parameter in model.parameters():
+            parameter.data = parameter.data.to(device.name) if parameter in replicated else parameter.data.contiguous()
         broadcast_parameters([pair for pair in model.named_parameters() if pair[1] in replicated], comm)
         wire = watched(comm).Dup()
         for number, (prefix, unit) in enumerate([*self.blocks.items(), ("", model)]):
-            wholes = {
-                name: None if comm.rank else each.data
-                for name, each in unit.named_parameters(prefix)
-                if each not in replicated and not isinstance(each, DTensor)
+            full_tensors = {
+                name: None if comm.rank else parameter.data
+                for name, parameter in unit.named_parameters(prefix)
+                if parameter not in replicated and not isinstance(parameter, DTensor)
             }
             module: Any = self._root if unit is model else unit
             if unit is not model:
-                module.register_forward_hook(lambda module, inputs, output: mapped(output, _without_base))
+                module.register_forward_hook(lambda module, inputs, output: mapped(output, _clone_if_view))
                 writable = WritableInputs(module)
             with raise_on_all_ranks(comm, ValueError):
                 fully_shard(module, mesh=mesh, reshard_after_forward=unit is not model, ignored_params=replicated)
             if unit is not model:
                 writable.enclose()
-                module.register_forward_pre_hook(lambda *_, number=number: self.meet(number), prepend=True)
+                module.register_forward_pre_hook(
+                    lambda *_, number=number: self.check_same_position(number), prepend=True
+                )
                 self._casts.watch(module)
             if hasattr(module, "set_reduce_scatter_unused_params"):  # else all ranks must use the same parameters
                 module.set_reduce_scatter_unused_params(True, recurse=False)
-            module.register_forward_pre_hook(partial(self._watch, [*wholes]))
-            for name, whole in wholes.items():
-                scatter(whole, model.get_parameter(name), wire)
-            self._units[module] = [model.get_parameter(name) for name in wholes]
+            module.register_forward_pre_hook(partial(self._hook_gathered_parameters, [*full_tensors]))
+            for name, full_tensor in full_tensors.items():
+                scatter(full_tensor, model.get_parameter(name), wire)
+            self._units[module] = [model.get_parameter(name) for name in full_tensors]
         wire.Free()
 
     def prefetch(self) -> None:
@@ -115,61 +119,61 @@ class ShardedModel:
         All ranks call `between` when the backward pass comes to a block.
         """
 
-        def watch(module: nn.Module, inputs: Any, output: Any) -> None:
-            if tensors := [each for each in _tensors_in(output) if each.requires_grad]:
+        def hook_backward(module: nn.Module, inputs: Any, output: Any) -> None:
+            if tensors := [tensor for tensor in _tensors_in(output) if tensor.requires_grad]:
                 torch.autograd.graph.register_multi_grad_hook(tensors, lambda _: between(), mode="any")
 
-        self._take = take
+        self._take_gradient = take
         self._root.set_requires_gradient_sync(False)
         for block in self.blocks.values():
-            block.register_forward_hook(watch)
+            block.register_forward_hook(hook_backward)
 
-    def _watch(self, names: list[str], *_: object) -> None:
+    def _hook_gathered_parameters(self, names: list[str], *_: object) -> None:
         """Note which gathered parameters get a gradient: `fully_shard` gives the others zeros."""
         for name in names:
-            if (number := self._numbers[name]) not in self._watched:
+            if (index := self._indices[name]) not in self._hooked:
                 gathered: Any = self.model.get_parameter(name)
                 if gathered.requires_grad:
-                    gathered.register_post_accumulate_grad_hook(partial(self._arrived, name))
-                    self._watched.add(number)
+                    gathered.register_post_accumulate_grad_hook(partial(self._on_gradient, name))
+                    self._hooked.add(index)
 
-    def _arrived(self, name: str, gathered: Tensor) -> None:
-        self._used[self._numbers[name]] = 1
-        if self._take:
-            self._take(name, gathered)
+    def _on_gradient(self, name: str, gathered: Tensor) -> None:
+        self._used[self._indices[name]] = 1
+        if self._take_gradient:
+            self._take_gradient(name, gathered)
 
-    def meet(self, place: int = END) -> None:
+    def check_same_position(self, position: int = END) -> None:
         """Raise MismatchError unless all ranks are at the same place: they would gather each other's wrong block."""
-        places = np.zeros(self.comm.size, np.int64)
-        places[self.comm.rank] = place
-        hpcdl.allreduce(places, self.comm)
-        if CONSTANT in places:
+        positions = np.zeros(self.comm.size, np.int64)
+        positions[self.comm.rank] = position
+        hpcdl.allreduce(positions, self.comm)
+        if CONSTANT in positions:
             raise in_step(
                 MismatchError(
-                    f"with --shard model the loss must come from the model's output, but on rank {places.argmin()} "
+                    f"with --shard model the loss must come from the model's output, but on rank {positions.argmin()} "
                     "it is a constant or made of blocks' parameters: for a batch without targets return (sum, 0)"
                 )
             )
-        if others := np.flatnonzero(places != places[0]).tolist():
-            words = [*(f"runs {name}" for name in self.blocks), "has finished"]
+        if differing := np.flatnonzero(positions != positions[0]).tolist():
+            activities = [*(f"runs {name}" for name in self.blocks), "has finished"]
             raise in_step(
                 MismatchError(
-                    f"with --shard model all ranks must run the same blocks, but rank 0 {words[places[0]]} while rank "
-                    f"{others[0]} {words[places[others[0]]]}: name the classes that always run in the model's "
-                    "_no_split_modules, or use --shard optimizer"
+                    f"with --shard model all ranks must run the same blocks, but rank 0 {activities[positions[0]]} "
+                    f"while rank {differing[0]} {activities[positions[differing[0]]]}: name the classes that always "
+                    "run in the model's _no_split_modules, or use --shard optimizer"
                 )
             )
 
     def loss(self, function: Callable[[], tuple[Tensor, float]]) -> tuple[Tensor, float]:
         """Run a forward pass that is to be followed by its backward pass."""
 
-        def checked() -> tuple[Tensor, float]:
+        def checked_loss() -> tuple[Tensor, float]:
             value, count = function()
-            self.meet(CONSTANT if isinstance(value, DTensor) else END)
-            return _without_base(value), count
+            self.check_same_position(CONSTANT if isinstance(value, DTensor) else END)
+            return _clone_if_view(value), count
 
-        found: tuple[Tensor, float] = self._root(checked)
-        return found
+        result: tuple[Tensor, float] = self._root(checked_loss)
+        return result
 
     def recasting(self, dtype: torch.dtype | None) -> AbstractContextManager[object]:
         """Return a context in which autograd does not keep the blocks' weights that autocast has cast to this type."""
@@ -179,8 +183,8 @@ class ShardedModel:
         """Call a function that runs the model without gradients."""
         try:
             with torch.no_grad():
-                found: T = self._root(lambda: [function()]).pop()
-                return found
+                result: T = self._root(lambda: [function()]).pop()
+                return result
         finally:
             for module in (*self.blocks.values(), self._root):
                 module.reshard()
@@ -188,26 +192,26 @@ class ShardedModel:
     def attempt(self, function: Callable[[nn.Module], Exception | None]) -> None:
         """`run` a function of the model that returns its error. If some ranks stop early, the others stop there too."""
 
-        def met() -> None:
+        def run_and_check() -> None:
             if not isinstance(function(self.model), MismatchError):
                 with suppress(MismatchError):
-                    self.meet()
+                    self.check_same_position()
 
-        self.run(met)
+        self.run(run_and_check)
 
     def finish_gradients(self) -> None:
         """Average the gradients of replicated parameters, and drop those of parameters that no rank has used."""
         parameters = [*self.model.parameters()]
-        for number, each in enumerate(parameters):
-            if not isinstance(each, DTensor):
-                self._used[number] = each.grad is not None
-        for each, is_used in zip(parameters, hpcdl.allreduce(self._used, self.comm), strict=True):
+        for index, parameter in enumerate(parameters):
+            if not isinstance(parameter, DTensor):
+                self._used[index] = parameter.grad is not None
+        for parameter, is_used in zip(parameters, hpcdl.allreduce(self._used, self.comm), strict=True):
             if not is_used:
-                each.grad = None
-            elif not isinstance(each, DTensor):
-                each.grad = torch.zeros_like(each) if each.grad is None else each.grad.contiguous()
-                hpcdl.allreduce(each.grad.view(-1), self.comm)
-                each.grad /= self.comm.size
+                parameter.grad = None
+            elif not isinstance(parameter, DTensor):
+                parameter.grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.contiguous()
+                hpcdl.allreduce(parameter.grad.view(-1), self.comm)
+                parameter.grad /= self.comm.size
         self._used[:] = 0
 
 
@@ -215,12 +219,12 @@ def _tensors_in(value: Any) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, Mapping | list | tuple):
-        for each in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors_in(each)
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _tensors_in(item)
     elif is_dataclass(value):
-        yield from _tensors_in([getattr(value, each.name) for each in fields(value)])
+        yield from _tensors_in([getattr(value, item.name) for item in fields(value)])
 
 
-def _without_base(output: Any) -> Any:
+def _clone_if_view(output: Any) -> Any:
     """Copy a view: changing it in place would drop the hook that gathers the parameters for the backward pass."""
     return output.clone() if isinstance(output, Tensor) and output.requires_grad and output._is_view() else output

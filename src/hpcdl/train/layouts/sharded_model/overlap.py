@@ -35,12 +35,12 @@ class PlainReduceScatter(CustomReduceScatter):
         plain_reduce_scatter(output_tensor, input_tensor, group, op)
 
 
-class _Running(NamedTuple):
+class _PendingReduction(NamedTuple):
     output: Tensor
     """The memory of which `fully_shard` has made the block's gradients."""
     result: Tensor
     is_sum: bool
-    earlier: dict[Tensor, Tensor]
+    accumulated: dict[Tensor, Tensor]
     """The block's gradients of earlier micro-batches, by parameter."""
     handoff: Handoff
     job: Future[object]
@@ -57,7 +57,7 @@ class Overlap:
         from hpcdl.comm.jobs import Jobs  # starts MPI
 
         self.group = group
-        self._running: _Running | None = None
+        self._running: _PendingReduction | None = None
         self._jobs = Jobs()
 
     def start(
@@ -65,27 +65,27 @@ class Overlap:
     ) -> None:
         """Wait for the block before, and start to reduce the gradients of these sharded parameters."""
         self.wait()
-        earlier = {each: each.grad for each in parameters if each.grad is not None}
-        for each in earlier:
-            each.grad = None
+        accumulated = {parameter: parameter.grad for parameter in parameters if parameter.grad is not None}
+        for parameter in accumulated:
+            parameter.grad = None
         result = torch.empty_like(output)
         output.fill_(self.group.size())
         handoff = Handoff(result, gradients)
         job = self._jobs.submit(partial(handoff.run, reduce, result, gradients, self.group, op))
-        self._running = _Running(output, result, op == dist.ReduceOp.SUM, earlier, handoff, job)
+        self._running = _PendingReduction(output, result, op == dist.ReduceOp.SUM, accumulated, handoff, job)
 
     def wait(self) -> None:
         """Complete the gradients of the block that is under way."""
         if self._running is None:
             return
-        (output, result, is_sum, earlier, handoff, job), self._running = self._running, None
+        (output, result, is_sum, accumulated, handoff, job), self._running = self._running, None
         self._jobs.wait(job)
         job.result()
         handoff.join()
         if is_sum:  # the world size that the output held has been divided, to a whole number
             result.div_(self.group.size() / round(output[0].item()))
         output.copy_(result)
-        for parameter, gradient in earlier.items():
+        for parameter, gradient in accumulated.items():
             if parameter.grad is not None:
                 local(gradient).add_(local(parameter.grad))
             parameter.grad = gradient

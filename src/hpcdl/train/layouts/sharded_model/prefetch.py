@@ -13,7 +13,7 @@ from torch import Tensor
 from hpcdl.torch.private import in_backward
 
 
-class StartedAllGather:
+class AsyncAllGather:
     """For `set_custom_all_gather`. `fully_shard` prefetches for backward, but by a blocking call on another stream."""
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
@@ -30,28 +30,28 @@ class Prefetch:
     """On entering a module, starts to gather the block that came after it last time. All ranks run the same ones."""
 
     def __init__(self, root: Any, blocks: Sequence[Any]) -> None:
-        self._next: dict[Any, Any] = dict(pairwise([root, *blocks]))
-        self._last: Any = None
-        self._started: tuple[Any, Any] | None = None
+        self._successors: dict[Any, Any] = dict(pairwise([root, *blocks]))
+        self._previous: Any = None
+        self._pending: tuple[Any, Any] | None = None
         """A block, and the handle of its all-gather."""
         for block in blocks:
-            block.set_custom_all_gather(StartedAllGather())
+            block.set_custom_all_gather(AsyncAllGather())
         for module in (root, *blocks):
-            module.register_forward_pre_hook(self._enter)
-        root.register_forward_hook(lambda *_: self._arrive(None))
+            module.register_forward_pre_hook(self._prefetch_successor)
+        root.register_forward_hook(lambda *_: self._record_entry(None))
 
-    def _enter(self, module: Any, _: object) -> None:
+    def _prefetch_successor(self, module: Any, _: object) -> None:
         if in_backward():  # a checkpoint runs the block again
             return
-        self._arrive(module)
-        if (following := self._next.get(module)) not in (None, module):
-            self._started = following, following.unshard(async_op=True)
+        self._record_entry(module)
+        if (successor := self._successors.get(module)) not in (None, module):
+            self._pending = successor, successor.unshard(async_op=True)
 
-    def _arrive(self, module: Any) -> None:
-        if self._last is not None:
-            self._next[self._last] = module
-        started, self._last, self._started = self._started, module, None
-        if started and started[0] is not module:  # its values would be out of date when it is next run
-            block, handle = started
+    def _record_entry(self, module: Any) -> None:
+        if self._previous is not None:
+            self._successors[self._previous] = module
+        pending, self._previous, self._pending = self._pending, module, None
+        if pending and pending[0] is not module:  # its values would be out of date when it is next run
+            block, handle = pending
             handle.wait()
             block.reshard()

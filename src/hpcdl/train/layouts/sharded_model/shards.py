@@ -15,8 +15,8 @@ from hpcdl.arrays.torch import lent
 from hpcdl.comm.waits import waiting, watched
 from hpcdl.torch.checkpoint.lazy import allocated, mapped
 from hpcdl.torch.objects import as_bytes
-from hpcdl.train.layouts.pipeline.state import as_shard, read_part
-from hpcdl.train.layouts.sharded_model.building import on_disk
+from hpcdl.train.layouts.pipeline.state import as_shard, read_local_part
+from hpcdl.train.layouts.sharded_model.building import empty_on_disk
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -30,16 +30,16 @@ def local(tensor: Tensor) -> Tensor:
         return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()
 
 
-def scatter(whole: Tensor | None, sharded: Tensor, wire: MPI.Intracomm) -> None:
+def scatter(full_tensor: Tensor | None, sharded: Tensor, wire: MPI.Intracomm) -> None:
     """Send the other ranks their rows of rank 0's tensor (a collective call)."""
-    if whole is None:
+    if full_tensor is None:
         _receive(local(sharded), 0, wire)
     else:
-        for rank, rows in [*enumerate(whole.chunk(wire.size))][1:]:
+        for rank, rows in [*enumerate(full_tensor.chunk(wire.size))][1:]:
             _send(rows, rank, wire)
 
 
-def gathered(state: dict[str, Any], comm: MPI.Intracomm, folder: Path | None) -> Iterator[tuple[str, Any]]:
+def gather_state(state: dict[str, Any], comm: MPI.Intracomm, folder: Path | None) -> Iterator[tuple[str, Any]]:
     """Yield whole tensors on rank 0, one at a time. All ranks must run it to its end.
 
     With a `folder` they lie in temporary files there, for a writer that needs all of them at once.
@@ -49,37 +49,41 @@ def gathered(state: dict[str, Any], comm: MPI.Intracomm, folder: Path | None) ->
         names.setdefault(id(value), []).append(name)  # tied weights stay one tensor
     wire = watched(comm).Dup()
     for tied in names.values():
-        whole = value = state[tied[0]]
+        tensor = value = state[tied[0]]
         if isinstance(value, DTensor) and wire.rank:
             _send(local(value), 0, wire)
         elif isinstance(value, DTensor):
-            whole = on_disk(value, folder) if folder else torch.empty(value.shape, dtype=value.dtype, device=HOST.name)
-            own, *others = whole.chunk(wire.size)
-            own.copy_(local(value))
-            for rank, rows in enumerate(others, 1):
+            tensor = (
+                empty_on_disk(value, folder)
+                if folder
+                else torch.empty(value.shape, dtype=value.dtype, device=HOST.name)
+            )
+            local_rows, *other_rows = tensor.chunk(wire.size)
+            local_rows.copy_(local(value))
+            for rank, rows in enumerate(other_rows, 1):
                 _receive(rows, rank, wire)
         if wire.rank == 0:
-            yield from ((name, whole.detach() if isinstance(whole, nn.Parameter) else whole) for name in tied)
+            yield from ((name, tensor.detach() if isinstance(tensor, nn.Parameter) else tensor) for name in tied)
     wire.Free()
 
 
-def _parts(rows: Tensor) -> Iterator[Tensor]:
+def _messages(rows: Tensor) -> Iterator[Tensor]:
     for start in range(0, rows.nbytes, MESSAGE_BYTES):
         yield as_bytes(rows)[start : start + MESSAGE_BYTES]
 
 
 def _send(rows: Tensor, rank: int, wire: MPI.Intracomm) -> None:
-    for part in _parts(rows):
+    for message in _messages(rows):
         with waiting(wire, "Ssend", collective=False):
-            wire.Ssend(lent(part.to(HOST.name)), rank)  # synchronous, so that nothing piles up at the receiver
+            wire.Ssend(lent(message.to(HOST.name)), rank)  # synchronous, so that nothing piles up at the receiver
 
 
 def _receive(rows: Tensor, rank: int, wire: MPI.Intracomm) -> None:
-    for part in _parts(rows):
-        arrived = part if part.is_cpu else torch.empty_like(part, device=HOST.name)
+    for message in _messages(rows):
+        host_buffer = message if message.is_cpu else torch.empty_like(message, device=HOST.name)
         with waiting(wire, "Recv", collective=False):
-            wire.Recv(lent(arrived), rank)
-        part.copy_(arrived)
+            wire.Recv(lent(host_buffer), rank)
+        message.copy_(host_buffer)
 
 
 class SavedModel(nn.Module):
@@ -103,4 +107,4 @@ class SavedModel(nn.Module):
                 owner = self.get_submodule(path) if path else vars(self)["state_dict"].__self__
                 owner.set_extra_state(allocated(state[name]))
             else:
-                read_part(state[name], value)
+                read_local_part(state[name], value)
