@@ -26,15 +26,15 @@ from hpcdl.train.layouts.base import Layout
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.step import step
 from hpcdl.train.strategies.base import State, Strategy
-from hpcdl.train.strategies.own_steps import even_batches, has_users_optimizer, own_scaler
+from hpcdl.train.strategies.own_steps import even_batches, has_users_optimizer, local_scaler
 from hpcdl.train.sums.algorithm import algorithm_of, algorithm_state, resumed_allreduce
 from hpcdl.train.sums.compressed_updates import (
-    adjusted,
+    adjust_optimizer,
     byte_figures,
     byte_sums,
     compression_settings,
-    described,
-    recipe_with,
+    recipe_for_compression,
+    summary_with_compression,
     update_compression,
 )
 from hpcdl.train.sums.local import LocalSums, Share
@@ -65,7 +65,7 @@ class AveragingStrategy(Strategy):
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Each rank has its own loss scale, and skips its own steps."""
-        self.scaler = own_scaler(self)
+        self.scaler = local_scaler(self)
         return super().make_learner(optimizer)
 
     def start(self) -> None:
@@ -80,25 +80,25 @@ class AveragingStrategy(Strategy):
 
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take a step on this rank's share of the batch, and average if that is due."""
-        began, learner, every = perf_counter(), self.learner, self.averaging.every
-        seen = sum(batch.sizes[number] for number in batch.own)
+        start_time, learner, every = perf_counter(), self.learner, self.averaging.every
+        seen = sum(batch.sizes[step_number] for step_number in batch.own)
         # An idle rank steps with a gradient of zeros, so that its momentum and weight decay keep up.
         share = Share(self.polled(batch.micro_batches or [self.batches.filler()]), seen, batch.samples / self.data_size)
         self._sums.pooled = self.pooled if every == 1 else None
-        number, result = learner.steps, step(self._layout, self._sums, learner, share)
+        step_number, result = learner.steps, step(self._layout, self._sums, learner, share)
         if result.skipped:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
                 learner.advance()  # all ranks keep one schedule
-        self._pace.wait(self.comm.rank, number, began)
-        ready = perf_counter()
+        self._pace.wait(self.comm.rank, step_number, start_time)
+        computed_time = perf_counter()
         self.averaging.step()
         now = perf_counter()
-        sums = {**result.sums, "seconds": now - began, "waited_s": result.sums["waited_s"] + now - ready}
+        sums = {**result.sums, "seconds": now - start_time, "waited_s": result.sums["waited_s"] + now - computed_time}
         if learner.scaler:
             sums["skipped"] = result.skipped
-        meets = batch.ends_epoch or learner.steps % (every * -(-STEPS_BETWEEN_STOPS // every)) == 0
-        return StepResult(batch.samples, sums, ends_epoch=batch.ends_epoch, is_sync_point=meets)
+        is_sync_point = batch.ends_epoch or learner.steps % (every * -(-STEPS_BETWEEN_STOPS // every)) == 0
+        return StepResult(batch.samples, sums, ends_epoch=batch.ends_epoch, is_sync_point=is_sync_point)
 
     def pooled(self, counts: list[float]) -> list[float]:
         """Return the sums of these counts over the ranks whose mean this step ends with."""
@@ -107,27 +107,29 @@ class AveragingStrategy(Strategy):
     @contextmanager
     def consensus(self) -> Iterator[None]:
         """Inside, the model is the ranks' mean or their centre, with the counters of rank 0."""
-        own = [(each, each.clone()) for each in self._counters().values()]
+        saved_counters = [(counter, counter.clone()) for counter in self._counters().values()]
         with self.averaging.consensus():
             self._share_counters()
             try:
                 yield
             finally:
-                for each, values in own:
-                    each.copy_(values)
+                for counter, values in saved_counters:
+                    counter.copy_(values)
 
     def settle(self) -> None:
         """Give all ranks the consensus."""
-        apart = self.spread()
+        difference = self.spread()
         self.averaging.settle()
         self._share_counters()
-        self.remark = f"before the final average, parameters differed by up to {apart:.3g}"
+        self.remark = f"before the final average, parameters differed by up to {difference:.3g}"
 
     def _counters(self) -> dict[str, torch.Tensor]:
         """Return the saved buffers that are not averaged."""
         saved = self.model.state_dict().keys()
         return {
-            name: each for name, each in self.model.named_buffers() if name in saved and not each.is_floating_point()
+            name: buffer
+            for name, buffer in self.model.named_buffers()
+            if name in saved and not buffer.is_floating_point()
         }
 
     def _share_counters(self) -> None:
@@ -156,11 +158,13 @@ class AveragingStrategy(Strategy):
     def state(self) -> State:
         """Return the state of the averaging, and this rank's model and optimiser."""
         frozen = self.averaging.never_averaged()  # the consensus has them
-        own = {name: each for name, each in self.model.state_dict().items() if name not in frozen}
-        own = {name: each.clone() if isinstance(each, torch.Tensor) else each for name, each in own.items()}
+        model_state = {name: value for name, value in self.model.state_dict().items() if name not in frozen}
+        model_state = {
+            name: value.clone() if isinstance(value, torch.Tensor) else value for name, value in model_state.items()
+        }
         replicated = self.averaging.state_dict() | algorithm_state(self.averaging.algorithm)
         scaler = {"scaler": self.learner.scaler.state_dict()} if self.learner.scaler else {}
-        return State(replicated, {"model": own, "optimizer": self.learner.optimizer.state_dict(), **scaler})
+        return State(replicated, {"model": model_state, "optimizer": self.learner.optimizer.state_dict(), **scaler})
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Resume each rank's own model; another number of ranks starts from the consensus with new optimisers."""
@@ -235,11 +239,11 @@ class LocalStrategy(CompressedAveragingStrategy):
 
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)
-        self.recipe = recipe_with(self.compression, self.recipe)
+        self.recipe = recipe_for_compression(self.compression, self.recipe)
 
     def make_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
         """Leave the momentum to DGC if it keeps it."""
-        return adjusted(self.compression, self.recipe, super().make_optimizer(module))
+        return adjust_optimizer(self.compression, self.recipe, super().make_optimizer(module))
 
     def make_averaging(self) -> Averaging:
         """Return `hpcdl.sgd.LocalSGD`."""
@@ -257,7 +261,9 @@ class LocalStrategy(CompressedAveragingStrategy):
     @property
     def summary(self) -> str:  # type: ignore[override]
         """What the ranks do together, in words."""
-        return described(f"averaging {self._interval}, all-reduce {self.averaging.algorithm}", self.compression)
+        return summary_with_compression(
+            f"averaging {self._interval}, all-reduce {self.averaging.algorithm}", self.compression
+        )
 
 
 class GossipStrategy(CompressedAveragingStrategy):
@@ -285,7 +291,7 @@ class GossipStrategy(CompressedAveragingStrategy):
     @property
     def summary(self) -> str:  # type: ignore[override]
         """What the ranks do together, in words."""
-        return described(f"pairwise averaging {self._interval}", self.compression)
+        return summary_with_compression(f"pairwise averaging {self._interval}", self.compression)
 
 
 class ElasticStrategy(CompressedAveragingStrategy):
@@ -312,6 +318,6 @@ class ElasticStrategy(CompressedAveragingStrategy):
     @property
     def summary(self) -> str:  # type: ignore[override]
         """What the ranks do together, in words."""
-        own = self.averaging
-        words = f"elastic averaging {self._interval}, alpha {own.alpha:.4g}, all-reduce {own.algorithm}"
-        return described(words, self.compression)
+        averaging = self.averaging
+        text = f"elastic averaging {self._interval}, alpha {averaging.alpha:.4g}, all-reduce {averaging.algorithm}"
+        return summary_with_compression(text, self.compression)

@@ -245,7 +245,7 @@ class Strategy:
         """Return whether no method of a step is replaced by a user's, which might change any state at any time."""
         names = "steps", "begin_epoch", "step", "backward"
         modules = (getattr(self, name).__module__ or "" for name in names)  # None for code that exec has run
-        return vars(self).keys().isdisjoint(names) and all(each.startswith("hpcdl.") for each in modules)
+        return vars(self).keys().isdisjoint(names) and all(module.startswith("hpcdl.") for module in modules)
 
     def passes_in(self, samples: int) -> int:
         """Estimate the micro-batches per rank for a global batch of this size. All ranks get the same number."""
@@ -264,7 +264,7 @@ class Strategy:
     @property
     def parameters(self) -> int:
         """The number of elements in the whole model's parameters."""
-        return sum(each.numel() for each in self.model.parameters())
+        return sum(parameter.numel() for parameter in self.model.parameters())
 
     # ---- training ------------------------------------------------------------------------------------------------
 
@@ -302,13 +302,13 @@ class Strategy:
         if not (poll := self.poll):
             yield from passes
             return
-        polls, done = math.ceil(slowest(filter(None, self.group.gather(len(passes))), default=0) / every), 0
-        for number, each in enumerate(passes, 1):
-            while done * len(passes) < polls * number:
+        polls, polls_done = math.ceil(slowest(filter(None, self.group.gather(len(passes))), default=0) / every), 0
+        for number, item in enumerate(passes, 1):
+            while polls_done * len(passes) < polls * number:
                 poll()
-                done += 1
-            yield each
-        for _ in range(done, polls):
+                polls_done += 1
+            yield item
+        for _ in range(polls_done, polls):
             poll()
 
     def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None = None) -> tuple[Tensor, float]:
@@ -352,7 +352,7 @@ class Strategy:
         is_lazy = any(map(nn.parameter.is_lazy, chain(self.model.parameters(), self.model.buffers())))
         # The first training batch is to initialise lazy layers.
         return self.evaluate_among(
-            self.start_group, trial=batches, model=_copied(self.model) if is_lazy else self.model
+            self.start_group, trial=batches, model=_copy_lazy_model(self.model) if is_lazy else self.model
         )
 
     @property
@@ -362,17 +362,17 @@ class Strategy:
 
     def evaluate_among(self, group: Group, **options: Any) -> dict[str, float]:
         """Evaluate the model on the ranks of `group`. `options` override the arguments of the function `evaluate`."""
-        usual: dict[str, Any] = {"batch_size": self.eval_batch_size, "loss": self.loss}
-        usual |= {"within": self.learner.autocast, "workers": self.config.workers}
+        defaults: dict[str, Any] = {"batch_size": self.eval_batch_size, "loss": self.loss}
+        defaults |= {"within": self.learner.autocast, "workers": self.config.workers}
         if not self.run.device.is_host:
-            usual["move"] = partial(moved, device=self.run.device)
-        return evaluate(options.pop("model", self.model), self.host_task, group, **usual | options)
+            defaults["move"] = partial(moved, device=self.run.device)
+        return evaluate(options.pop("model", self.model), self.host_task, group, **defaults | options)
 
     def summed(self, mine: Mapping[str, float]) -> dict[str, float]:
         """Sum each named value over the group (a collective call). A name that a rank lacks counts as 0 there."""
         sums: dict[str, float] = {}
-        for each in self.group.gather(dict(mine)):
-            for name, value in each.items():
+        for rank_values in self.group.gather(dict(mine)):
+            for name, value in rank_values.items():
                 sums[name] = sums.get(name, 0.0) + value
         return sums
 
@@ -388,9 +388,9 @@ class Strategy:
 
     def epoch_figures(self, mine: Mapping[str, float]) -> Figures:
         """Return an epoch's statistics, given this rank's sums (a collective call)."""
-        sums, began = dict(mine), perf_counter()
+        sums, start_time = dict(mine), perf_counter()
         self.group.gather(None)  # a rank that is done early waits here
-        waited_s = perf_counter() - began
+        waited_s = perf_counter() - start_time
         for name in ("seconds", "waited_s"):
             sums[name] = sums.get(name, 0.0) + waited_s
         return self.figures(self.summed(sums))
@@ -405,11 +405,11 @@ class Strategy:
 
     def first_not_finite(self) -> str | None:
         """Describe the step and rank of the first non-finite loss, or return None (a collective call)."""
-        every = self.group.gather(self.learner.not_finite)
-        found = [(each[0], rank, each[1]) for rank, each in enumerate(every) if each is not None]
-        if not found:
+        reports = self.group.gather(self.learner.not_finite)
+        occurrences = [(report[0], rank, report[1]) for rank, report in enumerate(reports) if report is not None]
+        if not occurrences:
             return None
-        step, rank, parameter = min(found, key=lambda each: each[:2])
+        step, rank, parameter = min(occurrences, key=lambda occurrence: occurrence[:2])
         return f"step {step} on rank {rank}{f' with the gradient of {parameter}' if parameter else ''}"
 
     def step_notes(self) -> str:
@@ -424,15 +424,15 @@ class Strategy:
 
         This is a collective call.
         """
-        apart, history = self.spread(), self.run.history
-        spent = f"{seconds:.1f} s, {self.run.progress.step} steps{self.step_notes()}"
-        last = f"{spent}; largest difference of a parameter between ranks: {apart:g}"
-        first = self.first_not_finite()
-        problem = diverged(history[-1], first) if history else None
-        if problem is None and apart:
-            differ = f"the ranks' parameters differ, by up to {apart:g}: they must be equal to the last bit"
-            problem = differ if math.isfinite(apart) else "some parameters are not finite: try a smaller --lr"
-        return [*filter(None, [self.remark]), last], problem
+        difference, history = self.spread(), self.run.history
+        duration = f"{seconds:.1f} s, {self.run.progress.step} steps{self.step_notes()}"
+        last_line = f"{duration}; largest difference of a parameter between ranks: {difference:g}"
+        first_not_finite = self.first_not_finite()
+        problem = diverged(history[-1], first_not_finite) if history else None
+        if problem is None and difference:
+            mismatch = f"the ranks' parameters differ, by up to {difference:g}: they must be equal to the last bit"
+            problem = mismatch if math.isfinite(difference) else "some parameters are not finite: try a smaller --lr"
+        return [*filter(None, [self.remark]), last_line], problem
 
     def outcome(self) -> dict[str, float]:
         """Return the values for the log's "end" record. If there are none, no such record is written."""
@@ -451,8 +451,13 @@ class Strategy:
         between ranks, return None for it and put its state into `State.per_rank`; the run still saves its groups'
         hyperparameters.
         """
-        own = self.learner
-        return {"model": self.module, "optimizer": own.optimizer, "scheduler": own.scheduler, "scaler": own.scaler}
+        learner = self.learner
+        return {
+            "model": self.module,
+            "optimizer": learner.optimizer,
+            "scheduler": learner.scheduler,
+            "scaler": learner.scaler,
+        }
 
     def state(self) -> State:
         """Return the additional state to save in a checkpoint. It is called outside `consensus`."""
@@ -481,10 +486,10 @@ class Strategy:
         self.write(lambda comm: save_output(directory, self.model, self.task, comm=comm), "the model")
 
 
-def _copied(model: nn.Module) -> nn.Module:
+def _copy_lazy_model(model: nn.Module) -> nn.Module:
     """Return a deep copy of a lazy model. torch cannot copy a buffer that is not initialised."""
-    lazy: list[Any] = [each for each in model.buffers() if nn.parameter.is_lazy(each)]
-    return deepcopy(model, {id(each): type(each)(False, each.device, each.dtype) for each in lazy})
+    lazy: list[Any] = [buffer for buffer in model.buffers() if nn.parameter.is_lazy(buffer)]
+    return deepcopy(model, {id(buffer): type(buffer)(False, buffer.device, buffer.dtype) for buffer in lazy})
 
 
 def diverged(last: Mapping[str, Any], first: str | None) -> str | None:

@@ -53,8 +53,8 @@ class DiLoCoStrategy(AveragingStrategy):
 
     def spread(self) -> float:
         """Compare hashes first, which spares a slow link the parameters."""
-        is_alike = check_consistent(self.model.named_parameters(), self.comm) is None
-        return 0.0 if is_alike and all(map(is_finite, self.model.parameters())) else super().spread()
+        are_equal = check_consistent(self.model.named_parameters(), self.comm) is None
+        return 0.0 if are_equal and all(map(is_finite, self.model.parameters())) else super().spread()
 
     def epoch_figures(self, mine: Mapping[str, float]) -> Figures:
         """Add the compression ratio."""
@@ -67,16 +67,24 @@ class DiLoCoStrategy(AveragingStrategy):
     @property
     def summary(self) -> str:  # type: ignore[override]
         """What the ranks do together, in words."""
-        own = self.averaging
-        words = [f"outer step {self._interval}", f"all-reduce {own.algorithm}", f"fragments {own.fragments}"]
-        words += [f"delay {own.delay}", f"outer lr {own.outer_lr:g}", f"outer momentum {own.outer_momentum:g}"]
-        words += [] if own.mixing is None else [f"mixing {own.mixing:g}"]
-        return ", ".join([*words, str(own.compression)] if own.compression else words)
+        averaging = self.averaging
+        phrases = [
+            f"outer step {self._interval}",
+            f"all-reduce {averaging.algorithm}",
+            f"fragments {averaging.fragments}",
+        ]
+        phrases += [
+            f"delay {averaging.delay}",
+            f"outer lr {averaging.outer_lr:g}",
+            f"outer momentum {averaging.outer_momentum:g}",
+        ]
+        phrases += [] if averaging.mixing is None else [f"mixing {averaging.mixing:g}"]
+        return ", ".join([*phrases, str(averaging.compression)] if averaging.compression else phrases)
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
         """Add the fragments and the compression. The delay and the outer optimiser's rates may change on a resume."""
-        own = {"fragments": self.averaging.fragments} | compression_settings(self.averaging.compression)
-        return super().settings(common) | own
+        added = {"fragments": self.averaging.fragments} | compression_settings(self.averaging.compression)
+        return super().settings(common) | added
 
     def state(self) -> State:
         """Keep this rank's exchanges and residuals with its model. For other ranks the consensus includes them."""

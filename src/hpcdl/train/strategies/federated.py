@@ -33,15 +33,15 @@ from hpcdl.train.optim.optimizers import hyperparameters, newly_chosen
 from hpcdl.train.progress import Figures, Interrupted, StepResult
 from hpcdl.train.step import step
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
-from hpcdl.train.strategies.own_steps import own_scaler
+from hpcdl.train.strategies.own_steps import local_scaler
 from hpcdl.train.sums.algorithm import algorithm_of, algorithm_state, resumed_allreduce
 from hpcdl.train.sums.compressed_updates import (
-    adjusted,
+    adjust_optimizer,
     byte_figures,
     byte_sums,
     compression_settings,
-    described,
-    recipe_with,
+    recipe_for_compression,
+    summary_with_compression,
     update_compression,
 )
 from hpcdl.train.sums.local import LocalSums, Share
@@ -65,7 +65,7 @@ Schedule: TypeAlias = list[list[dict[str, Any]]]
 """The hyperparameters of each parameter group at each step of a round."""
 
 
-class Cut(NamedTuple):
+class PartialRound(NamedTuple):
     """A round that --max-steps has cut short. A run that continues takes it again, from its start."""
 
     model: dict[str, torch.Tensor]  # before the round, as are the next two
@@ -98,17 +98,17 @@ class FederatedStrategy(Strategy):
             raise ConfigError("--mode federated cannot be combined with --workers: each client loads its own batches")
         self.batch_size = config.batch_size or task.train.batch_size or BATCH_SIZE
         self.compression = update_compression(config)
-        self.recipe = recipe_with(self.compression, self.recipe)
-        self._scale = FIRST_SCALE, 0
+        self.recipe = recipe_for_compression(self.compression, self.recipe)
+        self._loss_scale = FIRST_SCALE, 0
         """With fp16, the loss scale that each client starts from, and the steps since it has changed."""
         self._overflows = 0
         """The most steps that one of this rank's clients has skipped in this round."""
-        self._cut: Cut | None = None
+        self._partial_round: PartialRound | None = None
         self.dropped = 0
         """How many times a sampled client has not reported."""
-        self._totals = [(0, 0)]
+        self._cumulative = [(0, 0)]
         """The samples and steps before each round, as far as they were needed."""
-        self._planned: dict[int, list[int]] = {}
+        self._client_batch_sizes: dict[int, list[int]] = {}
         """The batch sizes of each client of this round."""
         self._polls: Iterator[int] = iter(())
         """Is advanced before each pass of this rank's clients."""
@@ -117,7 +117,7 @@ class FederatedStrategy(Strategy):
         """Make the model, and partition the samples among the clients."""
         model, mode, config, samples = super().setup(make_model, device), self.mode, self.config, self.task.train
         indices = samples.indices
-        parts = deal(labels_of(samples, mode.skew), mode.clients, skew=mode.skew, seed=config.seed)
+        parts = deal(labels_for_skew(samples, mode.skew), mode.clients, skew=mode.skew, seed=config.seed)
         self.averaging = self.make_averaging(
             model,
             [indices[part] for part in parts],
@@ -134,13 +134,13 @@ class FederatedStrategy(Strategy):
             algorithm=algorithm_of(mode.algorithm),
             compress=self.compression,
         )
-        self.averaging.around = self._polling
+        self.averaging.around = self._polling_for_signals
         sizes = sorted(map(len, parts))
         self.summary = (
             f"{mode.clients} clients of {sizes[0]} to {sizes[-1]} samples (skew {mode.skew}), {mode.fraction:.0%} "
             f"sampled per round, local epochs {mode.local_epochs}, client dropout {mode.drop_out:.0%}"
         )
-        self.summary = described(self.summary, self.compression)
+        self.summary = summary_with_compression(self.summary, self.compression)
         if samples.sampler and self.is_main:
             logger.info(
                 "the clients divide one epoch of the sampler %s, and shuffle it themselves", samples.sampler.name
@@ -159,20 +159,20 @@ class FederatedStrategy(Strategy):
 
     def make_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
         """Leave the momentum to DGC if it keeps it."""
-        return adjusted(self.compression, self.recipe, super().make_optimizer(module))
+        return adjust_optimizer(self.compression, self.recipe, super().make_optimizer(module))
 
     def steps_in(self, epochs: float) -> int:
         """Return the steps of the rounds that make up these epochs; who takes part follows from the seed."""
-        wanted = math.ceil(epochs * len(self.task.train))
-        while self._totals[-1][0] < wanted:
-            if len(self._totals) >= SAMPLED_ROUNDS:
-                samples, steps = self._totals[SAMPLED_ROUNDS - 1]
-                if wanted * SAMPLED_ROUNDS > samples * COUNTED_ROUNDS:
-                    return wanted * steps // max(1, samples)
-            batch_size = self.run.growth.batch(self._totals[-1][0] // len(self.task.train))
-            samples, steps = _totals(self.averaging.batch_sizes(len(self._totals) - 1, batch_size=batch_size))
-            self._totals.append((self._totals[-1][0] + samples, self._totals[-1][1] + steps))
-        return self._totals[bisect_left(self._totals, (wanted, 0))][1]
+        target_samples = math.ceil(epochs * len(self.task.train))
+        while self._cumulative[-1][0] < target_samples:
+            if len(self._cumulative) >= SAMPLED_ROUNDS:
+                samples, steps = self._cumulative[SAMPLED_ROUNDS - 1]
+                if target_samples * SAMPLED_ROUNDS > samples * COUNTED_ROUNDS:
+                    return target_samples * steps // max(1, samples)
+            batch_size = self.run.growth.batch(self._cumulative[-1][0] // len(self.task.train))
+            samples, steps = _round_totals(self.averaging.batch_sizes(len(self._cumulative) - 1, batch_size=batch_size))
+            self._cumulative.append((self._cumulative[-1][0] + samples, self._cumulative[-1][1] + steps))
+        return self._cumulative[bisect_left(self._cumulative, (target_samples, 0))][1]
 
     def steps(self) -> Iterator[StepResult]:
         """Run rounds. The last one is cut short if it would pass the limit of steps."""
@@ -189,16 +189,18 @@ class FederatedStrategy(Strategy):
     @property
     def passes_ahead(self) -> int:
         """Those of all clients of the next round: one may have most of them."""
-        planned = self.averaging.batch_sizes(self.averaging.rounds - bool(self._cut))
-        return max(sum(map(len, planned.values())), _totals(planned)[0] // (self.micro_batch or self.batch_size))
+        planned = self.averaging.batch_sizes(self.averaging.rounds - bool(self._partial_round))
+        return max(sum(map(len, planned.values())), _round_totals(planned)[0] // (self.micro_batch or self.batch_size))
 
-    def _split(self, samples: int) -> list[int]:
+    def _micro_batch_sizes(self, samples: int) -> list[int]:
         return split(samples, 1, self.micro_batch, self.batches.min_samples)
 
     @contextmanager
-    def _polling(self, clients: list[int]) -> Iterator[None]:
+    def _polling_for_signals(self, clients: list[int]) -> Iterator[None]:
         """Let a signal end the training of these clients."""
-        passes = sum(len(self._split(size)) for each in clients for size in self._planned[each])
+        passes = sum(
+            len(self._micro_batch_sizes(size)) for client in clients for size in self._client_batch_sizes[client]
+        )
         self._polls = self.polled(range(passes))
         try:
             yield
@@ -213,85 +215,93 @@ class FederatedStrategy(Strategy):
         if not self.poll:
             yield
             return
-        learner, rounds, cut = self.learner, self.averaging.rounds, self._cut
-        groups, after_cut = hyperparameters(learner.optimizer), cut and self._start_of_round()
+        learner, rounds, partial_round = self.learner, self.averaging.rounds, self._partial_round
+        groups, current_model = hyperparameters(learner.optimizer), partial_round and self._snapshot_round()
         schedule = deepcopy(learner.scheduler.state_dict()) if learner.scheduler else {}
         try:
             yield
         except Interrupted:
-            if after_cut:
-                self._go_to(after_cut)
+            if current_model:
+                self._restore_round(current_model)
             if learner.scheduler:
                 learner.scheduler.load_state_dict(schedule)
             for group, values in zip(learner.optimizer.param_groups, groups, strict=True):
                 group.update(values)
-            self.averaging.rounds, self._cut, learner.scaler = rounds, cut, None
+            self.averaging.rounds, self._partial_round, learner.scaler = rounds, partial_round, None
             raise
 
     def _round(self) -> StepResult:
-        averaging, progress, length = self.averaging, self.run.progress, len(self.task.train)
-        began, waited_s, earlier = perf_counter(), averaging.waited_s, self._undo_cut()
-        number, taken, samples = averaging.rounds, len(earlier.schedule), progress.samples - earlier.seen
-        averaging.batch_size = self.run.growth.batch(samples // length)
+        averaging, progress, epoch_samples = self.averaging, self.run.progress, len(self.task.train)
+        start_time, waited_s, resumed = perf_counter(), averaging.waited_s, self._undo_partial_round()
+        round_number, steps_done, samples = averaging.rounds, len(resumed.schedule), progress.samples - resumed.seen
+        averaging.batch_size = self.run.growth.batch(samples // epoch_samples)
         if self.compression:
-            self.compression.begin_epoch(samples // length)
-        most = None if progress.max_steps is None else progress.max_steps - progress.step + taken
-        self._planned = averaging.batch_sizes(number, most)
-        seen, steps = _totals(self._planned)
-        start = self._start_of_round() if steps < _totals(averaging.batch_sizes(number))[1] else None
-        schedule, lr = earlier.schedule + self._follow_schedule(steps - taken), self.learner.lr
-        done = averaging.round(max_steps=most, train=partial(self._train, number, schedule))
-        self.dropped += 0 if taken else len(done.dropped)
-        self.remark = self._rounds_so_far()
-        self.learner.steps += steps - taken
+            self.compression.begin_epoch(samples // epoch_samples)
+        max_steps = None if progress.max_steps is None else progress.max_steps - progress.step + steps_done
+        self._client_batch_sizes = averaging.batch_sizes(round_number, max_steps)
+        seen, steps = _round_totals(self._client_batch_sizes)
+        snapshot = self._snapshot_round() if steps < _round_totals(averaging.batch_sizes(round_number))[1] else None
+        schedule, lr = resumed.schedule + self._advance_schedule(steps - steps_done), self.learner.lr
+        outcome = averaging.round(max_steps=max_steps, train=partial(self._train_client, round_number, schedule))
+        self.dropped += 0 if steps_done else len(outcome.dropped)
+        self.remark = self._rounds_summary()
+        self.learner.steps += steps - steps_done
         if averaging.weight:
-            self.learner.look(done.loss)
-        totals = {"loss": done.loss * averaging.weight if averaging.weight else 0.0, "counted": averaging.weight}
-        totals |= {"seen": seen, "skipped": self._rescale(steps)}
-        self._cut = start and start._replace(schedule=schedule, seen=seen, sums=totals)
-        new = {name: total - earlier.sums.get(name, 0) for name, total in totals.items()}
-        skipped = int(new.pop("skipped"))
+            self.learner.look(outcome.loss)
+        totals = {"loss": outcome.loss * averaging.weight if averaging.weight else 0.0, "counted": averaging.weight}
+        totals |= {"seen": seen, "skipped": self._update_loss_scale(steps)}
+        self._partial_round = snapshot and snapshot._replace(schedule=schedule, seen=seen, sums=totals)
+        added = {name: total - resumed.sums.get(name, 0) for name, total in totals.items()}
+        skipped = int(added.pop("skipped"))
         # Every rank knows the sums of all clients, and reports an equal part of them.
-        sums = {name: total / self.group.size for name, total in new.items()} | byte_sums(self.compression)
-        sums |= {"seconds": perf_counter() - began, "waited_s": averaging.waited_s - waited_s}
-        epoch = progress.epoch if self._cut else int(min((samples + seen) // length, progress.epochs or math.inf))
+        sums = {name: total / self.group.size for name, total in added.items()} | byte_sums(self.compression)
+        sums |= {"seconds": perf_counter() - start_time, "waited_s": averaging.waited_s - waited_s}
+        epoch = (
+            progress.epoch
+            if self._partial_round
+            else int(min((samples + seen) // epoch_samples, progress.epochs or math.inf))
+        )
         lr = rate_of(schedule[-1][0]) if schedule else lr
-        ends = epoch > progress.epoch
-        return StepResult(seen - earlier.seen, sums, steps - taken, skipped, ends_epoch=ends, epoch=epoch, lr=lr)
+        ends_epoch = epoch > progress.epoch
+        return StepResult(
+            seen - resumed.seen, sums, steps - steps_done, skipped, ends_epoch=ends_epoch, epoch=epoch, lr=lr
+        )
 
-    def _start_of_round(self) -> Cut:
-        model = {name: each.detach().clone() for name, each in tensors_of(self.model).items() if is_averaged(each)}
-        return Cut(model, self.averaging.uploads.states if self.averaging.uploads else {}, self._scale, [], 0, {})
+    def _snapshot_round(self) -> PartialRound:
+        model = {name: value.detach().clone() for name, value in tensors_of(self.model).items() if is_averaged(value)}
+        return PartialRound(
+            model, self.averaging.uploads.states if self.averaging.uploads else {}, self._loss_scale, [], 0, {}
+        )
 
-    def _undo_cut(self) -> Cut:
+    def _undo_partial_round(self) -> PartialRound:
         """Go back to the start of a round that was cut short. Return what was counted of it: nothing if none was."""
-        cut, self._cut = self._cut, None
-        if cut is None:
-            return Cut({}, {}, self._scale, [], 0, {})
-        self._go_to(cut)
+        partial_round, self._partial_round = self._partial_round, None
+        if partial_round is None:
+            return PartialRound({}, {}, self._loss_scale, [], 0, {})
+        self._restore_round(partial_round)
         self.averaging.rounds -= 1
-        return cut
+        return partial_round
 
     @torch.no_grad()
-    def _go_to(self, start: Cut) -> None:
-        tensors, self._scale = tensors_of(self.model), start.scale
-        for name in start.model.keys() & tensors.keys():
-            tensors[name].copy_(start.model[name])
+    def _restore_round(self, snapshot: PartialRound) -> None:
+        tensors, self._loss_scale = tensors_of(self.model), snapshot.scale
+        for name in snapshot.model.keys() & tensors.keys():
+            tensors[name].copy_(snapshot.model[name])
         if uploads := self.averaging.uploads:
-            uploads.load(start.clients)
+            uploads.load(snapshot.clients)
 
-    def _rescale(self, steps: int) -> int:
+    def _update_loss_scale(self, steps: int) -> int:
         """With fp16, continue from the lowest loss scale of any client. Return the most steps that one has skipped."""
         if self.config.precision != "fp16":
             return 0
-        skipped = self._most_overflows()
-        scale, good = self._scale[0], self._scale[1] + steps
-        if skipped or good >= SCALE_GROWTH_STEPS:
-            scale, good = max(1.0, scale * 0.5**skipped) if skipped else 2 * scale, 0
-        self._scale, self._overflows = (scale, good), 0
+        skipped = self._max_overflows()
+        scale, good_steps = self._loss_scale[0], self._loss_scale[1] + steps
+        if skipped or good_steps >= SCALE_GROWTH_STEPS:
+            scale, good_steps = max(1.0, scale * 0.5**skipped) if skipped else 2 * scale, 0
+        self._loss_scale, self._overflows = (scale, good_steps), 0
         return skipped
 
-    def _most_overflows(self) -> int:
+    def _max_overflows(self) -> int:
         return max(self.group.gather(self._overflows))
 
     def figures(self, sums: Mapping[str, float]) -> Figures:
@@ -301,54 +311,60 @@ class FederatedStrategy(Strategy):
     def step_notes(self) -> str:
         """With fp16, add the skipped steps and the loss scale."""
         skipped = sum(epoch.skipped for epoch in self.run.history)
-        return f", {skipped} of them skipped; loss scale {self._scale[0]:g}" * (self.config.precision == "fp16")
+        return f", {skipped} of them skipped; loss scale {self._loss_scale[0]:g}" * (self.config.precision == "fp16")
 
-    def _follow_schedule(self, steps: int) -> Schedule:
+    def _advance_schedule(self, steps: int) -> Schedule:
         """Advance the schedule, and return the hyperparameters of each parameter group at each of these steps."""
-        found = []
+        schedule = []
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")  # only clients' optimisers step
             for _ in range(steps):
-                found.append(hyperparameters(self.learner.optimizer))
+                schedule.append(hyperparameters(self.learner.optimizer))
                 self.learner.advance()
-        return found
+        return schedule
 
-    def _train(self, number: int, schedule: Schedule, client: int, batches: list[Numbers]) -> tuple[float, ...]:
+    def _train_client(
+        self, round_number: int, schedule: Schedule, client: int, batches: list[Numbers]
+    ) -> tuple[float, ...]:
         """Train one client with a new optimiser. Return the sum of its targets' losses, and their number."""
         averaging, learner = self.averaging, self.make_learner(self.make_optimizer(self.model))
-        learner.scaler = own_scaler(self, init_scale=self._scale[0], growth_interval=len(batches) + 1)
+        learner.scaler = local_scaler(self, init_scale=self._loss_scale[0], growth_interval=len(batches) + 1)
         self.learner.scaler, skipped = learner.scaler, 0  # the backward pass goes through it
         self.training_mode()
         total = targets = 0.0
         layout, sums = Layout(self), LocalSums(self, seeded=True)
         for index, (indices, planned) in enumerate(zip(batches, schedule, strict=False)):
-            began = perf_counter()
+            start_time = perf_counter()
             # Only what the schedule changes: an optimiser may adapt its own groups.
             changes = newly_chosen(planned, schedule[index - 1] if index else None)
             for group, values in zip(learner.optimizer.param_groups, deepcopy(changes), strict=False):
                 group.update(values)
-            micro_batches = self._micro_batches(indices, seed_of(self.config.seed, "client", client, number, index))
+            micro_batches = self._micro_batches(
+                indices, seed_of(self.config.seed, "client", client, round_number, index)
+            )
             result = step(layout, sums, learner, Share(micro_batches, len(indices), len(indices)))
             total, targets = total + result.sums["loss"], targets + result.sums["counted"]
             skipped += result.skipped
-            averaging.pace.wait(averaging.rank, averaging.steps, began)
+            averaging.pace.wait(averaging.rank, averaging.steps, start_time)
             averaging.steps += 1
         self.learner.scaler, self._overflows = None, max(self._overflows, skipped)
         return total, targets
 
     def _micro_batches(self, indices: Numbers, seed: int) -> Iterator[MicroBatch]:
         """Load a client's batch. Its random numbers do not depend on the rank that simulates the client."""
-        samples, sizes = self.task.train, self._split(len(indices))
+        samples, sizes = self.task.train, self._micro_batch_sizes(len(indices))
         if hasattr(samples.dataset, "set_epoch"):
             samples.dataset.set_epoch(self.run.progress.epoch)
         for number, (size, end) in enumerate(zip(sizes, partial_sums(sizes), strict=True)):
-            began = perf_counter()
+            start_time = perf_counter()
             next(self._polls, None)
-            self.averaging.waited_s += perf_counter() - began
-            some = indices[end - size : end]
-            yield MicroBatch(number, size, seed_of(seed, number), samples.load(some, seed, end - size), some)
+            self.averaging.waited_s += perf_counter() - start_time
+            micro_indices = indices[end - size : end]
+            yield MicroBatch(
+                number, size, seed_of(seed, number), samples.load(micro_indices, seed, end - size), micro_indices
+            )
 
-    def _rounds_so_far(self) -> str:
+    def _rounds_summary(self) -> str:
         return f"{self.averaging.rounds} rounds, {self.dropped} client dropout{'s' * (self.dropped != 1)}"
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
@@ -359,12 +375,14 @@ class FederatedStrategy(Strategy):
     def state(self) -> State:
         """Return the number of the next round, from which its clients follow, and all clients' residuals."""
         state: dict[str, Any] = {"rounds": self.averaging.rounds, "seen": self.run.progress.samples}
-        state |= {"dropped": self.dropped, "scale": self._scale}
+        state |= {"dropped": self.dropped, "scale": self._loss_scale}
         if uploads := self.averaging.uploads:
             state["clients"] = uploads.gathered(uploads.states)
-        if cut := self._cut:
-            model = {name: each.cpu() for name, each in cut.model.items()}
-            state["cut"] = cut._replace(model=model, clients=uploads.gathered(cut.clients) if uploads else {})._asdict()
+        if partial_round := self._partial_round:
+            model = {name: value.cpu() for name, value in partial_round.model.items()}
+            state["cut"] = partial_round._replace(
+                model=model, clients=uploads.gathered(partial_round.clients) if uploads else {}
+            )._asdict()
         return State(state | algorithm_state(self.averaging.algorithm), {})
 
     def locate(self) -> None:
@@ -373,34 +391,34 @@ class FederatedStrategy(Strategy):
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Continue with the next round."""
         progress = self.run.progress
-        own = {name: replicated[name] for name in ("rounds", "clients") if name in replicated}
-        self.averaging.load_state_dict(own | {"steps": progress.step})
-        self._scale = replicated.get("scale", self._scale)
-        self._cut = Cut(**replicated["cut"]) if "cut" in replicated else None
+        averaging_state = {name: replicated[name] for name in ("rounds", "clients") if name in replicated}
+        self.averaging.load_state_dict(averaging_state | {"steps": progress.step})
+        self._loss_scale = replicated.get("scale", self._loss_scale)
+        self._partial_round = PartialRound(**replicated["cut"]) if "cut" in replicated else None
         self.averaging.algorithm = resumed_allreduce(
             self.mode.algorithm, self.averaging.algorithm, replicated, self.comm
         )
         progress.samples, self.dropped = replicated["seen"], replicated["dropped"]
-        complete = min(progress.samples // len(self.task.train), progress.epochs or progress.samples)
+        complete_epochs = min(progress.samples // len(self.task.train), progress.epochs or progress.samples)
         # A release saved between a round and its evaluation.
-        if complete > progress.epoch and self.run.meter.sums and not self._cut:
-            progress.ending_epoch = complete
-        self.remark = self._rounds_so_far()
+        if complete_epochs > progress.epoch and self.run.meter.sums and not self._partial_round:
+            progress.ending_epoch = complete_epochs
+        self.remark = self._rounds_summary()
 
 
-def _totals(batch_sizes: Mapping[int, list[int]]) -> tuple[int, int]:
+def _round_totals(batch_sizes: Mapping[int, list[int]]) -> tuple[int, int]:
     """Return the samples of a round, and the steps of its largest client."""
     return sum(map(sum, batch_sizes.values())), max(map(len, batch_sizes.values()), default=0)
 
 
-def labels_of(samples: Samples, skew: str) -> Numbers:
+def labels_for_skew(samples: Samples, skew: str) -> Numbers:
     """Return the label of each of `samples.indices` if the skew needs them, else zeros."""
     indices = samples.indices
     if not skew.startswith(("labels", "sorted")):
         return np.zeros(len(indices), np.int64)
     try:
-        batches = (samples(indices[at : at + LABELS_AT_ONCE]) for at in range(0, len(indices), LABELS_AT_ONCE))
-        labels = torch.cat([each["labels"] if isinstance(each, Mapping) else each[1] for each in batches]).cpu()
+        batches = (samples(indices[start : start + LABELS_AT_ONCE]) for start in range(0, len(indices), LABELS_AT_ONCE))
+        labels = torch.cat([batch["labels"] if isinstance(batch, Mapping) else batch[1] for batch in batches]).cpu()
     except (LookupError, TypeError, RuntimeError):
         labels = torch.empty(0)
     if labels.shape != indices.shape:

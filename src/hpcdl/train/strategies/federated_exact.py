@@ -35,12 +35,14 @@ class ExactFederatedStrategy(FederatedStrategy):
         """Complete the summary."""
         self.summary += ", exact sums"
 
-    def _train(self, number: int, schedule: Schedule, client: int, batches: list[Numbers]) -> tuple[float, ...]:
+    def _train_client(
+        self, round_number: int, schedule: Schedule, client: int, batches: list[Numbers]
+    ) -> tuple[float, ...]:
         """Add the skipped steps, which so reach all ranks with the client's change."""
         self._overflows = 0
-        return *super()._train(number, schedule, client, batches), self._overflows
+        return *super()._train_client(round_number, schedule, client, batches), self._overflows
 
-    def _most_overflows(self) -> int:
+    def _max_overflows(self) -> int:
         return int(max((skipped for *_, skipped in self.averaging.outcomes.values()), default=0))
 
     def report(self, seconds: float) -> tuple[list[str], str | None]:

@@ -18,7 +18,7 @@ def even_batches(strategy: Strategy, *, lockstep: bool, batch_size: Callable[[in
     return make_batches(strategy.task, strategy.config, strategy.data_rank, strategy.data_size, **options)
 
 
-def own_scaler(strategy: Strategy, **options: Any) -> GradScaler | None:
+def local_scaler(strategy: Strategy, **options: Any) -> GradScaler | None:
     """Return loss scaling for this rank alone, if the precision needs it."""
     from mpi4py import MPI
 

@@ -38,15 +38,15 @@ from hpcdl.train.optim.schedulers import OnPlateau
 from hpcdl.train.progress import Figures, Result, StepResult
 from hpcdl.train.ranks.group import Alone
 from hpcdl.train.strategies.base import State, StopFlag, Strategy, diverged
-from hpcdl.train.strategies.own_steps import even_batches, own_scaler
+from hpcdl.train.strategies.own_steps import even_batches, local_scaler
 from hpcdl.train.strategies.server_epochs import Epochs
-from hpcdl.train.strategies.server_parts import BoundedSchedule, Signals, Work, states_for
+from hpcdl.train.strategies.server_parts import BoundedSchedule, Signals, Work, redistribute_worker_states
 from hpcdl.train.sums.compressed_updates import (
-    adjusted,
+    adjust_optimizer,
     byte_figures,
     compression_settings,
-    described,
-    recipe_with,
+    recipe_for_compression,
+    summary_with_compression,
     update_compression,
 )
 from hpcdl.train.sums.rules import gradient_rounding
@@ -81,17 +81,17 @@ class ServedStrategy(Strategy):
         self.servers, self.workers, self.gradients = servers, comm.size - servers, gradients
         self.data_rank, self.data_size = max(0, comm.rank - servers), self.workers
         self.runs_callbacks, self.fails_alone = comm.rank == 0, has_ulfm()
-        self.global_batch, self._shares = self.batch_size, gradients * summed
-        self.batch_size = max(1, round(self.global_batch * self._shares / self.workers))
+        self.global_batch, self._shares_per_update = self.batch_size, gradients * summed
+        self.batch_size = max(1, round(self.global_batch * self._shares_per_update / self.workers))
         self._growth = self.recipe.growth(self.global_batch)
         if limit := self.recipe.grow_batch:  # the recipe counts the samples of an update
-            self.recipe = replace(self.recipe, grow_batch=max(1, round(limit * self._shares / self.workers)))
+            self.recipe = replace(self.recipe, grow_batch=max(1, round(limit * self._shares_per_update / self.workers)))
         # Asynchrony acts like momentum, so there DGC has none unless it is asked for.
         wants_momentum = self.recipe.momentum is not None or config.options().get("compress_nesterov")
         self.compression = update_compression(
             config, momentum=0.0 if self.asynchronous and not wants_momentum else None
         )
-        self.recipe = recipe_with(
+        self.recipe = recipe_for_compression(
             self.compression, self.recipe, clips_sum=bool(config.clip_norm and not self.asynchronous)
         )
         self._rounding = gradient_rounding(config, comm)
@@ -107,7 +107,7 @@ class ServedStrategy(Strategy):
             )
         self._session: Session | None = None
         self._ending: Ending | None = None
-        self._states: States = {}
+        self._optimizer_states: States = {}
         """The servers' optimiser state before the session."""
         self._signals, self._report = Signals(), Report(0, 0, 0.0, 0.0)
         self._first_step = self._first_samples = 0
@@ -133,18 +133,20 @@ class ServedStrategy(Strategy):
         """Return the updates in these epochs if all workers are equally fast. Short batches count too."""
         if self.batches.steps_per_epoch is None:
             return None
-        return math.ceil(self.epochs.shares(epochs, self.workers, without_empty=self.asynchronous) / self._shares)
+        return math.ceil(
+            self.epochs.shares(epochs, self.workers, without_empty=self.asynchronous) / self._shares_per_update
+        )
 
     def make_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
         """Leave the momentum to DGC if it keeps it."""
-        return adjusted(self.compression, self.recipe, self._optimizer_of(module))
+        return adjust_optimizer(self.compression, self.recipe, self._base_optimizer(module))
 
-    def _optimizer_of(self, module: nn.Module) -> torch.optim.Optimizer:
+    def _base_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
         return super().make_optimizer(module)
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
         """Each worker has its own loss scale. It clips its gradient, unless the server clips their mean."""
-        self.scaler = own_scaler(self) if self.comm.rank >= self.servers else None
+        self.scaler = local_scaler(self) if self.comm.rank >= self.servers else None
         learner = super().make_learner(optimizer)
         learner.clip_norm = learner.clip_norm if self.asynchronous else None
         return learner
@@ -153,9 +155,9 @@ class ServedStrategy(Strategy):
         """Refuse what servers cannot do. From here on, rank 0 evaluates and saves alone."""
         self._whole_parameters = bool(self.compression) or isinstance(self.learner.optimizer, LARS)
         Flat(self.model, whole=self._whole_parameters).slices(self.servers)
-        if len(self._trainable()) < self.servers:  # rounded messages hold whole parameters
+        if len(self._trainable_names()) < self.servers:  # rounded messages hold whole parameters
             self._rounding = None
-        self.summary = described(self.summary, self.compression or self._rounding)
+        self.summary = summary_with_compression(self.summary, self.compression or self._rounding)
         self._watches_metric = isinstance(self.learner.scheduler, OnPlateau)
         if self._watches_metric and self.servers > 1:
             raise ConfigError(
@@ -172,36 +174,38 @@ class ServedStrategy(Strategy):
 
     def roles(self, **fields: Any) -> tuple[Callable[[range, bool], Order], Serving]:
         """Return what makes a server's `Order`, and how the ranks serve and work, with these further fields."""
-        mode, (order, own) = self.config.mode, self.decisions()
+        mode, (order, mode_fields) = self.config.mode, self.decisions()
         assert isinstance(mode, ServedConfig)
         return order, Serving(
             stop=self._signals,
             timeout_s=mode.worker_timeout or math.inf,
             pace=self.config.make_pace(),
             scheduler=self._shard_scheduler,
-            on_leave=lambda worker, why: logger.warning("rank %d %s: the others continue without it", worker, why),
+            on_leave=lambda worker, reason: logger.warning(
+                "rank %d %s: the others continue without it", worker, reason
+            ),
             compress=self.compression or self._rounding,
             whole_parameters=self._whole_parameters,
-            **own | fields,
+            **mode_fields | fields,
         )
 
-    def _open(self) -> Session:
+    def _open_session(self) -> Session:
         """Take this rank's role, unless it has one (a collective call)."""
         if self._session is None:
             progress = self.run.progress
             self._first_step, self._first_samples = progress.step, progress.samples
-            self._work = Work(self, self.epochs, self.compression, asynchronous=self.asynchronous)
+            self._worker_step = Work(self, self.epochs, self.compression, asynchronous=self.asynchronous)
             if self.comm.rank >= self.servers:
-                self._work.skip(progress)
+                self._worker_step.skip(progress)
             # The loop decides when it ends.
-            fields = {"samples": 1, "seen": progress.samples, "worker_state": self._work.state_dict}
+            fields = {"samples": 1, "seen": progress.samples, "worker_state": self._worker_step.state_dict}
             order, serving = self.roles(clip_norm=None, **fields)  # the workers' step has clipped
             if self.servers > 1:
                 with waiting(self.comm, "bcast"):
-                    states = pkl5.Intracomm(self.comm).bcast(self._states, 0)
-                self._states = states if self.comm.rank < self.servers else {}
+                    states = pkl5.Intracomm(self.comm).bcast(self._optimizer_states, 0)
+                self._optimizer_states = states if self.comm.rank < self.servers else {}
             self._session = Session(self.model, self._shard_optimizer, self.comm, order, serving)
-            self._states = {}
+            self._optimizer_states = {}
         return self._session
 
     def _shard_optimizer(self, pieces: Pieces) -> torch.optim.Optimizer:
@@ -209,8 +213,8 @@ class ServedStrategy(Strategy):
         optimizer = self.make_optimizer(self.model)
         if self.learner.scheduler is None:  # an optimiser may have adapted its rates before a checkpoint
             _copy_rates(self.learner.optimizer, optimizer)
-        trainable = [each for each in self.model.parameters() if each.requires_grad]
-        optimizer.state.update({trainable[index]: state for index, state in self._states.items()})
+        trainable = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
+        optimizer.state.update({trainable[index]: state for index, state in self._optimizer_states.items()})
         return pieces.restrict(optimizer)
 
     def _shard_scheduler(self, optimizer: torch.optim.Optimizer) -> Scheduler | None:
@@ -227,62 +231,79 @@ class ServedStrategy(Strategy):
     def steps(self) -> Iterator[StepResult]:
         """On rank 0, yield the updates. On the other ranks, serve or work until it ends the run."""
         if self.comm.rank:
-            self._follow()
+            self._serve_or_work()
             return
-        first, own = self._open().first, self.learner.optimizer
+        server, optimizer = self._open_session().first, self.learner.optimizer
         while True:
             if self._watches_metric:
-                _copy_rates(own, first.shard.optimizer)
-            if (new := first.advance()) is None:
+                _copy_rates(optimizer, server.shard.optimizer)
+            if (updates := server.advance()) is None:
                 self.run.fail(f"no worker is left after {self.run.progress.samples} samples")
                 return
-            _copy_rates(first.shard.optimizer, own)
-            epoch = self._epoch_after(new)
-            sums = {"loss": new.loss, "counted": new.weight, "seen": new.samples, "seconds": new.seconds}
-            sums |= {"worked_s": new.worked_s, "waited_s": new.waited_s}
+            _copy_rates(server.shard.optimizer, optimizer)
+            epoch = self._epoch_after(updates)
+            sums = {
+                "loss": updates.loss,
+                "counted": updates.weight,
+                "seen": updates.samples,
+                "seconds": updates.seconds,
+            }
+            sums |= {"worked_s": updates.worked_s, "waited_s": updates.waited_s}
             if self.compression:
-                sums |= {"sent": new.sent_bytes, "dense": new.dense_bytes, "compressing_s": new.compressing_s}
+                sums |= {
+                    "sent": updates.sent_bytes,
+                    "dense": updates.dense_bytes,
+                    "compressing_s": updates.compressing_s,
+                }
             if self.config.precision == "fp16":
-                sums["overflows"] = new.skipped
-            ends = epoch > self.run.progress.epoch
-            yield StepResult(new.samples, sums, new.count, new.late, ends_epoch=ends, epoch=epoch, lr=first.last_lr)
+                sums["overflows"] = updates.skipped
+            ends_epoch = epoch > self.run.progress.epoch
+            yield StepResult(
+                updates.samples,
+                sums,
+                updates.count,
+                updates.late,
+                ends_epoch=ends_epoch,
+                epoch=epoch,
+                lr=server.last_lr,
+            )
 
-    def _epoch_after(self, new: Updates) -> int:
-        progress, self.epochs.length = self.run.progress, self.epochs.length or self._first.epoch_samples
-        complete = self.epochs.after_samples(progress.samples + new.samples)[0]
-        return min(complete, progress.epochs or complete)
+    def _epoch_after(self, updates: Updates) -> int:
+        progress, self.epochs.length = self.run.progress, self.epochs.length or self._first_server.epoch_samples
+        complete_epochs = self.epochs.after_samples(progress.samples + updates.samples)[0]
+        return min(complete_epochs, progress.epochs or complete_epochs)
 
-    def _is_due(self, new: Updates) -> bool:
+    def _is_model_needed(self, updates: Updates) -> bool:
         """Return whether a callback or a limit wants the model as it is after these further updates."""
         progress, config = self.run.progress, self.config
-        step, intervals = progress.step + new.count, (config.eval_every, config.checkpoint_every, config.log_every)
+        step, intervals = progress.step + updates.count, (config.eval_every, config.checkpoint_every, config.log_every)
         return (
-            self._epoch_after(new) > (progress.ending_epoch or progress.epoch)
+            self._epoch_after(updates) > (progress.ending_epoch or progress.epoch)
             or step == progress.max_steps
             or any(every and step % every == 0 for every in intervals)
         )
 
     @property
-    def _first(self) -> First:
+    def _first_server(self) -> First:
         assert self._session is not None
         return self._session.first
 
     @property
-    def _leads(self) -> bool:
+    def _is_lead_server(self) -> bool:
         return self._session is not None and self.comm.rank == 0
 
     def consensus(self) -> AbstractContextManager[object]:
         """Put the servers' parameters into the model."""
-        if self._leads:
-            self._first.gather(states=True)  # now, as the servers continue while it is evaluated
+        if self._is_lead_server:
+            self._first_server.gather(states=True)  # now, as the servers continue while it is evaluated
             if self.config.checkpoint:
-                self._gather_workers()
+                self._gather_worker_states()
         return nullcontext()
 
-    def _gather_workers(self) -> None:
+    def _gather_worker_states(self) -> None:
         if self.compression or self.config.precision == "fp16":
-            self._first.gather_workers()
-            for rank, state in self._first.worker_states.items():
+            self._first_server.gather_workers()
+            for rank, state in self._first_server.worker_states.items():
                 self._worker_states[rank - self.servers] = state
 
     def evaluate(self) -> dict[str, float]:
@@ -290,34 +311,34 @@ class ServedStrategy(Strategy):
         progress = self.run.progress
         is_last = progress.done or self.run.is_stopping or (progress.ending_epoch or -1) == progress.epochs
 
-        def within() -> AbstractContextManager[Any]:
-            if self._leads and not is_last and not self._watches_metric:
-                self._first.serve_ahead(self._is_due)
+        def before_batch() -> AbstractContextManager[Any]:
+            if self._is_lead_server and not is_last and not self._watches_metric:
+                self._first_server.serve_ahead(self._is_model_needed)
             return self.learner.autocast()
 
-        return {} if self.comm.rank else self.evaluate_among(self.group, within=within, poll=self.poll)
+        return {} if self.comm.rank else self.evaluate_among(self.group, within=before_batch, poll=self.poll)
 
     def stop_flag(self) -> AbstractContextManager[StopFlag | None]:
         """Catch signals on rank 0. The other ranks report theirs between two gradients, or while they wait."""
-        self._signals = Signals(lambda: self._leads and self._open().is_asked_to_stop())
+        self._signals = Signals(lambda: self._is_lead_server and self._open_session().is_asked_to_stop())
         return self._signals
 
     # ---- the end -------------------------------------------------------------------------------------------------
 
-    def _follow(self) -> None:
+    def _serve_or_work(self) -> None:
         if self._ending is None:
-            catches = self.config.checkpoint and threading.current_thread() is threading.main_thread()
-            with self._signals if catches else nullcontext():
-                self._ending = self._open().follow(self._work, self._signals)[1]
+            catches_signals = self.config.checkpoint and threading.current_thread() is threading.main_thread()
+            with self._signals if catches_signals else nullcontext():
+                self._ending = self._open_session().follow(self._worker_step, self._signals)[1]
             self._session = None
             self.batches.close()
 
-    def _end(self, result: dict[str, Any], error: str | None = None) -> None:
-        session, status = self._open(), result.get("status", 1)
+    def _end_session(self, result: dict[str, Any], error: str | None = None) -> None:
+        session, status = self._open_session(), result.get("status", 1)
         self.consensus()
-        history = [dict(each) for each in self.run.history]
+        history = [dict(epoch) for epoch in self.run.history]
         absent = session.end(status, Ending(history, self.run.progress.state_dict(), self.epochs.length, result, error))
-        self._states, self._session = session.first.states, None
+        self._optimizer_states, self._session = session.first.states, None
         if absent:  # MPI_Finalize would wait for them for ever
             wait_until_read()
             self.comm.Abort(status)
@@ -328,16 +349,16 @@ class ServedStrategy(Strategy):
         try:
             yield
         except Exception as error:
-            if self._leads and not isinstance(error, RankFailedError):
-                self._end({}, f"{type(error).__name__}: {error}")
+            if self._is_lead_server and not isinstance(error, RankFailedError):
+                self._end_session({}, f"{type(error).__name__}: {error}")
             raise
 
     def finish(self, result: Result) -> Result:
         """End the run, and give all ranks the model and the result of rank 0."""
         if self.comm.rank == 0:
-            self._end({name: getattr(result, name) for name in ("status", "problem", "stopped_by", "lines")})
+            self._end_session({name: getattr(result, name) for name in ("status", "problem", "stopped_by", "lines")})
             return result
-        self._follow()
+        self._serve_or_work()
         ending, self._ending = self._ending, None
         assert ending is not None
         if ending.error:
@@ -369,15 +390,16 @@ class ServedStrategy(Strategy):
 
     def first_not_finite(self) -> str | None:
         """Say in which update a loss was first not finite, if one was."""
-        found = self._report.not_finite
-        return found and f"update {self._first_step + found[0]} from rank {found[1]}"
+        first = self._report.not_finite
+        return first and f"update {self._first_step + first[0]} from rank {first[1]}"
 
     def report(self, seconds: float) -> tuple[list[str], str | None]:
         """Say how fast the run was, how stale the gradients were, and which workers were late or lost."""
-        if self._leads:
-            self._report = self._first.report()
+        if self._is_lead_server:
+            self._report = self._first_server.report()
             self.consensus()
-            self._first.collect()  # a frozen worker may only be found now; the report shares `left` with the server
+            # A frozen worker may only be found now; the report shares `left` with the server.
+            self._first_server.collect()
         elif not self._report.seconds:
             return [f"nothing is left to do after {self.run.progress.step} updates"], None
         report = self._report
@@ -387,13 +409,13 @@ class ServedStrategy(Strategy):
         ]
         if self.asynchronous and report.staleness:
             total = sum(report.staleness.values())
-            mean = sum(stale * times for stale, times in report.staleness.items()) / total
-            shares = ", ".join(f"{stale}: {times / total:.1%}" for stale, times in report.staleness.items())
+            mean = sum(staleness * count for staleness, count in report.staleness.items()) / total
+            shares = ", ".join(f"{staleness}: {count / total:.1%}" for staleness, count in report.staleness.items())
             lines.append(f"staleness: mean {mean:.2f}, max {max(report.staleness)}; distribution {shares}")
         if report.late:
-            late = ", ".join(f"rank {rank}: {times}" for rank, times in report.late.items())
+            late = ", ".join(f"rank {rank}: {count}" for rank, count in report.late.items())
             lines.append(f"gradients that came too late: {late}")
-        lines += [f"rank {rank} {why}" for rank, why in report.left.items()]
+        lines += [f"rank {rank} {reason}" for rank, reason in report.left.items()]
         history = self.run.history
         return lines, diverged(history[-1], self.first_not_finite()) if history else None
 
@@ -432,10 +454,16 @@ class ServedStrategy(Strategy):
     def state(self) -> State:
         """Return the optimiser state of whole parameters, from which any number of servers can resume."""
         self.consensus()
-        states, names = self._first.states if self._leads else self._states, self._trainable()
-        state = {"optimizer": {names[index]: each for index, each in states.items()}, "length": self.epochs.length}
-        if self._leads:
-            self._gather_workers()
+        states, names = (
+            self._first_server.states if self._is_lead_server else self._optimizer_states,
+            self._trainable_names(),
+        )
+        state = {
+            "optimizer": {names[index]: parameter_state for index, parameter_state in states.items()},
+            "length": self.epochs.length,
+        }
+        if self._is_lead_server:
+            self._gather_worker_states()
         if any(self._worker_states):
             state |= {"workers": self._worker_states, "gradients": self.gradients}
         return State(state | {"samples": self.run.progress.samples}, {})
@@ -446,20 +474,24 @@ class ServedStrategy(Strategy):
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Keep the optimiser state for the servers. A release's checkpoint has none."""
         saved = replicated.get("optimizer", {}) if self.comm.rank == 0 else {}
-        self._states = {index: saved[name] for index, name in enumerate(self._trainable()) if name in saved}
+        self._optimizer_states = {
+            index: saved[name] for index, name in enumerate(self._trainable_names()) if name in saved
+        }
         self.epochs.length = self.epochs.length or replicated.get("length", 0)
         self.run.progress.samples = replicated["samples"]
         if "workers" in replicated:
-            states = states_for(replicated["workers"], self.workers, self.gradients / replicated["gradients"])
+            states = redistribute_worker_states(
+                replicated["workers"], self.workers, self.gradients / replicated["gradients"]
+            )
             self._worker_states = list(states) if self.comm.rank == 0 else self._worker_states
-            own = states[self.data_rank] if self.comm.rank >= self.servers else {}
-            if own and self.compression:
-                self.compression.load_state_dict(own["compression"])
-            if own and self.learner.scaler:
-                self.learner.scaler.load_state_dict(own["scaler"])
+            worker_state = states[self.data_rank] if self.comm.rank >= self.servers else {}
+            if worker_state and self.compression:
+                self.compression.load_state_dict(worker_state["compression"])
+            if worker_state and self.learner.scaler:
+                self.learner.scaler.load_state_dict(worker_state["scaler"])
 
-    def _trainable(self) -> list[str]:
-        return [name for name, each in self.model.named_parameters() if each.requires_grad]
+    def _trainable_names(self) -> list[str]:
+        return [name for name, parameter in self.model.named_parameters() if parameter.requires_grad]
 
     def write(self, action: Callable[[MPI.Intracomm], T], what: str) -> T | None:
         """Rank 0 writes alone."""
@@ -467,6 +499,6 @@ class ServedStrategy(Strategy):
 
 
 def _copy_rates(source: torch.optim.Optimizer, target: torch.optim.Optimizer) -> None:
-    for one, other in zip(source.param_groups, target.param_groups, strict=True):
-        if "lr" in one:
-            other["lr"] = one["lr"]
+    for source_group, target_group in zip(source.param_groups, target.param_groups, strict=True):
+        if "lr" in source_group:
+            target_group["lr"] = source_group["lr"]

@@ -28,33 +28,33 @@ class Epochs:
 
     def samples_in(self, epoch: int) -> int:
         """Return the samples of an epoch, or 0 while they are unknown."""
-        whole = self.batches.loading.drop_last and not self.has_own_batches
-        steps = self.batches.steps_in(epoch) if whole else None
+        has_only_full_batches = self.batches.loading.drop_last and not self.has_own_batches
+        steps = self.batches.steps_in(epoch) if has_only_full_batches else None
         return self.length if steps is None else steps * self.growth.batch(epoch)
 
     def after_samples(self, samples: int) -> tuple[int, int]:
         """Return how many epochs so many samples complete, and the rest of them."""
-        return self._after(samples, self.samples_in) if self.length else (0, samples)
+        return self._split_into_epochs(samples, self.samples_in) if self.length else (0, samples)
 
     def after_batches(self, count: int) -> tuple[int, int]:
         """Return the same for global batches, whose number in an epoch is known."""
-        return self._after(count, lambda epoch: self.batches.steps_in(epoch) or 0)
+        return self._split_into_epochs(count, lambda epoch: self.batches.steps_in(epoch) or 0)
 
-    def _after(self, count: int, count_in: Callable[[int], int]) -> tuple[int, int]:
+    def _split_into_epochs(self, count: int, count_in: Callable[[int], int]) -> tuple[int, int]:
         for first, stop in self._spans:
-            more, rest = divmod(count, each := count_in(first))
-            if first + more < stop:
+            epochs, remainder = divmod(count, per_epoch := count_in(first))
+            if first + epochs < stop:
                 break
-            count -= each * (stop - first)
-        return first + more, rest
+            count -= per_epoch * (stop - first)
+        return first + epochs, remainder
 
     def shares(self, epochs: float, workers: int, *, without_empty: bool) -> float:
         """Return how many shares of batches the workers have in these epochs, which are of known length."""
         total = 0.0
         for epoch, stop in takewhile(lambda span: span[0] < epochs, self._spans):
             steps = self.batches.steps_in(epoch) or 0
-            shares, short = steps * workers, self.samples_in(epoch) - (steps - 1) * self.growth.batch(epoch)
-            if without_empty and short > 0:  # the last batch may have no sample for some
-                shares -= max(0, workers - max(1, short // self.batches.min_samples))
+            shares, last_batch = steps * workers, self.samples_in(epoch) - (steps - 1) * self.growth.batch(epoch)
+            if without_empty and last_batch > 0:  # the last batch may have no sample for some
+                shares -= max(0, workers - max(1, last_batch // self.batches.min_samples))
             total += shares * (min(stop, epochs) - epoch)
         return total

@@ -37,17 +37,17 @@ class ParameterServerStrategy(ServedStrategy):
         gradients = softsync_group(mode.softsync, comm.size - mode.servers)
         super().__init__(task, config, comm, servers=mode.servers, gradients=gradients, summed=mode.push_every)
         self._strength = mode.compensation or STRENGTHS.get(mode.compensate or "", 0.0)
-        words = [_counted(self.servers, "server"), _counted(self.workers, "worker")]
-        words += [
-            f"fetch every {_counted(mode.fetch_every, 'step')}",
-            f"push every {_counted(mode.push_every, 'step')}",
+        phrases = [_pluralise(self.servers, "server"), _pluralise(self.workers, "worker")]
+        phrases += [
+            f"fetch every {_pluralise(mode.fetch_every, 'step')}",
+            f"push every {_pluralise(mode.push_every, 'step')}",
         ]
-        words += [f"{gradients} gradients per update"] * (gradients > 1)
-        words += [f"staleness bound {mode.staleness_bound}"] * (mode.staleness_bound is not None)
-        words += [f"warm start of {_counted(mode.warm_start, 'gradient')}"] * bool(mode.warm_start)
-        words += ["learning rate divided by staleness"] * mode.stale_rate
-        words += [f"{mode.compensate} delay compensation {self._strength:g}"] * bool(self._strength)
-        self.summary = ", ".join(words)
+        phrases += [f"{gradients} gradients per update"] * (gradients > 1)
+        phrases += [f"staleness bound {mode.staleness_bound}"] * (mode.staleness_bound is not None)
+        phrases += [f"warm start of {_pluralise(mode.warm_start, 'gradient')}"] * bool(mode.warm_start)
+        phrases += ["learning rate divided by staleness"] * mode.stale_rate
+        phrases += [f"{mode.compensate} delay compensation {self._strength:g}"] * bool(self._strength)
+        self.summary = ", ".join(phrases)
 
     def decisions(self) -> tuple[Callable[[range, bool], Order], dict[str, Any]]:
         """Apply gradients as they arrive. Each worker clips its own."""
@@ -72,12 +72,12 @@ class ParameterServerStrategy(ServedStrategy):
             )
             raise ConfigError(f"{option} requires a learning rate, but that of {name} is None")
 
-    def _optimizer_of(self, module: nn.Module) -> torch.optim.Optimizer:
+    def _base_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
         """Replace a default momentum by twice the learning rate, as asynchrony acts like momentum.
 
         On MNIST-5k, 3 workers reached 67 to 80 % in 10 epochs with momentum 0.9, and 94.6 % in 8 epochs so.
         """
-        optimizer, recipe = super()._optimizer_of(module), self.recipe
+        optimizer, recipe = super()._base_optimizer(module), self.recipe
         for group in () if has_users_optimizer(self) or recipe.momentum is not None else optimizer.param_groups:
             if group.get("momentum"):
                 group |= {"momentum": 0.0, "lr": group["lr"] * (1 if recipe.lr else 2)}
@@ -94,12 +94,12 @@ class BackupWorkersStrategy(ServedStrategy):
         config.mode.check_ranks(comm.size)
         self.backups = config.mode.backups
         super().__init__(task, config, comm, servers=1, gradients=comm.size - 1 - self.backups)
-        self.summary = f"1 server, {_counted(self.workers, 'worker')}, {self.backups} of them backups"
+        self.summary = f"1 server, {_pluralise(self.workers, 'worker')}, {self.backups} of them backups"
 
     def decisions(self) -> tuple[Callable[[range, bool], Order], dict[str, Any]]:
         """Drop late gradients. The server clips the mean of the others."""
         return with_backups(self.backups), {"by_version": True, "clip_update_norm": self.config.clip_norm}
 
 
-def _counted(number: int, noun: str) -> str:
+def _pluralise(number: int, noun: str) -> str:
     return f"{number} {noun}{'s' * (number != 1)}"

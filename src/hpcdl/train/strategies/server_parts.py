@@ -45,9 +45,9 @@ class Push:
         if learner.scaler is None:
             return True
         learner.scaler.update()
-        if not (is_sound := all(is_finite(gradient) for _, gradient in learner.gradients())):
+        if not (are_finite := all(is_finite(gradient) for _, gradient in learner.gradients())):
             self.zero_grad()
-        return is_sound
+        return are_finite
 
 
 class Work:
@@ -59,7 +59,7 @@ class Work:
         self.strategy, self._epochs, self._compression, self._asynchronous = strategy, epochs, compression, asynchronous
         self.batches: Batches = strategy.batches
         self._layout, self._sums = Layout(strategy), LocalSums(strategy, seeded=True)
-        self._next = 0
+        self._next_number = 0
         """The number of the next batch, counted from where `skip` has left the worker."""
         self._samples, self._epoch_samples = 0, epochs.length
         """The samples of all batches so far, and of the first epoch once that is known."""
@@ -71,36 +71,36 @@ class Work:
         if batches.samples.is_stream or not batches.steps_per_epoch:
             batches.load_state_dict({"epoch": 0, "step": 0})
         elif self._asynchronous:
-            epoch, rest = self._epochs.after_samples(progress.samples)
+            epoch, remainder = self._epochs.after_samples(progress.samples)
             size = self._epochs.growth.batch(epoch)
-            index = 0 if self._epochs.has_own_batches else rest // size
+            index = 0 if self._epochs.has_own_batches else remainder // size
             batches.seek(epoch, index)
-            self._samples = progress.samples - rest + index * size
+            self._samples = progress.samples - remainder + index * size
         else:
             batches.seek(*self._epochs.after_batches(steps := progress.step))
         while self._samples < progress.samples if self._asynchronous else steps < progress.step:
-            self._take()
+            self._next_batch()
             steps += 1
-        self._next = 0
+        self._next_number = 0
 
-    def _take(self) -> GlobalBatch:
+    def _next_batch(self) -> GlobalBatch:
         batch = next(self.batches)
-        self._next, self._samples = self._next + 1, self._samples + batch.samples
+        self._next_number, self._samples = self._next_number + 1, self._samples + batch.samples
         if batch.ends_epoch and not self._epoch_samples:
             self._epoch_samples = self._samples
         return batch
 
     def __call__(self, number: int) -> Computed | None:
         """Leave the gradient of the next share in the model. Return None if this worker never gets a sample."""
-        strategy, batch = self.strategy, self._take()
+        strategy, batch = self.strategy, self._next_batch()
         if self._asynchronous:
             epoch = batch.epoch
             while not batch.own:  # an epoch's last batch may be too short
-                if (batch := self._take()).epoch > epoch + 1:
+                if (batch := self._next_batch()).epoch > epoch + 1:
                     return None
-        while not self._asynchronous and self._next <= number:  # it was late, and the servers have moved on
-            batch = self._take()
-        samples = sum(batch.sizes[each] for each in batch.own)
+        while not self._asynchronous and self._next_number <= number:  # it was late, and the servers have moved on
+            batch = self._next_batch()
+        samples = sum(batch.sizes[micro] for micro in batch.own)
         strategy.training_mode()
         if self._compression:
             self._compression.begin_epoch(batch.epoch)
@@ -116,23 +116,25 @@ class Work:
         return {"scaler": scaler.state_dict()} if scaler else {}
 
 
-def states_for(saved: list[dict[str, Any]], workers: int, gradients: float) -> list[dict[str, Any]]:
+def redistribute_worker_states(
+    saved: list[dict[str, Any]], workers: int, gradients_ratio: float
+) -> list[dict[str, Any]]:
     """Return the state of each worker, given those of a checkpoint.
 
     Another number of workers divides the residuals evenly. An update is a mean of `gradients` times as many gradients
     as before, so they are multiplied by that, and change the model as much as they would have.
     """
-    if len(saved) == workers and gradients == 1:
+    if len(saved) == workers and gradients_ratio == 1:
         return saved
-    shared = dict(next((each for each in saved if each), {}))
-    if "compression" in shared:
-        shared["compression"] = dict(shared["compression"])
+    merged = dict(next((state for state in saved if state), {}))
+    if "compression" in merged:
+        merged["compression"] = dict(merged["compression"])
         for kind in KEPT:
             sums: dict[str, Any] = {}
-            shared["compression"][kind] = sums
-            for name, kept in (pair for each in saved if each for pair in each["compression"][kind].items()):
-                sums[name] = sums.get(name, 0) + kept * (gradients / workers)
-    return [shared] * workers
+            merged["compression"][kind] = sums
+            for name, residual in (pair for state in saved if state for pair in state["compression"][kind].items()):
+                sums[name] = sums.get(name, 0) + residual * (gradients_ratio / workers)
+    return [merged] * workers
 
 
 class BoundedSchedule:

@@ -93,11 +93,11 @@ class AmongSurvivors(Strategy):
         self.among, self.group = self._members, self._group
         if start is None and getattr(config.mode, "replace", False):
             start = partial(among.grow, arguments=["-m", "hpcdl", *sys.argv[1:]])
-        self._start, self._first = start, among.size
+        self._start_ranks, self._initial_size = start, among.size
         self._unproven = set[int]()
         """The ranks that have joined and have not taken a step yet."""
-        self._gone = {each.rank for each in among.lost}
-        self._handed, self.has_joined = handed, handed is not None
+        self._reported_lost = {failure.rank for failure in among.lost}
+        self._joining_state, self.has_joined = handed, handed is not None
 
     @property
     def start_group(self) -> Group:
@@ -113,35 +113,35 @@ class AmongSurvivors(Strategy):
         """Go to where the others are, if this rank joins."""
         super().start()
         self.summary += " among the survivors"
-        if (handed := self._handed) is not None:
-            self._handed = None
+        if (handed := self._joining_state) is not None:
+            self._joining_state = None
             self.join(handed)
 
-    def _tell(self, where: str, joined: tuple[int, ...] = ()) -> None:
+    def _notify_changes(self, where: str, joined: tuple[int, ...] = ()) -> None:
         """Report the ranks that have failed since the last report, and those that have joined."""
-        lost = tuple(each for each in self.survivors.lost if each.rank not in self._gone)
-        self._gone.update(each.rank for each in lost)
-        joined = tuple(rank for rank in joined if rank not in self._gone)
+        lost = tuple(failure for failure in self.survivors.lost if failure.rank not in self._reported_lost)
+        self._reported_lost.update(failure.rank for failure in lost)
+        joined = tuple(rank for rank in joined if rank not in self._reported_lost)
         if lost or joined:
             change = Change(where, lost, joined, self.ranks)
             self.run.notify("on_change", change)
-        if self._start and self._unproven & self._gone:
+        if self._start_ranks and self._unproven & self._reported_lost:
             # Where one could not even begin, the next one might not either, for ever.
-            self._replace_no_more(f"{listed(sorted(self._unproven & self._gone))} ended before a first step")
+            self._stop_replacing(f"{listed(sorted(self._unproven & self._reported_lost))} ended before a first step")
 
     # ---- training ------------------------------------------------------------------------------------------------
 
     def steps(self) -> Iterator[StepResult]:
         """Replace failed ranks before each step, while the batches are at a position that can be handed over."""
-        self._replace()
+        self._replace_failed_ranks()
         for result in super().steps():
             yield result
-            self._replace()
+            self._replace_failed_ranks()
 
-    def _completed(self, where: str) -> None:
+    def _after_step(self, where: str) -> None:
         """All members have taken part in a step, or in a round."""
         self._unproven.difference_update(self.survivors.members)
-        self._tell(where)
+        self._notify_changes(where)
 
     def stop_flag(self) -> AbstractContextManager[StopFlag | None]:
         """None: a signal makes a rank fail."""
@@ -165,12 +165,12 @@ class AmongSurvivors(Strategy):
     def evaluate(self) -> dict[str, float]:
         """Evaluate among the members, and again if one fails meanwhile."""
         while True:
-            found = None
+            metrics = None
             with suppress(UnchangedGroup.Changed):
-                found = self.evaluate_among(UnchangedGroup(self._group))
-            self._tell(f"the evaluation of epoch {self.run.progress.epoch + 1}")
-            if found is not None:
-                return found
+                metrics = self.evaluate_among(UnchangedGroup(self._group))
+            self._notify_changes(f"the evaluation of epoch {self.run.progress.epoch + 1}")
+            if metrics is not None:
+                return metrics
 
     def recent_figures(self, mine: Mapping[str, float]) -> Figures:
         """This rank's own."""
@@ -178,9 +178,9 @@ class AmongSurvivors(Strategy):
 
     def spread(self) -> float:
         """The largest difference of a parameter between members."""
-        return apart(self.module, self._largest)
+        return apart(self.module, self._allreduce_max)
 
-    def _largest(self, x: torch.Tensor) -> None:
+    def _allreduce_max(self, x: torch.Tensor) -> None:
         while not self._members.reduce(x, "max"):
             pass
 
@@ -191,39 +191,41 @@ class AmongSurvivors(Strategy):
 
     # ---- ranks in place of failed ones ---------------------------------------------------------------------------
 
-    def _replace(self) -> None:
+    def _replace_failed_ranks(self) -> None:
         """Start as many ranks as are missing, and bring them to where the others are."""
-        while self._start and (missing := self._first - self.ranks) > 0:
-            where, before, problem = f"step {self.learner.steps + 1}", self.ranks, None
-            new: tuple[int, ...] = ()
+        while self._start_ranks and (missing := self._initial_size - self.ranks) > 0:
+            where, ranks_before, problem = f"step {self.learner.steps + 1}", self.ranks, None
+            joined: tuple[int, ...] = ()
             try:
-                new = self._start(missing)
+                joined = self._start_ranks(missing)
             except HpcdlError as error:
                 if not self.survivors.has_quorum:
                     raise
                 problem = error
-            self._tell(where)  # who has failed meanwhile, before the new ones are told
-            if len(new) < missing and self.ranks >= before:  # not because of a failure, so it would happen again
-                self._replace_no_more(problem or f"of {missing} that were started {len(new)} have joined")
-            if new:
-                self._unproven.update(new)
-                handed_over(self.survivors, self._everything())
-                self._tell(where, joined=new)
+            self._notify_changes(where)  # who has failed meanwhile, before the new ones are told
+            if (
+                len(joined) < missing and self.ranks >= ranks_before
+            ):  # not because of a failure, so it would happen again
+                self._stop_replacing(problem or f"of {missing} that were started {len(joined)} have joined")
+            if joined:
+                self._unproven.update(joined)
+                handed_over(self.survivors, self._handover_state())
+                self._notify_changes(where, joined=joined)
 
-    def _replace_no_more(self, why: object) -> None:
-        self._start = None
+    def _stop_replacing(self, reason: object) -> None:
+        self._start_ranks = None
         if self.is_main:
-            logger.warning("lost ranks are not replaced any more: %s", why)
+            logger.warning("lost ranks are not replaced any more: %s", reason)
 
-    def _everything(self) -> dict[str, Any]:
+    def _handover_state(self) -> dict[str, Any]:
         """Return all that a new rank needs, on the host: it has another GPU."""
-        parts = {name: each.state_dict() for name, each in self.stateful().items() if each is not None}
+        parts = {name: value.state_dict() for name, value in self.stateful().items() if value is not None}
         return {
             **moved(parts, torch.device("cpu")),
             "version": VERSION,
             "replicated": self.state().replicated,
             "position": loop_state(self.run),
-            "members": (self._first, self._gone, self._unproven, self._start is not None),
+            "members": (self._initial_size, self._reported_lost, self._unproven, self._start_ranks is not None),
             "settings": self.run.settings,
             "threads": torch.get_num_threads(),
         }
@@ -232,35 +234,35 @@ class AmongSurvivors(Strategy):
         """Go to where the others are, by the state of one of them. ValueError if that is of another run."""
         version_of(state, "the state of the other ranks")
         require_same("the others are in", state["settings"], self.run.settings, ValueError)
-        for name, each in self.stateful().items():
-            if each is not None:
-                load_state(each, state[name])
+        for name, part in self.stateful().items():
+            if part is not None:
+                load_state(part, state[name])
         self.load_state(state["replicated"], None)
         load_loop_state(self.run, state["position"])
-        self._first, self._gone, self._unproven, replaces = state["members"]
-        self._start, self.has_joined = self._start if replaces else None, True
-        self._tell(f"step {self.learner.steps + 1}")  # as the others do at this place
+        self._initial_size, self._reported_lost, self._unproven, replaces = state["members"]
+        self._start_ranks, self.has_joined = self._start_ranks if replaces else None, True
+        self._notify_changes(f"step {self.learner.steps + 1}")  # as the others do at this place
 
     # ---- files ---------------------------------------------------------------------------------------------------
 
     def write(self, action: Callable[[MPI.Intracomm], T], what: str) -> T | None:
         """The lowest member writes, and the next one if it fails meanwhile. Its error is raised on all."""
         while True:
-            done: T | None = None
-            word: tuple[T | None, tuple[type[Exception], str] | None] | None = None
+            result: T | None = None
+            report: tuple[T | None, tuple[type[Exception], str] | None] | None = None
             if self._group.rank == 0:
                 try:
-                    done = action(MPI.COMM_SELF)
-                    word = (done, None)
+                    result = action(MPI.COMM_SELF)
+                    report = (result, None)
                 except (CheckpointError, OutputError) as error:
-                    word = (None, (type(error), str(error)))
-            word = self._group.gather(word)[0]
-            self._tell(what)
-            if word is not None:
-                done, failure = word
+                    report = (None, (type(error), str(error)))
+            report = self._group.gather(report)[0]
+            self._notify_changes(what)
+            if report is not None:
+                result, failure = report
                 if failure:
                     raise failure[0](failure[1])
-                return done
+                return result
 
 
 class SurviveStrategy(AmongSurvivors, SyncStrategy):
@@ -271,7 +273,7 @@ class SurviveStrategy(AmongSurvivors, SyncStrategy):
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take a step with all that are there."""
         result = super().step(batch)
-        self._completed(f"step {self.learner.steps}")
+        self._after_step(f"step {self.learner.steps}")
         return result
 
 
@@ -280,5 +282,5 @@ class SurviveFederatedStrategy(AmongSurvivors, ExactFederatedStrategy):
 
     def _round(self) -> StepResult:
         result = super()._round()
-        self._completed(f"round {self.averaging.rounds}")
+        self._after_step(f"round {self.averaging.rounds}")
         return result

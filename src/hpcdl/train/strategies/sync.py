@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 
-class _OfParts:
+class _Delegated:
     """An attribute of the sums or else of the layout, unless the strategy sets its own."""
 
     def __set_name__(self, owner: type, name: str) -> None:
@@ -53,21 +53,21 @@ class SyncStrategy(Strategy):
     module: Any
     _built_in_ema: MovingAverage | None = None
     """That of --ema. It is evaluated and exported, while `model` keeps the trained values."""
-    algorithm, compressed, exact, method, reduction, wire_dtype = (_OfParts() for _ in range(6))
-    mesh, pipeline, sharded, hash_line = (_OfParts() for _ in range(4))
+    algorithm, compressed, exact, method, reduction, wire_dtype = (_Delegated() for _ in range(6))
+    mesh, pipeline, sharded, hash_line = (_Delegated() for _ in range(4))
 
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)
-        given = config.mode_options
+        options = config.mode_options
         self.mode = mode = (
-            given if isinstance(given, SyncConfig | SameResultConfig | PipelineConfig) else self.default_mode
+            options if isinstance(options, SyncConfig | SameResultConfig | PipelineConfig) else self.default_mode
         )
         self.is_reproducible = self.is_reproducible or isinstance(mode, SameResultConfig)
         if self.name == SyncStrategy.name:
-            kinds = ["same-result"] * isinstance(mode, SameResultConfig) + ["pipeline"] * isinstance(
+            names = ["same-result"] * isinstance(mode, SameResultConfig) + ["pipeline"] * isinstance(
                 mode, PipelineConfig
             )
-            self.name = " ".join(kinds) or self.name
+            self.name = " ".join(names) or self.name
         self.layout, self.sums = make_parts(self, mode)
         self.divides_model = self.layout.divides_model
 
@@ -110,9 +110,9 @@ class SyncStrategy(Strategy):
         self.sums.start()
         if self.config.ema:
             self._built_in_ema = light(MovingAverage)(self.model.parameters(), self.config.ema)
-        self.summary = self._parts_in_words()
+        self.summary = self._parts_summary()
 
-    def _parts_in_words(self) -> str:
+    def _parts_summary(self) -> str:
         return ", ".join(filter(None, [self.layout.summary, self.sums.summary]))
 
     @property
@@ -157,10 +157,10 @@ class SyncStrategy(Strategy):
 
     def evaluate(self) -> dict[str, float]:
         """Evaluate on the layout."""
-        with self._averaged():
+        with self._ema_applied():
             return self.layout.evaluate()
 
-    def _averaged(self) -> AbstractContextManager[object]:
+    def _ema_applied(self) -> AbstractContextManager[object]:
         return self._built_in_ema.applied() if self._built_in_ema else nullcontext()
 
     def try_evaluation(self, batches: int) -> dict[str, float]:
@@ -206,12 +206,12 @@ class SyncStrategy(Strategy):
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Resume both parts, which may take over the saved run's algorithm and buckets."""
-        before = self._parts_in_words()
+        before = self._parts_summary()
         self.sums.load_state(replicated, per_rank)
         self.layout.load_state(per_rank)
-        self.summary = self.summary.replace(before, self._parts_in_words())
+        self.summary = self.summary.replace(before, self._parts_summary())
 
     def export(self, directory: Path) -> None:
         """Write the whole model."""
-        with self._averaged():
+        with self._ema_applied():
             self.layout.export(directory)

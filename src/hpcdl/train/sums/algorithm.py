@@ -42,7 +42,7 @@ def algorithm_state(algorithm: Any) -> dict[str, str]:
     return {"algorithm": algorithm if isinstance(algorithm, str) else "auto"}
 
 
-def resumed_algorithm(configured: Any, current: Any, saved: str, use: Callable[[str], None], what: str) -> str | None:
+def resumed_algorithm(configured: Any, current: Any, saved: str, use: Callable[[str], None], label: str) -> str | None:
     """Switch to the saved algorithm by `use`, unless one was configured. Return it, or None if nothing has changed.
 
     If `use` refuses it, the current one stays, and a note says so; `what` names it there.
@@ -52,7 +52,7 @@ def resumed_algorithm(configured: Any, current: Any, saved: str, use: Callable[[
     try:
         use(saved)
     except (ValueError, HpcdlError) as error:  # on all ranks: it cannot serve this number of them
-        logger.info("using the %s %s instead of the run's %s: %s", what, current, saved, error)
+        logger.info("using the %s %s instead of the run's %s: %s", label, current, saved, error)
         return None
     return saved
 
@@ -66,7 +66,7 @@ def resumed_allreduce(configured: Any, current: Any, state: dict[str, Any], comm
     )
 
 
-def allreduce_to_build(config: TrainConfig, comm: MPI.Intracomm) -> Any:
+def initial_allreduce(config: TrainConfig, comm: MPI.Intracomm) -> Any:
     """Return the all-reduce for sums that cannot change it once built, also on a resume (a collective call)."""
     configured = getattr(config.mode_options, "algorithm", None)
     saved = of_resumed_run(config, comm, lambda state: state.get("common", {}).get("algorithm")) or "auto"

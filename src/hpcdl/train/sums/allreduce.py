@@ -56,8 +56,8 @@ class AllReduceSums(Sums[GlobalBatch]):
         report_idle_ranks(strategy.batch_size, strategy.micro_batch, comm.size)
         if (pace := self.config.make_pace()).step_s:
             count = -(-strategy.batch_size // (strategy.micro_batch or 1))
-            mine = len(range(comm.rank, count, comm.size)) if strategy.micro_batch else 1
-            pace.hold(strategy.model, comm.rank, passes=max(1, mine))
+            local_passes = len(range(comm.rank, count, comm.size)) if strategy.micro_batch else 1
+            pace.hold(strategy.model, comm.rank, passes=max(1, local_passes))
 
     def _encoding(self) -> str:
         """Say in which form gradients are sent, unless as they are."""
@@ -66,8 +66,8 @@ class AllReduceSums(Sums[GlobalBatch]):
     @property
     def reduction(self) -> str:
         """The algorithm and the form of the gradients, in words."""
-        name, how = name_of(self.algorithm), self._encoding()
-        return f"{name} {how}" if how and name != "auto" else how or name
+        name, encoding = name_of(self.algorithm), self._encoding()
+        return f"{name} {encoding}" if encoding and name != "auto" else encoding or name
 
     @property
     def summary(self) -> str:  # type: ignore[override]
@@ -89,7 +89,7 @@ class AllReduceSums(Sums[GlobalBatch]):
         """Accumulate this rank's micro-batches, and reduce during the last one's backward pass."""
         strategy, reducer = self.strategy, self.reducer
         *earlier, last = batch.micro_batches or [strategy.batches.filler()]
-        seen = sum(each.samples for each in batch.micro_batches)
+        seen = sum(micro.samples for micro in batch.micro_batches)
         # The task's functions get the model itself, so what the wrapper does before a forward pass is done here.
         reducer.prepare_pass()
         if reducer.changes.may_have_new():
@@ -100,8 +100,10 @@ class AllReduceSums(Sums[GlobalBatch]):
                 value, count = strategy.backward(micro, batch.samples, self._begin_backward)
             losses.append(value)
             counted += count
-        value, count = strategy.backward(last, batch.samples, partial(self._weigh, batch.samples, seen, counted))
-        loss = total_of([each * self._correction for each in losses] + [value])
+        value, count = strategy.backward(
+            last, batch.samples, partial(self._normalise_by_targets, batch.samples, seen, counted)
+        )
+        loss = total_of([earlier_loss * self._correction for earlier_loss in losses] + [value])
         return Totals(1.0, loss, loss * self._targets, counted + count, seen)
 
     def _begin_backward(self, value: Tensor, count: float) -> Tensor:
@@ -111,21 +113,21 @@ class AllReduceSums(Sums[GlobalBatch]):
         value.register_hook(self.reducer.begin_backward)  # type: ignore[no-untyped-call]
         return value
 
-    def _weigh(self, samples: int, seen: int, counted: float, value: Tensor, count: float) -> Tensor:
+    def _normalise_by_targets(self, samples: int, seen: int, counted: float, value: Tensor, count: float) -> Tensor:
         """Before the last backward pass, when all valid targets are counted: make the gradient their mean.
 
         The reduction then gets the true gradient, which compression and loss scaling need.
         """
         strategy, self._targets, self._correction = self.strategy, samples, 1.0
         if not strategy.loss.counts_samples or strategy.task.train.is_stream:  # of indexed data rank 0 always has some
-            words = np.zeros(1 + self.comm.size)
-            words[0], words[1 + self.comm.rank] = counted + count, seen > 0
+            totals = np.zeros(1 + self.comm.size)
+            totals[0], totals[1 + self.comm.rank] = counted + count, seen > 0
             with self.waiting():
-                hpcdl.allreduce(words, self.comm)
-            self._targets = float(words[0])
+                hpcdl.allreduce(totals, self.comm)
+            self._targets = float(totals[0])
             self._correction = strategy.loss.correction(samples, self._targets)
             if buffers := self.reducer.buffers:  # an idle rank's running statistics have not seen this batch
-                buffers.root = int(words[1:].argmax())
+                buffers.root = int(totals[1:].argmax())
         if self._correction != 1:
             strategy.learner.scale_gradients(self._correction)
             value = value * self._correction
@@ -149,14 +151,14 @@ class AllReduceSums(Sums[GlobalBatch]):
         # The releases ran no schedule with compression or with 16 bits.
         is_plain = reducer.hook is reducer.allreduce and not reducer.allreduce.wire_dtype
         saved = replicated.get("algorithm", RELEASED if is_plain else "auto")
-        kept = resumed_algorithm(self.mode.algorithm, self.algorithm, saved, self._use, "all-reduce")
-        self.algorithm = kept or self.algorithm
+        resumed = resumed_algorithm(self.mode.algorithm, self.algorithm, saved, self._switch_algorithm, "all-reduce")
+        self.algorithm = resumed or self.algorithm
 
-    def _use(self, algorithm: str) -> None:
+    def _switch_algorithm(self, algorithm: str) -> None:
         """Reduce as if the algorithm had been named, so in 16 bits only if that was asked for."""
         reducer, dtype = self.reducer, gradient_dtype(self.config, algorithm)
         if reducer.hook is reducer.allreduce:
-            made = AllReduce(reducer.comm, algorithm, torch_dtype(dtype), average=reducer.average)
-            made.bind(reducer.buckets)
-            self.wire_dtype, reducer.allreduce, reducer.hook = dtype, made, made
+            allreduce = AllReduce(reducer.comm, algorithm, torch_dtype(dtype), average=reducer.average)
+            allreduce.bind(reducer.buckets)
+            self.wire_dtype, reducer.allreduce, reducer.hook = dtype, allreduce, allreduce
             reducer.tied.find_tables(reducer)

@@ -78,7 +78,7 @@ class Sums(Generic[B_contra]):
         """
         raise NotImplementedError
 
-    def end_step(self, taken: bool) -> dict[str, float]:
+    def end_step(self, is_applied: bool) -> dict[str, float]:
         """The update was taken or skipped. Return further terms for `StepResult.sums`."""
         return {}
 
@@ -90,9 +90,9 @@ class Sums(Generic[B_contra]):
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Count the time inside as a wait for other ranks."""
-        began = perf_counter()
+        start_time = perf_counter()
         yield
-        self._waited_s += perf_counter() - began
+        self._waited_s += perf_counter() - start_time
 
     # ---- figures and checkpoints ---------------------------------------------------------------------------------
 

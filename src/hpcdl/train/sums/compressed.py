@@ -28,7 +28,7 @@ EXACT_EPOCHS, ERROR_BINS = 2, 256
 """Only the first epochs begin with a dense all-reduce: it can be more than all compressed steps of an epoch send."""
 
 
-def settings_of(method: Method, exchange: str) -> dict[str, Any]:
+def method_settings(method: Method, exchange: str) -> dict[str, Any]:
     """Return what must be the same of a compression to resume."""
     # A method that was not made by name has not recorded its options.
     options = defaults(method.name) | storable(method.options) if "options" in vars(method) else {}
@@ -49,7 +49,7 @@ class Compressed:
             optimizer=None if rules.steps_without_momentum(method, strategy.recipe) else learner.optimizer,
             algorithm=getattr(strategy.config.mode_options, "algorithm", None),
         )
-        self._looked = {"error": nan, "plain_s": nan}
+        self._error_sample = {"error": nan, "plain_s": nan}
         """The error of the epoch's first compressed gradient, and the seconds of its exact sum."""
         if strategy.run.device.is_host and not spans_nodes(strategy.comm):
             logger.info(IN_MEMORY)
@@ -65,15 +65,15 @@ class Compressed:
 
     def sums(self) -> dict[str, float]:
         """Return the bytes and seconds since the last call."""
-        told = self.compression.told()
-        if not isnan(told.error):
-            self._looked = {"error": told.error, "plain_s": told.plain_seconds}
+        report = self.compression.told()
+        if not isnan(report.error):
+            self._error_sample = {"error": report.error, "plain_s": report.plain_seconds}
         return {
-            "sent": told.sent_bytes,
-            "dense": told.dense_bytes,
-            "compressing_s": told.seconds - told.exchange_seconds,
-            "reducing_s": told.seconds,
-            "reduced": told.steps,
+            "sent": report.sent_bytes,
+            "dense": report.dense_bytes,
+            "compressing_s": report.seconds - report.exchange_seconds,
+            "reducing_s": report.seconds,
+            "reduced": report.steps,
         }
 
     @staticmethod
@@ -87,36 +87,44 @@ class Compressed:
 
     def errors(self) -> dict[str, float]:
         """Return the error of the epoch's first gradient, the residual's norm, and the seconds of an exact sum."""
-        looked, self._looked = self._looked, {"error": nan, "plain_s": nan}
-        plain_s = self._strategy.summed(looked)["plain_s"] / self._strategy.ranks
+        sample, self._error_sample = self._error_sample, {"error": nan, "plain_s": nan}
+        plain_s = self._strategy.summed(sample)["plain_s"] / self._strategy.ranks
         if isnan(plain_s) and (history := self._strategy.run.history):  # only the first epochs measure it
             plain_s = history[-1].get("plain_s", nan)
-        return {"error": looked["error"], "residual": self.compression.residual_norm(), "plain_s": plain_s}
+        return {"error": sample["error"], "residual": self.compression.residual_norm(), "plain_s": plain_s}
 
     @staticmethod
     def verdict(history: Sequence[Mapping[str, float]]) -> str:
         """Say whether compression has saved time in these epochs; nothing if they have no such figures."""
-        plain, took = ([e[name] for e in history if isfinite(e.get(name, nan))] for name in ("plain_s", "reduction_s"))
-        if not plain or not took:
+        dense_times, compressed_times = (
+            [epoch[name] for epoch in history if isfinite(epoch.get(name, nan))] for name in ("plain_s", "reduction_s")
+        )
+        if not dense_times or not compressed_times:
             return ""
-        ours, theirs = 1e3 * median(took), 1e3 * median(plain[1:] or plain)  # the first exact sum takes longer
-        if ours < theirs:
-            so = f"it saves {theirs - ours:.3g} ms a step"
+        compressed_ms, dense_ms = (
+            1e3 * median(compressed_times),
+            1e3 * median(dense_times[1:] or dense_times),
+        )  # the first exact sum takes longer
+        if compressed_ms < dense_ms:
+            conclusion = f"it saves {dense_ms - compressed_ms:.3g} ms a step"
         else:
-            so = "it costs more time than it saves here, so leave out --compress"
-        return f"compression takes {ours:.3g} ms a step, to add up the whole gradient would take {theirs:.3g} ms: {so}"
+            conclusion = "it costs more time than it saves here, so leave out --compress"
+        return (
+            f"compression takes {compressed_ms:.3g} ms a step, to add up the whole gradient would take "
+            f"{dense_ms:.3g} ms: {conclusion}"
+        )
 
     def settings(self) -> dict[str, Any]:
         """Return what must be the same to resume."""
-        return settings_of(self.method, self.exchange)
+        return method_settings(self.method, self.exchange)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's residuals."""
-        return {"looked": self._looked, "compression": self.compression.state_dict()}
+        return {"looked": self._error_sample, "compression": self.compression.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from them (a collective call)."""
-        self._looked = state["looked"]
+        self._error_sample = state["looked"]
         with raise_on_all_ranks(self._strategy.comm):
             self.compression.load_state_dict(state["compression"])
 
@@ -138,7 +146,7 @@ class CompressedSums(AllReduceSums):
         """Leave the momentum to a method that keeps it, and scale the learning rate as it asks."""
         recipe = self.strategy.recipe
         return rules.with_rate_factor(
-            self.method, self._rate_factor, recipe, rules.adjusted(self.method, recipe, optimizer)
+            self.method, self._rate_factor, recipe, rules.adjust_optimizer(self.method, recipe, optimizer)
         )
 
     def start(self) -> None:
@@ -155,7 +163,7 @@ class CompressedSums(AllReduceSums):
         """Pass it on to the method."""
         self.compressed.begin_epoch(epoch)
 
-    def end_step(self, taken: bool) -> dict[str, float]:
+    def end_step(self, is_applied: bool) -> dict[str, float]:
         """Return the bytes and seconds of the compression."""
         return self.compressed.sums()
 
@@ -187,5 +195,5 @@ class CompressedSums(AllReduceSums):
             self.compressed.load_state_dict(per_rank)
         super().load_state(replicated, per_rank)
 
-    def _use(self, algorithm: str) -> None:
+    def _switch_algorithm(self, algorithm: str) -> None:
         self.compressed.compression.use(algorithm)

@@ -32,7 +32,7 @@ def update_compression(
     return UpdateCompression(method, wire_dtype=torch_dtype(mode.wire_dtype), decay=decay)
 
 
-def recipe_with(compression: UpdateCompression | None, recipe: Recipe, *, clips_sum: bool = False) -> Recipe:
+def recipe_for_compression(compression: UpdateCompression | None, recipe: Recipe, *, clips_sum: bool = False) -> Recipe:
     """Return the recipe to use, and decide whether DGC or the optimiser keeps the momentum.
 
     DGC does for SGD with a constant momentum, unless the exchanged gradient is clipped (`clips_sum`). Raise ConfigError
@@ -53,25 +53,29 @@ def recipe_with(compression: UpdateCompression | None, recipe: Recipe, *, clips_
     return recipe
 
 
-def adjusted(
+def adjust_optimizer(
     compression: UpdateCompression | None, recipe: Recipe, optimizer: torch.optim.Optimizer
 ) -> torch.optim.Optimizer:
     """Take the momentum from a new optimiser if DGC keeps it, and return the optimiser."""
     if compression and compression.keeps_momentum:
-        compression_rules.adjusted(compression.method, recipe, optimizer)
+        compression_rules.adjust_optimizer(compression.method, recipe, optimizer)
     return optimizer
 
 
-def described(summary: str, compression: UpdateCompression | None) -> str:
+def summary_with_compression(summary: str, compression: UpdateCompression | None) -> str:
     """Add the compression to a mode's summary."""
     return f"{summary}, updates {compression}" if compression else summary
 
 
 def compression_settings(compression: UpdateCompression | None) -> dict[str, Any]:
     """Return what must be the same to resume, in the form that the synchronous mode has."""
-    own = compression.settings() if compression else {}
-    method = own.get("method") and {"method": own["method"], "exchange": "flat", "options": own["options"]}
-    return {"compression": method, "wire_dtype": own.get("wire_dtype")}
+    settings = compression.settings() if compression else {}
+    method = settings.get("method") and {
+        "method": settings["method"],
+        "exchange": "flat",
+        "options": settings["options"],
+    }
+    return {"compression": method, "wire_dtype": settings.get("wire_dtype")}
 
 
 def byte_sums(compression: UpdateCompression | None) -> dict[str, float]:

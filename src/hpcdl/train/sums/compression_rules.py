@@ -28,7 +28,7 @@ def steps_without_momentum(method: Method | None, recipe: Recipe) -> bool:
     return bool(method and method.keeps_momentum) and recipe.optimizer == "sgd" and recipe.low_momentum is None
 
 
-def adjusted(method: Any, recipe: Recipe, optimizer: Optimizer) -> Optimizer:
+def adjust_optimizer(method: Any, recipe: Recipe, optimizer: Optimizer) -> Optimizer:
     """Adjust a new optimiser's groups, and return it."""
     for group in optimizer.param_groups if method else ():
         if steps_without_momentum(method, recipe):  # and so the decay would be that much weaker
@@ -48,7 +48,7 @@ def rate_factor(method: Method, config: TrainConfig, comm: MPI.Intracomm) -> flo
 
 def with_rate_factor(method: Method, factor: float | None, recipe: Recipe, optimizer: Optimizer) -> Optimizer:
     """Multiply the learning rates by the factor, unless --lr has set them or Adam normalises its steps anyway."""
-    groups = [each for each in optimizer.param_groups if "betas" not in each and each.get("lr") is not None]
+    groups = [group for group in optimizer.param_groups if "betas" not in group and group.get("lr") is not None]
     if factor not in (None, 1) and recipe.lr is None and groups:
         for group in groups:
             group["lr"] = group["lr"] * factor  # not in place: groups may share a tensor

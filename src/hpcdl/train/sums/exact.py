@@ -14,7 +14,7 @@ from hpcdl.train.config import MICRO_BATCHES, SameResultConfig
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.ranks.placement import total_of
 from hpcdl.train.strategies.base import State, Strategy
-from hpcdl.train.sums.algorithm import algorithm_state, allreduce_to_build, name_of
+from hpcdl.train.sums.algorithm import algorithm_state, initial_allreduce, name_of
 from hpcdl.train.sums.base import Sums, Totals
 
 
@@ -42,17 +42,17 @@ class ExactSums(Sums[GlobalBatch]):
         """Make the sums."""
         among = self.strategy.among
         options: dict[str, Any] = {"seed": self.config.seed, "audit": self.mode.audit, "among": among}
-        self.algorithm = "auto" if among else allreduce_to_build(self.config, self.comm)
+        self.algorithm = "auto" if among else initial_allreduce(self.config, self.comm)
         if self.algorithm != "auto":
             options["algorithm"] = self.algorithm
             self.summary += f" by {name_of(self.algorithm)}"
-        self.exact = self._make(**options)
+        self.exact = self._make_exact(**options)
         self.exact.between = self._polled
 
-    def _polled(self, parts: list[int]) -> Iterable[int]:
-        return self.strategy.polled(parts, slowest=min)  # the slowest rank is dealt the fewest
+    def _polled(self, numbers: list[int]) -> Iterable[int]:
+        return self.strategy.polled(numbers, slowest=min)  # the slowest rank is dealt the fewest
 
-    def _make(self, **options: Any) -> ExactGradients:
+    def _make_exact(self, **options: Any) -> ExactGradients:
         return ExactGradients(self.strategy.module, self.comm, **options)
 
     def _backward(self, micro: MicroBatch, samples: int) -> tuple[Tensor, float]:
@@ -60,21 +60,23 @@ class ExactSums(Sums[GlobalBatch]):
 
     def accumulate(self, batch: GlobalBatch) -> Totals:
         """Compute the micro-batches that this rank is dealt, again if the sums ask for that."""
-        began, computed_s, exact, strategy = perf_counter(), 0.0, self.exact, self.strategy
-        found = dict[int, tuple[Any, float]]()
+        start_time, computed_s, exact, strategy = perf_counter(), 0.0, self.exact, self.strategy
+        results = dict[int, tuple[Any, float]]()
         for number in exact.parts(range(len(batch.sizes))):
-            ready = perf_counter()
-            found[number] = self._backward(batch.micro_batch(number), batch.samples)
-            exact.weigh(found[number][1])
+            pass_start = perf_counter()
+            results[number] = self._backward(batch.micro_batch(number), batch.samples)
+            exact.weigh(results[number][1])
             if self._pace.step_s:  # which is for an even part of a batch
-                part = batch.sizes[number] * strategy.ranks / batch.samples
-                self._pace.wait((strategy.among or self.comm).rank, strategy.learner.steps, ready, part)
-            computed_s += perf_counter() - ready
-        self._waited_s += perf_counter() - began - computed_s
+                fraction = batch.sizes[number] * strategy.ranks / batch.samples
+                self._pace.wait((strategy.among or self.comm).rank, strategy.learner.steps, pass_start, fraction)
+            computed_s += perf_counter() - pass_start
+        self._waited_s += perf_counter() - start_time - computed_s
         correction = strategy.loss.correction(batch.samples, exact.weight)
-        loss = total_of([found[number][0] for number in exact.counted]) * correction
-        targets = sum(found[number][1] for number in exact.counted)
-        return Totals(correction, loss, loss * exact.weight, targets, sum(batch.sizes[each] for each in exact.counted))
+        loss = total_of([results[number][0] for number in exact.counted]) * correction
+        targets = sum(results[number][1] for number in exact.counted)
+        return Totals(
+            correction, loss, loss * exact.weight, targets, sum(batch.sizes[number] for number in exact.counted)
+        )
 
     def settings(self) -> dict[str, Any]:
         """The result depends on the micro-batches."""

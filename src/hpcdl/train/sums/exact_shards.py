@@ -28,25 +28,27 @@ class ExactShardSums(ExactSums):
         """The layout has given all ranks their rows of rank 0's model."""
         return module
 
-    def _make(self, **options: Any) -> ShardGradients:
+    def _make_exact(self, **options: Any) -> ShardGradients:
         strategy = self.strategy
-        exact = ShardGradients(strategy.model, self.comm, lambda: self._pass(strategy.batches.filler(), 1), **options)
+        exact = ShardGradients(
+            strategy.model, self.comm, lambda: self._collective_pass(strategy.batches.filler(), 1), **options
+        )
         self.layout.sharded.divert_gradients(exact.take, exact.exchange)
         return exact
 
-    def _polled(self, parts: list[int]) -> Iterable[int]:
+    def _polled(self, numbers: list[int]) -> Iterable[int]:
         """`_pass` polls instead, as only there all ranks are at the same pass."""
         self._passes = 0
-        return parts
+        return numbers
 
     def _backward(self, micro: MicroBatch, samples: int) -> tuple[Tensor, float]:
         self.exact.begin_pass()
-        return self._pass(micro, samples)
+        return self._collective_pass(micro, samples)
 
-    def _pass(self, micro: MicroBatch, samples: int) -> tuple[Tensor, float]:
+    def _collective_pass(self, micro: MicroBatch, samples: int) -> tuple[Tensor, float]:
         if self.strategy.poll and self._passes % PASSES_BETWEEN_POLLS == 0:
             self.strategy.poll()
         self._passes += 1
-        found = self.strategy.backward(micro, samples)
+        result = self.strategy.backward(micro, samples)
         self.exact.exchange()
-        return found
+        return result

@@ -24,7 +24,7 @@ from hpcdl.train.layouts.pipeline import calls
 from hpcdl.train.layouts.pipeline.layout import PipelineLayout
 from hpcdl.train.ranks.placement import total_of
 from hpcdl.train.strategies.base import State, Strategy
-from hpcdl.train.sums.algorithm import algorithm_state, allreduce_to_build
+from hpcdl.train.sums.algorithm import algorithm_state, initial_allreduce
 from hpcdl.train.sums.exact import exact_micro_batch
 from hpcdl.train.sums.stages import StageSums
 
@@ -41,52 +41,56 @@ class ExactStageSums(StageSums):
         strategy.micro_batch = size = exact_micro_batch(strategy)
         layout.micro_batches = -(-strategy.batch_size // (size * strategy.data_size))
 
-    def _reduction(self) -> str:
+    def _reduction_summary(self) -> str:
         return f"exact sums of micro-batches of {self.strategy.micro_batch}, "
 
     def start(self) -> None:
         """Make the sums."""
         stage = cast("nn.Sequential", self.strategy.module)
-        names: dict[Tensor, str] = {each: name for name, each in self.strategy.model.named_parameters()}
-        self.tied = {names[each]: each for each in shared([self.strategy.model]) if not each.is_meta}
+        names: dict[Tensor, str] = {parameter: name for name, parameter in self.strategy.model.named_parameters()}
+        self.tied = {
+            names[parameter]: parameter for parameter in shared([self.strategy.model]) if not parameter.is_meta
+        }
         self._has_ties = bool(shared([self.strategy.model]))
-        placed = zip(self.strategy.model, self.layout.pipeline.stage_of, strict=True)  # type: ignore[call-overload]
-        holders = Counter(each for each, _ in {(each, number) for layer, number in placed for each in layer.buffers()})
+        layer_stages = zip(self.strategy.model, self.layout.pipeline.stage_of, strict=True)  # type: ignore[call-overload]
+        stages_by_buffer = Counter(
+            buffer for buffer, _ in {(buffer, number) for layer, number in layer_stages for buffer in layer.buffers()}
+        )
         self.layout.pipeline.link.keeps_strides = True
         self.layout.pipeline.stage = stage  # the same layers, in the module whose calls the sums may repeat
         replicas = self.layout.replicas_comm
-        self._sum_algorithm = allreduce_to_build(self.config, replicas)
+        self._sum_algorithm = initial_allreduce(self.config, replicas)
         with raise_on_all_ranks(self.comm):
             self.exact = StageGradients(
                 stage,
                 replicas,
                 self.comm,
-                passed_on=[each for each in self.tied.values() if not self.layout.pipeline.owns(each)],
-                shared=[name for name, each in stage.named_buffers() if holders[each] > 1],
+                passed_on=[parameter for parameter in self.tied.values() if not self.layout.pipeline.owns(parameter)],
+                shared=[name for name, buffer in stage.named_buffers() if stages_by_buffer[buffer] > 1],
                 seed=self.config.seed,
                 algorithm=self._sum_algorithm,
             )
-        names_of_buffers = {each: name for name, each in self.strategy.model.named_buffers()}
-        self._gridded = [names[each] for each in stage.parameters() if each.requires_grad]
+        buffer_names = {buffer: name for name, buffer in self.strategy.model.named_buffers()}
+        self._scaled_names = [names[parameter] for parameter in stage.parameters() if parameter.requires_grad]
         """The name in the whole model of each tensor that has a fixed-point scale here."""
-        self._gridded += [names_of_buffers[each] for each in stage.buffers()]
+        self._scaled_names += [buffer_names[buffer] for buffer in stage.buffers()]
 
     # ---- training ------------------------------------------------------------------------------------------------
 
-    def _passes(self, batch: GlobalBatch) -> tuple[float, float]:
+    def _run_passes(self, batch: GlobalBatch) -> tuple[float, float]:
         exact, losses = self.exact, list[Tensor]()
-        for parts in exact.attempts(len(batch.sizes), batch.own):
-            losses = self._attempt(batch, parts)
+        for numbers in exact.attempts(len(batch.sizes), batch.own):
+            losses = self._run_micro_batches(batch, numbers)
         self.layout.pipeline.sum_tied()
         return total_of(losses if exact.counted else []), exact.weight * (self.layout.mesh.replica == 0)
 
-    def _attempt(self, batch: GlobalBatch, parts: list[int]) -> list[Tensor]:
+    def _run_micro_batches(self, batch: GlobalBatch, numbers: list[int]) -> list[Tensor]:
         """Run these micro-batches through the stages. The last one returns their weighted losses."""
-        exact, scaler, values = self.exact, self.strategy.learner.scaler, list[Tensor]()
-        micro_batches = [batch.micro_batch(part) for part in parts] if self.layout.pipeline.last else []
+        exact, scaler, losses = self.exact, self.strategy.learner.scaler, list[Tensor]()
+        micro_batches = [batch.micro_batch(number) for number in numbers] if self.layout.pipeline.last else []
 
         def weighted(number: int, micro: MicroBatch, model: Any) -> tuple[Tensor, float]:
-            seed_all(exact.seed_of(parts[number]))
+            seed_all(exact.seed_of(numbers[number]))
             return self.strategy.loss.weighted(model, micro, batch.samples)
 
         def loss(number: int, output: Any) -> Tensor:
@@ -95,18 +99,18 @@ class ExactStageSums(StageSums):
                 number, micro_batches[number], calls.proxy_returning(output, self.strategy.model, after_model)
             )
             exact.weigh(count)
-            values.append(value.detach())
+            losses.append(value.detach())
             return scaler.scale(value) if scaler else value
 
-        started: list[tuple[Any, Any]] = []
+        prepared: list[tuple[Any, Any]] = []
         for number, micro in enumerate(micro_batches):
             with self.strategy.learner.autocast():  # on a copy, as the loss may change its batch
-                given = calls.capture_model_input(partial(weighted, number, deepcopy(micro)), self.strategy.model)
-            started.append((given, random_states(self.strategy.module)))
-        started = [each or (None, None) for each in self.layout.to_first_stage(started, len(parts))]
-        hooks = _AsInOneProcess(self, parts, [states for _, states in started])
-        self.layout.pipeline.passes([given for given, _ in started], loss, self._autocast, hooks)
-        return values
+                inputs = calls.capture_model_input(partial(weighted, number, deepcopy(micro)), self.strategy.model)
+            prepared.append((inputs, random_states(self.strategy.module)))
+        prepared = [entry or (None, None) for entry in self.layout.to_first_stage(prepared, len(numbers))]
+        hooks = _CarryOverHooks(self, numbers, [states for _, states in prepared])
+        self.layout.pipeline.passes([inputs for inputs, _ in prepared], loss, self._autocast, hooks)
+        return losses
 
     @contextmanager
     def _autocast(self, number: int) -> Iterator[None]:
@@ -124,47 +128,47 @@ class ExactStageSums(StageSums):
 
     def state(self) -> State:
         """Return the fixed-point scales of the next step by name: of a tied weight, those of its first stage."""
-        own = self.exact.state_dict()
-        every = watched(self.comm).allgather(dict(zip(self._gridded, own["grids"], strict=True)))
-        grids = {name: grid for each in reversed(every) for name, grid in each.items()}
+        state = self.exact.state_dict()
+        gathered = watched(self.comm).allgather(dict(zip(self._scaled_names, state["grids"], strict=True)))
+        grids = {name: grid for rank_grids in reversed(gathered) for name, grid in rank_grids.items()}
         return State(
-            {"version": VERSION, "steps": own["steps"], "grids": grids} | algorithm_state(self._sum_algorithm), {}
+            {"version": VERSION, "steps": state["steps"], "grids": grids} | algorithm_state(self._sum_algorithm), {}
         )
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Resume to the same bits, on any stages."""
-        grids = [replicated["grids"].get(name, 0) for name in self._gridded]
+        grids = [replicated["grids"].get(name, 0) for name in self._scaled_names]
         self.exact.load_state_dict(replicated | {"grids": grids, "seconds": {}})
 
 
-class _AsInOneProcess(PassHooks):
+class _CarryOverHooks(PassHooks):
     """Hands on a micro-batch's random state, and the gradients of tied weights."""
 
-    def __init__(self, sums: ExactStageSums, parts: list[int], states: list[Any]) -> None:
+    def __init__(self, sums: ExactStageSums, numbers: list[int], states: list[Any]) -> None:
         self._exact, self._pipeline, self._tied = sums.exact, sums.layout.pipeline, sums.tied
-        self._stage, self._parts, self._states = sums.strategy.module, parts, states
+        self._stage, self._numbers, self._states = sums.strategy.module, numbers, states
 
     @contextmanager
     def forward(self, number: int, note: dict[str, Any]) -> Iterator[None]:
-        with self._exact.forward(self._parts[number]), self._drawing(number, note):
+        with self._exact.forward(self._numbers[number]), self._continuing_random_state(number, note):
             yield
 
     @contextmanager
     def backward(self, number: int, note: dict[str, Any], inputs: list[Tensor]) -> Iterator[list[Any]]:
-        later, arrived = note.setdefault("tied", {}), dict[Tensor, Tensor]()
-        for each in inputs:  # autograd would give `.grad` the layout of the input
-            each.register_hook(partial(arrived.__setitem__, each))  # type: ignore[no-untyped-call]
-        with self._exact.backward(self._parts[number]), self._drawing(number, note):
-            yield [(each, later.pop(name)) for name, each in self._tied.items() if name in later]
-        while arrived:
-            each, gradient = arrived.popitem()
-            each.grad = gradient
-        for name, each in self._tied.items():
-            if each.grad is not None:
-                later[name], each.grad = dense(each.grad), None
+        tied_gradients, input_gradients = note.setdefault("tied", {}), dict[Tensor, Tensor]()
+        for tensor in inputs:  # autograd would give `.grad` the layout of the input
+            tensor.register_hook(partial(input_gradients.__setitem__, tensor))  # type: ignore[no-untyped-call]
+        with self._exact.backward(self._numbers[number]), self._continuing_random_state(number, note):
+            yield [(tensor, tied_gradients.pop(name)) for name, tensor in self._tied.items() if name in tied_gradients]
+        while input_gradients:
+            tensor, gradient = input_gradients.popitem()
+            tensor.grad = gradient
+        for name, tensor in self._tied.items():
+            if tensor.grad is not None:
+                tied_gradients[name], tensor.grad = dense(tensor.grad), None
 
     @contextmanager
-    def _drawing(self, number: int, note: dict[str, Any]) -> Iterator[None]:
+    def _continuing_random_state(self, number: int, note: dict[str, Any]) -> Iterator[None]:
         """Continue the random numbers of the stage before, or else this stage's own."""
         restore_random(note.get("random") or self._states[number], self._stage)
         yield

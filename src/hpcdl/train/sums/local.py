@@ -34,14 +34,14 @@ class LocalSums(Sums[Share]):
 
     def accumulate(self, batch: Share) -> Totals:
         """Add up the gradients, to be corrected to the mean over valid targets."""
-        loss, values, targets = self.strategy.loss, [], 0.0
+        loss, losses, targets = self.strategy.loss, [], 0.0
         for micro in batch.micro_batches:
             if self._seeded:
                 seed_all(micro.seed)
             value, count = self.strategy.backward(micro, batch.expected)  # type: ignore[arg-type]
-            values.append(value)
+            losses.append(value)
             targets += count
-        total, counts = total_of(values) * batch.expected * loss.targets_per_sample, [batch.samples, targets]
+        total, counts = total_of(losses) * batch.expected * loss.targets_per_sample, [batch.samples, targets]
         if self.pooled and not loss.counts_samples:
             with self.waiting():
                 counts = self.pooled(counts)

@@ -27,10 +27,10 @@ def independence(config: TrainConfig) -> bool | None:
 
 
 def loss_scaler(
-    config: TrainConfig, comm: MPI.Intracomm, kind: type[GradScaler] = GradScaler, **options: Any
+    config: TrainConfig, comm: MPI.Intracomm, scaler_class: type[GradScaler] = GradScaler, **options: Any
 ) -> GradScaler | None:
     """Return loss scaling that these ranks share, if the precision needs it."""
-    return kind(comm, **options) if config.precision == "fp16" else None
+    return scaler_class(comm, **options) if config.precision == "fp16" else None
 
 
 def gradient_dtype(config: TrainConfig, algorithm: Any = None) -> str | None:
@@ -39,10 +39,10 @@ def gradient_dtype(config: TrainConfig, algorithm: Any = None) -> str | None:
     That is --wire-dtype, or else the dtype of --precision, unless the run compresses or has a named algorithm.
     `algorithm` is one that a resumed run has kept.
     """
-    wanted, named, method = (
+    wire_dtype, configured_algorithm, method = (
         getattr(config.mode_options, name, None) for name in ("wire_dtype", "algorithm", "compress")
     )
-    return wanted or (None if named or algorithm or method else WIRE[config.precision])
+    return wire_dtype or (None if configured_algorithm or algorithm or method else WIRE[config.precision])
 
 
 def torch_dtype(name: str | None) -> torch.dtype | None:
@@ -66,5 +66,5 @@ def gradient_rounding(config: TrainConfig, comm: MPI.Intracomm) -> UpdateCompres
 def report_idle_ranks(batch: int, micro_batch: int | None, ranks: int) -> None:
     """Say so if a global batch has fewer parts than there are ranks."""
     if (count := -(-batch // (micro_batch or 1))) < ranks:
-        what = f"{count} micro-batches of {micro_batch}" if micro_batch else f"{count} samples"
-        logger.info("%d of %d ranks are idle: a global batch of %d is only %s", ranks - count, ranks, batch, what)
+        parts = f"{count} micro-batches of {micro_batch}" if micro_batch else f"{count} samples"
+        logger.info("%d of %d ranks are idle: a global batch of %d is only %s", ranks - count, ranks, batch, parts)

@@ -19,7 +19,7 @@ from hpcdl.train.ranks.placement import total_of
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.sums.algorithm import algorithm_of, algorithm_state, name_of, resumed_algorithm
 from hpcdl.train.sums.base import Sums, Totals
-from hpcdl.train.sums.compressed import settings_of
+from hpcdl.train.sums.compressed import method_settings
 from hpcdl.train.sums.rules import gradient_dtype, report_idle_ranks
 
 
@@ -43,40 +43,40 @@ class ScatterSums(Sums[GlobalBatch]):
     @property
     def summary(self) -> str:  # type: ignore[override]
         """The reduce-scatter in words."""
-        narrow = f"gradients in {self.wire_dtype} between nodes, " if self.wire_dtype else ""
-        return f"{narrow}reduce-scatter {name_of(self.algorithm)}"
+        encoding = f"gradients in {self.wire_dtype} between nodes, " if self.wire_dtype else ""
+        return f"{encoding}reduce-scatter {name_of(self.algorithm)}"
 
     def accumulate(self, batch: GlobalBatch) -> Totals:
         """Run this rank's micro-batches, and count the valid targets of all."""
-        began, strategy, size = perf_counter(), self.strategy, self.comm.size
+        start_time, strategy, size = perf_counter(), self.strategy, self.comm.size
         # Losses are weighted to be summed, and the ranks' gradients are averaged. Multiplying the loss makes up for
         # that at no cost, but float16 would overflow sooner than in the unsharded run.
         factor = 1 if strategy.scaler else size
-        found, passes = [], self.layout.passes(batch)
+        results, passes = [], self.layout.passes(batch)
         for number, micro in enumerate(strategy.polled(passes), 1):
             with self.layout.accumulating() if number < len(passes) else nullcontext():
-                found.append(strategy.backward(micro, batch.samples, lambda value, _: value * factor))
-        counted, seen = sum(count for _, count in found), sum(each.samples for each in batch.micro_batches)
+                results.append(strategy.backward(micro, batch.samples, lambda value, _: value * factor))
+        counted, seen = sum(count for _, count in results), sum(micro.samples for micro in batch.micro_batches)
         if self._pace.step_s:
-            self._pace.wait(self.comm.rank, strategy.learner.steps, began)
+            self._pace.wait(self.comm.rank, strategy.learner.steps, start_time)
         with self.waiting():
-            targets = self._count(counted, seen)
+            targets = self._count_targets_and_share_buffers(counted, seen)
         correction = strategy.loss.correction(batch.samples, targets)
-        loss = total_of([value for value, _ in found]) * correction / factor
+        loss = total_of([value for value, _ in results]) * correction / factor
         return Totals(correction * (size // factor), loss, loss * targets, counted, seen)
 
-    def _count(self, counted: float, seen: int) -> float:
+    def _count_targets_and_share_buffers(self, counted: float, seen: int) -> float:
         """Return the valid targets of all ranks, and give all the buffers of the first that has seen samples."""
-        words = np.zeros((3, self.comm.size))
-        words[:, self.comm.rank] = counted, seen > 0, self._buffers.checksum()
-        counts, have_seen, checksums = hpcdl.allreduce(words, self.comm)
+        table = np.zeros((3, self.comm.size))
+        table[:, self.comm.rank] = counted, seen > 0, self._buffers.checksum()
+        counts, have_seen, checksums = hpcdl.allreduce(table, self.comm)
         self._buffers.root = int(have_seen.argmax())
         self._buffers.broadcast(same_layout=bool((checksums == checksums[0]).all()))
         return float(counts.sum())
 
     def settings(self) -> dict[str, Any]:
         """Return the compression. It has no state here, so any number of ranks can resume."""
-        return {"compression": self.method and settings_of(self.method, "flat")}
+        return {"compression": self.method and method_settings(self.method, "flat")}
 
     def state(self) -> State:
         """Return the algorithm."""
@@ -85,9 +85,9 @@ class ScatterSums(Sums[GlobalBatch]):
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Keep the run's algorithm, on whose order of additions the bits depend, unless another was asked for."""
         saved = replicated.get("algorithm", "auto")
-        resumed_algorithm(self.mode.algorithm, self.algorithm, saved, self._use, "algorithm")
+        resumed_algorithm(self.mode.algorithm, self.algorithm, saved, self._switch_algorithm, "algorithm")
 
-    def _use(self, algorithm: str) -> None:
+    def _switch_algorithm(self, algorithm: str) -> None:
         """Reduce as if the algorithm had been named, so in 16 bits only if that was asked for."""
         dtype = gradient_dtype(self.config, algorithm)
         self.layout.set_algorithm(algorithm, dtype)

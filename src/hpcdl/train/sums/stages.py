@@ -31,16 +31,18 @@ class StageSums(Sums[GlobalBatch]):
     def __init__(self, strategy: Strategy, layout: PipelineLayout) -> None:
         super().__init__(strategy)
         self.layout, self.compression = layout, updates.update_compression(self.config)
-        strategy.recipe = updates.recipe_with(self.compression, strategy.recipe, clips_sum=bool(self.config.clip_norm))
+        strategy.recipe = updates.recipe_for_compression(
+            self.compression, strategy.recipe, clips_sum=bool(self.config.clip_norm)
+        )
         strategy.needs_same_ranks = self.compression is not None  # residuals are each rank's own
         may_round = strategy.data_size > 1 and not strategy.is_reproducible
         layout.compress = self.compression or (gradient_rounding(self.config, self.comm) if may_round else None)
 
     def adjust(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
         """Leave the momentum to a method that keeps it."""
-        return updates.adjusted(self.compression, self.strategy.recipe, optimizer)
+        return updates.adjust_optimizer(self.compression, self.strategy.recipe, optimizer)
 
-    def _reduction(self) -> str:
+    def _reduction_summary(self) -> str:
         buckets = (
             f"buckets of {self.layout.mode.bucket_cap_mb:g} MiB, overlap {'on' if self.layout.overlaps else 'off'}, "
         )
@@ -51,7 +53,9 @@ class StageSums(Sums[GlobalBatch]):
         """The schedule and the reduction in words."""
         layout = self.layout
         schedule = f"{layout.mode.pipeline_schedule} with {layout.micro_batches} micro-batches"
-        return updates.described(f"{self._reduction()}{schedule}, {name_of(layout.algorithm)}", layout.compress)
+        return updates.summary_with_compression(
+            f"{self._reduction_summary()}{schedule}, {name_of(layout.algorithm)}", layout.compress
+        )
 
     def begin_epoch(self, epoch: int) -> None:
         """Pass it on to the compression."""
@@ -61,24 +65,24 @@ class StageSums(Sums[GlobalBatch]):
     def accumulate(self, batch: GlobalBatch) -> Totals:
         """Run this replica's micro-batches through the stages. Rank 0 reports the totals of all."""
         layout, pipeline, scaler = self.layout, self.layout.pipeline, self.strategy.scaler
-        began, computed_s = perf_counter(), pipeline.computed_s
-        self._before = self.compression and self.compression.state_dict()
+        start_time, computed_s = perf_counter(), pipeline.computed_s
+        self._residuals_before = self.compression and self.compression.state_dict()
         if layout.compress:
             pipeline.loss_scale = scaler.get_scale() if scaler else 1.0
-        total, targets = hpcdl.allreduce(np.array(self._passes(batch), np.float64), self.comm).tolist()
+        total, targets = hpcdl.allreduce(np.array(self._run_passes(batch), np.float64), self.comm).tolist()
         if layout.sharded_optimizer:
             layout.sharded_optimizer.share_split_gradients()
         busy_s = pipeline.computed_s - computed_s + (self.compression.seconds if self.compression else 0.0)
-        self._waited_s += max(0.0, perf_counter() - began - busy_s)  # overlap may have hidden the compression
+        self._waited_s += max(0.0, perf_counter() - start_time - busy_s)  # overlap may have hidden the compression
         correction = self.strategy.loss.correction(batch.samples, targets)
         reported = (total * correction * targets, targets, batch.samples) if self.comm.rank == 0 else (0.0, 0.0, 0)
         return Totals(correction, total * correction, *reported)
 
-    def _passes(self, batch: GlobalBatch) -> tuple[float, float]:
+    def _run_passes(self, batch: GlobalBatch) -> tuple[float, float]:
         """Give the stage the gradient of the whole batch. Return this rank's terms of its loss and valid targets."""
         strategy, pipeline, learner = self.strategy, self.layout.pipeline, self.strategy.learner
         micro_batches = calls.broadcast_in_stage(batch.micro_batches, pipeline) if pipeline.last else []
-        values: list[Any] = []
+        losses: list[Any] = []
         counts: list[float] = []
 
         def weighted(micro: MicroBatch, model: Any) -> tuple[Tensor, float]:
@@ -87,7 +91,7 @@ class StageSums(Sums[GlobalBatch]):
 
         def loss(number: int, output: Any) -> Tensor:
             value, count = weighted(micro_batches[number], calls.proxy_returning(output, strategy.model))
-            values.append(value.detach())
+            losses.append(value.detach())
             counts.append(count)
             return learner.scaler.scale(value) if learner.scaler else value
 
@@ -96,13 +100,13 @@ class StageSums(Sums[GlobalBatch]):
                 calls.capture_model_input(partial(weighted, deepcopy(micro)), strategy.model) for micro in micro_batches
             ]
         pipeline.run(self.layout.to_first_stage(inputs, len(batch.own)), loss, lambda _: learner.autocast())
-        return (total_of(values), sum(counts)) if pipeline.last and pipeline.mesh.part == 0 else (0.0, 0.0)
+        return (total_of(losses), sum(counts)) if pipeline.last and pipeline.mesh.part == 0 else (0.0, 0.0)
 
-    def end_step(self, taken: bool) -> dict[str, float]:
+    def end_step(self, is_applied: bool) -> dict[str, float]:
         """Return the bytes that were sent. A skipped step leaves no residual: another stage may have overflowed."""
         sums = updates.byte_sums(self.compression)
-        if self.compression and self._before and not taken:
-            self.compression.restore(self._before)
+        if self.compression and self._residuals_before and not is_applied:
+            self.compression.restore(self._residuals_before)
         return sums
 
     def figures(self, sums: Mapping[str, float]) -> dict[str, float]:
