@@ -157,7 +157,7 @@ def _evaluate(
     from hpcdl.train.ranks.group import CommGroup
     from hpcdl.train.ranks.placement import moved, open_device, place_model, place_task
     from hpcdl.train.task.checks import check_task
-    from hpcdl.train.task.definition import told
+    from hpcdl.train.task.definition import as_data_error
 
     config = request.config
     group = CommGroup(comm)
@@ -165,7 +165,7 @@ def _evaluate(
         device = open_device(config.device, comm)
         torch.manual_seed(config.seed)  # as in training: an adapter's folder lacks the frozen weights
         # `told` turns an error in the user's task file into a DataError that names the line.
-        with raise_on_all_ranks(comm), told(str(task.path)):
+        with raise_on_all_ranks(comm), as_data_error(str(task.path)):
             if not isinstance(model := task.make(), torch.nn.Module):
                 raise TypeError(f"the model must be a torch.nn.Module, got {type(model).__name__}")
         device = place_model(model, config.device, device, comm)

@@ -68,7 +68,7 @@ _MODULES = {
     "Recipe": "config.recipe",
     "StepResult": "progress",
 }
-_CLASSES = {name: module for module, name in (where.split(".") for where in ("trainer.Trainer", *MODES.values()))}
+_CLASSES = {name: module for module, name in (path.split(".") for path in ("trainer.Trainer", *MODES.values()))}
 
 
 def __getattr__(name: str) -> object:

@@ -34,8 +34,8 @@ class LongSteps:
 
     def __init__(self, strategy: Strategy, poll: Callable[[], None]) -> None:
         self._strategy, self._poll = strategy, poll
-        self._written = set[Tensor]()
-        self._is_first = True
+        self._mutated = set[Tensor]()
+        self._is_first_step = True
 
     def next_step(self) -> AbstractContextManager[None]:
         """Return the context of the next step, in which the strategy has its `poll` if the step can be abandoned."""
@@ -43,28 +43,30 @@ class LongSteps:
         if not strategy.can_abandon_step or strategy.passes_ahead < MANY_PASSES:
             return nullcontext()
         is_lazy = any(map(nn.parameter.is_lazy, chain(strategy.module.parameters(), strategy.module.buffers())))
-        return nullcontext() if is_lazy else self._abandonable()
+        return nullcontext() if is_lazy else self._abandonable_step()
 
     @contextmanager
-    def _abandonable(self) -> Iterator[None]:
+    def _abandonable_step(self) -> Iterator[None]:
         strategy, model = self._strategy, self._strategy.module
-        parameters = [] if strategy.restores_parameters else list[Tensor](filter(_has_bits, model.parameters()))
-        copied = {*_smallest(parameters), *self._written}
-        checksums = {each: _checksum(each) for each in parameters if each not in copied}
+        parameters = [] if strategy.restores_parameters else list[Tensor](filter(_is_plain_dense, model.parameters()))
+        copied = {*_smallest_within_budget(parameters), *self._mutated}
+        checksums = {parameter: _checksum(parameter) for parameter in parameters if parameter not in copied}
 
-        def changed() -> list[Tensor]:
-            return [each for each, before in checksums.items() if not torch.equal(before, _checksum(each))]
+        def changed_parameters() -> list[Tensor]:
+            return [
+                parameter for parameter, before in checksums.items() if not torch.equal(before, _checksum(parameter))
+            ]
 
         def poll() -> None:
-            if self._is_first:
-                self._written.update(changed())
+            if self._is_first_step:
+                self._mutated.update(changed_parameters())
             try:
                 self._poll()
             except Interrupted:
-                if not any(strategy.group.gather(bool(changed()))):
+                if not any(strategy.group.gather(bool(changed_parameters()))):
                     raise
 
-        undo = _undo_of(model, copied)
+        undo = _snapshot_for_undo(model, copied)
         undo.callback(strategy.batches.load_state_dict, strategy.batches.state_dict())
         undo.callback(restore_random, random_states(model), model)
         strategy.poll = poll
@@ -74,29 +76,31 @@ class LongSteps:
             undo.close()
             raise
         finally:
-            strategy.poll, self._is_first = None, False
+            strategy.poll, self._is_first_step = None, False
 
 
-def _undo_of(model: nn.Module, parameters: set[Tensor]) -> ExitStack:
+def _snapshot_for_undo(model: nn.Module, parameters: set[Tensor]) -> ExitStack:
     """Copy these parameters and the model's buffers and extra state. Closing the result puts them back."""
     undo = ExitStack()
     for module in model.modules():
-        for name, each in module.named_buffers(recurse=False):
-            undo.callback(setattr, module, name, each)
-            undo.callback(setattr, each, "data", each.detach().clone())
-        for name, each in module.named_parameters(recurse=False):
-            if not is_dtensor(each):
-                undo.callback(setattr, module, name, each)
+        for name, tensor in module.named_buffers(recurse=False):
+            undo.callback(setattr, module, name, tensor)
+            undo.callback(setattr, tensor, "data", tensor.detach().clone())
+        for name, tensor in module.named_parameters(recurse=False):
+            if not is_dtensor(tensor):
+                undo.callback(setattr, module, name, tensor)
         if all(getattr(type(module), name) is not getattr(nn.Module, name) for name in _EXTRA_STATE):
-            state = mapped(module.get_extra_state(), lambda each: each.detach() if isinstance(each, Tensor) else each)
+            state = mapped(
+                module.get_extra_state(), lambda value: value.detach() if isinstance(value, Tensor) else value
+            )
             undo.callback(module.set_extra_state, deepcopy(state))
     for parameter in parameters:
         memory = local(parameter.detach())
-        undo.callback(_put_back, parameter, memory, memory.clone())
+        undo.callback(_restore_parameter, parameter, memory, memory.clone())
     return undo
 
 
-def _put_back(parameter: Tensor, memory: Tensor, values: Tensor) -> None:
+def _restore_parameter(parameter: Tensor, memory: Tensor, values: Tensor) -> None:
     """Restore a parameter in its own memory, which a sharded optimiser may share."""
     if not torch.equal(memory, values):
         memory.copy_(values)
@@ -104,16 +108,16 @@ def _put_back(parameter: Tensor, memory: Tensor, values: Tensor) -> None:
         parameter.data = memory
 
 
-def _has_bits(parameter: Tensor) -> bool:
+def _is_plain_dense(parameter: Tensor) -> bool:
     """Return False for a sparse parameter, and for a wrapper of other tensors such as a quantised weight."""
     is_wrapper = type(local(parameter)).__torch_dispatch__ is not Tensor.__torch_dispatch__
     return parameter.layout == torch.strided and not is_wrapper
 
 
-def _smallest(parameters: list[Tensor]) -> list[Tensor]:
-    ordered = sorted(parameters, key=lambda each: each.nbytes)
-    totals = accumulate(each.nbytes for each in ordered)
-    return [each for each, total in zip(ordered, totals, strict=True) if total <= COPIED_BYTES]
+def _smallest_within_budget(parameters: list[Tensor]) -> list[Tensor]:
+    ordered = sorted(parameters, key=lambda parameter: parameter.nbytes)
+    totals = accumulate(parameter.nbytes for parameter in ordered)
+    return [parameter for parameter, total in zip(ordered, totals, strict=True) if total <= COPIED_BYTES]
 
 
 def _checksum(parameter: Tensor) -> Tensor:

@@ -24,7 +24,7 @@ from hpcdl.train.checkpoint.description import describe_run
 from hpcdl.train.config.recipe_options import momentum_of
 from hpcdl.train.data.shards import unite_shards
 from hpcdl.train.evaluation.trial import check_evaluation
-from hpcdl.train.migrations.released import continued, resumes_released
+from hpcdl.train.migrations.released import continue_as_released, resumes_released
 from hpcdl.train.optim.optimizers import hyperparameters
 from hpcdl.train.optim.schedulers import after_evaluation
 from hpcdl.train.progress import Figures, Interrupted, Meter, Progress, StepResult, Unfinished
@@ -39,7 +39,7 @@ from hpcdl.train.ranks.placement import (
     use_deterministic_kernels,
 )
 from hpcdl.train.ranks.randomness import separate_streams
-from hpcdl.train.task.definition import Task, told
+from hpcdl.train.task.definition import Task, as_data_error
 from hpcdl.train.task.forward import check_recomputation, checkpoint_activations, compile_model, require_compiler
 from hpcdl.train.task.training_mode import frozen_modules
 
@@ -70,11 +70,11 @@ def fit(
     return Run(task, config, comm, model=model, callbacks=callbacks).fit()
 
 
-def prepared(task: Task, config: TrainConfig, comm: MPI.Intracomm) -> Task:
+def prepare_task(task: Task, config: TrainConfig, comm: MPI.Intracomm) -> Task:
     """Return the task as these ranks are to train it (a collective call). It comes before the strategy is made."""
     for samples in (task.train, task.test):
         unite_shards(samples, CommGroup(comm))
-    return continued(task) if resumes_released(config, comm) else task
+    return continue_as_released(task) if resumes_released(config, comm) else task
 
 
 class Run:
@@ -100,7 +100,7 @@ class Run:
         if strategy is None:
             comm = comm or MPI.COMM_WORLD
             config.check_ranks(comm.size)
-            task = prepared(task, config, comm)
+            task = prepare_task(task, config, comm)
             strategy = config.mode.strategy_class()(task, config, comm)
         else:
             config.check_ranks(strategy.ranks)
@@ -125,10 +125,10 @@ class Run:
         self.is_interrupted = False
         self.unfinished: Unfinished | None = None
         """The work of a step that a signal interrupted. A checkpoint stores it, and the resumed loop completes it."""
-        self._preemption = next((each for each in self.callbacks if isinstance(each, Preemption)), None)
+        self._preemption = next((callback for callback in self.callbacks if isinstance(callback, Preemption)), None)
         self._problem: str | None = None
-        self._saving: PendingCheckpoint | None = None
-        self._is_checked = False
+        self._pending_save: PendingCheckpoint | None = None
+        self._is_evaluation_checked = False
         self._metrics: dict[str, float] | None = None
         if task.scheduler and (schedule := config.recipe.schedule) != "constant":
             logger.info("--schedule %s replaces the task's scheduler()", schedule)
@@ -149,21 +149,25 @@ class Run:
         def make_model(place: bool = True) -> nn.Module:
             if model is None:
                 torch.manual_seed(config.seed)
-            with raise_on_all_ranks(strategy.start_comm), told(str(task.path)) if task.path else nullcontext():
-                made = task.make() if model is None else model
-                if not isinstance(made, nn.Module):
-                    raise TypeError(f"the model must be a torch.nn.Module, got {type(made).__name__}")
+            with raise_on_all_ranks(strategy.start_comm), as_data_error(str(task.path)) if task.path else nullcontext():
+                module = task.make() if model is None else model
+                if not isinstance(module, nn.Module):
+                    raise TypeError(f"the model must be a torch.nn.Module, got {type(module).__name__}")
             if config.activation_checkpointing:
-                checkpoint_activations(made, task.loss)
+                checkpoint_activations(module, task.loss)
             if config.compile:
-                compile_model(made, is_divided=strategy.divides_model)
-            frozen = [each for each in made.parameters() if not (each.requires_grad or nn.parameter.is_lazy(each))]
-            self.frozen_parameters = sum(each.numel() for each in frozen)
-            strategy.frozen = WeakSet(frozen_modules(made))  # a pipeline lets go of other stages
+                compile_model(module, is_divided=strategy.divides_model)
+            frozen = [
+                parameter
+                for parameter in module.parameters()
+                if not (parameter.requires_grad or nn.parameter.is_lazy(parameter))
+            ]
+            self.frozen_parameters = sum(parameter.numel() for parameter in frozen)
+            strategy.frozen = WeakSet(frozen_modules(module))  # a pipeline lets go of other stages
             if place:
-                self.device = place_model(made, config.device, self.device, strategy.start_comm)
+                self.device = place_model(module, config.device, self.device, strategy.start_comm)
                 self.task = strategy.task = place_task(task, self.device)
-            return made
+            return module
 
         strategy.module = strategy.setup(make_model, self.device)
         if config.compile:
@@ -180,7 +184,7 @@ class Run:
         # The layout of a divided model has tried its blocks with the loss.
         if config.activation_checkpointing and not (strategy.divides_model or strategy.has_joined):
             check_recomputation(self.task, strategy.model, self.batches, strategy.start_group)
-        if not any(each.requires_grad for each in strategy.model.parameters()):
+        if not any(parameter.requires_grad for parameter in strategy.model.parameters()):
             raise ValueError("the model has no parameter to train: set requires_grad on at least one")
         optimizer = strategy.make_optimizer(strategy.optimized)
         self.learner = strategy.learner = strategy.make_learner(optimizer)
@@ -274,15 +278,15 @@ class Run:
     def start_saving(self, folder: str | Path) -> None:
         """As `save`, but return while a thread writes the checkpoint. `finish_saving` completes it."""
         self.finish_saving()
-        self._saving = state.start_saving(self, Path(folder))
+        self._pending_save = state.start_saving(self, Path(folder))
 
     def finish_saving(self, *, waits: bool = True) -> None:
         """Complete a checkpoint that `start_saving` has begun (a collective call). If that fails, the run fails.
 
         With `waits=False`, do nothing unless all ranks have finished writing.
         """
-        if (saving := self._saving) and (waits or saving.is_written()):
-            self._saving = None
+        if (saving := self._pending_save) and (waits or saving.is_written()):
+            self._pending_save = None
             try:
                 self.last_checkpoint = saving.wait()
             except CheckpointError as error:
@@ -318,30 +322,30 @@ class Run:
 
         Raise ConfigError on all ranks if it fails, or lacks a metric that an option needs.
         """
-        if not (self._is_checked or self.progress.done or self.strategy.has_joined):
+        if not (self._is_evaluation_checked or self.progress.done or self.strategy.has_joined):
             check_evaluation(self)
-            self._is_checked = True
+            self._is_evaluation_checked = True
 
     def fit(self) -> Result:
         """Train to the end, and return the result (a collective call)."""
-        began = perf_counter()
-        with ExitStack() as opened:
-            opened.callback(self.batches.close)
-            opened.callback(lambda: self._saving.close() if self._saving else None)
+        start_time = perf_counter()
+        with ExitStack() as cleanup:
+            cleanup.callback(self.batches.close)
+            cleanup.callback(lambda: self._pending_save.close() if self._pending_save else None)
             for callback in self.callbacks:
-                opened.push(lambda kind, error, trace, each=callback: each.close(error))
+                cleanup.push(lambda error_type, error, traceback, callback=callback: callback.close(error))
             self.notify("on_start")
             with self.strategy.guarded():
                 for figures in self.train():
                     if not math.isfinite(figures.loss):
                         break
                 self.finish_saving()
-                result = self._result(perf_counter() - began)
-                self._end(result)
+                result = self._make_result(perf_counter() - start_time)
+                self._notify_end(result)
                 return self.strategy.finish(result)
         return self.strategy.finish(Result(self.model, self.history, 1, self._problem))
 
-    def _end(self, result: Result) -> None:
+    def _notify_end(self, result: Result) -> None:
         callbacks, problem = self.callbacks if self.strategy.runs_callbacks else [], self._problem
         for callback in callbacks:
             callback.on_end(self, result)
@@ -354,8 +358,8 @@ class Run:
         """Train until the epoch or step limit is reached or the run is stopped. Yield each epoch's statistics."""
         self.check()
         try:
-            self._finish_step()
-            yield from self._epochs()
+            self._resume_unfinished_step()
+            yield from self._run_epochs()
         except Interrupted:
             assert self._preemption is not None
             self._preemption.suspend(self)
@@ -363,9 +367,9 @@ class Run:
         if self.strategy.runs_callbacks and not self.is_interrupted:
             self.strategy.settle()
 
-    def _epochs(self) -> Iterator[Figures]:
+    def _run_epochs(self) -> Iterator[Figures]:
         progress, strategy = self.progress, self.strategy
-        logs = any(type(each).on_log is not Callback.on_log for each in self.callbacks)
+        has_logger = any(type(callback).on_log is not Callback.on_log for callback in self.callbacks)
         results = strategy.steps()
         while not (self._problem or self.is_interrupted):
             if progress.ending_epoch is not None:
@@ -374,10 +378,10 @@ class Run:
                 if progress.epoch_samples and not self.ends_inside_epoch:
                     yield self._end_epoch(progress.epoch + 1)
                 break
-            elif (result := self._step(results, logs)) is None:
+            elif (result := self._take_step(results, has_logger)) is None:
                 break
             else:
-                if logs and progress.crossed(self.config.log_every):
+                if has_logger and progress.crossed(self.config.log_every):
                     norm = {} if self.learner.grad_norm is None else {"grad_norm": float(self.learner.grad_norm)}
                     self.notify(
                         "on_log", strategy.recent_figures(self.meter.take_new()) | self.hyperparameters() | norm
@@ -386,30 +390,32 @@ class Run:
 
     def _notify_step(self, result: StepResult, notified: Container[Callback] = ()) -> None:
         """Call `on_step` of the callbacks that have not had it. If a signal interrupts one, note how far this came."""
-        for number, callback in enumerate(self.callbacks if self.strategy.runs_callbacks else ()):
+        for index, callback in enumerate(self.callbacks if self.strategy.runs_callbacks else ()):
             try:
                 if callback not in notified:
                     callback.on_step(self, result)
             except Interrupted:
-                names = [name for name, _ in callback_states.named_callbacks(self.callbacks[:number])]
-                result = replace(result, sums={name: float(each) for name, each in result.sums.items()})
+                names = [name for name, _ in callback_states.named_callbacks(self.callbacks[:index])]
+                result = replace(result, sums={name: float(value) for name, value in result.sums.items()})
                 self.unfinished = Unfinished(self.progress.previous_step, self.stopped_by, None, result, names)
                 raise
 
-    def _finish_step(self) -> None:
+    def _resume_unfinished_step(self) -> None:
         """After a resume, continue where a signal has interrupted the work that follows a step."""
-        left, self.unfinished = self.unfinished, None
-        if left:
-            self.progress.previous_step, self._metrics = left.previous_step, left.metrics
-            self.stopped_by = self.stopped_by or left.stopped_by
-            if left.result:
+        unfinished, self.unfinished = self.unfinished, None
+        if unfinished:
+            self.progress.previous_step, self._metrics = unfinished.previous_step, unfinished.metrics
+            self.stopped_by = self.stopped_by or unfinished.stopped_by
+            if unfinished.result:
                 notified = [
-                    each for name, each in callback_states.named_callbacks(self.callbacks) if name in left.notified
+                    callback
+                    for name, callback in callback_states.named_callbacks(self.callbacks)
+                    if name in unfinished.notified
                 ]
-                self._notify_step(left.result, notified)
+                self._notify_step(unfinished.result, notified)
 
-    def _step(self, results: Iterator[StepResult], logs: bool) -> StepResult | None:
-        is_logged = logs and (self.progress.step + 1) % self.config.log_every == 0
+    def _take_step(self, results: Iterator[StepResult], has_logger: bool) -> StepResult | None:
+        is_logged = has_logger and (self.progress.step + 1) % self.config.log_every == 0
         self.learner.measures_norm = is_logged and self.strategy.runs_callbacks
         lr = self.learner.lr
         with self._preemption.next_step() if self._preemption else nullcontext():
@@ -430,14 +436,20 @@ class Run:
 
     def _end_epoch(self, number: int) -> Figures:
         progress = self.progress
-        trained = self.strategy.epoch_figures(self.meter.sums)
-        first = Figures(number=number, batch=self.growth.batch(progress.epoch), lr=self.last_lr, loss=trained["loss"])
+        train_figures = self.strategy.epoch_figures(self.meter.sums)
+        leading_figures = Figures(
+            number=number, batch=self.growth.batch(progress.epoch), lr=self.last_lr, loss=train_figures["loss"]
+        )
         self.is_extra_evaluation = progress.ending_epoch is None
         try:
-            metrics = self.evaluate(interruptible=math.isfinite(first.loss))  # a diverged model is not to be saved
+            metrics = self.evaluate(
+                interruptible=math.isfinite(leading_figures.loss)
+            )  # a diverged model is not to be saved
         finally:
             self.is_extra_evaluation = False
-        figures = first | metrics | trained | {"skipped": trained.get("skipped", progress.skipped)}
+        figures = (
+            leading_figures | metrics | train_figures | {"skipped": train_figures.get("skipped", progress.skipped)}
+        )
         self.history.append(figures)
         if progress.ending_epoch is None:
             self.ends_inside_epoch = True
@@ -447,7 +459,7 @@ class Run:
         self.notify("on_epoch", figures)
         return figures
 
-    def _result(self, seconds: float) -> Result:
+    def _make_result(self, seconds: float) -> Result:
         result = Result(self.model, self.history, stopped_by=self.stopped_by)
         if self.is_interrupted:
             result.status = INTERRUPTED

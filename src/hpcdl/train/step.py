@@ -27,15 +27,19 @@ class Update(Protocol):
 
 def step(layout: Layout, sums: Sums[B], update: Update, batch: B) -> StepResult:
     """Compute the gradient of a batch's mean loss, and update the parameters by it."""
-    began, waited_s = perf_counter(), layout.waited_s + sums.waited_s
+    start_time, waited_s = perf_counter(), layout.waited_s + sums.waited_s
     update.zero_grad()
     layout.begin_step()
     totals = sums.accumulate(batch)
     if totals.correction != 1:
         update.scale_gradients(totals.correction)
-    taken = update.update(totals.mean_loss)
+    is_applied = update.update(totals.mean_loss)
     layout.end_step()
-    figures = {"loss": totals.loss if taken else 0.0, "counted": totals.targets * taken, "seen": totals.samples}
-    figures |= {"seconds": perf_counter() - began, "waited_s": layout.waited_s + sums.waited_s - waited_s}
-    figures |= layout.loss_terms(taken) | sums.end_step(taken)
-    return StepResult(batch.samples, figures, skipped=not taken, ends_epoch=batch.ends_epoch)
+    figures = {
+        "loss": totals.loss if is_applied else 0.0,
+        "counted": totals.targets * is_applied,
+        "seen": totals.samples,
+    }
+    figures |= {"seconds": perf_counter() - start_time, "waited_s": layout.waited_s + sums.waited_s - waited_s}
+    figures |= layout.loss_terms(is_applied) | sums.end_step(is_applied)
+    return StepResult(batch.samples, figures, skipped=not is_applied, ends_epoch=batch.ends_epoch)

@@ -123,7 +123,9 @@ def test_a_mode_with_settings_of_its_own_resumes_from_version_1(comm: MPI.Intrac
 def test_release_b8bc976s_checksum_is_recognised_after_an_edit(edit: Any, known: bool, tmp_path: Path) -> None:
     def resumed(text: str, **options: int) -> Any:
         (tmp_path / "task.py").write_bytes(text.encode())
-        return migrate_b8bc976._data(sentence, tmp_path, read(tmp_path / "task.py", options), {"same": True})
+        return migrate_b8bc976._data_description(
+            sentence, tmp_path, read(tmp_path / "task.py", options), {"same": True}
+        )
 
     source = TASK.format(FORMS["tensors"])
     exec(source, found := {})

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from hpcdl.cli.agreed import Refused
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.logs import logger
-from hpcdl.train.migrations.released import of_resumed_run
+from hpcdl.train.migrations.released import query_resumed_state
 from hpcdl.train.task.definition import BUILT_IN, Task
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def implied_options(
     from hpcdl.tasks import finetune, pretrained
 
     # The task options in the checkpoint that is resumed, or None for a new run.
-    saved = of_resumed_run(config, comm, lambda state: state.get("run", {}).get("task_options", {}))
+    saved = query_resumed_state(config, comm, lambda state: state.get("run", {}).get("task_options", {}))
     # `legacy` parses and tokenises the data as version 0.3.0 did, with fewer checks, so that a run begun then resumes
     # on the same samples. Its checkpoints lack the key.
     if has_data and saved is not None and saved.get("legacy", True):

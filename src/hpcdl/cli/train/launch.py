@@ -81,7 +81,7 @@ def load(
         for name in PROGRESS_BARS:  # before the task imports these libraries
             os.environ.setdefault(name, "1")
     from hpcdl.cli.train import finetuning
-    from hpcdl.train.loop import prepared
+    from hpcdl.train.loop import prepare_task
     from hpcdl.train.migrations.released import resumes_released
     from hpcdl.train.task.definition import load_functions, read
 
@@ -105,7 +105,7 @@ def load(
     request.task_options |= finetuning.implied_options(functions, request.task_options, request.config, comm, evaluates)
     with raise_on_all_ranks(comm, Refused):
         task = read(path, request.task_options, device=device, functions=functions)
-    task = prepared(finetuning.finished(task, evaluates), request.config, comm)
+    task = prepare_task(finetuning.finished(task, evaluates), request.config, comm)
     require_equal(comm, "data", task.counts, Refused)
     for note in request.notes:
         logger.info("%s", note)

@@ -23,7 +23,7 @@ from hpcdl.train.checkpoint.description import describe_run
 from hpcdl.train.config import CustomConfig, ModeConfig, TrainConfig
 from hpcdl.train.config.recipe import Recipe
 from hpcdl.train.data import GlobalBatch, make_batches
-from hpcdl.train.loop import Result, Run, prepared
+from hpcdl.train.loop import Result, Run, prepare_task
 from hpcdl.train.progress import Figures as Figures
 from hpcdl.train.progress import StepResult
 from hpcdl.train.strategies.base import Strategy
@@ -120,7 +120,7 @@ class Trainer(Learner):
             **options,
         ).for_task(task)
         comm = comm or MPI.COMM_WORLD
-        self.task = task = prepared(task, config, comm)
+        self.task = task = prepare_task(task, config, comm)
         self.strategy = strategy = self._make_strategy(comm)
         self.comm, self.recipe, self.micro_batch = strategy.comm, strategy.recipe, strategy.micro_batch
         self.growth = self.recipe.growth(strategy.batch_size)

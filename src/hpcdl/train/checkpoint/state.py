@@ -31,8 +31,8 @@ from hpcdl.train.checkpoint import callback_states, data_checksums
 from hpcdl.train.checkpoint.description import FORMAT, require_same
 from hpcdl.train.migrations import from_b8bc976 as migrate_b8bc976
 from hpcdl.train.migrations.from_8368694 import Migration
-from hpcdl.train.migrations.released import as_released, continued, is_released
-from hpcdl.train.optim.optimizers import newly_chosen
+from hpcdl.train.migrations.released import as_released, continue_as_released, is_released
+from hpcdl.train.optim.optimizers import changed_hyperparameters
 from hpcdl.train.progress import Figures, Meter, StepResult, Unfinished
 from hpcdl.train.ranks.randomness import separate_streams
 
@@ -232,7 +232,7 @@ def resume(run: RunState, folder: Path) -> Checkpoint | None:
         raise CheckpointError(f"{checkpoint.path}: {error}") from error
     run.unfinished = _load_unfinished((per_rank or saved).get("unfinished"))
     if learner.scheduler is None:  # without a schedule they are for whoever resumes to choose
-        _set_hyperparameters(run, newly_chosen(configured_groups, saved.get("initial_groups")))
+        _set_hyperparameters(run, changed_hyperparameters(configured_groups, saved.get("initial_groups")))
     if not is_current:
         run.last_lr = learner.lr
     # In the releases' checkpoints all ranks have the same random state.
@@ -261,7 +261,7 @@ def _task_as_released(run: RunState, content: Content) -> Iterator[None]:
         return
     saved_attributes = [(vars(owner), dict(vars(owner))) for owner in (run, strategy, learner)]
     groups, task, optimizer = _group_hyperparameters(run), run.task, learner.optimizer
-    run.task = continued(task)
+    run.task = continue_as_released(task)
     strategy.task, strategy.host_task = as_released(strategy.task), as_released(strategy.host_task)
     if reorders := bool(task.train.sampler or task.train.drop_last):
         min_samples = run.batches.min_samples
@@ -329,7 +329,7 @@ def check_and_migrate(content: Content, run: RunState) -> Content:
                 step=step, parts=parts | migration.parts(parts) | {"sampler": replicated, "extra": per_rank}
             )
         if content.version == 1 and "epochs" in keys and keys & {"common", "samples"}:
-            state = migrate_b8bc976.migrated(parts["sampler"], path, run)
+            state = migrate_b8bc976.migrate_state(parts["sampler"], path, run)
         elif "format" in keys and parts["sampler"]["format"] == FORMAT:
             state = parts["sampler"]
             version_of(state, f"the trainer's state in {path}", CheckpointError, NEWEST_VERSION)

@@ -19,8 +19,8 @@ from hpcdl.train.data import Batches, Loading, MicroBatch, open_batches
 from hpcdl.train.evaluation.metrics import WholeSetMetrics
 from hpcdl.train.evaluation.predictions import on_host
 from hpcdl.train.task.labels import usual_labels
-from hpcdl.train.task.loss import Loss, accuracy, cross_entropy, is_counted
-from hpcdl.train.task.mistakes import failed_function, failed_layer, location, of_model
+from hpcdl.train.task.loss import Loss, accuracy, cross_entropy, is_value_and_count
+from hpcdl.train.task.mistakes import explain_model_error, failed_function, failed_layer, location
 from hpcdl.train.task.options import SIGNATURES
 
 if TYPE_CHECKING:
@@ -166,7 +166,7 @@ class _Failures:
             if (name := failed_function(error, self._task)) and name in self._task.functions:
                 text += f"; hpcdl calls {SIGNATURES[name]}"
             if self._error is None:
-                model_error = of_model(error, self._task) if self._task.path else None
+                model_error = explain_model_error(error, self._task) if self._task.path else None
                 self._error, self._report = (
                     error,
                     (model_error or text, error_type, function == "metrics()", bool(model_error)),
@@ -234,7 +234,7 @@ def _measure(
     for name, value in measured.items():
         if hasattr(value, "compute"):
             raise TypeError(f"measure() must return numbers, got an object for {name!r}: return it from metrics()")
-        if is_counted(value):
+        if is_value_and_count(value):
             total, weight = map(float, value)
             metrics[name] = total / weight if weight else 0.0, weight
         else:

@@ -15,7 +15,7 @@ from hpcdl.train.data.randomness import find_generators, preserving_generators
 from hpcdl.train.evaluation.evaluate import TrialError
 from hpcdl.train.optim.schedulers import OnPlateau
 from hpcdl.train.ranks.group import CommGroup
-from hpcdl.train.task.checks import eagerly, untouched
+from hpcdl.train.task.checks import probing_model, without_compile
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState
@@ -108,7 +108,12 @@ def _run_trial(run: RunState, batches: int) -> Outcome:
     strategy, task = run.strategy, run.strategy.host_task
     generators = find_generators(*strategy.model.modules(), task.loss, task.measure, task.predict, task.metrics)
     try:
-        with warnings.catch_warnings(), eagerly(), preserving_generators(generators), untouched(strategy.model):
+        with (
+            warnings.catch_warnings(),
+            without_compile(),
+            preserving_generators(generators),
+            probing_model(strategy.model),
+        ):
             warnings.simplefilter("ignore")  # such as that a metric is undefined on so few samples
             return Outcome([*strategy.try_evaluation(batches)])
     except TrialError as error:

@@ -17,7 +17,7 @@ from hpcdl.torch.gradients import Gradients, Reduced
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.sharded import ShardedOptimizer
 from hpcdl.train.layouts.sharded import ShardedLayout
-from hpcdl.train.migrations.released import of_resumed_run
+from hpcdl.train.migrations.released import query_resumed_state
 from hpcdl.train.strategies.base import MakeModel
 from hpcdl.train.sums.rules import independence, torch_dtype
 
@@ -83,7 +83,7 @@ class ShardedOptimizerLayout(ShardedLayout):
 
     def _choose_buckets(self) -> dict[str, Any]:
         """Return whether there may be buckets, and their cap. The bits depend on both, so a resumed run keeps them."""
-        saved = of_resumed_run(self.config, self.comm, lambda state: state.get("common") or {})
+        saved = query_resumed_state(self.config, self.comm, lambda state: state.get("common") or {})
         overlap, cap = self.overlap not in ("off", False), self.mode.bucket_cap_mb
         if saved is None or cap is not None:
             return {"overlap": overlap, "bucket_cap_mb": cap}

@@ -54,156 +54,174 @@ class Migration:
         self.settings, self.progress, self.run, self.ranks = settings, progress, run, ranks
         self.survives = settings["precision"].endswith(SURVIVORS)
         self.batch = settings["batch size"] * settings["accumulation"] * progress.get("first", ranks)
-        found = DATA.fullmatch(settings["data"])
-        assert found, settings["data"]
-        self.counts, self.labels = {"train": int(found[1]), "test": int(found[2])}, 1
-        if found[3] == "characters":  # which are counted in windows today
-            self.labels = int(found[5])
+        match = DATA.fullmatch(settings["data"])
+        assert match, settings["data"]
+        self.counts, self.labels = {"train": int(match[1]), "test": int(match[2])}, 1
+        if match[3] == "characters":  # which are counted in windows today
+            self.labels = int(match[5])
             self.counts = {name: (count - 1) // self.labels for name, count in self.counts.items()}
 
     # ---- the description of the run ------------------------------------------------------------------------------
 
-    def check(self, whose: str, saved: dict[str, Any]) -> None:
+    def check(self, prefix: str, saved: dict[str, Any]) -> None:
         """Raise CheckpointError, with the flags to pass, if the trainer's training is another one."""
-        run, passes = self._run(saved), self.settings["accumulation"]
-        ours = self.run.settings | ({"lr": self.run.initial_rates["lr"]} if "lr" in run else {})
+        old_settings, accumulation = self._saved_settings(saved), self.settings["accumulation"]
+        current = self.run.settings | ({"lr": self.run.initial_rates["lr"]} if "lr" in old_settings else {})
         try:
-            require_same(whose, run, ours, CheckpointError)
+            require_same(prefix, old_settings, current, CheckpointError)
         except CheckpointError as error:
-            if passes == 1:
+            if accumulation == 1:
                 raise
             # The old command line has --accumulate, which multiplies the batch.
-            flags = f"--batch-size {self.batch // passes} --accumulate {passes}"
+            flags = f"--batch-size {self.batch // accumulation} --accumulate {accumulation}"
             raise CheckpointError(str(error).replace(f"--batch-size {self.batch}", flags)) from None
 
-    def _run(self, saved: dict[str, Any]) -> dict[str, Any]:
+    def _saved_settings(self, saved: dict[str, Any]) -> dict[str, Any]:
         """Return the description. What the release did not record is taken to be as the trainer has it."""
-        ours, settings = self.run.settings, self.settings
+        current, settings = self.run.settings, self.settings
         model = "transformer" if self.labels > 1 or "places.weight" in saved["model"] else "mlp"
         model = "cnn" if "8.weight" in saved["model"] else model
-        run: dict[str, Any] = ours | {
+        converted: dict[str, Any] = current | {
             "mode": "same-result" if self.survives else "sync",
-            "data": ours["data"] if self.counts.items() <= ours["data"].items() else self.counts,
+            "data": current["data"] if self.counts.items() <= current["data"].items() else self.counts,
             "task_options": {"block_size": self.labels} if model == "transformer" else {"model": model},
             "batch_size": self.batch,
             "seed": settings["seed"],
             "optimizer": settings["optimizer"].lower(),
             "precision": settings["precision"].removesuffix(SURVIVORS),
-            "compression": self._compression(ours.get("compression")),
+            "compression": self._compression_settings(current.get("compression")),
             "bucket_cap_mb": settings.get("bucket cap"),
         }
         if "lr" in settings:
-            return run | self._schedule(saved["optimizer"]["param_groups"][0]["weight_decay"], ours)
-        run |= {"schedule": "constant", "warmup_epochs": 0.0}
+            return converted | self._schedule_settings(saved["optimizer"]["param_groups"][0]["weight_decay"], current)
+        converted |= {"schedule": "constant", "warmup_epochs": 0.0}
         if self.run.strategy.recipe.lr is None:  # the old command line must not get another default in silence
-            signs = run["optimizer"] == "sgd" and (run["compression"] or {}).get("method") == "signsgd"
-            run["lr"] = RATES[model][run["optimizer"]] * (0.001 if signs else 1)
-        return run
+            is_signsgd = converted["optimizer"] == "sgd" and (converted["compression"] or {}).get("method") == "signsgd"
+            converted["lr"] = RATES[model][converted["optimizer"]] * (0.001 if is_signsgd else 1)
+        return converted
 
-    def _schedule(self, weight_decay: float, ours: dict[str, Any]) -> dict[str, Any]:
+    def _schedule_settings(self, weight_decay: float, current: dict[str, Any]) -> dict[str, Any]:
         settings = self.settings
-        said, growth = _arguments(settings["schedule"]), _arguments(settings.get("growth", "None"))
-        name, momentum = said["name"], settings["momentum"]
-        given = {"schedule": name, "epochs": settings["epochs"], "warmup_epochs": said["warmup_epochs"]}
+        schedule, growth = _parse_repr(settings["schedule"]), _parse_repr(settings.get("growth", "None"))
+        name, momentum = schedule["name"], settings["momentum"]
+        options = {"schedule": name, "epochs": settings["epochs"], "warmup_epochs": schedule["warmup_epochs"]}
         if name == "step":
-            given |= {"milestones": said["milestones"], "gamma": said["gamma"], "grow_batch": growth.get("limit")}
+            options |= {
+                "milestones": schedule["milestones"],
+                "gamma": schedule["gamma"],
+                "grow_batch": growth.get("limit"),
+            }
         if name == "cyclic":
-            given["cycle_epochs"] = said["cycle_epochs"]
+            options["cycle_epochs"] = schedule["cycle_epochs"]
         if str(settings.get("compression")).startswith("dgc"):  # which keeps the momentum itself
             momentum, weight_decay = 0.0, weight_decay * (1 - momentum)
         # Only the scaled rate was recorded, and whether it was scaled.
-        base_batch = ours.get("base_batch") if said["start_factor"] is not None else None
-        recipe = Recipe(**given, base_batch=base_batch, weight_decay=weight_decay)
+        base_batch = current.get("base_batch") if schedule["start_factor"] is not None else None
+        recipe = Recipe(**options, base_batch=base_batch, weight_decay=weight_decay)
         described = recipe.described(settings["lr"], momentum, self.batch)
         if name in ("cyclic", "onecycle"):
-            described["min_lr"] = said["lowest"] * settings["lr"]
-            described["low_momentum"] = min(said["low_momentum"], momentum)
-            if self.run.strategy.recipe.min_lr is None and math.isclose(said["lowest"], 0.1):
+            described["min_lr"] = schedule["lowest"] * settings["lr"]
+            described["low_momentum"] = min(schedule["low_momentum"], momentum)
+            if self.run.strategy.recipe.min_lr is None and math.isclose(schedule["lowest"], 0.1):
                 del described["min_lr"]  # a tenth of the rate, whatever that is
-        return described | {"exclude_lr": ours.get("exclude_lr")}
+        return described | {"exclude_lr": current.get("exclude_lr")}
 
-    def _compression(self, ours: dict[str, Any] | None) -> dict[str, Any] | None:
+    def _compression_settings(self, current: dict[str, Any] | None) -> dict[str, Any] | None:
         if not (sentence := self.settings.get("compression")):
             return None
         method, exchange = sentence.split()[:2]
-        options = ours["options"].copy() if ours and ours["method"] == method else {}
+        options = current["options"].copy() if current and current["method"] == method else {}
         options |= {"warmup_epochs": 0} if method == "dgc" else {}
         for name, pattern in COMPRESSION.items():
-            if (found := re.search(pattern, sentence)) and f"{options.get(name, math.nan):g}" != found[1]:
-                options[name] = ast.literal_eval(found[1])
+            if (match := re.search(pattern, sentence)) and f"{options.get(name, math.nan):g}" != match[1]:
+                options[name] = ast.literal_eval(match[1])
         return {"method": method, "exchange": exchange, "options": options}
 
     # ---- the states ----------------------------------------------------------------------------------------------
 
     def parts(self, saved: dict[str, Any]) -> dict[str, Any]:
         """Return the model, the optimiser and the scheduler with the names and parameter groups of the trainer's."""
-        model = {_renamed(name): value for name, value in saved["model"].items()}
+        model = {_current_layer_name(name): value for name, value in saved["model"].items()}
         # The first group had the weights, the second the biases and norms.
-        numbers = {name: n for n, name in enumerate(sorted(model, key=lambda name: model[name].ndim <= 1))}
-        names = {each: core(name) for name, each in self.run.strategy.module.named_parameters()}
+        old_indices = {name: index for index, name in enumerate(sorted(model, key=lambda name: model[name].ndim <= 1))}
+        names = {parameter: core(name) for name, parameter in self.run.strategy.module.named_parameters()}
         if {*names.values()} != {*model}:
             raise CheckpointError(f"the checkpoint has the parameters {', '.join(model)}: it is of another model")
-        optimizer, old = self.run.learner.optimizer, saved["optimizer"]
-        order = [numbers[names[each]] for each in parameters_of(optimizer)]
-        sources = [int(group["params"][0].ndim <= 1) for group in optimizer.param_groups]
+        optimizer, old_optimizer = self.run.learner.optimizer, saved["optimizer"]
+        old_order = [old_indices[names[parameter]] for parameter in parameters_of(optimizer)]
+        source_groups = [int(group["params"][0].ndim <= 1) for group in optimizer.param_groups]
         groups = [
-            old["param_groups"][source] | {"params": group["params"]}
-            for source, group in zip(sources, optimizer.state_dict()["param_groups"], strict=True)
+            old_optimizer["param_groups"][source] | {"params": group["params"]}
+            for source, group in zip(source_groups, optimizer.state_dict()["param_groups"], strict=True)
         ]
-        state = {new: old["state"][number] for new, number in enumerate(order) if number in old["state"]}
+        state = {
+            new_index: old_optimizer["state"][old_index]
+            for new_index, old_index in enumerate(old_order)
+            if old_index in old_optimizer["state"]
+        }
         parts = {"model": model, "optimizer": {"state": state, "param_groups": groups}}
-        return parts | ({"scheduler": _regrouped(saved["scheduler"], sources)} if "scheduler" in saved else {})
+        return parts | (
+            {"scheduler": _regroup_scheduler(saved["scheduler"], source_groups)} if "scheduler" in saved else {}
+        )
 
     def state(self, step: int) -> tuple[int, dict[str, Any], dict[str, Any]]:
         """Return the step, the state that all ranks share, and this rank's own."""
         run, progress = self.run, self.progress
-        epochs = [self._epoch(each) for each in progress["epochs"]]
-        common, own, skipped = {}, dict[str, Any](), 0
+        epochs = [self._epoch_figures(values) for values in progress["epochs"]]
+        strategy_state, per_rank, skipped = {}, dict[str, Any](), 0
         if self.survives:
             loss, seen, seconds, waited_s = progress["sums"]
             sums = {"loss": loss / self.labels, "counted": seen, "seen": seen}
             sums = {name: value / run.strategy.ranks for name, value in sums.items()}
             # Lost ranks made the steps smaller and more. Today a step is a whole batch, so count those.
-            count = self.counts["train"]
-            done = 0 if progress["left"] is None else count - len(progress["left"])
-            step = run.strategy.steps_in(len(epochs) + (done == count)) + (done % count) // self.batch
-            common = run.strategy.state().replicated | {"steps": step}
+            train_samples = self.counts["train"]
+            done = 0 if progress["left"] is None else train_samples - len(progress["left"])
+            step = run.strategy.steps_in(len(epochs) + (done == train_samples)) + (done % train_samples) // self.batch
+            strategy_state = run.strategy.state().replicated | {"steps": step}
         else:
             loss, seconds, waited_s, seen, counted, skipped, *compressed = progress["sums"]
             sums = {"loss": loss, "counted": counted / self.ranks, "seen": seen / self.ranks}
             if state := progress["compression"]:
                 sums |= zip(COMPRESSION_SUMS, compressed, strict=True)
-                own["looked"] = dict(zip(("error", "plain_s"), progress["looked"], strict=True))
-                own["compression"] = {
-                    name: {_renamed(key): kept for key, kept in each.items()} if isinstance(each, dict) else each
-                    for name, each in state.items()
+                per_rank["looked"] = dict(zip(("error", "plain_s"), progress["looked"], strict=True))
+                per_rank["compression"] = {
+                    name: {_current_layer_name(key): residual for key, residual in entry.items()}
+                    if isinstance(entry, dict)
+                    else entry
+                    for name, entry in state.items()
                 }
-        own["sums"] = sums | {"seconds": seconds, "waited_s": waited_s}
+        per_rank["sums"] = sums | {"seconds": seconds, "waited_s": waited_s}
         # For another number of ranks, rank 0's share of the unfinished epoch's loss stands for that of each.
-        total = {name: value * self.ranks for name, value in own["sums"].items()}
-        shared = {"ranks": self.ranks, "epochs": epochs, "skipped": int(skipped), "sums": total, "common": common}
-        return step, shared, own
+        total = {name: value * self.ranks for name, value in per_rank["sums"].items()}
+        replicated = {
+            "ranks": self.ranks,
+            "epochs": epochs,
+            "skipped": int(skipped),
+            "sums": total,
+            "common": strategy_state,
+        }
+        return step, replicated, per_rank
 
-    def _epoch(self, values: list[Any]) -> dict[str, Any]:
+    def _epoch_figures(self, values: list[Any]) -> dict[str, Any]:
         epoch = dict(zip(EPOCH, values[:-1], strict=True)) | dict(zip(COMPRESSED, values[-1] or (), strict=False))
         epoch["samples_per_s"] /= self.labels
         return {name: epoch[name] for name in COLUMNS if name in epoch} | epoch
 
 
-def _renamed(name: str) -> str:
+def _current_layer_name(name: str) -> str:
     for pattern, replacement in LAYERS.items():
         name = re.sub(pattern, replacement, name)
     return name
 
 
-def _regrouped(state: dict[str, Any], sources: list[int]) -> dict[str, Any]:
+def _regroup_scheduler(state: dict[str, Any], sources: list[int]) -> dict[str, Any]:
     """Return a scheduler's state for groups that each continue the saved group of that number."""
     lists = {name: [state[name][source] for source in sources] for name in BY_GROUP if state.get(name)}
-    inner = {"scheduler": _regrouped(state["scheduler"], sources)} if "scheduler" in state else {}
+    inner = {"scheduler": _regroup_scheduler(state["scheduler"], sources)} if "scheduler" in state else {}
     return state | lists | inner
 
 
-def _arguments(text: str) -> dict[str, Any]:
+def _parse_repr(text: str) -> dict[str, Any]:
     """Return the fields of a repr such as "Schedule(name='step', gamma=0.1)"; none of "None"."""
     call = ast.parse(text, mode="eval").body
-    return {each.arg: ast.literal_eval(each.value) for each in getattr(call, "keywords", ())}
+    return {keyword.arg: ast.literal_eval(keyword.value) for keyword in getattr(call, "keywords", ())}

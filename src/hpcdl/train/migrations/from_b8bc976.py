@@ -40,13 +40,13 @@ DATA = re.compile(r"(\d+) training and (\d+) test samples, checksum (\w{8})")
 SCHEDULE = re.compile(r".*?, lr (\S+), momentum ([^ ,]+)(.*) for (\d+) epochs")
 COMPRESSION = re.compile(r"compressed by (\S*) (flat|by_node)(?: \((.*)\))?")
 CLIENTS = re.compile(r"(\d+) clients of .* \(skew (.*)\), (\d+%) of them a round, local epochs (\d+), (\d+%) drop out")
-MOST_VERSIONS, MOST_BYTES = 50_000, 1 << 30
+MAX_VERSIONS, MAX_BYTES = 50_000, 1 << 30
 """Limits on the earlier versions of a task's file that are tried. The odds of a false match are 1 in 85,000."""
 
 
-def migrated(saved: dict[str, Any], path: Path, trainer: Any) -> dict[str, Any]:
+def migrate_state(saved: dict[str, Any], path: Path, trainer: Any) -> dict[str, Any]:
     """Return the state for this trainer. What the release did not record is taken to be as the trainer has it."""
-    ours = trainer.settings
+    current = trainer.settings
     # The settings of a user's own mode pass through as they are.
     run = {RENAMED.get(name, name): value for name, value in saved.items() if name not in PROGRESS}
     state = {"run": run, **{name: saved[name] for name in PROGRESS if name in saved}}
@@ -54,85 +54,89 @@ def migrated(saved: dict[str, Any], path: Path, trainer: Any) -> dict[str, Any]:
         state |= {"ranks": 0, "skipped": 0, "sums": {}, "common": {"samples": state.pop("samples")}}
     if not {"mode", "optimizer", "seed", "data", "schedule", "batch_size"} <= run.keys():
         return state | {"run": saved | run}  # that mode has replaced the trainer's settings with its own
-    run["mode"] = _mode(run["mode"], trainer)
+    run["mode"] = _mode_name(run["mode"], trainer)
     run["optimizer"] = type_from_class_name(run["optimizer"], trainer.learner.optimizer)
-    if run["mode"] == ours["mode"] and run["seed"] == ours["seed"]:  # else that is the difference to report
-        run["data"] = _data(run["data"], path, trainer.task, ours["data"])
+    if run["mode"] == current["mode"] and run["seed"] == current["seed"]:  # else that is the difference to report
+        run["data"] = _data_description(run["data"], path, trainer.task, current["data"])
     else:
-        run["data"] = ours["data"]
-    run |= _schedule(run["schedule"], run["batch_size"], ours)
-    if found := COMPRESSION.fullmatch(str(run.get("compression"))):
-        run["compression"] = _compression(found[1], found[2], found[3], ours.get("compression"))
-    if found := CLIENTS.fullmatch(str(run.get("clients"))):
-        run |= {"clients": int(found[1]), "skew": found[2], "local_epochs": int(found[4])}
-        for name, percent in (("fraction", found[3]), ("drop_out", found[5])):
-            run[name] = ours[name] if name in ours and f"{ours[name]:.0%}" == percent else int(percent[:-1]) / 100
+        run["data"] = current["data"]
+    run |= _parse_schedule(run["schedule"], run["batch_size"], current)
+    if match := COMPRESSION.fullmatch(str(run.get("compression"))):
+        run["compression"] = _parse_compression(match[1], match[2], match[3], current.get("compression"))
+    if match := CLIENTS.fullmatch(str(run.get("clients"))):
+        run |= {"clients": int(match[1]), "skew": match[2], "local_epochs": int(match[4])}
+        for name, percent in (("fraction", match[3]), ("drop_out", match[5])):
+            run[name] = (
+                current[name] if name in current and f"{current[name]:.0%}" == percent else int(percent[:-1]) / 100
+            )
     return state
 
 
-def _mode(name: str, trainer: Any) -> str:
-    kind = getattr(trainer.strategy, "facade", type(trainer.strategy))
-    if name == kind.__name__ or (name not in MODES and not kind.__module__.startswith("hpcdl.")):
+def _mode_name(name: str, trainer: Any) -> str:
+    strategy_class = getattr(trainer.strategy, "facade", type(trainer.strategy))
+    if name == strategy_class.__name__ or (name not in MODES and not strategy_class.__module__.startswith("hpcdl.")):
         return str(trainer.settings["mode"])  # also a user's class that has been renamed
     return MODES.get(name, name)
 
 
-def _schedule(sentence: str, batch: int, ours: dict[str, Any]) -> dict[str, Any]:
-    found = SCHEDULE.fullmatch(sentence)
-    if not found:  # "constant", or the bare name that servers recorded
+def _parse_schedule(sentence: str, batch: int, current: dict[str, Any]) -> dict[str, Any]:
+    match = SCHEDULE.fullmatch(sentence)
+    if not match:  # "constant", or the bare name that servers recorded
         return {"warmup_epochs": 0.0}
-    said = re.findall(r", ([a-z ]+) (\(.*?\)|\[.*?\]|[^,]+)", found[3])
-    known = {each.name for each in fields(Recipe)}
-    given = {key: plain(value) for name, value in said if (key := name.replace(" ", "_")) in known}
-    recipe = Recipe(epochs=int(found[4]), optimizer="lars" if "exclude_lr" in given else None, **given)
+    pairs = re.findall(r", ([a-z ]+) (\(.*?\)|\[.*?\]|[^,]+)", match[3])
+    known = {field.name for field in fields(Recipe)}
+    options = {key: plain(value) for name, value in pairs if (key := name.replace(" ", "_")) in known}
+    recipe = Recipe(epochs=int(match[4]), optimizer="lars" if "exclude_lr" in options else None, **options)
     # The sentence has six digits of the rate and the momentum.
-    lr, momentum = float(found[1]), float(found[2])
-    if "lr" in ours and f"{(exact := ours['lr'] * recipe.scale(batch)):g}" == found[1]:
+    lr, momentum = float(match[1]), float(match[2])
+    if "lr" in current and f"{(exact := current['lr'] * recipe.scale(batch)):g}" == match[1]:
         lr = exact
-    if "momentum" in ours and f"{ours['momentum']:g}" == found[2]:
-        momentum = ours["momentum"]
+    if "momentum" in current and f"{current['momentum']:g}" == match[2]:
+        momentum = current["momentum"]
     return recipe.described(lr, momentum, batch)
 
 
-def _compression(method: str, exchange: str, said: str | None, ours: dict[str, Any] | None) -> dict[str, Any]:
+def _parse_compression(
+    method: str, exchange: str, options_text: str | None, current: dict[str, Any] | None
+) -> dict[str, Any]:
     from hpcdl.compress.catalogue import defaults
 
     # Only the options that were given, in any order.
-    options = {name: plain(value) for name, value in re.findall(r"(\w+) (\(.*?\)|[^,]+)", said or "")}
-    made_by_name = options or (ours and ours["options"])
+    options = {name: plain(value) for name, value in re.findall(r"(\w+) (\(.*?\)|[^,]+)", options_text or "")}
+    made_by_name = options or (current and current["options"])
     return {"method": method, "exchange": exchange, "options": defaults(method) | options if made_by_name else {}}
 
 
-def _data(sentence: str, path: Path, task: Task, ours: dict[str, Any]) -> Any:
+def _data_description(sentence: str, path: Path, task: Task, current: dict[str, Any]) -> Any:
     """Return our description of the data if the saved one is of the same; raise CheckpointError if that is unknown."""
-    found = DATA.fullmatch(str(sentence))
-    if not found:  # a user's own mode has described them
+    match = DATA.fullmatch(str(sentence))
+    if not match:  # a user's own mode has described them
         return sentence
-    counts = {"train": int(found[1]), "test": int(found[2])}
-    if counts != {"train": task.train.length, "test": _whole_length(task.test)}:
+    counts = {"train": int(match[1]), "test": int(match[2])}
+    if counts != {"train": task.train.length, "test": _dataset_length(task.test)}:
         return counts
-    tested = task.test.checksum if task.test else 0
+    test_checksum = task.test.checksum if task.test else 0
     # If the data are the same, this is the CRC of the task's file as it was then.
-    source = int(found[3], 16) ^ task.train.checksum ^ tested
-    if source == task.checksum:
-        return ours
+    source_checksum = int(match[3], 16) ^ task.train.checksum ^ test_checksum
+    if source_checksum == task.checksum:
+        return current
     if task.path is None:
-        return counts | {"checksum": found[3]}
-    if source in SOURCES.values() or not (task.train.checksum or tested):  # only tensors had a checksum
-        return ours
+        return counts | {"checksum": match[3]}
+    if source_checksum in SOURCES.values() or not (task.train.checksum or test_checksum):  # only tensors had a checksum
+        return current
     if task.is_built_in:
-        return counts | {"checksum": found[3]}
-    text, override = task.path.read_bytes(), f"# same data: {source:08x}"
-    tried = islice(_earlier_versions(text), min(MOST_VERSIONS, MOST_BYTES // len(text)))
-    if override.encode() in text or source in map(zlib.crc32, tried):
-        return ours
+        return counts | {"checksum": match[3]}
+    text, override = task.path.read_bytes(), f"# same data: {source_checksum:08x}"
+    versions = islice(_earlier_versions(text), min(MAX_VERSIONS, MAX_BYTES // len(text)))
+    if override.encode() in text or source_checksum in map(zlib.crc32, versions):
+        return current
     raise CheckpointError(
         f"{path} is of a run with other data, or {task.path} has been edited since: its format has one checksum "
         f"for both. If the data are the same, add the line '{override}' to that file"
     )
 
 
-def _whole_length(samples: Samples | None) -> int | None:
+def _dataset_length(samples: Samples | None) -> int | None:
     return samples.without_batching().length if samples else 0
 
 
@@ -143,16 +147,16 @@ def _earlier_versions(text: bytes) -> Iterator[bytes]:
     lines = text.splitlines(keepends=True)
     for end in range(len(lines)):
         yield from (head := b"".join(lines[:end]), head.rstrip(b"\r\n"))
-    comments = [found.span() for found in re.finditer(rb"(?m)^[ \t]*#.*\n?|[ \t]+#[^\r\n]*", text)]
-    yield _without(text, comments)
+    comments = [match.span() for match in re.finditer(rb"(?m)^[ \t]*#.*\n?|[ \t]+#[^\r\n]*", text)]
+    yield _without_spans(text, comments)
     for count in (1, 2):
-        yield from (_without(text, list(some)) for some in combinations(comments, count))
+        yield from (_without_spans(text, list(removed)) for removed in combinations(comments, count))
     for length in range(1, len(lines)):
         yield from (b"".join(lines[:start] + lines[start + length :]) for start in range(len(lines) - length))
     for count in range(3, len(comments)):
-        yield from (_without(text, list(some)) for some in combinations(comments, count))
+        yield from (_without_spans(text, list(removed)) for removed in combinations(comments, count))
 
 
-def _without(text: bytes, spans: list[tuple[int, int]]) -> bytes:
+def _without_spans(text: bytes, spans: list[tuple[int, int]]) -> bytes:
     edges = [0, *(edge for span in spans for edge in span), len(text)]
     return b"".join(text[start:end] for start, end in zip(edges[::2], edges[1::2], strict=True))

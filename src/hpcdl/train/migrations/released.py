@@ -37,16 +37,16 @@ def is_released(saved: Any) -> bool:
 
 def resumes_released(config: TrainConfig, comm: MPI.Intracomm) -> bool:
     """Return whether the configuration resumes such a run (a collective call). No tensor is read."""
-    return bool(of_resumed_run(config, comm, is_released))
+    return bool(query_resumed_state(config, comm, is_released))
 
 
-def of_resumed_run(config: TrainConfig, comm: MPI.Intracomm, ask: Callable[[dict[str, Any]], T]) -> T | None:
+def query_resumed_state(config: TrainConfig, comm: MPI.Intracomm, query: Callable[[dict[str, Any]], T]) -> T | None:
     """Return what `ask` finds in the trainer's state that is to be resumed; None without one (a collective call)."""
     if not config.resume or config.checkpoint is None:
         return None
     saved = _newest_state(Path(config.checkpoint)) if comm.rank == 0 else None
-    found: T | None = watched(comm).bcast(ask(saved) if isinstance(saved, dict) else None)
-    return found
+    answer: T | None = watched(comm).bcast(query(saved) if isinstance(saved, dict) else None)
+    return answer
 
 
 def _newest_state(folder: Path) -> Any:
@@ -65,7 +65,7 @@ def as_released(task: Task) -> Task:
     return replace(task, train=task.train.without_batching(), scheduler=None, is_released=True)
 
 
-def continued(task: Task) -> Task:
+def continue_as_released(task: Task) -> Task:
     """Return the task as the release read it, and name what that leaves unused."""
     samples = task.train
     unused = {

@@ -19,7 +19,7 @@ from hpcdl.torch.optim.light import light
 from hpcdl.train.config.fields import ConfigError
 from hpcdl.train.config.recipe_options import RecipeOptions
 
-KINDS: dict[str, tuple[Any, float, dict[str, Any]]] = {
+OPTIMIZER_DEFAULTS: dict[str, tuple[Any, float, dict[str, Any]]] = {
     "sgd": (torch.optim.SGD, 0.05, {"momentum": 0.9}),
     "adam": (torch.optim.AdamW, 0.001, {}),
     "rmsprop": (torch.optim.RMSprop, 0.001, {}),
@@ -27,46 +27,51 @@ KINDS: dict[str, tuple[Any, float, dict[str, Any]]] = {
     "lars": (LARS, 4.0, {}),
 }
 """The optimisers by name, each with its default learning rate and other arguments."""
-LISTS = ("params", "param_names")
+PER_PARAMETER_KEYS = ("params", "param_names")
 """The entries of a group that have an item for each parameter."""
 
 
 def make_optimizer(
-    recipe: RecipeOptions, module: nn.Module, batch: int, own: Callable[..., Optimizer] | None
+    recipe: RecipeOptions, module: nn.Module, batch: int, task_optimizer: Callable[..., Optimizer] | None
 ) -> Optimizer:
     """Return the task's optimiser with the recipe's settings, or the one that the recipe names."""
     scale = recipe.scale(batch)
-    if own and recipe.optimizer is None:
-        made = _call(own, module)
+    if task_optimizer and recipe.optimizer is None:
+        optimizer = _call_task_optimizer(task_optimizer, module)
         if recipe.weight_decay is not None:
-            _set_weight_decay(made, recipe.weight_decay)
-        _set_lr(made, recipe.lr, scale)
+            _set_weight_decay(optimizer, recipe.weight_decay)
+        _set_lr(optimizer, recipe.lr, scale)
     else:
-        kind, lr, more = KINDS[recipe.optimizer or "adam"]
-        more = more | ({"exclude_lr": recipe.exclude_lr} if kind is LARS else {})
-        made = light(kind)(decay_groups(module, recipe.weight_decay or 0.0), lr=(recipe.lr or lr) * scale, **more)
+        optimizer_class, lr, options = OPTIMIZER_DEFAULTS[recipe.optimizer or "adam"]
+        options = options | ({"exclude_lr": recipe.exclude_lr} if optimizer_class is LARS else {})
+        optimizer = light(optimizer_class)(
+            decay_groups(module, recipe.weight_decay or 0.0), lr=(recipe.lr or lr) * scale, **options
+        )
     if recipe.momentum is not None:
-        _set_momentum(made, recipe.momentum)
-    return made
+        _set_momentum(optimizer, recipe.momentum)
+    return optimizer
 
 
 def hyperparameters(optimizer: Optimizer) -> list[dict[str, Any]]:
     """Return a copy of each parameter group without its parameters."""
     groups = optimizer.param_groups
-    return [{name: _copy(each) for name, each in group.items() if name not in LISTS} for group in groups]
+    return [
+        {name: _copy_value(value) for name, value in group.items() if name not in PER_PARAMETER_KEYS}
+        for group in groups
+    ]
 
 
-def newly_chosen(groups: list[dict[str, Any]], before: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
+def changed_hyperparameters(groups: list[dict[str, Any]], before: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
     """Return the hyperparameters of each group that differ from those `before`; all if those are unknown."""
     if before is None or len(before) != len(groups):
         return groups
     return [
-        {name: value for name, value in group.items() if name not in old or not _same(value, old[name])}
+        {name: value for name, value in group.items() if name not in old or not _are_equal(value, old[name])}
         for group, old in zip(groups, before, strict=True)
     ]
 
 
-def _copy(value: Any) -> Any:
+def _copy_value(value: Any) -> Any:
     return (
         value.detach().clone()
         if isinstance(value, torch.Tensor)
@@ -76,23 +81,23 @@ def _copy(value: Any) -> Any:
     )
 
 
-def _same(one: Any, other: Any) -> bool:
+def _are_equal(one: Any, other: Any) -> bool:
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(map(_same, one, other))
+        return len(one) == len(other) and all(map(_are_equal, one, other))
     if hasattr(one, "tolist") or hasattr(other, "tolist"):
-        return _same(*(each.tolist() if hasattr(each, "tolist") else each for each in (one, other)))
+        return _are_equal(*(value.tolist() if hasattr(value, "tolist") else value for value in (one, other)))
     return bool(one == other)
 
 
-def _call(own: Callable[..., Optimizer], module: nn.Module) -> Optimizer:
+def _call_task_optimizer(task_optimizer: Callable[..., Optimizer], module: nn.Module) -> Optimizer:
     """Call a task's optimizer() with the parameters, and with their names if it calls its argument so."""
-    inner = module.module if isinstance(module, DistributedDataParallel) else module
-    wants_names = next(iter(signature(own).parameters), None) == "named_parameters"
-    made: object = own([*inner.named_parameters()] if wants_names else inner.parameters())
-    members: list[Any] = [*made] if isinstance(made, list | tuple) and made else [made]
-    for each in members:
-        if not isinstance(each, Optimizer):
-            got = type(made).__name__ + ("" if each is made else f" with a {type(each).__name__}")
+    model = module.module if isinstance(module, DistributedDataParallel) else module
+    wants_names = next(iter(signature(task_optimizer).parameters), None) == "named_parameters"
+    returned: object = task_optimizer([*model.named_parameters()] if wants_names else model.parameters())
+    members: list[Any] = [*returned] if isinstance(returned, list | tuple) and returned else [returned]
+    for member in members:
+        if not isinstance(member, Optimizer):
+            got = type(returned).__name__ + ("" if member is returned else f" with a {type(member).__name__}")
             raise ConfigError(f"the task's optimizer() must return a torch optimiser or a list of them, got a {got}")
     try:
         return JointOptimizer(members) if members[1:] else members[0]
@@ -107,16 +112,16 @@ def _set_weight_decay(optimizer: Optimizer, weight_decay: float) -> None:
         if "weight_decay" not in group:
             raise ConfigError(f"--weight-decay cannot be combined with {type(optimizer).__name__}, which has none")
         for is_vector, decay in ((False, weight_decay), (True, 0.0)):
-            keep = [
-                at
-                for at, each in enumerate(group["params"])
-                if each.requires_grad and one_dimensional(each) == is_vector
+            indices = [
+                index
+                for index, parameter in enumerate(group["params"])
+                if parameter.requires_grad and one_dimensional(parameter) == is_vector
             ]
-            lists = {key: [group[key][at] for at in keep] for key in LISTS if key in group}
+            lists = {key: [group[key][index] for index in indices] for key in PER_PARAMETER_KEYS if key in group}
             groups.append(group | lists | {"weight_decay": decay})
-        for each in group["params"]:
-            if not each.requires_grad:
-                optimizer.state.pop(each, None)  # Adagrad makes its state at once
+        for parameter in group["params"]:
+            if not parameter.requires_grad:
+                optimizer.state.pop(parameter, None)  # Adagrad makes its state at once
     optimizer.param_groups[:] = groups
 
 
@@ -124,12 +129,12 @@ def _set_lr(optimizer: Optimizer, lr: float | None, scale: float) -> None:
     """Give the first group this learning rate, and keep the ratios between the groups."""
     if lr is None and scale == 1:
         return
-    if not (first := optimizer.param_groups[0].get("lr")):
+    if not (first_lr := optimizer.param_groups[0].get("lr")):
         raise ConfigError(
             f"{'--lr' if lr else '--base-batch'} scales the learning rates of the task's optimiser, so that of its "
-            f"first parameter group must be above 0, got {first}"
+            f"first parameter group must be above 0, got {first_lr}"
         )
-    scale *= lr / first if lr else 1.0
+    scale *= lr / first_lr if lr else 1.0
     for group in optimizer.param_groups:
         group["lr"] = group["lr"] * scale  # not in place: groups may share a tensor
 

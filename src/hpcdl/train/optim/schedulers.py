@@ -23,7 +23,7 @@ from hpcdl.train.config.recipe_options import (
     momentum_of,
 )
 
-Updates = Callable[[float], int]
+StepsBefore = Callable[[float], int]
 POWER = 2
 """Of the polynomial decay (You et al. 2017, arXiv 1708.03888, section 5)."""
 RISE = 0.45
@@ -34,38 +34,42 @@ UNKNOWN_LENGTH = "the stream's length is unknown"
 def make_scheduler(
     recipe: RecipeOptions,
     optimizer: Optimizer,
-    updates: Updates | None,
+    steps_before: StepsBefore | None,
     growth: BatchGrowth,
-    own: Callable[..., Any] | None,
+    task_scheduler: Callable[..., Any] | None,
 ) -> LRScheduler | None:
     """Return the task's scheduler or the recipe's, inside the warm-up; None if the learning rate is constant."""
     if recipe.epoch_limit:
         recipe = replace(recipe, epochs=recipe.epoch_limit)  # validates the other options against a default too
-    total = recipe.total_steps(updates)
+    total = recipe.total_steps(steps_before)
     warmup = recipe.warmup_steps
     if recipe.warmup_epochs:
-        warmup = _in_steps(updates, "--warmup-epochs", "--warmup-steps")(recipe.warmup_epochs)
+        warmup = _require_known_length(steps_before, "--warmup-epochs", "--warmup-steps")(recipe.warmup_epochs)
     if total is not None and warmup > total:
         name = flag("warmup_epochs" if recipe.warmup_epochs else "warmup_steps")
         raise ConfigError(f"{name} must not be longer than the run ({total} steps), got {warmup} steps")
     warms_up = bool(recipe.warmup_epochs or warmup)
-    if (warms_up or recipe.schedule != "constant") and any(each.get("lr") is None for each in optimizer.param_groups):
+    if (warms_up or recipe.schedule != "constant") and any(group.get("lr") is None for group in optimizer.param_groups):
         option = f"--schedule {recipe.schedule}" if recipe.schedule != "constant" else "a warm-up"
         raise ConfigError(f"{option} requires a learning rate, but that of {type(optimizer).__name__} is None")
-    made: LRScheduler | None
-    if own and recipe.schedule == "constant":
-        made = _of_task(own(optimizer, total, updates(1) if updates else None), updates)
-        if warms_up and isinstance(made, OnPlateau):
+    scheduler: LRScheduler | None
+    if task_scheduler and recipe.schedule == "constant":
+        scheduler = _task_scheduler(
+            task_scheduler(optimizer, total, steps_before(1) if steps_before else None), steps_before
+        )
+        if warms_up and isinstance(scheduler, OnPlateau):
             raise ConfigError("--warmup-steps and --warmup-epochs cannot be combined with the task's ReduceLROnPlateau")
     elif recipe.schedule == "constant":
-        made = lr_scheduler.LambdaLR(optimizer, lambda _: 1.0) if warms_up else None
+        scheduler = lr_scheduler.LambdaLR(optimizer, lambda _: 1.0) if warms_up else None
     else:
-        made = _of_recipe(recipe, optimizer, updates, growth, warmup)
-    if made is None or not warms_up:
-        return made
-    start = min(1.0, recipe.base_batch / growth.first) if recipe.base_batch else None
+        scheduler = _recipe_scheduler(recipe, optimizer, steps_before, growth, warmup)
+    if scheduler is None or not warms_up:
+        return scheduler
+    start_factor = min(1.0, recipe.base_batch / growth.first) if recipe.base_batch else None
     # Counted in steps it starts at 0, as Transformers' warm-up does.
-    return GradualWarmup(made, warmup, start_factor=0.0 if start is None and recipe.warmup_steps else start)
+    return GradualWarmup(
+        scheduler, warmup, start_factor=0.0 if start_factor is None and recipe.warmup_steps else start_factor
+    )
 
 
 def after_evaluation(scheduler: object, metrics: Mapping[str, float]) -> None:
@@ -74,47 +78,61 @@ def after_evaluation(scheduler: object, metrics: Mapping[str, float]) -> None:
         scheduler.observe(metrics)
 
 
-def _in_steps(updates: Updates | None, option: str, instead: str) -> Updates:
-    if updates is None:
+def _require_known_length(steps_before: StepsBefore | None, option: str, instead: str) -> StepsBefore:
+    if steps_before is None:
         raise ConfigError(f"{option} counts epochs, but {UNKNOWN_LENGTH}: use {instead}")
-    return updates
+    return steps_before
 
 
 # ---- the recipe's schedules ------------------------------------------------------------------------------------------
 
 
-def _of_recipe(
-    recipe: RecipeOptions, optimizer: Optimizer, updates: Updates | None, growth: BatchGrowth, warmup: int
+def _recipe_scheduler(
+    recipe: RecipeOptions, optimizer: Optimizer, steps_before: StepsBefore | None, growth: BatchGrowth, warmup: int
 ) -> LRScheduler:
     rates = [group["lr"] for group in optimizer.param_groups]
-    if recipe.schedule == "step" and recipe.falls and (updates or recipe.milestones):
-        steps = [*map(_in_steps(updates, "--milestones", "--max-steps and the default milestones"), recipe.falls)]
+    if recipe.schedule == "step" and recipe.falls and (steps_before or recipe.milestones):
+        steps = [
+            *map(
+                _require_known_length(steps_before, "--milestones", "--max-steps and the default milestones"),
+                recipe.falls,
+            )
+        ]
         if not growth.milestones:
             return lr_scheduler.MultiStepLR(optimizer, steps, gamma=recipe.gamma or LOWEST)
         # Where the batch grows instead, the learning rate falls only as far as the batch may not grow.
         epochs = [0, *recipe.falls]
-        return lr_scheduler.LambdaLR(optimizer, lambda step: growth.rate(epochs[sum(at <= step for at in steps)]))
+        return lr_scheduler.LambdaLR(
+            optimizer, lambda step: growth.rate(epochs[sum(milestone <= step for milestone in steps)])
+        )
     if recipe.min_lr and recipe.min_lr > rates[0]:
         raise ConfigError(f"--min-lr must be at most the learning rate ({rates[0]:g}), got {recipe.min_lr:g}")
-    lowest = (recipe.min_lr or LOWEST * rates[0]) / rates[0] if rates[0] else LOWEST
+    min_fraction = (recipe.min_lr or LOWEST * rates[0]) / rates[0] if rates[0] else LOWEST
     if recipe.schedule == "cyclic":
-        cycle = _in_steps(updates, "--schedule cyclic", "another schedule")(recipe.cycle_epochs or CYCLE_EPOCHS)
-        lows, momenta = [lowest * each for each in rates], _momenta(recipe, optimizer)
-        return lr_scheduler.CyclicLR(optimizer, lows, rates, step_size_up=max(1, round(cycle / 2)), **momenta)
-    if (total := recipe.total_steps(updates)) is None:
+        cycle = _require_known_length(steps_before, "--schedule cyclic", "another schedule")(
+            recipe.cycle_epochs or CYCLE_EPOCHS
+        )
+        min_rates, momentum_options = (
+            [min_fraction * rate for rate in rates],
+            _cycle_momentum_options(recipe, optimizer),
+        )
+        return lr_scheduler.CyclicLR(
+            optimizer, min_rates, rates, step_size_up=max(1, round(cycle / 2)), **momentum_options
+        )
+    if (total := recipe.total_steps(steps_before)) is None:
         raise ConfigError(f"--schedule {recipe.schedule} requires --max-steps, as {UNKNOWN_LENGTH}")
     if recipe.schedule == "step":
         return lr_scheduler.MultiStepLR(optimizer, default_milestones(total), gamma=recipe.gamma or LOWEST)
     length = max(1, total - warmup)  # a linear decay starts when the warm-up ends
-    shapes: dict[str, Callable[[int], float]] = {
+    curves: dict[str, Callable[[int], float]] = {
         "linear": lambda step: min(1.0, max(0.0, (total - step) / length)),
         "cosine": lambda step: (1 + math.cos(math.pi * min(1.0, step / total))) / 2,
         "polynomial": lambda step: max(0.0, 1 - step / total) ** POWER,
     }
-    if recipe.min_lr and (shape := shapes.get(recipe.schedule)):  # each group ends at the same fraction of its rate
-        return lr_scheduler.LambdaLR(optimizer, lambda step: lowest + (1 - lowest) * shape(step))
+    if recipe.min_lr and (curve := curves.get(recipe.schedule)):  # each group ends at the same fraction of its rate
+        return lr_scheduler.LambdaLR(optimizer, lambda step: min_fraction + (1 - min_fraction) * curve(step))
     if recipe.schedule == "linear":
-        return lr_scheduler.LambdaLR(optimizer, shapes["linear"])
+        return lr_scheduler.LambdaLR(optimizer, curves["linear"])
     if recipe.schedule == "cosine":
         return lr_scheduler.CosineAnnealingLR(optimizer, total)
     if recipe.schedule == "polynomial":
@@ -126,13 +144,13 @@ def _of_recipe(
         pct_start=RISE,
         anneal_strategy="linear",
         three_phase=True,
-        div_factor=1 / lowest,
+        div_factor=1 / min_fraction,
         final_div_factor=100,
-        **_momenta(recipe, optimizer),
+        **_cycle_momentum_options(recipe, optimizer),
     )
 
 
-def _momenta(recipe: RecipeOptions, optimizer: Optimizer) -> dict[str, Any]:
+def _cycle_momentum_options(recipe: RecipeOptions, optimizer: Optimizer) -> dict[str, Any]:
     """Return a cycle's arguments: the momentum is highest where the learning rate is lowest."""
     if not (highest := momentum_of(optimizer)):
         return {"cycle_momentum": False}
@@ -149,7 +167,7 @@ def _momenta(recipe: RecipeOptions, optimizer: Optimizer) -> dict[str, Any]:
 # ---- the task's scheduler --------------------------------------------------------------------------------------------
 
 
-def _of_task(returned: Any, updates: Updates | None) -> LRScheduler | None:
+def _task_scheduler(returned: Any, steps_before: StepsBefore | None) -> LRScheduler | None:
     """Interpret what a task's scheduler() returned: a scheduler, None, or a dict with its interval or metric."""
     if returned is None:
         return None
@@ -160,19 +178,21 @@ def _of_task(returned: Any, updates: Updates | None) -> LRScheduler | None:
             'the task\'s scheduler() must return a torch scheduler, or a dict with one under "scheduler", got a '
             f"{type(scheduler).__name__}"
         )
-    known = "monitor" if isinstance(scheduler, ReduceLROnPlateau) else "interval"
-    if unknown := [repr(key) for key in settings if key != known]:
+    allowed = "monitor" if isinstance(scheduler, ReduceLROnPlateau) else "interval"
+    if unknown := [repr(key) for key in settings if key != allowed]:
         raise ConfigError(
-            f"the task's scheduler() may return {known!r} with a {type(scheduler).__name__}, got {', '.join(unknown)}"
+            f"the task's scheduler() may return {allowed!r} with a {type(scheduler).__name__}, got {', '.join(unknown)}"
         )
     if isinstance(scheduler, ReduceLROnPlateau):
         return OnPlateau(scheduler, settings.get("monitor", "accuracy" if scheduler.mode == "max" else "test_loss"))
     if (interval := settings.get("interval", "step")) not in ("step", "epoch"):
         raise ConfigError(f"the interval of the task's scheduler() must be 'step' or 'epoch', got {interval!r}")
     if interval == "epoch":
-        return EveryEpoch(scheduler, _in_steps(updates, "the task's scheduler()", "the interval 'step'"))
-    made: LRScheduler = scheduler
-    return made
+        return EveryEpoch(
+            scheduler, _require_known_length(steps_before, "the task's scheduler()", "the interval 'step'")
+        )
+    result: LRScheduler = scheduler
+    return result
 
 
 class _Wrapper(LRScheduler):
@@ -199,9 +219,9 @@ class _Wrapper(LRScheduler):
 class EveryEpoch(_Wrapper):
     """Steps a scheduler after the last step of each epoch."""
 
-    def __init__(self, scheduler: Any, updates: Updates) -> None:
+    def __init__(self, scheduler: Any, steps_before: StepsBefore) -> None:
         super().__init__(scheduler)
-        self._updates = updates
+        self._updates = steps_before
 
     def step(self, epoch: int | None = None) -> None:
         """Count an optimiser step."""

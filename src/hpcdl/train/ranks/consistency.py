@@ -28,14 +28,14 @@ def spread(model: nn.Module, comm: MPI.Comm) -> float:
 @torch.no_grad()
 def apart(model: nn.Module, largest: Callable[[Tensor], object]) -> float:
     """Return the same, where `largest` replaces each element by the largest of all ranks."""
-    found = 0.0
-    for flat in _joined(piece for each in model.parameters() for piece in _pieces(each)):
+    difference = 0.0
+    for flat in _merged_on_host(piece for parameter in model.parameters() for piece in _chunks(parameter)):
         flat.nan_to_num_(nan=torch.inf, posinf=torch.inf, neginf=-torch.inf)  # MPI's max may drop a NaN
-        both = torch.cat([flat, -flat])
-        largest(both)
-        highest, minus_lowest = both.chunk(2)
-        found = max(found, float((highest + minus_lowest).nan_to_num(nan=torch.inf, posinf=torch.inf).max()))
-    return found
+        signed = torch.cat([flat, -flat])
+        largest(signed)
+        highest, minus_lowest = signed.chunk(2)
+        difference = max(difference, float((highest + minus_lowest).nan_to_num(nan=torch.inf, posinf=torch.inf).max()))
+    return difference
 
 
 def sha256_of(model: nn.Module) -> str:
@@ -46,38 +46,38 @@ def sha256_of(model: nn.Module) -> str:
 def sha256_of_tensors(values: Iterable[object]) -> str:
     """Return the same for the values of a state dict, which may come one at a time."""
     digest = hashlib.sha256()
-    for each in values:
-        for piece in _pieces(each) if isinstance(each, Tensor) else ():
+    for value in values:
+        for piece in _chunks(value) if isinstance(value, Tensor) else ():
             digest.update(as_bytes(piece.contiguous()).cpu().numpy().data)
     return digest.hexdigest()
 
 
-def hash_line(model: nn.Module, whole: Callable[[object], object] = lambda value: value) -> str:
+def hash_line(model: nn.Module, gather: Callable[[object], object] = lambda value: value) -> str:
     """Return the last line of a bitwise reproducible run. `whole` gathers a value of a sharded state dict."""
-    return f"sha256 of the model: {sha256_of_tensors(map(whole, model.state_dict().values()))}"
+    return f"sha256 of the model: {sha256_of_tensors(map(gather, model.state_dict().values()))}"
 
 
-def _pieces(tensor: Tensor) -> Iterator[Tensor]:
+def _chunks(tensor: Tensor) -> Iterator[Tensor]:
     """Yield a tensor's elements in C order, at most CHUNK at a time."""
     tensor = tensor.detach() if tensor.layout == torch.strided else tensor.detach().to_dense()
     if tensor.numel() <= CHUNK:
         yield from [tensor.reshape(-1)] if tensor.numel() else ()
     elif len(tensor) == 1:
-        yield from _pieces(tensor[0])
+        yield from _chunks(tensor[0])
     else:
         for rows in torch.split(tensor, max(1, CHUNK // tensor[0].numel())):
-            yield from _pieces(rows)
+            yield from _chunks(rows)
 
 
-def _joined(pieces: Iterable[Tensor]) -> Iterator[Tensor]:
+def _merged_on_host(pieces: Iterable[Tensor]) -> Iterator[Tensor]:
     """Yield copies on the host, in float32 or float64, of about CHUNK elements."""
-    waiting, count = list[Tensor](), 0
+    pending, count = list[Tensor](), 0
     for piece in pieces:
         real = (torch.view_as_real(piece).flatten() if piece.is_complex() else piece).cpu()
-        waiting.append(real if real.dtype == torch.float64 else real.float())
+        pending.append(real if real.dtype == torch.float64 else real.float())
         count += len(real)
         if count >= CHUNK:
-            yield torch.cat(waiting)
-            waiting, count = [], 0
-    if waiting:
-        yield torch.cat(waiting)
+            yield torch.cat(pending)
+            pending, count = [], 0
+    if pending:
+        yield torch.cat(pending)

@@ -21,10 +21,10 @@ class Change(NamedTuple):
     ranks: int
 
     def __str__(self) -> str:
-        lost = [each.rank for each in self.lost]
-        news = [f"{listed(lost)} {'was' if len(lost) == 1 else 'were'} lost in {self.where}"] if lost else []
-        news += [f"{listed(self.joined)} joined before {self.where}"] if self.joined else []
-        return "; ".join([*news, f"{self.ranks} ranks continue"])
+        lost = [failure.rank for failure in self.lost]
+        events = [f"{format_ranks(lost)} {'was' if len(lost) == 1 else 'were'} lost in {self.where}"] if lost else []
+        events += [f"{format_ranks(self.joined)} joined before {self.where}"] if self.joined else []
+        return "; ".join([*events, f"{self.ranks} ranks continue"])
 
 
 class Members:
@@ -72,9 +72,9 @@ class MemberGroup:
 
     def gather(self, value: Any) -> list[Any]:
         """Return all members' values in their order."""
-        while (found := try_gather(self._among, value)) is None:
+        while (values := try_gather(self._among, value)) is None:
             pass
-        return found
+        return values
 
 
 class UnchangedGroup:
@@ -88,10 +88,10 @@ class UnchangedGroup:
 
     def gather(self, value: Any) -> list[Any]:
         """Return all members' values in their order."""
-        found = self._group.gather(value)
-        if len(found) != self.size:
+        values = self._group.gather(value)
+        if len(values) != self.size:
             raise self.Changed
-        return found
+        return values
 
 
 def handed_over(survivors: Survivors, state: dict[str, Any] | None = None) -> dict[str, Any]:
@@ -105,6 +105,6 @@ def handed_over(survivors: Survivors, state: dict[str, Any] | None = None) -> di
                 raise
 
 
-def listed(ranks: Sequence[int]) -> str:
+def format_ranks(ranks: Sequence[int]) -> str:
     """Return "rank 1" or "ranks 1, 2"."""
     return f"rank{'s' * (len(ranks) != 1)} {', '.join(map(str, ranks))}"

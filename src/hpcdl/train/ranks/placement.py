@@ -47,7 +47,7 @@ def open_device(name: str | torch.device | None, comm: MPI.Intracomm, local_rank
             device = choose_device(name, local_rank)
         except ValueError as error:
             if name.partition(":")[0] == TorchDevice.type and choose_device(AUTO, 0).is_host:
-                raise ValueError(f"{error}, or {_remedy()}") from None
+                raise ValueError(f"{error}, or {_missing_gpu_remedy()}") from None
             raise
     on_host = watched(comm).allgather(device.is_host)
     if len(set(on_host)) > 1:
@@ -75,11 +75,11 @@ def report_idle_gpus(comm: MPI.Intracomm) -> None:
             "makes this an error, and device cpu silences it",
             granted,
             torch.__version__,
-            _remedy(),
+            _missing_gpu_remedy(),
         )
 
 
-def _remedy() -> str:
+def _missing_gpu_remedy() -> str:
     if torch.version.cuda is None and torch.version.hip is None:
         return "install a build of torch with CUDA or ROCm"
     return "check the driver (hpcdl doctor), CUDA_VISIBLE_DEVICES and the job's request (sbatch --gpus-per-node)"
@@ -140,23 +140,23 @@ def moved(batch: Any, device: Device) -> Any:
     if callable(getattr(type(batch), "to", None)):  # a PackedSequence, say, keeps its sizes on the host
         return batch.to(device.name)
     if isinstance(batch, list | tuple):
-        each = [moved(one, device) for one in batch]
-        return type(batch)(*each) if hasattr(batch, "_fields") else type(batch)(each)
+        items = [moved(item, device) for item in batch]
+        return type(batch)(*items) if hasattr(batch, "_fields") else type(batch)(items)
     if isinstance(batch, Mapping):
         result = copy(batch) if isinstance(batch, MutableMapping) else {}
         for key, value in batch.items():
             result[key] = moved(value, device)
         return result
     if isinstance(batch, SimpleNamespace) or (is_dataclass(batch) and not isinstance(batch, type)):
-        twin = copy(batch)
+        duplicate = copy(batch)
         for name in [field.name for field in fields(batch)] if is_dataclass(batch) else vars(batch):
-            object.__setattr__(twin, name, moved(getattr(batch, name), device))  # it may be frozen
-        return twin
+            object.__setattr__(duplicate, name, moved(getattr(batch, name), device))  # it may be frozen
+        return duplicate
     return batch
 
 
-def total_of(losses: Sequence[float | Tensor]) -> float:
+def sum_losses(losses: Sequence[float | Tensor]) -> float:
     """Return the sum of a step's losses, with one wait for a GPU."""
-    tensors = [each.reshape(()) for each in losses if isinstance(each, Tensor)]
-    values = torch.stack(tensors).tolist() if len(tensors) > 1 else [each.item() for each in tensors]
-    return float(sum(values) + sum(each for each in losses if not isinstance(each, Tensor)))
+    tensors = [loss.reshape(()) for loss in losses if isinstance(loss, Tensor)]
+    values = torch.stack(tensors).tolist() if len(tensors) > 1 else [loss.item() for loss in tensors]
+    return float(sum(values) + sum(loss for loss in losses if not isinstance(loss, Tensor)))

@@ -29,5 +29,7 @@ def start_process_group(comm: MPI.Intracomm | None, algorithm: Any, user: str = 
             )
     if not dist.is_initialized():
         address, port = master(comm)
-        where, options = f"tcp://{address}:{port}", backend.options(algorithm=algorithm)
-        dist.init_process_group("hpcdl", init_method=where, rank=comm.rank, world_size=comm.size, pg_options=options)
+        init_method, options = f"tcp://{address}:{port}", backend.options(algorithm=algorithm)
+        dist.init_process_group(
+            "hpcdl", init_method=init_method, rank=comm.rank, world_size=comm.size, pg_options=options
+        )

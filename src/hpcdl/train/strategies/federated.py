@@ -29,7 +29,7 @@ from hpcdl.train.data import Batches, MicroBatch, Samples, make_batches
 from hpcdl.train.data.batches import split
 from hpcdl.train.data.randomness import seed_of
 from hpcdl.train.layouts.base import Layout
-from hpcdl.train.optim.optimizers import hyperparameters, newly_chosen
+from hpcdl.train.optim.optimizers import changed_hyperparameters, hyperparameters
 from hpcdl.train.progress import Figures, Interrupted, StepResult
 from hpcdl.train.step import step
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
@@ -336,7 +336,7 @@ class FederatedStrategy(Strategy):
         for index, (indices, planned) in enumerate(zip(batches, schedule, strict=False)):
             start_time = perf_counter()
             # Only what the schedule changes: an optimiser may adapt its own groups.
-            changes = newly_chosen(planned, schedule[index - 1] if index else None)
+            changes = changed_hyperparameters(planned, schedule[index - 1] if index else None)
             for group, values in zip(learner.optimizer.param_groups, deepcopy(changes), strict=False):
                 group.update(values)
             micro_batches = self._micro_batches(

@@ -31,7 +31,7 @@ from hpcdl.train.export.output import OutputError
 from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.ranks.consistency import apart
 from hpcdl.train.ranks.group import Alone, Group
-from hpcdl.train.ranks.members import Change, MemberGroup, Members, UnchangedGroup, handed_over, listed
+from hpcdl.train.ranks.members import Change, MemberGroup, Members, UnchangedGroup, format_ranks, handed_over
 from hpcdl.train.strategies.base import StopFlag, Strategy, T
 from hpcdl.train.strategies.federated_exact import ExactFederatedStrategy
 from hpcdl.train.strategies.sync import SyncStrategy
@@ -127,7 +127,9 @@ class AmongSurvivors(Strategy):
             self.run.notify("on_change", change)
         if self._start_ranks and self._unproven & self._reported_lost:
             # Where one could not even begin, the next one might not either, for ever.
-            self._stop_replacing(f"{listed(sorted(self._unproven & self._reported_lost))} ended before a first step")
+            self._stop_replacing(
+                f"{format_ranks(sorted(self._unproven & self._reported_lost))} ended before a first step"
+            )
 
     # ---- training ------------------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ import numpy as np
 import hpcdl
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import logger
-from hpcdl.train.migrations.released import of_resumed_run
+from hpcdl.train.migrations.released import query_resumed_state
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -69,5 +69,5 @@ def resumed_allreduce(configured: Any, current: Any, state: dict[str, Any], comm
 def initial_allreduce(config: TrainConfig, comm: MPI.Intracomm) -> Any:
     """Return the all-reduce for sums that cannot change it once built, also on a resume (a collective call)."""
     configured = getattr(config.mode_options, "algorithm", None)
-    saved = of_resumed_run(config, comm, lambda state: state.get("common", {}).get("algorithm")) or "auto"
+    saved = query_resumed_state(config, comm, lambda state: state.get("common", {}).get("algorithm")) or "auto"
     return resumed_allreduce(configured, algorithm_of(configured), {"algorithm": saved}, comm)

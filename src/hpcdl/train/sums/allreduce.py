@@ -15,7 +15,7 @@ from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.train.config import SyncConfig
 from hpcdl.train.data import GlobalBatch
 from hpcdl.train.migrations.wrapped_model import offer_wrapper
-from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.ranks.placement import sum_losses
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.sums.algorithm import RELEASED, algorithm_of, algorithm_state, name_of, resumed_algorithm
 from hpcdl.train.sums.base import Sums, Totals
@@ -103,7 +103,7 @@ class AllReduceSums(Sums[GlobalBatch]):
         value, count = strategy.backward(
             last, batch.samples, partial(self._normalise_by_targets, batch.samples, seen, counted)
         )
-        loss = total_of([earlier_loss * self._correction for earlier_loss in losses] + [value])
+        loss = sum_losses([earlier_loss * self._correction for earlier_loss in losses] + [value])
         return Totals(1.0, loss, loss * self._targets, counted + count, seen)
 
     def _begin_backward(self, value: Tensor, count: float) -> Tensor:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.logs import logger
-from hpcdl.train.migrations.released import of_resumed_run
+from hpcdl.train.migrations.released import query_resumed_state
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -43,7 +43,9 @@ def rate_factor(method: Method, config: TrainConfig, comm: MPI.Intracomm) -> flo
     """
     if method.rate_factor != 1:
         return method.rate_factor
-    return of_resumed_run(config, comm, lambda saved: saved.get("common", {}).get("sign_rate", RELEASED_RATE)) or 1.0
+    return (
+        query_resumed_state(config, comm, lambda saved: saved.get("common", {}).get("sign_rate", RELEASED_RATE)) or 1.0
+    )
 
 
 def with_rate_factor(method: Method, factor: float | None, recipe: Recipe, optimizer: Optimizer) -> Optimizer:

@@ -12,7 +12,7 @@ from hpcdl.torch.exact import ExactGradients
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.train.config import MICRO_BATCHES, SameResultConfig
 from hpcdl.train.data import GlobalBatch, MicroBatch
-from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.ranks.placement import sum_losses
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.sums.algorithm import algorithm_state, initial_allreduce, name_of
 from hpcdl.train.sums.base import Sums, Totals
@@ -72,7 +72,7 @@ class ExactSums(Sums[GlobalBatch]):
             computed_s += perf_counter() - pass_start
         self._waited_s += perf_counter() - start_time - computed_s
         correction = strategy.loss.correction(batch.samples, exact.weight)
-        loss = total_of([results[number][0] for number in exact.counted]) * correction
+        loss = sum_losses([results[number][0] for number in exact.counted]) * correction
         targets = sum(results[number][1] for number in exact.counted)
         return Totals(
             correction, loss, loss * exact.weight, targets, sum(batch.sizes[number] for number in exact.counted)

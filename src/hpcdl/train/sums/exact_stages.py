@@ -22,7 +22,7 @@ from hpcdl.torch.versions import VERSION
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.layouts.pipeline import calls
 from hpcdl.train.layouts.pipeline.layout import PipelineLayout
-from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.ranks.placement import sum_losses
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.sums.algorithm import algorithm_state, initial_allreduce
 from hpcdl.train.sums.exact import exact_micro_batch
@@ -82,7 +82,7 @@ class ExactStageSums(StageSums):
         for numbers in exact.attempts(len(batch.sizes), batch.own):
             losses = self._run_micro_batches(batch, numbers)
         self.layout.pipeline.sum_tied()
-        return total_of(losses if exact.counted else []), exact.weight * (self.layout.mesh.replica == 0)
+        return sum_losses(losses if exact.counted else []), exact.weight * (self.layout.mesh.replica == 0)
 
     def _run_micro_batches(self, batch: GlobalBatch, numbers: list[int]) -> list[Tensor]:
         """Run these micro-batches through the stages. The last one returns their weighted losses."""

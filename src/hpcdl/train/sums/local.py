@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from hpcdl.torch.random_states import seed_all
 from hpcdl.train.data import MicroBatch
-from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.ranks.placement import sum_losses
 from hpcdl.train.strategies.base import Strategy
 from hpcdl.train.sums.base import Sums, Totals
 
@@ -41,7 +41,7 @@ class LocalSums(Sums[Share]):
             value, count = self.strategy.backward(micro, batch.expected)  # type: ignore[arg-type]
             losses.append(value)
             targets += count
-        total, counts = total_of(losses) * batch.expected * loss.targets_per_sample, [batch.samples, targets]
+        total, counts = sum_losses(losses) * batch.expected * loss.targets_per_sample, [batch.samples, targets]
         if self.pooled and not loss.counts_samples:
             with self.waiting():
                 counts = self.pooled(counts)

@@ -15,7 +15,7 @@ from hpcdl.torch.ddp.changes import Wrapped
 from hpcdl.train.config import SyncConfig
 from hpcdl.train.data import GlobalBatch
 from hpcdl.train.layouts.sharded import ShardedLayout
-from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.ranks.placement import sum_losses
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.sums.algorithm import algorithm_of, algorithm_state, name_of, resumed_algorithm
 from hpcdl.train.sums.base import Sums, Totals
@@ -62,7 +62,7 @@ class ScatterSums(Sums[GlobalBatch]):
         with self.waiting():
             targets = self._count_targets_and_share_buffers(counted, seen)
         correction = strategy.loss.correction(batch.samples, targets)
-        loss = total_of([value for value, _ in results]) * correction / factor
+        loss = sum_losses([value for value, _ in results]) * correction / factor
         return Totals(correction * (size // factor), loss, loss * targets, counted, seen)
 
     def _count_targets_and_share_buffers(self, counted: float, seen: int) -> float:

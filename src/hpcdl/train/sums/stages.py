@@ -17,7 +17,7 @@ from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.layouts.pipeline import calls
 from hpcdl.train.layouts.pipeline.layout import PipelineLayout, seeded
-from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.ranks.placement import sum_losses
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.sums import compressed_updates as updates
 from hpcdl.train.sums.algorithm import RELEASED, algorithm_state, name_of, resumed_algorithm
@@ -100,7 +100,7 @@ class StageSums(Sums[GlobalBatch]):
                 calls.capture_model_input(partial(weighted, deepcopy(micro)), strategy.model) for micro in micro_batches
             ]
         pipeline.run(self.layout.to_first_stage(inputs, len(batch.own)), loss, lambda _: learner.autocast())
-        return (total_of(losses), sum(counts)) if pipeline.last and pipeline.mesh.part == 0 else (0.0, 0.0)
+        return (sum_losses(losses), sum(counts)) if pipeline.last and pipeline.mesh.part == 0 else (0.0, 0.0)
 
     def end_step(self, is_applied: bool) -> dict[str, float]:
         """Return the bytes that were sent. A skipped step leaves no residual: another stage may have overflowed."""

@@ -14,35 +14,43 @@ def blocks_of(model: nn.Module) -> dict[str, nn.Module]:
     They are the outermost modules of the classes that `_no_split_modules` names, else the members of the outermost
     ModuleLists and Sequentials.
     """
-    named = [each for module in model.modules() if (each := getattr(module, "_no_split_modules", None)) is not None]
-    classes = {name for each in named for name in each}
-    found = {*_of_classes(model, classes)}
-    if not found and (classes or not named):
-        found = {*_members(model, _size(model))}
-    uses = _uses(model)
+    declared = [
+        class_names
+        for module in model.modules()
+        if (class_names := getattr(module, "_no_split_modules", None)) is not None
+    ]
+    classes = {name for class_names in declared for name in class_names}
+    blocks = {*_modules_of_classes(model, classes)}
+    if not blocks and (classes or not declared):
+        blocks = {*_container_members(model, _parameter_count(model))}
+    use_counts = _parameter_uses(model)
     return {
         name: module
         for name, module in model.named_modules()
-        if module in found and _size(module) and all(uses[each] == count for each, count in _uses(module).items())
+        if module in blocks
+        and _parameter_count(module)
+        and all(use_counts[parameter] == count for parameter, count in _parameter_uses(module).items())
     }
 
 
-def _of_classes(module: nn.Module, classes: set[str]) -> Iterator[nn.Module]:
+def _modules_of_classes(module: nn.Module, classes: set[str]) -> Iterator[nn.Module]:
     for child in module.children():
-        yield from [child] if type(child).__name__ in classes else _of_classes(child, classes)
+        yield from [child] if type(child).__name__ in classes else _modules_of_classes(child, classes)
 
 
-def _members(module: nn.Module, total: int) -> Iterator[nn.Module]:
+def _container_members(module: nn.Module, model_size: int) -> Iterator[nn.Module]:
     for child in module.children():
         is_member = isinstance(module, nn.ModuleList | nn.Sequential) and type(child).forward is not nn.Module.forward
         # A member that is most of the model, such as an encoder between embeddings and a head, is opened.
-        inner = [] if is_member and 2 * _size(child) <= total else [*_members(child, total)]
+        inner = (
+            [] if is_member and 2 * _parameter_count(child) <= model_size else [*_container_members(child, model_size)]
+        )
         yield from inner or [child] * is_member
 
 
-def _size(module: nn.Module) -> int:
-    return sum(each.numel() for each in module.parameters())
+def _parameter_count(module: nn.Module) -> int:
+    return sum(parameter.numel() for parameter in module.parameters())
 
 
-def _uses(module: nn.Module) -> Counter[Tensor]:
-    return Counter(each for _, each in module.named_parameters(remove_duplicate=False))
+def _parameter_uses(module: nn.Module) -> Counter[Tensor]:
+    return Counter(parameter for _, parameter in module.named_parameters(remove_duplicate=False))

@@ -22,7 +22,7 @@ from hpcdl.train.data.fingerprint import digest
 from hpcdl.train.data.indexed import IndexedBatches
 from hpcdl.train.data.samples import READY_BATCHES
 from hpcdl.train.task.labels import IGNORE_INDEX, LABEL_KEYS, Labels, possible_labels
-from hpcdl.train.task.loss import Loss, cross_entropy, is_counted, loss_in, preserved_buffers
+from hpcdl.train.task.loss import Loss, cross_entropy, extract_loss, is_value_and_count, preserved_buffers
 from hpcdl.train.task.loss_calls import CrossEntropies, Mean
 from hpcdl.train.task.training_mode import frozen_modules
 
@@ -51,13 +51,13 @@ RETURN_A_COUNT = (
 )
 
 
-class _Pass(NamedTuple):
+class _ProbePass(NamedTuple):
     """A small batch, and what the loss function returned for it."""
 
     samples: int
     data: Any
     returned: Any
-    seen: Mean | None = None
+    loss_call: Mean | None = None
     """Its call of torch's cross-entropy, if it made exactly one."""
 
 
@@ -70,19 +70,19 @@ def check_task(
     nor any random state. It refuses only ready batches. Without `run_model` only the labels are looked at.
     """
     loading = batches.loading
-    largest = min(loading.micro_batch or math.inf, loading.batch_size(0))
-    is_split = loading.size > 1 or largest < loading.batch_size(0)
+    max_micro_batch = min(loading.micro_batch or math.inf, loading.batch_size(0))
+    is_split = loading.size > 1 or max_micro_batch < loading.batch_size(0)
     _check_batch_norm(model, batches, is_split)
     if same_result:
         _check_repeatable(batches)
     probes = [[probe.whole, *probe.parts] for probe in batches.probes]
     choices = _label_choices(task, model, [data for probe in probes for _, data in probe])
     loss, warning = Loss(task.loss, choices[0]), None
-    passes = [[_Pass(samples, data, None) for samples, data in probe] for probe in probes]
+    passes = [[_ProbePass(samples, data, None) for samples, data in probe] for probe in probes]
     if run_model and _can_run(model):
         try:
-            passes, is_random = _run(task, model, probes)
-            loss, warning = _choose(task, model, passes, choices, is_random)
+            passes, is_random = _run_probes(task, model, probes)
+            loss, warning = _choose_weighting(task, model, passes, choices, is_random)
         except Exception as error:  # the loss may need training mode, gradients or a certain batch size
             if batches.samples.is_unbatched:
                 raise DataError(f"{READY_BATCHES} ({type(error).__name__} in the loss: {error})") from error
@@ -90,11 +90,15 @@ def check_task(
             if is_split:
                 note = "the loss could not be checked on a small batch (%s: %s)"
                 logger.info(note, type(error).__name__, error, extra={"may_recur": True})
-    wholes = [probe[0] for probe in passes]
-    per_sample = sum(_weigh(loss, each)[1] for each in wholes) / sum(each.samples for each in wholes)
-    loss = replace(loss, targets_per_sample=per_sample or 1.0)
+    whole_passes = [probe[0] for probe in passes]
+    targets_per_sample = sum(_mean_and_count(loss, whole)[1] for whole in whole_passes) / sum(
+        whole.samples for whole in whole_passes
+    )
+    loss = replace(loss, targets_per_sample=targets_per_sample or 1.0)
     # Ranks may round differently, or see other samples of a stream.
-    agreed, warning, needs_pairs = group.gather((vars(loss) | {"function": None}, warning, _needs_pairs(passes)))[0]
+    loss_fields, warning, needs_pairs = group.gather((vars(loss) | {"function": None}, warning, _needs_pairs(passes)))[
+        0
+    ]
     if warning and needs_pairs:
         batches.min_samples, batches.loading = (
             2,
@@ -103,18 +107,18 @@ def check_task(
         warning += ". The loss of a single sample is 0, so micro-batches get at least two"
     if warning and is_split and group.rank == 0:
         logger.warning("%s", warning)
-    return Loss(**agreed | {"function": task.loss})
+    return Loss(**loss_fields | {"function": task.loss})
 
 
 def recurring_error(task: Task, model: nn.Module, batches: Batches) -> Exception | None:
     """Return the loss's error in training mode, if it is of a kind that no other batch size would avoid."""
     try:
-        copied, data = deepcopy((model, batches.probes[0].whole[1]))
+        model_copy, data = deepcopy((model, batches.probes[0].whole[1]))
     except Exception:
         return None
-    with suppress(Exception), eagerly(), keeping_random_states():
+    with suppress(Exception), without_compile(), keeping_random_states():
         try:
-            task.loss(copied.train(), data)
+            task.loss(model_copy.train(), data)
         except (TypeError, AttributeError, NameError) as error:
             return error
     return None
@@ -138,8 +142,8 @@ def _check_batch_norm(model: nn.Module, batches: Batches, is_split: bool) -> Non
 
 def _has_fixed_statistics(model: nn.Module) -> bool:
     frozen = {*frozen_modules(model, notes=False)}
-    norms = [each for each in model.modules() if isinstance(each, BATCH_NORMS)]
-    return all(each in frozen and each.track_running_stats for each in norms)
+    norms = [module for module in model.modules() if isinstance(module, BATCH_NORMS)]
+    return all(norm in frozen and norm.track_running_stats for norm in norms)
 
 
 def _check_repeatable(batches: Batches) -> None:
@@ -160,8 +164,10 @@ def _label_choices(task: Task, model: nn.Module, data: list[Any]) -> list[Labels
     first = choices[0]
     if first and first.key not in LABEL_KEYS and getattr(task.loss, "func", task.loss) is not cross_entropy:
         # Integers of varying shape without padding may be anything, such as the edges of graphs.
-        values = [each for each in map(first.of, data) if each is not None]
-        if len({each.shape[1:] for each in values}) > 1 and not any((each == IGNORE_INDEX).any() for each in values):
+        values = [labels for labels in map(first.of, data) if labels is not None]
+        if len({labels.shape[1:] for labels in values}) > 1 and not any(
+            (labels == IGNORE_INDEX).any() for labels in values
+        ):
             choices.insert(0, choices.pop())
     return choices
 
@@ -169,13 +175,13 @@ def _label_choices(task: Task, model: nn.Module, data: list[Any]) -> list[Labels
 def _can_run(model: nn.Module) -> bool:
     """Whether a forward pass is possible and leaves the parameters as they are."""
     tensors = chain(model.parameters(), model.buffers())
-    if any(nn.parameter.is_lazy(each) or each.is_meta for each in tensors):
+    if any(nn.parameter.is_lazy(tensor) or tensor.is_meta for tensor in tensors):
         return False
-    return not any(isinstance(each, nn.Embedding | nn.EmbeddingBag) and each.max_norm for each in model.modules())
+    return not any(isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm for module in model.modules())
 
 
 @contextmanager
-def untouched(model: nn.Module) -> Iterator[None]:
+def probing_model(model: nn.Module) -> Iterator[None]:
     """Inside, the model is in evaluation mode. Afterwards its attributes, buffers and the random state are restored."""
     attributes = [(module, dict(vars(module))) for module in model.modules()]
     try:
@@ -194,115 +200,119 @@ def untouched(model: nn.Module) -> Iterator[None]:
             vars(module).update(saved)
 
 
-def eagerly() -> AbstractContextManager[Any]:
+def without_compile() -> AbstractContextManager[Any]:
     """Return a context without torch.compile, which would take long and count towards the limit of recompilations."""
     return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
 
 
-def _run(task: Task, model: nn.Module, probes: list[list[tuple[int, Any]]]) -> tuple[list[list[_Pass]], bool]:
+def _run_probes(
+    task: Task, model: nn.Module, probes: list[list[tuple[int, Any]]]
+) -> tuple[list[list[_ProbePass]], bool]:
     """Return the passes of the probes, and whether the loss draws random numbers."""
 
-    def run(samples: int, data: Any, seed: int = 0) -> _Pass:
+    def run(samples: int, data: Any, seed: int = 0) -> _ProbePass:
         seed_all(seed)
         copied = deepcopy(data)  # it may change its batch
         with (calls := CrossEntropies()):
-            returned = loss_in(task.loss(model, copied))
-        returned = tuple(map(float, returned)) if is_counted(returned) else float(returned)
-        return _Pass(samples, data, returned, calls.means[0] if len(calls.means) == 1 else None)
+            returned = extract_loss(task.loss(model, copied))
+        returned = tuple(map(float, returned)) if is_value_and_count(returned) else float(returned)
+        return _ProbePass(samples, data, returned, calls.means[0] if len(calls.means) == 1 else None)
 
-    with eagerly(), untouched(model):
-        passes = [[run(*each) for each in probes[0]]]
+    with without_compile(), probing_model(model):
+        passes = [[run(*batch) for batch in probes[0]]]
         is_random = str(run(*probes[0][0], seed=1).returned) != str(passes[0][0].returned)
         for probe in probes[1:]:
             try:
-                passes.append([run(*each) for each in probe])
+                passes.append([run(*batch) for batch in probe])
             except Exception as error:  # it has a part of one sample, which not every model takes
                 logger.debug("the loss fails on a part of %d sample(s): %s", probe[1][0], error)
     return passes, is_random
 
 
-def _weigh(loss: Loss, one: _Pass) -> tuple[Any, float]:
-    count = loss.count(one.data)
-    return loss.unpack(one.returned, one.samples if count is None else count, one.seen)
+def _mean_and_count(loss: Loss, probe_pass: _ProbePass) -> tuple[Any, float]:
+    count = loss.count(probe_pass.data)
+    return loss.unpack(probe_pass.returned, probe_pass.samples if count is None else count, probe_pass.loss_call)
 
 
-def _needs_pairs(passes: list[list[_Pass]]) -> bool:
+def _needs_pairs(passes: list[list[_ProbePass]]) -> bool:
     """Whether the loss is 0 for single samples only, so that micro-batches of one would learn nothing."""
-    every = [each for probe in passes for each in probe]
-    return any(each.samples == 1 for each in every) and all(
-        (each.returned == 0) == (each.samples == 1) for each in every
+    all_passes = [probe_pass for probe in passes for probe_pass in probe]
+    return any(probe_pass.samples == 1 for probe_pass in all_passes) and all(
+        (probe_pass.returned == 0) == (probe_pass.samples == 1) for probe_pass in all_passes
     )
 
 
-def _compare(loss: Loss, passes: list[list[_Pass]]) -> tuple[float, float, float]:
+def _largest_mismatch(loss: Loss, passes: list[list[_ProbePass]]) -> tuple[float, float, float]:
     """Return the largest relative difference between a batch's loss and its weighted parts', with both values."""
-    found = [(0.0, 0.0, 0.0)]
+    mismatches = [(0.0, 0.0, 0.0)]
     for probe in passes:
-        (whole, _), *parts = (_weigh(loss, each) for each in probe)
+        (whole, _), *parts = (_mean_and_count(loss, probe_pass) for probe_pass in probe)
         total = sum(count for _, count in parts)
         if total and math.isfinite(whole):
-            joined = sum(mean * count for mean, count in parts if count) / total
-            error = abs(joined - whole) / (max(abs(joined), abs(whole)) or 1.0)
-            found.append((error if math.isfinite(error) else math.inf, whole, joined))
-    return max(found)
+            combined = sum(mean * count for mean, count in parts if count) / total
+            error = abs(combined - whole) / (max(abs(combined), abs(whole)) or 1.0)
+            mismatches.append((error if math.isfinite(error) else math.inf, whole, combined))
+    return max(mismatches)
 
 
-def _choose(
-    task: Task, model: nn.Module, passes: list[list[_Pass]], choices: list[Labels | None], is_random: bool
+def _choose_weighting(
+    task: Task, model: nn.Module, passes: list[list[_ProbePass]], choices: list[Labels | None], is_random: bool
 ) -> tuple[Loss, str | None]:
     """Return the likeliest weighting under which the parts give the whole, and a warning if there is none."""
-    is_pair = is_counted(passes[0][0].returned)
-    if is_pair:
+    returns_count = is_value_and_count(passes[0][0].returned)
+    if returns_count:
         losses = [Loss(task.loss, None, True, returns_sum) for returns_sum in (True, False)]
     else:
         losses = [Loss(task.loss, labels, False) for labels in choices]
-    errors = [_compare(loss, passes)[0] for loss in losses]
+    errors = [_largest_mismatch(loss, passes)[0] for loss in losses]
     rounding, tolerance = _tolerances([*model.parameters()])
-    if is_pair:  # a sum and a mean differ by a factor of about 2, which shows even through noise
+    if returns_count:  # a sum and a mean differ by a factor of about 2, which shows even through noise
         chosen = losses[errors[0] > tolerance and errors[1] < errors[0] / 3]
         if not chosen.returns_sum:
             logger.info("loss() returns (mean, count) and not (sum, count): it is weighted as a mean")
     elif is_random or min(errors) > tolerance:
         chosen = losses[0]
     else:
-        good = min(tolerance, max(rounding, 3 * min(errors)))
-        chosen = next(loss for loss, error in zip(losses, errors, strict=True) if error <= good)
-    if not is_pair:
-        chosen = _by_cross_entropy(losses, passes, max(rounding, min(tolerance, *errors))) or chosen
-    error, whole, joined = _compare(chosen, passes)
+        threshold = min(tolerance, max(rounding, 3 * min(errors)))
+        chosen = next(loss for loss, error in zip(losses, errors, strict=True) if error <= threshold)
+    if not returns_count:
+        chosen = _weighting_by_cross_entropy(losses, passes, max(rounding, min(tolerance, *errors))) or chosen
+    error, whole, combined = _largest_mismatch(chosen, passes)
     if is_random or error <= tolerance:
         return chosen, None
     warning = (
-        f"the loss of a small batch is {whole:.6g}, but the weighted mean of its parts is {joined:.6g}, so training "
+        f"the loss of a small batch is {whole:.6g}, but the weighted mean of its parts is {combined:.6g}, so training "
         "depends on the number of ranks and on the micro-batch size. "
     )
-    first, *parts = (each.returned for each in passes[0])
-    if is_pair and not math.isclose(first[1], sum(count for _, count in parts), rel_tol=0.01):
+    first, *parts = (probe_pass.returned for probe_pass in passes[0])
+    if returns_count and not math.isclose(first[1], sum(count for _, count in parts), rel_tol=0.01):
         return chosen, warning + "The second value that loss() returns is taken for a count, but it is not one"
-    if not is_pair and math.isclose(first, sum(parts), rel_tol=tolerance):
+    if not returns_count and math.isclose(first, sum(parts), rel_tol=tolerance):
         return chosen, warning + "It is a sum: return a mean, or (sum, count), from loss()"
     return chosen, warning + RETURN_A_COUNT
 
 
-def _by_cross_entropy(losses: list[Loss], passes: list[list[_Pass]], tolerance: float) -> Loss | None:
+def _weighting_by_cross_entropy(losses: list[Loss], passes: list[list[_ProbePass]], tolerance: float) -> Loss | None:
     """Return the weighting of the loss's one cross-entropy, if it fits: that also holds for padding not yet seen."""
-    every = [each for probe in passes for each in probe]
-    means = [each.seen for each in every if each.seen]
-    if len(means) < len(every):
+    all_passes = [probe_pass for probe in passes for probe_pass in probe]
+    means = [probe_pass.loss_call for probe_pass in all_passes if probe_pass.loss_call]
+    if len(means) < len(all_passes):
         return None
     observing = Loss(losses[0].function, None, False, observes=True)
-    is_the_loss = all(str(each.returned) == str(float(mean.value)) for each, mean in zip(every, means, strict=True))
-    if not is_the_loss and _compare(observing, passes)[0] > tolerance:
+    is_the_loss = all(
+        str(probe_pass.returned) == str(float(mean.value)) for probe_pass, mean in zip(all_passes, means, strict=True)
+    )
+    if not is_the_loss and _largest_mismatch(observing, passes)[0] > tolerance:
         return None
     if all(mean.weight is None and mean.ignore_index == IGNORE_INDEX for mean in means):
         counts = [mean.divisor for mean in means]
         for loss in sorted(losses, key=lambda loss: loss.labels is None):  # which need not watch every operation
-            if [_weigh(loss, each)[1] for each in every] == counts:
+            if [_mean_and_count(loss, probe_pass)[1] for probe_pass in all_passes] == counts:
                 return loss
     return observing
 
 
 def _tolerances(parameters: list[Tensor] | list[nn.Parameter]) -> tuple[float, float]:
-    if any(each.is_floating_point() and each.element_size() < 4 for each in parameters):
+    if any(parameter.is_floating_point() and parameter.element_size() < 4 for parameter in parameters):
         return COARSE_TOLERANCE, COARSE_TOLERANCE
-    return ROUNDING, GPU_TOLERANCE if any(each.is_cuda for each in parameters) else TOLERANCE
+    return ROUNDING, GPU_TOLERANCE if any(parameter.is_cuda for parameter in parameters) else TOLERANCE

@@ -84,9 +84,9 @@ class Task:
 
     def __post_init__(self) -> None:
         for name in ("train", "test"):
-            given = getattr(self, name)
-            if not isinstance(given, Samples) and (given is not None or name == "train"):
-                object.__setattr__(self, name, Samples(given))
+            samples = getattr(self, name)
+            if not isinstance(samples, Samples) and (samples is not None or name == "train"):
+                object.__setattr__(self, name, Samples(samples))
 
     def batch_size(self, given: int | None = None) -> int:
         """Return the global batch size: the given one, else the DataLoader's, else 128."""
@@ -118,13 +118,14 @@ class Task:
     @property
     def summary(self) -> str:
         """The sizes of the data, and a checksum of all samples if they are in memory."""
-        checksums = [each.fingerprint for each in (self.train, self.test) if each]
+        checksums = [samples.fingerprint for samples in (self.train, self.test) if samples]
         return f"{self._sizes}, checksum {fingerprint(checksums)}" if all(checksums) else self._sizes
 
     @property
     def _sizes(self) -> str:
         train, test = (
-            "no" if not each else "streamed" if each.is_stream else len(each) for each in (self.train, self.test)
+            "no" if not samples else "streamed" if samples.is_stream else len(samples)
+            for samples in (self.train, self.test)
         )
         return f"{train} training and {test} test samples"
 
@@ -136,24 +137,25 @@ class Task:
     @cached_property
     def described(self) -> dict[str, Any]:
         """The settings by which a checkpoint recognises the task: its data and options, not its source text."""
-        parts = {"train": self.train, "test": self.test}
+        splits = {"train": self.train, "test": self.test}
         # The length of a stream may be that of one rank's shard.
         data: dict[str, Any] = {
-            name: 0 if not each else "streamed" if each.is_stream else len(each) for name, each in parts.items()
+            name: 0 if not samples else "streamed" if samples.is_stream else len(samples)
+            for name, samples in splits.items()
         }
-        data |= {f"{name}_crc32": each.fingerprint for name, each in parts.items() if each}
+        data |= {f"{name}_crc32": samples.fingerprint for name, samples in splits.items() if samples}
         if self.path is None:
             data["checksum"] = self.checksum or None
         elif None in data.values():
             data["source"] = source_of(self.options.get("data"))
-        options = {name: each for name, each in self.options.items() if name not in ("data", "device")}
+        options = {name: value for name, value in self.options.items() if name not in ("data", "device")}
         return {"data": data, "task_options": options}
 
 
 def load_functions(path: str | Path) -> dict[str, Any]:
     """Run a task file, and return its task functions and its EPOCHS by name. Raise DataError if it is no task file."""
     path = str(path)
-    with told(path):
+    with as_data_error(path):
         source = Path(path).read_bytes()
         if source.startswith((b"\xff\xfe", b"\xfe\xff", b"\0\0\xfe\xff")):
             raise DataError(f"{path} is saved as UTF-16 or UTF-32, which Python cannot run: save it as UTF-8")
@@ -163,24 +165,26 @@ def load_functions(path: str | Path) -> dict[str, Any]:
         code = compile(source, path, "exec", dont_inherit=True)
         with _siblings_first(path), refusing_scripts(path, source, vars(module)):
             exec(code, vars(module))
-    found = vars(module)
-    if missing := [name for name in REQUIRED if not callable(found.get(name))]:
-        others = [
-            f"; {name}() belongs in {meant}()" for name, meant in unused_lookalikes(found, {}) if meant in missing
+    namespace = vars(module)
+    if missing := [name for name in REQUIRED if not callable(namespace.get(name))]:
+        hints = [
+            f"; {name}() belongs in {expected}()"
+            for name, expected in unused_lookalikes(namespace, {})
+            if expected in missing
         ]
-        raise no_task(path, missing, "".join(others[:2]))
-    functions = {name: found[name] for name in FUNCTIONS if callable(found.get(name))}
-    if isinstance(built := functions["model"], nn.Module):
-        functions["model"] = lambda: built
-    for name, meant in unused_lookalikes(found, functions):
-        logger.info("%s() in %s is not called: hpcdl looks for %s()", name, path, meant)
+        raise no_task(path, missing, "".join(hints[:2]))
+    functions = {name: namespace[name] for name in FUNCTIONS if callable(namespace.get(name))}
+    if isinstance(instance := functions["model"], nn.Module):
+        functions["model"] = lambda: instance
+    for name, expected in unused_lookalikes(namespace, functions):
+        logger.info("%s() in %s is not called: hpcdl looks for %s()", name, path, expected)
     for name in OPTIONAL:
         if name in functions and is_helper(name, functions):
             logger.info(
                 "%s() in %s is taken for a helper, by its arguments or its callers: hpcdl does not call it", name, path
             )
             del functions[name]
-    return functions | ({"EPOCHS": found["EPOCHS"]} if "EPOCHS" in found else {})
+    return functions | ({"EPOCHS": namespace["EPOCHS"]} if "EPOCHS" in namespace else {})
 
 
 def read(
@@ -197,49 +201,51 @@ def read(
     what `load_functions` returned, if the file has been run already.
     """
     path, options = str(path), options or {}
-    found = dict(functions or load_functions(path))
-    epochs = found.pop("EPOCHS", Task.epochs)
+    loaded = dict(functions or load_functions(path))
+    epochs = loaded.pop("EPOCHS", Task.epochs)
     if isinstance(epochs, bool) or not isinstance(epochs, int | float | np.integer) or epochs < 0 or epochs % 1:
         raise DataError(f"{path}: EPOCHS must be an integer, got {epochs!r}")
-    known = task_options(found)
-    if "device" in options.keys() - known.keys():
+    declared = task_options(loaded)
+    if "device" in options.keys() - declared.keys():
         raise DataError(f"--device must be cpu, cuda, cuda:N or auto, got {options['device']!r}")
-    devices = {name: {"device": device} if device and _takes_device(each) else {} for name, each in found.items()}
+    devices = {
+        name: {"device": device} if device and _takes_device(function) else {} for name, function in loaded.items()
+    }
     try:
-        check_names(known, options, path)
+        check_names(declared, options, path)
     except ConfigError as error:
         raise DataError(str(error)) from None
-    own = {name: bind(name, function, {**devices[name], **options}) for name, function in found.items()}
-    with told(path), _siblings_first(path):
-        parts = _splits(own["data"]())
+    bound = {name: bind(name, function, {**devices[name], **options}) for name, function in loaded.items()}
+    with as_data_error(path), _siblings_first(path):
+        splits = _train_and_test(bound["data"]())
         train, test = (
-            each if each is None else Samples(each if "loss" in own else _as_tensors(each)) for each in parts
+            split if split is None else Samples(split if "loss" in bound else _as_tensors(split)) for split in splits
         )
         checksum = zlib.crc32(Path(path).read_bytes())
     if train is None:
         raise DataError(f"{path}: data() must return training samples first, got None")
-    if test is None and (unused := [f"{name}()" for name in ("measure", "metrics") if name in own]):
+    if test is None and (unused := [f"{name}()" for name in ("measure", "metrics") if name in bound]):
         logger.info("%s will not be called: data() returns no test set", " and ".join(unused))
 
-    values: dict[str, Any] = {}
-    for function in filter(None, map(own.get, ("loss", "model", "data"))):
-        values |= {name: each.default for name, each in signature(function).parameters.items()}
-    more: dict[str, Any] = {
-        name: own[name] for name in ("loss", "optimizer", "predict", "metrics", "save") if name in own
+    defaults: dict[str, Any] = {}
+    for function in filter(None, map(bound.get, ("loss", "model", "data"))):
+        defaults |= {name: parameter.default for name, parameter in signature(function).parameters.items()}
+    fields: dict[str, Any] = {
+        name: bound[name] for name in ("loss", "optimizer", "predict", "metrics", "save") if name in bound
     }
-    if "loss" in own or "measure" in own:
-        more["measure"] = partial(_with_loss, own.get("loss"), own.get("measure"))
-    if "scheduler" in own:
-        more["scheduler"] = partial(_schedule, own["scheduler"])
-    more |= {"epochs": int(epochs), "checksum": checksum, "path": _home(path, found), "functions": found}
-    more["options"] = {name: each for name, each in values.items() if _is_plain(each)}
-    return Task(Path(path).stem, _siblings_first(path)(own["model"]), train, test, **more)
+    if "loss" in bound or "measure" in bound:
+        fields["measure"] = partial(_with_loss, bound.get("loss"), bound.get("measure"))
+    if "scheduler" in bound:
+        fields["scheduler"] = partial(_schedule, bound["scheduler"])
+    fields |= {"epochs": int(epochs), "checksum": checksum, "path": _defining_file(path, loaded), "functions": loaded}
+    fields["options"] = {name: value for name, value in defaults.items() if _is_plain_value(value)}
+    return Task(Path(path).stem, _siblings_first(path)(bound["model"]), train, test, **fields)
 
 
-def _home(path: str, functions: Mapping[str, Any]) -> Path:
+def _defining_file(path: str, functions: Mapping[str, Any]) -> Path:
     """Return the file that defines the task: a built-in task's own if all functions are imported from it."""
     built_in = f"hpcdl.tasks.{Path(path).stem}"
-    is_alias = all(getattr(each, "__module__", None) == built_in for each in functions.values())
+    is_alias = all(getattr(function, "__module__", None) == built_in for function in functions.values())
     return BUILT_IN / Path(path).name if is_alias else Path(path).resolve()
 
 
@@ -259,7 +265,7 @@ def _siblings_first(path: str) -> Iterator[None]:
             sys.path.append(str(folder))
 
 
-def _splits(returned: Any) -> tuple[Any, Any]:
+def _train_and_test(returned: Any) -> tuple[Any, Any]:
     """Return the training and the test set of what `data()` returned."""
     if isinstance(returned, Mapping) and "train" in returned:
         if unknown := returned.keys() - {"train", *TEST_SPLITS}:
@@ -270,7 +276,7 @@ def _splits(returned: Any) -> tuple[Any, Any]:
     if (
         isinstance(returned, tuple)
         and len(returned) == 3
-        and not any(isinstance(each, Tensor | np.ndarray) for each in returned)
+        and not any(isinstance(item, Tensor | np.ndarray) for item in returned)
     ):
         logger.info("data() returns three sets: the second is evaluated, and the third is not used")
         return returned[0], returned[1]
@@ -283,8 +289,8 @@ def _splits(returned: Any) -> tuple[Any, Any]:
 
 def _as_tensors(dataset: Any) -> Any:
     """Have a Hugging Face dataset without a format yield tensors, which the default loss needs."""
-    has_format = getattr(dataset, "format", {"type": None}) if hasattr(dataset, "with_format") else None
-    return dataset.with_format("torch") if has_format and has_format["type"] is None else dataset
+    current_format = getattr(dataset, "format", {"type": None}) if hasattr(dataset, "with_format") else None
+    return dataset.with_format("torch") if current_format and current_format["type"] is None else dataset
 
 
 def _schedule(
@@ -302,7 +308,7 @@ def _schedule(
 
 
 @contextmanager
-def told(path: str) -> Iterator[None]:
+def as_data_error(path: str) -> Iterator[None]:
     """What goes wrong in a user's file is a DataError, with the line: all ranks are to hear of it."""
     try:
         yield
@@ -326,17 +332,17 @@ def _takes_device(function: Callable[..., Any]) -> bool:
     return True
 
 
-def _is_plain(value: Any) -> bool:
+def _is_plain_value(value: Any) -> bool:
     if type(value) in (list, tuple):
-        return all(map(_is_plain, value))
+        return all(map(_is_plain_value, value))
     return value is None or type(value) in (bool, int, float, str)
 
 
 def _with_loss(loss: Any, measure: Any, model: Any, batch: Any) -> dict[str, Any]:
     # A copy, as the loss may take the labels out of a dict.
-    first = copy(batch) if isinstance(batch, Mapping) else batch
-    found = {"loss": loss(model, first)} if loss else accuracy(model, first)
-    more = measure(model, batch) if measure else {}
-    if not isinstance(more, Mapping):
-        raise TypeError(f"measure() must return a dict of metrics, got {type(more).__name__}")
-    return {**found, **more}
+    loss_batch = copy(batch) if isinstance(batch, Mapping) else batch
+    metrics = {"loss": loss(model, loss_batch)} if loss else accuracy(model, loss_batch)
+    measured = measure(model, batch) if measure else {}
+    if not isinstance(measured, Mapping):
+        raise TypeError(f"measure() must return a dict of metrics, got {type(measured).__name__}")
+    return {**metrics, **measured}

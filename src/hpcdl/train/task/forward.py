@@ -23,7 +23,7 @@ from hpcdl.torch.random_states import keeping_random_states
 from hpcdl.train.config.fields import ConfigError
 from hpcdl.train.data.randomness import find_generators, preserving_generators
 from hpcdl.train.task.blocks import blocks_of
-from hpcdl.train.task.checks import eagerly
+from hpcdl.train.task.checks import without_compile
 from hpcdl.train.task.recomputation import Recomputation, Trial
 from hpcdl.train.task.snapshot import Snapshot
 from hpcdl.train.task.training_mode import frozen_modules
@@ -42,13 +42,13 @@ Attempt = Callable[[nn.Module], Exception | None]
 
 def checkpoint_activations(model: nn.Module, loss: Callable[..., Any] | None = None) -> None:
     """Have each block keep only its inputs, and run again in the backward pass. ValueError if there are no blocks."""
-    names = Usage(model, loss).names
+    model_names = Usage(model, loss).names
     if getattr(model, "supports_gradient_checkpointing", False):  # Transformers also turns its key-value cache off
         enable: Any = model.gradient_checkpointing_enable
         enable(gradient_checkpointing_kwargs={"use_reentrant": False})
         for name, module in model.named_modules():
             if HOOK in vars(module):  # which would restore only torch's random state
-                vars(module)[HOOK] = Recomputation(module, name, names)
+                vars(module)[HOOK] = Recomputation(module, name, model_names)
         return
     if not (blocks := blocks_of(model)):
         raise ValueError(
@@ -56,7 +56,7 @@ def checkpoint_activations(model: nn.Module, loss: Callable[..., Any] | None = N
             "Sequential, or name their classes in its _no_split_modules"
         )
     for name, block in blocks.items():
-        _Forward.of(block).recomputation = Recomputation(block, name, names)
+        _Forward.of(block).recomputation = Recomputation(block, name, model_names)
 
 
 def check_recomputation(
@@ -70,43 +70,50 @@ def check_recomputation(
     modules = [*model.modules()]
     if any(group.gather(any(map(nn.parameter.is_lazy, model.parameters())))):
         return
-    needs_gradients = any(HOOK in vars(each) for each in modules)  # or Transformers would not call it
+    needs_gradients = any(HOOK in vars(module) for module in modules)  # or Transformers would not call it
 
-    def attempt(whole: nn.Module) -> Exception | None:
+    def attempt(full_model: nn.Module) -> Exception | None:
         try:
             with torch.set_grad_enabled(needs_gradients):
-                task.loss(whole, deepcopy(batches.probes[0].whole[1]))
+                task.loss(full_model, deepcopy(batches.probes[0].whole[1]))
         except Exception as error:  # the loss may need gradients or a certain batch size
             logger.debug("recomputation could not be tried before training: %s", error)
             return error
         return None
 
-    generators = find_generators(task.loss, *(type(each).forward for each in modules))
-    with eagerly(), keeping_random_states(), preserving_generators(generators), _on_trial(model, task.loss) as trial:
+    generators = find_generators(task.loss, *(type(module).forward for module in modules))
+    with (
+        without_compile(),
+        keeping_random_states(),
+        preserving_generators(generators),
+        _trial_mode(model, task.loss) as trial,
+    ):
         run(attempt) if run else attempt(model)
     if problem := next(filter(None, group.gather(str(trial.errors[0]) if trial.errors else None)), None):
         raise ConfigError(problem)
 
 
 @contextmanager
-def _on_trial(model: nn.Module, loss: Callable[..., Any]) -> Iterator[Trial]:
+def _trial_mode(model: nn.Module, loss: Callable[..., Any]) -> Iterator[Trial]:
     """Inside, the model is in training mode and its blocks are tried. Afterwards its state is as before."""
     modules, frozen = [*model.modules()], {*frozen_modules(model, notes=False)}
-    found = (vars(each).get(HOOK) or getattr(vars(each).get("forward"), "recomputation", None) for each in modules)
-    blocks = [each for each in found if isinstance(each, Recomputation)]
+    recomputations = (
+        vars(module).get(HOOK) or getattr(vars(module).get("forward"), "recomputation", None) for module in modules
+    )
+    blocks = [block for block in recomputations if isinstance(block, Recomputation)]
     trial, usage = Trial(), Usage(model, loss)
     before = Snapshot(model, (loss,), usage.variables(usage.names), on_host=True)
     for module in modules:
         module.training = module not in frozen
-    for each in blocks:
-        each.trial = trial
+    for block in blocks:
+        block.trial = trial
     try:
         yield trial
-        for each, snapshot in trial.passes:
-            each.note_inputs(snapshot)
+        for block, snapshot in trial.passes:
+            block.note_inputs(snapshot)
     finally:
-        for each in blocks:
-            each.trial = None
+        for block in blocks:
+            block.trial = None
         before.restore()
 
 
@@ -116,7 +123,7 @@ def compile_model(model: nn.Module, *, is_divided: bool) -> None:
     Between blocks, gradients can be sent and shards gathered. A model that `is_divided` has no pass as a whole.
     """
     blocks = [*blocks_of(model).values()]
-    if not (is_divided or any(next(each.children(), None) is not None for each in blocks)):
+    if not (is_divided or any(next(block.children(), None) is not None for block in blocks)):
         blocks = []
     for module in blocks or [model]:
         _Forward.of(module).compiles = True
@@ -155,8 +162,8 @@ class _Forward:
         return self.recomputation.run(function, self._function(compiled=False), args, kwargs)
 
     def _function(self, *, compiled: bool) -> Callable[..., Any]:
-        plain, first = (_call, self.own) if self.own else (type(self.module).forward, self.module)
-        return partial(_compiled(plain) if compiled else plain, first)
+        function, bound = (_call, self.own) if self.own else (type(self.module).forward, self.module)
+        return partial(_compiled(function) if compiled else function, bound)
 
 
 def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

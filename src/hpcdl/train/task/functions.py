@@ -30,24 +30,30 @@ METHODS = ("training_step", "validation_step", "configure_optimizers", "train_da
 """Those of them that are methods of a LightningModule, or of a subclass of Transformers' Trainer."""
 
 
-def unused_lookalikes(found: Mapping[str, Any], functions: Mapping[str, Any]) -> list[tuple[str, str]]:
+def unused_lookalikes(namespace: Mapping[str, Any], functions: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Return each function of a file that nothing calls and that is meant for a missing one, with the name of that."""
-    names = [
-        (name, meant) for name, meant in LOOKALIKES.items() if callable(found.get(name)) and meant not in functions
+    lookalikes = [
+        (name, expected)
+        for name, expected in LOOKALIKES.items()
+        if callable(namespace.get(name)) and expected not in functions
     ]
-    used = _used_globals([*functions.values()]) if names else set()
-    classes = [each for each in found.values() if isinstance(each, type) and each.__module__ == found.get("__name__")]
-    methods = [(kind, name) for kind in classes for name in METHODS if name in vars(kind)]
-    return [(name, meant) for name, meant in names if name not in used] + [
-        (f"{kind.__name__}.{name}", LOOKALIKES[name])
-        for kind, name in methods
-        if LOOKALIKES[name] not in functions and not _is_called(name, kind)
+    used = _used_globals([*functions.values()]) if lookalikes else set()
+    classes = [
+        value
+        for value in namespace.values()
+        if isinstance(value, type) and value.__module__ == namespace.get("__name__")
+    ]
+    methods = [(cls, name) for cls in classes for name in METHODS if name in vars(cls)]
+    return [(name, expected) for name, expected in lookalikes if name not in used] + [
+        (f"{cls.__name__}.{name}", LOOKALIKES[name])
+        for cls, name in methods
+        if LOOKALIKES[name] not in functions and not _is_called(name, cls)
     ]
 
 
-def _is_called(method: str, kind: type) -> bool:
+def _is_called(method: str, cls: type) -> bool:
     """Whether a class uses its own method, as a model does whose forward returns its loss."""
-    return any(isinstance(each, FunctionType) and method in each.__code__.co_names for each in vars(kind).values())
+    return any(isinstance(member, FunctionType) and method in member.__code__.co_names for member in vars(cls).values())
 
 
 def is_helper(name: str, functions: Mapping[str, Callable[..., Any]]) -> bool:
@@ -58,9 +64,9 @@ def is_helper(name: str, functions: Mapping[str, Callable[..., Any]]) -> bool:
         parameters = [*signature(functions[name]).parameters.values()]
     except (TypeError, ValueError):  # a built-in without a signature
         return True
-    positional = [each for each in parameters if each.kind <= Parameter.POSITIONAL_OR_KEYWORD]
-    required = [each.name for each in positional if each.default is Parameter.empty]
-    takes_any = any(each.kind is Parameter.VAR_POSITIONAL for each in parameters)
+    positional = [parameter for parameter in parameters if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]
+    required = [parameter.name for parameter in positional if parameter.default is Parameter.empty]
+    takes_any = any(parameter.kind is Parameter.VAR_POSITIONAL for parameter in parameters)
     first = positional[0].name if positional else ""
     if (len(positional) < PASSED[name] and not takes_any) or (name != "predict" and first in MODEL_NAMES):
         return True
@@ -72,28 +78,32 @@ def is_helper(name: str, functions: Mapping[str, Callable[..., Any]]) -> bool:
         return True
     if name == "metrics" and "predict" not in functions and len(required) > 2:
         return True
-    return name in _used_globals([each for other, each in functions.items() if other not in OPTIONAL])
+    return name in _used_globals([function for other, function in functions.items() if other not in OPTIONAL])
 
 
 def _used_globals(functions: list[Any]) -> set[str]:
     """Return the global names that these functions use, directly or through the functions and classes of their file."""
-    names, seen, waiting = set[str](), set[int](), list(functions)
-    files = {id(getattr(unwrap(each), "__globals__", None)) for each in functions}
-    while waiting:
-        if id(each := waiting.pop()) in seen:
+    names, seen, pending = set[str](), set[int](), list(functions)
+    namespaces = {id(getattr(unwrap(function), "__globals__", None)) for function in functions}
+    while pending:
+        if id(value := pending.pop()) in seen:
             continue
-        seen.add(id(each))
-        if isinstance(each, type):
-            waiting += vars(each).values()
-        elif isinstance(each, FunctionType) and id((function := unwrap(each)).__globals__) in files:
-            used = set(_loaded(function.__code__))
+        seen.add(id(value))
+        if isinstance(value, type):
+            pending += vars(value).values()
+        elif isinstance(value, FunctionType) and id((function := unwrap(value)).__globals__) in namespaces:
+            used = set(_loaded_globals(function.__code__))
             names |= used
-            waiting += [function.__globals__.get(name) for name in used]
+            pending += [function.__globals__.get(name) for name in used]
     return names
 
 
-def _loaded(code: CodeType) -> Iterator[str]:
-    yield from (each.argval for each in dis.get_instructions(code) if each.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
+def _loaded_globals(code: CodeType) -> Iterator[str]:
+    yield from (
+        instruction.argval
+        for instruction in dis.get_instructions(code)
+        if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME")
+    )
     for inner in code.co_consts:
         if isinstance(inner, CodeType):
-            yield from _loaded(inner)
+            yield from _loaded_globals(inner)

@@ -24,7 +24,7 @@ class Labels:
 
     def of(self, batch: Any) -> Tensor | None:
         """Return the targets; None if the batch has no such field."""
-        labels = _fields(batch).get(self.key)
+        labels = _integer_fields(batch).get(self.key)
         return labels[..., 1:] if self.shifted and labels is not None else labels
 
     def count(self, batch: Any) -> int | None:
@@ -35,7 +35,7 @@ class Labels:
 
 def usual_labels(batch: Any, model: Any) -> Labels | None:
     """Return where convention puts the labels: under "labels" in a dict, and second in a tuple."""
-    fields = _fields(batch)
+    fields = _integer_fields(batch)
     key = next((key for key in (*LABEL_KEYS, 1) if key in fields), None)
     return None if key is None else Labels(key, key == "labels" and fields[key].ndim > 1 and is_causal(model))
 
@@ -43,12 +43,12 @@ def usual_labels(batch: Any, model: Any) -> Labels | None:
 def possible_labels(batches: list[Any], model: Any) -> list[Labels]:
     """Return the fields that may hold the labels, the likeliest first."""
     usual = usual_labels(batches[0], model)
-    found = [usual] if usual else []
+    candidates = [usual] if usual else []
     for batch in batches:
-        for key, values in _fields(batch).items():
+        for key, values in _integer_fields(batch).items():
             if (usual and key == usual.key) or bool((values == IGNORE_INDEX).any()):
-                found += [Labels(key), Labels(key, shifted=True)] if values.ndim > 1 else [Labels(key)]
-    return [*dict.fromkeys(found)]
+                candidates += [Labels(key), Labels(key, shifted=True)] if values.ndim > 1 else [Labels(key)]
+    return [*dict.fromkeys(candidates)]
 
 
 def is_causal(model: Any) -> bool:
@@ -59,7 +59,7 @@ def is_causal(model: Any) -> bool:
     return False
 
 
-def _fields(batch: Any) -> dict[Any, Tensor]:
+def _integer_fields(batch: Any) -> dict[Any, Tensor]:
     """Return a batch's signed integer tensors by key or position."""
     if isinstance(batch, Mapping):
         items = [*batch.items()]
@@ -67,5 +67,5 @@ def _fields(batch: Any) -> dict[Any, Tensor]:
         items = [*enumerate(batch)]
     else:
         items = [(None, batch), *getattr(batch, "__dict__", {}).items()]
-    tensors = {key: each for key, each in items if isinstance(each, Tensor) and each.ndim and each.dtype.is_signed}
-    return {key: each for key, each in tensors.items() if not each.is_floating_point() and not each.is_complex()}
+    tensors = {key: value for key, value in items if isinstance(value, Tensor) and value.ndim and value.dtype.is_signed}
+    return {key: value for key, value in tensors.items() if not value.is_floating_point() and not value.is_complex()}

@@ -30,12 +30,12 @@ def cross_entropy(model: Callable[..., Any], batch: Any) -> Tensor:
     Labels are class indices, or class probabilities in the shape of the scores.
     """
     if isinstance(batch, Mapping):
-        return _own_loss(model(**batch))
-    inputs, labels = _pair(batch)
+        return _model_loss(model(**batch))
+    inputs, labels = _inputs_and_labels(batch)
     scores = _scores(model(inputs))
     if labels.is_floating_point():
         axis = _class_axis(scores, labels)
-        return nn.functional.cross_entropy(*(each.movedim(axis, -1).flatten(0, -2) for each in (scores, labels)))
+        return nn.functional.cross_entropy(*(tensor.movedim(axis, -1).flatten(0, -2) for tensor in (scores, labels)))
     scores = _classes_last(scores, labels)
     return nn.functional.cross_entropy(scores.flatten(0, -2), labels.flatten().long())
 
@@ -45,25 +45,25 @@ def accuracy(model: Callable[..., Any], batch: Any) -> dict[str, Tensor]:
 
     Of class probabilities, the likeliest class is the label.
     """
-    output = model(**batch) if isinstance(batch, Mapping) else model(_pair(batch)[0])
-    found = {"loss": cross_entropy(lambda *_, **__: output, batch)}
-    scores, labels = _aligned(output, model, batch)
+    output = model(**batch) if isinstance(batch, Mapping) else model(_inputs_and_labels(batch)[0])
+    metrics = {"loss": cross_entropy(lambda *_, **__: output, batch)}
+    scores, labels = _aligned_scores_and_labels(output, model, batch)
     if not isinstance(batch, Mapping) and batch[1].is_floating_point():
         axis = _class_axis(scores, batch[1])
         scores, labels = scores.movedim(axis, -1), batch[1].argmax(axis)
     if isinstance(scores, Tensor) and labels is not None and scores.shape[:-1].numel() == labels.numel():
-        right = scores.argmax(-1).flatten() == labels.flatten()
-        found["accuracy"] = right.double().sum() / (labels != IGNORE_INDEX).double().sum()
-    return found
+        is_correct = scores.argmax(-1).flatten() == labels.flatten()
+        metrics["accuracy"] = is_correct.double().sum() / (labels != IGNORE_INDEX).double().sum()
+    return metrics
 
 
 def predictions(model: Callable[..., Any], batch: Any) -> tuple[Any, Any]:
     """The default `predict`: the model's scores and the labels, without padded positions."""
     if not isinstance(batch, Mapping):
-        inputs, labels = _pair(batch)
+        inputs, labels = _inputs_and_labels(batch)
         scores = _classes_last(_scores(model(inputs)), labels)
     else:
-        scores, labels = _aligned(model(**batch), model, batch)
+        scores, labels = _aligned_scores_and_labels(model(**batch), model, batch)
         labels = batch["labels"] if labels is None else labels
     if isinstance(labels, Tensor) and not labels.is_floating_point() and scores.shape[:-1] == labels.shape:
         valid = labels != IGNORE_INDEX
@@ -71,7 +71,7 @@ def predictions(model: Callable[..., Any], batch: Any) -> tuple[Any, Any]:
     return scores, labels
 
 
-def _pair(batch: Any) -> tuple[Any, Any]:
+def _inputs_and_labels(batch: Any) -> tuple[Any, Any]:
     if not isinstance(batch, list | tuple) or len(batch) != 2:
         raise TypeError(
             f"the default loss and predict need batches of (inputs, labels) or dicts, got a {type(batch).__name__}: "
@@ -109,7 +109,7 @@ def _classes_last(scores: Any, labels: Any) -> Any:
     return scores.movedim(1, -1) if (*scores.shape[:1], *scores.shape[2:]) == labels.shape else scores
 
 
-def _aligned(output: Any, model: Any, batch: Any) -> tuple[Any, Tensor | None]:
+def _aligned_scores_and_labels(output: Any, model: Any, batch: Any) -> tuple[Any, Tensor | None]:
     """Return the scores, and the label that each is to predict."""
     scores, labels = _scores(output), usual_labels(batch, model)
     if labels is None:
@@ -118,7 +118,7 @@ def _aligned(output: Any, model: Any, batch: Any) -> tuple[Any, Tensor | None]:
     return _classes_last(scores, labels.of(batch)), labels.of(batch)
 
 
-def _own_loss(output: Any) -> Tensor:
+def _model_loss(output: Any) -> Tensor:
     loss = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", output)
     if not isinstance(loss, Tensor) or loss.numel() != 1:
         raise TypeError("for dict batches the model must return a `loss`: add labels, or define loss(model, batch)")
@@ -163,19 +163,21 @@ class Loss:
 
         For a count of 0 the loss and its gradients are 0.
         """
-        return self._mean(model, data, samples)[:2]
+        return self._mean_count_and_output(model, data, samples)[:2]
 
-    def _mean(self, model: Any, data: Any, samples: int) -> tuple[Tensor, float, Any]:
+    def _mean_count_and_output(self, model: Any, data: Any, samples: int) -> tuple[Tensor, float, Any]:
         count = self.count(data)  # first, as the function may take the labels out of the batch
-        returned, seen = self.observe(self.function, model, data)
-        mean, found = self.unpack(returned, samples if count is None else count, seen)
-        if not found and getattr(mean, "grad_fn", None) is None and isinstance(model, nn.Module):
+        returned, loss_call = self.observe(self.function, model, data)
+        mean, actual_count = self.unpack(returned, samples if count is None else count, loss_call)
+        if not actual_count and getattr(mean, "grad_fn", None) is None and isinstance(model, nn.Module):
             # The function has returned a constant instead of 0 / 0, but other ranks wait for this backward pass.
-            mean = sum((each.sum() for each in model.parameters() if each.requires_grad), torch.zeros(()))
+            mean = sum(
+                (parameter.sum() for parameter in model.parameters() if parameter.requires_grad), torch.zeros(())
+            )
         if not isinstance(mean, Tensor) or mean.numel() != 1:
             got = f"a tensor of shape {tuple(mean.shape)}" if isinstance(mean, Tensor) else type(mean).__name__
             raise TypeError(f"loss() must return a scalar tensor or (sum, count), got {got}")
-        return mean if found else _zero(mean), found, returned
+        return mean if actual_count else _zero_with_graph(mean), actual_count, returned
 
     def observe(self, function: Callable[..., Any], *arguments: Any) -> tuple[Any, Mean | None]:
         """Return what a function returns, and its first cross-entropy if this loss is counted by that."""
@@ -184,31 +186,31 @@ class Loss:
         with (calls := CrossEntropies()):
             return function(*arguments), calls.means[0] if calls.means else None
 
-    def unpack(self, returned: Any, count: float, seen: Mean | None = None) -> tuple[Any, float]:
+    def unpack(self, returned: Any, count: float, loss_call: Mean | None = None) -> tuple[Any, float]:
         """Return the mean and the count of what the function returned; `count` applies if nothing else tells it."""
-        returned = loss_in(returned)
-        if not is_counted(returned):
+        returned = extract_loss(returned)
+        if not is_value_and_count(returned):
             if self.observes:  # without the call, it has skipped a batch without targets or taken another branch
-                count = seen.divisor if seen else count * self.targets_per_sample * bool(returned != 0)
+                count = loss_call.divisor if loss_call else count * self.targets_per_sample * bool(returned != 0)
                 count = round(count / COUNT_STEP) * COUNT_STEP
             return returned, float(count)
-        value, count = returned[0], _number(returned[1])
+        value, count = returned[0], _count_as_float(returned[1])
         if not 0 <= count < float("inf"):
             raise ValueError(f"the count in (sum, count) must be finite and not negative, got {count}")
         return value / count if self.returns_sum and count else value, round(count / COUNT_STEP) * COUNT_STEP
 
     def weighted(self, model: Any, micro: MicroBatch, global_samples: int) -> tuple[Tensor, float]:
         """Return what to run backward from for a micro-batch, and its count. A filler changes no buffer."""
-        with ExitStack() as filling:
+        with ExitStack() as filler_context:
             if not micro.samples:
-                filling.enter_context(preserved_buffers(model))
+                filler_context.enter_context(preserved_buffers(model))
                 if isinstance(model, nn.Module):
-                    filling.enter_context(without_own_samples(model))
+                    filler_context.enter_context(without_own_samples(model))
             # A filler is used again, so the function must not take anything out of it.
             data = dict(micro.data) if not micro.samples and type(micro.data) is dict else micro.data
-            mean, count, returned = self._mean(model, data, micro.samples)
+            mean, count, returned = self._mean_count_and_output(model, data, micro.samples)
         if not micro.samples:
-            return _zero(mean) if count else mean, 0.0
+            return _zero_with_graph(mean) if count else mean, 0.0
         self.terms.note(returned, count)
         return mean * (count / (global_samples * self.targets_per_sample)), count
 
@@ -217,7 +219,7 @@ class Loss:
         return global_samples * self.targets_per_sample / global_count if global_count else 1.0
 
 
-def _number(count: Any) -> float:
+def _count_as_float(count: Any) -> float:
     if isinstance(count, Tensor) and (count.numel() != 1 or count.requires_grad):
         got = "a tensor that requires a gradient" if count.numel() == 1 else f"shape {tuple(count.shape)}"
     elif hasattr(count, "__float__"):
@@ -230,19 +232,19 @@ def _number(count: Any) -> float:
     )
 
 
-def loss_in(returned: Any) -> Any:
+def extract_loss(returned: Any) -> Any:
     """Return the `loss` of a dict or a model's output, and anything else as it is."""
     if isinstance(returned, Mapping):
         return returned.get("loss", returned)
     return returned if isinstance(returned, tuple) else getattr(returned, "loss", returned)
 
 
-def is_counted(returned: Any) -> bool:
+def is_value_and_count(returned: Any) -> bool:
     """Whether a loss or a metric is a pair of a value and a count."""
     return isinstance(returned, tuple | list) and len(returned) == 2
 
 
-def _zero(loss: Tensor) -> Tensor:
+def _zero_with_graph(loss: Tensor) -> Tensor:
     """Return 0 with the loss's graph, so that backward reaches the same hooks, and gives zeros even from 0 / 0."""
     seen: set[Any] = set()
     nodes = [loss.grad_fn]
@@ -251,8 +253,10 @@ def _zero(loss: Tensor) -> Tensor:
         # A leaf's node has no successor, and outlives this graph.
         if node is not None and node not in seen and node.next_functions:
             seen.add(node)
-            node.register_hook(lambda inputs, _: tuple(None if x is None else torch.zeros_like(x) for x in inputs))
-            nodes += [following for following, _ in node.next_functions]
+            node.register_hook(
+                lambda inputs, _: tuple(None if gradient is None else torch.zeros_like(gradient) for gradient in inputs)
+            )
+            nodes += [next_node for next_node, _ in node.next_functions]
     return torch.nan_to_num(loss) * 0
 
 

@@ -45,8 +45,10 @@ class CrossEntropies(TorchFunctionMode):
         if func is cross_entropy or func is nll_loss:
             # torch hands the options on by name, but torch.compile passes them as the caller did.
             names = ("input", "target", "weight", "size_average", "ignore_index", "reduce", "reduction")
-            given = dict(zip(names, args, strict=False)) | kwargs
-            is_mean = given.get("reduction", "mean") == "mean" and given.get("size_average") is not False
-            if is_mean and given.get("reduce") is not False and not given["target"].is_floating_point():
-                self.means.append(Mean(value, given["target"], given.get("weight"), given.get("ignore_index", -100)))
+            arguments = dict(zip(names, args, strict=False)) | kwargs
+            is_mean = arguments.get("reduction", "mean") == "mean" and arguments.get("size_average") is not False
+            if is_mean and arguments.get("reduce") is not False and not arguments["target"].is_floating_point():
+                self.means.append(
+                    Mean(value, arguments["target"], arguments.get("weight"), arguments.get("ignore_index", -100))
+                )
         return value

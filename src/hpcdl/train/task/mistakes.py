@@ -18,9 +18,13 @@ from hpcdl.train.task.options import SIGNATURES
 if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
-MOST_LINES = 3
+MAX_LINES = 3
 """Of the task's file, the innermost."""
-OURS = {loss.cross_entropy.__code__: "loss", loss.Loss.mean.__code__: "loss", loss.predictions.__code__: "predict"}
+DEFAULT_FUNCTIONS = {
+    loss.cross_entropy.__code__: "loss",
+    loss.Loss.mean.__code__: "loss",
+    loss.predictions.__code__: "predict",
+}
 """The default functions, and the check of what a task's own loss has returned."""
 
 
@@ -28,31 +32,31 @@ def explain(error: BaseException, task: Task) -> str | None:
     """Return a few lines about an error of the task's own code; None if the error is not the task's."""
     if task.path is None or not isinstance(error, Exception) or isinstance(error, HpcdlError | MemoryError):
         return None
-    name, places = failed_function(error, task), _places(error, task)
-    if not (name or places):
+    name, task_lines = failed_function(error, task), _task_lines(error, task)
+    if not (name or task_lines):
         return None
     is_default = name is not None and name not in task.functions
-    if is_default and (text := of_model(error, task)):
+    if is_default and (text := explain_model_error(error, task)):
         return text
-    inside = f" in {'the default ' * is_default}{name}()" if name else ""
+    in_function = f" in {'the default ' * is_default}{name}()" if name else ""
     where = location(error, task) or f"{task.path.name}: "
-    lines = [f"{where}{type(error).__name__}{inside}: {' '.join(str(error).split())}{failed_layer(error)}"]
+    lines = [f"{where}{type(error).__name__}{in_function}: {' '.join(str(error).split())}{failed_layer(error)}"]
     linecache.checkcache(str(task.path))
     lines += [
-        f"{number:>6} | {linecache.getline(str(task.path), number).strip()}" for _, number in places[-MOST_LINES:]
+        f"{number:>6} | {linecache.getline(str(task.path), number).strip()}" for _, number in task_lines[-MAX_LINES:]
     ]
     if name:
         lines += [f"to replace it, define {SIGNATURES[name]}" if is_default else f"hpcdl calls {SIGNATURES[name]}"]
     return "\n".join(lines)
 
 
-def of_model(error: BaseException, task: Task) -> str | None:
+def explain_model_error(error: BaseException, task: Task) -> str | None:
     """Return a line about an error that the model raised when a default function called it; else None."""
     if not (layer := failed_layer(error)) or failed_function(error, task) in task.functions:
         return None
     where = location(error, task)
     if task.path and not where:
-        where = "".join(f"{task.path.name}:{number}: " for number in _definition(task.path, "model"))
+        where = "".join(f"{task.path.name}:{number}: " for number in _definition_line(task.path, "model"))
     remedy = "model() must fit the batches of data()"
     return f"{where}{type(error).__name__} in the model: {' '.join(str(error).split())}{layer}: {remedy}"
 
@@ -60,24 +64,28 @@ def of_model(error: BaseException, task: Task) -> str | None:
 def failed_layer(error: BaseException) -> str:
     """Return the name of the model's layer in which an error arose, and its inputs' shapes; "" if it is in none."""
     frames = [frame.f_locals for frame, _ in walk_tb(error.__traceback__) if frame.f_code.co_name == "_call_impl"]
-    calls = [(each["self"], each.get("args", ())) for each in frames if isinstance(each.get("self"), nn.Module)]
+    calls = [
+        (local_variables["self"], local_variables.get("args", ()))
+        for local_variables in frames
+        if isinstance(local_variables.get("self"), nn.Module)
+    ]
     if not calls or next(calls[0][0].parameters(), None) is None:  # a loss module is no model
         return ""
     layer, inputs = calls[-1]
-    name = next((name for name, each in calls[0][0].named_modules() if each is layer), "")
-    shapes = " and ".join(str([*each.shape]) for each in inputs if isinstance(each, Tensor) and not each.is_nested)
-    described = f"{f'layer {name}, ' if name else ''}{type(layer).__name__}({layer.extra_repr()})"
-    return f"; {described} got {shapes}" if shapes else f"; in {described}"
+    name = next((name for name, module in calls[0][0].named_modules() if module is layer), "")
+    shapes = " and ".join(str([*value.shape]) for value in inputs if isinstance(value, Tensor) and not value.is_nested)
+    layer_text = f"{f'layer {name}, ' if name else ''}{type(layer).__name__}({layer.extra_repr()})"
+    return f"; {layer_text} got {shapes}" if shapes else f"; in {layer_text}"
 
 
 def location(error: BaseException, task: Task) -> str:
     """Return "task.py:7: " for the task's last line in an error; "" if it has none."""
-    return "".join(f"{file}:{number}: " for file, number in _places(error, task)[-1:])
+    return "".join(f"{file}:{number}: " for file, number in _task_lines(error, task)[-1:])
 
 
 def failed_function(error: BaseException, task: Task) -> str | None:
     """Return the name of the task function that has raised an error, or could not take its arguments."""
-    functions = {name: unwrap(each) for name, each in task.functions.items()}
+    functions = {name: unwrap(function) for name, function in task.functions.items()}
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     for frame in frames:
         for name, function in functions.items():
@@ -86,24 +94,26 @@ def failed_function(error: BaseException, task: Task) -> str | None:
     for name, function in functions.items():
         if isinstance(error, TypeError) and str(error).startswith(f"{getattr(function, '__qualname__', name)}() "):
             return name
-    return next((OURS[frame.f_code] for frame in frames if frame.f_code in OURS), None)
+    return next((DEFAULT_FUNCTIONS[frame.f_code] for frame in frames if frame.f_code in DEFAULT_FUNCTIONS), None)
 
 
-def _places(error: BaseException, task: Task) -> list[tuple[str, int]]:
+def _task_lines(error: BaseException, task: Task) -> list[tuple[str, int]]:
     """Return the task's lines in an error's traceback, or else the line that defines the function that has failed."""
     if task.path is None:
         return []
-    frames = [each for each in extract_tb(error.__traceback__) if Path(each.filename).resolve() == task.path]
-    return [(each.filename, each.lineno or 0) for each in frames] or [
-        (task.path.name, number) for number in _definition(task.path, failed_function(error, task))
+    frames = [frame for frame in extract_tb(error.__traceback__) if Path(frame.filename).resolve() == task.path]
+    return [(frame.filename, frame.lineno or 0) for frame in frames] or [
+        (task.path.name, number) for number in _definition_line(task.path, failed_function(error, task))
     ]
 
 
-def _definition(path: Path, name: str | None) -> list[int]:
+def _definition_line(path: Path, name: str | None) -> list[int]:
     """Return the last line at which a file defines or assigns a name, if it does."""
     try:
         statements = ast.parse(path.read_bytes()).body
     except (OSError, SyntaxError):  # it has changed since it was run
         return []
     targets = [(node, target) for node in statements for target in getattr(node, "targets", [node])]
-    return [node.lineno for node, each in targets if name in (getattr(each, "name", 0), getattr(each, "id", 0))][-1:]
+    return [node.lineno for node, target in targets if name in (getattr(target, "name", 0), getattr(target, "id", 0))][
+        -1:
+    ]

@@ -35,7 +35,7 @@ SIGNATURES = {
 """How hpcdl calls each function of a task."""
 LAUNCHER_OPTIONS = ("n", "np", "nproc", "nproc_per_node", "nnodes", "nodes", "ntasks", "num_processes", "num_gpus")
 USE_LAUNCHER = "the launcher starts the ranks, as in mpiexec -n 2 hpcdl train ..."
-ELSEWHERE = {
+OTHER_FRAMEWORKS = {
     "learning_rate": "lr",
     **dict.fromkeys(("gradient_accumulation_steps", "accumulate_grad_batches"), "micro_batch"),
     "per_device_train_batch_size": "micro_batch",
@@ -105,7 +105,7 @@ class TaskOption(NamedTuple):
         if not (self.fallback and isinstance(word, str) and word.isidentifier()):
             return False
         items = self.default if type(self.default) in (list, tuple) else [self.default]
-        if not items or any(type(each) not in (int, float) for each in items):
+        if not items or any(type(item) not in (int, float) for item in items):
             return False
         with suppress(ValueError):
             convert(value, self.fallback)
@@ -116,21 +116,30 @@ class TaskOption(NamedTuple):
 def parameters_of(role: str, function: Callable[..., Any]) -> dict[str, Parameter]:
     """Return the arguments of a task's function that are options. `role` is its name in the task file."""
     try:
-        every = [*signature(function).parameters.values()]
+        parameters = [*signature(function).parameters.values()]
     except (TypeError, ValueError):  # a function of C
         return {}
     for base in function.__mro__[1:-1] if isinstance(function, type) else ():  # a class may pass **options on
-        if any(each.kind is each.VAR_KEYWORD for each in every) and "__init__" in vars(base):
+        if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters) and "__init__" in vars(base):
             inherited = signature(vars(base)["__init__"]).parameters.values()
-            names = {each.name for each in every}
-            new = [each for each in inherited if each.default is not each.empty and each.name not in names]
-            every += [each.replace(kind=each.KEYWORD_ONLY) for each in new if each.kind is not each.POSITIONAL_ONLY]
+            names = {parameter.name for parameter in parameters}
+            added = [
+                parameter
+                for parameter in inherited
+                if parameter.default is not parameter.empty and parameter.name not in names
+            ]
+            parameters += [
+                parameter.replace(kind=parameter.KEYWORD_ONLY)
+                for parameter in added
+                if parameter.kind is not parameter.POSITIONAL_ONLY
+            ]
     return {
-        each.name: each
-        for at, each in enumerate(every)
-        if each.kind is each.KEYWORD_ONLY or (each.kind is each.POSITIONAL_OR_KEYWORD and at >= PASSED.get(role, 0))
-        if not (role == "scheduler" and each.name in SCHEDULER_ARGUMENTS)
-        if not (role == "metrics" and each.default is REQUIRED and each.kind is not each.KEYWORD_ONLY)
+        parameter.name: parameter
+        for index, parameter in enumerate(parameters)
+        if parameter.kind is parameter.KEYWORD_ONLY
+        or (parameter.kind is parameter.POSITIONAL_OR_KEYWORD and index >= PASSED.get(role, 0))
+        if not (role == "scheduler" and parameter.name in SCHEDULER_ARGUMENTS)
+        if not (role == "metrics" and parameter.default is REQUIRED and parameter.kind is not parameter.KEYWORD_ONLY)
     }
 
 
@@ -141,12 +150,12 @@ def bind(role: str, function: Callable[..., Any], options: Mapping[str, Any]) ->
 
 def task_options(functions: Mapping[str, Any]) -> dict[str, TaskOption]:
     """Return the options of a task's functions by name. Functions that share a name get the same value."""
-    found: dict[str, list[tuple[str, Parameter, Any]]] = {}
+    uses_by_name: dict[str, list[tuple[str, Parameter, Any]]] = {}
     for role, function in functions.items():
         if role in PASSED and callable(function):
             for name, parameter in parameters_of(role, function).items():
-                found.setdefault(name, []).append((role, parameter, _annotation(function, parameter)))
-    return {name: _option(name, uses) for name, uses in found.items()}
+                uses_by_name.setdefault(name, []).append((role, parameter, _annotation(function, parameter)))
+    return {name: _make_option(name, uses) for name, uses in uses_by_name.items()}
 
 
 def check_names(
@@ -157,37 +166,37 @@ def check_names(
     `others` are the names besides the task's from which a misspelt one is guessed.
     """
     if unknown := [name for name in given if name not in options]:
-        spelt = [flag(f"task.{name}" if name in others else name) for name in unknown]
+        flags = [flag(f"task.{name}" if name in others else name) for name in unknown]
         close = [] if unknown[0] in others else get_close_matches(unknown[0], [*options, *others], n=1, cutoff=0.75)
         meaning = ""
-        if (ours := ELSEWHERE.get(unknown[0])) and ours.split()[0] in others:
-            close, meaning = [ours], f" {MEANINGS[ours]}" if ours in MEANINGS else ""
-        has = f"its options are {', '.join(map(flag, sorted(options)))}" if options else "it has no options"
+        if (equivalent := OTHER_FRAMEWORKS.get(unknown[0])) and equivalent.split()[0] in others:
+            close, meaning = [equivalent], f" {MEANINGS[equivalent]}" if equivalent in MEANINGS else ""
+        available = f"its options are {', '.join(map(flag, sorted(options)))}" if options else "it has no options"
         if unknown[0] in LAUNCHER_OPTIONS:
-            close, has = [], USE_LAUNCHER
+            close, available = [], USE_LAUNCHER
         raise ConfigError(
-            f"unrecognised option {listed(spelt, 'and')}: neither hpcdl train nor {task} has it; "
-            f"{f'did you mean {flag(close[0])}?' if close else has}{meaning}",
+            f"unrecognised option {listed(flags, 'and')}: neither hpcdl train nor {task} has it; "
+            f"{f'did you mean {flag(close[0])}?' if close else available}{meaning}",
             *unknown,
         )
     for name, option in options.items():
         if option.default is REQUIRED and name not in given:
             role = option.functions[0]
-            wanted = f": hpcdl calls {SIGNATURES[role]}" if PASSED[role] and role in SIGNATURES else ""
-            raise ConfigError(f"{task} requires {flag(name)}, an argument of its {role}(){wanted}", name)
+            hint = f": hpcdl calls {SIGNATURES[role]}" if PASSED[role] and role in SIGNATURES else ""
+            raise ConfigError(f"{task} requires {flag(name)}, an argument of its {role}(){hint}", name)
 
 
-def _option(name: str, uses: list[tuple[str, Parameter, Any]]) -> TaskOption:
-    roles, defaults = tuple(role for role, _, _ in uses), [each.default for _, each, _ in uses]
-    default = REQUIRED if any(each is REQUIRED for each in defaults) else defaults[0]
+def _make_option(name: str, uses: list[tuple[str, Parameter, Any]]) -> TaskOption:
+    roles, defaults = tuple(role for role, _, _ in uses), [parameter.default for _, parameter, _ in uses]
+    default = REQUIRED if any(value is REQUIRED for value in defaults) else defaults[0]
     for _, parameter, annotation in uses:
         if annotation is not None:
             return TaskOption(name, Optional[annotation] if parameter.default is None else annotation, default, roles)  # noqa: UP045
-    example = next((each for each in defaults if each is not None and each is not REQUIRED), None)
-    inferred = _inferred(example)
+    example = next((value for value in defaults if value is not None and value is not REQUIRED), None)
+    inferred = _inferred_type(example)
     if inferred is str or _is_path(example):
         return TaskOption(name, inferred | None, default, roles)
-    return TaskOption(name, inferred, default, roles, None if inferred is Any else Optional[_relaxed(example)])  # noqa: UP045
+    return TaskOption(name, inferred, default, roles, None if inferred is Any else Optional[_relaxed_type(example)])  # noqa: UP045
 
 
 def _annotation(function: Callable[..., Any], parameter: Parameter) -> Any:
@@ -195,9 +204,9 @@ def _annotation(function: Callable[..., Any], parameter: Parameter) -> Any:
     annotation = parameter.annotation
     for _ in range(2):  # a quoted annotation under `from __future__ import annotations` is quoted twice
         if isinstance(annotation, str):
-            own = getattr(unwrap(function), "__globals__", {})
+            namespace = getattr(unwrap(function), "__globals__", {})
             try:
-                annotation = eval(annotation, {**vars(typing), **vars(builtins), "Path": Path, **own})
+                annotation = eval(annotation, {**vars(typing), **vars(builtins), "Path": Path, **namespace})
             except Exception:
                 return None
     return None if annotation in (parameter.empty, Any, object) else annotation
@@ -207,10 +216,10 @@ def _is_path(value: Any) -> bool:
     return isinstance(value, PurePath)
 
 
-def _inferred(example: Any) -> Any:
+def _inferred_type(example: Any) -> Any:
     """Return the type that a default stands for."""
     if type(example) in (list, tuple, set, frozenset):
-        kinds = {_inferred(each) for each in example}
+        kinds = {_inferred_type(item) for item in example}
         inner = kinds.pop() if len(kinds) == 1 else float if kinds == {int, float} else Any
         container: Any = type(example)
         return container[inner, ...] if container is tuple else container[inner]
@@ -219,10 +228,10 @@ def _inferred(example: Any) -> Any:
     return type(example) if type(example) in (bool, int, float, str, dict) or isinstance(example, Enum) else Any
 
 
-def _relaxed(example: Any) -> Any:
+def _relaxed_type(example: Any) -> Any:
     """Return the other types that code with such a default commonly takes, as in kernel_size=3 or (3, 5)."""
     if type(example) in (int, float):
         return float | tuple[int | float, ...]
-    if type(example) in (list, tuple) and all(type(each) in (int, float) for each in example):
+    if type(example) in (list, tuple) and all(type(item) in (int, float) for item in example):
         return list[int | float] if type(example) is list else tuple[int | float, ...]
-    return _inferred(example)
+    return _inferred_type(example)

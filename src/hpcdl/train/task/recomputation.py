@@ -14,13 +14,13 @@ from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
 from hpcdl.arrays.torch import is_dtensor
 from hpcdl.torch.random_states import keeping_random_states
-from hpcdl.train.task.checks import eagerly
+from hpcdl.train.task.checks import without_compile
 from hpcdl.train.task.snapshot import Snapshot
 from hpcdl.train.task.variables import Names, Usage, Variable
 
 TOLERANCE, COARSE_TOLERANCE = 1e-4, 2e-2
 """Relative to an output's largest element, in 32 and 16 bits: kernels may add in another order each time."""
-SAMPLE = 4096
+SAMPLED_ELEMENTS = 4096
 """About this many elements of an output are kept, with its norm, for the comparison in backward."""
 UNVERSIONED = ("data", "data_ptr", "numpy")
 """The attributes through which code can write to a tensor without changing its version."""
@@ -44,21 +44,21 @@ class Trial:
 class Recomputation:
     """Runs a block's passes so that backward repeats them. The first one tries the block, and sets what is saved."""
 
-    def __init__(self, block: nn.Module, name: str, whole: Names) -> None:
+    def __init__(self, block: nn.Module, name: str, model_names: Names) -> None:
         """`whole` has the names in the code of the whole model and its loss."""
-        self.block, self.name, self._whole = block, name, whole
-        self._kind = type(block).__name__  # sharding changes the class
+        self.block, self.name, self._model_names = block, name, model_names
+        self._class_name = type(block).__name__  # sharding changes the class
         self.trial: Trial | None = None
-        self._is_tried = False
+        self._is_tested = False
         self._variables: list[Variable] = []
         self._compares_outputs = self._compares_tensors = False
         self._keeps_inputs: bool | None = None
         """Whether the model changes the block's inputs after its pass; None until that has been seen."""
-        self._waiting = WeakSet[Snapshot]()
+        self._pending = WeakSet[Snapshot]()
         """The passes whose backward is still to come."""
 
     def __getstate__(self) -> tuple[nn.Module, str, Names]:
-        return self.block, self.name, self._whole
+        return self.block, self.name, self._model_names
 
     def __setstate__(self, state: tuple[nn.Module, str, Names]) -> None:
         """A copy is tried anew."""
@@ -71,11 +71,11 @@ class Recomputation:
         """Return the function's result."""
         if not (self.trial or torch.is_grad_enabled()):
             return uncompiled(*args, **kwargs)
-        if not self._is_tried:
-            with eagerly(), torch.no_grad():
-                self._try(uncompiled, args, kwargs)
+        if not self._is_tested:
+            with without_compile(), torch.no_grad():
+                self._test_repeatable(uncompiled, args, kwargs)
         if not self.trial:
-            return self._recomputed(function, args, kwargs)
+            return self._run_checkpointed(function, args, kwargs)
         snapshot = self._snapshot(args, kwargs)
         with torch.no_grad():
             result = uncompiled(*args, **kwargs)
@@ -90,56 +90,56 @@ class Recomputation:
     def _snapshot(self, args: Any, kwargs: Any) -> Snapshot:
         return Snapshot(self.block, (args, tuple(kwargs.items())), self._variables)
 
-    def _try(self, function: Callable[..., Any], args: Any, kwargs: Any) -> None:
+    def _test_repeatable(self, function: Callable[..., Any], args: Any, kwargs: Any) -> None:
         """Run the function twice from the present state, and compare the results."""
         usage = Usage(self.block, function, args, kwargs)
-        variables = usage.variables(self._whole)
+        variables = usage.variables(self._model_names)
         # A counter of calls is to count recomputations too. If it does affect the result, the outputs will differ.
-        self._variables = [each for each in variables if not usage.is_counter(each, self._whole)]
+        self._variables = [variable for variable in variables if not usage.is_counter(variable, self._model_names)]
         self._compares_outputs = usage.is_opaque or len(self._variables) < len(variables)
-        self._compares_tensors = any(usage.names.reads[each] for each in UNVERSIONED)
+        self._compares_tensors = any(usage.names.reads[attribute] for attribute in UNVERSIONED)
         snapshot, results = self._snapshot(args, kwargs), []
         for _ in range(2):
-            with keeping_random_states(), snapshot.rewound() as (inputs, keywords), _uncached():
-                results.append([each.clone() for each in _floats(function(*inputs, **dict(keywords)))])
+            with keeping_random_states(), snapshot.rewound() as (inputs, keywords), _without_autocast_cache():
+                results.append([tensor.clone() for tensor in _float_tensors(function(*inputs, **dict(keywords)))])
                 self._compares_tensors |= snapshot.has_unversioned_change()
         if not _are_close(*results):
             if not self.trial:
-                raise self._differs()
-            self.trial.errors.append(self._differs())
-        self._is_tried = True
+                raise self._mismatch_error()
+            self.trial.errors.append(self._mismatch_error())
+        self._is_tested = True
 
-    def _recomputed(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    def _run_checkpointed(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Return what the function does. In backward it runs again, from the state in which it started."""
-        snapshot, first = self._snapshot(args, kwargs), [(args, kwargs)]
+        snapshot, first_call = self._snapshot(args, kwargs), [(args, kwargs)]
         expected: list[Tensor] = []
 
         def run(*_: Tensor) -> Any:
-            if first:
-                args, kwargs = first.pop()
+            if first_call:
+                args, kwargs = first_call.pop()
                 return function(*args, **kwargs)
             if snapshot.has_lost_input():
                 raise RecomputationError(self.name, "has an input that is changed in place later", "pass it a clone")
             self.note_inputs(snapshot)
             with snapshot.rewound() as (args, keywords):
                 result = function(*args, **dict(keywords))
-                if expected and not _are_close(expected, _samples(result)):
-                    raise self._differs()
+                if expected and not _are_close(expected, _output_sample(result)):
+                    raise self._mismatch_error()
             return result
 
         # From its arguments torch learns which devices' generators to restore.
-        devices = {each.device for each in _tensors((args, kwargs, next(self.block.parameters(), None)))}
+        devices = {tensor.device for tensor in _tensors((args, kwargs, next(self.block.parameters(), None)))}
         with set_checkpoint_early_stop(False) if self._compares_outputs else nullcontext():
-            result = checkpoint(run, *(torch.empty(0, device=each) for each in devices), use_reentrant=False)
+            result = checkpoint(run, *(torch.empty(0, device=device) for device in devices), use_reentrant=False)
         if self._compares_outputs:
-            expected += _samples(result)
-        snapshot.trim([*self._waiting], compares=self._compares_tensors, keeps_inputs=self._keeps_inputs is not False)
-        self._waiting.add(snapshot)
+            expected += _output_sample(result)
+        snapshot.trim([*self._pending], compares=self._compares_tensors, keeps_inputs=self._keeps_inputs is not False)
+        self._pending.add(snapshot)
         return result
 
-    def _differs(self) -> RecomputationError:
+    def _mismatch_error(self) -> RecomputationError:
         return RecomputationError(
-            f"{self.name} ({self._kind})",
+            f"{self.name} ({self._class_name})",
             "gives another result when it runs again, so it depends on something that cannot be restored, such as an "
             "iterator or a clock",
             "keep that in a buffer or an attribute of the block",
@@ -147,7 +147,7 @@ class Recomputation:
 
 
 @contextmanager
-def _uncached() -> Iterator[None]:
+def _without_autocast_cache() -> Iterator[None]:
     """Inside, autocast keeps no weights: the real pass would get some that were cast without gradients."""
     was_enabled = torch.is_autocast_cache_enabled()
     torch.set_autocast_cache_enabled(False)
@@ -161,29 +161,32 @@ def _tensors(value: Any) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, list | tuple | Mapping):
-        for each in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors(each)
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _tensors(item)
 
 
-def _floats(result: Any) -> list[Tensor]:
+def _float_tensors(result: Any) -> list[Tensor]:
     """Return this rank's values of the dense floating-point tensors in a result."""
-    dense = (each.detach() for each in _tensors(result) if each.layout == torch.strided and not each.is_nested)
-    found: list[Any] = [each for each in dense if each.is_floating_point()]
-    return [each.to_local() if is_dtensor(each) else each for each in found]
+    dense = (tensor.detach() for tensor in _tensors(result) if tensor.layout == torch.strided and not tensor.is_nested)
+    floats: list[Any] = [tensor for tensor in dense if tensor.is_floating_point()]
+    return [tensor.to_local() if is_dtensor(tensor) else tensor for tensor in floats]
 
 
-def _samples(result: Any) -> list[Tensor]:
-    flat = [each.reshape(-1) for each in _floats(result)]
-    return [*map(torch.linalg.vector_norm, flat), *(each[:: len(each) // SAMPLE | 1].clone() for each in flat)]
+def _output_sample(result: Any) -> list[Tensor]:
+    flat = [tensor.reshape(-1) for tensor in _float_tensors(result)]
+    return [
+        *map(torch.linalg.vector_norm, flat),
+        *(tensor[:: len(tensor) // SAMPLED_ELEMENTS | 1].clone() for tensor in flat),
+    ]
 
 
-def _are_close(ones: list[Tensor], others: list[Tensor]) -> bool:
-    return len(ones) == len(others) and all(map(_is_close, ones, others))
+def _are_close(first: list[Tensor], second: list[Tensor]) -> bool:
+    return len(first) == len(second) and all(map(_is_close, first, second))
 
 
 def _is_close(one: Tensor, other: Tensor) -> bool:
     if one.shape != other.shape or not one.numel():
         return one.shape == other.shape
     is_coarse = one.element_size() < 4 or torch.is_autocast_enabled(one.device.type)
-    one, other = (each.float().nan_to_num(0, 0, 0) for each in (one, other))
+    one, other = (tensor.float().nan_to_num(0, 0, 0) for tensor in (one, other))
     return bool((one - other).abs().max() <= (COARSE_TOLERANCE if is_coarse else TOLERANCE) * one.abs().max())

@@ -35,7 +35,7 @@ def refusing_scripts(path: str, source: bytes, namespace: Mapping[str, Any]) -> 
     """
     defined, used = _names(ast.parse(source))
     symbols = symtable(source, path, "exec").get_symbols()  # type: ignore[arg-type]
-    assigned = {each.get_name() for each in symbols if each.is_assigned() or each.is_declared_global()}
+    assigned = {symbol.get_name() for symbol in symbols if symbol.is_assigned() or symbol.is_declared_global()}
     uncertain = [] if used & DYNAMIC else [name for name in REQUIRED if name not in defined]
     missing = [name for name in uncertain if name not in assigned]
     # A file with another framework's names for them is run, for a message that says which function belongs where.

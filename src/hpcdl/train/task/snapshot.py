@@ -33,17 +33,22 @@ class Snapshot:
     ) -> None:
         """`on_host` keeps the copies out of a GPU's memory. Such a snapshot is only for `restore`."""
         self._saves_large, self._on_host = True, on_host
-        self._tensors: dict[int, _Saved] = {}
+        self._tensors: dict[int, _SavedTensor] = {}
         self._contents: dict[int, tuple[Any, Any]] = {}
-        self._generators: list[tuple[Any, Any]] = [(each, _state(each)) for each in (random, np.random)]
-        self._modules = [(each, _attributes(each)) for each in module.modules()]
+        self._generators: list[tuple[Any, Any]] = [
+            (generator, _generator_state(generator)) for generator in (random, np.random)
+        ]
+        self._modules = [(submodule, _attributes(submodule)) for submodule in module.modules()]
         self._arguments = self._save(arguments, 0)
         self._inputs = [*self._tensors.values()]
-        self._modules = [(each, {key: self._save(it, 0) for key, it in its.items()}) for each, its in self._modules]
+        self._modules = [
+            (submodule, {key: self._save(value, 0) for key, value in attributes.items()})
+            for submodule, attributes in self._modules
+        ]
         for parameter in module.parameters():
             self._save(parameter, 0)
         self._saves_large = False  # a variable may hold a whole data set
-        self._variables = [(each, self._save(each.get(), 0)) for each in variables]
+        self._variables = [(variable, self._save(variable.get(), 0)) for variable in variables]
 
     def trim(self, earlier: list[Snapshot], *, compares: bool, keeps_inputs: bool) -> None:
         """After the pass, free the large copies that it has not changed. `earlier` passes get those that it has.
@@ -58,7 +63,7 @@ class Snapshot:
                 saved.final_version = version(saved.data)
             if saved in inputs or isinstance(tensor, nn.Parameter) or is_large(saved.data):
                 if saved.has_versioned_change() or (compares and saved.has_other_values()):
-                    for other in (each._tensors.get(key) for each in earlier):
+                    for other in (snapshot._tensors.get(key) for snapshot in earlier):
                         if other and other.values is None and other.data.is_set_to(saved.data):
                             other.values = saved.values
                 elif not (keeps_inputs and saved in inputs):
@@ -66,50 +71,52 @@ class Snapshot:
             if tensor.grad_fn is not None:
                 saved.tensor = None  # else each step's graph would keep that of the step before
         # A loader's thread may draw from a global generator, which must not be rewound without need.
-        self._generators[:2] = [(each, state) for each, state in self._generators[:2] if _state(each) != state]
+        self._generators[:2] = [
+            (generator, state) for generator, state in self._generators[:2] if _generator_state(generator) != state
+        ]
 
     def has_unversioned_change(self) -> bool:
         """Before `trim`: return whether a parameter or a large tensor was changed without a new version."""
         return any(
-            not each.has_versioned_change() and each.has_other_values()
-            for each in self._tensors.values()
-            if isinstance(each.tensor, nn.Parameter) or is_large(each.data)
+            not saved.has_versioned_change() and saved.has_other_values()
+            for saved in self._tensors.values()
+            if isinstance(saved.tensor, nn.Parameter) or is_large(saved.data)
         )
 
     def has_changed_input(self) -> bool:
         """Return whether an input was changed in place after the pass."""
-        return any(each.is_overwritten for each in self._inputs)
+        return any(saved.is_overwritten for saved in self._inputs)
 
     def has_lost_input(self) -> bool:
         """Return whether an input of which no copy is kept was changed in place."""
-        return any(each.values is None and version(each.data) != each.version for each in self._inputs)
+        return any(saved.values is None and version(saved.data) != saved.version for saved in self._inputs)
 
     @contextmanager
     def rewound(self) -> Iterator[Any]:
         """Inside, all is as it was; afterwards, as it is now. Yield the arguments."""
         with ExitStack() as undo:
-            yield self._rewind({each: each.rewind(undo) for each in self._tensors.values()}, undo)
+            yield self._rewind({saved: saved.rewind(undo) for saved in self._tensors.values()}, undo)
 
     def restore(self) -> None:
         """Instead of `trim`: make all as it was, for good."""
-        for each in self._tensors.values():
-            each.restore()
-        self._rewind({each: each.tensor for each in self._tensors.values()}, ExitStack())
+        for saved in self._tensors.values():
+            saved.restore()
+        self._rewind({saved: saved.tensor for saved in self._tensors.values()}, ExitStack())
 
-    def _rewind(self, tensors: dict[_Saved, Any], undo: ExitStack) -> Any:
+    def _rewind(self, tensors: dict[_SavedTensor, Any], undo: ExitStack) -> Any:
         for owner, state in self._generators:
-            undo.callback(_set_state, owner, _state(owner))
-            _set_state(owner, state)
+            undo.callback(_set_generator_state, owner, _generator_state(owner))
+            _set_generator_state(owner, state)
         for container, items in self._contents.values():
-            undo.callback(_fill, container, _items(container))
-            _fill(container, _resolved(items, tensors))
+            undo.callback(_restore_items, container, _copy_items(container))
+            _restore_items(container, _with_tensors(items, tensors))
         for module, attributes in self._modules:
             undo.callback(_set_attributes, module, _attributes(module))
-            _set_attributes(module, {key: _resolved(each, tensors) for key, each in attributes.items()})
+            _set_attributes(module, {key: _with_tensors(value, tensors) for key, value in attributes.items()})
         for variable, value in self._variables:
             undo.callback(variable.set, variable.get())
-            variable.set(_resolved(value, tensors))
-        return _resolved(self._arguments, tensors)
+            variable.set(_with_tensors(value, tensors))
+        return _with_tensors(self._arguments, tensors)
 
     def _save(self, value: Any, depth: int) -> Any:
         """Record what is mutable in a value, and return the value with a `_Saved` for each tensor."""
@@ -117,19 +124,19 @@ class Snapshot:
             return value
         if isinstance(value, Tensor):
             if id(value) not in self._tensors and _can_copy(value) and (self._saves_large or not is_large(value)):
-                self._tensors[id(value)] = _Saved(value, self._on_host)
+                self._tensors[id(value)] = _SavedTensor(value, self._on_host)
             return self._tensors.get(id(value), value)
         if isinstance(value, tuple):
-            return _like(value, [self._save(each, depth + 1) for each in value])
+            return _rebuild_tuple(value, [self._save(item, depth + 1) for item in value])
         if isinstance(value, GENERATORS):
             if not isinstance(value, random.SystemRandom):
-                self._generators.append((value, _state(value)))
+                self._generators.append((value, _generator_state(value)))
         elif isinstance(value, np.ndarray):
             if value.flags.writeable and value.nbytes <= SMALL_BYTES:
-                self._contents[id(value)] = value, _items(value)
+                self._contents[id(value)] = value, _copy_items(value)
         elif isinstance(value, list | dict | set | deque):
             if id(value) not in self._contents:
-                self._contents[id(value)] = value, (items := _items(value))
+                self._contents[id(value)] = value, (items := _copy_items(value))
                 if len(items) <= WIDTH:
                     self._contents[id(value)] = value, self._save(items, depth - isinstance(value, dict))
         elif isinstance(value, SimpleNamespace) or str(type(value).__module__).partition(".")[0] not in LIBRARIES:
@@ -137,7 +144,7 @@ class Snapshot:
         return value
 
 
-class _Saved:
+class _SavedTensor:
     """A tensor, its memory and a copy of its values. One that autograd has computed is repeated by a stand-in."""
 
     def __init__(self, tensor: Tensor, on_host: bool) -> None:
@@ -188,39 +195,39 @@ def _can_copy(tensor: Tensor) -> bool:
     return not (is_special or is_wrapper) and tensor.untyped_storage().nbytes() > 0  # sharding frees storages
 
 
-def _resolved(value: Any, tensors: dict[_Saved, Tensor]) -> Any:
+def _with_tensors(value: Any, tensors: dict[_SavedTensor, Tensor]) -> Any:
     if isinstance(value, tuple):
-        return _like(value, [_resolved(each, tensors) for each in value])
-    return tensors[value] if isinstance(value, _Saved) else value
+        return _rebuild_tuple(value, [_with_tensors(item, tensors) for item in value])
+    return tensors[value] if isinstance(value, _SavedTensor) else value
 
 
-def _like(original: tuple[Any, ...], items: list[Any]) -> Any:
+def _rebuild_tuple(original: tuple[Any, ...], items: list[Any]) -> Any:
     if all(new is old for new, old in zip(items, original, strict=True)):
         return original
     return getattr(original, "_make", type(original))(items)
 
 
-def _items(container: Any) -> Any:
+def _copy_items(container: Any) -> Any:
     if isinstance(container, np.ndarray):
         return container.copy()
     return tuple(container.items() if isinstance(container, dict) else container)
 
 
-def _fill(container: Any, items: Any) -> None:
+def _restore_items(container: Any, items: Any) -> None:
     if isinstance(container, np.ndarray):
         container[...] = items
     elif isinstance(container, dict):
-        if [(key, id(each)) for key, each in container.items()] != [(key, id(each)) for key, each in items]:
+        if [(key, id(value)) for key, value in container.items()] != [(key, id(value)) for key, value in items]:
             container.clear()
-            for key, each in items:  # a Counter's update would count the pairs
-                container[key] = each
+            for key, value in items:  # a Counter's update would count the pairs
+                container[key] = value
     elif [*map(id, container)] != [*map(id, items)]:
         container.clear()
         (container.update if isinstance(container, set) else container.extend)(items)
 
 
 def _attributes(module: nn.Module) -> dict[str, Any]:
-    return {key: each for key, each in vars(module).items() if key not in MACHINERY}
+    return {key: value for key, value in vars(module).items() if key not in MACHINERY}
 
 
 def _set_attributes(module: nn.Module, attributes: dict[str, Any]) -> None:
@@ -229,13 +236,13 @@ def _set_attributes(module: nn.Module, attributes: dict[str, Any]) -> None:
     vars(module).update(attributes)
 
 
-def _state(generator: Any) -> Any:
+def _generator_state(generator: Any) -> Any:
     if generator is np.random:
         return get_state(_NUMPY)
     return random.getstate() if generator is random else get_state(generator)
 
 
-def _set_state(generator: Any, state: Any) -> None:
+def _set_generator_state(generator: Any, state: Any) -> None:
     if generator is random:
         random.setstate(state)
     else:

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 SUM, WEIGHT = "sum of ", "weight of "
-MOST = 10**5
+MAX_TERMS = 10**5
 """A strategy with a step of its own never takes them."""
 
 
@@ -17,23 +17,23 @@ class Terms:
     """Collects the numbers that come with the losses of a step's micro-batches, weighted as the loss is."""
 
     def __init__(self) -> None:
-        self._found: deque[tuple[str, Any, float]] = deque(maxlen=MOST)
+        self._terms: deque[tuple[str, Any, float]] = deque(maxlen=MAX_TERMS)
 
     def note(self, returned: Any, weight: float) -> None:
         """Keep the numbers beside `loss` in what a loss function returned. Tensors are not read yet."""
         for name, value in returned.items() if isinstance(returned, Mapping) and weight else ():
             if name != "loss" and isinstance(value, Tensor) and not value.ndim and not value.is_complex():
-                self._found.append((name, value.detach(), weight))
+                self._terms.append((name, value.detach(), weight))
             elif name != "loss" and isinstance(value, int | float):
-                self._found.append((name, value, weight))
+                self._terms.append((name, value, weight))
 
     def take(self) -> dict[str, float]:
         """Return the weighted sums and the weights since the last call, for `StepResult.sums`."""
         sums: dict[str, float] = {}
-        for name, value, weight in self._found:
+        for name, value, weight in self._terms:
             sums[f"{SUM}{name}"] = sums.get(f"{SUM}{name}", 0.0) + float(value) * weight
             sums[f"{WEIGHT}{name}"] = sums.get(f"{WEIGHT}{name}", 0.0) + weight
-        self._found.clear()
+        self._terms.clear()
         return sums
 
 

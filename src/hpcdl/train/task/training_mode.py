@@ -15,24 +15,24 @@ def frozen_modules(model: nn.Module, notes: bool = True) -> list[nn.Module]:
     That is a single layer or a part without trainable parameters, in a model that is in training mode. Other parts are
     likely to be as a loader left them: `from_pretrained` returns models in evaluation mode.
     """
-    kept: dict[str, nn.Module] = {}
+    frozen: dict[str, nn.Module] = {}
     switched: list[str] = []
     for name, part in _in_evaluation_mode(model, "") if model.training else ():
-        is_frozen = not any(each.requires_grad for each in part.parameters())
+        is_frozen = not any(parameter.requires_grad for parameter in part.parameters())
         if hasattr(model, "peft_config") or (hasattr(part, "from_pretrained") and not is_frozen):
             continue
         if is_frozen or not [*part.children()]:
-            kept[name] = part
+            frozen[name] = part
         else:
             switched.append(name)
-    if notes and kept:
-        logger.info("in evaluation mode while training, as the task has set it: %s", _listed([*kept]))
+    if notes and frozen:
+        logger.info("in evaluation mode while training, as the task has set it: %s", _abbreviated([*frozen]))
     if notes and switched:
         logger.info(
             "switched to training mode: %s. To prevent that, call eval() on single layers or on a frozen part",
-            _listed(switched),
+            _abbreviated(switched),
         )
-    return [module for part in kept.values() for module in part.modules() if not module.training]
+    return [module for part in frozen.values() for module in part.modules() if not module.training]
 
 
 def _in_evaluation_mode(module: nn.Module, prefix: str) -> Iterator[tuple[str, nn.Module]]:
@@ -44,5 +44,5 @@ def _in_evaluation_mode(module: nn.Module, prefix: str) -> Iterator[tuple[str, n
             yield prefix + name, child
 
 
-def _listed(names: list[str]) -> str:
+def _abbreviated(names: list[str]) -> str:
     return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")

@@ -77,30 +77,32 @@ class Usage:
         self.is_opaque = False
         """Whether it may use state that is in no variable, such as an iterator, a clock or another library."""
         self._variables: dict[tuple[int, str], Variable] = {}
-        self._modules = {id(each): each for each in module.modules()}
-        self._packages = {_package(kind) for each in self._modules.values() for kind in type(each).__mro__}
+        self._modules = {id(submodule): submodule for submodule in module.modules()}
+        self._packages = {_package(cls) for submodule in self._modules.values() for cls in type(submodule).__mro__}
         self._seen: dict[int, Any] = {}
         self._namespaces: list[Any] = []
-        waiting = [*self._modules.values(), *functions]
-        while waiting:
-            while waiting:
-                if id(value := waiting.pop()) not in self._seen:
+        pending = [*self._modules.values(), *functions]
+        while pending:
+            while pending:
+                if id(value := pending.pop()) not in self._seen:
                     self._seen[id(value)] = value
-                    waiting += self._parts(value)
-            waiting = [*self._named_attributes()]
+                    pending += self._referents(value)
+            pending = [*self._named_attributes()]
         self.is_opaque |= bool(self.names.reads["globals"] or self.names.reads["setattr"])
 
-    def variables(self, whole: Names) -> list[Variable]:
+    def variables(self, model_names: Names) -> list[Variable]:
         """Return the variables that may change, given the names in the whole model and its loss."""
-        writes = self.names.writes | whole.writes
-        return [each for each in self._variables.values() if each.name in writes or _is_mutable(each.get())]
+        writes = self.names.writes | model_names.writes
+        return [
+            variable for variable in self._variables.values() if variable.name in writes or _is_mutable(variable.get())
+        ]
 
-    def is_counter(self, variable: Variable, whole: Names) -> bool:
+    def is_counter(self, variable: Variable, model_names: Names) -> bool:
         """Return whether a variable is read in only one place, as in `calls += 1` or `log.append(x)`."""
-        reads = max(self.names.reads[variable.name], whole.reads[variable.name])
+        reads = max(self.names.reads[variable.name], model_names.reads[variable.name])
         return reads < 2 and not isinstance(variable.get(), GENERATORS)
 
-    def _parts(self, value: Any) -> list[Any]:
+    def _referents(self, value: Any) -> list[Any]:
         """Return what can be reached from a value. Attributes follow later, if the code names them."""
         if isinstance(value, Tensor | np.ndarray):
             self.is_opaque |= isinstance(value, np.ndarray) and value.nbytes > SMALL_BYTES
@@ -108,11 +110,11 @@ class Usage:
             return []
         if isinstance(value, nn.Module):
             if id(value) in self._modules:
-                return [type(value), *(each for name, each in vars(value).items() if name not in _MACHINERY)]
-            self.is_opaque |= self._follows(_package(type(value))) or any((value._modules, value._buffers))
+                return [type(value), *(member for name, member in vars(value).items() if name not in _MACHINERY)]
+            self.is_opaque |= self._should_follow(_package(type(value))) or any((value._modules, value._buffers))
             return []
         if isinstance(value, FunctionType):
-            return self._of_function(value)
+            return self._function_referents(value)
         if isinstance(value, partial):
             return [value.func, *value.args, *value.keywords.values()]
         if isinstance(value, MethodType | BuiltinMethodType | MethodWrapperType):
@@ -125,16 +127,16 @@ class Usage:
         if isinstance(value, GENERATORS):
             self.is_opaque |= isinstance(value, random.SystemRandom)
             return []
-        return self._of_object(value)
+        return self._object_referents(value)
 
-    def _of_function(self, function: FunctionType) -> list[Any]:
-        found = [vars(function).get("__wrapped__")]
-        if not self._follows(str(function.__globals__.get("__name__")).partition(".")[0]):
-            return found
+    def _function_referents(self, function: FunctionType) -> list[Any]:
+        referents = [vars(function).get("__wrapped__")]
+        if not self._should_follow(str(function.__globals__.get("__name__")).partition(".")[0]):
+            return referents
         code, is_new = function.__code__, id(function.__code__) not in self._seen
         self._seen[id(code)] = code
         self._namespaces.append(vars(function))
-        for operation, name in _names(code):
+        for operation, name in _named_operations(code):
             if operation == "IMPORT_NAME":
                 self.is_opaque |= name.partition(".")[0] not in STATELESS
             elif operation.startswith("LOAD"):
@@ -142,27 +144,27 @@ class Usage:
             else:
                 self.names.writes.add(name)
             if operation.endswith("GLOBAL"):
-                found += self._add(function.__globals__, name)
+                referents += self._add_variable(function.__globals__, name)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            found += self._add(cell, name)
-        return [*found, *(function.__defaults__ or ())]
+            referents += self._add_variable(cell, name)
+        return [*referents, *(function.__defaults__ or ())]
 
-    def _of_object(self, value: Any) -> list[Any]:
-        kind = value if isinstance(value, type | ModuleType) else type(value)
+    def _object_referents(self, value: Any) -> list[Any]:
+        cls = value if isinstance(value, type | ModuleType) else type(value)
         self.is_opaque |= isinstance(value, Iterator)
         if isinstance(value, type):
-            self._namespaces += [each for each in value.__mro__ if self._follows(_package(each))]
+            self._namespaces += [base for base in value.__mro__ if self._should_follow(_package(base))]
             return []
-        is_plain = kind is not value and _package(kind) in ("types", "argparse")  # a namespace of options
-        if not (self._follows(_package(kind)) or is_plain):
+        is_plain = cls is not value and _package(cls) in ("types", "argparse")  # a namespace of options
+        if not (self._should_follow(_package(cls)) or is_plain):
             return [getattr(value, "__dict__", {}).get("__wrapped__")]
         if isinstance(attributes := getattr(value, "__dict__", None), dict):
             self._namespaces.append(attributes)
         else:
             self.is_opaque = True
-        return [kind]
+        return [cls]
 
-    def _follows(self, package: str) -> bool:
+    def _should_follow(self, package: str) -> bool:
         """Return whether a package is the program's or the module's own. Note any other that may have state."""
         file = str(getattr(sys.modules.get(package), "__file__", ""))
         is_installed = "site-packages" in file or "dist-packages" in file
@@ -176,9 +178,9 @@ class Usage:
         for owner in self._namespaces:
             attributes: Mapping[str, Any] = vars(owner) if isinstance(owner, type) else owner
             for name in names & attributes.keys():
-                yield from self._add(owner, name)
+                yield from self._add_variable(owner, name)
 
-    def _add(self, owner: Any, name: str) -> list[Any]:
+    def _add_variable(self, owner: Any, name: str) -> list[Any]:
         if (id(owner), name) in self._variables:
             return []
         variable = self._variables[id(owner), name] = Variable(owner, name)
@@ -201,8 +203,14 @@ def _is_mutable(value: Any) -> bool:
 
 
 @cache
-def _names(code: CodeType) -> list[tuple[str, str]]:
+def _named_operations(code: CodeType) -> list[tuple[str, str]]:
     """Return the operation and the name of each instruction that names anything but a local variable."""
-    kinds = ("_GLOBAL", "_DEREF", "_ATTR", "_METHOD", "IMPORT_NAME")
-    found = [(each.opname, each.argval) for each in dis.get_instructions(code) if each.opname.endswith(kinds)]
-    return found + [pair for each in code.co_consts if isinstance(each, CodeType) for pair in _names(each)]
+    suffixes = ("_GLOBAL", "_DEREF", "_ATTR", "_METHOD", "IMPORT_NAME")
+    operations = [
+        (instruction.opname, instruction.argval)
+        for instruction in dis.get_instructions(code)
+        if instruction.opname.endswith(suffixes)
+    ]
+    return operations + [
+        pair for constant in code.co_consts if isinstance(constant, CodeType) for pair in _named_operations(constant)
+    ]

@@ -16,7 +16,7 @@ import hpcdl
 from hpcdl.torch.gradients import Gradients, Reduced, squared_norms, stored_values
 from hpcdl.torch.optim.scaler import GradScaler
 from hpcdl.torch.pipeline.stages import Pipeline, own
-from hpcdl.train.ranks.placement import total_of
+from hpcdl.train.ranks.placement import sum_losses
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -49,7 +49,7 @@ class StageGradients(Gradients):
             for parameter in self.model.parameters()
             if parameter.grad is not None and self._counts_in_norm(parameter)
         ]
-        squares = np.array([total_of([*squared_norms(counted)])], np.float64)
+        squares = np.array([sum_losses([*squared_norms(counted)])], np.float64)
         return math.sqrt(hpcdl.allreduce(squares, self._comm)[0])
 
     def updating(self) -> AbstractContextManager[object]:

@@ -20,7 +20,7 @@ from hpcdl.torch.private import local_tensor
 from hpcdl.torch.sharded import ShardedOptimizer
 from hpcdl.torch.sharded.wrapped import is_elementwise
 from hpcdl.train.layouts.pipeline.state import as_shard, start_of_rows
-from hpcdl.train.optim.optimizers import LISTS
+from hpcdl.train.optim.optimizers import PER_PARAMETER_KEYS
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -134,7 +134,7 @@ class ShardedStageOptimizer:
 
 def _parameter_lists(group: dict[str, Any]) -> dict[str, Any]:
     """Return a group's parameters, and their names if it has them."""
-    return {name: group[name] for name in LISTS if name in group}
+    return {name: group[name] for name in PER_PARAMETER_KEYS if name in group}
 
 
 def _renumber_state(saved: dict[str, Any], new_indices: dict[int, int], groups: list[dict[str, Any]]) -> dict[str, Any]:
