@@ -53,10 +53,8 @@ def encode(record: Record, tokenizer: Any, chat: bool) -> Encoded:
         tokens = tokenizer(ended(tokenizer, text), verbose=False)["input_ids"] if text.strip() else []
         kind, answered = "text", Answered(tokens, [])
     elif not chat and not any(map(is_conversation, record.values)):
-        kind, answered = (
-            "joined",
-            completed_text(tokenizer, *map(require_text, (first, *rest), record.columns), note=troubles.append),
-        )
+        kind = "joined"
+        answered = completed_text(tokenizer, *map(require_text, (first, *rest), record.columns), note=troubles.append)
     else:
         prompt, completion = (
             messages_of(value if is_conversation(value) else [{"role": role, "content": require_text(value, name)}])

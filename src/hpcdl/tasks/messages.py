@@ -190,7 +190,10 @@ def _with_arguments(call: dict[str, Any], as_text: bool) -> dict[str, Any]:
     with suppress(ValueError):
         while isinstance(arguments, str):  # they may have been encoded twice
             arguments = parse_cell(arguments, "")
-    arguments = {} if arguments is None else arguments if isinstance(arguments, dict) else original
+    if arguments is None:
+        arguments = {}
+    elif not isinstance(arguments, dict):
+        arguments = original
     if as_text and not isinstance(arguments, str):
         is_json = isinstance(original, str) and re.match(r'\s*\{\s*["}]', original)
         arguments = original if is_json else json.dumps(arguments, ensure_ascii=False)

@@ -100,10 +100,11 @@ def generation_settings(model: str) -> dict[str, Any]:
 
 def end_tokens(model: str) -> dict[str, int | None]:
     """Return what ends an answer in the model's chat template, each with its id; None if it is no single token."""
-    added = (model_tokenizer := tokenizer(model)).get_added_vocab()
-    return (
-        {tag: added.get(tag) for tag in template_of(model_tokenizer).stop_tags} if model_tokenizer.chat_template else {}
-    )
+    model_tokenizer = tokenizer(model)
+    added = model_tokenizer.get_added_vocab()
+    if not model_tokenizer.chat_template:
+        return {}
+    return {tag: added.get(tag) for tag in template_of(model_tokenizer).stop_tags}
 
 
 @cache

@@ -71,13 +71,12 @@ def records(path: Path, format: str, columns: Sequence[str] = (), *, padded: boo
 
     Parquet gives each nested object the keys of all others, as nulls. Only `padded` keeps those.
     """
-    rows = (
-        _csv_rows(path, columns)
-        if format == "csv"
-        else _json_rows(path, columns)
-        if format == "json"
-        else _arrow_rows(path, padded)
-    )
+    if format == "csv":
+        rows = _csv_rows(path, columns)
+    elif format == "json":
+        rows = _json_rows(path, columns)
+    else:
+        rows = _arrow_rows(path, padded)
     chosen: Sequence[str] = ()
     for place, row in rows:
         place = f"{path}, {place}"

@@ -74,9 +74,10 @@ class Best:
             run.fail(missing_metric(self.option, self.metric, metrics))
             return False
         value = metrics[self.metric]
-        if math.isnan(value) or not (
-            self.value is None or (value > self.value if self.maximise else value < self.value)
-        ):
+        if math.isnan(value):
+            return False
+        is_better = self.value is None or (value > self.value if self.maximise else value < self.value)
+        if not is_better:
             return False
         self.value, self.step = value, run.progress.step
         return True

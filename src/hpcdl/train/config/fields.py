@@ -124,7 +124,9 @@ def check_fields(config: Any, prefix: str = "") -> None:
     """Raise ConfigError for the first option of a configuration that has a wrong type or value."""
     config_class: type = type(config)
     for declared in options_of(config_class):
-        if (canonical := declared.spelt(value := getattr(config, declared.name))) is not value:
+        value = getattr(config, declared.name)
+        canonical = declared.spelt(value)
+        if canonical is not value:
             object.__setattr__(config, declared.name, canonical)  # it is frozen
         declared._replace(name=prefix + declared.name).check(getattr(config, declared.name))
 

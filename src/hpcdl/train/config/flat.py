@@ -63,7 +63,8 @@ def from_options(options: Mapping[str, Any]) -> TrainConfig:
             raise ConfigError(f"unrecognised option {flag(name)}", name)
         OPTIONS[name].check(value)
     remaining = dict(options)
-    mode = remaining["mode"] = ALIASES.get(mode_name := remaining.get("mode", "sync"), mode_name)
+    mode_name = remaining.get("mode", "sync")
+    mode = remaining["mode"] = ALIASES.get(mode_name, mode_name)
     # The table comes first, as its errors give a reason.
     check_combinations({name: value for name, value in remaining.items() if value != OPTIONS[name].default})
     del remaining["mode"]

@@ -126,7 +126,8 @@ def _parse_word(word: str, kind: Any) -> Any:
     if word in ("true", "false"):
         return word == "true"
     value = plain(word)
-    return int(value) if kind is int and isinstance(value, float) and "e" in word.lower() and value % 1 == 0 else value
+    is_integer_with_exponent = kind is int and isinstance(value, float) and "e" in word.lower() and value % 1 == 0
+    return int(value) if is_integer_with_exponent else value
 
 
 def _require_type(value: Any, kind: Any) -> Any:

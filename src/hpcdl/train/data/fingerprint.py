@@ -55,7 +55,8 @@ def _leaf_values(value: Any, depth: int) -> Iterator[Any]:
     elif depth and not callable(value):
         attributes = value if isinstance(value, Mapping) else getattr(value, "__dict__", None)
         slots = [getattr(value, name, None) for name in getattr(value, "__slots__", ())]
-        for member in value if isinstance(value, list | tuple) else attributes.values() if attributes else slots:
+        members = value if isinstance(value, list | tuple) else attributes.values() if attributes else slots
+        for member in members:
             yield from _leaf_values(member, depth - 1)
 
 

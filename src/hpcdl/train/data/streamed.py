@@ -65,12 +65,9 @@ class StreamedBatches(Batches):
         error, worker_probes = None, []
         self._initial_bookmark = self._make_bookmark(self._epoch_randomness(0))
         try:
-            worker_probes = [
-                *islice(
-                    self._read_stream(0, PROBE_SAMPLES, self._collate_probes, self._epoch_randomness(0)),
-                    1 + (self.workers > 1),
-                )
-            ]
+            readers = 2 if self.workers > 1 else 1
+            read = partial(self._read_stream, 0, PROBE_SAMPLES, self._collate_probes, self._epoch_randomness(0))
+            worker_probes = [*islice(read(), readers)]
             digests = [digest([probe.whole for probe in probes]) for probes in worker_probes]
             if len(digests) > 1 and digests[0] == digests[1]:
                 self._log("each of the %d workers would yield the whole stream: it is read by one", self.workers)

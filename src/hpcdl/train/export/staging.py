@@ -134,7 +134,9 @@ def publish(staged: Path, written: list[str] | None = None, backups: dict[Path, 
     They replace the files of the last call, unless somebody has changed those. Any other file that is in the way is
     renamed to NAME.bak. `written` and `backups` record these moves as they are made.
     """
-    directory, written, backups = staged.parent, [] if written is None else written, {} if backups is None else backups
+    directory = staged.parent
+    written = [] if written is None else written
+    backups = {} if backups is None else backups
     files = [path for path in staged.rglob("*") if path.is_file()]
     # The weights come last: once they are there, so is all that belongs to them.
     files.sort(key=lambda path: (path.suffix == ".safetensors", path))

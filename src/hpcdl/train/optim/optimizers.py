@@ -72,13 +72,9 @@ def changed_hyperparameters(groups: list[dict[str, Any]], before: list[dict[str,
 
 
 def _copy_value(value: Any) -> Any:
-    return (
-        value.detach().clone()
-        if isinstance(value, torch.Tensor)
-        else copy(value)
-        if isinstance(value, list | dict)
-        else value
-    )
+    if isinstance(value, torch.Tensor):
+        return value.detach().clone()
+    return copy(value) if isinstance(value, list | dict) else value
 
 
 def _are_equal(one: Any, other: Any) -> bool:

@@ -97,7 +97,8 @@ class AveragingStrategy(Strategy):
         sums = {**result.sums, "seconds": now - start_time, "waited_s": result.sums["waited_s"] + now - computed_time}
         if learner.scaler:
             sums["skipped"] = result.skipped
-        is_sync_point = batch.ends_epoch or learner.steps % (every * -(-STEPS_BETWEEN_STOPS // every)) == 0
+        stop_interval = every * -(-STEPS_BETWEEN_STOPS // every)
+        is_sync_point = batch.ends_epoch or learner.steps % stop_interval == 0
         return StepResult(batch.samples, sums, ends_epoch=batch.ends_epoch, is_sync_point=is_sync_point)
 
     def pooled(self, counts: list[float]) -> list[float]:

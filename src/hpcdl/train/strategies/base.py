@@ -302,7 +302,9 @@ class Strategy:
         if not (poll := self.poll):
             yield from passes
             return
-        polls, polls_done = math.ceil(slowest(filter(None, self.group.gather(len(passes))), default=0) / every), 0
+        counts = self.group.gather(len(passes))
+        polls = math.ceil(slowest(filter(None, counts), default=0) / every)
+        polls_done = 0
         for number, item in enumerate(passes, 1):
             while polls_done * len(passes) < polls * number:
                 poll()

@@ -296,8 +296,10 @@ class FederatedStrategy(Strategy):
             return 0
         skipped = self._max_overflows()
         scale, good_steps = self._loss_scale[0], self._loss_scale[1] + steps
-        if skipped or good_steps >= SCALE_GROWTH_STEPS:
-            scale, good_steps = max(1.0, scale * 0.5**skipped) if skipped else 2 * scale, 0
+        if skipped:
+            scale, good_steps = max(1.0, scale * 0.5**skipped), 0
+        elif good_steps >= SCALE_GROWTH_STEPS:
+            scale, good_steps = 2 * scale, 0
         self._loss_scale, self._overflows = (scale, good_steps), 0
         return skipped
 

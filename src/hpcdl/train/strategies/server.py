@@ -269,7 +269,8 @@ class ServedStrategy(Strategy):
             )
 
     def _epoch_after(self, updates: Updates) -> int:
-        progress, self.epochs.length = self.run.progress, self.epochs.length or self._first_server.epoch_samples
+        progress = self.run.progress
+        self.epochs.length = self.epochs.length or self._first_server.epoch_samples
         complete_epochs = self.epochs.after_samples(progress.samples + updates.samples)[0]
         return min(complete_epochs, progress.epochs or complete_epochs)
 

@@ -42,7 +42,8 @@ class Epochs:
 
     def _split_into_epochs(self, count: int, count_in: Callable[[int], int]) -> tuple[int, int]:
         for first, stop in self._spans:
-            epochs, remainder = divmod(count, per_epoch := count_in(first))
+            per_epoch = count_in(first)
+            epochs, remainder = divmod(count, per_epoch)
             if first + epochs < stop:
                 break
             count -= per_epoch * (stop - first)

@@ -66,10 +66,8 @@ class ParameterServerStrategy(ServedStrategy):
         """Refuse the options that need a learning rate, if the optimiser has none."""
         super().start()
         if math.isnan(self.learner.lr) and (self.mode.stale_rate or self.mode.fetch_every > 1):
-            option, name = (
-                "--stale-rate" if self.mode.stale_rate else "--fetch-every",
-                type(self.learner.optimizer).__name__,
-            )
+            option = "--stale-rate" if self.mode.stale_rate else "--fetch-every"
+            name = type(self.learner.optimizer).__name__
             raise ConfigError(f"{option} requires a learning rate, but that of {name} is None")
 
     def _base_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:

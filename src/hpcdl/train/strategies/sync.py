@@ -64,9 +64,9 @@ class SyncStrategy(Strategy):
         )
         self.is_reproducible = self.is_reproducible or isinstance(mode, SameResultConfig)
         if self.name == SyncStrategy.name:
-            names = ["same-result"] * isinstance(mode, SameResultConfig) + ["pipeline"] * isinstance(
-                mode, PipelineConfig
-            )
+            names = ["same-result"] if isinstance(mode, SameResultConfig) else []
+            if isinstance(mode, PipelineConfig):
+                names.append("pipeline")
             self.name = " ".join(names) or self.name
         self.layout, self.sums = make_parts(self, mode)
         self.divides_model = self.layout.divides_model

@@ -100,10 +100,8 @@ def check_task(
         0
     ]
     if warning and needs_pairs:
-        batches.min_samples, batches.loading = (
-            2,
-            replace(loading, micro_batch=loading.micro_batch and max(2, loading.micro_batch)),
-        )
+        batches.min_samples = 2
+        batches.loading = replace(loading, micro_batch=loading.micro_batch and max(2, loading.micro_batch))
         warning += ". The loss of a single sample is 0, so micro-batches get at least two"
     if warning and is_split and group.rank == 0:
         logger.warning("%s", warning)

@@ -82,4 +82,10 @@ def _is_tracked(value: Any) -> bool:
 
 def _replace_alias(output: Any, alias: Tensor, original: Tensor | None) -> Any:
     """An unchanged input is returned as a copy: its gradient must pass the hook that gathers the parameters."""
-    return mapped(output, lambda each: each if each is not alias else alias.clone() if original is None else original)
+
+    def replace(value: Any) -> Any:
+        if value is not alias:
+            return value
+        return alias.clone() if original is None else original
+
+    return mapped(output, replace)
