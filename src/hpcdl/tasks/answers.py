@@ -1,4 +1,4 @@
-"""The tokens of a record, and which of them are the answers."""
+"""Tokenizes a fine-tuning record, and marks the tokens of its answers, on which the loss is taken."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Answered(NamedTuple):
 
 
 class Encoded(NamedTuple):
-    """A record's tokens, its kind, its columns that they lack, and what else the user must know, after "records"."""
+    """A record's tokens, its kind, its unused columns, and warnings that continue the sentence "N records ..."."""
 
     answered: Answered
     kind: str
@@ -37,8 +37,8 @@ class Encoded(NamedTuple):
 
 
 def encode(record: Record, tokenizer: Any, chat: bool) -> Encoded:
-    """Return what is trained of a record. Raise ValueError for a bad one."""
-    # What is used is taken out.
+    """Return a record's tokens and their loss mask. Raise ValueError for an invalid record."""
+    # Fields are removed as they are used, and the rest are reported.
     fields = {name: field for name, field in record.fields.items() if name not in record.columns and _has_value(field)}
     (first, *rest), troubles = record.values, list[str]()
     if rest and record.columns[0] == "instruction" and "input" in fields and not is_conversation(first):  # Alpaca
@@ -107,7 +107,7 @@ def _encode_conversation(
     fields: dict[str, Any],
     note: Callable[[str], None],
 ) -> Answered:
-    """Train on the answers among `rest`. The columns that are used are taken out of `fields`."""
+    """Tokenize a conversation, with the loss on the answers in `completion`. Used columns are removed from `fields`."""
     messages = _with_system_prompt(prompt + completion, fields)
     completion_indices = range(len(messages) - len(completion), len(messages))
     turns = [index for index in completion_indices if messages[index]["role"] == "assistant"] or (
@@ -151,7 +151,7 @@ def _with_system_prompt(messages: list[Message], fields: dict[str, Any]) -> list
 
 
 def _tokens_and_ends(tokenizer: Any, rendered: Rendered) -> tuple[list[int], list[int]]:
-    """Return the tokens, and where each ends in the text. A slow tokenizer tells only between which spans' edges."""
+    """Return the tokens, and where each ends in the text. With a slow tokenizer, that is the next edge of a span."""
     options = {"add_special_tokens": False, "verbose": False}
     if tokenizer.is_fast:
         encoding = tokenizer(rendered.text, return_offsets_mapping=True, **options)
@@ -170,7 +170,7 @@ def _token_at(ends: list[int], position: int) -> int:
 
 
 def _generation_mask(template: Template, rendered: Rendered, ends: list[int], span_mask: list[bool]) -> list[bool]:
-    """Return the mask of a template with {% generation %}: with each answer's end, and without its prompt."""
+    """Return the loss mask of a template with {% generation %}: with each answer's end, and without its prompt."""
     encoding = template.render(rendered.chat, tokenize=True, return_dict=True, return_assistant_tokens_mask=True)
     mask = [*map(bool, encoding["assistant_masks"])] + [False] * (len(ends) - len(encoding["assistant_masks"]))
     if rendered.spans and not any(mask[_token_at(ends, position)] for position in rendered.other_ends):
@@ -211,6 +211,6 @@ def ended(tokenizer: Any, text: str) -> str:
 
 
 def answer_after(prompt: list[int], tokens: list[int]) -> Answered:
-    """Train on what follows the prompt. A token that spans the boundary belongs to the answer."""
+    """Return the tokens with the loss on all after the prompt. A token that spans the boundary is the answer's."""
     length = common_prefix_length(prompt, tokens)
     return Answered(tokens, [index >= length for index in range(len(tokens))])

@@ -10,7 +10,7 @@ from hpcdl.tasks.images import load
 
 
 class Residual(nn.Module):
-    """Two convolutions beside a way past them."""
+    """A residual block of two convolutions with batch norm."""
 
     def __init__(self, width: int) -> None:
         super().__init__()

@@ -134,7 +134,7 @@ def optimizer(parameters: Any, lora: int = 0) -> torch.optim.Optimizer:
 def predict(
     network: nn.Module, batch: dict[str, Tensor], model: str = MODEL, max_new_tokens: int = 256
 ) -> list[dict[str, Any]]:
-    """The model's own last answer in each sample, decoded greedily; for a text, how it continues the first half."""
+    """Generate each sample's last answer greedily; for a text, continue its first half."""
     if max_new_tokens < 1:
         raise DataError(f"--max-new-tokens must be positive, got {max_new_tokens}")
     prompts, expected = [], []
@@ -208,7 +208,7 @@ def _tokenize_lazily(texts: Iterable[str], model: str, at_once: int = 1000) -> I
 
 
 def blocks(tokens: Tokens, size: int) -> list[Tokens]:
-    """Blocks overlap by one token, as the first of each is not predicted: every other token is a target once."""
+    """Cut tokens into blocks that overlap by one, as a block's first is not predicted: each other is a target once."""
     return [tokens[start : start + size] for start in range(0, len(tokens) - 1, size - 1)]
 
 
@@ -221,7 +221,7 @@ def pad(samples: list[Tensor]) -> dict[str, Tensor]:
 
 
 def _loss_spans(labels: Tensor) -> Iterator[tuple[bool, int, int]]:
-    """Yield whether each stretch of a sample has a loss, with its start and end."""
+    """Yield (has a loss, start, end) for each run of tokens that all have a loss, or all have none."""
     end = 0
     for is_trained, span in groupby((labels != IGNORED).tolist()):
         start, end = end, end + len([*span])
@@ -250,6 +250,7 @@ def _load_samples(
     path: Path,
     label: str,
 ) -> Sequence[Tensor]:
+    """Return a file's samples, from the cache if possible. `label` is the prefix of its logged notes."""
     try:
         path.stat()
         format = format_of(path, columns) if format == "auto" else format
@@ -271,6 +272,7 @@ def _load_samples(
 
 
 def _text_rows(path: Path, model: str, size: int, pack: bool) -> Iterator[Row]:
+    """Yield the blocks of a text file, and then an empty row of notes."""
     texts = [read_text(path)] if pack else (line.removesuffix("\n") for line in read_lines(path))
     rows = (
         Row(block) for tokens in _tokenize_lazily(filter(str.strip, texts), model) for block in blocks(tokens, size)
@@ -283,7 +285,7 @@ def _text_rows(path: Path, model: str, size: int, pack: bool) -> Iterator[Row]:
 def _record_rows(
     path: Path, format: str, columns: Sequence[str], model: str, sizes: tuple[int, int], chat: bool, legacy: bool
 ) -> Iterator[Row]:
-    """Yield the samples of the records, and then notes on what was not trained as it stands."""
+    """Yield the samples of the records, and then a row of notes on what was cut or left out."""
     count = kept = longest = 0
     kinds, unused, troubles = set[str](), dict[str, None](), dict[str, tuple[int, str]]()
     encode = released.encode if legacy else answers.encode
@@ -316,7 +318,7 @@ def _record_rows(
 
 
 def _fit_to_block_size(answered: answers.Answered, sizes: tuple[int, int]) -> tuple[list[Row], str | None]:
-    """Return a record's samples, and what is lost of it."""
+    """Return a record's samples within the block size, and a warning if something is left out."""
     (tokens, trained), size = answered, sizes[bool(answered.trained)]
     if not trained:
         return [*map(Row, blocks(tokens, size))], None if tokens else "have no text, and are left out"
@@ -326,6 +328,7 @@ def _fit_to_block_size(answered: answers.Answered, sizes: tuple[int, int]) -> tu
 
 
 def _notes_on_stopping(model: str, kinds: set[str]) -> Iterator[str]:
+    """Yield warnings if the tuned model may not stop generating."""
     if kinds - {"chat"} and not tokenizer(model).eos_token:
         yield "the tokenizer has no end-of-text token, so the model does not learn to stop"
     known = [*pretrained.generation_settings(model)["eos_token_id"], tokenizer(model).eos_token_id]

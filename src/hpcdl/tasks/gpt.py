@@ -1,6 +1,6 @@
-"""A small GPT whose scores share the weights of its embedding, as a task file.
+"""A small GPT with tied input and output embeddings, as a task file.
 
-It learns Python, character by character, from the source of a module that is always there.
+It is a character-level model of the source of Python's argparse module.
 """
 
 import argparse
@@ -17,7 +17,7 @@ CHARACTERS = sorted(set(TEXT))
 
 
 class GPT(nn.Module):
-    """Characters and their places in, scores of the next character out."""
+    """A causal transformer that returns the logits of the next character at each position."""
 
     def __init__(self, layers: int = 2) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Small images of ten classes: MNIST-5k, Fashion-MNIST, or a folder of the files that MNIST comes in."""
+"""Small images of ten classes: MNIST-5k, Fashion-MNIST, or a folder of files in MNIST's IDX format."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CLASSES = 10
 FASHION = Path("/usr/share/datasets/fashion-mnist")  # where Debian's dataset-fashion-mnist puts it
 IMAGES_MAGIC, LABELS_MAGIC = 0x803, 0x801  # IDX: unsigned bytes in three dimensions, in one
 SUBFOLDERS = ("", "raw", "MNIST/raw", "FashionMNIST/raw", "KMNIST/raw")
-"""Where the files lie in a folder: torchvision makes the others."""
+"""Where the files may be within a folder; torchvision creates the subfolders."""
 
 
 class Part(NamedTuple):
@@ -91,7 +91,7 @@ def read_csv(path: Path) -> Part:
 
 
 def hold_out(whole: Part, share: float = 0.2) -> tuple[Part, Part]:
-    """The images to train on and those to test on: the same share of every class, the same every time."""
+    """Split images into a training and a test part, with this share of every class, and the same way each time."""
     # RandomState's streams are frozen by NumPy's promise; a new Generator may shuffle in another way.
     random = np.random.RandomState(0)
     test = np.zeros(len(whole.labels), dtype=bool)

@@ -1,4 +1,4 @@
-"""Finds what a chat template has made of each part of a conversation, without knowing the template.
+"""Locates each part of a conversation in the output of a chat template, without knowing the template.
 
 The conversation is rendered a second time, with a numbered mark after each of its texts. A mark that is missing from
 the result shows what the template has dropped, and the others show where each message lies.
@@ -79,6 +79,7 @@ class Marked:
         return self._mark_text("".join([*pieces, last]), Part(index, CONTENT))
 
     def _mark_function(self, entry: dict[str, Any], part: Part, keys: Collection[str]) -> dict[str, Any]:
+        """Mark these keys of a tool or a tool call."""
         function = function_of(entry)
         marked = {key: self._mark_value(value, part) if key in keys else value for key, value in function.items()}
         return marked if function is entry else entry | {"function": marked}
@@ -91,7 +92,7 @@ class Marked:
         return self._mark_text(value, part) if isinstance(value, str) else value
 
     def _mark_text(self, text: str, part: Part) -> str:
-        """The mark stands before final spaces, which a template may strip."""
+        """Append the next mark to a text, before any trailing spaces, which a template may strip."""
         if part in self._skipped or not (end := len(text.rstrip())):
             return text
         self.parts.append(part)
@@ -99,7 +100,7 @@ class Marked:
 
 
 def locate_parts(chat: Chat, render: Callable[[Chat], str]) -> tuple[Marked, Text]:
-    """Return the marked conversation, and the text that `render` makes of the plain one with the places of the marks.
+    """Return the marked conversation, and its rendered text with the positions of the marks.
 
     A part whose mark would change that text gets none: the template acts on it, as on a final /nothink.
     """

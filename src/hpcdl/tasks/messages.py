@@ -1,4 +1,4 @@
-"""A record's messages and tools as chat templates take them, from the formats of OpenAI, ShareGPT and tables."""
+"""Converts a record's messages and tools for chat templates, from the formats of OpenAI, ShareGPT and tables."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def messages_of(value: Any) -> list[Message]:
 
 
 def parse_cell(cell: Any, name: str) -> Any:
-    """Parse a string as JSON, or as pandas prints a value, or as datasets does: without commas. Blank is None."""
+    """Parse a string as JSON, or as a Python literal in the way that pandas or datasets print it. Blank is None."""
     if not isinstance(cell, str):
         return cell
     try:
@@ -72,6 +72,7 @@ def parse_cell(cell: Any, name: str) -> Any:
 
 
 def _normalise_message(raw: Any, name: str) -> Message:
+    """Return a message with a standard role, text content and a list of tool calls. Raise ValueError if invalid."""
     if not isinstance(raw, dict):
         raise ValueError(f"{name} must be an object such as {EXAMPLE}, got {raw!r:.60}")
     # A table has a null for each key that only other messages have.
@@ -175,6 +176,7 @@ def spellings(chat: Chat) -> Iterator[Chat]:
 
 
 def _nested_form(entry: dict[str, Any]) -> dict[str, Any]:
+    """Return a tool or a call in OpenAI's form, with its details under "function"."""
     if function_of(entry) is not entry:
         return {"type": "function"} | entry
     outer = {key: entry[key] for key in ("id", "type") if key in entry}

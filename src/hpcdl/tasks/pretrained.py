@@ -124,7 +124,7 @@ def save_generation_settings(directory: Path, model: str) -> None:
 
 
 def generated(network: Any, prompts: list[Tensor], stops: list[int], most: int) -> list[list[int]]:
-    """Return the likeliest continuation of each prompt, token by token, with the stop token if it is reached."""
+    """Return up to `most` greedily decoded tokens for each prompt, with the stop token if it is reached."""
     context = getattr(network.config, "max_position_embeddings", None)
     width = max(map(len, prompts))
     if context and width + most > context:

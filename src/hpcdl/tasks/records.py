@@ -1,4 +1,4 @@
-"""The records of a JSON, CSV or Parquet file, one at a time, each with its place in the file.
+"""Reads the records of a JSON, CSV or Parquet file one at a time, each with its place in the file.
 
 `datasets` reads the binary formats. Its loaders of JSON and CSV cannot name a line, and take "NA" or "007" for values.
 """
@@ -200,6 +200,7 @@ def _find_header(head: Sequence[str], columns: Sequence[str]) -> _Header | None:
 
 
 def _csv_rows(path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Any]]:
+    """Yield each row's line, and its cells by column name. Raise DataError for a malformed table."""
     lines = read_lines(path)
     head = [*islice(lines, HEAD_LINES)]
     if not (first_line := next((line.strip() for line in head if line.strip()), "")):

@@ -1,4 +1,4 @@
-"""Records as version 0.3.0 read them, so that a run which it began resumes on the same tokens.
+"""Encodes records as version 0.3.0 did, so that a run which it began resumes on the same tokens.
 
 It ignored `system` and `input`, passed tool calls on as they were, and did not check the template's text.
 """
@@ -19,7 +19,7 @@ from hpcdl.tasks.templates import common_prefix_length
 
 
 def encode(record: Record, tokenizer: Any, chat: bool) -> Encoded:
-    """Return what that version trained of a record, which it must have accepted."""
+    """Return a record's tokens and loss mask as in that version, which must have accepted the record."""
     are_messages = [*map(is_conversation, record.values)]
     if not (chat or any(are_messages)):
         return current.encode(record._replace(fields={}), tokenizer, chat)

@@ -1,4 +1,7 @@
-"""A conversation in a model's chat template: the text, where the answers lie in it, and what ends them."""
+"""Renders a conversation in a model's chat template, and finds where its answers lie and what ends them.
+
+A mark is a numbered string after each text of the conversation, which shows where the template has put that text.
+"""
 
 from __future__ import annotations
 
@@ -133,6 +136,7 @@ class Template:
         raise ValueError(f"the model's chat template refuses it: {errors[0]}")
 
     def _left_out(self, chat: Chat, marked: Marked, rendered: Text) -> Iterator[str]:
+        """Yield a description of each part of the conversation that the template has not written."""
         for number, part in enumerate(marked.parts):
             if number not in rendered.places:
                 yield "the text beside a tool call" if part.name == CONTENT else part.name
@@ -146,7 +150,7 @@ class Template:
     # ---- the answers -------------------------------------------------------------------------------------------------
 
     def _answer_spans(self, chat: Chat, marked: Marked, rendered: Text, answers: Sequence[int]) -> list[Span]:
-        """Raise ValueError unless each span has its answer, and no other message."""
+        """Return the answers' spans. Raise ValueError unless each contains its answer and no other message."""
         spans = {index: self._answer_span(chat, marked, rendered, index) for index in answers}
         for number, places in rendered.places.items():
             index, name = marked.parts[number]
@@ -157,7 +161,7 @@ class Template:
         return [*spans.values()]
 
     def _answer_span(self, chat: Chat, marked: Marked, rendered: Text, index: int) -> Span:
-        """An answer begins where the prompt for it ends, and ends as it would if it were the last message."""
+        """Locate an answer: it begins where its prompt ends, and ends as it would if it were the last message."""
         text, messages = rendered.text, marked.chat.messages
         mark_positions = [
             places[0] for number, places in rendered.places.items() if marked.parts[number].message == index
@@ -209,7 +213,7 @@ class Template:
 
     @cached_property
     def _end_tags(self) -> _Ends:
-        """Read them off a few small conversations."""
+        """The tags that end answers and tool calls, found by rendering a few small conversations."""
         after_last, after_earlier = self._tags_after(_ANSWER), self._tags_after(_ANSWER, _QUESTION)
         after_last_call, after_earlier_call = self._tags_after(_CALLING), self._tags_after(_CALLING, _RESULT)
         if not after_last:  # only the next message's role ends an answer
@@ -242,7 +246,7 @@ class Template:
         return self.tag.findall(text, places[0], places[-1]) if places else []
 
     def _render_probe(self, *messages: Message) -> tuple[str, list[int]]:
-        """Return the text of a question and these messages, and the first one's places; none if it is refused."""
+        """Render a question and these messages. Return the text and the first one's mark positions; none if refused."""
         tools = [_TOOL] if messages and "tool_calls" in messages[0] else None
         for first in [_QUESTION], [_SYSTEM, _QUESTION]:
             with suppress(ValueError):
@@ -269,6 +273,7 @@ def _skip_spaces(text: str, position: int) -> int:
 
 
 def _has_verbatim(rendered: Text, marked: Marked, part: Part, text: str) -> bool:
+    """Whether the rendered conversation has this text unchanged, ending at a mark of this part if there is one."""
     places = [
         position
         for number, positions in rendered.places.items()

@@ -1,4 +1,4 @@
-"""Which character follows, in the Bible or any text: mpiexec -n 2 hpcdl train text [--data FILE] [--block-size 64]"""
+"""A character-level language model: mpiexec -n 2 hpcdl train text [--data FILE] [--block-size 64]"""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BIBLE = ("bible", "-f", "Gen1:1-Rev22:21")  # Debian's bible-kjv: all of it, eac
 
 
 def data(data: str = "bible", block_size: int = 64, encoding: str | None = None) -> list[tuple[Tensor, Tensor]]:
-    """Windows of characters, and after each character the one that follows it; the last tenth is held out."""
+    """Return windows of characters with their next characters as targets. The last tenth is the test set."""
     vocabulary, tokens = load(data, encoding)
     if "\r" in vocabulary:
         logger.info("%s has carriage returns (Windows line endings): they are learnt like any other character", data)
@@ -35,7 +35,7 @@ def data(data: str = "bible", block_size: int = 64, encoding: str | None = None)
 
 
 def windows(numbers: Tensor, block_size: int) -> tuple[Tensor, Tensor]:
-    """Characters, and the one that follows each."""
+    """Cut a sequence into inputs of `block_size` tokens, and targets that are shifted by one."""
     unfolded = numbers.unfold(0, block_size + 1, block_size)
     return unfolded[:, :-1], unfolded[:, 1:]
 
@@ -54,7 +54,7 @@ def optimizer(parameters: Any) -> torch.optim.Optimizer:
 
 @cache
 def load(source: str, encoding: str | None = None) -> tuple[str, Tensor]:
-    """The characters that there are, and the whole text as their numbers."""
+    """Return the text's distinct characters, and the text as indices into them."""
     if source == "bible" and encoding:
         raise ValueError("--encoding is for a file: name one with --data")
     text = bible() if source == "bible" else read_text(Path(str(source)), encoding)
@@ -63,7 +63,7 @@ def load(source: str, encoding: str | None = None) -> tuple[str, Tensor]:
 
 
 def bible() -> str:
-    """King James's, without the verses' numbers."""
+    """Return the King James Bible without verse numbers."""
     try:
         # Its reader opens a pager where it finds a terminal, so it gets none.
         run = subprocess.run(BIBLE, stdin=subprocess.DEVNULL, capture_output=True, timeout=60, encoding="utf-8")
@@ -78,7 +78,7 @@ def bible() -> str:
 
 
 def transformer(vocabulary: int, block_size: int, width: int = 64, heads: int = 4, layers: int = 2) -> nn.Module:
-    """A decoder: what comes after each of up to `block_size` characters. From (batch, length) to scores of each."""
+    """Return a decoder-only transformer that maps (batch, length) tokens to the logits of each next token."""
     blocks = (Block(width, heads) for _ in range(layers))
     return nn.Sequential(
         Entrance(vocabulary, block_size, width), *blocks, nn.LayerNorm(width), nn.Linear(width, vocabulary)
@@ -86,7 +86,7 @@ def transformer(vocabulary: int, block_size: int, width: int = 64, heads: int = 
 
 
 class Entrance(nn.Module):
-    """Characters and their places."""
+    """The sum of token and position embeddings."""
 
     def __init__(self, vocabulary: int, block_size: int, width: int) -> None:
         super().__init__()
@@ -97,7 +97,7 @@ class Entrance(nn.Module):
 
 
 class Block(nn.Module):
-    """What each place learns from those before it, and then by itself; each is added to what was there."""
+    """A pre-norm transformer block: causal self-attention (`ask`, `answer`) and a feed-forward network (`think`)."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()

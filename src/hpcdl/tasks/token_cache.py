@@ -85,6 +85,7 @@ def samples_of(
 
 
 def _cached_dataset(path: Path, settings: Iterable[object], make: Callable[[], Iterator[Row]]) -> Any:
+    """Return the dataset of the rows, from the cache or newly written to it; None if no cache can be used."""
     try:
         datasets = library("datasets")
     except DataError as error:
