@@ -1,4 +1,4 @@
-"""What follows a run's steps: evaluation, logs, checkpoints, stopping and output."""
+"""Callbacks that follow a run's steps: evaluation, logs, checkpoints, stopping and output."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ __all__ = [
 
 
 def make_callbacks(config: TrainConfig, user_callbacks: Iterable[Callback]) -> list[Callback]:
-    """Return the callbacks that the configuration asks for, with the given ones in their place.
+    """Return the callbacks that the configuration asks for, together with the user's.
 
-    Those that save come last, so that a checkpoint holds what the others made of its step.
+    Those that save come last, so that a checkpoint includes the other callbacks' state after that step.
     """
     callbacks: list[Callback] = [Divergence(), Communication()]
     is_guessed = ":" not in (config.keep_best or "")

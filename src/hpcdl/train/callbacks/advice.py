@@ -1,4 +1,4 @@
-"""What to say of a run that spends much of its time communicating. Pure functions of what was observed."""
+"""Advice for a run that spends much of its time communicating, as pure functions of its measured times."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Times(NamedTuple):
 
 @dataclass(frozen=True)
 class Observed:
-    """A run, as far as its communication depends on it."""
+    """The options, model, topology and times of a run, on which its communication depends."""
 
     options: Mapping[str, Any]
     """As `TrainConfig.options` returns them."""
@@ -80,7 +80,7 @@ def summarise_times(ranks: Sequence[Sequence[Step]]) -> Times:
 
 
 def overlap_line(times: Times) -> str:
-    """Return the line of a run's summary that tells exposed communication from hidden."""
+    """Return the summary line that reports exposed and hidden communication."""
     return (
         f"exposed communication {show_seconds(times.waited_s)} a step ({times.waited_s / times.step_s:.0%} of it), "
         f"hidden by computation {show_seconds(times.hidden_s)}"
@@ -140,6 +140,7 @@ def expected_gains(run: Observed) -> dict[str, float]:
 
 
 def _exchange_seconds(run: Observed) -> float:
+    """Return the measured time of a step's exchange, or else the cost model's estimate."""
     if run.times.exchange_s is not None:
         return run.times.exchange_s
     return min(run.times.waited_s, _predict_cost(run, _modelled_options(run)).network_s) if _is_modelled(run) else 0.0
@@ -151,7 +152,7 @@ def _is_modelled(run: Observed) -> bool:
 
 
 def _candidate_changes(run: Observed, options: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield what may help. Whether the other options allow it is not decided here."""
+    """Yield changes of options that may help. The caller checks that they are valid."""
     config, name = _checked_config(run, options), options.get("mode", "sync")
     mode, sizes = config.mode, run.nodes.sizes
     if len(sizes) > 1 and "compress" not in options:
@@ -183,7 +184,7 @@ def _candidate_changes(run: Observed, options: Mapping[str, Any]) -> Iterator[di
 
 
 class _Cost(NamedTuple):
-    """For as many samples as one step of the observed run."""
+    """The predicted cost of as many samples as one step of the observed run has."""
 
     network_s: float
     cpu_s: float
@@ -206,6 +207,7 @@ def _sends_16_bits(options: Mapping[str, Any]) -> bool:
 
 
 def _predict_cost(run: Observed, options: Mapping[str, Any]) -> _Cost:
+    """Predict the network and CPU time per step with these options."""
     mode, nodes = _checked_config(run, options).mode, run.nodes
     links, elements = BUILT_IN._replace(between=run.link), sum(map(prod, run.parameters))
     reduced_bytes, gathered_bytes, small_calls = _payload_bytes(run, options)

@@ -1,4 +1,4 @@
-"""What a run calls as it goes."""
+"""The interface of callbacks, and their view of the run."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ class Divergence(Callback):
     """End a run whose loss is not finite, at its next log interval and before it would replace a good checkpoint."""
 
     def on_step(self, run: RunState, result: StepResult) -> None:
-        """Ask all ranks, in the modes where that delays none. The others end with their epoch."""
+        """Check the loss on all ranks, in modes where that delays none. Other modes stop at the end of the epoch."""
         intervals = run.config.log_every, run.config.checkpoint_every
         if run.strategy.is_lockstep and any(map(run.progress.crossed, intervals)) and run.strategy.first_not_finite():
             run.stop("a loss that is not finite")
@@ -69,7 +69,7 @@ class Preemption(Callback):
         return self._long_steps.next_step() if self._stop_flag else nullcontext()
 
     def on_step(self, run: RunState, result: StepResult) -> None:
-        """Ask whether a signal has come."""
+        """Check for a signal at sync points, and between them after many micro-batches if the mode allows it."""
         self._passes_since_poll += max(result.steps, run.strategy.passes_in(result.samples))
         is_long = self._passes_since_poll >= MANY_PASSES
         if self._stop_flag and (result.is_sync_point or (is_long and run.strategy.stops_between_sync_points)):
@@ -88,7 +88,7 @@ class Preemption(Callback):
         run.suspend(self.folder, (self._stop_flag and self._stop_flag.reason) or "a signal")
 
     def close(self, error: BaseException | None) -> None:
-        """Give the signals their earlier meaning."""
+        """Restore the previous signal handlers."""
         self._stop_flag = None
         self._cleanup.__exit__(error and type(error), error, error and error.__traceback__)  # type: ignore[arg-type]
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 KEPT_STEPS = 4096
 MIN_WAIT_S, MIN_WAIT_ON_ONE_NODE_S = 0.25, 3.0
-"""Less waiting in all says little and is not worth a line; on one node it is mostly that of ranks sharing cores."""
+"""A run that waits less in total gets no advice. On one node, waits are mostly those of ranks sharing cores."""
 PROBE_BYTES = 256 << 10
 """A fifth of a second at 10 Mbit/s."""
 
@@ -52,10 +52,10 @@ class Communication(Callback):
         """The times of the last results, each with the number of steps after it."""
         self._link: Link | None = None
         self._measured_steps = 0
-        """The steps that `_times` is the mean of."""
+        """The steps that `_mean_times` is the mean of."""
 
     def on_setup(self, run: RunState) -> None:
-        """Note the nodes. Where not all ranks will be there at the end, measure the link now."""
+        """Record the topology. In modes where some ranks will be gone at the end, measure the link now."""
         from hpcdl.comm.channel import channel
 
         comm = run.strategy.start_comm
@@ -67,7 +67,7 @@ class Communication(Callback):
             self._link = measure_link(comm)
 
     def on_step(self, run: RunState, result: StepResult) -> None:
-        """Keep this rank's times; on a server, those of its workers."""
+        """Record this rank's times for the step; on a server, those of its workers."""
         sums = result.sums
         seconds, waited_s = sums.get("worked_s", sums.get("seconds", 0.0)), sums.get("waited_s", 0.0)
         if not self._steps:  # times count from an entry on, and a server's first result stands for many updates
@@ -79,7 +79,7 @@ class Communication(Callback):
         self._steps.append((run.progress.step, Step(seconds, waited_s, hidden_s)))
 
     def on_end(self, run: RunState, result: Result) -> None:
-        """Put the times and the advice ahead of the last lines (a collective call)."""
+        """Prepend the communication times and the advice to the summary (a collective call)."""
         result.lines[:0] = spared.summary(self._spared_before)
         if saved := traffic.saved_bytes - self._saved_before:
             sent = hpcdl.sent_bytes() - self._sent_before
@@ -111,7 +111,7 @@ class Communication(Callback):
         return advice(replace(observed, link=self._link or measure_link(run.comm)))
 
     def _mean_times(self, run: RunState) -> Times | None:
-        """Return the same on all ranks of the group; None if there are no steps to go by."""
+        """Return the mean times of the recent steps, the same on all ranks; None if there are too few."""
         mode = run.config.mode
         if isinstance(mode, ServedConfig):
             return self._mean_worker_times(run, mode)
@@ -126,6 +126,7 @@ class Communication(Callback):
         return times
 
     def _mean_worker_times(self, run: RunState, mode: ServedConfig) -> Times | None:
+        """On the first server, return the mean times of a worker's step; None elsewhere or without any."""
         steps = [step for _, step in self._steps][1:]
         seconds, waited_s = sum(step.seconds for step in steps), sum(step.waited_s for step in steps)
         updates = self._steps[-1][0] - self._steps[0][0] if steps else 0
@@ -165,7 +166,7 @@ def measure_link(comm: MPI.Intracomm) -> Link:
                 wire.Send(empty, first)
         seconds.append(perf_counter() - start_time)
     round_trip = min(seconds[:4])
-    # So long a message waits for the receiver's consent, which is a second round trip.
+    # A long message waits for the receiver (rendezvous), which takes a second round trip.
     transfer_s = max(seconds[-1] - 2 * round_trip, seconds[-1] / 10)
     link: Link = wire.bcast(BUILT_IN.between._replace(alpha=round_trip / 2, beta=transfer_s / PROBE_BYTES), first)
     return link

@@ -36,7 +36,7 @@ class Evaluator(Callback):
         self.every = every
 
     def on_setup(self, run: RunState) -> None:
-        """There must be a test set."""
+        """Require a test set."""
         require_test_set(run, "--eval-every")
 
     def on_step(self, run: RunState, result: StepResult) -> None:
@@ -58,18 +58,18 @@ class Best:
 
     @property
     def goal(self) -> str:
-        """The direction and the metric, in words."""
+        """The goal in words, such as "the lowest test_loss"."""
         return f"the {'highest' if self.maximise else 'lowest'} {self.metric}"
 
     def announce(self) -> None:
-        """Say in which direction the metric is taken, and how to change that if it was guessed."""
+        """Log whether the metric is minimised or maximised, and how to change that if it was guessed."""
         better, prefix = ("lower", "min") if self.maximise else ("higher", "max")
         hint = f": if {better} is better, pass --keep-best {prefix}:{self.metric}"
         is_obvious = self.metric in ("test_loss", "accuracy")
         logger.info("%s looks for %s%s", self.option, self.goal, hint if self.is_guessed and not is_obvious else "")
 
     def improves(self, run: RunState, metrics: Mapping[str, float]) -> bool:
-        """Note an evaluation, and return whether it is the best. The run fails if it lacks the metric."""
+        """Record an evaluation, and return whether it is the best so far. The run fails if it lacks the metric."""
         if self.metric not in metrics:
             run.fail(missing_metric(self.option, self.metric, metrics))
             return False
@@ -83,11 +83,11 @@ class Best:
         return True
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the value, and what it is of."""
+        """Return the metric, its direction, and its best value and step."""
         return {"metric": self.metric, "maximise": self.maximise, "value": self.value, "step": self.step}
 
     def load_state_dict(self, state: dict[str, Any]) -> bool:
-        """Resume and return True, unless the state is of another metric. A guess gives way to the run's direction."""
+        """Load the state, and return False if it is of another metric or direction. A guessed direction is replaced."""
         if self.is_guessed and state["metric"] == self.metric:
             self.maximise = state["maximise"]
         if (state["metric"], state["maximise"]) != (self.metric, self.maximise):
@@ -106,17 +106,17 @@ class EarlyStopping(Callback):
         self.best = Best(metric, maximise, "--early-stopping", is_guessed=is_guessed)
 
     def on_setup(self, run: RunState) -> None:
-        """There must be a test set. A run that has stopped early stays stopped, unless it gets more patience."""
+        """Require a test set. A resumed run that had stopped early stops again, unless its patience is larger."""
         require_test_set(run, self.best.option)
         self._stop_if_due(run)
 
     def on_start(self, run: RunState) -> None:
-        """Say in which direction the metric is taken, unless --keep-best has."""
+        """Log the metric's direction, unless --keep-best does."""
         if run.is_main and not run.config.keep_best:
             self.best.announce()
 
     def on_evaluation(self, run: RunState, metrics: Mapping[str, float]) -> None:
-        """Count, and stop if it is due."""
+        """Count the evaluations without improvement, and stop after `patience` of them."""
         if run.is_extra_evaluation and self.best.metric in metrics:
             return
         self.waited = 0 if self.best.improves(run, metrics) else self.waited + 1

@@ -30,7 +30,7 @@ class Records(Callback):
     _is_open = False
 
     def open(self, run: RunState) -> None:
-        """Begin the log, when this rank is first to write."""
+        """Open the log. Called once, when this rank becomes the writer."""
         raise NotImplementedError
 
     def write(self, kind: str, step: int, epoch: int, values: Mapping[str, float]) -> None:
@@ -48,7 +48,7 @@ class Records(Callback):
         self._open_if_main(run)
 
     def on_change(self, run: RunState, change: Change) -> None:
-        """Begin it here if this rank has become the main one."""
+        """Open the log if this rank has become the main one."""
         self._open_if_main(run)
 
     def on_log(self, run: RunState, figures: Figures) -> None:
@@ -71,13 +71,14 @@ class Records(Callback):
             self._record(run, "end", run.progress.epoch, outcome)
 
     def _open_if_main(self, run: RunState) -> bool:
-        """Return whether this rank writes, and open the log when it first does."""
+        """Open the log if this is the main rank and it is not open yet. Return whether this is the main rank."""
         if run.is_main and not self._is_open:
             self._is_open = True
             self.open(run)
         return run.is_main
 
     def _record(self, run: RunState, kind: str, epoch: int, values: Mapping[str, float]) -> None:
+        """On the main rank, add the derived figures and write a record."""
         if self._open_if_main(run):
             values = dict(values)
             if "samples_per_s" in values:
@@ -91,6 +92,8 @@ class Records(Callback):
 
 
 class _FolderLog(Records):
+    """A log that is written to files in a folder."""
+
     def __init__(self, folder: str | Path) -> None:
         self.folder = Path(folder)
 
@@ -127,7 +130,7 @@ class JsonLog(_FolderLog):
         self._write_record(header | finite | header)
 
     def on_change(self, run: RunState, change: Change) -> None:
-        """Write a "loss" record."""
+        """Write a "loss" record: ranks were lost or have joined."""
         if self._open_if_main(run):
             header = {"kind": "loss", "step": run.learner.steps, "epoch": run.progress.epoch + 1}
             self._write_record({**header, **change._asdict(), "lost": [*map(list, change.lost)]})
@@ -188,12 +191,12 @@ class TensorBoard(_FolderLog):
 
 
 def _units_per_sample(task: Task) -> dict[str, int]:
-    """Return what a sample of a built-in task consists of, and how many it has; nothing for a user's task."""
+    """Return how many characters or images a sample of a built-in task has; nothing for a user's task."""
     if not task.is_built_in or task.name not in ("digits", "text"):
         return {}
     return {"characters": task.options["block_size"]} if task.name == "text" else {"images": 1}
 
 
 def json_default(value: Any) -> Any:
-    """Return a setting in a form that JSON has."""
+    """Convert a setting that JSON cannot encode: a dataclass to a dict, anything else to a string."""
     return vars(value) if is_dataclass(value) and not isinstance(value, type) else str(value)

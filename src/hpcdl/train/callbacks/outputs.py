@@ -1,4 +1,7 @@
-"""Which model is handed to the user: the last one, or the best."""
+"""Callbacks that write the trained model to --output: the last model, or the best.
+
+If the folder has an earlier model, the new one is first written to a subfolder, as a candidate.
+"""
 
 from __future__ import annotations
 
@@ -34,16 +37,16 @@ T = TypeVar("T")
 class Output(Callback):
     """Write the model to a folder at the end, unless the run was interrupted or has diverged.
 
-    Only a run that succeeds replaces an earlier model. Until then, its own is held in a subfolder. Later callbacks
+    Only a run that succeeds replaces an earlier model. Until then, the new one is a candidate. Later callbacks
     find the new model in place in `on_end`; if one of them fails the run, the earlier model is put back.
     """
 
     def __init__(self, directory: str | Path) -> None:
         self.directory = directory
         self._has_earlier_model = False
-        """Whether the folder has an earlier model."""
+        """Whether the folder has an earlier model, so that the new one is written as a candidate."""
         self._candidate_id = ""
-        """Tells this run's held model from that of another run."""
+        """Distinguishes this run's candidate from that of another run."""
         self._has_replaced = self._has_succeeded = False
         self._replacement: Replacement | None = None
         """On the rank that has made it, until the run's outcome is known."""
@@ -79,7 +82,7 @@ class Output(Callback):
             _run_on_writer(run, lambda: mark_candidate(directory, self._candidate_id))
 
     def _promote_if_succeeded(self, run: RunState, result: Result) -> str:
-        """Put a held model in place if the run has succeeded. Return where the model is, in words."""
+        """Replace the earlier model by the candidate if the run has succeeded. Return the model's location in words."""
         directory = Path(self.directory)
         try:
             if not (
@@ -140,7 +143,7 @@ class KeepBest(Output):
         self.best = Best(metric, maximise, "--keep-best", is_guessed=is_guessed)
 
     def on_setup(self, run: RunState) -> None:
-        """There must be a test set, and on a resume the best model so far."""
+        """Require a test set. On a resume, forget the best value if its model is missing."""
         require_test_set(run, self.best.option)
         super().on_setup(run)
         if run.resumed_from and self.best.value is not None:
@@ -155,7 +158,7 @@ class KeepBest(Output):
             self._has_earlier_model |= has_candidate
 
     def on_start(self, run: RunState) -> None:
-        """Say in which direction the metric is taken."""
+        """Log the metric's direction."""
         if run.is_main:
             self.best.announce()
 
@@ -174,7 +177,7 @@ class KeepBest(Output):
                 run.fail(str(error))
 
     def on_end(self, run: RunState, result: Result) -> None:
-        """Say which model it is. If none was kept, write the last."""
+        """Report which model was kept. If none was, write the last."""
         if self.best.value is None:
             if result.status == 0 and run.is_main:
                 logger.warning("--keep-best: %s was never a number, so the last model is kept", self.best.metric)
@@ -189,7 +192,7 @@ class KeepBest(Output):
         return self.best.state_dict() | {"id": self._candidate_id, "is_held": self._has_earlier_model}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume with it."""
+        """Restore the best value, and where its model is."""
         self._has_earlier_model = state.get("is_held", False)
         if self.best.load_state_dict(state):
             self._candidate_id = state.get("id", "")

@@ -44,7 +44,7 @@ class Mlflow:
             mlflow.start_run(earlier[0].info.run_id if earlier else None, tags={self.TAG: key})
 
     def describe(self, settings: Mapping[str, Any]) -> None:
-        """Log parameters. These cannot change, so what a resumed run has changed becomes a tag."""
+        """Log the settings as parameters. These are immutable, so changes of a resumed run become tags."""
         logged = self._mlflow.get_run(self._mlflow.active_run().info.run_id).data.params
         current = {_valid_for_mlflow(name): str(value) for name, value in settings.items()}
         self._mlflow.log_params({name: value for name, value in current.items() if name not in logged})
@@ -121,7 +121,7 @@ class ReportTo(Records):
             raise ValueError(problem)
 
     def _connect(self) -> str | None:
-        """Start the trackers that are not running. Return why one of them cannot start."""
+        """Start the trackers that are not running. Return an error message if one cannot start."""
         assert self._key is not None
         for name in [wanted for wanted in self._names if wanted not in self._trackers]:
             try:
@@ -150,7 +150,7 @@ class ReportTo(Records):
                 tracker.log({f"{kind}/{key}": float(value) for key, value in {**values, "epoch": epoch}.items()}, step)
 
     def on_end(self, run: RunState, result: Result) -> None:
-        """Keep the result, which later callbacks may still make a failure."""
+        """Keep the result for `close`, as later callbacks may still mark it as failed."""
         super().on_end(run, result)
         self._result, self._is_interrupted = result, run.is_interrupted
 
@@ -172,7 +172,7 @@ class ReportTo(Records):
 
     @contextmanager
     def _dropping_on_error(self, name: str) -> Iterator[None]:
-        """A tracker that fails is left out from then on: that must not end the training."""
+        """Drop a tracker that raises inside, with a warning, so that training continues."""
         try:
             yield
         except Exception as error:
