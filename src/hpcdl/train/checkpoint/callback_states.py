@@ -1,4 +1,4 @@
-"""The callbacks' states in a checkpoint: saved once where all ranks have the same, and else by rank."""
+"""The callbacks' states in a checkpoint: saved once if all ranks have the same, and otherwise per rank."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class RankStateWarning(RuntimeWarning):
-    """Other ranks than those that saved a callback's state have resumed from rank 0's."""
+    """A callback's state was saved per rank, and a run on other ranks has resumed from rank 0's."""
 
 
 class SplitStates(NamedTuple):
@@ -35,7 +35,7 @@ class SplitStates(NamedTuple):
 
 
 def named_callbacks(callbacks: list[Callback]) -> Iterator[tuple[str, Callback]]:
-    """Name each by its class, so that a resumed run may have more or fewer of them."""
+    """Yield each callback with a name made from its class, so that a resumed run may add or remove callbacks."""
     counts = Counter[str]()
     for callback in callbacks:
         counts[name := type(callback).__name__] += 1
@@ -43,7 +43,7 @@ def named_callbacks(callbacks: list[Callback]) -> Iterator[tuple[str, Callback]]
 
 
 def digests(states: dict[str, Any]) -> dict[str, bytes] | str:
-    """Return what the ranks compare of their states, or why one of them cannot be saved."""
+    """Return a digest of each state, or an error message if one cannot be saved."""
     try:
         return {name: digest(_storable_state(name, state)[0]) for name, state in states.items()}
     except CheckpointError as error:
@@ -57,7 +57,10 @@ def _storable_state(name: str, state: dict[str, Any]) -> tuple[dict[str, Any], b
 
 
 def split_states(states: dict[str, Any], all_digests: Sequence[Any], run: RunState) -> SplitStates:
-    """Divide the states by all ranks' `digests` (a collective call). CheckpointError, on all, if one has a problem."""
+    """Split the states into replicated and per-rank ones, by all ranks' `digests` (a collective call).
+
+    Raise CheckpointError on all ranks if any state cannot be saved.
+    """
     if problem := next((digests for digests in all_digests if isinstance(digests, str)), None):
         raise CheckpointError(problem)
     group, result = run.strategy.group, SplitStates({}, {}, {})
@@ -87,9 +90,9 @@ def _state_of_other_ranks(state: dict[str, Any], has_dtensors: bool, group: Grou
 
 
 def adapt_to_world_size(run: RunState, saved: dict[str, Any], root_state: Any, path: object) -> dict[str, Any]:
-    """Return the trainer's state with rank 0's in place of the states by rank that these ranks cannot take.
+    """Return the trainer's state, with rank 0's callback states in place of per-rank ones that no longer fit.
 
-    A collective call, in which the main rank warns of each. `root` is what rank 0 has saved of its own.
+    A collective call, in which the main rank warns of each. `root_state` is the per-rank state that rank 0 saved.
     """
     by_rank, states = dict(saved.get("callbacks_by_rank", {})), {}
     for name, _ in named_callbacks(run.callbacks):
@@ -115,7 +118,7 @@ def _has_same_ranks(run: RunState, saved: dict[str, Any], entry: dict[str, Any])
 
 
 def states_to_load(run: RunState, saved: dict[str, Any], rank_state: Any, root_state: Any) -> dict[str, Any]:
-    """Return this rank's states, from the trainer's replicated state, this rank's own, and on rank 0 that rank's."""
+    """Return this rank's callback states by name. `root_state` is rank 0's saved state, and is needed only there."""
     states, rank = dict(saved["callbacks"]), run.strategy.group.rank
     for name, entry in saved.get("callbacks_by_rank", {}).items():
         if _has_same_ranks(run, saved, entry):

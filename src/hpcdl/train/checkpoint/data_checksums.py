@@ -1,4 +1,4 @@
-"""Checksums that show on resume whether data has changed that does not lie in memory.
+"""Checksums that show on resume whether data outside memory has changed.
 
 A change is a warning, not an error: the user may have edited an augmentation, and a named file need not be data.
 """
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 PIECE_BYTES, PIECES = 1 << 20, 64
 """A longer file is read in this many pieces, evenly spread."""
 MAX_FILES = 10_000
-"""Of a folder."""
+"""At most this many files of a folder are listed."""
 
 
 def checksums_of(task: Task, batches: Batches, config: TrainConfig) -> dict[str, str]:
     """Return checksums by the name of what they cover; none if the run's description covers all samples."""
     if config.checkpoint is None or all(samples.fingerprint for samples in (task.train, task.test) if samples):
         return {}
-    # The name holds what else these samples depend on, so that they are compared only with their like.
+    # The name holds what else these samples depend on, so that they are compared only with equal runs'.
     sizes = "+".join(str(probe.whole[0]) for probe in batches.probes)
     readers = f" of {batches.loading.size} ranks" if task.train.is_stream or task.train.sampler else ""
     checksums = {f"the first {sizes} training samples{readers}": digest([probe.whole for probe in batches.probes])}
@@ -61,6 +61,7 @@ def warn_of_changes(path: Path, saved: Mapping[str, str], current: Mapping[str, 
 
 
 def _file_checksum(path: str) -> str:
+    """Return the CRC-32 of up to PIECES evenly spread pieces of a file, and its size."""
     size, checksum = os.path.getsize(path), 0
     with open(path, "rb") as file:
         for start in range(0, size, max(PIECE_BYTES, -(-size // PIECES))):

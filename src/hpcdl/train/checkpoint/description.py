@@ -1,4 +1,4 @@
-"""The description of a training that its checkpoints hold, and the comparison of two of them on resume."""
+"""The settings that a checkpoint records of its run, and their comparison on resume."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def describe_run(run: RunState) -> dict[str, Any]:
 
 
 def require_same(prefix: str, saved: Mapping[str, Any], current: Mapping[str, Any], error: type[Exception]) -> None:
-    """Raise `error` if two trainings differ. It names the first difference, and the flags that remove all of them."""
+    """Raise `error` if two runs' settings differ. It names the first difference, and the flags that remove all."""
     saved, current = dict(saved), dict(current)
     saved_options, current_options = saved.get("task_options", {}), current.get("task_options", {})
     # A task's file may gain or lose options, and the files that they name may move.
@@ -96,7 +96,7 @@ def _are_equal(saved: Any, current: Any) -> bool:
 
 
 def _restoring_flags(name: str, saved: Any, current: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the flags that turn our setting into theirs, each with its value, or with None if it must be left out."""
+    """Yield the flags that restore a saved setting, each with its value, or with None if it must be left out."""
     values = {}
     if name in FLAGGED:
         values = {name: saved}
@@ -124,6 +124,7 @@ def _format_argument(value: Any) -> str:
 
 
 def _format_setting(name: str, value: Any) -> str:
+    """Return a setting's value as an error message shows it."""
     if name == "optimizer":
         return str(type_names().get(value, value))
     if not isinstance(value, dict):

@@ -1,4 +1,8 @@
-"""A run's checkpoints: what is saved, and resuming from those of any release on any number of ranks."""
+"""Saves a run's checkpoints, and resumes from those of any release on any number of ranks.
+
+The trainer's state has a replicated part, stored as the checkpoint's `sampler`, and a per-rank part, stored as its
+`extra`. "Released" refers to the formats of releases 8368694 and b8bc976.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +73,7 @@ def loop_state(run: RunState) -> dict[str, Any]:
 
 
 def load_loop_state(run: RunState, position: dict[str, Any]) -> None:
-    """Load what `position_of` returned."""
+    """Load what `loop_state` returned."""
     run.progress.load_state_dict(position["progress"])
     run.batches.load_state_dict(position["batches"])
     run.history[:] = map(Figures, position["epochs"])
@@ -94,6 +98,7 @@ def start_saving(run: RunState, folder: Path) -> PendingCheckpoint | None:
 
 
 def _write(run: RunState, folder: Path, saver: Callable[..., T]) -> T | None:
+    """Collect the replicated and the per-rank state, and write them with `saver` (a collective call)."""
     strategy, state = run.strategy, run.strategy.state()
     replicated = {"format": FORMAT, "version": VERSION, "run": run.settings, **loop_state(run)}
     states = replicated.pop("callbacks")
@@ -118,7 +123,7 @@ def _write(run: RunState, folder: Path, saver: Callable[..., T]) -> T | None:
     )
 
     def write(comm: MPI.Intracomm) -> T:
-        # Rank 0's, as other rank counts get only what all ranks saved alike, and stages' optimisers differ.
+        # Use rank 0's: stages' optimisers differ, and another world size can load only what is equal on all ranks.
         sampler = watched(comm).bcast(replicated)
         sampler |= {"ranks": comm.size, "common": state.replicated, "callbacks": callbacks.common}
         with strategy.consensus():
@@ -144,13 +149,13 @@ def _group_hyperparameters(run: RunState) -> list[dict[str, Any]]:
 
 
 def open_folder(run: RunState, folder: Path, *, resumes: bool) -> None:
-    """Make sure that checkpoints can be written there, and either resume from the folder or find it empty.
+    """Check that the folder is writable, and resume from it or require that it has no checkpoint.
 
-    The folder may be one checkpoint, to resume from that one.
+    With `resumes`, the folder may also be a single checkpoint.
     """
     comm = run.strategy.start_comm
     is_named = False
-    with suppress(OSError):  # `unusable` says why
+    with suppress(OSError):  # `folder_problem` says why
         is_named = comm.rank == 0 and names_checkpoint(folder)
     is_named = watched(comm).bcast(is_named)
     if is_named and not resumes:
@@ -185,7 +190,7 @@ def open_folder(run: RunState, folder: Path, *, resumes: bool) -> None:
 
 
 def folder_problem(option: str, folder: Path) -> str | None:
-    """Say why a folder cannot be made or written to, if so."""
+    """Create a folder. Return an error message if that fails or it is not writable, else None."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -254,7 +259,7 @@ def _rank_sums(key: str, saved: dict[str, Any], per_rank: dict[str, Any] | None,
 
 @contextmanager
 def _task_as_released(run: RunState, content: Content) -> Iterator[None]:
-    """For a run that the release has started, read the task as it did. A refusal inside undoes that."""
+    """If release b8bc976 started the run, switch to the task as it read it. A CheckpointError inside undoes that."""
     strategy, learner = run.strategy, run.learner
     if run.task.is_released or not is_released(content.parts.get("sampler")):
         yield
@@ -283,6 +288,7 @@ def _task_as_released(run: RunState, content: Content) -> Iterator[None]:
 
 
 def _set_hyperparameters(run: RunState, groups: list[dict[str, Any]]) -> None:
+    """Set the parameter groups' hyperparameters. If the numbers of groups differ, match them by initial rate."""
     current_groups = run.learner.optimizer.param_groups
     for index, group in enumerate(current_groups):
         if len(groups) == len(current_groups):
@@ -292,7 +298,7 @@ def _set_hyperparameters(run: RunState, groups: list[dict[str, Any]]) -> None:
 
 
 def _replay_schedule(run: RunState, steps: int) -> None:
-    """Bring the groups' hyperparameters to a step, for a checkpoint that has them only in each rank's own state."""
+    """Advance the scheduler by `steps`, for a checkpoint that has the learning rates only in per-rank state."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that the optimiser has not stepped
         for _ in range(steps):
@@ -300,7 +306,7 @@ def _replay_schedule(run: RunState, steps: int) -> None:
 
 
 def _load_released_position(run: RunState, step: int, saved: dict[str, Any]) -> None:
-    """The releases recorded only the step and the finished epochs."""
+    """Derive the run's position from an old checkpoint, which has only the step and the finished epochs."""
     progress = run.progress
     run.history[:] = map(Figures, saved["epochs"])
     run.learner.steps = progress.step = progress.previous_step = step
