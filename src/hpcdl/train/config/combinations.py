@@ -18,6 +18,7 @@ STARTS_LOW = "the schedule starts at its lowest learning rate"
 
 
 def _refused_methods(reason_of: Callable[[type[CompressionConfig]], str]) -> dict[str, str]:
+    """Return the table's entries for the compression methods for which `reason_of` gives a reason."""
     return {
         f"compress {name}": reason_of(config_class)
         for name, config_class in COMPRESSIONS.items()
@@ -48,7 +49,7 @@ UNLESS = {
 
 
 def check_combinations(options: Mapping[str, Any]) -> None:
-    """Raise ConfigError for the first two options that cannot be combined. None of them has its default value."""
+    """Raise ConfigError for the first pair of options that cannot be combined. Pass only non-default options."""
     for option, conflicts in REFUSED.items():
         if first := _as_flag(options, option):
             for other, reason in conflicts.items():

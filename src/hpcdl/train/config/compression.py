@@ -232,7 +232,7 @@ COMPRESSIONS = {name: _DECLARED.get(name) or config_from_source(name) for name i
 
 
 def with_run_options(method: Method, shared: Mapping[str, Any]) -> Method:
-    """Return a method's object with those options of the run that it takes, as `CompressionConfig.make` sets them.
+    """Return the method with the run's options that it accepts, as `CompressionConfig.make` would set them.
 
     The object is not changed, and shares its state with the result. Raise ConfigError if it has other values.
     """

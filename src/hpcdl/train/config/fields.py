@@ -1,4 +1,4 @@
-"""Fields of configuration dataclasses: each has a type, a default, a help text and the values that it allows."""
+"""Fields of configuration dataclasses: each has a type, a default, a help text and a rule for its values."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ class ConfigError(ValueError):
 
 
 class TooLargeError(ConfigError):
-    """An option's value is of the right kind, but more than can be served."""
+    """An option's value has the right type, but exceeds the supported maximum."""
 
 
 class Rule(NamedTuple):
-    """The values that an option allows, in words and as a test, and what the help calls such a value."""
+    """The values that an option allows: their description, a predicate, and their name in the help."""
 
     words: str
     allows: Callable[[Any], object]
     metavar: str
     most: float | None = None
-    """The largest value that can be served. By default integers have 64 bits."""
+    """The largest value that is supported. By default integers have 64 bits."""
 
     def up_to(self, most: float) -> Rule:
         """Return the same rule with a largest value."""
@@ -88,7 +88,7 @@ class Option(NamedTuple):
     group: str
 
     def spelt(self, value: Any) -> Any:
-        """Return a choice as the option spells it, whatever its case; any other value as it is."""
+        """Return a choice in its canonical spelling, ignoring case; any other value unchanged."""
         if not (isinstance(value, str) and self.rule.metavar.startswith("{")):
             return value
         word = SYNONYMS.get(value.lower(), value.lower())
@@ -151,6 +151,7 @@ def union_members(annotation: Any) -> tuple[Any, ...]:
 
 
 def _field_types(config_class: type, name: str) -> tuple[Any, ...]:
+    """Return the types that a field's annotation allows."""
     # Not get_type_hints, which would evaluate the other fields too: their types may need torch.
     owner = next(
         base for base in config_class.__mro__ if name in vars(base).get("__annotations__", ()) or name in vars(base)
@@ -162,6 +163,7 @@ def _field_types(config_class: type, name: str) -> tuple[Any, ...]:
 
 
 def _has_type(value: Any, annotation: Any) -> bool:
+    """As `isinstance`, for an annotation. A bool is no number, and any sequence counts as a tuple."""
     if get_origin(annotation) is tuple:
         is_list = isinstance(value, Sequence) and not isinstance(value, str)
         return is_list and all(_has_type(item, get_args(annotation)[0]) for item in value)

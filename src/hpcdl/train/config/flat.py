@@ -44,7 +44,7 @@ def _options_by_owner() -> dict[str, dict[str, Option]]:
 
 
 OWNERS = _options_by_owner()
-"""The options of modes and compression methods: each by the flags that select those that have it."""
+"""The options of modes and compression methods, by name and then by the flag that selects their owner."""
 OPTIONS: dict[str, Option] = {
     declared.name: declared
     for group in (*map(options_of, (Recipe, TrainConfig, PaceConfig)), SELECTORS)
@@ -100,6 +100,7 @@ def requirement(name: str) -> str:
 
 
 def _pop_options(remaining: dict[str, Any], config_class: type, prefix: str = "") -> dict[str, Any]:
+    """Remove a configuration class's options from `remaining`, and return them without the prefix."""
     return {
         declared.name: remaining.pop(prefix + declared.name)
         for declared in options_of(config_class)
@@ -108,7 +109,7 @@ def _pop_options(remaining: dict[str, Any], config_class: type, prefix: str = ""
 
 
 def _is_no_op(name: str, value: Any, mode_class: type[ModeConfig]) -> bool:
-    """Whether the mode does anyway what an option of other modes says."""
+    """Whether another mode's option has a value that this mode satisfies anyway."""
     if name == "overlap":
         return bool(value == "auto" or (value in ("off", False) and issubclass(mode_class, SameResultConfig)))
     return value is None or (value is False and OPTIONS[name].default is False)

@@ -417,6 +417,7 @@ class CustomConfig(ModeConfig):
 
 
 def _load_class(source: str) -> type:
+    """Return the class that "file.py:Class" names. Raise ConfigError if it cannot be loaded."""
     file, _, name = source.rpartition(":")
     try:
         loaded = run_path(file).get(name)

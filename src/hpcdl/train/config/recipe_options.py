@@ -59,7 +59,7 @@ ASCENDING = Rule(
 
 
 class _Default(int):
-    """A number that the user did not give."""
+    """A default value, which can be told apart from the same number given by the user."""
 
 
 @dataclass(frozen=True, kw_only=True)

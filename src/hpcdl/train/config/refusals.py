@@ -1,4 +1,4 @@
-"""What each part of a step cannot serve, and why: by the option that asks for it, with one of its values or any.
+"""The options that each mode, layout and way of summing refuses, with the reason for each.
 
 A mode names its entry as `refuses`, and a compression method declares its own.
 """

@@ -62,6 +62,7 @@ def plain(word: str) -> Any:
 
 
 def _flat_members(annotation: Any) -> tuple[Any, ...]:
+    """Return the members of a union, with nested unions and `Annotated` unwrapped."""
     if get_origin(annotation) is Annotated:
         return _flat_members(get_args(annotation)[0])
     direct = union_members(annotation)
@@ -69,6 +70,7 @@ def _flat_members(annotation: Any) -> tuple[Any, ...]:
 
 
 def _is_none(value: Any, kinds: Sequence[Any]) -> bool:
+    """Whether a value stands for None. "none" and "null" do only if no type in the union takes text."""
     if not isinstance(value, Words):
         return value is None
     is_text = any(_is_text_type(kind) or get_origin(kind) is Literal for kind in kinds)
@@ -85,6 +87,7 @@ def _is_text_type(kind: Any) -> bool:
 
 
 def _choices(kind: Any) -> dict[str, Any] | None:
+    """Return the values of a Literal or an Enum by their spelling; None for any other type."""
     if get_origin(kind) is Literal:
         return {str(choice): choice for choice in get_args(kind)}
     if _is_subclass(kind, Enum):
@@ -93,6 +96,7 @@ def _choices(kind: Any) -> dict[str, Any] | None:
 
 
 def _convert_to(value: Any, kind: Any) -> Any:
+    """Convert a value to one type that is no union. Raise ValueError if that is impossible."""
     if (get_origin(kind) or kind) in LISTS:
         return _convert_list(value, kind)
     is_word = isinstance(value, Words)
@@ -119,6 +123,7 @@ def _convert_to(value: Any, kind: Any) -> Any:
 
 
 def _parse_word(word: str, kind: Any) -> Any:
+    """Parse a word as a scalar. An integer may be written as 1e6."""
     if kind is bool:
         return BOOLEANS.get(word.lower())
     if kind is float:
@@ -131,6 +136,7 @@ def _parse_word(word: str, kind: Any) -> Any:
 
 
 def _require_type(value: Any, kind: Any) -> Any:
+    """Return the value, with an int converted if a float is wanted. Raise ValueError if it has another type."""
     if kind is float and type(value) is int:
         return float(value)
     if (kind in (bool, int, float) and type(value) is not kind) or (
@@ -141,7 +147,7 @@ def _require_type(value: Any, kind: Any) -> Any:
 
 
 def _convert_list(value: Any, kind: Any) -> Any:
-    """Convert 1 2 3, 1,2,3 or [1, 2, 3]."""
+    """Convert a list, which may be typed as 1 2 3, as 1,2,3 or as [1, 2, 3]."""
     if isinstance(value, Words):
         if not value:
             raise ValueError
@@ -158,6 +164,7 @@ def _convert_list(value: Any, kind: Any) -> Any:
 
 
 def _split_items(word: str) -> list[Any]:
+    """Split one word, such as 1,2 or [1, 2], into the items of a list."""
     inner = word.strip()
     if re.fullmatch(r"\[.*\]|\(.*\)", inner, re.DOTALL):
         inner = inner[1:-1]
@@ -167,6 +174,7 @@ def _split_items(word: str) -> list[Any]:
 
 
 def _describe_type(kind: Any) -> list[str]:
+    """Return a phrase for each value or kind of value that a type allows."""
     if (choices := _choices(kind)) is not None:
         return [*(kind.__members__ if _is_subclass(kind, Enum) else choices)]
     if (origin := get_origin(kind) or kind) in LISTS:
