@@ -84,7 +84,7 @@ def open_batches(samples: Samples, loading: Loading, group: Group, *, lockstep: 
 
 
 def _log_ignored_loader_settings(samples: Samples, loading: Loading) -> None:
-    """Name each setting of the task's DataLoader that does not hold as written."""
+    """Log each setting of the task's DataLoader that is replaced or ignored."""
     loader, batch_size = samples.loader, loading.batch_size(0)
     if loader is None:
         return

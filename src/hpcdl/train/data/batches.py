@@ -1,4 +1,7 @@
-"""Global batches, their micro-batches, and what indexed and streamed sources of them have in common."""
+"""Global batches, their micro-batches, and the base class of indexed and streamed sources.
+
+A global batch is the samples of all ranks for one step. A probe is a small batch for the checks at the start.
+"""
 
 from __future__ import annotations
 
@@ -111,7 +114,10 @@ def share(count: int, rank: int, size: int) -> range:
 
 
 def split(samples: int, ranks: int, micro_batch: int | None, min_samples: int = 1) -> list[int]:
-    """Return the sizes of a batch's micro-batches: of `micro_batch` samples, or else one for each rank."""
+    """Return the sizes of a batch's micro-batches: of `micro_batch` samples, or else one for each rank.
+
+    Where possible, none has fewer than `min_samples`.
+    """
     if micro_batch is None:
         parts = max(1, min(ranks, samples // min_samples))
         return [len(share(samples, part, parts)) for part in range(parts)]
@@ -123,7 +129,7 @@ def split(samples: int, ranks: int, micro_batch: int | None, min_samples: int = 
 
 
 def probe_spans(samples: int, largest: int) -> list[list[range]]:
-    """Return the positions of the samples of each probe: first the whole, then its parts."""
+    """Return the sample positions of each probe: those of the whole probe, and then those of its two parts."""
     size = min(samples, largest)
     starts = [0, size] if samples >= 2 * size else [0]
     spans = [range(start, start + size) for start in starts]
@@ -225,7 +231,7 @@ class Batches(ABC):
         """Yield the batches from the current position on."""
 
     def filler(self) -> MicroBatch:
-        """Return a micro-batch that counts for nothing, for an idle rank that must join a collective pass."""
+        """Return a placeholder micro-batch of weight 0, for an idle rank that must join a collective pass."""
         probe = self.probes[0]
         fitting = [data for samples, data in probe.parts if samples >= self.min_samples]
         return MicroBatch(0, 0, self.loading.seed, fitting[0] if fitting else probe.whole[1], np.arange(0))
@@ -246,6 +252,7 @@ class Batches(ABC):
         return sizes, share(len(sizes), loading.rank, loading.size)
 
     def _steps(self, samples: int, epoch: int) -> int:
+        """Return the number of steps for this many samples. Raise DataError if `drop_last` leaves none."""
         batch_size = self.loading.batch_size(epoch)
         if self.loading.drop_last and samples < batch_size:
             raise DataError(f"drop_last leaves no batch: {samples} samples are fewer than the batch size {batch_size}")

@@ -39,11 +39,12 @@ def fingerprint(samples: Any) -> str | None:
 
 
 def digest(batch: Any) -> str:
-    """Return a checksum of whatever can be read of a batch, also inside objects of the task's own classes."""
+    """Return a checksum of all readable values in a batch, also inside objects of the task's own classes."""
     return str(fingerprint([*_leaf_values(batch, DEPTH)]))
 
 
 def _leaf_values(value: Any, depth: int) -> Iterator[Any]:
+    """Yield the tensors, arrays, strings and numbers inside a value, down to `depth` levels."""
     if isinstance(value, Tensor):
         yield (value if value.layout == strided else value.to_dense()).as_subclass(Tensor)
     elif isinstance(value, np.ndarray):
@@ -61,7 +62,7 @@ def _leaf_values(value: Any, depth: int) -> Iterator[Any]:
 
 
 def source_of(data: Any) -> str | None:
-    """Return what identifies the value of --data wherever it lies: a file's checksum, a name itself, else None."""
+    """Return an id of --data that survives a move: a file's checksum, a data set's name, or None for a folder."""
     if data is None or os.path.isdir(str(data)):
         return None
     if not os.path.isfile(str(data)):
@@ -84,6 +85,7 @@ def byte_chunks(values: Any) -> Iterator[bytes]:
 
 
 def _checksum_input(value: Any) -> Iterator[Any]:
+    """Yield the bytes that identify in-memory data. Raise `_Opaque` for any other object."""
     if isinstance(value, np.generic):
         value = value.item()
     if type(value) is Tensor and value.layout == strided:

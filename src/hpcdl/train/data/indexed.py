@@ -1,4 +1,7 @@
-"""Batches of a dataset whose samples are loaded by index."""
+"""Batches of a dataset whose samples are loaded by index.
+
+A probe is a small batch, with its two parts, for the checks at the start.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class _Request(NamedTuple):
 
 
 class _Fetcher:
-    """The dataset of our DataLoader: an item is a step's micro-batches, by their numbers."""
+    """The dataset of the internal DataLoader: an item is one step's micro-batches, by their numbers."""
 
     def __init__(self, samples: Samples, seed: int) -> None:
         self._samples, self._seed = samples, seed
@@ -103,6 +106,7 @@ class IndexedBatches(Batches):
         return GlobalBatch(self.epoch, self.step, False, sizes, local, self.loading.seed, load, indices)
 
     def _epoch_order(self, epoch: int) -> Epoch:
+        """Return an epoch's sample order: the sampler's, a shuffle, or the dataset's."""
         if self.loading.shuffle or self.samples.sampler:
             return self.samples.epoch(self.loading.seed, epoch)
         return Epoch(np.arange(len(self.samples)))
@@ -114,6 +118,7 @@ class IndexedBatches(Batches):
         return [min(batch_size, total - step * batch_size) for step in range(self._steps(total, epoch))]
 
     def _plan_batches(self, first_epoch: int, first_step: int) -> Iterator[tuple[GlobalBatch, list[_Request]]]:
+        """Yield each global batch from this position on, with the requests that load its micro-batches."""
         for epoch in count(first_epoch):
             order = self._epoch_order(epoch)
             batch_sizes = self._batch_sizes(order, epoch)
@@ -137,10 +142,11 @@ class IndexedBatches(Batches):
                 )
 
     def _load_micro_batch(self, requests: list[_Request], prefetched: dict[int, Any], number: int) -> Any:
-        # Given out once: a loss may change its batch in place, and a micro-batch may be computed again.
+        # Used only once: a loss may change its batch in place, and a micro-batch may be computed again.
         return prefetched.pop(number) if number in prefetched else self._fetcher.load(requests[number])
 
     def _start_loader(self, requests: Any) -> Iterator[dict[int, Any]]:
+        """Return an iterator over the loaded micro-batches of each step's requests."""
         loading = self.loading
         options = {"sampler": requests, "batch_size": None, "collate_fn": lambda item: item}
         return iter(

@@ -83,6 +83,7 @@ class SamplerOrder:
         return order
 
     def _draw_epoch(self, epoch: int) -> Epoch:
+        """Run the sampler for one epoch. Raise an error if it is endless or empty, or yields no integers."""
         for sampler in self._samplers:
             if hasattr(sampler, "set_epoch"):
                 sampler.set_epoch(epoch)

@@ -1,4 +1,4 @@
-"""The random numbers of data loading, which depend on a sample's position and not on who loads it."""
+"""The random numbers of data loading, which depend on a sample's position and not on the process that loads it."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ def find_generators(*owners: Any) -> list[Any]:
 
 
 def _referents(owner: Any) -> list[Any]:
+    """Return the objects that `owner` refers to and that may be or hold a generator."""
     if isinstance(owner, (*GENERATORS, type, ModuleType, torch.Tensor, np.ndarray, str, int, float)):
         return []
     if isinstance(owner, list | tuple | dict):
@@ -86,7 +87,7 @@ def set_state(generator: Any, state: Any) -> None:
 
 
 def reseed(seed: int, generators: Sequence[Any] = ()) -> None:
-    """Seed the global generators of torch (on the host), NumPy and `random`, and those in `own`."""
+    """Seed the global generators of torch (on the host), NumPy and `random`, and those in `generators`."""
     torch.default_generator.manual_seed(seed)
     np.random.seed(seed)
     random.seed(seed)
@@ -112,7 +113,7 @@ def _set_global_states(states: tuple[Any, Any, Any]) -> None:
 
 @contextmanager
 def preserving_generators(generators: Sequence[Any] = ()) -> Iterator[None]:
-    """Afterwards the global generators and those in `own` continue as if nothing had been drawn inside."""
+    """Restore the global generators and the given ones on exit."""
     global_states, generator_states = _global_states(), [get_state(generator) for generator in generators]
     try:
         yield

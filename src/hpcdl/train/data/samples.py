@@ -47,6 +47,7 @@ class Samples:
         self._is_sliced = isinstance(self.dataset, _Columns) and self.collate is default_collate
 
     def _adopt_loader(self, loader: DataLoader[Any]) -> None:
+        """Take over a DataLoader's collator, workers, order and batch size."""
         batch_sampler: Any = loader.batch_sampler
         self.collate, self.workers = loader.collate_fn, loader.num_workers
         if batch_sampler is None:
@@ -112,6 +113,7 @@ class Samples:
             )
 
     def _load(self, indices: Indices, reseed_for: Callable[[str, int], None]) -> Any:
+        """Load and collate samples. `reseed_for` is called before each sample, and before the collator."""
         if self.is_stream:
             raise TypeError("a stream's samples cannot be loaded by index")
         if self._is_sliced:
@@ -223,6 +225,7 @@ def _is_array(value: Any) -> bool:
 
 
 def _as_dataset(source: Any) -> Any:
+    """Return any accepted form of samples as an indexed dataset or a stream. Raise TypeError for others."""
     if isinstance(source, IterableDataset):
         return source
     if _is_column_data(source):
@@ -246,6 +249,7 @@ def _as_dataset(source: Any) -> Any:
 
 
 def _is_column_data(source: Any) -> bool:
+    """Whether the samples are tensors, arrays or named lists with one row for each sample."""
     if isinstance(source, TensorDataset):
         cls = type(source)
         overridden = cls.__getitem__ is not TensorDataset.__getitem__ or cls.__len__ is not TensorDataset.__len__

@@ -1,4 +1,8 @@
-"""Batches of an IterableDataset, in constant memory."""
+"""Batches of an IterableDataset, in constant memory.
+
+A bookmark is a position within an epoch, from a stream that has a `state_dict`. A probe is a small batch for the checks
+at the start.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ from hpcdl.train.ranks.group import Group
 
 
 class _CollatedBatch(NamedTuple):
-    """A batch that was read: its micro-batches' sizes, which are this rank's, and their data by number."""
+    """A batch from the stream: its micro-batches' sizes, the numbers of this rank's, and their data by number."""
 
     sizes: list[int]
     own: range
@@ -61,7 +65,7 @@ class StreamedBatches(Batches):
         self._probes, self.is_sharded = self._probe_stream()
 
     def _probe_stream(self) -> tuple[list[Probe], bool]:
-        """Read the first samples, and find out whether workers and ranks get different ones."""
+        """Return the probes of the first samples, and whether each rank gets different ones (a collective call)."""
         error, worker_probes = None, []
         self._initial_bookmark = self._make_bookmark(self._epoch_randomness(0))
         try:
@@ -127,7 +131,7 @@ class StreamedBatches(Batches):
         self._bookmarks = []
 
     def rewind(self) -> None:
-        """Also give the stream its first position and random states."""
+        """Go back to the start, and restore the stream's initial position and random states."""
         super().rewind()
         if self._initial_bookmark:
             self.samples.dataset.load_state_dict(deepcopy(self._initial_bookmark["stream"]))
@@ -181,6 +185,7 @@ class StreamedBatches(Batches):
             yield batch
 
     def _collate(self, samples: list[Any], *key: object) -> Any:
+        """Collate samples with random numbers that are seeded by `key`."""
         with preserving_generators(self._collator_generators):
             reseed(seed_of(self.loading.seed, "collate", *key), self._collator_generators)
             return self.samples.collate(samples)
@@ -220,6 +225,7 @@ class StreamedBatches(Batches):
             skipped = 0
 
     def _epoch_batches(self, epoch: int, skipped: int) -> Iterator[GlobalBatch]:
+        """Yield an epoch's batches after the first `skipped`. It reads one batch ahead, to know which is the last."""
         group, batch_size = self._group, self.loading.batch_size(epoch)
         if self.is_sharded:
             batch_size = max(1, len(share(batch_size, group.rank, group.size)))
@@ -270,6 +276,7 @@ class StreamedBatches(Batches):
 
 
 def _is_storable(state: Any) -> bool:
+    """Whether a state has only containers, numbers, strings and tensors."""
     if type(state) in (dict, list, tuple):
         return all(map(_is_storable, state.items() if isinstance(state, dict) else state))
     return state is None or type(state) in (bool, int, float, str, Tensor)

@@ -53,7 +53,7 @@ def _init_worker(dataset: Any, initialise: Callable[[int], None] | None, seed: i
 
 
 def _ignore_scheduler_signals() -> None:
-    """Obey only the rank's own signals: a scheduler signals every process, and the rank still has to save."""
+    """Exit only on signals from the parent rank: a scheduler signals every process, and the rank still has to save."""
     if not hasattr(signal, "sigwaitinfo"):
         return
     parent = os.getppid()
