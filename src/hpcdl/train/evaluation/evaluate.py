@@ -155,6 +155,7 @@ class _Failures:
 
     @contextmanager
     def catching(self, function: str) -> Iterator[None]:
+        """In a trial, record an error of the named task function instead of raising it."""
         try:
             yield
         except Exception as error:
@@ -179,6 +180,7 @@ class _Failures:
 
 @contextmanager
 def _evaluation_mode(model: Any) -> Iterator[None]:
+    """Inside, the model is in evaluation mode without gradients. Its modes and the random states are restored."""
     modes = [(module, module.training) for module in model.modules()] if isinstance(model, nn.Module) else []
     if modes:
         model.eval()
@@ -243,6 +245,7 @@ def _measure(
 
 
 def _weighted_means(rows: list[dict[str, tuple[float, float]]]) -> dict[str, float]:
+    """Return each metric's weighted mean, given its (mean, weight) in each micro-batch."""
     means = {}
     for name in dict.fromkeys(name for row in rows for name in row):
         pairs = [row[name] for row in rows if name in row and row[name][1]]

@@ -55,7 +55,7 @@ class WholeSetMetrics:
             metric.update(*output)
 
     def _as_arguments(self, output: Any) -> tuple[Any, ...]:
-        """A function of several arguments may also get them from a list, or by name from a dict."""
+        """Return a batch's predictions as arguments of `metrics`, which may also get them from a list or a dict."""
         if len(names := self._required) > 1:
             if isinstance(output, Mapping) and output.keys() >= {*names}:
                 return tuple(output[name] for name in names)
@@ -80,6 +80,7 @@ class WholeSetMetrics:
 
 
 def _flatten_metrics(name: str, value: Any) -> Iterator[tuple[str, float]]:
+    """Yield each number in a nested value, with its keys or indices appended to the name."""
     if isinstance(value, Tensor | np.ndarray):
         value = value.squeeze().tolist()
     if isinstance(value, Mapping | list | tuple):

@@ -1,4 +1,7 @@
-"""Joins what a task's `predict` returns for each test batch into the outputs of the whole test set."""
+"""Joins what a task's `predict` returns for each test batch into the outputs of the whole test set.
+
+`parts` is one value of each batch, and `samples` the size of each. Ragged arrays differ in shape between batches.
+"""
 
 from __future__ import annotations
 
@@ -99,6 +102,7 @@ def _has_fields(parts: Sequence[Any], samples: Sequence[int]) -> bool:
 
 
 def _is_batch(value: Any, samples: int) -> bool:
+    """Whether a value, or each of its members, has one row for each sample."""
     if isinstance(value, ARRAYS):
         return value.shape[:1] == (samples,)
     members = members_of(value)
@@ -110,7 +114,7 @@ def _is_batch(value: Any, samples: int) -> bool:
 def _make_joiner(
     parts: Sequence[Any], samples: Sequence[int], ragged: list[_Ragged]
 ) -> Callable[[_Padding | None], Any]:
-    """Return what builds the joined value. The padding is known only once all ragged arrays have been seen."""
+    """Return a function of the padding that joins the parts. The padding is known once `ragged` is complete."""
     first = parts[0]
     if all(part is None for part in parts):
         return lambda _: None
@@ -141,7 +145,7 @@ def _is_sequence_like(part: Any) -> bool:
 
 
 def _with_batch_dimension(parts: Sequence[Any], samples: Sequence[int]) -> list[Any]:
-    """Give a dimension to scalars, and to a batch of one sample that `squeeze()` has taken it from."""
+    """Add a batch dimension to scalars, and to a batch of one sample that has lost it by `squeeze()`."""
     max_ndim = max(part.ndim for part in parts)
     pairs = zip(parts, samples, strict=True)
     return [part[None] if not part.ndim or (count == 1 and part.ndim < max_ndim) else part for part, count in pairs]
@@ -163,6 +167,7 @@ class _Ragged:
     """The arrays of all batches, which differ in a dimension other than the first."""
 
     def __init__(self, arrays: list[Any]) -> None:
+        """Detect the task's padding: -100, or else a value at the ends of rows, or else at their starts."""
         self.arrays, self.is_paddable = arrays, len({array.ndim for array in arrays}) == 1
         self.value: float | None = None
         """The value with which the task has padded them, if that shows."""
@@ -206,9 +211,10 @@ class _Ragged:
 
 
 def _trailing_padding_value(batches: list[Any]) -> float | None:
-    """Return the value that fills the ends of rows and stands nowhere else, while each batch has a row without it.
+    """Return the value that pads the ends of rows, or None.
 
-    The batches have the shape (rows, positions, values at a position).
+    It occurs nowhere else, and each batch has a row without it. The batches have the shape (rows, positions, values at
+    a position).
     """
     if not batches:
         return None
@@ -225,7 +231,7 @@ def _trailing_padding_value(batches: list[Any]) -> float | None:
 
 
 def _choose_padding(ragged: Sequence[_Ragged]) -> _Padding | None:
-    """Return how to pad; None if there are only floats, in which padding would pass for values."""
+    """Return how to pad; None if there are only floats, in which padding could be mistaken for values."""
     padded = [arrays for arrays in ragged if arrays.value is not None]
     if not padded and not any(arrays.kind in "bi" for arrays in ragged):
         return None

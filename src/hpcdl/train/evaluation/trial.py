@@ -28,7 +28,7 @@ NEEDS_VALUES = ("ZeroDivisionError", "OverflowError", "FloatingPointError")
 
 
 class Outcome(NamedTuple):
-    """What a trial came to: the metrics' names, or the task's error."""
+    """The result of a trial: the metrics' names, or the task's error."""
 
     names: list[str]
     error: str | None = None
@@ -105,6 +105,7 @@ def _has_custom_evaluation(run: RunState) -> bool:
 
 
 def _run_trial(run: RunState, batches: int) -> Outcome:
+    """Evaluate the first `batches` test batches, without lasting effects on the model or the random states."""
     strategy, task = run.strategy, run.strategy.host_task
     generators = find_generators(*strategy.model.modules(), task.loss, task.measure, task.predict, task.metrics)
     try:
@@ -121,6 +122,7 @@ def _run_trial(run: RunState, batches: int) -> Outcome:
 
 
 def _raise_for_missing_metrics(missing: Mapping[str, str], names: list[str], covers_test_set: bool) -> None:
+    """Raise ConfigError for a missing metric, unless it is per class and its class may come later in the test set."""
     for option, name in missing.items():
         by_class = re.fullmatch(r"(.*_)\d+", name)
         if by_class and not covers_test_set and any(known.startswith(by_class[1]) for known in names):

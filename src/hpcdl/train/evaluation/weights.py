@@ -40,7 +40,7 @@ class Loaded(NamedTuple):
         return f"model {self.path}" if self.step is None else f"{self.path} of step {self.step}"
 
     def other_options(self, options: Mapping[str, Any]) -> str:
-        """Return the flags of the training whose values differ from these, as they are typed."""
+        """Return the training's flags whose values differ from these options, as on a command line."""
         shared = {name: value for name, value in self.options.items() if name in options}
         return " ".join(f"{flag(name)} {value}" for name, value in shared.items() if value != options[name])
 
@@ -95,7 +95,7 @@ def _frozen_as_saved(model: nn.Module, saved: Mapping[str, Any]) -> Iterator[Non
 
 
 def _warn_of_other_base(folder: Path, model: Any) -> None:
-    """It is no error, as the base model may have been moved or downloaded."""
+    """Warn if an adapter was trained on another base model. It is no error, as that may only have been moved."""
     if hasattr(model, "peft_config"):
         saved_base = json.loads((folder / ADAPTER).read_bytes()).get("base_model_name_or_path")
         current_base = _adapter_config(model).base_model_name_or_path
@@ -119,7 +119,7 @@ def _adapter_config(model: Any) -> Any:
 
 
 def _load_output(folder: Path, model: Any) -> None:
-    """Read what `save_output` writes for such a model."""
+    """Load what `save_output` has written: an adapter, a model of Transformers, or plain safetensors."""
     has_adapter = hasattr(model, "peft_config")
     if has_adapter != (folder / ADAPTER).exists() and (has_adapter or not (folder / CONFIG).exists()):
         holder = "the task's model" if has_adapter else "the folder"
