@@ -113,6 +113,7 @@ def unwrapped(model: nn.Module) -> nn.Module:
 
 
 def _wrapped_attribute(module: nn.Module | None) -> str | None:
+    """Return the name of the attribute in which a wrapper holds its model; None for any other module."""
     if isinstance(module, DistributedDataParallel | nn.parallel.DistributedDataParallel | nn.DataParallel):
         return "module"
     return "_orig_mod" if module is not None and "_orig_mod" in module._modules else None
@@ -136,6 +137,7 @@ def _full_tensor(tensor: Any) -> Any:
 
 
 def _write_output(directory: Path, model: nn.Module, state: Mapping[str, Tensor] | Streamed | None, save: Any) -> None:
+    """Write the model and the task's files to a staging folder, and then move them into place."""
     save_error = None
     try:
         with staging(directory) as staged:
@@ -156,6 +158,7 @@ def _write_output(directory: Path, model: nn.Module, state: Mapping[str, Tensor]
 
 
 def _warn_of_other_weights(directory: Path, model: nn.Module, written: list[str]) -> None:
+    """Warn of older files that `from_pretrained` would load instead of those that were written."""
     for name in PREFERRED if hasattr(model, "save_pretrained") else ():
         if name in written:
             break
@@ -164,6 +167,7 @@ def _warn_of_other_weights(directory: Path, model: nn.Module, written: list[str]
 
 
 def _write_model(folder: Path, model: Any, state: Mapping[str, Tensor] | Streamed | None) -> None:
+    """Write the model by its `save_pretrained` if possible, and otherwise as safetensors."""
     saves_itself = hasattr(model, "save_pretrained")
     source = model.state_dict() if state is None else state
     shapes, tensors = source if isinstance(source, Streamed) else (source, iter(source.items()))

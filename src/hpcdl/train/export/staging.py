@@ -1,4 +1,7 @@
-"""Put new files into a user's folder: each appears complete, and no file of the user's is lost."""
+"""Put new files into a user's folder: each appears complete, and no file of the user's is lost.
+
+A candidate is a new model in a subfolder, which replaces the folder's model once its run has succeeded.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ def has_model(directory: Path) -> bool:
 
 
 def mark_candidate(directory: Path, name: str) -> None:
-    """Record whose model the candidate is."""
+    """Record the name of the run whose model the candidate is."""
     if not is_candidate(directory, name):
         (directory / CANDIDATE / MARK).write_text(name, encoding="utf-8")
 
@@ -85,7 +88,7 @@ class Replacement:
         shutil.rmtree(self._earlier_folder, ignore_errors=True)
 
     def undo(self, name: str) -> None:
-        """Make the new files the candidate of this name again, and give the folder back what it had."""
+        """Make the new files the candidate of this name again, and restore the folder's previous files."""
         directory = self.directory
         written = [file for file in self.written if (directory / file).is_file()]
         if not is_candidate(directory, name):
@@ -108,7 +111,7 @@ class Replacement:
 
 
 def earlier_model_folder(directory: Path) -> Path:
-    """Return where a replaced model waits: outside its folder if possible, which callbacks may pack or upload."""
+    """Return where a replaced model is kept: outside its folder if possible, as callbacks may pack or upload that."""
     directory = directory.resolve()
     if os.path.ismount(directory) or not os.access(directory.parent, os.W_OK):
         return directory / EARLIER
