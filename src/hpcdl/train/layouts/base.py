@@ -1,4 +1,4 @@
-"""What a step and a run ask of a layout. The answers here are those of a model that is whole on every rank."""
+"""The base class of layouts, which say where the parameters are. Its defaults are for a replicated model."""
 
 from __future__ import annotations
 
@@ -69,14 +69,14 @@ class Layout:
         return 0.0
 
     def begin_step(self) -> None:
-        """The gradients are cleared, and the first pass follows."""
+        """Prepare for a step, after the gradients are cleared and before the first forward pass."""
 
     def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None) -> tuple[Tensor, float]:
         """Run a micro-batch forward and backward, as `Strategy.backward` describes."""
         return Strategy.backward(self.strategy, micro, samples, before)
 
     def end_step(self) -> None:
-        """The update is done."""
+        """Finish a step, after the update."""
 
     def loss_terms(self, is_applied: bool) -> dict[str, float]:
         """Return this rank's sums of the other entries of a loss dict in this step."""
@@ -87,7 +87,7 @@ class Layout:
         """Complete the exchanges after which all replicas have the same model."""
 
     def before_use(self) -> None:
-        """The model is about to be evaluated or saved."""
+        """Prepare the model to be evaluated or saved."""
 
     # ---- the whole model -----------------------------------------------------------------------------------------
 
@@ -108,7 +108,7 @@ class Layout:
         return {}
 
     def saved(self, average: torch.optim.Optimizer) -> Any:
-        """Return what a checkpoint saves in place of a further optimiser, with state for the model's parameters."""
+        """Return what a checkpoint saves for the moving average of the parameters."""
         return average
 
     def state(self) -> dict[str, Any]:

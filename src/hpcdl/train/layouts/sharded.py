@@ -1,4 +1,4 @@
-"""What the layouts share in which each rank updates one shard of the parameters."""
+"""The base class of the layouts in which each rank updates one shard of the parameters."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hpcdl.train.strategies.base import Strategy
 
 
 class ShardedLayout(Layout):
-    """It reduce-scatters the gradients itself after `scatter_by`. Otherwise other sums give it the gradient."""
+    """After `scatter_by` it reduce-scatters the gradients itself. Otherwise it gets them already reduced."""
 
     scatters = False
 
@@ -29,7 +29,7 @@ class ShardedLayout(Layout):
         return spans_nodes(self.comm) if self.overlap == "auto" else self.overlap in ("on", True)
 
     def scatter_by(self, algorithm: Any, wire_dtype: str | None, method: Method | None) -> None:
-        """Before `setup`: average the gradients into the shards in this way. ConfigError if it cannot."""
+        """Before `setup`: reduce-scatter the gradients with these settings. Raise ConfigError if that is impossible."""
         self.scatters, self._algorithm, self._wire_dtype, self._method = True, algorithm, wire_dtype, method
 
     def set_algorithm(self, algorithm: str, wire_dtype: str | None) -> None:

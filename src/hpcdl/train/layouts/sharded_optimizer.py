@@ -23,19 +23,19 @@ from hpcdl.train.sums.rules import independence, torch_dtype
 
 
 class ScatteredGradients(Gradients):
-    """`.grad` is this rank's term of the mean, and the optimiser has the mean of its shard. Nothing is gathered."""
+    """`.grad` is this rank's contribution to the mean; the optimiser has the mean of its shard."""
 
     def __init__(self, model: nn.Module, optimizer: ShardedOptimizer) -> None:
         super().__init__(model)
         self._optimizer = optimizer
 
     def named(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield this rank's terms."""
+        """Yield this rank's unreduced gradients."""
         with self._optimizer.local_gradients():
             yield from super().named()
 
     def scale(self, factor: float) -> None:
-        """Multiply this rank's terms, and the means that are on their way (a collective call)."""
+        """Multiply the local gradients, and the reductions in flight (a collective call)."""
         with self._optimizer.scaling_gradients(factor):
             for _, gradient in super().named():
                 gradient.mul_(factor)
@@ -49,7 +49,7 @@ class ShardedOptimizerLayout(ShardedLayout):
     """The optimiser reduces, updates and shares: on one node in a single pass, between nodes beside the computation."""
 
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
-        """Give all ranks rank 0's buffers, unless the sums do; the optimiser does so with the parameters."""
+        """Build the model, and broadcast rank 0's buffers if the sums do not. The optimiser broadcasts parameters."""
         model = super().setup(make_model, device)
         if self.scatters:
             broadcast_parameters([*model.named_buffers()], self.comm)
@@ -60,7 +60,7 @@ class ShardedOptimizerLayout(ShardedLayout):
         return model
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-        """Shard it."""
+        """Return the optimiser as a `ShardedOptimizer`. Raise ValueError if it cannot be sharded."""
         options: dict[str, Any] = {"reduced": True, "overlap": self.wants_overlap and spans_nodes(self.comm)}
         self._bucket_settings: dict[str, Any] = {}
         if self.scatters:
@@ -99,12 +99,12 @@ class ShardedOptimizerLayout(ShardedLayout):
         return ScatteredGradients(model, self._optimizer) if self.scatters else Gradients(model)
 
     def set_algorithm(self, algorithm: str, wire_dtype: str | None) -> None:
-        """Pass both to the optimiser."""
+        """Set the optimiser's algorithm and communication dtype."""
         self._optimizer.set_algorithm(algorithm)
         self._optimizer.set_wire_dtype(torch_dtype(wire_dtype))
 
     def accumulating(self) -> AbstractContextManager[object]:
-        """Start no reduction."""
+        """Return a context in which backward starts no reduction."""
         return self._optimizer.no_sync()
 
     @property
@@ -113,9 +113,9 @@ class ShardedOptimizerLayout(ShardedLayout):
         return self._optimizer.waited_s
 
     def end_step(self) -> None:
-        """Unless overlap was asked for, a small model's step includes its all-gather: there is nothing to hide.
+        """Wait for the all-gather if the model is compiled, or is too small to gain from the default overlap.
 
-        So does a compiled model's, whose kernels would not wait for the parameters.
+        A compiled model's kernels would not wait for the parameters.
         """
         if self.config.compile or (self.scatters and self._is_small and self.overlap == "auto"):
             self.settle()

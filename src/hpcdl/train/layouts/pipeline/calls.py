@@ -1,4 +1,4 @@
-"""Stand-ins for a model in stages. The task's functions run on the last stage, and call these instead of the model."""
+"""Proxies for a model in pipeline stages. The task's functions run on the last stage, and call these instead."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def capture_model_input(loss: Callable[[Any], object], model: nn.Module) -> Any:
 
 
 def proxy_returning(output: Any, model: nn.Module, on_call: Callable[[], object] = lambda: None) -> Any:
-    """Return a stand-in for the model that gives this output, once."""
+    """Return a proxy for the model that returns this output, once."""
 
     def call(_: Any) -> Any:
         on_call()
@@ -83,7 +83,7 @@ def check_repeatable(first: Any, second: Any) -> None:
 
 
 def broadcast_in_stage(value: T, pipeline: Pipeline) -> T:
-    """Return the value of the first of the ranks that split this stage's layers; a collective call among them."""
+    """Broadcast a value from the first of the ranks that split this stage's layers (a collective call of those)."""
     mesh = pipeline.mesh
     link = Link(mesh.mesh.get_group("part"), pipeline.link.device)
     if mesh.part:
@@ -158,7 +158,7 @@ def poll_on_all_stages(pipeline: Pipeline, poll: Callable[[], None]) -> None:
 
 
 def _send_through_stages(pipeline: Pipeline, request: _Request | None) -> Any:
-    """Send a request from the last stage to the first, and return what the stages before the last make of it."""
+    """From the last stage, send a request to the first, and return the output of the stage before the last."""
     if pipeline.first:
         return request
     pipeline.link.send(0, pack(request))
@@ -168,6 +168,7 @@ def _send_through_stages(pipeline: Pipeline, request: _Request | None) -> Any:
 def _serve_forward_passes(
     pipeline: Pipeline, within: Callable[[], AbstractContextManager[Any]], poll: Callable[[], None] | None
 ) -> None:
+    """Run this stage on each request from the previous one and pass on the result, until None arrives."""
     stage, link = pipeline.mesh.stage, pipeline.link
     while request := link.receive((stage - 1) % pipeline.mesh.shape[1]).value:
         if poll and request.is_poll:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class StageGradients(Gradients):
-    """Of a split layer it shows this rank's part. `whole` is the skeleton of the whole model."""
+    """One stage's gradients, with this rank's part of each split layer. `model` has all stages' parameters."""
 
     def __init__(
         self, stage: nn.Module, model: nn.Module, pipeline: Pipeline, comm: MPI.Comm, scaler: GradScaler | None
@@ -36,11 +36,11 @@ class StageGradients(Gradients):
         return ((name, own(gradient)) for name, gradient in super().named())
 
     def reduced(self) -> AbstractContextManager[Reduced]:
-        """Return them, with the norm over all stages."""
+        """Return the gradients, with the norm over all stages."""
         return nullcontext(Reduced([gradient for _, gradient in self.named()], self._norm))
 
     def _counts_in_norm(self, parameter: Tensor) -> bool:
-        """Whether this rank's gradient of a parameter counts in the norm: that of one replica and stage does."""
+        """Whether this rank contributes a parameter's gradient to the norm. Exactly one replica and stage does."""
         return self._pipeline.mesh.replica == 0 and parameter.grad is not None and self._pipeline.owns(parameter)
 
     def _norm(self) -> Tensor | float:
@@ -53,7 +53,7 @@ class StageGradients(Gradients):
         return math.sqrt(hpcdl.allreduce(squares, self._comm)[0])
 
     def updating(self) -> AbstractContextManager[object]:
-        """An optimiser may pass split and whole parameters to one kernel."""
+        """Return the context of the optimiser's step, which may mix split and replicated parameters."""
         if self._scaler:  # which learns its device from a loss, and only the last stage has one
             self._scaler.scale(torch.zeros((), device=self._pipeline.link.device))
         return implicit_replication() if self._pipeline.mesh.shape[2] > 1 else nullcontext()
@@ -63,6 +63,7 @@ class ExactStageGradients(StageGradients):
     """Takes the norm with the roundings of torch's `clip_grad_norm_` on the whole model."""
 
     def _norm(self) -> Tensor:
+        """Gather each parameter's gradient norm, and combine them in the whole model's order (a collective call)."""
         parameters = [*self._full_model.parameters()]
         has_gradient, norms = table = np.zeros((2, len(parameters)))
         for index, parameter in enumerate(parameters):

@@ -1,4 +1,7 @@
-"""Pipeline and tensor parallelism: each replica of the model is cut into stages on several ranks."""
+"""Pipeline and tensor parallelism: each replica of the model is cut into stages on several ranks.
+
+With --split, the linear layers of a stage are also divided into parts.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +93,7 @@ class PipelineLayout(Layout):
         self.use(mode.algorithm)
 
     def use(self, algorithm: Any) -> None:
-        """Sum over replicas and parts of layers by this algorithm; None leaves that of the process group."""
+        """Set the all-reduce algorithm between replicas and between parts of layers. None keeps the current one."""
         groups: list[Any] = [self.mesh.mesh.get_group(name) for name in ("data", "part")]
         groups = [group for group in groups if isinstance(group, ProcessGroupHpcdl)]
         for group in groups if algorithm else ():
@@ -106,7 +109,7 @@ class PipelineLayout(Layout):
 
     @property
     def replicas(self) -> Group:
-        """All ranks of a replica follow the same batches."""
+        """The ranks that hold the same part of the same stage."""
         return self._replicas
 
     @property
@@ -168,7 +171,7 @@ class PipelineLayout(Layout):
         loss_on_last_stage = self._on_last_stage(
             lambda full_model: check_task(self.strategy.task, full_model, batches, self._replicas)
         )
-        # The loss may need larger micro-batches, which all stages must count alike.
+        # The loss may need larger micro-batches, and all stages must use the same size.
         batches.min_samples, size = watched(self.comm).bcast(
             (batches.min_samples, batches.loading.micro_batch), self._last_stage_rank
         )
@@ -184,7 +187,7 @@ class PipelineLayout(Layout):
         return replace(agreed, function=self.strategy.task.loss)  # type: ignore[no-any-return]
 
     def _try_loss(self, full_model: nn.Module | None) -> None:
-        """Run the loss up to its call of the model, and to its end on the ranks that can call the whole."""
+        """Run the loss up to its call of the model, and to its end on the ranks that have `full_model`."""
         data = self.strategy.batches.filler().data
 
         def loss(model: Any) -> Any:
@@ -202,7 +205,7 @@ class PipelineLayout(Layout):
             logger.debug("the loss fails in evaluation mode: %s", error)
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-        """With --shard, divide it among the replicas of this stage."""
+        """With --shard, shard the optimiser among the replicas of this stage."""
         if not self.mode.shard:
             return optimizer
         replicas = self.replicas_comm
@@ -218,7 +221,7 @@ class PipelineLayout(Layout):
 
     @property
     def random_stream(self) -> int:
-        """The parts of a split layer share one, as they compute on the same activations."""
+        """The id of this stage's random stream. The parts of a split layer share it, as their activations are equal."""
         return self.mesh.replica * self.mode.stages + self.mesh.stage
 
     def gradients(self, optimizer: torch.optim.Optimizer) -> Gradients:
@@ -234,7 +237,7 @@ class PipelineLayout(Layout):
             self.sharded_optimizer.clear_split_gradients()
 
     def to_first_stage(self, inputs: list[Any], count: int) -> list[Any]:
-        """Return the last stage's `count` values there and on the first stage, and None for each on the others."""
+        """Send the last stage's inputs to the first stage. Return them on both, and `count` Nones on the others."""
         pipeline = self.pipeline
         if pipeline.last and not pipeline.first:
             pipeline.link.send(0, pack(inputs))
@@ -243,11 +246,11 @@ class PipelineLayout(Layout):
         return inputs if pipeline.first or pipeline.last else [None] * count
 
     def before_use(self) -> None:
-        """Settle, through the strategy, whose method a subclass may replace."""
+        """Synchronise the replicas through `strategy.settle`, which a subclass may override."""
         self.strategy.settle()
 
     def settle(self) -> None:
-        """Give all replicas the first one's running statistics. With exact sums they have them."""
+        """Broadcast the first replica's buffers, such as running statistics. Exact sums keep them equal anyway."""
         if self.strategy.data_size > 1 and not self.strategy.is_reproducible:
             for buffer in self.strategy.module.buffers():
                 values = buffer.detach().contiguous()
@@ -258,7 +261,7 @@ class PipelineLayout(Layout):
     # ---- figures -------------------------------------------------------------------------------------------------
 
     def evaluate(self, trial: int | None = None) -> dict[str, float]:
-        """Each replica evaluates its part of the test set on its last stage. The others hear of a trial's error."""
+        """Evaluate on each replica's last stage, and broadcast the metrics or the error to all ranks."""
         options: dict[str, Any] = {} if trial is None else {"trial": trial}
         if poll := self.strategy.poll:
             options["poll"] = partial(calls.poll_on_all_stages, self.pipeline, poll)
@@ -277,6 +280,7 @@ class PipelineLayout(Layout):
         return outcome
 
     def _on_last_stage(self, function: Callable[[nn.Module], T], *, cast: bool = False) -> T | None:
+        """Return `function(whole model)` on the last stage, and None on the others. `cast` turns on autocast."""
         within = partial(autocast, self.config.precision if cast else "fp32", self.strategy.module)
         return calls.on_last_stage(function, self.pipeline, self.model, within, self.strategy.poll)
 
@@ -295,22 +299,22 @@ class PipelineLayout(Layout):
     # ---- files ---------------------------------------------------------------------------------------------------
 
     def stateful(self) -> dict[str, Any]:
-        """The model and the optimiser are saved by stage, in the layout of the whole."""
+        """Return the model and the optimiser in forms that save by stage, under the whole model's names."""
         optimizer = self.sharded_optimizer or StagedOptimizer(self.strategy.learner.optimizer)
         return {"model": StagedModel(self.model, self.pipeline), "optimizer": optimizer}
 
     def load_state(self, per_rank: dict[str, Any] | None) -> None:
-        """Release b8bc976 saved each rank's optimiser as its own: on other stages its state starts anew."""
+        """Load the per-rank optimiser state of release b8bc976, if it was saved with the same stages."""
         with raise_on_all_ranks(self.comm):
             if per_rank and per_rank.get("shape") == [*self.mesh.shape]:
                 load_stage_optimizer(self.strategy.learner.optimizer, per_rank["optimizer"])
 
     def saved(self, average: torch.optim.Optimizer) -> Any:
-        """It is saved as the optimiser is."""
+        """Return the moving average in a form that saves by stage."""
         return StagedOptimizer(average)
 
     def export(self, directory: Path) -> None:
-        """Send the tensors to rank 0 one at a time."""
+        """Write the whole model on rank 0, which receives the tensors one at a time."""
         state = Streamed(self.model.state_dict(), gather_state(self.model, self.pipeline))
         save_output(directory, self.model, self.strategy.task, comm=self.comm, state=state)
 

@@ -1,4 +1,7 @@
-"""--mode pipeline --shard optimizer: the replicas of a stage, or of one part of it, divide its optimiser."""
+"""--mode pipeline --shard optimizer: the replicas of a stage, or of one part of it, divide its optimiser.
+
+A skeleton is the whole model, with other stages' layers on the meta device. A split layer is a tensor-parallel one.
+"""
 
 from __future__ import annotations
 
@@ -103,11 +106,11 @@ class ShardedStageOptimizer:
         return state
 
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
-        """Have this rank's shard of the state filled."""
+        """Register this rank's shard of the state as the destination of a checkpoint's tensors."""
         state, pending_reads = dict(state), list[tuple[SavedTensor, Any, DTensor]]()
 
         def local_placeholder(parameter: DTensor, saved: Any) -> Any:
-            """Return a stand-in for this rank's part of a saved tensor, which notes what is to be read from it."""
+            """Return a placeholder for this rank's part of a saved tensor, which collects the destinations to fill."""
             if isinstance(saved, DTensor):  # a tensor that was read at once is split already
                 return own(saved)
             if not (isinstance(saved, SavedTensor | Tensor) and is_split(parameter) and saved.shape == parameter.shape):
@@ -128,7 +131,7 @@ class ShardedStageOptimizer:
                 _read_local(saved, parameter, destination.view(-1), start)
 
     def overwriting_parameters(self) -> AbstractContextManager[None]:
-        """Have a checkpoint's parameters loaded into the one copy that the replicas on a node share."""
+        """Return the context in which a checkpoint overwrites the parameters that a node's replicas share."""
         return self.sharded.overwriting_parameters()
 
 
@@ -138,7 +141,7 @@ def _parameter_lists(group: dict[str, Any]) -> dict[str, Any]:
 
 
 def _renumber_state(saved: dict[str, Any], new_indices: dict[int, int], groups: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return an optimiser's state dict for these groups. Parameters that are not in `numbers` are left out."""
+    """Return an optimiser's state dict for these groups, without the parameters that are not in `new_indices`."""
     positions, state = count(), dict(saved)
     state["param_groups"] = [
         options | _parameter_lists(group) | {"params": [next(positions) for _ in group["params"]]}
@@ -186,7 +189,7 @@ def _shard_on_host(value: Any) -> Any:
 
 
 def _read_local(saved: SavedTensor | Tensor, parameter: DTensor, flat: Tensor, start: int) -> None:
-    """Have a vector filled with the elements from `start` of this rank's part of a tensor that is split likewise."""
+    """Read into `flat` the elements from `start` on of this rank's part of a saved tensor, split as `parameter` is."""
     if parameter.placements[0].is_shard(0):
         read_into(saved, flat, start_of_rows(parameter) + start)
         return

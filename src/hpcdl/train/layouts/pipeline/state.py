@@ -1,4 +1,7 @@
-"""The state of a model in stages, in the layout of the whole model: for checkpoints and for the output."""
+"""The state of a pipelined model under the whole model's names, for checkpoints and for the output.
+
+A skeleton is the whole model, with other stages' layers on the meta device. A split tensor is tensor-parallel.
+"""
 
 from __future__ import annotations
 
@@ -68,8 +71,8 @@ class StagedModel(nn.Module):
         return dict(self._shards)
 
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
-        """Have this stage's tensors filled."""
-        # Not the tensors of `_own`: a sharded optimiser may show other memory while it is overwritten.
+        """Register this stage's tensors as the destinations of a checkpoint's."""
+        # Not the tensors of `_local`: a sharded optimiser may show other memory while it is overwritten.
         for name, value in self.state_dict().items():
             if name not in self._local:
                 continue
@@ -80,7 +83,7 @@ class StagedModel(nn.Module):
 
 
 class StagedOptimizer:
-    """The optimiser of a skeleton, likewise. It has state for this stage's parameters only."""
+    """A skeleton's optimiser as a checkpoint saves and loads it. It has state for this stage's parameters only."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self.optimizer = optimizer
@@ -101,7 +104,7 @@ class StagedOptimizer:
         return self._shards
 
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
-        """Allocate the state of this stage's parameters, and have it filled."""
+        """Allocate the state of this stage's parameters, and register it as the destination of a checkpoint's."""
         saved = {index: entry for index, entry in state["state"].items() if index in self._local}
         empty = {index: _empty_state(entry, self._local[index]) for index, entry in saved.items()}
         load_state(self.optimizer, state | {"state": empty})
@@ -132,6 +135,7 @@ def load_stage_optimizer(optimizer: torch.optim.Optimizer, saved: dict[str, Any]
 
 
 def _split_like(value: Any, like: Tensor) -> Any:
+    """Wrap a local tensor as a DTensor with the placement of `like`, if it has the shape of that one's local part."""
     if not isinstance(like, DTensor) or not isinstance(value, Tensor) or value.shape != own(like).shape:
         return value
     return DTensor.from_local(value.to(like.device), like.device_mesh, like.placements, run_check=False)
@@ -148,13 +152,13 @@ def as_shard(value: Any) -> Any:
 
 
 def start_of_rows(value: DTensor) -> int:
-    """Return the first element of this rank's rows. The last ranks may have fewer rows, or none."""
+    """Return the flat index at which this rank's rows start. The last ranks may have fewer rows, or none."""
     mesh = value.device_mesh
     return min(len(value), -(-len(value) // mesh.size()) * mesh.get_local_rank()) * value.shape[1:].numel()
 
 
 def read_local_part(saved: SavedTensor | Tensor, destination: Tensor) -> None:
-    """Have a tensor filled, or this rank's part of a split one."""
+    """Read a saved tensor into `destination`; if that is split, only this rank's part."""
     local = own(destination.detach())
     if isinstance(saved, DTensor):  # a tensor that was read at once is split already
         local.copy_(own(saved))
@@ -168,6 +172,8 @@ def read_local_part(saved: SavedTensor | Tensor, destination: Tensor) -> None:
 
 
 def _empty_state(entry: Any, parameter: Tensor) -> Any:
+    """Return an optimiser's state for a parameter, with an uninitialised tensor for each saved one."""
+
     def empty(saved: Any) -> Any:
         if not isinstance(saved, SavedTensor | Tensor) or not saved.ndim:
             return saved
@@ -179,6 +185,7 @@ def _empty_state(entry: Any, parameter: Tensor) -> Any:
 
 
 def _read_state(saved: Any, loaded: Any) -> None:
+    """Read the tensors of a saved optimiser state into the allocated ones."""
     if isinstance(saved, SavedTensor | Tensor) and saved.ndim:
         read_local_part(saved, loaded)
     elif isinstance(saved, dict | list | tuple):

@@ -41,6 +41,7 @@ def empty_on_disk(like: Tensor, folder: Path | None = None) -> Tensor:
 
 
 def _map_file(file: IO[bytes], like: Tensor) -> Tensor:
+    """Reserve space in a file, and return a tensor of the shape and dtype of `like` that maps it."""
     nbytes = like.numel() * like.element_size()
     if hasattr(os, "posix_fallocate"):  # a full disk would be a bus error later
         os.posix_fallocate(file.fileno(), 0, nbytes)

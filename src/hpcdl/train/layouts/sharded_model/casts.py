@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from hpcdl.torch.private import version
 
 PREFIX_ELEMENTS = 64
-"""So many elements tell most other tensors from a weight."""
+"""This many elements are compared first, which rules out most tensors that are no weight."""
 
 
 class _Cast(NamedTuple):
@@ -32,7 +32,7 @@ class _Cast(NamedTuple):
 
 
 class _KeptTensor(NamedTuple):
-    """Any other tensor. Under a hook autograd does not check that it is unchanged."""
+    """A saved tensor that is no cast of a weight. Under a hook, autograd does not check its version itself."""
 
     values: Tensor
     version: int
@@ -47,7 +47,7 @@ class _KeptTensor(NamedTuple):
 
 
 class Casts:
-    """Knows the gathered weights of the block that is running."""
+    """Tracks the gathered weights of the running block, so that autograd need not save their casts."""
 
     def __init__(self) -> None:
         self._weights: list[Tensor] = []
@@ -58,10 +58,11 @@ class Casts:
         block.register_forward_hook(lambda *_: self._weights.clear(), prepend=True, always_call=True)
 
     def dropped(self, dtype: torch.dtype) -> AbstractContextManager[None]:
-        """Return the context for a forward pass. Hooks inside it, such as a checkpoint's, take precedence."""
+        """Return the context of a forward pass that does not save casts to `dtype`. Inner hooks take precedence."""
         return torch.autograd.graph.saved_tensors_hooks(partial(self._pack, dtype), lambda saved: saved.tensor())
 
     def _pack(self, dtype: torch.dtype, tensor: Tensor) -> _Cast | _KeptTensor:
+        """Return what autograd saves for a tensor: a reference to the weight if it is a cast of one, else itself."""
         tensor = tensor.detach()
         if tensor.dtype == dtype and type(tensor) is Tensor and tensor.layout == torch.strided and not tensor.is_nested:
             # By value: the copy of a frozen weight has no node in the graph that would name it.
@@ -73,6 +74,7 @@ class Casts:
 
 
 def _is_cast(flat: Tensor, weight: Tensor) -> bool:
+    """Whether `flat` has the values of `weight`, converted to another dtype."""
     if weight.dtype == flat.dtype or weight.device != flat.device or not weight.is_contiguous():
         return False
     return all(flat[part].equal(weight.view(-1)[part].to(flat.dtype)) for part in (slice(PREFIX_ELEMENTS), slice(None)))

@@ -26,7 +26,7 @@ def full_tensor(value: Any) -> Any:
 
 
 class _Window:
-    """The elements of a parameter that the optimiser gets: all, or this rank's between multiples of ALIGNMENT."""
+    """What the optimiser sees of a sharded parameter: all of it, or this rank's rows padded to ALIGNMENT."""
 
     def __init__(self, parameter: DTensor, *, is_full: bool) -> None:
         mesh, total = parameter.device_mesh, parameter.numel()
@@ -48,7 +48,7 @@ class _Window:
         )
 
     def to_sharded(self, value: Any) -> Any:
-        """The inverse. A step count stays as it is."""
+        """Return this rank's rows of a plain tensor as a sharded one: the inverse of `to_plain`. Scalars stay."""
         if not isinstance(value, Tensor) or not value.ndim:
             return value
         rows = value.reshape(-1)[self._left_padding : self._left_padding + self._local_shape.numel()].view(
@@ -58,7 +58,7 @@ class _Window:
 
 
 class ExactRowGradients(RowGradients):
-    """Raises ValueError for an optimiser that is not known to update each tensor on its own."""
+    """Sharded gradients with the unsharded roundings. ValueError if the optimiser may not update tensors singly."""
 
     def __init__(self, sharded: ShardedModel, optimizer: torch.optim.Optimizer) -> None:
         if not is_elementwise(optimizer) and class_of(optimizer) is not LARS:
@@ -96,6 +96,7 @@ class ExactRowGradients(RowGradients):
                     self._hidden_gradients[parameter], parameter.grad = parameter.grad, None
 
     def _step_parameter(self, parameter: Tensor, in_group: list[bool]) -> None:
+        """Run the optimiser's step on one parameter, as a plain tensor. `in_group` marks its parameter group."""
         optimizer, state, plain, window = self.optimizer, self.optimizer.state, parameter, None
         if isinstance(parameter, DTensor):
             window = _Window(parameter, is_full=not is_elementwise(optimizer))

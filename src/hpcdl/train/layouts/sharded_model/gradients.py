@@ -24,12 +24,13 @@ class ShardScaler(GradScaler):
     """Unscales this rank's rows. The ranks agree on an overflow as they always do."""
 
     def unscale_(self, optimizer: torch.optim.Optimizer) -> None:
-        """Show the scaler ordinary tensors (a collective call)."""
+        """Unscale the local rows, as ordinary tensors (a collective call)."""
         with restricted(optimizer, [[*map(_with_local_gradient, group["params"])] for group in optimizer.param_groups]):
             super().unscale_(optimizer)
 
 
 def _with_local_gradient(parameter: Tensor) -> Tensor:
+    """Return this rank's rows of a parameter, with its rows of the gradient as `.grad`."""
     rows = local(parameter)
     rows.grad = None if parameter.grad is None else local(parameter.grad)
     return rows
@@ -51,6 +52,7 @@ class RowGradients(Gradients):
         return nullcontext(Reduced([gradient for _, gradient in self.named()], self._norm))
 
     def _norm(self) -> Tensor | float:
+        """Return the norm of the whole gradient, in which replicated parameters count once (a collective call)."""
         comm = self._sharded.comm
         counted = [
             local(gradient) for _, gradient in super().named() if isinstance(gradient, DTensor) or comm.rank == 0
@@ -61,7 +63,7 @@ class RowGradients(Gradients):
 
     @contextmanager
     def updating(self) -> Iterator[None]:
-        """Complete the gradients first (a collective call)."""
+        """Finish reducing the gradients, and enter the context of the optimiser's step (a collective call)."""
         self._sharded.finish_gradients()
         with implicit_replication():  # a group may hold sharded and replicated parameters
             yield

@@ -52,6 +52,7 @@ class WritableInputs:
         mapped((args, kwargs), lambda value: self._originals.append(value) if _is_tracked(value) else None)
 
     def _alias_inputs(self, _: nn.Module, args: Any, kwargs: Any) -> Any:
+        """Replace each view that `fully_shard` has made of an input by an alias that may be changed in place."""
         originals, self._originals = iter(self._originals), []
 
         def aliased(value: Any) -> Any:
@@ -67,6 +68,7 @@ class WritableInputs:
         return mapped((args, kwargs), aliased)
 
     def _write_back(self, _: nn.Module, args: Any, output: Any) -> Any:
+        """Copy each changed alias to the caller's tensor, and remove the aliases from the output."""
         aliases, self._aliases = self._aliases, []
         for original, alias, node in aliases:
             if is_changed := alias.grad_fn is not node:
@@ -81,7 +83,10 @@ def _is_tracked(value: Any) -> bool:
 
 
 def _replace_alias(output: Any, alias: Tensor, original: Tensor | None) -> Any:
-    """An unchanged input is returned as a copy: its gradient must pass the hook that gathers the parameters."""
+    """Replace an alias in the output by `original`, or by a copy if that is None.
+
+    An unchanged input is copied because its gradient must pass the hook that gathers the parameters.
+    """
 
     def replace(value: Any) -> Any:
         if value is not alias:

@@ -119,13 +119,14 @@ class ShardedModelLayout(ShardedLayout):
         return self.wants_overlap and all(watched(self.comm).allgather(has_threads()))
 
     def set_algorithm(self, algorithm: str, wire_dtype: str | None) -> None:
-        """Pass them to the process groups and to the reduce-scatter."""
+        """Set the algorithm of the process groups and the dtype of the reduce-scatter."""
         self._group.set_algorithm(algorithm)
         if self._overlap:
             self._overlap.group.set_algorithm(algorithm)
         self._set_reduction(algorithm, wire_dtype)
 
     def _set_reduction(self, algorithm: Any, wire_dtype: str | None) -> None:
+        """Install the blocks' reduce-scatter: overlapped, compressed, both or plain."""
         compressed, overlap = self._compressed_reduction(algorithm, wire_dtype), self._overlap
         if overlap:
             self.sharded.reduce_by(partial(OverlappedReduceScatter, overlap, compressed or plain_reduce_scatter))
@@ -156,7 +157,7 @@ class ShardedModelLayout(ShardedLayout):
         return self.sharded.run(super().make_loss)
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-        """Refuse one that cannot step on shards."""
+        """Return the optimiser. Raise ValueError if it cannot step on shards."""
         if self.scatters and isinstance(optimizer, torch.optim.LBFGS | torch.optim.SparseAdam):
             raise ValueError(f"--shard model: {type(optimizer).__name__} cannot step on shards: use another optimiser")
         return optimizer
@@ -171,7 +172,7 @@ class ShardedModelLayout(ShardedLayout):
             self._quantised.begin_step(self.strategy.learner.steps)
 
     def passes(self, batch: GlobalBatch) -> Sequence[MicroBatch]:
-        """Every rank runs as many as the busiest."""
+        """Return this rank's micro-batches, padded with fillers to the most that any rank has (a collective call)."""
         local = batch.micro_batches
         max_passes = int(hpcdl.allreduce(np.array([len(local)]), self.comm, op="max")[0])
         return [*local, *(self.strategy.batches.filler() for _ in range(max_passes - len(local)))]
@@ -186,7 +187,7 @@ class ShardedModelLayout(ShardedLayout):
         return value, count
 
     def evaluate(self, trial: int | None = None) -> dict[str, float]:
-        """Every rank runs the same number of forward passes."""
+        """Evaluate with the same number of forward passes on every rank."""
         if self.strategy.task.test is None:
             return {}
         options: dict[str, Any] = {"equal_passes": True, "within": self._evaluation_pass}
@@ -204,6 +205,7 @@ class ShardedModelLayout(ShardedLayout):
 
     @contextmanager
     def _autocast(self) -> Iterator[None]:
+        """Enter autocast without its cache of cast weights."""
         with (
             torch.autocast(self.strategy.run.device.type, enabled=False, cache_enabled=False),
             self.strategy.learner.autocast(),
@@ -212,26 +214,27 @@ class ShardedModelLayout(ShardedLayout):
 
     @contextmanager
     def _evaluation_pass(self) -> Iterator[None]:
+        """Enclose a forward pass of the evaluation, and check afterwards that all ranks have finished it."""
         with self._autocast():
             yield
         self.sharded.check_same_position()
 
     def spread(self) -> float:
-        """Only replicated parameters can differ. It is infinite if a shard is not finite."""
+        """Return the largest difference of a replicated parameter between ranks; infinity if a shard is not finite."""
         are_finite = all(is_finite(local(parameter)) for parameter in self.model.parameters())
         difference = spread(nn.ParameterList(self.sharded.replicated), self.comm)
         return difference if all(self.strategy.group.gather(are_finite)) else math.inf
 
     def hash_line(self) -> str:
-        """Gather one tensor at a time."""
+        """Return the line with the whole model's hash, gathering one tensor at a time."""
         return hash_line(self.model, full_tensor)
 
     def stateful(self) -> dict[str, Any]:
-        """The model and the optimiser are saved by shard."""
+        """Return the model and the optimiser in forms that save by shard."""
         return {"model": SavedModel(self.model), "optimizer": StagedOptimizer(self.strategy.learner.optimizer)}
 
     def saved(self, average: torch.optim.Optimizer) -> Any:
-        """It is saved as the optimiser is."""
+        """Return the moving average in a form that saves by shard."""
         return StagedOptimizer(average)
 
     def export(self, directory: Path) -> None:

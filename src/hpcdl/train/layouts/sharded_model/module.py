@@ -1,4 +1,7 @@
-"""A model under torch's `fully_shard`, with what makes its gradients those of a plain loop."""
+"""A model under torch's `fully_shard`, with the hooks that make its gradients those of a plain loop.
+
+A block is a part of the model that is gathered and sharded as one unit.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +37,11 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 END, CONSTANT = -1, -2
-"""Where a rank may be other than at a block."""
+"""The positions of a rank other than a block's index: it has finished, or its loss is a constant."""
 
 
 class _Root(nn.Module):
-    """Its forward pass is a whole function of the task, which may call any method of the model, or several."""
+    """The root of `fully_shard`. Its forward pass calls a task function, which may use the model in any way."""
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
@@ -73,6 +76,7 @@ class ShardedModel:
         self._shard(mesh, device)
 
     def _shard(self, mesh: DeviceMesh, device: Device) -> None:
+        """Apply `fully_shard` to each block and then to the root, and scatter rank 0's values."""
         model, comm, replicated = self.model, self.comm, {*self.replicated}
         for parameter in model.parameters():
             parameter.data = parameter.data.to(device.name) if parameter in replicated else parameter.data.contiguous()
@@ -114,7 +118,7 @@ class ShardedModel:
             module.set_custom_reduce_scatter(make(parameters))
 
     def divert_gradients(self, take: Callable[[str, Tensor], None], between: Callable[[], None]) -> None:
-        """Reduce nothing: `take` gets the name and the gathered copy of each parameter that has got a gradient.
+        """Turn off the reduction: `take` gets the name and the gathered copy of each parameter with a gradient.
 
         All ranks call `between` when the backward pass comes to a block.
         """
@@ -129,7 +133,7 @@ class ShardedModel:
             block.register_forward_hook(hook_backward)
 
     def _hook_gathered_parameters(self, names: list[str], *_: object) -> None:
-        """Note which gathered parameters get a gradient: `fully_shard` gives the others zeros."""
+        """Hook the gathered parameters to learn which get a gradient, as `fully_shard` gives the others zeros."""
         for name in names:
             if (index := self._indices[name]) not in self._hooked:
                 gathered: Any = self.model.get_parameter(name)
@@ -143,7 +147,7 @@ class ShardedModel:
             self._take_gradient(name, gathered)
 
     def check_same_position(self, position: int = END) -> None:
-        """Raise MismatchError unless all ranks are at the same place: they would gather each other's wrong block."""
+        """Raise MismatchError unless all ranks are at the same block, or else they would gather the wrong one."""
         positions = np.zeros(self.comm.size, np.int64)
         positions[self.comm.rank] = position
         hpcdl.allreduce(positions, self.comm)

@@ -1,4 +1,4 @@
-"""--shard model with overlap: the progress engine runs a block's reduce-scatter while backward goes on."""
+"""--shard model with overlap: the progress engine runs a block's reduce-scatter while backward continues."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ReduceScatter = Callable[[Tensor, Tensor, Any, Any], object]
 
 
 def plain_reduce_scatter(output: Tensor, gradients: Tensor, group: Any, op: Any) -> None:
-    """What `fully_shard` calls by default."""
+    """Run the reduce-scatter that `fully_shard` uses by default."""
     (getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor)(output, gradients, op, group)
 
 
@@ -75,7 +75,7 @@ class Overlap:
         self._running = _PendingReduction(output, result, op == dist.ReduceOp.SUM, accumulated, handoff, job)
 
     def wait(self) -> None:
-        """Complete the gradients of the block that is under way."""
+        """Wait for the pending reduce-scatter, and add its result to the block's gradients."""
         if self._running is None:
             return
         (output, result, is_sum, accumulated, handoff, job), self._running = self._running, None

@@ -48,6 +48,7 @@ class Prefetch:
             self._pending = successor, successor.unshard(async_op=True)
 
     def _record_entry(self, module: Any) -> None:
+        """Record that `module` followed the previous one, and drop a prefetched block if it was the wrong one."""
         if self._previous is not None:
             self._successors[self._previous] = module
         pending, self._previous, self._pending = self._pending, module, None

@@ -68,6 +68,7 @@ def gather_state(state: dict[str, Any], comm: MPI.Intracomm, folder: Path | None
 
 
 def _messages(rows: Tensor) -> Iterator[Tensor]:
+    """Yield the bytes of a tensor as views of at most MESSAGE_BYTES."""
     for start in range(0, rows.nbytes, MESSAGE_BYTES):
         yield as_bytes(rows)[start : start + MESSAGE_BYTES]
 
@@ -100,7 +101,7 @@ class SavedModel(nn.Module):
         return shards
 
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
-        """Have this rank's rows filled."""
+        """Register this rank's rows as the destinations of a checkpoint's tensors."""
         for name, value in self.state_dict().items():
             path, _, last = name.rpartition(".")
             if last == "_extra_state":
