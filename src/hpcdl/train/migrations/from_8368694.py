@@ -1,4 +1,4 @@
-"""Checkpoints of `hpcdl train` as release 8368694 wrote them, in terms of today's.
+"""Converts the checkpoints of `hpcdl train` in release 8368694 to the current format.
 
 It had two modes with checkpoints, synchronous and --survive, and three models. Its batch size was each rank's, every
 optimiser had two parameter groups, and the transformer's layers had other names. The patterns and constants here are
@@ -48,7 +48,7 @@ SURVIVORS = " by survivors"
 
 
 class Migration:
-    """One checkpoint: `settings` and `progress` are its `sampler` and `extra`, `ranks` the number that wrote it."""
+    """Converts one checkpoint. `settings` and `progress` are its `sampler` and `extra`; `ranks` ranks wrote it."""
 
     def __init__(self, settings: dict[str, Any], progress: dict[str, Any], ranks: int, run: Any) -> None:
         self.settings, self.progress, self.run, self.ranks = settings, progress, run, ranks
@@ -64,7 +64,7 @@ class Migration:
     # ---- the description of the run ------------------------------------------------------------------------------
 
     def check(self, prefix: str, saved: dict[str, Any]) -> None:
-        """Raise CheckpointError, with the flags to pass, if the trainer's training is another one."""
+        """Raise CheckpointError, with the flags to pass, if the checkpoint is of a run with other settings."""
         old_settings, accumulation = self._saved_settings(saved), self.settings["accumulation"]
         current = self.run.settings | ({"lr": self.run.initial_rates["lr"]} if "lr" in old_settings else {})
         try:
@@ -77,7 +77,7 @@ class Migration:
             raise CheckpointError(str(error).replace(f"--batch-size {self.batch}", flags)) from None
 
     def _saved_settings(self, saved: dict[str, Any]) -> dict[str, Any]:
-        """Return the description. What the release did not record is taken to be as the trainer has it."""
+        """Return the saved run's settings in the current form. Those not recorded are taken from the current run."""
         current, settings = self.run.settings, self.settings
         model = "transformer" if self.labels > 1 or "places.weight" in saved["model"] else "mlp"
         model = "cnn" if "8.weight" in saved["model"] else model
@@ -101,6 +101,7 @@ class Migration:
         return converted
 
     def _schedule_settings(self, weight_decay: float, current: dict[str, Any]) -> dict[str, Any]:
+        """Return the saved schedule in the form of `Recipe.described`."""
         settings = self.settings
         schedule, growth = _parse_repr(settings["schedule"]), _parse_repr(settings.get("growth", "None"))
         name, momentum = schedule["name"], settings["momentum"]
@@ -127,6 +128,7 @@ class Migration:
         return described | {"exclude_lr": current.get("exclude_lr")}
 
     def _compression_settings(self, current: dict[str, Any] | None) -> dict[str, Any] | None:
+        """Parse the sentence that described the saved compression; None without one."""
         if not (sentence := self.settings.get("compression")):
             return None
         method, exchange = sentence.split()[:2]
@@ -165,7 +167,7 @@ class Migration:
         )
 
     def state(self, step: int) -> tuple[int, dict[str, Any], dict[str, Any]]:
-        """Return the step, the state that all ranks share, and this rank's own."""
+        """Return the step, the replicated state and this rank's state, in the current format."""
         run, progress = self.run, self.progress
         epochs = [self._epoch_figures(values) for values in progress["epochs"]]
         strategy_state, per_rank, skipped = {}, dict[str, Any](), 0
@@ -203,6 +205,7 @@ class Migration:
         return step, replicated, per_rank
 
     def _epoch_figures(self, values: list[Any]) -> dict[str, Any]:
+        """Convert an epoch's saved list of values to named statistics."""
         epoch = dict(zip(EPOCH, values[:-1], strict=True)) | dict(zip(COMPRESSED, values[-1] or (), strict=False))
         epoch["samples_per_s"] /= self.labels
         return {name: epoch[name] for name in COLUMNS if name in epoch} | epoch
@@ -215,13 +218,13 @@ def _current_layer_name(name: str) -> str:
 
 
 def _regroup_scheduler(state: dict[str, Any], sources: list[int]) -> dict[str, Any]:
-    """Return a scheduler's state for groups that each continue the saved group of that number."""
+    """Return a scheduler's state for new parameter groups. Group i continues the saved group `sources[i]`."""
     lists = {name: [state[name][source] for source in sources] for name in BY_GROUP if state.get(name)}
     inner = {"scheduler": _regroup_scheduler(state["scheduler"], sources)} if "scheduler" in state else {}
     return state | lists | inner
 
 
 def _parse_repr(text: str) -> dict[str, Any]:
-    """Return the fields of a repr such as "Schedule(name='step', gamma=0.1)"; none of "None"."""
+    """Return the fields of a repr such as "Schedule(name='step', gamma=0.1)"; an empty dict for "None"."""
     call = ast.parse(text, mode="eval").body
     return {keyword.arg: ast.literal_eval(keyword.value) for keyword in getattr(call, "keywords", ())}

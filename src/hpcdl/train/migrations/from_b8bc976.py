@@ -1,4 +1,4 @@
-"""The trainer's state as release b8bc976 wrote it, in terms of today's.
+"""Converts the trainer's state of release b8bc976 to the current format.
 
 It described the training in the sentences that it printed, and its data by one CRC-32: that of the task's source file,
 XORed with those of the tensors. The patterns and constants here are frozen copies of that release's.
@@ -45,7 +45,7 @@ MAX_VERSIONS, MAX_BYTES = 50_000, 1 << 30
 
 
 def migrate_state(saved: dict[str, Any], path: Path, trainer: Any) -> dict[str, Any]:
-    """Return the state for this trainer. What the release did not record is taken to be as the trainer has it."""
+    """Return the saved state in the current format. Settings that were not recorded are taken from `trainer`."""
     current = trainer.settings
     # The settings of a user's own mode pass through as they are.
     run = {RENAMED.get(name, name): value for name, value in saved.items() if name not in PROGRESS}
@@ -73,6 +73,7 @@ def migrate_state(saved: dict[str, Any], path: Path, trainer: Any) -> dict[str, 
 
 
 def _mode_name(name: str, trainer: Any) -> str:
+    """Return the mode that the saved name of a trainer class stands for."""
     strategy_class = getattr(trainer.strategy, "facade", type(trainer.strategy))
     if name == strategy_class.__name__ or (name not in MODES and not strategy_class.__module__.startswith("hpcdl.")):
         return str(trainer.settings["mode"])  # also a user's class that has been renamed
@@ -80,6 +81,7 @@ def _mode_name(name: str, trainer: Any) -> str:
 
 
 def _parse_schedule(sentence: str, batch: int, current: dict[str, Any]) -> dict[str, Any]:
+    """Parse the sentence that described the optimiser and the schedule, to the form of `Recipe.described`."""
     match = SCHEDULE.fullmatch(sentence)
     if not match:  # "constant", or the bare name that servers recorded
         return {"warmup_epochs": 0.0}
@@ -108,7 +110,7 @@ def _parse_compression(
 
 
 def _data_description(sentence: str, path: Path, task: Task, current: dict[str, Any]) -> Any:
-    """Return our description of the data if the saved one is of the same; raise CheckpointError if that is unknown."""
+    """Return the saved data's description: `current` if they are the same. CheckpointError if that is unknown."""
     match = DATA.fullmatch(str(sentence))
     if not match:  # a user's own mode has described them
         return sentence

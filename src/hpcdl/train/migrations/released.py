@@ -1,4 +1,4 @@
-"""A run that release b8bc976 has started reads its task as that release did, up to its end.
+"""A run that release b8bc976 started keeps reading its task as that release did, until it ends.
 
 That release took only the dataset and the collator of a DataLoader, never called `scheduler()`, and adjusted the
 momentum of a task's optimiser in two modes. The position in an epoch and the length of a schedule depend on all that.
@@ -29,19 +29,19 @@ T = TypeVar("T")
 
 
 def is_released(saved: Any) -> bool:
-    """Return whether the trainer's state in a checkpoint is of a run that the release has started."""
+    """Return whether the trainer's state in a checkpoint is of a run that release b8bc976 started."""
     if not isinstance(saved, dict):
         return False
     return bool(saved.get("released") if "format" in saved else "epochs" in saved and "accumulation" not in saved)
 
 
 def resumes_released(config: TrainConfig, comm: MPI.Intracomm) -> bool:
-    """Return whether the configuration resumes such a run (a collective call). No tensor is read."""
+    """Return whether the configuration resumes a run of that release (a collective call). No tensor is read."""
     return bool(query_resumed_state(config, comm, is_released))
 
 
 def query_resumed_state(config: TrainConfig, comm: MPI.Intracomm, query: Callable[[dict[str, Any]], T]) -> T | None:
-    """Return what `ask` finds in the trainer's state that is to be resumed; None without one (a collective call)."""
+    """Return `query(state)` for the trainer's state that is to be resumed; None without one (a collective call)."""
     if not config.resume or config.checkpoint is None:
         return None
     saved = _newest_state(Path(config.checkpoint)) if comm.rank == 0 else None
@@ -50,6 +50,7 @@ def query_resumed_state(config: TrainConfig, comm: MPI.Intracomm, query: Callabl
 
 
 def _newest_state(folder: Path) -> Any:
+    """Return the trainer's state in the newest readable checkpoint, without loading tensors; None if there is none."""
     # The resume itself reports whatever cannot be read.
     with suppress(OSError):
         for path in candidates(folder):
@@ -66,7 +67,7 @@ def as_released(task: Task) -> Task:
 
 
 def continue_as_released(task: Task) -> Task:
-    """Return the task as the release read it, and name what that leaves unused."""
+    """Return the task as that release read it, and warn of the parts that this leaves unused."""
     samples = task.train
     unused = {
         "the DataLoader's batch_size": samples.batch_size,

@@ -1,4 +1,4 @@
-"""Task functions that say `model.module`: release b8bc976 gave them the data-parallel wrapper."""
+"""Supports task functions that use `model.module`: release b8bc976 passed them the data-parallel wrapper."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ class _Unwrapping:
         self._function, self._wrapper, self._needs_wrapper = function, wrapper, False
 
     def __call__(self, model: Any, batch: Any) -> Any:
+        """Call the function with the model, and from its first AttributeError for `module` on with the wrapper."""
         wrapper = self._wrapper
         if model is not wrapper.module:
             return self._function(model, batch)
