@@ -86,7 +86,7 @@ def _are_equal(one: Any, other: Any) -> bool:
 
 
 def _call_task_optimizer(task_optimizer: Callable[..., Optimizer], module: nn.Module) -> Optimizer:
-    """Call a task's optimizer() with the parameters, and with their names if it calls its argument so."""
+    """Call a task's optimizer() with the parameters, or with their names too if its argument is `named_parameters`."""
     model = module.module if isinstance(module, DistributedDataParallel) else module
     wants_names = next(iter(signature(task_optimizer).parameters), None) == "named_parameters"
     returned: object = task_optimizer([*model.named_parameters()] if wants_names else model.parameters())
@@ -122,7 +122,7 @@ def _set_weight_decay(optimizer: Optimizer, weight_decay: float) -> None:
 
 
 def _set_lr(optimizer: Optimizer, lr: float | None, scale: float) -> None:
-    """Give the first group this learning rate, and keep the ratios between the groups."""
+    """Set the first group's learning rate to `lr` times `scale`, and keep the ratios between the groups."""
     if lr is None and scale == 1:
         return
     if not (first_lr := optimizer.param_groups[0].get("lr")):

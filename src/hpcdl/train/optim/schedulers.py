@@ -1,4 +1,7 @@
-"""Builds the learning rate scheduler that a recipe or a task asks for. Each is stepped after every optimiser step."""
+"""Builds the learning rate scheduler that a recipe or a task asks for. Each is stepped after every optimiser step.
+
+`steps_before` converts a time in epochs to a number of steps. It is None for a stream of unknown length.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from hpcdl.train.config.recipe_options import (
 
 StepsBefore = Callable[[float], int]
 POWER = 2
-"""Of the polynomial decay (You et al. 2017, arXiv 1708.03888, section 5)."""
+"""The exponent of the polynomial decay (You et al. 2017, arXiv 1708.03888, section 5)."""
 RISE = 0.45
 """The fraction of 1cycle's steps in which the learning rate rises; it falls in as many, and the rest is the tail."""
 UNKNOWN_LENGTH = "the stream's length is unknown"
@@ -79,6 +82,7 @@ def after_evaluation(scheduler: object, metrics: Mapping[str, float]) -> None:
 
 
 def _require_known_length(steps_before: StepsBefore | None, option: str, instead: str) -> StepsBefore:
+    """Return `steps_before`. If it is None, raise a ConfigError that suggests `instead` for `option`."""
     if steps_before is None:
         raise ConfigError(f"{option} counts epochs, but {UNKNOWN_LENGTH}: use {instead}")
     return steps_before
@@ -90,6 +94,7 @@ def _require_known_length(steps_before: StepsBefore | None, option: str, instead
 def _recipe_scheduler(
     recipe: RecipeOptions, optimizer: Optimizer, steps_before: StepsBefore | None, growth: BatchGrowth, warmup: int
 ) -> LRScheduler:
+    """Return torch's scheduler for the recipe's schedule, without the warm-up."""
     rates = [group["lr"] for group in optimizer.param_groups]
     if recipe.schedule == "step" and recipe.falls and (steps_before or recipe.milestones):
         steps = [
@@ -151,7 +156,7 @@ def _recipe_scheduler(
 
 
 def _cycle_momentum_options(recipe: RecipeOptions, optimizer: Optimizer) -> dict[str, Any]:
-    """Return a cycle's arguments: the momentum is highest where the learning rate is lowest."""
+    """Return the momentum arguments of a cyclic scheduler. It is highest where the learning rate is lowest."""
     if not (highest := momentum_of(optimizer)):
         return {"cycle_momentum": False}
     if not {"momentum", "betas"} & optimizer.defaults.keys():
