@@ -1,4 +1,4 @@
-"""Whether ranks hold the same model. The memory that this takes does not grow with the model."""
+"""Checks whether the ranks hold the same model, in memory that does not grow with the model."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ CHUNK = 1 << 17
 
 
 def spread(model: nn.Module, comm: MPI.Comm) -> float:
-    """Return the largest difference of a parameter between ranks. It should be 0, and is finite if all of them are."""
-    # MPI's own all-reduce is the witness here: the one that may have gone wrong must not judge itself.
+    """Return the largest difference of a parameter between ranks: normally 0, and finite if all parameters are."""
+    # Use MPI's own all-reduce: a faulty algorithm could hide the differences that it has caused.
     return apart(model, lambda x: hpcdl.allreduce(x, comm, op="max", algorithm="native"))
 
 
 @torch.no_grad()
 def apart(model: nn.Module, largest: Callable[[Tensor], object]) -> float:
-    """Return the same, where `largest` replaces each element by the largest of all ranks."""
+    """As `spread`, with `largest` as the in-place all-reduce by maximum."""
     difference = 0.0
     for flat in _merged_on_host(piece for parameter in model.parameters() for piece in _chunks(parameter)):
         flat.nan_to_num_(nan=torch.inf, posinf=torch.inf, neginf=-torch.inf)  # MPI's max may drop a NaN
@@ -44,7 +44,7 @@ def sha256_of(model: nn.Module) -> str:
 
 
 def sha256_of_tensors(values: Iterable[object]) -> str:
-    """Return the same for the values of a state dict, which may come one at a time."""
+    """Return the SHA-256 of the tensors among these values, which may be produced one at a time."""
     digest = hashlib.sha256()
     for value in values:
         for piece in _chunks(value) if isinstance(value, Tensor) else ():
@@ -53,7 +53,7 @@ def sha256_of_tensors(values: Iterable[object]) -> str:
 
 
 def hash_line(model: nn.Module, gather: Callable[[object], object] = lambda value: value) -> str:
-    """Return the last line of a bitwise reproducible run. `whole` gathers a value of a sharded state dict."""
+    """Return the last line of a bitwise reproducible run. `gather` gathers a value of a sharded state dict."""
     return f"sha256 of the model: {sha256_of_tensors(map(gather, model.state_dict().values()))}"
 
 
@@ -70,7 +70,7 @@ def _chunks(tensor: Tensor) -> Iterator[Tensor]:
 
 
 def _merged_on_host(pieces: Iterable[Tensor]) -> Iterator[Tensor]:
-    """Yield copies on the host, in float32 or float64, of about CHUNK elements."""
+    """Yield the pieces concatenated on the host, in float32 or float64, about CHUNK elements at a time."""
     pending, count = list[Tensor](), 0
     for piece in pieces:
         real = (torch.view_as_real(piece).flatten() if piece.is_complex() else piece).cpu()

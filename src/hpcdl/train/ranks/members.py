@@ -1,4 +1,4 @@
-"""The ranks that are left, as exact sums, evaluation and callbacks see them."""
+"""The ranks that survive failures, in the forms that exact sums, evaluation and callbacks use."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ class Members:
         return True
 
     def part(self, error: HpcdlError | None) -> None:
-        """A rank that computes wrong numbers leaves the others."""
+        """Raise the error, so that a rank that computes wrong numbers leaves the group."""
         if error:
             raise error
 
 
 class MemberGroup:
-    """`Survivors` as a `Group`, numbered from 0 without gaps. A gather has what those passed who outlive it."""
+    """`Survivors` as a `Group`, numbered from 0 without gaps. A gather returns only the survivors' values."""
 
     def __init__(self, members: Members) -> None:
         self._among = members
@@ -95,7 +95,7 @@ class UnchangedGroup:
 
 
 def handed_over(survivors: Survivors, state: dict[str, Any] | None = None) -> dict[str, Any]:
-    """Return, on all members, the state that the lowest one hands to those who have joined."""
+    """Broadcast the lowest member's state to all members, including those that have joined. Retry after a failure."""
     while True:
         try:
             handed: dict[str, Any] = survivors.broadcast(state)
