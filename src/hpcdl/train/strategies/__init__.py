@@ -1,4 +1,4 @@
-"""What happens around the steps, by mode. `base.Strategy` is what the modes have in common."""
+"""The training modes' strategies, which decide what happens around the steps. `base.Strategy` is their base class."""
 
 from hpcdl.compat.imports import old_names
 

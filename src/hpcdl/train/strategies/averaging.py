@@ -1,4 +1,7 @@
-"""Strategies in which each rank takes steps of its own, and the parameters are averaged at intervals."""
+"""Strategies in which each rank takes local steps, and the parameters are averaged at intervals.
+
+The consensus is the one model that stands for all ranks: their mean, or the centre of elastic averaging.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 STEPS_BETWEEN_STOPS = 8
-"""The fewest steps between two checks whether to stop, at which ranks wait for each other."""
+"""The fewest steps between two polls for a stop request, at which ranks wait for each other."""
 
 
 class AveragingStrategy(Strategy):
@@ -56,7 +59,7 @@ class AveragingStrategy(Strategy):
     stops_between_sync_points = True
 
     def make_averaging(self) -> Averaging:
-        """Return what averages the model over the ranks."""
+        """Return the object that averages the model over the ranks."""
         raise NotImplementedError
 
     def make_batches(self) -> Batches:
@@ -64,7 +67,7 @@ class AveragingStrategy(Strategy):
         return even_batches(self, lockstep=True)
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
-        """Each rank has its own loss scale, and skips its own steps."""
+        """Return a learner with a loss scale for this rank alone, so that each rank skips its own steps."""
         self.scaler = local_scaler(self)
         return super().make_learner(optimizer)
 
@@ -75,7 +78,7 @@ class AveragingStrategy(Strategy):
 
     @property
     def can_abandon_step(self) -> bool:
-        """Unless a subclass replaces a part of the step."""
+        """True unless a subclass overrides a part of the step."""
         return self._has_built_in_steps()
 
     def step(self, batch: GlobalBatch) -> StepResult:
@@ -102,7 +105,7 @@ class AveragingStrategy(Strategy):
         return StepResult(batch.samples, sums, ends_epoch=batch.ends_epoch, is_sync_point=is_sync_point)
 
     def pooled(self, counts: list[float]) -> list[float]:
-        """Return the sums of these counts over the ranks whose mean this step ends with."""
+        """Return the sums of these counts over the ranks that are averaged after this step."""
         return counts
 
     @contextmanager
@@ -125,7 +128,7 @@ class AveragingStrategy(Strategy):
         self.remark = f"before the final average, parameters differed by up to {difference:.3g}"
 
     def _counters(self) -> dict[str, torch.Tensor]:
-        """Return the saved buffers that are not averaged."""
+        """Return the persistent integer buffers, such as batch norm's step count, which are not averaged."""
         saved = self.model.state_dict().keys()
         return {
             name: buffer
@@ -138,14 +141,14 @@ class AveragingStrategy(Strategy):
             broadcast_parameters(counters, self.comm)
 
     def epoch_figures(self, mine: Mapping[str, float]) -> Figures:
-        """Add the most steps that loss scaling has skipped on one rank."""
+        """Add the largest number of steps that loss scaling has skipped on any rank."""
         figures = super().epoch_figures(mine)
         if self.learner.scaler:
             figures["skipped"] = math.ceil(max(self.group.gather(mine.get("skipped", 0))))
         return figures
 
     def recent_figures(self, mine: Mapping[str, float]) -> Figures:
-        """Return this rank's own figures: asking the others would hold up those that are ahead."""
+        """Return this rank's statistics alone, as a collective call would delay the ranks that are ahead."""
         return self.figures(mine)
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
@@ -200,7 +203,7 @@ class CompressedAveragingStrategy(AveragingStrategy):
             raise ValueError("--compress and --wire-dtype require that make_averaging passes on the compression")
 
     def begin_epoch(self, epoch: int) -> None:
-        """Tell the compression."""
+        """Also pass the epoch to the compression."""
         super().begin_epoch(epoch)
         if self.compression:
             self.compression.begin_epoch(epoch)
@@ -213,7 +216,7 @@ class CompressedAveragingStrategy(AveragingStrategy):
         return result
 
     def figures(self, sums: Mapping[str, float]) -> Figures:
-        """Add those of compression."""
+        """Add the compression ratio and the time spent compressing."""
         return super().figures(sums) | byte_figures(sums)
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
@@ -221,7 +224,7 @@ class CompressedAveragingStrategy(AveragingStrategy):
         return super().settings(common) | compression_settings(self.compression)
 
     def state(self) -> State:
-        """Keep this rank's residuals, and their mean for another number of ranks."""
+        """Add this rank's residuals, and their mean for a resume on another number of ranks."""
         state = super().state()
         if not self.compression:
             return state
@@ -229,7 +232,7 @@ class CompressedAveragingStrategy(AveragingStrategy):
         return State(replicated, state.per_rank | {"averaging": self.averaging.own_state_dict()})
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
-        """Resume with this rank's residuals if there are as many ranks."""
+        """Load the state, with this rank's residuals if the number of ranks is unchanged."""
         super().load_state(replicated | (per_rank or {}).get("averaging", {}), per_rank)
 
 
@@ -261,7 +264,7 @@ class LocalStrategy(CompressedAveragingStrategy):
 
     @property
     def summary(self) -> str:  # type: ignore[override]
-        """What the ranks do together, in words."""
+        """The averaging's interval and algorithm, for the run's output."""
         return summary_with_compression(
             f"averaging {self._interval}, all-reduce {self.averaging.algorithm}", self.compression
         )
@@ -280,7 +283,7 @@ class GossipStrategy(CompressedAveragingStrategy):
         return Gossip(self.model, self.comm, every=mode.every, seed=self.config.seed, compress=self.compression)
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
-        """On another number of ranks, the consensus is the reference of all pairs."""
+        """Load the state. On another number of ranks, reset the pairs' compression reference to the consensus."""
         super().load_state(replicated, per_rank)
         if self.compression and not per_rank:
             self.averaging.settle()
@@ -291,7 +294,7 @@ class GossipStrategy(CompressedAveragingStrategy):
 
     @property
     def summary(self) -> str:  # type: ignore[override]
-        """What the ranks do together, in words."""
+        """The averaging's interval, for the run's output."""
         return summary_with_compression(f"pairwise averaging {self._interval}", self.compression)
 
 
@@ -318,7 +321,7 @@ class ElasticStrategy(CompressedAveragingStrategy):
 
     @property
     def summary(self) -> str:  # type: ignore[override]
-        """What the ranks do together, in words."""
+        """The averaging's interval, rate and algorithm, for the run's output."""
         averaging = self.averaging
         text = f"elastic averaging {self._interval}, alpha {averaging.alpha:.4g}, all-reduce {averaging.algorithm}"
         return summary_with_compression(text, self.compression)

@@ -1,4 +1,4 @@
-"""What the loop asks of a way to train, with the answers that suit most of them."""
+"""The base class of training modes: the interface that the loop calls, with defaults that suit most modes."""
 
 from __future__ import annotations
 
@@ -242,7 +242,7 @@ class Strategy:
         return False
 
     def _has_built_in_steps(self) -> bool:
-        """Return whether no method of a step is replaced by a user's, which might change any state at any time."""
+        """Return whether no method of a step is overridden by user code, which might change any state at any time."""
         names = "steps", "begin_epoch", "step", "backward"
         modules = (getattr(self, name).__module__ or "" for name in names)  # None for code that exec has run
         return vars(self).keys().isdisjoint(names) and all(module.startswith("hpcdl.") for module in modules)
@@ -352,7 +352,7 @@ class Strategy:
     def try_evaluation(self, batches: int) -> dict[str, float]:
         """Return the metrics on the first test batches, or raise TrialError (a collective call)."""
         is_lazy = any(map(nn.parameter.is_lazy, chain(self.model.parameters(), self.model.buffers())))
-        # The first training batch is to initialise lazy layers.
+        # The first training batch must be the one that initialises lazy layers.
         return self.evaluate_among(
             self.start_group, trial=batches, model=_copy_lazy_model(self.model) if is_lazy else self.model
         )
@@ -495,7 +495,7 @@ def _copy_lazy_model(model: nn.Module) -> nn.Module:
 
 
 def diverged(last: Mapping[str, Any], first: str | None) -> str | None:
-    """Say why a run with this last epoch has failed, if it has. `first` is where the loss was first not finite."""
+    """Return why a run with this last epoch has failed, or None. `first` says where the loss was first not finite."""
     number, loss = last["number"], last["loss"]
     if math.isfinite(loss):
         return None

@@ -35,24 +35,24 @@ class DiLoCoStrategy(AveragingStrategy):
         return DiLoCo(self.model, self.comm, algorithm=algorithm_of(mode.algorithm), **options)
 
     def pooled(self, counts: list[float]) -> list[float]:
-        """Return the sums over all ranks if each step waits for all of them anyway, else this rank's own."""
+        """Return the sums over all ranks if each step waits for all of them anyway, else this rank's counts."""
         if self.averaging.delay:
             return counts
         sums: list[float] = hpcdl.allreduce(np.array(counts, np.float64), self.comm).tolist()
         return sums
 
     def begin_epoch(self, epoch: int) -> None:
-        """Tell the compression too."""
+        """Also pass the epoch to the compression."""
         super().begin_epoch(epoch)
         self.averaging.begin_epoch(epoch)
 
     def settle(self) -> None:
-        """Give all ranks the consensus. To measure how far apart they were would send the model twice more."""
+        """Give all ranks the consensus. Their difference is not measured, as that would send the model twice more."""
         self.averaging.settle()
         self._share_counters()
 
     def spread(self) -> float:
-        """Compare hashes first, which spares a slow link the parameters."""
+        """Return the largest difference between ranks. Equal hashes save sending the parameters over a slow link."""
         are_equal = check_consistent(self.model.named_parameters(), self.comm) is None
         return 0.0 if are_equal and all(map(is_finite, self.model.parameters())) else super().spread()
 
@@ -66,7 +66,7 @@ class DiLoCoStrategy(AveragingStrategy):
 
     @property
     def summary(self) -> str:  # type: ignore[override]
-        """What the ranks do together, in words."""
+        """The outer step's settings, for the run's output."""
         averaging = self.averaging
         phrases = [
             f"outer step {self._interval}",
@@ -87,7 +87,7 @@ class DiLoCoStrategy(AveragingStrategy):
         return super().settings(common) | added
 
     def state(self) -> State:
-        """Keep this rank's exchanges and residuals with its model. For other ranks the consensus includes them."""
+        """Return the state, with this rank's pending exchanges and residuals in its per-rank part."""
         state = super().state()
         state.per_rank["diloco"] = state.replicated.pop("own")
         return state

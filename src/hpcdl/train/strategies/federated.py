@@ -1,4 +1,4 @@
-"""Federated averaging as a strategy: a result is a round, and an epoch is a training set's worth of samples."""
+"""Federated averaging as a strategy: one `StepResult` is a round, and an epoch is a training set's worth of samples."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ Schedule: TypeAlias = list[list[dict[str, Any]]]
 
 
 class PartialRound(NamedTuple):
-    """A round that --max-steps has cut short. A run that continues takes it again, from its start."""
+    """A round that --max-steps has cut short. A resumed run repeats it from its start."""
 
     model: dict[str, torch.Tensor]  # before the round, as are the next two
     clients: dict[int, dict[str, Any]]
@@ -107,11 +107,11 @@ class FederatedStrategy(Strategy):
         self.dropped = 0
         """How many times a sampled client has not reported."""
         self._cumulative = [(0, 0)]
-        """The samples and steps before each round, as far as they were needed."""
+        """The cumulative samples and steps before each round, computed on demand."""
         self._client_batch_sizes: dict[int, list[int]] = {}
         """The batch sizes of each client of this round."""
         self._polls: Iterator[int] = iter(())
-        """Is advanced before each pass of this rank's clients."""
+        """Advanced before each pass of this rank's clients, to poll for a signal."""
 
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
         """Make the model, and partition the samples among the clients."""
@@ -150,7 +150,7 @@ class FederatedStrategy(Strategy):
         return model
 
     def make_averaging(self, model: nn.Module, clients: list[Numbers], **options: Any) -> FederatedAveraging:
-        """Return what runs the rounds."""
+        """Return the object that runs the rounds."""
         return FederatedAveraging(model, clients, self.task.mean_loss, self.comm, **options)
 
     def make_batches(self) -> Batches:
@@ -162,7 +162,7 @@ class FederatedStrategy(Strategy):
         return adjust_optimizer(self.compression, self.recipe, super().make_optimizer(module))
 
     def steps_in(self, epochs: float) -> int:
-        """Return the steps of the rounds that make up these epochs; who takes part follows from the seed."""
+        """Return the steps of the rounds in these epochs. The sampled clients follow from the seed."""
         target_samples = math.ceil(epochs * len(self.task.train))
         while self._cumulative[-1][0] < target_samples:
             if len(self._cumulative) >= SAMPLED_ROUNDS:
@@ -183,12 +183,12 @@ class FederatedStrategy(Strategy):
 
     @property
     def can_abandon_step(self) -> bool:
-        """Unless a subclass replaces a part of the round."""
+        """True unless a subclass overrides a part of the round."""
         return self._has_built_in_steps()
 
     @property
     def passes_ahead(self) -> int:
-        """Those of all clients of the next round: one may have most of them."""
+        """The passes of all clients in the next round, since one rank may run most of them."""
         planned = self.averaging.batch_sizes(self.averaging.rounds - bool(self._partial_round))
         return max(sum(map(len, planned.values())), _round_totals(planned)[0] // (self.micro_batch or self.batch_size))
 
@@ -197,7 +197,7 @@ class FederatedStrategy(Strategy):
 
     @contextmanager
     def _polling_for_signals(self, clients: list[int]) -> Iterator[None]:
-        """Let a signal end the training of these clients."""
+        """Poll for signals while this rank trains these clients, as often as the other ranks do."""
         passes = sum(
             len(self._micro_batch_sizes(size)) for client in clients for size in self._client_batch_sizes[client]
         )
@@ -211,7 +211,7 @@ class FederatedStrategy(Strategy):
 
     @contextmanager
     def _undone_if_interrupted(self) -> Iterator[None]:
-        """Undo what a round changes before its clients are through. It restores the model after each of them."""
+        """If a signal interrupts the round inside, restore the schedule, the round counter and any partial round."""
         if not self.poll:
             yield
             return
@@ -231,6 +231,7 @@ class FederatedStrategy(Strategy):
             raise
 
     def _round(self) -> StepResult:
+        """Run one round. If it repeats a partial round, report only what that one has not counted."""
         averaging, progress, epoch_samples = self.averaging, self.run.progress, len(self.task.train)
         start_time, waited_s, resumed = perf_counter(), averaging.waited_s, self._undo_partial_round()
         round_number, steps_done, samples = averaging.rounds, len(resumed.schedule), progress.samples - resumed.seen
@@ -268,13 +269,14 @@ class FederatedStrategy(Strategy):
         )
 
     def _snapshot_round(self) -> PartialRound:
+        """Return the model, the clients' residuals and the loss scale, as a round without steps."""
         model = {name: value.detach().clone() for name, value in tensors_of(self.model).items() if is_averaged(value)}
         return PartialRound(
             model, self.averaging.uploads.states if self.averaging.uploads else {}, self._loss_scale, [], 0, {}
         )
 
     def _undo_partial_round(self) -> PartialRound:
-        """Go back to the start of a round that was cut short. Return what was counted of it: nothing if none was."""
+        """Restore the state before a partial round, and return that round; an empty one if there is none."""
         partial_round, self._partial_round = self._partial_round, None
         if partial_round is None:
             return PartialRound({}, {}, self._loss_scale, [], 0, {})
@@ -370,7 +372,7 @@ class FederatedStrategy(Strategy):
         return f"{self.averaging.rounds} rounds, {self.dropped} client dropout{'s' * (self.dropped != 1)}"
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
-        """Add who the clients are, and what they do."""
+        """Add the settings of the clients and the compression."""
         names = ("clients", "skew", "fraction", "local_epochs", "drop_out")
         return common | {name: getattr(self.mode, name) for name in names} | compression_settings(self.compression)
 
@@ -388,10 +390,10 @@ class FederatedStrategy(Strategy):
         return State(state | algorithm_state(self.averaging.algorithm), {})
 
     def locate(self) -> None:
-        """Nothing follows from the step: the state has the round and the samples."""
+        """Do nothing: `load_state` gets the position from the saved round and samples."""
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
-        """Continue with the next round."""
+        """Load the state, to continue with the next round or to repeat a partial one."""
         progress = self.run.progress
         averaging_state = {name: replicated[name] for name in ("rounds", "clients") if name in replicated}
         self.averaging.load_state_dict(averaging_state | {"steps": progress.step})
@@ -402,7 +404,7 @@ class FederatedStrategy(Strategy):
         )
         progress.samples, self.dropped = replicated["seen"], replicated["dropped"]
         complete_epochs = min(progress.samples // len(self.task.train), progress.epochs or progress.samples)
-        # A release saved between a round and its evaluation.
+        # Earlier releases saved between a round and its evaluation.
         if complete_epochs > progress.epoch and self.run.meter.sums and not self._partial_round:
             progress.ending_epoch = complete_epochs
         self.remark = self._rounds_summary()

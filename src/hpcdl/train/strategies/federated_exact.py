@@ -21,24 +21,24 @@ class ExactFederatedStrategy(FederatedStrategy):
 
     @property
     def random_stream(self) -> int:
-        """One for all ranks: each client has a seed of its own."""
+        """The same for all ranks, as each client has its own seed."""
         return 0
 
     def make_averaging(self, model: nn.Module, clients: list[Numbers], **options: Any) -> ExactFederatedAveraging:
-        """Sum exactly."""
-        if self.among:  # they have no broadcast of their own
+        """Return an averaging that sums the clients' updates exactly."""
+        if self.among:  # the averaging cannot broadcast among survivors
             broadcast_parameters(model, self.start_comm)
         options |= {"audit": getattr(self.mode, "audit", 0.0), "among": self.among}
         return ExactFederatedAveraging(model, clients, self.task.mean_loss, self.comm, **options)
 
     def start(self) -> None:
-        """Complete the summary."""
+        """Add the exact sums to the summary."""
         self.summary += ", exact sums"
 
     def _train_client(
         self, round_number: int, schedule: Schedule, client: int, batches: list[Numbers]
     ) -> tuple[float, ...]:
-        """Add the skipped steps, which so reach all ranks with the client's change."""
+        """Train a client, and append its skipped steps to the result, which is sent to all ranks with its update."""
         self._overflows = 0
         return *super()._train_client(round_number, schedule, client, batches), self._overflows
 

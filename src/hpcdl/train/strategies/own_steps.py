@@ -1,4 +1,4 @@
-"""What strategies share whose ranks compute gradients on their own, without a reduction in every step."""
+"""Helpers for the strategies whose ranks compute gradients independently, without a reduction in every step."""
 
 from __future__ import annotations
 

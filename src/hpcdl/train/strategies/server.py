@@ -58,7 +58,7 @@ T = TypeVar("T")
 
 
 class Ending(NamedTuple):
-    """What rank 0 sends to the other ranks with the model."""
+    """The final state of the run, which rank 0 sends to the other ranks with the model."""
 
     history: list[dict[str, Any]]
     progress: dict[str, Any]
@@ -113,7 +113,7 @@ class ServedStrategy(Strategy):
         self._first_step = self._first_samples = 0
 
     def decisions(self) -> tuple[Callable[[range, bool], Order], dict[str, Any]]:
-        """Return what makes a server's `Order`, and this mode's fields of `Serving`."""
+        """Return the factory of a server's `Order` (when it applies gradients), and this mode's fields of `Serving`."""
         raise NotImplementedError
 
     # ---- building ------------------------------------------------------------------------------------------------
@@ -130,7 +130,7 @@ class ServedStrategy(Strategy):
         return batches
 
     def steps_in(self, epochs: float) -> int | None:
-        """Return the updates in these epochs if all workers are equally fast. Short batches count too."""
+        """Return the number of updates in these epochs if all workers are equally fast. Short batches count too."""
         if self.batches.steps_per_epoch is None:
             return None
         return math.ceil(
@@ -145,14 +145,14 @@ class ServedStrategy(Strategy):
         return super().make_optimizer(module)
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
-        """Each worker has its own loss scale. It clips its gradient, unless the server clips their mean."""
+        """Return the learner. Each worker has its own loss scale, and clips its gradient unless the server does."""
         self.scaler = local_scaler(self) if self.comm.rank >= self.servers else None
         learner = super().make_learner(optimizer)
         learner.clip_norm = learner.clip_norm if self.asynchronous else None
         return learner
 
     def start(self) -> None:
-        """Refuse what servers cannot do. From here on, rank 0 evaluates and saves alone."""
+        """Refuse options that servers cannot support. From here on, rank 0 evaluates and saves alone."""
         self._whole_parameters = bool(self.compression) or isinstance(self.learner.optimizer, LARS)
         Flat(self.model, whole=self._whole_parameters).slices(self.servers)
         if len(self._trainable_names()) < self.servers:  # rounded messages hold whole parameters
@@ -169,11 +169,11 @@ class ServedStrategy(Strategy):
 
     @property
     def random_stream(self) -> int:
-        """Every rank has its own."""
+        """A different one on every rank."""
         return self.comm.rank
 
     def roles(self, **fields: Any) -> tuple[Callable[[range, bool], Order], Serving]:
-        """Return what makes a server's `Order`, and how the ranks serve and work, with these further fields."""
+        """Return the factory of a server's `Order`, and the `Serving` settings with these further fields."""
         mode, (order, mode_fields) = self.config.mode, self.decisions()
         assert isinstance(mode, ServedConfig)
         return order, Serving(
@@ -190,7 +190,7 @@ class ServedStrategy(Strategy):
         )
 
     def _open_session(self) -> Session:
-        """Take this rank's role, unless it has one (a collective call)."""
+        """Return the session, which on first use makes this rank a server or a worker (a collective call)."""
         if self._session is None:
             progress = self.run.progress
             self._first_step, self._first_samples = progress.step, progress.samples
@@ -209,7 +209,7 @@ class ServedStrategy(Strategy):
         return self._session
 
     def _shard_optimizer(self, pieces: Pieces) -> torch.optim.Optimizer:
-        """Return an optimiser with the groups that the task or recipe makes of the whole model."""
+        """Return a server's optimiser for its pieces of the parameters, with the whole model's parameter groups."""
         optimizer = self.make_optimizer(self.model)
         if self.learner.scheduler is None:  # an optimiser may have adapted its rates before a checkpoint
             _copy_rates(self.learner.optimizer, optimizer)
@@ -269,13 +269,14 @@ class ServedStrategy(Strategy):
             )
 
     def _epoch_after(self, updates: Updates) -> int:
+        """Return the number of complete epochs after these further updates."""
         progress = self.run.progress
         self.epochs.length = self.epochs.length or self._first_server.epoch_samples
         complete_epochs = self.epochs.after_samples(progress.samples + updates.samples)[0]
         return min(complete_epochs, progress.epochs or complete_epochs)
 
     def _is_model_needed(self, updates: Updates) -> bool:
-        """Return whether a callback or a limit wants the model as it is after these further updates."""
+        """Return whether a callback or a limit needs the model as it is after these further updates."""
         progress, config = self.run.progress, self.config
         step, intervals = progress.step + updates.count, (config.eval_every, config.checkpoint_every, config.log_every)
         return (
@@ -294,7 +295,7 @@ class ServedStrategy(Strategy):
         return self._session is not None and self.comm.rank == 0
 
     def consensus(self) -> AbstractContextManager[object]:
-        """Put the servers' parameters into the model."""
+        """Gather the servers' parameters into rank 0's model."""
         if self._is_lead_server:
             self._first_server.gather(states=True)  # now, as the servers continue while it is evaluated
             if self.config.checkpoint:
@@ -302,6 +303,7 @@ class ServedStrategy(Strategy):
         return nullcontext()
 
     def _gather_worker_states(self) -> None:
+        """Fetch the workers' residuals and loss scales, if they have any."""
         if self.compression or self.config.precision == "fp16":
             self._first_server.gather_workers()
             for rank, state in self._first_server.worker_states.items():
@@ -327,6 +329,7 @@ class ServedStrategy(Strategy):
     # ---- the end -------------------------------------------------------------------------------------------------
 
     def _serve_or_work(self) -> None:
+        """On the ranks other than 0: serve or work until rank 0 ends the run."""
         if self._ending is None:
             catches_signals = self.config.checkpoint and threading.current_thread() is threading.main_thread()
             with self._signals if catches_signals else nullcontext():
@@ -335,6 +338,7 @@ class ServedStrategy(Strategy):
             self.batches.close()
 
     def _end_session(self, result: dict[str, Any], error: str | None = None) -> None:
+        """On rank 0: send the model and the result to all ranks. Abort the job if some no longer respond."""
         session, status = self._open_session(), result.get("status", 1)
         self.consensus()
         history = [dict(epoch) for epoch in self.run.history]
@@ -381,7 +385,7 @@ class ServedStrategy(Strategy):
         )
 
     def epoch_figures(self, mine: Mapping[str, float]) -> Figures:
-        """Return the figures of an epoch, which rank 0 has alone. Late gradients and overflows count as skipped."""
+        """Return an epoch's statistics from rank 0's sums. Late gradients and overflows count as skipped."""
         skipped = self.run.progress.skipped + round(mine.get("overflows", 0))
         return self.figures(mine) | {"skipped": skipped}
 
@@ -390,7 +394,7 @@ class ServedStrategy(Strategy):
         return 0.0
 
     def first_not_finite(self) -> str | None:
-        """Say in which update a loss was first not finite, if one was."""
+        """Describe the update and the rank of the first non-finite loss, or return None."""
         first = self._report.not_finite
         return first and f"update {self._first_step + first[0]} from rank {first[1]}"
 
@@ -437,7 +441,7 @@ class ServedStrategy(Strategy):
     # ---- files ---------------------------------------------------------------------------------------------------
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
-        """Servers compute their schedule again on a resume, so its learning rates and length may change."""
+        """Leave out the learning rates and the length, as servers recompute their schedule on a resume."""
         fixed = {name: value for name, value in common.items() if name not in self.run.initial_rates}
         fixed |= {"batch_size": self.global_batch, "schedule": self.recipe.schedule}
         if limit := self.config.recipe.grow_batch:  # the position in the data depends on them
@@ -470,10 +474,10 @@ class ServedStrategy(Strategy):
         return State(state | {"samples": self.run.progress.samples}, {})
 
     def locate(self) -> None:
-        """Nothing follows from the step: the state has the samples."""
+        """Do nothing: `load_state` gets the position from the saved samples."""
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
-        """Keep the optimiser state for the servers. A release's checkpoint has none."""
+        """Load the servers' optimiser state, which old checkpoints lack, and each worker's residuals and loss scale."""
         saved = replicated.get("optimizer", {}) if self.comm.rank == 0 else {}
         self._optimizer_states = {
             index: saved[name] for index, name in enumerate(self._trainable_names()) if name in saved
@@ -495,7 +499,7 @@ class ServedStrategy(Strategy):
         return [name for name, parameter in self.model.named_parameters() if parameter.requires_grad]
 
     def write(self, action: Callable[[MPI.Intracomm], T], what: str) -> T | None:
-        """Rank 0 writes alone."""
+        """Run the action on rank 0 alone."""
         return None if self.comm.rank else action(MPI.COMM_SELF)
 
 

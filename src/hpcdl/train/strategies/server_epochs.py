@@ -33,14 +33,15 @@ class Epochs:
         return self.length if steps is None else steps * self.growth.batch(epoch)
 
     def after_samples(self, samples: int) -> tuple[int, int]:
-        """Return how many epochs so many samples complete, and the rest of them."""
+        """Return how many epochs this many samples complete, and the remaining samples."""
         return self._split_into_epochs(samples, self.samples_in) if self.length else (0, samples)
 
     def after_batches(self, count: int) -> tuple[int, int]:
-        """Return the same for global batches, whose number in an epoch is known."""
+        """Return how many epochs this many global batches complete, and the remaining batches."""
         return self._split_into_epochs(count, lambda epoch: self.batches.steps_in(epoch) or 0)
 
     def _split_into_epochs(self, count: int, count_in: Callable[[int], int]) -> tuple[int, int]:
+        """Divide a count into complete epochs and a remainder. `count_in` gives the count of an epoch."""
         for first, stop in self._spans:
             per_epoch = count_in(first)
             epochs, remainder = divmod(count, per_epoch)
@@ -50,7 +51,7 @@ class Epochs:
         return first + epochs, remainder
 
     def shares(self, epochs: float, workers: int, *, without_empty: bool) -> float:
-        """Return how many shares of batches the workers have in these epochs, which are of known length."""
+        """Return the number of shares in these epochs, where a share is one worker's part of one global batch."""
         total = 0.0
         for epoch, stop in takewhile(lambda span: span[0] < epochs, self._spans):
             steps = self.batches.steps_in(epoch) or 0

@@ -1,4 +1,4 @@
-"""The two modes with servers: what each decides about the gradients that arrive."""
+"""The two modes with servers, which differ in when the servers apply the gradients that arrive."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 STRENGTHS = {"constant": 0.04, "adaptive": 2.0}
-"""Of delay compensation: Zheng et al. 2016, arXiv 1609.08326, section 6."""
+"""The default strengths of delay compensation: Zheng et al. 2016, arXiv 1609.08326, section 6."""
 DECAY = 0.95
 
 
@@ -73,7 +73,7 @@ class ParameterServerStrategy(ServedStrategy):
     def _base_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
         """Replace a default momentum by twice the learning rate, as asynchrony acts like momentum.
 
-        On MNIST-5k, 3 workers reached 67 to 80 % in 10 epochs with momentum 0.9, and 94.6 % in 8 epochs so.
+        On MNIST-5k, 3 workers reached 67 to 80 % in 10 epochs with momentum 0.9, and 94.6 % in 8 epochs this way.
         """
         optimizer, recipe = super()._base_optimizer(module), self.recipe
         for group in () if has_users_optimizer(self) or recipe.momentum is not None else optimizer.param_groups:

@@ -1,4 +1,7 @@
-"""The parts of a strategy with servers: a worker's gradients, a server's schedule, and signals."""
+"""The parts of a strategy with servers: a worker's step, a server's schedule, and signals.
+
+A share is one worker's part of a global batch.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class Push:
         self._learner.scale_gradients(factor)
 
     def update(self, loss: float) -> bool:
-        """Make the gradient ready to be pushed. After an overflow drop it, and return False."""
+        """Unscale and clip the gradient for the push. After an overflow, drop it and return False."""
         learner = self._learner
         if not self._has_gradient:
             return True
@@ -65,7 +68,7 @@ class Work:
         """The samples of all batches so far, and of the first epoch once that is known."""
 
     def skip(self, progress: Progress) -> None:
-        """Go to the batch after those that the servers have counted."""
+        """Seek to the first batch that the servers have not counted, to resume a run."""
         batches, steps = self.batches, 0
         # A stream is read from its start, so that its own state follows.
         if batches.samples.is_stream or not batches.steps_per_epoch:
@@ -91,7 +94,7 @@ class Work:
         return batch
 
     def __call__(self, number: int) -> Computed | None:
-        """Leave the gradient of the next share in the model. Return None if this worker never gets a sample."""
+        """Compute the next share's gradient in the model. Return None if this worker never gets a sample."""
         strategy, batch = self.strategy, self._next_batch()
         if self._asynchronous:
             epoch = batch.epoch
@@ -121,8 +124,8 @@ def redistribute_worker_states(
 ) -> list[dict[str, Any]]:
     """Return the state of each worker, given those of a checkpoint.
 
-    Another number of workers divides the residuals evenly. An update is a mean of `gradients` times as many gradients
-    as before, so they are multiplied by that, and change the model as much as they would have.
+    Another number of workers divides the residuals evenly. If an update now averages `gradients_ratio` times as many
+    gradients, the residuals are multiplied by that, so that they change the model as much as they would have.
     """
     if len(saved) == workers and gradients_ratio == 1:
         return saved
@@ -138,7 +141,7 @@ def redistribute_worker_states(
 
 
 class BoundedSchedule:
-    """A scheduler that starts after `done` steps, and stays at its last of `total`.
+    """A scheduler that starts after `done` steps, and stops advancing at the last of `total`.
 
     How many updates make an epoch depends on the workers' speeds, so a run may take a few more than planned.
     """
@@ -166,7 +169,7 @@ class BoundedSchedule:
 
 
 class Signals(Preemption):
-    """Catches the signals of `hpcdl.preemption` on this rank alone: servers and workers never meet to agree.
+    """Catches the signals of `hpcdl.preemption` on this rank alone, as servers and workers share no collective call.
 
     `elsewhere` says whether another rank has reported one.
     """

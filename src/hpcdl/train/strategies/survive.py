@@ -1,4 +1,4 @@
-"""A run that loses ranks and gains others, and comes to the bits of one that does not.
+"""Fault-tolerant training: a run that loses and gains ranks reaches the same bits as one that does not.
 
 All communication goes through `Survivors`, which says at each all-reduce whether a rank has failed. Those that are left
 then repeat the computation among themselves.
@@ -57,12 +57,12 @@ def make_survivors(config: TrainConfig, comm: MPI.Intracomm) -> Survivors:
 
 
 class AmongSurvivors(Strategy):
-    """One member's part in such a run. Its `comm` is COMM_SELF, as no communicator outlives a failure.
+    """One rank's part in a fault-tolerant run. Its `comm` is COMM_SELF, as no communicator outlives a failure.
 
-    It goes before a strategy that communicates only through `among` and `group`, and calls `_completed` after a step.
+    Mix it into a strategy that communicates only through `among` and `group`, and calls `_after_step` after a step.
 
     - `among`: a communicator, or `Survivors`. Whoever makes the strategy closes `survivors` at the end.
-    - `start`: starts so many ranks in place of failed ones, and returns those that have joined. With the mode's
+    - `start`: starts a number of ranks in place of failed ones, and returns those that have joined. With the mode's
       `replace` they run this process's `hpcdl train` command line.
     - `handed`: on a rank that joins, what `handed_over` returned.
     """
@@ -101,16 +101,16 @@ class AmongSurvivors(Strategy):
 
     @property
     def start_group(self) -> Group:
-        """This rank alone: one that joins is built without the others."""
+        """This rank alone, as a rank that joins is built without the others."""
         return Alone()
 
     @property
     def ranks(self) -> int:
-        """How many are left."""
+        """The number of surviving ranks."""
         return self.survivors.size
 
     def start(self) -> None:
-        """Go to where the others are, if this rank joins."""
+        """If this rank joins a run, load the state that the others have handed over."""
         super().start()
         self.summary += " among the survivors"
         if (handed := self._joining_state) is not None:
@@ -126,7 +126,7 @@ class AmongSurvivors(Strategy):
             change = Change(where, lost, joined, self.ranks)
             self.run.notify("on_change", change)
         if self._start_ranks and self._unproven & self._reported_lost:
-            # Where one could not even begin, the next one might not either, for ever.
+            # If a replacement fails before its first step, its successors might too, without end.
             self._stop_replacing(
                 f"{format_ranks(sorted(self._unproven & self._reported_lost))} ended before a first step"
             )
@@ -141,17 +141,17 @@ class AmongSurvivors(Strategy):
             self._replace_failed_ranks()
 
     def _after_step(self, where: str) -> None:
-        """All members have taken part in a step, or in a round."""
+        """Record that all members have completed a step or a round, and report any failures."""
         self._unproven.difference_update(self.survivors.members)
         self._notify_changes(where)
 
     def stop_flag(self) -> AbstractContextManager[StopFlag | None]:
-        """None: a signal makes a rank fail."""
+        """Catch no signal: it makes the rank fail, and the others continue."""
         return nullcontext()
 
     @contextmanager
     def guarded(self) -> Iterator[None]:
-        """Where too few are left, each says so, as it cannot know who else does."""
+        """Fail the run if too few ranks are left. Each logs the error, as it cannot know which others do."""
         try:
             yield
         except FaultyRankError:
@@ -175,7 +175,7 @@ class AmongSurvivors(Strategy):
                 return metrics
 
     def recent_figures(self, mine: Mapping[str, float]) -> Figures:
-        """This rank's own."""
+        """Return this rank's statistics alone."""
         return self.figures(mine)
 
     def spread(self) -> float:
@@ -187,14 +187,14 @@ class AmongSurvivors(Strategy):
             pass
 
     def step_notes(self) -> str:
-        """Add how many ranks have failed."""
+        """Add the number of failed ranks."""
         lost = len(self.survivors.lost)
         return (f", lost ranks {lost}, left {self.ranks}" if lost else "") + super().step_notes()
 
     # ---- ranks in place of failed ones ---------------------------------------------------------------------------
 
     def _replace_failed_ranks(self) -> None:
-        """Start as many ranks as are missing, and bring them to where the others are."""
+        """Start as many ranks as are missing, and hand them the run's state."""
         while self._start_ranks and (missing := self._initial_size - self.ranks) > 0:
             where, ranks_before, problem = f"step {self.learner.steps + 1}", self.ranks, None
             joined: tuple[int, ...] = ()
@@ -204,7 +204,7 @@ class AmongSurvivors(Strategy):
                 if not self.survivors.has_quorum:
                     raise
                 problem = error
-            self._notify_changes(where)  # who has failed meanwhile, before the new ones are told
+            self._notify_changes(where)  # report failures first, so that the new ranks' state has them
             if (
                 len(joined) < missing and self.ranks >= ranks_before
             ):  # not because of a failure, so it would happen again
@@ -220,7 +220,7 @@ class AmongSurvivors(Strategy):
             logger.warning("lost ranks are not replaced any more: %s", reason)
 
     def _handover_state(self) -> dict[str, Any]:
-        """Return all that a new rank needs, on the host: it has another GPU."""
+        """Return all the state that a new rank needs, on the host, as that rank has another GPU."""
         parts = {name: value.state_dict() for name, value in self.stateful().items() if value is not None}
         return {
             **moved(parts, torch.device("cpu")),
@@ -233,7 +233,7 @@ class AmongSurvivors(Strategy):
         }
 
     def join(self, state: dict[str, Any]) -> None:
-        """Go to where the others are, by the state of one of them. ValueError if that is of another run."""
+        """Load the state that a member has handed over. Raise ValueError if it is of another run."""
         version_of(state, "the state of the other ranks")
         require_same("the others are in", state["settings"], self.run.settings, ValueError)
         for name, part in self.stateful().items():
@@ -248,7 +248,7 @@ class AmongSurvivors(Strategy):
     # ---- files ---------------------------------------------------------------------------------------------------
 
     def write(self, action: Callable[[MPI.Intracomm], T], what: str) -> T | None:
-        """The lowest member writes, and the next one if it fails meanwhile. Its error is raised on all."""
+        """Run the action on the lowest member, and on the next if that one fails. Its error is raised on all."""
         while True:
             result: T | None = None
             report: tuple[T | None, tuple[type[Exception], str] | None] | None = None
@@ -273,14 +273,14 @@ class SurviveStrategy(AmongSurvivors, SyncStrategy):
     default_mode = SameResultConfig()
 
     def step(self, batch: GlobalBatch) -> StepResult:
-        """Take a step with all that are there."""
+        """Take a step with the surviving ranks."""
         result = super().step(batch)
         self._after_step(f"step {self.learner.steps}")
         return result
 
 
 class SurviveFederatedStrategy(AmongSurvivors, ExactFederatedStrategy):
-    """The others train a failed rank's clients of that round again."""
+    """Federated averaging in which the survivors retrain a failed rank's clients of the round."""
 
     def _round(self) -> StepResult:
         result = super()._round()

@@ -1,4 +1,7 @@
-"""Synchronous training: all replicas take the step of one process on the global batch, in any layout."""
+"""Synchronous training: all replicas take the step of one process on the global batch, in any layout.
+
+The layout says where the parameters are, and the sums reduce the gradients.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ class SyncStrategy(Strategy):
     """The options of a subclass that is given none."""
     module: Any
     _built_in_ema: MovingAverage | None = None
-    """That of --ema. It is evaluated and exported, while `model` keeps the trained values."""
+    """The moving average of --ema. It is evaluated and exported, while `model` keeps the trained values."""
     algorithm, compressed, exact, method, reduction, wire_dtype = (_Delegated() for _ in range(6))
     mesh, pipeline, sharded, hash_line = (_Delegated() for _ in range(4))
 
@@ -74,13 +77,13 @@ class SyncStrategy(Strategy):
     # ---- building ------------------------------------------------------------------------------------------------
 
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
-        """Lay the model out, and attach the sums to it."""
+        """Build the model in its layout, and attach the sums to it."""
         module = self.layout.setup(make_model, device)
         self.scaler = loss_scaler(self.config, self.comm, self.layout.scaler_type)
         return self.sums.attach(module)
 
     def make_batches(self) -> Batches:
-        """With exact sums any replica may be asked for any micro-batch."""
+        """Return the batches. With exact sums, any replica may be asked for any micro-batch."""
         options: dict[str, Any] = {"batch_size": self.run.growth.batch, "micro_batch": self.micro_batch}
         options |= {"group": self.layout.replicas, "on_demand": isinstance(self.mode, SameResultConfig)}
         return make_batches(self.task, self.config, self.data_rank, self.data_size, **options)
@@ -95,11 +98,11 @@ class SyncStrategy(Strategy):
         return self.model
 
     def make_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
-        """Adjust it to the sums."""
+        """Return a new optimiser, adjusted to the compression of the sums."""
         return self.sums.adjust(super().make_optimizer(module))
 
     def make_learner(self, optimizer: torch.optim.Optimizer) -> Learner:
-        """Let the layout divide the optimiser, and show the update its gradients."""
+        """Return the learner, with the layout's optimiser and its view of the gradients."""
         optimizer = self.layout.optimizer(optimizer)
         learner = super().make_learner(optimizer)
         learner.gradient_view = self.layout.gradients(optimizer)
@@ -117,18 +120,18 @@ class SyncStrategy(Strategy):
 
     @property
     def can_abandon_step(self) -> bool:
-        """Unless a subclass replaces a part of the step."""
+        """True unless a subclass overrides a part of the step."""
         return self._has_built_in_steps()
 
     @property
     def random_stream(self) -> int:
-        """With exact sums one for all ranks, as each micro-batch has a seed of its own."""
+        """The layout's stream; with exact sums the same for all ranks, as each micro-batch has its own seed."""
         return 0 if isinstance(self.mode, SameResultConfig) else self.layout.random_stream
 
     # ---- training ------------------------------------------------------------------------------------------------
 
     def begin_epoch(self, epoch: int) -> None:
-        """Pass it on to the sums."""
+        """Also pass the epoch to the sums."""
         super().begin_epoch(epoch)
         self.sums.begin_epoch(epoch)
 
@@ -168,11 +171,11 @@ class SyncStrategy(Strategy):
         return self.layout.evaluate(batches)
 
     def figures(self, sums: Mapping[str, float]) -> Figures:
-        """Add those of the sums, such as the compression ratio."""
+        """Add the statistics of the sums, such as the compression ratio."""
         return super().figures(sums) | self.sums.figures(sums)
 
     def epoch_figures(self, mine: Mapping[str, float]) -> Figures:
-        """Add those of the sums, such as the error of compression."""
+        """Add the statistics of the sums, such as the compression error."""
         figures = super().epoch_figures(mine)
         return Figures(self.sums.epoch_figures()) | figures
 
@@ -189,23 +192,23 @@ class SyncStrategy(Strategy):
     # ---- files ---------------------------------------------------------------------------------------------------
 
     def settings(self, common: dict[str, Any]) -> dict[str, Any]:
-        """Add those of the sums."""
+        """Add the settings of the sums."""
         return common | self.sums.settings()
 
     def stateful(self) -> dict[str, Any]:
-        """A divided model or optimiser is saved in the layout of the whole."""
+        """Add the layout's sharded forms of the model and the optimiser, and the moving average."""
         parts = super().stateful() | self.layout.stateful()
         if self._built_in_ema:
             parts["optimizer"] = [parts["optimizer"], self.layout.saved(self._built_in_ema)]
         return parts
 
     def state(self) -> State:
-        """Return the state of both parts."""
+        """Return the state of the sums and the layout."""
         replicated, per_rank = self.sums.state()
         return State(replicated | self.layout.state(), per_rank)
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
-        """Resume both parts, which may take over the saved run's algorithm and buckets."""
+        """Load the state of the sums and the layout, which may take over the saved algorithm and buckets."""
         before = self._parts_summary()
         self.sums.load_state(replicated, per_rank)
         self.layout.load_state(per_rank)
