@@ -1,1 +1,1 @@
-"""How the gradients of the replicas become one: all-reduced, compressed, scattered, exact, or not at all."""
+"""The ways to reduce the replicas' gradients: all-reduced, compressed, scattered, exact, or not at all."""

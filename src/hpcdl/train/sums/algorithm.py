@@ -32,7 +32,7 @@ def name_of(algorithm: Any) -> str:
 
 
 def require_algorithm(algorithm: Any, comm: MPI.Intracomm) -> None:
-    """Raise ValueError, on all ranks, if the algorithm cannot serve them (a collective call)."""
+    """Raise ValueError on all ranks if the algorithm does not support this communicator (a collective call)."""
     if algorithm != "nccl":  # which refuses host arrays: the first plan on the model's device checks it
         hpcdl.allreduce(np.zeros(1), comm, algorithm=algorithm)
 
@@ -43,9 +43,9 @@ def algorithm_state(algorithm: Any) -> dict[str, str]:
 
 
 def resumed_algorithm(configured: Any, current: Any, saved: str, use: Callable[[str], None], label: str) -> str | None:
-    """Switch to the saved algorithm by `use`, unless one was configured. Return it, or None if nothing has changed.
+    """Switch to the saved algorithm by `use`, unless one was configured. Return it, or None if nothing changed.
 
-    If `use` refuses it, the current one stays, and a note says so; `what` names it there.
+    If `use` refuses it, the current one stays, and a note says so; `label` names it there.
     """
     if configured or saved == current:
         return None
@@ -58,7 +58,7 @@ def resumed_algorithm(configured: Any, current: Any, saved: str, use: Callable[[
 
 
 def resumed_allreduce(configured: Any, current: Any, state: dict[str, Any], comm: MPI.Intracomm) -> Any:
-    """Return the all-reduce to resume with, for a mode that only has to name it in its calls (a collective call)."""
+    """Return the all-reduce to resume with: the saved one, unless it fails or one is configured (a collective call)."""
     saved = state.get("algorithm", RELEASED)
     return (
         resumed_algorithm(configured, current, saved, lambda name: require_algorithm(name, comm), "all-reduce")
@@ -67,7 +67,7 @@ def resumed_allreduce(configured: Any, current: Any, state: dict[str, Any], comm
 
 
 def initial_allreduce(config: TrainConfig, comm: MPI.Intracomm) -> Any:
-    """Return the all-reduce for sums that cannot change it once built, also on a resume (a collective call)."""
+    """Return the all-reduce for sums that cannot change it later, so also that of a resumed run (a collective call)."""
     configured = getattr(config.mode_options, "algorithm", None)
     saved = query_resumed_state(config, comm, lambda state: state.get("common", {}).get("algorithm")) or "auto"
     return resumed_allreduce(configured, algorithm_of(configured), {"algorithm": saved}, comm)

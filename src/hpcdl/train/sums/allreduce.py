@@ -51,7 +51,7 @@ class AllReduceSums(Sums[GlobalBatch]):
         return self._wrapper
 
     def start(self) -> None:
-        """Turn on pacing, and say if ranks will be idle."""
+        """Turn on the simulation of stragglers, and log if ranks will be idle."""
         strategy, comm = self.strategy, self.comm
         report_idle_ranks(strategy.batch_size, strategy.micro_batch, comm.size)
         if (pace := self.config.make_pace()).step_s:
@@ -60,7 +60,7 @@ class AllReduceSums(Sums[GlobalBatch]):
             pace.hold(strategy.model, comm.rank, passes=max(1, local_passes))
 
     def _encoding(self) -> str:
-        """Say in which form gradients are sent, unless as they are."""
+        """Describe the form in which gradients are sent; "" if they are sent as they are."""
         return f"in {self.wire_dtype} between nodes" if self.wire_dtype else ""
 
     @property
@@ -82,7 +82,7 @@ class AllReduceSums(Sums[GlobalBatch]):
 
     @property
     def waited_s(self) -> float:
-        """Includes the waits for buckets."""
+        """The time spent waiting for other ranks so far, including the waits for buckets."""
         return self._waited_s + float(self.reducer.waited_s)
 
     def accumulate(self, batch: GlobalBatch) -> Totals:
@@ -114,12 +114,12 @@ class AllReduceSums(Sums[GlobalBatch]):
         return value
 
     def _normalise_by_targets(self, samples: int, seen: int, counted: float, value: Tensor, count: float) -> Tensor:
-        """Before the last backward pass, when all valid targets are counted: make the gradient their mean.
+        """Count all ranks' valid targets before the last backward pass, and scale the gradient to their mean.
 
         The reduction then gets the true gradient, which compression and loss scaling need.
         """
         strategy, self._targets, self._correction = self.strategy, samples, 1.0
-        if not strategy.loss.counts_samples or strategy.task.train.is_stream:  # of indexed data rank 0 always has some
+        if not strategy.loss.counts_samples or strategy.task.train.is_stream:  # with indexed data, rank 0 is never idle
             totals = np.zeros(1 + self.comm.size)
             totals[0], totals[1 + self.comm.rank] = counted + count, seen > 0
             with self.waiting():
@@ -136,7 +136,7 @@ class AllReduceSums(Sums[GlobalBatch]):
     # ---- checkpoints ---------------------------------------------------------------------------------------------
 
     def settings(self) -> dict[str, Any]:
-        """A run with compression cannot resume without its residuals."""
+        """Return that there is no compression, as a compressed run cannot resume without its residuals."""
         return {"compression": None, "bucket_cap_mb": None}
 
     def state(self) -> State:

@@ -1,4 +1,4 @@
-"""What a step and a run ask of the sums."""
+"""The base class of the sums, which run a step's passes and reduce the gradients over the replicas."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hpcdl.train.strategies.base import State, Strategy
 
 
 class Batch(Protocol):
-    """What a step is taken on."""
+    """The samples on which a step is taken."""
 
     @property
     def samples(self) -> int:
@@ -29,7 +29,7 @@ B_contra = TypeVar("B_contra", bound=Batch, contravariant=True)
 
 
 class Totals(NamedTuple):
-    """What the passes of a step came to. Over the ranks, `loss`, `targets` and `samples` add up to the batch's."""
+    """The result of a step's passes. Over the ranks, `loss`, `targets` and `samples` add up to the batch's."""
 
     correction: float
     """The factor that turns the accumulated gradient into that of the mean over all valid targets."""
@@ -69,17 +69,17 @@ class Sums(Generic[B_contra]):
     # ---- the step ------------------------------------------------------------------------------------------------
 
     def begin_epoch(self, epoch: int) -> None:
-        """An epoch, counted from 0, begins or is resumed."""
+        """Prepare for an epoch, counted from 0, that begins or is resumed."""
 
     def accumulate(self, batch: B_contra) -> Totals:
         """Run the passes of a batch through `strategy.backward`, and leave the sum of their gradients.
 
-        A signal can end it in `strategy.polled`, so it must not change its `state` before that is through.
+        A signal can end it in `strategy.polled`, so it must not change its `state` before that has finished.
         """
         raise NotImplementedError
 
     def end_step(self, is_applied: bool) -> dict[str, float]:
-        """The update was taken or skipped. Return further terms for `StepResult.sums`."""
+        """Finish a step whose update was applied or skipped. Return further terms for `StepResult.sums`."""
         return {}
 
     @property

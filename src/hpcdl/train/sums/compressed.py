@@ -1,4 +1,4 @@
-"""The buckets of the all-reduce are compressed: the method's needs, its figures and its residuals."""
+"""An all-reduce with compressed buckets: the optimiser that its method needs, its statistics and its residuals."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ EXACT_EPOCHS, ERROR_BINS = 2, 256
 
 
 def method_settings(method: Method, exchange: str) -> dict[str, Any]:
-    """Return what must be the same of a compression to resume."""
+    """Return the settings of a compression that must be the same to resume."""
     # A method that was not made by name has not recorded its options.
     options = defaults(method.name) | storable(method.options) if "options" in vars(method) else {}
     return {"method": method.name, "exchange": exchange, "options": options}
@@ -59,7 +59,7 @@ class Compressed:
         return f"compressed by {self.method.name} {self.exchange}{f' ({options})' if options else ''}"
 
     def begin_epoch(self, epoch: int) -> None:
-        """Have the next gradient compared with its exact sum, or with a sketch of that."""
+        """Start an epoch, and have its first gradient compared with the exact sum or a sketch of that."""
         self.method.begin_epoch(epoch)
         self.compression.look, self.compression.look_bins = True, None if epoch < EXACT_EPOCHS else ERROR_BINS
 
@@ -123,7 +123,7 @@ class Compressed:
         return {"looked": self._error_sample, "compression": self.compression.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from them (a collective call)."""
+        """Load this rank's residuals (a collective call)."""
         self._error_sample = state["looked"]
         with raise_on_all_ranks(self._strategy.comm):
             self.compression.load_state_dict(state["compression"])
@@ -160,7 +160,7 @@ class CompressedSums(AllReduceSums):
         return f"{self.compressed} in {self.wire_dtype}" if self.wire_dtype else str(self.compressed)
 
     def begin_epoch(self, epoch: int) -> None:
-        """Pass it on to the method."""
+        """Pass the epoch to the compression."""
         self.compressed.begin_epoch(epoch)
 
     def end_step(self, is_applied: bool) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""The optimiser and its learning rate, as a compression method's declared needs ask for them."""
+"""Adjusts the optimiser and its learning rate to what a compression method declares that it needs."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ def steps_without_momentum(method: Method | None, recipe: Recipe) -> bool:
 
 
 def adjust_optimizer(method: Any, recipe: Recipe, optimizer: Optimizer) -> Optimizer:
-    """Adjust a new optimiser's groups, and return it."""
+    """If the method keeps the momentum, remove it from a new optimiser and rescale its weight decay. Return it."""
     for group in optimizer.param_groups if method else ():
-        if steps_without_momentum(method, recipe):  # and so the decay would be that much weaker
+        if steps_without_momentum(method, recipe):  # without momentum, the same decay would be weaker
             group |= {"momentum": 0.0, "weight_decay": group["weight_decay"] / (1 - method.momentum)}
     return optimizer
 
@@ -39,7 +39,7 @@ def adjust_optimizer(method: Any, recipe: Recipe, optimizer: Optimizer) -> Optim
 def rate_factor(method: Method, config: TrainConfig, comm: MPI.Intracomm) -> float | None:
     """Return the method's factor of the default learning rate, if it has one (a collective call).
 
-    Earlier releases applied signSGD's with feedback too, and their runs continue so.
+    Earlier releases applied signSGD's with feedback too, and their runs keep it.
     """
     if method.rate_factor != 1:
         return method.rate_factor

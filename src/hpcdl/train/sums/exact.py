@@ -39,7 +39,7 @@ class ExactSums(Sums[GlobalBatch]):
         return module
 
     def start(self) -> None:
-        """Make the sums."""
+        """Create the exact reduction, with the resumed run's algorithm if there is one."""
         among = self.strategy.among
         options: dict[str, Any] = {"seed": self.config.seed, "audit": self.mode.audit, "among": among}
         self.algorithm = "auto" if among else initial_allreduce(self.config, self.comm)
@@ -59,14 +59,14 @@ class ExactSums(Sums[GlobalBatch]):
         return self.strategy.backward(micro, samples)
 
     def accumulate(self, batch: GlobalBatch) -> Totals:
-        """Compute the micro-batches that this rank is dealt, again if the sums ask for that."""
+        """Compute the micro-batches that this rank is dealt, and repeat them if the exact sums require it."""
         start_time, computed_s, exact, strategy = perf_counter(), 0.0, self.exact, self.strategy
         results = dict[int, tuple[Any, float]]()
         for number in exact.parts(range(len(batch.sizes))):
             pass_start = perf_counter()
             results[number] = self._backward(batch.micro_batch(number), batch.samples)
             exact.weigh(results[number][1])
-            if self._pace.step_s:  # which is for an even part of a batch
+            if self._pace.step_s:  # the time of a step on an even share of the batch
                 fraction = batch.sizes[number] * strategy.ranks / batch.samples
                 self._pace.wait((strategy.among or self.comm).rank, strategy.learner.steps, pass_start, fraction)
             computed_s += perf_counter() - pass_start
@@ -79,7 +79,7 @@ class ExactSums(Sums[GlobalBatch]):
         )
 
     def settings(self) -> dict[str, Any]:
-        """The result depends on the micro-batches."""
+        """Return the micro-batch size, on which the bits depend."""
         return {"micro_batch": self.strategy.micro_batch}
 
     def state(self) -> State:
@@ -87,5 +87,5 @@ class ExactSums(Sums[GlobalBatch]):
         return State(self.exact.state_dict() | algorithm_state(self.algorithm), {})
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
-        """Resume to the same bits."""
+        """Load the fixed-point scales."""
         self.exact.load_state_dict(replicated)

@@ -25,7 +25,7 @@ class ExactShardSums(ExactSums):
         self.layout, self._passes = layout, 0
 
     def attach(self, module: nn.Module) -> nn.Module:
-        """The layout has given all ranks their rows of rank 0's model."""
+        """Return the module unchanged: the layout has already scattered rank 0's model."""
         return module
 
     def _make_exact(self, **options: Any) -> ShardGradients:
@@ -37,7 +37,7 @@ class ExactShardSums(ExactSums):
         return exact
 
     def _polled(self, numbers: list[int]) -> Iterable[int]:
-        """`_pass` polls instead, as only there all ranks are at the same pass."""
+        """Do not poll here: `_collective_pass` does, as only there all ranks are at the same pass."""
         self._passes = 0
         return numbers
 
@@ -46,6 +46,7 @@ class ExactShardSums(ExactSums):
         return self._collective_pass(micro, samples)
 
     def _collective_pass(self, micro: MicroBatch, samples: int) -> tuple[Tensor, float]:
+        """Run one micro-batch or filler forward and backward, and exchange its gradient (a collective call)."""
         if self.strategy.poll and self._passes % PASSES_BETWEEN_POLLS == 0:
             self.strategy.poll()
         self._passes += 1

@@ -32,7 +32,7 @@ from hpcdl.train.sums.stages import StageSums
 class ExactStageSums(StageSums):
     """A micro-batch is computed as by one process, and the gradients of all are summed as integers.
 
-    So it takes along from stage to stage what one process would have: the state of the random number generators, the
+    Each carries from stage to stage what one process would have: the state of the random number generators, the
     memory layout of its tensors, and its gradients of tied weights so far.
     """
 
@@ -45,7 +45,7 @@ class ExactStageSums(StageSums):
         return f"exact sums of micro-batches of {self.strategy.micro_batch}, "
 
     def start(self) -> None:
-        """Make the sums."""
+        """Create this stage's exact reduction, which must know the tied weights and the shared buffers."""
         stage = cast("nn.Sequential", self.strategy.module)
         names: dict[Tensor, str] = {parameter: name for name, parameter in self.strategy.model.named_parameters()}
         self.tied = {
@@ -123,7 +123,7 @@ class ExactStageSums(StageSums):
     # ---- checkpoints ---------------------------------------------------------------------------------------------
 
     def settings(self) -> dict[str, Any]:
-        """The result depends on the micro-batches."""
+        """Return the micro-batch size, on which the bits depend."""
         return {"micro_batch": self.strategy.micro_batch}
 
     def state(self) -> State:
@@ -136,13 +136,13 @@ class ExactStageSums(StageSums):
         )
 
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
-        """Resume to the same bits, on any stages."""
+        """Load the fixed-point scales by name, so that any number of stages can resume."""
         grids = [replicated["grids"].get(name, 0) for name in self._scaled_names]
         self.exact.load_state_dict(replicated | {"grids": grids, "seconds": {}})
 
 
 class _CarryOverHooks(PassHooks):
-    """Hands on a micro-batch's random state, and the gradients of tied weights."""
+    """Carries a micro-batch's random state and the gradients of tied weights from stage to stage."""
 
     def __init__(self, sums: ExactStageSums, numbers: list[int], states: list[Any]) -> None:
         self._exact, self._pipeline, self._tied = sums.exact, sums.layout.pipeline, sums.tied
@@ -155,6 +155,7 @@ class _CarryOverHooks(PassHooks):
 
     @contextmanager
     def backward(self, number: int, note: dict[str, Any], inputs: list[Tensor]) -> Iterator[list[Any]]:
+        """Enclose a backward pass: yield later stages' gradients of tied weights, and then pass on the new totals."""
         tied_gradients, input_gradients = note.setdefault("tied", {}), dict[Tensor, Tensor]()
         for tensor in inputs:  # autograd would give `.grad` the layout of the input
             tensor.register_hook(partial(input_gradients.__setitem__, tensor))  # type: ignore[no-untyped-call]

@@ -1,4 +1,4 @@
-"""No sum over ranks: the step of a rank that averages later, of a federated client, or of a server's worker."""
+"""Steps without a reduction: of a rank that averages later, of a federated client, or of a server's worker."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ class LocalSums(Sums[Share]):
     """Accumulates a share's micro-batches. With `seeded`, random numbers follow from their seeds, not from the rank."""
 
     pooled: Callable[[list[float]], list[float]] | None = None
-    """Sums the counts of samples and valid targets over the ranks whose mean this step ends with."""
+    """Sums the counts of samples and valid targets over the ranks that are averaged after this step."""
 
     def __init__(self, strategy: Strategy, *, seeded: bool = False) -> None:
         super().__init__(strategy)
         self._seeded = seeded
 
     def accumulate(self, batch: Share) -> Totals:
-        """Add up the gradients, to be corrected to the mean over valid targets."""
+        """Accumulate the gradients, and return the totals with the factor that corrects them to a mean over targets."""
         loss, losses, targets = self.strategy.loss, [], 0.0
         for micro in batch.micro_batches:
             if self._seeded:

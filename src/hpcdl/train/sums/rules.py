@@ -1,4 +1,4 @@
-"""What options mean, wherever a strategy needs them: each rule stands here once."""
+"""The rules that turn options into dtypes, loss scaling and other settings, shared by all strategies."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def gradient_rounding(config: TrainConfig, comm: MPI.Intracomm) -> UpdateCompres
 
 
 def report_idle_ranks(batch: int, micro_batch: int | None, ranks: int) -> None:
-    """Say so if a global batch has fewer parts than there are ranks."""
+    """Log that ranks are idle if a global batch has fewer micro-batches or samples than there are ranks."""
     if (count := -(-batch // (micro_batch or 1))) < ranks:
         parts = f"{count} micro-batches of {micro_batch}" if micro_batch else f"{count} samples"
         logger.info("%d of %d ranks are idle: a global batch of %d is only %s", ranks - count, ranks, batch, parts)

@@ -34,7 +34,7 @@ class ScatterSums(Sums[GlobalBatch]):
         layout.scatter_by(self.algorithm, self.wire_dtype, self.method)
 
     def start(self) -> None:
-        """Turn on pacing, and say if ranks will be idle."""
+        """Prepare the broadcast of buffers and the simulation of stragglers, and log if ranks will be idle."""
         strategy = self.strategy
         self._buffers = Buffers(Wrapped({"module": strategy.model}, ()), channel(self.comm).wire)
         self._pace = self.config.make_pace()
@@ -66,7 +66,7 @@ class ScatterSums(Sums[GlobalBatch]):
         return Totals(correction * (size // factor), loss, loss * targets, counted, seen)
 
     def _count_targets_and_share_buffers(self, counted: float, seen: int) -> float:
-        """Return the valid targets of all ranks, and give all the buffers of the first that has seen samples."""
+        """Return the valid targets of all ranks, and broadcast the buffers of the first rank that has seen samples."""
         table = np.zeros((3, self.comm.size))
         table[:, self.comm.rank] = counted, seen > 0, self._buffers.checksum()
         counts, have_seen, checksums = hpcdl.allreduce(table, self.comm)

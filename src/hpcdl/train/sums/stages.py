@@ -58,7 +58,7 @@ class StageSums(Sums[GlobalBatch]):
         )
 
     def begin_epoch(self, epoch: int) -> None:
-        """Pass it on to the compression."""
+        """Pass the epoch to the compression."""
         if self.compression:
             self.compression.begin_epoch(epoch)
 
@@ -79,7 +79,7 @@ class StageSums(Sums[GlobalBatch]):
         return Totals(correction, total * correction, *reported)
 
     def _run_passes(self, batch: GlobalBatch) -> tuple[float, float]:
-        """Give the stage the gradient of the whole batch. Return this rank's terms of its loss and valid targets."""
+        """Accumulate the batch's gradient on this stage. Return this rank's terms of the loss and the valid targets."""
         strategy, pipeline, learner = self.strategy, self.layout.pipeline, self.strategy.learner
         micro_batches = calls.broadcast_in_stage(batch.micro_batches, pipeline) if pipeline.last else []
         losses: list[Any] = []
@@ -103,7 +103,7 @@ class StageSums(Sums[GlobalBatch]):
         return (sum_losses(losses), sum(counts)) if pipeline.last and pipeline.mesh.part == 0 else (0.0, 0.0)
 
     def end_step(self, is_applied: bool) -> dict[str, float]:
-        """Return the bytes that were sent. A skipped step leaves no residual: another stage may have overflowed."""
+        """Return the bytes sent. After a skipped step, restore the residuals, as another stage may have overflowed."""
         sums = updates.byte_sums(self.compression)
         if self.compression and self._residuals_before and not is_applied:
             self.compression.restore(self._residuals_before)
