@@ -39,9 +39,10 @@ def _modules_of_classes(module: nn.Module, classes: set[str]) -> Iterator[nn.Mod
 
 
 def _container_members(module: nn.Module, model_size: int) -> Iterator[nn.Module]:
+    """Yield the members of the outermost ModuleLists and Sequentials."""
     for child in module.children():
         is_member = isinstance(module, nn.ModuleList | nn.Sequential) and type(child).forward is not nn.Module.forward
-        # A member that is most of the model, such as an encoder between embeddings and a head, is opened.
+        # A member that is most of the model, such as an encoder between embeddings and a head, is divided further.
         inner = (
             [] if is_member and 2 * _parameter_count(child) <= model_size else [*_container_members(child, model_size)]
         )

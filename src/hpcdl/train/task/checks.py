@@ -1,4 +1,7 @@
-"""The checks at the start of a run: how the loss is to be weighted, and what will differ from a one-process loop."""
+"""The checks at the start of a run: how the loss is to be weighted, and what will differ from a one-process loop.
+
+A probe is a small batch followed by its two parts. The weighted losses of the parts should give that of the whole.
+"""
 
 from __future__ import annotations
 
@@ -123,6 +126,7 @@ def recurring_error(task: Task, model: nn.Module, batches: Batches) -> Exception
 
 
 def _check_batch_norm(model: nn.Module, batches: Batches, is_split: bool) -> None:
+    """With batch norm, require two samples in a micro-batch, and log how the statistics will differ."""
     name = next((name for name, module in model.named_modules() if isinstance(module, BATCH_NORMS)), None)
     if name is None:
         return
@@ -145,6 +149,7 @@ def _has_fixed_statistics(model: nn.Module) -> bool:
 
 
 def _check_repeatable(batches: Batches) -> None:
+    """Warn if loading the same samples twice gives different values."""
     if not isinstance(batches, IndexedBatches):
         return
     if batches.samples.generators:
@@ -311,6 +316,7 @@ def _weighting_by_cross_entropy(losses: list[Loss], passes: list[list[_ProbePass
 
 
 def _tolerances(parameters: list[Tensor] | list[nn.Parameter]) -> tuple[float, float]:
+    """Return the relative error that is certainly rounding, and the one above which a mismatch is reported."""
     if any(parameter.is_floating_point() and parameter.element_size() < 4 for parameter in parameters):
         return COARSE_TOLERANCE, COARSE_TOLERANCE
     return ROUNDING, GPU_TOLERANCE if any(parameter.is_cuda for parameter in parameters) else TOLERANCE

@@ -309,7 +309,7 @@ def _schedule(
 
 @contextmanager
 def as_data_error(path: str) -> Iterator[None]:
-    """What goes wrong in a user's file is a DataError, with the line: all ranks are to hear of it."""
+    """Re-raise an error in a user's file as a DataError that names the line."""
     try:
         yield
     except DataError:
@@ -339,6 +339,7 @@ def _is_plain_value(value: Any) -> bool:
 
 
 def _with_loss(loss: Any, measure: Any, model: Any, batch: Any) -> dict[str, Any]:
+    """Return the loss, or else the default metrics, together with what the task's measure() returns."""
     # A copy, as the loss may take the labels out of a dict.
     loss_batch = copy(batch) if isinstance(batch, Mapping) else batch
     metrics = {"loss": loss(model, loss_batch)} if loss else accuracy(model, loss_batch)

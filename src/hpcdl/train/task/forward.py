@@ -145,7 +145,7 @@ class _Forward:
 
     @classmethod
     def of(cls, module: nn.Module) -> _Forward:
-        """Return the module's, which is installed if it has none."""
+        """Return the module's `_Forward`, and install one if it has none."""
         if not isinstance(forward := vars(module).get("forward"), cls):
             forward = vars(module)["forward"] = cls(module)
         return forward
@@ -162,6 +162,7 @@ class _Forward:
         return self.recomputation.run(function, self._function(compiled=False), args, kwargs)
 
     def _function(self, *, compiled: bool) -> Callable[..., Any]:
+        """Return the module's original forward as a bound function, compiled if asked."""
         function, bound = (_call, self.own) if self.own else (type(self.module).forward, self.module)
         return partial(_compiled(function) if compiled else function, bound)
 

@@ -1,4 +1,4 @@
-"""Tells a task file's optional functions from other things of the same name, as in `from torch import save`."""
+"""Distinguishes a task file's optional functions from other things of the same name, as in `from torch import save`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ METHODS = ("training_step", "validation_step", "configure_optimizers", "train_da
 
 
 def unused_lookalikes(namespace: Mapping[str, Any], functions: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return each function of a file that nothing calls and that is meant for a missing one, with the name of that."""
+    """Return (name, expected name) for each uncalled function that has another framework's name for a missing one."""
     lookalikes = [
         (name, expected)
         for name, expected in LOOKALIKES.items()

@@ -166,6 +166,7 @@ class Loss:
         return self._mean_count_and_output(model, data, samples)[:2]
 
     def _mean_count_and_output(self, model: Any, data: Any, samples: int) -> tuple[Tensor, float, Any]:
+        """As `mean`, and also return the loss function's own result."""
         count = self.count(data)  # first, as the function may take the labels out of the batch
         returned, loss_call = self.observe(self.function, model, data)
         mean, actual_count = self.unpack(returned, samples if count is None else count, loss_call)
@@ -180,14 +181,14 @@ class Loss:
         return mean if actual_count else _zero_with_graph(mean), actual_count, returned
 
     def observe(self, function: Callable[..., Any], *arguments: Any) -> tuple[Any, Mean | None]:
-        """Return what a function returns, and its first cross-entropy if this loss is counted by that."""
+        """Call a function. Return its result, and its first cross-entropy call if this loss is counted by that."""
         if not self.observes:
             return function(*arguments), None
         with (calls := CrossEntropies()):
             return function(*arguments), calls.means[0] if calls.means else None
 
     def unpack(self, returned: Any, count: float, loss_call: Mean | None = None) -> tuple[Any, float]:
-        """Return the mean and the count of what the function returned; `count` applies if nothing else tells it."""
+        """Return the mean and the count of a loss function's result. `count` is the fallback if it has none."""
         returned = extract_loss(returned)
         if not is_value_and_count(returned):
             if self.observes:  # without the call, it has skipped a batch without targets or taken another branch
@@ -200,7 +201,7 @@ class Loss:
         return value / count if self.returns_sum and count else value, round(count / COUNT_STEP) * COUNT_STEP
 
     def weighted(self, model: Any, micro: MicroBatch, global_samples: int) -> tuple[Tensor, float]:
-        """Return what to run backward from for a micro-batch, and its count. A filler changes no buffer."""
+        """Return a micro-batch's weighted loss and its count. A filler (no samples) gives 0 and changes no buffer."""
         with ExitStack() as filler_context:
             if not micro.samples:
                 filler_context.enter_context(preserved_buffers(model))
@@ -262,7 +263,7 @@ def _zero_with_graph(loss: Tensor) -> Tensor:
 
 @contextmanager
 def preserved_buffers(model: Any) -> Iterator[None]:
-    """Afterwards the model's buffers are what they were, whether they were changed in place or replaced."""
+    """Restore the model's buffers on exit, whether they were changed in place or replaced."""
     modules = model.modules() if isinstance(model, nn.Module) else ()
     saved = [
         (module, name, buffer, buffer.detach().clone())

@@ -1,4 +1,4 @@
-"""What torch's cross-entropy divides by, seen from its arguments while a task's loss runs."""
+"""Observes the arguments of torch's cross-entropy while a task's loss runs, to learn what its mean divides by."""
 
 from __future__ import annotations
 

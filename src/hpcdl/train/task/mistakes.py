@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 MAX_LINES = 3
-"""Of the task's file, the innermost."""
+"""At most this many of the innermost lines of the task's file are shown."""
 DEFAULT_FUNCTIONS = {
     loss.cross_entropy.__code__: "loss",
     loss.Loss.mean.__code__: "loss",

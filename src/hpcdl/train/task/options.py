@@ -66,13 +66,13 @@ OTHER_FRAMEWORKS = {
     "accelerator": "device",
     **dict.fromkeys(("use_cpu", "no_cuda"), "device cpu"),
 }
-"""The options of Transformers and Lightning, and ours for the same purpose."""
+"""The options of Transformers and Lightning, each with hpcdl's option for the same purpose."""
 MEANINGS = {
     "micro_batch": "It is the samples of one backward pass, and --batch-size those of a step of all ranks",
     "warmup_steps": "It counts steps; --warmup-epochs takes a fraction",
     "resume": "It continues from the folder or the checkpoint that --checkpoint names",
 }
-"""Where the value of ours means something else."""
+"""Explanations for those of hpcdl's options whose value means something else."""
 
 
 class TaskOption(NamedTuple):
@@ -83,7 +83,7 @@ class TaskOption(NamedTuple):
     default: Any
     functions: tuple[str, ...]
     fallback: Any = None
-    """What is accepted besides where the type was only inferred: `dropout=0` may well be given 0.1."""
+    """A second type that is accepted if the first was only inferred: `dropout=0` may be given 0.1."""
 
     def convert(self, value: Any) -> Any:
         """Return typed words, or a file's value, in the option's type. Raise ConfigError if that is impossible."""
@@ -187,6 +187,7 @@ def check_names(
 
 
 def _make_option(name: str, uses: list[tuple[str, Parameter, Any]]) -> TaskOption:
+    """Merge the arguments of one name into an option. Its type is the first annotation, or else that of a default."""
     roles, defaults = tuple(role for role, _, _ in uses), [parameter.default for _, parameter, _ in uses]
     default = REQUIRED if any(value is REQUIRED for value in defaults) else defaults[0]
     for _, parameter, annotation in uses:

@@ -42,10 +42,10 @@ class Trial:
 
 
 class Recomputation:
-    """Runs a block's passes so that backward repeats them. The first one tries the block, and sets what is saved."""
+    """Runs a block's passes so that backward recomputes them. The first pass tests that this is possible."""
 
     def __init__(self, block: nn.Module, name: str, model_names: Names) -> None:
-        """`whole` has the names in the code of the whole model and its loss."""
+        """`model_names` has the names in the code of the whole model and its loss."""
         self.block, self.name, self._model_names = block, name, model_names
         self._class_name = type(block).__name__  # sharding changes the class
         self.trial: Trial | None = None
@@ -61,14 +61,14 @@ class Recomputation:
         return self.block, self.name, self._model_names
 
     def __setstate__(self, state: tuple[nn.Module, str, Names]) -> None:
-        """A copy is tried anew."""
+        """Restore a copy, which has to be tested again."""
         Recomputation.__init__(self, *state)
 
     def __call__(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return self.run(function, function, args, kwargs)
 
     def run(self, function: Callable[..., Any], uncompiled: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        """Return the function's result."""
+        """Run the block: with checkpointing in training, and by `uncompiled` in a trial or without gradients."""
         if not (self.trial or torch.is_grad_enabled()):
             return uncompiled(*args, **kwargs)
         if not self._is_tested:
@@ -110,7 +110,7 @@ class Recomputation:
         self._is_tested = True
 
     def _run_checkpointed(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        """Return what the function does. In backward it runs again, from the state in which it started."""
+        """Call the function under torch's checkpoint. In backward it runs again, from the state in which it started."""
         snapshot, first_call = self._snapshot(args, kwargs), [(args, kwargs)]
         expected: list[Tensor] = []
 
@@ -173,6 +173,7 @@ def _float_tensors(result: Any) -> list[Tensor]:
 
 
 def _output_sample(result: Any) -> list[Tensor]:
+    """Return each output's norm and a sample of its elements, to compare a recomputation with."""
     flat = [tensor.reshape(-1) for tensor in _float_tensors(result)]
     return [
         *map(torch.linalg.vector_norm, flat),

@@ -1,4 +1,4 @@
-"""What a forward pass starts from, kept so that the pass can be repeated without lasting effects."""
+"""The state from which a forward pass starts, kept so that the pass can be repeated without lasting effects."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Snapshot:
         self._variables = [(variable, self._save(variable.get(), 0)) for variable in variables]
 
     def trim(self, earlier: list[Snapshot], *, compares: bool, keeps_inputs: bool) -> None:
-        """After the pass, free the large copies that it has not changed. `earlier` passes get those that it has.
+        """After the pass, free the large copies that it has not changed, and give `earlier` passes the others.
 
         A change is known by the tensor's version. With `compares` also by its values, for which a GPU must finish.
         """
@@ -93,17 +93,18 @@ class Snapshot:
 
     @contextmanager
     def rewound(self) -> Iterator[Any]:
-        """Inside, all is as it was; afterwards, as it is now. Yield the arguments."""
+        """Restore the snapshot inside, and the present state on exit. Yield the arguments."""
         with ExitStack() as undo:
             yield self._rewind({saved: saved.rewind(undo) for saved in self._tensors.values()}, undo)
 
     def restore(self) -> None:
-        """Instead of `trim`: make all as it was, for good."""
+        """Restore the snapshot permanently. It must not have been trimmed."""
         for saved in self._tensors.values():
             saved.restore()
         self._rewind({saved: saved.tensor for saved in self._tensors.values()}, ExitStack())
 
     def _rewind(self, tensors: dict[_SavedTensor, Any], undo: ExitStack) -> Any:
+        """Restore all state but the tensors' values, and return the arguments. `undo` gets the callbacks to revert."""
         for owner, state in self._generators:
             undo.callback(_set_generator_state, owner, _generator_state(owner))
             _set_generator_state(owner, state)
@@ -119,7 +120,7 @@ class Snapshot:
         return _with_tensors(self._arguments, tensors)
 
     def _save(self, value: Any, depth: int) -> Any:
-        """Record what is mutable in a value, and return the value with a `_Saved` for each tensor."""
+        """Record what is mutable in a value, and return the value with a `_SavedTensor` for each tensor."""
         if value is None or isinstance(value, int | float | str | nn.Module) or depth > DEPTH:
             return value
         if isinstance(value, Tensor):
@@ -145,7 +146,7 @@ class Snapshot:
 
 
 class _SavedTensor:
-    """A tensor, its memory and a copy of its values. One that autograd has computed is repeated by a stand-in."""
+    """A tensor, its memory and a copy of its values. A recomputation gets a new leaf for one that autograd made."""
 
     def __init__(self, tensor: Tensor, on_host: bool) -> None:
         self.tensor: Tensor | None = tensor
@@ -168,6 +169,7 @@ class _SavedTensor:
         return self.values is not None and not torch.equal(self.data, self.values)
 
     def rewind(self, undo: ExitStack) -> Tensor:
+        """Return a tensor with the saved values. If that overwrites the original, `undo` can revert it."""
         tensor, values = self.tensor, self.values
         if tensor is None or tensor.grad_fn is not None or self.is_overwritten:
             with torch.enable_grad():
@@ -196,12 +198,14 @@ def _can_copy(tensor: Tensor) -> bool:
 
 
 def _with_tensors(value: Any, tensors: dict[_SavedTensor, Tensor]) -> Any:
+    """Return a value with each `_SavedTensor` replaced by its entry in `tensors`."""
     if isinstance(value, tuple):
         return _rebuild_tuple(value, [_with_tensors(item, tensors) for item in value])
     return tensors[value] if isinstance(value, _SavedTensor) else value
 
 
 def _rebuild_tuple(original: tuple[Any, ...], items: list[Any]) -> Any:
+    """Return a tuple of the original's type with these items; the original itself if they are the same objects."""
     if all(new is old for new, old in zip(items, original, strict=True)):
         return original
     return getattr(original, "_make", type(original))(items)
@@ -214,6 +218,7 @@ def _copy_items(container: Any) -> Any:
 
 
 def _restore_items(container: Any, items: Any) -> None:
+    """Give a container these items in place, unless it has the same objects already."""
     if isinstance(container, np.ndarray):
         container[...] = items
     elif isinstance(container, dict):

@@ -10,7 +10,7 @@ from torch import Tensor
 
 SUM, WEIGHT = "sum of ", "weight of "
 MAX_TERMS = 10**5
-"""A strategy with a step of its own never takes them."""
+"""The bound on collected terms, as a strategy with its own step never takes them."""
 
 
 class Terms:

@@ -70,7 +70,7 @@ class Names(NamedTuple):
 
 
 class Usage:
-    """What the forward pass of a module, and further functions, can reach."""
+    """Finds the names and outside variables that a module's forward pass and further functions can reach."""
 
     def __init__(self, module: nn.Module, *functions: Any) -> None:
         self.names = Names(Counter(), set())
@@ -130,6 +130,7 @@ class Usage:
         return self._object_referents(value)
 
     def _function_referents(self, function: FunctionType) -> list[Any]:
+        """Record the names that a function's code uses, and return the values of its globals, closure and defaults."""
         referents = [vars(function).get("__wrapped__")]
         if not self._should_follow(str(function.__globals__.get("__name__")).partition(".")[0]):
             return referents
@@ -150,6 +151,7 @@ class Usage:
         return [*referents, *(function.__defaults__ or ())]
 
     def _object_referents(self, value: Any) -> list[Any]:
+        """Queue the namespaces of an object or a class to be searched for names, and return what else it refers to."""
         cls = value if isinstance(value, type | ModuleType) else type(value)
         self.is_opaque |= isinstance(value, Iterator)
         if isinstance(value, type):
@@ -174,6 +176,7 @@ class Usage:
         return False
 
     def _named_attributes(self) -> Iterator[Any]:
+        """Yield the values of the queued namespaces' attributes that the code names."""
         names = {*_IMPLICIT, *self.names.reads, *self.names.writes}
         for owner in self._namespaces:
             attributes: Mapping[str, Any] = vars(owner) if isinstance(owner, type) else owner
@@ -181,6 +184,7 @@ class Usage:
                 yield from self._add_variable(owner, name)
 
     def _add_variable(self, owner: Any, name: str) -> list[Any]:
+        """Record a variable. Return its value in a list, or nothing if it is known already."""
         if (id(owner), name) in self._variables:
             return []
         variable = self._variables[id(owner), name] = Variable(owner, name)
