@@ -1,4 +1,7 @@
-"""Abandons a step of many micro-batches after a signal, so that the checkpoint need not wait for its end."""
+"""Abandons a step of many micro-batches after a signal, so that the checkpoint need not wait for its end.
+
+A pass is the forward and backward pass of one micro-batch.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from hpcdl.train.progress import Interrupted
 from hpcdl.train.strategies.base import Strategy
 
 MANY_PASSES = 16
-"""Beside this many forward and backward passes of a rank, one more read of the model or wait for the ranks is cheap."""
+"""For a step with at least this many passes on a rank, one more read of the model or collective call is cheap."""
 COPIED_BYTES = 2**24
 """The smallest parameters are copied before a long step, up to this total. A copy of all might not fit."""
 _EXTRA_STATE = "get_extra_state", "set_extra_state"
@@ -38,7 +41,7 @@ class LongSteps:
         self._is_first_step = True
 
     def next_step(self) -> AbstractContextManager[None]:
-        """Return the context of the next step, in which the strategy has its `poll` if the step can be abandoned."""
+        """Return the context of the next step. If the step can be abandoned, it sets `strategy.poll`."""
         strategy = self._strategy
         if not strategy.can_abandon_step or strategy.passes_ahead < MANY_PASSES:
             return nullcontext()
@@ -47,6 +50,7 @@ class LongSteps:
 
     @contextmanager
     def _abandonable_step(self) -> Iterator[None]:
+        """Poll for signals inside, and roll the step back if one interrupts it."""
         strategy, model = self._strategy, self._strategy.module
         parameters = [] if strategy.restores_parameters else list[Tensor](filter(_is_plain_dense, model.parameters()))
         copied = {*_smallest_within_budget(parameters), *self._mutated}
@@ -115,6 +119,7 @@ def _is_plain_dense(parameter: Tensor) -> bool:
 
 
 def _smallest_within_budget(parameters: list[Tensor]) -> list[Tensor]:
+    """Return the smallest parameters that together have at most COPIED_BYTES."""
     ordered = sorted(parameters, key=lambda parameter: parameter.nbytes)
     totals = accumulate(parameter.nbytes for parameter in ordered)
     return [parameter for parameter, total in zip(ordered, totals, strict=True) if total <= COPIED_BYTES]

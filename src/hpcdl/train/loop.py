@@ -71,7 +71,7 @@ def fit(
 
 
 def prepare_task(task: Task, config: TrainConfig, comm: MPI.Intracomm) -> Task:
-    """Return the task as these ranks are to train it (a collective call). It comes before the strategy is made."""
+    """Return the task with per-rank samplers merged, and adapted if an old run is resumed (a collective call)."""
     for samples in (task.train, task.test):
         unite_shards(samples, CommGroup(comm))
     return continue_as_released(task) if resumes_released(config, comm) else task
@@ -140,6 +140,7 @@ class Run:
             callback.on_setup(self)
 
     def _build(self, task: Task, model: nn.Module | None) -> None:
+        """Build the model, batches, loss, optimiser and scheduler, in the order that `Strategy` documents."""
         strategy, config = self.strategy, self.config
         if config.threads:
             torch.set_num_threads(config.threads)
@@ -346,6 +347,7 @@ class Run:
         return self.strategy.finish(Result(self.model, self.history, 1, self._problem))
 
     def _notify_end(self, result: Result) -> None:
+        """Call `on_end` of all callbacks, and then let the `Output` callbacks learn the final outcome."""
         callbacks, problem = self.callbacks if self.strategy.runs_callbacks else [], self._problem
         for callback in callbacks:
             callback.on_end(self, result)
@@ -368,6 +370,7 @@ class Run:
             self.strategy.settle()
 
     def _run_epochs(self) -> Iterator[Figures]:
+        """Take steps until the run ends, and yield the statistics of each epoch."""
         progress, strategy = self.progress, self.strategy
         has_logger = any(type(callback).on_log is not Callback.on_log for callback in self.callbacks)
         results = strategy.steps()
@@ -389,7 +392,7 @@ class Run:
                 self._notify_step(result)
 
     def _notify_step(self, result: StepResult, notified: Container[Callback] = ()) -> None:
-        """Call `on_step` of the callbacks that have not had it. If a signal interrupts one, note how far this came."""
+        """Call `on_step` of the callbacks not yet notified. If a signal interrupts one, record which were done."""
         for index, callback in enumerate(self.callbacks if self.strategy.runs_callbacks else ()):
             try:
                 if callback not in notified:
@@ -401,7 +404,7 @@ class Run:
                 raise
 
     def _resume_unfinished_step(self) -> None:
-        """After a resume, continue where a signal has interrupted the work that follows a step."""
+        """After a resume, complete the callbacks of the step that a signal interrupted."""
         unfinished, self.unfinished = self.unfinished, None
         if unfinished:
             self.progress.previous_step, self._metrics = unfinished.previous_step, unfinished.metrics
@@ -415,6 +418,7 @@ class Run:
                 self._notify_step(unfinished.result, notified)
 
     def _take_step(self, results: Iterator[StepResult], has_logger: bool) -> StepResult | None:
+        """Take the strategy's next step and count it. Return None if it has no more."""
         is_logged = has_logger and (self.progress.step + 1) % self.config.log_every == 0
         self.learner.measures_norm = is_logged and self.strategy.runs_callbacks
         lr = self.learner.lr
@@ -435,6 +439,7 @@ class Run:
         self.learner.steps, self._metrics = self.progress.step, None
 
     def _end_epoch(self, number: int) -> Figures:
+        """Evaluate, append the epoch's statistics to `history`, and notify the callbacks."""
         progress = self.progress
         train_figures = self.strategy.epoch_figures(self.meter.sums)
         leading_figures = Figures(
@@ -470,7 +475,7 @@ class Run:
 
 
 def missed_target(history: list[Figures], target: float | None) -> str | None:
-    """Say so if the last accuracy is below the target."""
+    """Return an error message if the last accuracy is below the target, else None."""
     last: Mapping[str, float] = history[-1] if history else {}
     reached = last.get("accuracy", math.nan)
     if target is None or round(reached, 9) >= target:  # a mean of means may miss it by a last digit

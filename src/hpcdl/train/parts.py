@@ -1,4 +1,4 @@
-"""Chooses the layout and the sums of synchronous training. A new one is a file, and a line here."""
+"""Chooses the layout (where the parameters are) and the sums (how gradients are reduced) of synchronous training."""
 
 from __future__ import annotations
 
@@ -48,6 +48,9 @@ def make_parts(strategy: Strategy, mode: Any) -> tuple[Layout, Sums[GlobalBatch]
 
 
 def _asks_for_allreduce(mode: SyncConfig, layout: ShardedLayout) -> bool:
-    """A sharded optimiser has buckets only to overlap between nodes. Elsewhere they are those of the all-reduce."""
+    """Whether bucket options were given that only the all-reduce can honour.
+
+    A sharded optimiser uses buckets only to overlap communication between nodes.
+    """
     has_buckets = mode.bucket_cap_mb not in (None, 25) or mode.overlap in ("on", True)
     return has_buckets and not (spans_nodes(layout.comm) and layout.wants_overlap)

@@ -1,4 +1,4 @@
-"""How far a run is, and what a step, an epoch and the run came to."""
+"""A run's position, and the results of a step, an epoch and the whole run."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class Figures(dict[str, Any]):
-    """Numbers by their names, which are attributes too."""
+    """Named statistics, which can also be read as attributes."""
 
     def __or__(self, more: Mapping[str, Any]) -> Figures:  # type: ignore[override]
         return Figures({**self, **more})
@@ -118,7 +118,7 @@ class Progress:
         return by_steps or (self.epochs is not None and self.epoch >= self.epochs)
 
     def crossed(self, every: int | None) -> bool:
-        """Return whether the last result reached or passed a multiple of `every` steps; never for None or 0."""
+        """Return whether the last result reached or passed a multiple of `every` steps; False for None or 0."""
         return bool(every and self.step // every > self.previous_step // every)
 
     def advance(self, result: StepResult) -> None:
@@ -137,11 +137,11 @@ class Progress:
         self.epoch, self.ending_epoch, self.epoch_samples, self.skipped = self.ending_epoch, None, 0, 0
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position. The limits are for whoever resumes to choose."""
+        """Return the position without the limits, which a resumed run may change."""
         return {name: getattr(self, name) for name in _POSITION}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go to a position."""
+        """Restore a position."""
         for name in _POSITION:
             setattr(self, name, state[name])
         self.previous_step = self.step
@@ -151,7 +151,7 @@ _POSITION = ("step", "epoch", "ending_epoch", "samples", "epoch_samples", "skipp
 
 
 class Meter:
-    """This rank's sums over the steps of an epoch, and in `taken` what they were at the last log record."""
+    """Accumulates this rank's sums over an epoch. `taken` holds their values at the last log record."""
 
     def __init__(self, sums: Mapping[str, float] | None = None, taken: Mapping[str, float] | None = None) -> None:
         self.sums = dict(sums or {})
