@@ -164,7 +164,7 @@ def _evaluate(
     try:
         device = open_device(config.device, comm)
         torch.manual_seed(config.seed)  # as in training: an adapter's folder lacks the frozen weights
-        # `told` turns an error in the user's task file into a DataError that names the line.
+        # `as_data_error` turns an error in the user's task file into a DataError that names the line.
         with raise_on_all_ranks(comm), as_data_error(str(task.path)):
             if not isinstance(model := task.make(), torch.nn.Module):
                 raise TypeError(f"the model must be a torch.nn.Module, got {type(model).__name__}")
