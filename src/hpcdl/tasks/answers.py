@@ -45,7 +45,8 @@ def encode(record: Record, tokenizer: Any, chat: bool) -> Encoded:
         texts = text_of(first or "", "instruction"), text_of(fields.pop("input"), "input")
         first = "\n\n".join(filter(str.strip, texts))
     if not rest and (is_conversation(first) or record.columns[0] in ("messages", "conversations")):
-        kind, answered = "chat", _encode_conversation(tokenizer, [], messages_of(first), fields, troubles.append)
+        kind = "chat"
+        answered = _encode_conversation(tokenizer, [], messages_of(first), fields, troubles.append)
     elif not rest:
         if chat:
             raise ValueError(f"--chat requires a prompt and a completion, got the one column {record.columns[0]}")
@@ -60,7 +61,8 @@ def encode(record: Record, tokenizer: Any, chat: bool) -> Encoded:
             messages_of(value if is_conversation(value) else [{"role": role, "content": require_text(value, name)}])
             for value, name, role in zip((first, *rest), record.columns, ("user", "assistant"), strict=True)
         )
-        kind, answered = "chat", _encode_conversation(tokenizer, prompt, completion, fields, troubles.append)
+        kind = "chat"
+        answered = _encode_conversation(tokenizer, prompt, completion, fields, troubles.append)
     return Encoded(answered, kind, [*filter(None, fields)], troubles)
 
 
@@ -110,9 +112,9 @@ def _encode_conversation(
     """Tokenize a conversation, with the loss on the answers in `completion`. Used columns are removed from `fields`."""
     messages = _with_system_prompt(prompt + completion, fields)
     completion_indices = range(len(messages) - len(completion), len(messages))
-    turns = [index for index in completion_indices if messages[index]["role"] == "assistant"] or (
-        [*completion_indices] if prompt else []
-    )
+    turns = [index for index in completion_indices if messages[index]["role"] == "assistant"]
+    if prompt and not turns:
+        turns = [*completion_indices]
     answers = [index for index in turns if messages[index].get("weight", 1)]
     if not answers:
         raise ValueError("no message is an answer to train on, with the role assistant")
@@ -158,9 +160,8 @@ def _tokens_and_ends(tokenizer: Any, rendered: Rendered) -> tuple[list[int], lis
         return encoding["input_ids"], [end for _, end in encoding["offset_mapping"]]
     tokens, ends = tokenizer(rendered.text, **options)["input_ids"], list[int]()
     for edge in sorted({len(rendered.text), *(position for span in rendered.spans for position in span)}):
-        ends += [edge] * (
-            common_prefix_length(tokenizer(rendered.text[:edge], **options)["input_ids"], tokens) - len(ends)
-        )
+        prefix_tokens = tokenizer(rendered.text[:edge], **options)["input_ids"]
+        ends += [edge] * (common_prefix_length(prefix_tokens, tokens) - len(ends))
     return tokens, ends
 
 
@@ -176,9 +177,7 @@ def _generation_mask(template: Template, rendered: Rendered, ends: list[int], sp
     if rendered.spans and not any(mask[_token_at(ends, position)] for position in rendered.other_ends):
         mask = [is_marked and is_in_span for is_marked, is_in_span in zip(mask, span_mask, strict=True)]
     for span in rendered.spans:
-        if any(
-            is_trained and span.start < token_end <= span.end for token_end, is_trained in zip(ends, mask, strict=True)
-        ):
+        if any(is_trained and span.start < end <= span.end for end, is_trained in zip(ends, mask, strict=True)):
             mask = [
                 is_trained or span.stop < token_end <= span.closed
                 for token_end, is_trained in zip(ends, mask, strict=True)
@@ -194,9 +193,8 @@ def completed_text(
 ) -> Answered:
     """Return the two strings joined, and the end-of-text token. The answer is all that follows the prompt."""
     prompt_tokens, tokens = tokenizer([prompt, prompt + ended(tokenizer, completion)], verbose=False)["input_ids"]
-    if (merged := prompt_tokens[common_prefix_length(prompt_tokens, tokens) :]) and {*merged} - {
-        *tokenizer.all_special_ids
-    }:
+    merged = prompt_tokens[common_prefix_length(prompt_tokens, tokens) :]
+    if merged and {*merged} - {*tokenizer.all_special_ids}:
         note(
             "have a prompt whose last token merges with the completion, so generation starts from other tokens than "
             "training (end the prompt at the end of a word, and move spaces and newlines to the completion)"

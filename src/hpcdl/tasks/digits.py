@@ -20,7 +20,8 @@ def data(data: str | None = None) -> list[tuple[Tensor, Tensor]]:
 def numbers(images: ImageSet) -> list[tuple[Tensor, Tensor]]:
     """Return the training and test tensors, normalised by the training images' mean and standard deviation."""
     _, *parts = images
-    mean, deviation = float(parts[0].images.mean()), float(parts[0].images.std()) or 1.0
+    mean = float(parts[0].images.mean())
+    deviation = float(parts[0].images.std()) or 1.0
     return [
         (torch.from_numpy(images).float().sub_(mean).div_(deviation), torch.from_numpy(labels))
         for images, labels in parts

@@ -120,7 +120,8 @@ def loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
     needed = (targets != IGNORED).any(0)
     if needed.all() or not _can_skip_logits(model):
         return model(**batch, use_cache=False).loss
-    inputs, positions = {name: tensor for name, tensor in batch.items() if name != "labels"}, needed.nonzero()[:, 0]
+    inputs = {name: tensor for name, tensor in batch.items() if name != "labels"}
+    positions = needed.nonzero()[:, 0]
     logits = model(**inputs, logits_to_keep=positions, use_cache=False).logits
     return nn.functional.cross_entropy(logits.flatten(0, 1).float(), targets[:, positions].flatten())
 
@@ -185,9 +186,10 @@ def _block_sizes(block_size: int, model: str) -> tuple[int, int]:
 
 def _can_skip_logits(model: Any) -> bool:
     """Whether the model takes `logits_to_keep`, and its loss has no further term, as that of experts may."""
-    for module in model.modules() if isinstance(model, nn.Module) else ():
-        if hasattr(module, "config") and "logits_to_keep" in signature(type(module).forward).parameters:
-            return not getattr(module.config, "output_router_logits", False)
+    if isinstance(model, nn.Module):
+        for module in model.modules():
+            if hasattr(module, "config") and "logits_to_keep" in signature(type(module).forward).parameters:
+                return not getattr(module.config, "output_router_logits", False)
     return False
 
 
@@ -287,7 +289,9 @@ def _record_rows(
 ) -> Iterator[Row]:
     """Yield the samples of the records, and then a row of notes on what was cut or left out."""
     count = kept = longest = 0
-    kinds, unused, troubles = set[str](), dict[str, None](), dict[str, tuple[int, str]]()
+    kinds = set[str]()
+    unused = dict[str, None]()
+    troubles = dict[str, tuple[int, str]]()
     encode = released.encode if legacy else answers.encode
     for record in records(path, format, columns, padded=legacy):
         try:
@@ -299,7 +303,9 @@ def _record_rows(
         for problem in dict.fromkeys(filter(None, [trouble, *encoded.troubles])):
             earlier, first_place = troubles.get(problem, (0, record.place.removeprefix(f"{path}, ")))
             troubles[problem] = earlier + 1, first_place
-        count, kept, longest = count + 1, kept + len(rows), max(longest, len(encoded.answered.trained))
+        count += 1
+        kept += len(rows)
+        longest = max(longest, len(encoded.answered.trained))
         kinds.add(encoded.kind)
         unused |= dict.fromkeys(encoded.unused)
         yield from rows
@@ -332,11 +338,12 @@ def _notes_on_stopping(model: str, kinds: set[str]) -> Iterator[str]:
     if kinds - {"chat"} and not tokenizer(model).eos_token:
         yield "the tokenizer has no end-of-text token, so the model does not learn to stop"
     known = [*pretrained.generation_settings(model)["eos_token_id"], tokenizer(model).eos_token_id]
-    for tag, token in pretrained.end_tokens(model).items() if "chat" in kinds else ():
-        if token is None:
-            yield f"answers end with {tag}, which is no token of the tokenizer, so generation will not stop there"
-        elif token not in known:
-            yield (
-                f"answers end with {tag}, at which the pretrained model does not stop, but --output will. If it has "
-                "never seen that token, an adapter needs the output layer too: --lora-targets all-linear,lm_head"
-            )
+    if "chat" in kinds:
+        for tag, token in pretrained.end_tokens(model).items():
+            if token is None:
+                yield f"answers end with {tag}, which is no token of the tokenizer, so generation will not stop there"
+            elif token not in known:
+                yield (
+                    f"answers end with {tag}, at which the pretrained model does not stop, but --output will. If it "
+                    "has never seen that token, an adapter needs the output layer too: --lora-targets all-linear,lm_head"
+                )

@@ -38,7 +38,9 @@ class Text(NamedTuple):
 
 def remove_marks(marked: str) -> Text:
     """Take the marks out of a rendered text."""
-    pieces, positions, length = _MARK.split(marked), dict[int, list[int]](), 0
+    pieces = _MARK.split(marked)
+    positions = dict[int, list[int]]()
+    length = 0
     for before, number in zip(pieces[::2], pieces[1::2], strict=False):
         length += len(before)
         positions.setdefault(int(number), []).append(length)

@@ -77,21 +77,19 @@ def _normalise_message(raw: Any, name: str) -> Message:
         raise ValueError(f"{name} must be an object such as {EXAMPLE}, got {raw!r:.60}")
     # A table has a null for each key that only other messages have.
     message = {str(key).strip().lower(): value for key, value in raw.items() if value is not None}
-    role, content = message.pop("from", message.get("role")), message.pop("value", message.get("content"))
+    role = message.pop("from", message.get("role"))
+    content = message.pop("value", message.get("content"))
     if (canonical_role := ROLES.get(role_name := str(role).strip().lower())) is None:
         raise ValueError(f"the role of {name} must be system, user, assistant or tool, got {role!r:.60}")
     sources = [message.pop("tool_calls", None), message.pop("function_call", None)]
     if role_name == "function_call":
         sources, content = [content, *sources], None
-    if calls := [
-        _normalise_call(call, name) for source in sources for call in _as_list(source, f"the tool calls of {name}")
-    ]:
+    description = f"the tool calls of {name}"
+    calls = [_normalise_call(call, name) for source in sources for call in _as_list(source, description)]
+    if calls:
         message["tool_calls"] = calls
-    if (
-        canonical_role == "tool"
-        and isinstance(content, dict | list | float | bool)
-        and not (content and _is_text_parts(content))
-    ):
+    is_structured = isinstance(content, dict | list | float | bool) and not (content and _is_text_parts(content))
+    if canonical_role == "tool" and is_structured:
         content = json.dumps(content, ensure_ascii=False)
     content = "" if content is None and calls else text_of(content, f"the content of {name}")
     if canonical_role == "assistant" and not (calls or content.strip()):
@@ -125,7 +123,8 @@ def _update_function(entry: dict[str, Any], **changes: Any) -> dict[str, Any]:
 
 def chat_of(messages: list[Message], tools: Any = None, options: Any = None) -> Chat:
     """Return a conversation with the tools and the template's options of its record, which may be JSON in strings."""
-    tools, options = _as_list(tools, "the tools"), parse_cell(options, "the chat_template_kwargs") or {}
+    tools = _as_list(tools, "the tools")
+    options = parse_cell(options, "the chat_template_kwargs") or {}
     if not isinstance(options, dict) or not all(isinstance(tool, dict) for tool in tools):
         raise ValueError("tools must be a list of objects, and chat_template_kwargs an object")
     # A property cannot be null in a schema, so this record was once in a table, whose nulls stand for absent keys.
@@ -166,7 +165,8 @@ def spellings(chat: Chat) -> Iterator[Chat]:
             content = message["content"]
             if calls := message.get("tool_calls"):
                 calls = [_with_arguments(_nested_form(call) if is_nested else call, as_text) for call in calls]
-                message, content = message | {"tool_calls": calls}, content or (None if is_null else "")
+                message = message | {"tool_calls": calls}
+                content = content or (None if is_null else "")
             parts = [{"type": "text", "text": content}] if as_parts and content is not None else content
             messages.append(message | {"content": parts})
         tools = [*map(_nested_form, chat.tools)] if is_nested and chat.tools else chat.tools

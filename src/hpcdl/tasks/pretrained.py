@@ -50,8 +50,9 @@ def language_model(model: str, dtype: torch.dtype) -> nn.Module:
         converted = set[int]()
         for parameter in (parameter for parameter in network.parameters() if parameter.dtype == stored_dtype):
             values = parameter.data.contiguous()
-            for piece in () if values.data_ptr() in converted else values.view(-1).split(1 << 20):
-                piece.view(dtype).copy_(piece.to(dtype))
+            if values.data_ptr() not in converted:
+                for piece in values.view(-1).split(1 << 20):
+                    piece.view(dtype).copy_(piece.to(dtype))
             converted.add(values.data_ptr())
             parameter.data = values.view(dtype)
         network.config.dtype = dtype
@@ -68,10 +69,11 @@ def with_adapter(base: nn.Module, rank: int, alpha: float, targets: str) -> nn.M
         head = base.get_output_embeddings()  # type: ignore[operator]
         names.remove("all-linear")
         names += [name for name, layer in layers.items() if layer is not head and not isinstance(layer, nn.Embedding)]
-    for name in names if names != ["all-linear"] else ():
-        if not any(f".{layer_name}".endswith(f".{name}") for layer_name in layers):
-            available = ", ".join(dict.fromkeys(layer_name.rpartition(".")[2] for layer_name in layers))
-            raise DataError(f"--lora-targets: the model has no layer {name!r}, but {available}")
+    if names != ["all-linear"]:
+        for name in names:
+            if not any(f".{layer_name}".endswith(f".{name}") for layer_name in layers):
+                available = ", ".join(dict.fromkeys(layer_name.rpartition(".")[2] for layer_name in layers))
+                raise DataError(f"--lora-targets: the model has no layer {name!r}, but {available}")
     config = peft.LoraConfig(
         task_type="CAUSAL_LM",
         r=rank,

@@ -83,11 +83,9 @@ def records(path: Path, format: str, columns: Sequence[str] = (), *, padded: boo
         if not isinstance(row, dict):
             raise DataError(f'{place}: a record must be an object such as {{"text": "..."}}, got {row!r:.60}')
         fields = {_normalise_name(name): value for name, value in row.items()}
-        chosen = (
-            chosen
-            or _choose_columns([name for name in row if row[name] is not None], columns)
-            or _choose_columns([*row], columns)
-        )
+        if not chosen:
+            filled = [name for name in row if row[name] is not None]
+            chosen = _choose_columns(filled, columns) or _choose_columns([*row], columns)
         if not chosen:
             raise DataError(f"{place}: {_missing_columns_message([*row], columns)}")
         if missing := [name for name in chosen if name not in fields]:
@@ -102,14 +100,8 @@ def _normalise_name(name: str) -> str:
 def _choose_columns(names: Sequence[str], columns: Sequence[str]) -> Sequence[str]:
     """Return the keys of the columns to train on; none if they are not among the names."""
     keys = {*map(_normalise_name, names)}
-    return next(
-        (
-            candidate
-            for candidate in ([[*map(_normalise_name, columns)]] if columns else USUAL_COLUMNS)
-            if keys >= {*candidate}
-        ),
-        (),
-    )
+    candidates: Sequence[Sequence[str]] = [[*map(_normalise_name, columns)]] if columns else USUAL_COLUMNS
+    return next((candidate for candidate in candidates if keys >= {*candidate}), ())
 
 
 def _format_names(names: Sequence[str]) -> str:
@@ -173,7 +165,9 @@ def _json_values(path: Path) -> Iterator[tuple[str, Any]]:
                 text, position = text[consumed:] + more, position - consumed
                 continue
             yield place, value
-            line, position, count = line + text.count("\n", position, end), end, count + 1
+            line += text.count("\n", position, end)
+            position = end
+            count += 1
     if in_array:
         raise DataError(f"{path} ends inside its array, after {count} records: it is incomplete")
 

@@ -36,7 +36,8 @@ def _normalise_messages(value: Any) -> list[Message]:
     messages = []
     for raw in parse_cell(value, "the messages"):
         message = {str(key).strip().lower(): item for key, item in raw.items() if item is not None}
-        role, content = message.pop("from", message.get("role")), message.pop("value", message.get("content", ""))
+        role = message.pop("from", message.get("role"))
+        content = message.pop("value", message.get("content", ""))
         messages.append(message | {"role": ROLES[role.strip().lower()], "content": text_of(content, "the content")})
     return messages
 

@@ -91,10 +91,8 @@ class Template:
         if a message is dropped. If an answer cannot be told from the rest, raise it too or else return no spans.
         """
         chat, marked, rendered = self._render_checked(chat)
-        text, positions = (
-            rendered.text,
-            [(marked.parts[number], places[0]) for number, places in rendered.places.items()],
-        )
+        text = rendered.text
+        positions = [(marked.parts[number], places[0]) for number, places in rendered.places.items()]
         try:
             spans = self._answer_spans(chat, marked, rendered, answers)
         except Exception as error:  # a template may refuse the beginning of a conversation
@@ -178,7 +176,8 @@ class Template:
             start = text.rfind(content.rpartition("</think>")[2].strip(), 0, max(mark_positions, default=end))
         if not 0 <= start < end:
             raise ValueError(f"nothing shows where message {index + 1} begins")
-        stop, ends = max([start, *mark_positions]), {*self._end_tags.answer, *self._end_tags.call}
+        stop = max([start, *mark_positions])
+        ends = {*self._end_tags.answer, *self._end_tags.call}
         closing = [match.end() for match in self.tag.finditer(text, stop, end) if match[0] in ends or not ends]
         if closing:
             return Span(start, stop, closing[0], min(end, _skip_spaces(text, closing[-1])))
@@ -199,11 +198,9 @@ class Template:
             if number in rendered.places
         ]
         prefix_position, position = max(common_marks, default=(0, 0))
-        for prefix_piece, piece in zip(
-            self._tag_or_character.finditer(prefix.text, prefix_position),
-            self._tag_or_character.finditer(rendered.text, position),
-            strict=False,
-        ):
+        prefix_pieces = self._tag_or_character.finditer(prefix.text, prefix_position)
+        pieces = self._tag_or_character.finditer(rendered.text, position)
+        for prefix_piece, piece in zip(prefix_pieces, pieces, strict=False):
             if prefix_piece[0] != piece[0]:
                 break
             position = piece.end()
@@ -214,8 +211,10 @@ class Template:
     @cached_property
     def _end_tags(self) -> _Ends:
         """The tags that end answers and tool calls, found by rendering a few small conversations."""
-        after_last, after_earlier = self._tags_after(_ANSWER), self._tags_after(_ANSWER, _QUESTION)
-        after_last_call, after_earlier_call = self._tags_after(_CALLING), self._tags_after(_CALLING, _RESULT)
+        after_last = self._tags_after(_ANSWER)
+        after_earlier = self._tags_after(_ANSWER, _QUESTION)
+        after_last_call = self._tags_after(_CALLING)
+        after_earlier_call = self._tags_after(_CALLING, _RESULT)
         if not after_last:  # only the next message's role ends an answer
             return _Ends(after_earlier[:1], after_earlier_call[len(after_last_call) : len(after_last_call) + 1], [])
         if len(after_last) > 1 and after_last == self._tags_after() and self._always_prompts():
@@ -252,20 +251,17 @@ class Template:
             with suppress(ValueError):
                 _, marked, (text, places) = self._render_checked(Chat([*first, *messages], tools))
                 index = len(first) - (not messages)
-                return text, sorted(
-                    positions[0] for number, positions in places.items() if marked.parts[number].message == index
-                )
+                starts = [positions[0] for number, positions in places.items() if marked.parts[number].message == index]
+                return text, sorted(starts)
         return "", []
 
 
 def common_prefix_length(one: Sequence[object], other: Sequence[object]) -> int:
     """Return the length of the common prefix."""
     shorter = min(len(one), len(other))
-    return (
-        shorter
-        if one[:shorter] == other[:shorter]
-        else next(index for index in range(shorter) if one[index] != other[index])
-    )
+    if one[:shorter] == other[:shorter]:
+        return shorter
+    return next(index for index in range(shorter) if one[index] != other[index])
 
 
 def _skip_spaces(text: str, position: int) -> int:
@@ -301,18 +297,14 @@ def _check_all_rendered(original_chat: Chat, chat: Chat, marked: Marked, rendere
         if isinstance(content, list) and re.search(r"""\[\{(["'])type\1: \1text\1""", rendered.text):
             raise ValueError("it prints a list of parts as it is")
         for original_call, call in zip(original.get("tool_calls", ()), message.get("tool_calls", ()), strict=True):
-            arguments, raw_arguments = function_of(call).get("arguments"), function_of(original_call).get("arguments")
-            if isinstance(arguments, str) and not _has_verbatim(
-                rendered, marked, Part(index, CALLS), arguments.strip()
-            ):
+            arguments = function_of(call).get("arguments")
+            raw_arguments = function_of(original_call).get("arguments")
+            part = Part(index, CALLS)
+            if isinstance(arguments, str) and not _has_verbatim(rendered, marked, part, arguments.strip()):
                 raise DroppedMessageError(
                     f"the arguments of a call in message {index + 1} must be a JSON object, got {raw_arguments!r:.60}",
                     index,
                 )
-            if (
-                isinstance(raw_arguments, str)
-                and isinstance(arguments, dict)
-                and arguments
-                and str(arguments) in rendered.text
-            ):
+            was_parsed = isinstance(raw_arguments, str) and isinstance(arguments, dict)
+            if was_parsed and arguments and str(arguments) in rendered.text:
                 raise ValueError("it prints an object of arguments in Python's syntax")

@@ -313,8 +313,9 @@ class Run:
 
     def notify(self, event: str, *arguments: Any) -> None:
         """Call the method named `event` on every callback, with this run and `arguments`."""
-        for callback in self.callbacks if self.strategy.runs_callbacks else ():
-            getattr(callback, event)(self, *arguments)
+        if self.strategy.runs_callbacks:
+            for callback in self.callbacks:
+                getattr(callback, event)(self, *arguments)
 
     # ---- the loop ------------------------------------------------------------------------------------------------
 
@@ -348,7 +349,8 @@ class Run:
 
     def _notify_end(self, result: Result) -> None:
         """Call `on_end` of all callbacks, and then let the `Output` callbacks learn the final outcome."""
-        callbacks, problem = self.callbacks if self.strategy.runs_callbacks else [], self._problem
+        callbacks = self.callbacks if self.strategy.runs_callbacks else []
+        problem = self._problem
         for callback in callbacks:
             callback.on_end(self, result)
             result.fail(None if problem else self._problem)  # it may have called `fail` of the run
@@ -452,9 +454,8 @@ class Run:
             )  # a diverged model is not to be saved
         finally:
             self.is_extra_evaluation = False
-        figures = (
-            leading_figures | metrics | train_figures | {"skipped": train_figures.get("skipped", progress.skipped)}
-        )
+        skipped = train_figures.get("skipped", progress.skipped)
+        figures = leading_figures | metrics | train_figures | {"skipped": skipped}
         self.history.append(figures)
         if progress.ending_epoch is None:
             self.ends_inside_epoch = True

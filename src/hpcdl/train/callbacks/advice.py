@@ -209,7 +209,8 @@ def _sends_16_bits(options: Mapping[str, Any]) -> bool:
 def _predict_cost(run: Observed, options: Mapping[str, Any]) -> _Cost:
     """Predict the network and CPU time per step with these options."""
     mode, nodes = _checked_config(run, options).mode, run.nodes
-    links, elements = BUILT_IN._replace(between=run.link), sum(map(prod, run.parameters))
+    links = BUILT_IN._replace(between=run.link)
+    elements = sum(map(prod, run.parameters))
     reduced_bytes, gathered_bytes, small_calls = _payload_bytes(run, options)
     cpu_s = elements * ROUNDING_S * ("wire_dtype" in options and "wire_dtype" not in run.options)
     if "compress" in options and "compress" not in run.options:
@@ -235,14 +236,11 @@ def _predict_cost(run: Observed, options: Mapping[str, Any]) -> _Cost:
         network_s = link.alpha + (reduced_bytes + gathered_bytes) * link.beta
     elif mode.name == "pipeline":  # its activations are not counted
         has_replicas = nodes.size > mode.stages * mode.split
-        network_s = has_replicas * collective_s(
-            "allreduce", (reduced_bytes + gathered_bytes) / mode.stages / mode.split
-        )
+        stage_bytes = (reduced_bytes + gathered_bytes) / mode.stages / mode.split
+        network_s = has_replicas * collective_s("allreduce", stage_bytes)
     elif mode.name == "federated":  # clients are simulated, and the ranks add up whole models
-        network_s, exchanges_per_step = (
-            collective_s("allreduce", 4 * elements),
-            _checked_config(run, _modelled_options(run)).mode.local_epochs / mode.local_epochs,
-        )
+        network_s = collective_s("allreduce", 4 * elements)
+        exchanges_per_step = _checked_config(run, _modelled_options(run)).mode.local_epochs / mode.local_epochs
     else:
         fragments = _fragments_and_delay(mode)[0]
         network_s = collective_s("allreduce", reduced_bytes / fragments) + small_calls * collective_s("allreduce", 8)
@@ -266,14 +264,18 @@ def _modelled_options(run: Observed) -> dict[str, Any]:
 def _payload_bytes(run: Observed, options: Mapping[str, Any]) -> tuple[float, float, int]:
     """Return the bytes that are all-reduced, those of each rank that are gathered, and the further small calls."""
     matrices = [(shape[0], prod(shape[1:])) for shape in run.parameters if len(shape) > 1]
-    elements, matrix_elements = sum(map(prod, run.parameters)), sum(map(prod, matrices))
-    method, element_bytes, ranks = options.get("compress"), 2 if _sends_16_bits(options) else 4, run.nodes.size
+    elements = sum(map(prod, run.parameters))
+    matrix_elements = sum(map(prod, matrices))
+    method = options.get("compress")
+    element_bytes = 2 if _sends_16_bits(options) else 4
+    ranks = run.nodes.size
     if method is None:
         return element_bytes * elements, 0, 1
     if "compress" in run.options:
         by_node = options.get("exchange") != run.options.get("exchange")
         return 4 * elements / run.ratio * ((len(run.nodes.sizes) - 1) / (ranks - 1) if by_node else 1), 0, 3
-    vector_bytes, settings = element_bytes * (elements - matrix_elements), _checked_config(run, options).mode.compress
+    vector_bytes = element_bytes * (elements - matrix_elements)
+    settings = _checked_config(run, options).mode.compress
     nbytes = settings.expected_bytes(matrices, element_bytes)
     if not settings.is_linear:
         return vector_bytes, nbytes, 2

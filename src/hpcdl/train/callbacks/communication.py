@@ -69,7 +69,8 @@ class Communication(Callback):
     def on_step(self, run: RunState, result: StepResult) -> None:
         """Record this rank's times for the step; on a server, those of its workers."""
         sums = result.sums
-        seconds, waited_s = sums.get("worked_s", sums.get("seconds", 0.0)), sums.get("waited_s", 0.0)
+        seconds = sums.get("worked_s", sums.get("seconds", 0.0))
+        waited_s = sums.get("waited_s", 0.0)
         if not self._steps:  # times count from an entry on, and a server's first result stands for many updates
             self._steps.append((run.progress.previous_step, Step(0.0, 0.0)))
         waited_s, hidden_s = max(0.0, waited_s - sums.get("compressing_s", 0.0)), 0.0
@@ -86,10 +87,8 @@ class Communication(Callback):
             result.lines.insert(0, f"lossless coding saved {saved / 1e6:,.1f} of this rank's {sent / 1e6:,.1f} MB")
         if run.is_interrupted or not (times := self._mean_times(run)):
             return
-        if (
-            times.waited_s * self._measured_steps >= self._min_wait_s
-            and times.waited_s > HIGH_WAIT_FRACTION * times.step_s
-        ):
+        total_wait_s = times.waited_s * self._measured_steps
+        if total_wait_s >= self._min_wait_s and times.waited_s > HIGH_WAIT_FRACTION * times.step_s:
             result.lines[:0] = self._advice(run, times)
         if self._meter and times.step_s:
             result.lines[:0] = [overlap_line(times)]
@@ -128,7 +127,8 @@ class Communication(Callback):
     def _mean_worker_times(self, run: RunState, mode: ServedConfig) -> Times | None:
         """On the first server, return the mean times of a worker's step; None elsewhere or without any."""
         steps = [step for _, step in self._steps][1:]
-        seconds, waited_s = sum(step.seconds for step in steps), sum(step.waited_s for step in steps)
+        seconds = sum(step.seconds for step in steps)
+        waited_s = sum(step.waited_s for step in steps)
         updates = self._steps[-1][0] - self._steps[0][0] if steps else 0
         if not (seconds and updates and run.is_main):
             return None
@@ -152,7 +152,8 @@ def measure_link(comm: MPI.Intracomm) -> Link:
     comm_channel = channel(comm)
     if len(comm_channel.nodes) == 1:
         return BUILT_IN.between
-    wire, (first, second) = comm_channel.other("link"), (node[0] for node in comm_channel.nodes[:2])
+    wire = comm_channel.other("link")
+    first, second = (node[0] for node in comm_channel.nodes[:2])
     seconds, empty = [], np.empty(0, np.uint8)
     # The first long message uses up what a shaped link allows in a burst.
     for nbytes in (0, 0, 0, 0, PROBE_BYTES, PROBE_BYTES):

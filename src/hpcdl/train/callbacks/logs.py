@@ -180,8 +180,9 @@ class TensorBoard(_FolderLog):
 
     def write(self, kind: str, step: int, epoch: int, values: Mapping[str, float]) -> None:
         """Add a scalar for each number."""
-        for name, value in values.items() if self._writer else ():
-            self._writer.add_scalar(f"{kind}/{name}", value, step)
+        if self._writer:
+            for name, value in values.items():
+                self._writer.add_scalar(f"{kind}/{name}", value, step)
 
     def close(self, error: BaseException | None) -> None:
         """Flush and close the file."""

@@ -166,10 +166,9 @@ class KeepBest(Output):
         """Write the model if it is the best."""
         before = self.best.state_dict()
         if self.best.improves(run, metrics):
-            self._candidate_id = (
-                self._candidate_id
-                or f"the best model since {self.best.metric} {self.best.value!r} at step {self.best.step}"
-            )
+            if not self._candidate_id:
+                best = self.best
+                self._candidate_id = f"the best model since {best.metric} {best.value!r} at step {best.step}"
             try:
                 self._export(run)
             except OutputError as error:

@@ -128,9 +128,10 @@ class ReportTo(Records):
                 self._trackers[name] = TRACKERS[name](self._key)
             except Exception as error:
                 is_missing = isinstance(error, ModuleNotFoundError) and error.name == name
-                reason = (
-                    f"it is not installed: pip install {name}" if is_missing else f"{type(error).__name__}: {error}"
-                )
+                if is_missing:
+                    reason = f"it is not installed: pip install {name}"
+                else:
+                    reason = f"{type(error).__name__}: {error}"
                 return f"--report-to {name}: {reason}"
         return None
 

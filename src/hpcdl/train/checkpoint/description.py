@@ -60,7 +60,8 @@ def describe_run(run: RunState) -> dict[str, Any]:
 def require_same(prefix: str, saved: Mapping[str, Any], current: Mapping[str, Any], error: type[Exception]) -> None:
     """Raise `error` if two runs' settings differ. It names the first difference, and the flags that remove all."""
     saved, current = dict(saved), dict(current)
-    saved_options, current_options = saved.get("task_options", {}), current.get("task_options", {})
+    saved_options = saved.get("task_options", {})
+    current_options = current.get("task_options", {})
     # A task's file may gain or lose options, and the files that they name may move.
     changed = [
         name
@@ -109,9 +110,10 @@ def _restoring_flags(name: str, saved: Any, current: Any) -> Iterator[tuple[str,
         values = {} if is_same_method else {"compress": saved["method"]}
         if saved["exchange"] != (current["exchange"] if current else "flat"):
             values["exchange"] = saved["exchange"]
-        for option, value in saved["options"].items() if is_same_method else ():
-            if value != current["options"].get(option):
-                values[option if option in SHARED else f"compress_{option}"] = value
+        if is_same_method:
+            for option, value in saved["options"].items():
+                if value != current["options"].get(option):
+                    values[option if option in SHARED else f"compress_{option}"] = value
     for option, value in values.items():
         yield f"--{option.replace('_', '-')}", value
 

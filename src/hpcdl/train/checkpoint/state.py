@@ -265,7 +265,9 @@ def _task_as_released(run: RunState, content: Content) -> Iterator[None]:
         yield
         return
     saved_attributes = [(vars(owner), dict(vars(owner))) for owner in (run, strategy, learner)]
-    groups, task, optimizer = _group_hyperparameters(run), run.task, learner.optimizer
+    groups = _group_hyperparameters(run)
+    task = run.task
+    optimizer = learner.optimizer
     run.task = continue_as_released(task)
     strategy.task, strategy.host_task = as_released(strategy.task), as_released(strategy.host_task)
     if reorders := bool(task.train.sampler or task.train.drop_last):
@@ -310,7 +312,8 @@ def _load_released_position(run: RunState, step: int, saved: dict[str, Any]) -> 
     progress = run.progress
     run.history[:] = map(Figures, saved["epochs"])
     run.learner.steps = progress.step = progress.previous_step = step
-    progress.epoch, progress.skipped = (run.history[-1].number if run.history else 0), saved["skipped"]
+    progress.epoch = run.history[-1].number if run.history else 0
+    progress.skipped = saved["skipped"]
     progress.ending_epoch, run.ends_inside_epoch = None, False
     run.strategy.locate()
 

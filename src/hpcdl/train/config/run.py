@@ -220,9 +220,7 @@ class TrainConfig:
             options[variants[-1]] = True
         if isinstance(self.mode, CustomConfig):
             options["mode"] = self.mode.source
-        elif not (
-            isinstance(mode, SyncConfig) or mode.name in (config_class.name for config_class in VARIANTS.values())
-        ):
+        elif not (isinstance(mode, SyncConfig) or mode.name in (variant.name for variant in VARIANTS.values())):
             options["mode"] = mode.name
         if method := getattr(mode, "compress", None):
             options["compress"] = method.name

@@ -32,9 +32,7 @@ def convert(value: Any, annotation: Any) -> Any:
     if NoneType in kinds and _is_none(value, kinds):
         return None
     # Any word is a text, so the other members of a union come first.
-    for kind in sorted(
-        (member for member in kinds if member is not NoneType), key=lambda member: _is_text_type(member)
-    ):
+    for kind in sorted((member for member in kinds if member is not NoneType), key=_is_text_type):
         with suppress(ValueError, TypeError, OverflowError):
             return _convert_to(value, kind)
     raise ValueError(f"must be {describe(annotation)}, got {format_value(value)}")
@@ -139,9 +137,9 @@ def _require_type(value: Any, kind: Any) -> Any:
     """Return the value, with an int converted if a float is wanted. Raise ValueError if it has another type."""
     if kind is float and type(value) is int:
         return float(value)
-    if (kind in (bool, int, float) and type(value) is not kind) or (
-        _is_subclass(kind, Mapping) and type(value) is not dict
-    ):
+    if kind in (bool, int, float) and type(value) is not kind:
+        raise ValueError
+    if _is_subclass(kind, Mapping) and type(value) is not dict:
         raise ValueError
     return value
 

@@ -130,16 +130,10 @@ class IndexedBatches(Batches):
                     _Request(epoch, position, order.indices[position : position + size])
                     for size, position in zip(sizes, positions, strict=False)
                 ]
-                indices, load = (
-                    order.indices[starts[step] : starts[step + 1]],
-                    partial(self._load_micro_batch, requests, {}),
-                )
-                yield (
-                    GlobalBatch(
-                        epoch, step, step == len(batch_sizes) - 1, sizes, local, self.loading.seed, load, indices
-                    ),
-                    requests,
-                )
+                indices = order.indices[starts[step] : starts[step + 1]]
+                load = partial(self._load_micro_batch, requests, {})
+                ends_epoch = step == len(batch_sizes) - 1
+                yield GlobalBatch(epoch, step, ends_epoch, sizes, local, self.loading.seed, load, indices), requests
 
     def _load_micro_batch(self, requests: list[_Request], prefetched: dict[int, Any], number: int) -> Any:
         # Used only once: a loss may change its batch in place, and a micro-batch may be computed again.

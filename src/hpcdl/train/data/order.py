@@ -57,7 +57,9 @@ class SamplerOrder:
         self.name, self.yields_batches = type(sampler).__name__, yields_batches
         self.replicas = sampler.num_replicas if isinstance(sampler, DistributedSampler) else 1
         """The number of ranks whose batches together are one global batch."""
-        self._sampler, self._length, self._generator = _global_sampler(sampler, length), length, generator
+        self._sampler = _global_sampler(sampler, length)
+        self._length = length
+        self._generator = generator
         self._samplers = [self._sampler, getattr(self._sampler, "sampler", None)]
         self._state = IterationState(*self._samplers, generator)
         self.initial = self._state.get()

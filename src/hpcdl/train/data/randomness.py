@@ -114,7 +114,8 @@ def _set_global_states(states: tuple[Any, Any, Any]) -> None:
 @contextmanager
 def preserving_generators(generators: Sequence[Any] = ()) -> Iterator[None]:
     """Restore the global generators and the given ones on exit."""
-    global_states, generator_states = _global_states(), [get_state(generator) for generator in generators]
+    global_states = _global_states()
+    generator_states = [get_state(generator) for generator in generators]
     try:
         yield
     finally:

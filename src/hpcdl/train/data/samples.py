@@ -59,7 +59,8 @@ class Samples:
             self.length = len(self.sampler(0, 0).indices)
         if has_plain_batches(loader):
             size = batch_sampler.batch_size * (self.sampler.replicas if self.sampler else 1)
-            self.batch_size, self.drop_last = None if batch_sampler.batch_size == 1 else size, batch_sampler.drop_last
+            self.batch_size = None if batch_sampler.batch_size == 1 else size
+            self.drop_last = batch_sampler.drop_last
         elif self.sampler:
             self.batch_size = max(self.sampler(0, 0).sizes or ())
 
@@ -83,12 +84,8 @@ class Samples:
     def without_batching(self) -> Samples:
         """Return the whole dataset with its collator and workers, but not the DataLoader's order or batch size."""
         result = copy(self)
-        result.sampler, result.batch_size, result.drop_last, result.length = (
-            None,
-            None,
-            False,
-            _length_or_none(self.dataset),
-        )
+        result.sampler, result.batch_size, result.drop_last = None, None, False
+        result.length = _length_or_none(self.dataset)
         return result
 
     def __len__(self) -> int:

@@ -70,8 +70,8 @@ class StreamedBatches(Batches):
         self._initial_bookmark = self._make_bookmark(self._epoch_randomness(0))
         try:
             readers = 2 if self.workers > 1 else 1
-            read = partial(self._read_stream, 0, PROBE_SAMPLES, self._collate_probes, self._epoch_randomness(0))
-            worker_probes = [*islice(read(), readers)]
+            randomness = self._epoch_randomness(0)
+            worker_probes = [*islice(self._read_stream(0, PROBE_SAMPLES, self._collate_probes, randomness), readers)]
             digests = [digest([probe.whole for probe in probes]) for probes in worker_probes]
             if len(digests) > 1 and digests[0] == digests[1]:
                 self._log("each of the %d workers would yield the whole stream: it is read by one", self.workers)
@@ -167,7 +167,8 @@ class StreamedBatches(Batches):
         bookmark: dict[str, Any] | None = None,
     ) -> Iterator[Any]:
         """Yield one pass over the stream, or the rest of it from a bookmark."""
-        dataset, seed = self.samples.dataset, seed_of(self.loading.seed, "stream", epoch)
+        dataset = self.samples.dataset
+        seed = seed_of(self.loading.seed, "stream", epoch)
         if hasattr(dataset, "set_epoch"):
             dataset.set_epoch(epoch)
         options = {"batch_size": batch_size, "collate_fn": collate, "drop_last": drop_last}
@@ -231,17 +232,22 @@ class StreamedBatches(Batches):
             batch_size = max(1, len(share(batch_size, group.rank, group.size)))
         self._state.set(self._epoch_start_states[group.rank if len(self._epoch_start_states) > 1 else 0])
         bookmark = self._bookmarks[group.rank * self.is_sharded] if self._bookmarks and not self.workers else None
-        randomness, bookmarked_steps = self._epoch_randomness(epoch), skipped if bookmark else 0
+        randomness = self._epoch_randomness(epoch)
+        bookmarked_steps = skipped if bookmark else 0
         collate = partial(self._collate_step, epoch, skipped, count(bookmarked_steps))
         collated = self._read_stream(epoch, batch_size, collate, randomness, self.loading.drop_last, bookmark)
         collated = islice(collated, skipped - bookmarked_steps, None)
         upcoming = next(collated, None)
         for step in count(skipped):
             bookmark = self._make_bookmark(randomness) if upcoming else None
-            current, upcoming = upcoming or _CollatedBatch([], range(0), {}), next(collated, None)
+            current = upcoming or _CollatedBatch([], range(0), {})
+            upcoming = next(collated, None)
             end_state = None if upcoming else self._state.get()
             sizes, local, end_states = self._agree_on_batch(current, end_state)
-            self._bookmarks = [] if end_states else group.gather(bookmark) if self.is_sharded else [bookmark]
+            if end_states:
+                self._bookmarks = []
+            else:
+                self._bookmarks = group.gather(bookmark) if self.is_sharded else [bookmark]
             if not sizes:
                 self._state.set(self._initial)
                 reason = (

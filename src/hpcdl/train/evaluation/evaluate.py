@@ -168,10 +168,8 @@ class _Failures:
                 text += f"; hpcdl calls {SIGNATURES[name]}"
             if self._error is None:
                 model_error = explain_model_error(error, self._task) if self._task.path else None
-                self._error, self._report = (
-                    error,
-                    (model_error or text, error_type, function == "metrics()", bool(model_error)),
-                )
+                self._error = error
+                self._report = model_error or text, error_type, function == "metrics()", bool(model_error)
 
     def raise_on_all_ranks(self) -> None:
         if self._is_trial and (report := next(filter(None, self._group.gather(self._report)), None)):

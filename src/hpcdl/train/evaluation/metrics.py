@@ -41,9 +41,10 @@ class WholeSetMetrics:
                     )
                 if hasattr(metric_object, "reset"):
                     metric_object.reset()
-                for metric in metric_object.modules() if isinstance(metric_object, torch.nn.Module) else ():
-                    if hasattr(metric, "distributed_available_fn"):  # every rank's object sees all samples
-                        vars(metric)["distributed_available_fn"] = lambda: False
+                if isinstance(metric_object, torch.nn.Module):
+                    for metric in metric_object.modules():
+                        if hasattr(metric, "distributed_available_fn"):  # every rank's object sees all samples
+                            vars(metric)["distributed_available_fn"] = lambda: False
 
     def update(self, output: Any, samples: int = 0) -> None:
         """Add what `predict` returned for one batch of this many samples."""

@@ -20,7 +20,8 @@ def write_predictions(file: Path, outputs: Sequence[tuple[Any, int]]) -> None:
     A .pt file gets them joined as for `metrics`, and any other a line of JSON for each sample. Raise ValueError if
     they cannot be divided by sample.
     """
-    batches, samples = [output for output, _ in outputs], [count for _, count in outputs]
+    batches = [output for output, _ in outputs]
+    samples = [count for _, count in outputs]
     are_tuples = all(isinstance(batch, tuple) for batch in batches)
     predictions: Any = join_predictions(batches if are_tuples else [(batch,) for batch in batches], samples)
     predictions = predictions if are_tuples else predictions[0]

@@ -35,11 +35,9 @@ def on_host(output: Any) -> Any:
     if isinstance(output, np.ndarray):
         return output.copy()
     members = members_of(output)
-    return (
-        output
-        if members is None
-        else _rebuild_container(output, {key: on_host(member) for key, member in members.items()})
-    )
+    if members is None:
+        return output
+    return _rebuild_container(output, {key: on_host(member) for key, member in members.items()})
 
 
 def join_predictions(outputs: Sequence[tuple[Any, ...]], samples: Sequence[int]) -> tuple[Any, ...]:
@@ -194,7 +192,8 @@ class _Ragged:
         if padding is None or not self.is_paddable:
             return [sample for array in self.arrays for sample in array]
         value = (padding.integer if self.kind == "i" else 0) if self.value is None else self.value
-        first, widths = self.arrays[0], [*map(max, zip(*(array.shape[1:] for array in self.arrays), strict=True))]
+        first = self.arrays[0]
+        widths = [*map(max, zip(*(array.shape[1:] for array in self.arrays), strict=True))]
         shape, start = (sum(map(len, self.arrays)), *widths), 0
         padded = (
             torch.full(shape, value, dtype=first.dtype)

@@ -55,7 +55,9 @@ def check_evaluation(run: RunState) -> None:
             )
         return
     group = CommGroup(strategy.start_comm)
-    batch_size, start_time, batches = min(group.gather(strategy.eval_batch_size)), perf_counter(), 1
+    batch_size = min(group.gather(strategy.eval_batch_size))
+    start_time = perf_counter()
+    batches = 1
     while True:
         gathered = group.gather(
             (_run_trial(run, batches) if strategy.runs_callbacks else None, perf_counter() - start_time)
@@ -66,11 +68,8 @@ def check_evaluation(run: RunState) -> None:
         if not (outcome.error or missing):
             return
         covers_test_set = batches >= MAX_BATCHES or (not test.is_stream and batches * batch_size >= len(test))
-        if (
-            covers_test_set
-            or (outcome.error and not outcome.in_metrics)
-            or max(seconds for _, seconds in gathered) > SECONDS
-        ):
+        is_out_of_time = max(seconds for _, seconds in gathered) > SECONDS
+        if covers_test_set or (outcome.error and not outcome.in_metrics) or is_out_of_time:
             break
         batches *= GROWTH
     if not outcome.error:

@@ -99,12 +99,8 @@ def _warn_of_other_base(folder: Path, model: Any) -> None:
     if hasattr(model, "peft_config"):
         saved_base = json.loads((folder / ADAPTER).read_bytes()).get("base_model_name_or_path")
         current_base = _adapter_config(model).base_model_name_or_path
-        if (
-            saved_base
-            and current_base
-            and saved_base != current_base
-            and os.path.realpath(saved_base) != os.path.realpath(current_base)
-        ):
+        names_differ = saved_base and current_base and saved_base != current_base
+        if names_differ and os.path.realpath(saved_base) != os.path.realpath(current_base):
             logger.warning(
                 "the adapter in %s was trained on the base model %s, and is evaluated on %s: the result is wrong "
                 "unless these are the same model",

@@ -159,11 +159,14 @@ def _write_output(directory: Path, model: nn.Module, state: Mapping[str, Tensor]
 
 def _warn_of_other_weights(directory: Path, model: nn.Module, written: list[str]) -> None:
     """Warn of older files that `from_pretrained` would load instead of those that were written."""
-    for name in PREFERRED if hasattr(model, "save_pretrained") else ():
-        if name in written:
-            break
-        if (directory / name).exists():
-            logger.warning("from_pretrained may load %s instead of the trained model: move it away", directory / name)
+    if hasattr(model, "save_pretrained"):
+        for name in PREFERRED:
+            if name in written:
+                break
+            if (directory / name).exists():
+                logger.warning(
+                    "from_pretrained may load %s instead of the trained model: move it away", directory / name
+                )
 
 
 def _write_model(folder: Path, model: Any, state: Mapping[str, Tensor] | Streamed | None) -> None:

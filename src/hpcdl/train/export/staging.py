@@ -167,9 +167,8 @@ def publish(staged: Path, written: list[str] | None = None, backups: dict[Path, 
             _rename_to_backup(directory / name, backups)
         (staged / name).replace(directory / name)
         written.append(name)
-    for name in (
-        replaceable.keys() - new_files.keys()
-    ):  # an earlier run's adapter, say, would be loaded instead of this model
+    # An earlier run's adapter, say, would be loaded instead of this model.
+    for name in replaceable.keys() - new_files.keys():
         (directory / name).unlink()
     return written
 

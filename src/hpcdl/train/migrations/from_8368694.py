@@ -65,7 +65,8 @@ class Migration:
 
     def check(self, prefix: str, saved: dict[str, Any]) -> None:
         """Raise CheckpointError, with the flags to pass, if the checkpoint is of a run with other settings."""
-        old_settings, accumulation = self._saved_settings(saved), self.settings["accumulation"]
+        old_settings = self._saved_settings(saved)
+        accumulation = self.settings["accumulation"]
         current = self.run.settings | ({"lr": self.run.initial_rates["lr"]} if "lr" in old_settings else {})
         try:
             require_same(prefix, old_settings, current, CheckpointError)
@@ -103,7 +104,8 @@ class Migration:
     def _schedule_settings(self, weight_decay: float, current: dict[str, Any]) -> dict[str, Any]:
         """Return the saved schedule in the form of `Recipe.described`."""
         settings = self.settings
-        schedule, growth = _parse_repr(settings["schedule"]), _parse_repr(settings.get("growth", "None"))
+        schedule = _parse_repr(settings["schedule"])
+        growth = _parse_repr(settings.get("growth", "None"))
         name, momentum = schedule["name"], settings["momentum"]
         options = {"schedule": name, "epochs": settings["epochs"], "warmup_epochs": schedule["warmup_epochs"]}
         if name == "step":
@@ -162,9 +164,9 @@ class Migration:
             if old_index in old_optimizer["state"]
         }
         parts = {"model": model, "optimizer": {"state": state, "param_groups": groups}}
-        return parts | (
-            {"scheduler": _regroup_scheduler(saved["scheduler"], source_groups)} if "scheduler" in saved else {}
-        )
+        if "scheduler" in saved:
+            parts["scheduler"] = _regroup_scheduler(saved["scheduler"], source_groups)
+        return parts
 
     def state(self, step: int) -> tuple[int, dict[str, Any], dict[str, Any]]:
         """Return the step, the replicated state and this rank's state, in the current format."""

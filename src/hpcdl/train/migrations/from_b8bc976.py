@@ -66,9 +66,8 @@ def migrate_state(saved: dict[str, Any], path: Path, trainer: Any) -> dict[str, 
     if match := CLIENTS.fullmatch(str(run.get("clients"))):
         run |= {"clients": int(match[1]), "skew": match[2], "local_epochs": int(match[4])}
         for name, percent in (("fraction", match[3]), ("drop_out", match[5])):
-            run[name] = (
-                current[name] if name in current and f"{current[name]:.0%}" == percent else int(percent[:-1]) / 100
-            )
+            is_unchanged = name in current and f"{current[name]:.0%}" == percent
+            run[name] = current[name] if is_unchanged else int(percent[:-1]) / 100
     return state
 
 

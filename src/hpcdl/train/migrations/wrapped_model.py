@@ -35,8 +35,11 @@ class _Unwrapping:
 def offer_wrapper(strategy: Strategy, wrapper: Any) -> None:
     """Have the task's own functions called with the wrapper if they ask the model for `module`."""
     names = [name for name in ("loss", "measure") if getattr(strategy.host_task, name) not in (cross_entropy, accuracy)]
-    for attribute in ("task", "host_task") if names else ():
-        task = getattr(strategy, attribute)
-        setattr(
-            strategy, attribute, replace(task, **{name: _Unwrapping(getattr(task, name), wrapper) for name in names})
-        )
+    if names:
+        for attribute in ("task", "host_task"):
+            task = getattr(strategy, attribute)
+            setattr(
+                strategy,
+                attribute,
+                replace(task, **{name: _Unwrapping(getattr(task, name), wrapper) for name in names}),
+            )

@@ -97,12 +97,8 @@ def _recipe_scheduler(
     """Return torch's scheduler for the recipe's schedule, without the warm-up."""
     rates = [group["lr"] for group in optimizer.param_groups]
     if recipe.schedule == "step" and recipe.falls and (steps_before or recipe.milestones):
-        steps = [
-            *map(
-                _require_known_length(steps_before, "--milestones", "--max-steps and the default milestones"),
-                recipe.falls,
-            )
-        ]
+        to_steps = _require_known_length(steps_before, "--milestones", "--max-steps and the default milestones")
+        steps = [*map(to_steps, recipe.falls)]
         if not growth.milestones:
             return lr_scheduler.MultiStepLR(optimizer, steps, gamma=recipe.gamma or LOWEST)
         # Where the batch grows instead, the learning rate falls only as far as the batch may not grow.
@@ -117,10 +113,8 @@ def _recipe_scheduler(
         cycle = _require_known_length(steps_before, "--schedule cyclic", "another schedule")(
             recipe.cycle_epochs or CYCLE_EPOCHS
         )
-        min_rates, momentum_options = (
-            [min_fraction * rate for rate in rates],
-            _cycle_momentum_options(recipe, optimizer),
-        )
+        min_rates = [min_fraction * rate for rate in rates]
+        momentum_options = _cycle_momentum_options(recipe, optimizer)
         return lr_scheduler.CyclicLR(
             optimizer, min_rates, rates, step_size_up=max(1, round(cycle / 2)), **momentum_options
         )

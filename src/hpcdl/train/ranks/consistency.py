@@ -47,8 +47,9 @@ def sha256_of_tensors(values: Iterable[object]) -> str:
     """Return the SHA-256 of the tensors among these values, which may be produced one at a time."""
     digest = hashlib.sha256()
     for value in values:
-        for piece in _chunks(value) if isinstance(value, Tensor) else ():
-            digest.update(as_bytes(piece.contiguous()).cpu().numpy().data)
+        if isinstance(value, Tensor):
+            for piece in _chunks(value):
+                digest.update(as_bytes(piece.contiguous()).cpu().numpy().data)
     return digest.hexdigest()
 
 

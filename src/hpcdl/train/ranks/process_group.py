@@ -29,7 +29,8 @@ def start_process_group(comm: MPI.Intracomm | None, algorithm: Any, user: str = 
             )
     if not dist.is_initialized():
         address, port = master(comm)
-        init_method, options = f"tcp://{address}:{port}", backend.options(algorithm=algorithm)
+        init_method = f"tcp://{address}:{port}"
+        options = backend.options(algorithm=algorithm)
         dist.init_process_group(
             "hpcdl", init_method=init_method, rank=comm.rank, world_size=comm.size, pg_options=options
         )

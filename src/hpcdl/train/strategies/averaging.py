@@ -88,7 +88,8 @@ class AveragingStrategy(Strategy):
         # An idle rank steps with a gradient of zeros, so that its momentum and weight decay keep up.
         share = Share(self.polled(batch.micro_batches or [self.batches.filler()]), seen, batch.samples / self.data_size)
         self._sums.pooled = self.pooled if every == 1 else None
-        step_number, result = learner.steps, step(self._layout, self._sums, learner, share)
+        step_number = learner.steps
+        result = step(self._layout, self._sums, learner, share)
         if result.skipped:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
@@ -314,9 +315,10 @@ class ElasticStrategy(CompressedAveragingStrategy):
     def make_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:
         """Use Nesterov's momentum, which makes it EAMSGD, unless the optimiser is LARS or the task's own."""
         optimizer = super().make_optimizer(module)
-        for group in () if has_users_optimizer(self) else optimizer.param_groups:
-            if group.get("momentum") and "nesterov" in group and not isinstance(optimizer, LARS):
-                group["nesterov"] = True
+        if not has_users_optimizer(self):
+            for group in optimizer.param_groups:
+                if group.get("momentum") and "nesterov" in group and not isinstance(optimizer, LARS):
+                    group["nesterov"] = True
         return optimizer
 
     @property

@@ -115,7 +115,10 @@ class FederatedStrategy(Strategy):
 
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
         """Make the model, and partition the samples among the clients."""
-        model, mode, config, samples = super().setup(make_model, device), self.mode, self.config, self.task.train
+        model = super().setup(make_model, device)
+        mode = self.mode
+        config = self.config
+        samples = self.task.train
         indices = samples.indices
         parts = deal(labels_for_skew(samples, mode.skew), mode.clients, skew=mode.skew, seed=config.seed)
         self.averaging = self.make_averaging(
@@ -216,7 +219,8 @@ class FederatedStrategy(Strategy):
             yield
             return
         learner, rounds, partial_round = self.learner, self.averaging.rounds, self._partial_round
-        groups, current_model = hyperparameters(learner.optimizer), partial_round and self._snapshot_round()
+        groups = hyperparameters(learner.optimizer)
+        current_model = partial_round and self._snapshot_round()
         schedule = deepcopy(learner.scheduler.state_dict()) if learner.scheduler else {}
         try:
             yield
@@ -232,9 +236,15 @@ class FederatedStrategy(Strategy):
 
     def _round(self) -> StepResult:
         """Run one round. If it repeats a partial round, report only what that one has not counted."""
-        averaging, progress, epoch_samples = self.averaging, self.run.progress, len(self.task.train)
-        start_time, waited_s, resumed = perf_counter(), averaging.waited_s, self._undo_partial_round()
-        round_number, steps_done, samples = averaging.rounds, len(resumed.schedule), progress.samples - resumed.seen
+        averaging = self.averaging
+        progress = self.run.progress
+        epoch_samples = len(self.task.train)
+        start_time = perf_counter()
+        waited_s = averaging.waited_s
+        resumed = self._undo_partial_round()
+        round_number = averaging.rounds
+        steps_done = len(resumed.schedule)
+        samples = progress.samples - resumed.seen
         averaging.batch_size = self.run.growth.batch(samples // epoch_samples)
         if self.compression:
             self.compression.begin_epoch(samples // epoch_samples)
@@ -242,7 +252,8 @@ class FederatedStrategy(Strategy):
         self._client_batch_sizes = averaging.batch_sizes(round_number, max_steps)
         seen, steps = _round_totals(self._client_batch_sizes)
         snapshot = self._snapshot_round() if steps < _round_totals(averaging.batch_sizes(round_number))[1] else None
-        schedule, lr = resumed.schedule + self._advance_schedule(steps - steps_done), self.learner.lr
+        schedule = resumed.schedule + self._advance_schedule(steps - steps_done)
+        lr = self.learner.lr
         outcome = averaging.round(max_steps=max_steps, train=partial(self._train_client, round_number, schedule))
         self.dropped += 0 if steps_done else len(outcome.dropped)
         self.remark = self._rounds_summary()
@@ -257,11 +268,9 @@ class FederatedStrategy(Strategy):
         # Every rank knows the sums of all clients, and reports an equal part of them.
         sums = {name: total / self.group.size for name, total in added.items()} | byte_sums(self.compression)
         sums |= {"seconds": perf_counter() - start_time, "waited_s": averaging.waited_s - waited_s}
-        epoch = (
-            progress.epoch
-            if self._partial_round
-            else int(min((samples + seen) // epoch_samples, progress.epochs or math.inf))
-        )
+        epoch = progress.epoch
+        if not self._partial_round:
+            epoch = int(min((samples + seen) // epoch_samples, progress.epochs or math.inf))
         lr = rate_of(schedule[-1][0]) if schedule else lr
         ends_epoch = epoch > progress.epoch
         return StepResult(
@@ -331,7 +340,8 @@ class FederatedStrategy(Strategy):
         self, round_number: int, schedule: Schedule, client: int, batches: list[Numbers]
     ) -> tuple[float, ...]:
         """Train one client with a new optimiser. Return the sum of its targets' losses, and their number."""
-        averaging, learner = self.averaging, self.make_learner(self.make_optimizer(self.model))
+        averaging = self.averaging
+        learner = self.make_learner(self.make_optimizer(self.model))
         learner.scaler = local_scaler(self, init_scale=self._loss_scale[0], growth_interval=len(batches) + 1)
         self.learner.scaler, skipped = learner.scaler, 0  # the backward pass goes through it
         self.training_mode()

@@ -78,7 +78,9 @@ class ServedStrategy(Strategy):
     ) -> None:
         """An update takes the `gradients` of that many workers, each the sum of `summed` steps."""
         super().__init__(task, config, comm)
-        self.servers, self.workers, self.gradients = servers, comm.size - servers, gradients
+        self.servers = servers
+        self.workers = comm.size - servers
+        self.gradients = gradients
         self.data_rank, self.data_size = max(0, comm.rank - servers), self.workers
         self.runs_callbacks, self.fails_alone = comm.rank == 0, has_ulfm()
         self.global_batch, self._shares_per_update = self.batch_size, gradients * summed
@@ -278,7 +280,8 @@ class ServedStrategy(Strategy):
     def _is_model_needed(self, updates: Updates) -> bool:
         """Return whether a callback or a limit needs the model as it is after these further updates."""
         progress, config = self.run.progress, self.config
-        step, intervals = progress.step + updates.count, (config.eval_every, config.checkpoint_every, config.log_every)
+        step = progress.step + updates.count
+        intervals = (config.eval_every, config.checkpoint_every, config.log_every)
         return (
             self._epoch_after(updates) > (progress.ending_epoch or progress.epoch)
             or step == progress.max_steps
@@ -459,10 +462,8 @@ class ServedStrategy(Strategy):
     def state(self) -> State:
         """Return the optimiser state of whole parameters, from which any number of servers can resume."""
         self.consensus()
-        states, names = (
-            self._first_server.states if self._is_lead_server else self._optimizer_states,
-            self._trainable_names(),
-        )
+        states = self._first_server.states if self._is_lead_server else self._optimizer_states
+        names = self._trainable_names()
         state = {
             "optimizer": {names[index]: parameter_state for index, parameter_state in states.items()},
             "length": self.epochs.length,

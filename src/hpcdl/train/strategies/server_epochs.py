@@ -55,7 +55,8 @@ class Epochs:
         total = 0.0
         for epoch, stop in takewhile(lambda span: span[0] < epochs, self._spans):
             steps = self.batches.steps_in(epoch) or 0
-            shares, last_batch = steps * workers, self.samples_in(epoch) - (steps - 1) * self.growth.batch(epoch)
+            shares = steps * workers
+            last_batch = self.samples_in(epoch) - (steps - 1) * self.growth.batch(epoch)
             if without_empty and last_batch > 0:  # the last batch may have no sample for some
                 shares -= max(0, workers - max(1, last_batch // self.batches.min_samples))
             total += shares * (min(stop, epochs) - epoch)

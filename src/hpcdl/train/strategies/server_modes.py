@@ -76,9 +76,10 @@ class ParameterServerStrategy(ServedStrategy):
         On MNIST-5k, 3 workers reached 67 to 80 % in 10 epochs with momentum 0.9, and 94.6 % in 8 epochs this way.
         """
         optimizer, recipe = super()._base_optimizer(module), self.recipe
-        for group in () if has_users_optimizer(self) or recipe.momentum is not None else optimizer.param_groups:
-            if group.get("momentum"):
-                group |= {"momentum": 0.0, "lr": group["lr"] * (1 if recipe.lr else 2)}
+        if not has_users_optimizer(self) and recipe.momentum is None:
+            for group in optimizer.param_groups:
+                if group.get("momentum"):
+                    group |= {"momentum": 0.0, "lr": group["lr"] * (1 if recipe.lr else 2)}
         return optimizer
 
 

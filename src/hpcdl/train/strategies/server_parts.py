@@ -135,8 +135,9 @@ def redistribute_worker_states(
         for kind in KEPT:
             sums: dict[str, Any] = {}
             merged["compression"][kind] = sums
-            for name, residual in (pair for state in saved if state for pair in state["compression"][kind].items()):
-                sums[name] = sums.get(name, 0) + residual * (gradients_ratio / workers)
+            for state in filter(None, saved):
+                for name, residual in state["compression"][kind].items():
+                    sums[name] = sums.get(name, 0) + residual * (gradients_ratio / workers)
     return [merged] * workers
 
 

@@ -196,7 +196,9 @@ class AmongSurvivors(Strategy):
     def _replace_failed_ranks(self) -> None:
         """Start as many ranks as are missing, and hand them the run's state."""
         while self._start_ranks and (missing := self._initial_size - self.ranks) > 0:
-            where, ranks_before, problem = f"step {self.learner.steps + 1}", self.ranks, None
+            where = f"step {self.learner.steps + 1}"
+            ranks_before = self.ranks
+            problem = None
             joined: tuple[int, ...] = ()
             try:
                 joined = self._start_ranks(missing)
@@ -205,9 +207,8 @@ class AmongSurvivors(Strategy):
                     raise
                 problem = error
             self._notify_changes(where)  # report failures first, so that the new ranks' state has them
-            if (
-                len(joined) < missing and self.ranks >= ranks_before
-            ):  # not because of a failure, so it would happen again
+            # If no failure explains the shortfall, it would happen again.
+            if len(joined) < missing and self.ranks >= ranks_before:
                 self._stop_replacing(problem or f"of {missing} that were started {len(joined)} have joined")
             if joined:
                 self._unproven.update(joined)
@@ -242,7 +243,8 @@ class AmongSurvivors(Strategy):
         self.load_state(state["replicated"], None)
         load_loop_state(self.run, state["position"])
         self._initial_size, self._reported_lost, self._unproven, replaces = state["members"]
-        self._start_ranks, self.has_joined = self._start_ranks if replaces else None, True
+        self._start_ranks = self._start_ranks if replaces else None
+        self.has_joined = True
         self._notify_changes(f"step {self.learner.steps + 1}")  # as the others do at this place
 
     # ---- files ---------------------------------------------------------------------------------------------------

@@ -61,7 +61,8 @@ class Compressed:
     def begin_epoch(self, epoch: int) -> None:
         """Start an epoch, and have its first gradient compared with the exact sum or a sketch of that."""
         self.method.begin_epoch(epoch)
-        self.compression.look, self.compression.look_bins = True, None if epoch < EXACT_EPOCHS else ERROR_BINS
+        self.compression.look = True
+        self.compression.look_bins = None if epoch < EXACT_EPOCHS else ERROR_BINS
 
     def sums(self) -> dict[str, float]:
         """Return the bytes and seconds since the last call."""
@@ -101,10 +102,8 @@ class Compressed:
         )
         if not dense_times or not compressed_times:
             return ""
-        compressed_ms, dense_ms = (
-            1e3 * median(compressed_times),
-            1e3 * median(dense_times[1:] or dense_times),
-        )  # the first exact sum takes longer
+        compressed_ms = 1e3 * median(compressed_times)
+        dense_ms = 1e3 * median(dense_times[1:] or dense_times)  # the first exact sum takes longer
         if compressed_ms < dense_ms:
             conclusion = f"it saves {dense_ms - compressed_ms:.3g} ms a step"
         else:

@@ -30,9 +30,10 @@ def steps_without_momentum(method: Method | None, recipe: Recipe) -> bool:
 
 def adjust_optimizer(method: Any, recipe: Recipe, optimizer: Optimizer) -> Optimizer:
     """If the method keeps the momentum, remove it from a new optimiser and rescale its weight decay. Return it."""
-    for group in optimizer.param_groups if method else ():
-        if steps_without_momentum(method, recipe):  # without momentum, the same decay would be weaker
-            group |= {"momentum": 0.0, "weight_decay": group["weight_decay"] / (1 - method.momentum)}
+    if method:
+        for group in optimizer.param_groups:
+            if steps_without_momentum(method, recipe):  # without momentum, the same decay would be weaker
+                group |= {"momentum": 0.0, "weight_decay": group["weight_decay"] / (1 - method.momentum)}
     return optimizer
 
 
@@ -43,9 +44,8 @@ def rate_factor(method: Method, config: TrainConfig, comm: MPI.Intracomm) -> flo
     """
     if method.rate_factor != 1:
         return method.rate_factor
-    return (
-        query_resumed_state(config, comm, lambda saved: saved.get("common", {}).get("sign_rate", RELEASED_RATE)) or 1.0
-    )
+    factor = query_resumed_state(config, comm, lambda saved: saved.get("common", {}).get("sign_rate", RELEASED_RATE))
+    return factor or 1.0
 
 
 def with_rate_factor(method: Method, factor: float | None, recipe: Recipe, optimizer: Optimizer) -> Optimizer:

@@ -60,7 +60,10 @@ class ExactSums(Sums[GlobalBatch]):
 
     def accumulate(self, batch: GlobalBatch) -> Totals:
         """Compute the micro-batches that this rank is dealt, and repeat them if the exact sums require it."""
-        start_time, computed_s, exact, strategy = perf_counter(), 0.0, self.exact, self.strategy
+        start_time = perf_counter()
+        computed_s = 0.0
+        exact = self.exact
+        strategy = self.strategy
         results = dict[int, tuple[Any, float]]()
         for number in exact.parts(range(len(batch.sizes))):
             pass_start = perf_counter()

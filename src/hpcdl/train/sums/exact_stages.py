@@ -156,7 +156,8 @@ class _CarryOverHooks(PassHooks):
     @contextmanager
     def backward(self, number: int, note: dict[str, Any], inputs: list[Tensor]) -> Iterator[list[Any]]:
         """Enclose a backward pass: yield later stages' gradients of tied weights, and then pass on the new totals."""
-        tied_gradients, input_gradients = note.setdefault("tied", {}), dict[Tensor, Tensor]()
+        tied_gradients = note.setdefault("tied", {})
+        input_gradients = dict[Tensor, Tensor]()
         for tensor in inputs:  # autograd would give `.grad` the layout of the input
             tensor.register_hook(partial(input_gradients.__setitem__, tensor))  # type: ignore[no-untyped-call]
         with self._exact.backward(self._numbers[number]), self._continuing_random_state(number, note):

@@ -41,7 +41,8 @@ class LocalSums(Sums[Share]):
             value, count = self.strategy.backward(micro, batch.expected)  # type: ignore[arg-type]
             losses.append(value)
             targets += count
-        total, counts = sum_losses(losses) * batch.expected * loss.targets_per_sample, [batch.samples, targets]
+        total = sum_losses(losses) * batch.expected * loss.targets_per_sample
+        counts = [batch.samples, targets]
         if self.pooled and not loss.counts_samples:
             with self.waiting():
                 counts = self.pooled(counts)

@@ -56,7 +56,8 @@ class ScatterSums(Sums[GlobalBatch]):
         for number, micro in enumerate(strategy.polled(passes), 1):
             with self.layout.accumulating() if number < len(passes) else nullcontext():
                 results.append(strategy.backward(micro, batch.samples, lambda value, _: value * factor))
-        counted, seen = sum(count for _, count in results), sum(micro.samples for micro in batch.micro_batches)
+        counted = sum(count for _, count in results)
+        seen = sum(micro.samples for micro in batch.micro_batches)
         if self._pace.step_s:
             self._pace.wait(self.comm.rank, strategy.learner.steps, start_time)
         with self.waiting():

@@ -43,10 +43,12 @@ def _container_members(module: nn.Module, model_size: int) -> Iterator[nn.Module
     for child in module.children():
         is_member = isinstance(module, nn.ModuleList | nn.Sequential) and type(child).forward is not nn.Module.forward
         # A member that is most of the model, such as an encoder between embeddings and a head, is divided further.
-        inner = (
-            [] if is_member and 2 * _parameter_count(child) <= model_size else [*_container_members(child, model_size)]
-        )
-        yield from inner or [child] * is_member
+        is_block = is_member and 2 * _parameter_count(child) <= model_size
+        inner = [] if is_block else [*_container_members(child, model_size)]
+        if inner:
+            yield from inner
+        elif is_member:
+            yield child
 
 
 def _parameter_count(module: nn.Module) -> int:

@@ -94,9 +94,8 @@ def check_task(
                 note = "the loss could not be checked on a small batch (%s: %s)"
                 logger.info(note, type(error).__name__, error, extra={"may_recur": True})
     whole_passes = [probe[0] for probe in passes]
-    targets_per_sample = sum(_mean_and_count(loss, whole)[1] for whole in whole_passes) / sum(
-        whole.samples for whole in whole_passes
-    )
+    targets = sum(_mean_and_count(loss, probe_pass)[1] for probe_pass in whole_passes)
+    targets_per_sample = targets / sum(probe_pass.samples for probe_pass in whole_passes)
     loss = replace(loss, targets_per_sample=targets_per_sample or 1.0)
     # Ranks may round differently, or see other samples of a stream.
     loss_fields, warning, needs_pairs = group.gather((vars(loss) | {"function": None}, warning, _needs_pairs(passes)))[
@@ -168,9 +167,8 @@ def _label_choices(task: Task, model: nn.Module, data: list[Any]) -> list[Labels
     if first and first.key not in LABEL_KEYS and getattr(task.loss, "func", task.loss) is not cross_entropy:
         # Integers of varying shape without padding may be anything, such as the edges of graphs.
         values = [labels for labels in map(first.of, data) if labels is not None]
-        if len({labels.shape[1:] for labels in values}) > 1 and not any(
-            (labels == IGNORE_INDEX).any() for labels in values
-        ):
+        shapes_vary = len({labels.shape[1:] for labels in values}) > 1
+        if shapes_vary and not any((labels == IGNORE_INDEX).any() for labels in values):
             choices.insert(0, choices.pop())
     return choices
 
@@ -270,7 +268,8 @@ def _choose_weighting(
     errors = [_largest_mismatch(loss, passes)[0] for loss in losses]
     rounding, tolerance = _tolerances([*model.parameters()])
     if returns_count:  # a sum and a mean differ by a factor of about 2, which shows even through noise
-        chosen = losses[errors[0] > tolerance and errors[1] < errors[0] / 3]
+        is_mean = errors[0] > tolerance and errors[1] < errors[0] / 3
+        chosen = losses[1] if is_mean else losses[0]
         if not chosen.returns_sum:
             logger.info("loss() returns (mean, count) and not (sum, count): it is weighted as a mean")
     elif is_random or min(errors) > tolerance:

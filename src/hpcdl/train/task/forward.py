@@ -88,7 +88,10 @@ def check_recomputation(
         preserving_generators(generators),
         _trial_mode(model, task.loss) as trial,
     ):
-        run(attempt) if run else attempt(model)
+        if run:
+            run(attempt)
+        else:
+            attempt(model)
     if problem := next(filter(None, group.gather(str(trial.errors[0]) if trial.errors else None)), None):
         raise ConfigError(problem)
 

@@ -83,7 +83,9 @@ def is_helper(name: str, functions: Mapping[str, Callable[..., Any]]) -> bool:
 
 def _used_globals(functions: list[Any]) -> set[str]:
     """Return the global names that these functions use, directly or through the functions and classes of their file."""
-    names, seen, pending = set[str](), set[int](), list(functions)
+    names = set[str]()
+    seen = set[int]()
+    pending = list(functions)
     namespaces = {id(getattr(unwrap(function), "__globals__", None)) for function in functions}
     while pending:
         if id(value := pending.pop()) in seen:

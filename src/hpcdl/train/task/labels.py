@@ -53,9 +53,10 @@ def possible_labels(batches: list[Any], model: Any) -> list[Labels]:
 
 def is_causal(model: Any) -> bool:
     """Whether the model is or wraps a causal language model of Transformers, which shifts its labels by one."""
-    for module in model.modules() if isinstance(model, nn.Module) else ():
-        if any(kind.__name__.endswith(("ForCausalLM", "LMHeadModel")) for kind in type(module).__mro__):
-            return not getattr(getattr(module, "config", None), "is_encoder_decoder", False)
+    if isinstance(model, nn.Module):
+        for module in model.modules():
+            if any(kind.__name__.endswith(("ForCausalLM", "LMHeadModel")) for kind in type(module).__mro__):
+                return not getattr(getattr(module, "config", None), "is_encoder_decoder", False)
     return False
 
 

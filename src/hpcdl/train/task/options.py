@@ -119,20 +119,21 @@ def parameters_of(role: str, function: Callable[..., Any]) -> dict[str, Paramete
         parameters = [*signature(function).parameters.values()]
     except (TypeError, ValueError):  # a function of C
         return {}
-    for base in function.__mro__[1:-1] if isinstance(function, type) else ():  # a class may pass **options on
-        if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters) and "__init__" in vars(base):
-            inherited = signature(vars(base)["__init__"]).parameters.values()
-            names = {parameter.name for parameter in parameters}
-            added = [
-                parameter
-                for parameter in inherited
-                if parameter.default is not parameter.empty and parameter.name not in names
-            ]
-            parameters += [
-                parameter.replace(kind=parameter.KEYWORD_ONLY)
-                for parameter in added
-                if parameter.kind is not parameter.POSITIONAL_ONLY
-            ]
+    if isinstance(function, type):
+        for base in function.__mro__[1:-1]:  # a class may pass **options on
+            if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters) and "__init__" in vars(base):
+                inherited = signature(vars(base)["__init__"]).parameters.values()
+                names = {parameter.name for parameter in parameters}
+                added = [
+                    parameter
+                    for parameter in inherited
+                    if parameter.default is not parameter.empty and parameter.name not in names
+                ]
+                parameters += [
+                    parameter.replace(kind=parameter.KEYWORD_ONLY)
+                    for parameter in added
+                    if parameter.kind is not parameter.POSITIONAL_ONLY
+                ]
     return {
         parameter.name: parameter
         for index, parameter in enumerate(parameters)
@@ -170,7 +171,8 @@ def check_names(
         close = [] if unknown[0] in others else get_close_matches(unknown[0], [*options, *others], n=1, cutoff=0.75)
         meaning = ""
         if (equivalent := OTHER_FRAMEWORKS.get(unknown[0])) and equivalent.split()[0] in others:
-            close, meaning = [equivalent], f" {MEANINGS[equivalent]}" if equivalent in MEANINGS else ""
+            close = [equivalent]
+            meaning = f" {MEANINGS[equivalent]}" if equivalent in MEANINGS else ""
         available = f"its options are {', '.join(map(flag, sorted(options)))}" if options else "it has no options"
         if unknown[0] in LAUNCHER_OPTIONS:
             close, available = [], USE_LAUNCHER
@@ -188,7 +190,8 @@ def check_names(
 
 def _make_option(name: str, uses: list[tuple[str, Parameter, Any]]) -> TaskOption:
     """Merge the arguments of one name into an option. Its type is the first annotation, or else that of a default."""
-    roles, defaults = tuple(role for role, _, _ in uses), [parameter.default for _, parameter, _ in uses]
+    roles = tuple(role for role, _, _ in uses)
+    defaults = [parameter.default for _, parameter, _ in uses]
     default = REQUIRED if any(value is REQUIRED for value in defaults) else defaults[0]
     for _, parameter, annotation in uses:
         if annotation is not None:

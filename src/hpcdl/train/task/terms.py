@@ -21,11 +21,12 @@ class Terms:
 
     def note(self, returned: Any, weight: float) -> None:
         """Keep the numbers beside `loss` in what a loss function returned. Tensors are not read yet."""
-        for name, value in returned.items() if isinstance(returned, Mapping) and weight else ():
-            if name != "loss" and isinstance(value, Tensor) and not value.ndim and not value.is_complex():
-                self._terms.append((name, value.detach(), weight))
-            elif name != "loss" and isinstance(value, int | float):
-                self._terms.append((name, value, weight))
+        if isinstance(returned, Mapping) and weight:
+            for name, value in returned.items():
+                if name != "loss" and isinstance(value, Tensor) and not value.ndim and not value.is_complex():
+                    self._terms.append((name, value.detach(), weight))
+                elif name != "loss" and isinstance(value, int | float):
+                    self._terms.append((name, value, weight))
 
     def take(self) -> dict[str, float]:
         """Return the weighted sums and the weights since the last call, for `StepResult.sums`."""

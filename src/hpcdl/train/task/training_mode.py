@@ -17,14 +17,15 @@ def frozen_modules(model: nn.Module, notes: bool = True) -> list[nn.Module]:
     """
     frozen: dict[str, nn.Module] = {}
     switched: list[str] = []
-    for name, part in _in_evaluation_mode(model, "") if model.training else ():
-        is_frozen = not any(parameter.requires_grad for parameter in part.parameters())
-        if hasattr(model, "peft_config") or (hasattr(part, "from_pretrained") and not is_frozen):
-            continue
-        if is_frozen or not [*part.children()]:
-            frozen[name] = part
-        else:
-            switched.append(name)
+    if model.training:
+        for name, part in _in_evaluation_mode(model, ""):
+            is_frozen = not any(parameter.requires_grad for parameter in part.parameters())
+            if hasattr(model, "peft_config") or (hasattr(part, "from_pretrained") and not is_frozen):
+                continue
+            if is_frozen or not [*part.children()]:
+                frozen[name] = part
+            else:
+                switched.append(name)
     if notes and frozen:
         logger.info("in evaluation mode while training, as the task has set it: %s", _abbreviated([*frozen]))
     if notes and switched:

@@ -52,13 +52,19 @@ class Variable(NamedTuple):
 
     def set(self, value: Any) -> None:
         """Assign a value. MISSING deletes the variable."""
-        owner, name = self.owner, "cell_contents" if isinstance(self.owner, CellType) else self.name
+        owner = self.owner
+        name = "cell_contents" if isinstance(self.owner, CellType) else self.name
         if value is self.get():
             return
         if value is MISSING:
-            owner.pop(name) if isinstance(owner, dict) else delattr(owner, name)
+            if isinstance(owner, dict):
+                owner.pop(name)
+            else:
+                delattr(owner, name)
+        elif isinstance(owner, dict):
+            owner.update({name: value})
         else:
-            owner.update({name: value}) if isinstance(owner, dict) else setattr(owner, name, value)
+            setattr(owner, name, value)
 
 
 class Names(NamedTuple):
@@ -215,6 +221,5 @@ def _named_operations(code: CodeType) -> list[tuple[str, str]]:
         for instruction in dis.get_instructions(code)
         if instruction.opname.endswith(suffixes)
     ]
-    return operations + [
-        pair for constant in code.co_consts if isinstance(constant, CodeType) for pair in _named_operations(constant)
-    ]
+    nested = [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    return operations + [pair for inner in nested for pair in _named_operations(inner)]

@@ -87,7 +87,8 @@ class PipelineLayout(Layout):
         self._replicas = _Replicas(self.mesh)
         self._last_stage_rank = (mode.stages - 1) * mode.split
         """The first rank of the first replica's last stage."""
-        samples, micro_batch = -(-strategy.batch_size // strategy.data_size), self.config.micro_batch
+        samples = -(-strategy.batch_size // strategy.data_size)
+        micro_batch = self.config.micro_batch
         self.micro_batches = -(-samples // micro_batch) if micro_batch else 2 * mode.stages
         strategy.micro_batch = micro_batch or -(-samples // self.micro_batches)
         self.use(mode.algorithm)
@@ -96,8 +97,9 @@ class PipelineLayout(Layout):
         """Set the all-reduce algorithm between replicas and between parts of layers. None keeps the current one."""
         groups: list[Any] = [self.mesh.mesh.get_group(name) for name in ("data", "part")]
         groups = [group for group in groups if isinstance(group, ProcessGroupHpcdl)]
-        for group in groups if algorithm else ():
-            group.set_algorithm(algorithm)
+        if algorithm:
+            for group in groups:
+                group.set_algorithm(algorithm)
         self.algorithm = algorithm or (groups[0].algorithm("allreduce") if groups else "auto")
 
     @property
@@ -128,8 +130,9 @@ class PipelineLayout(Layout):
         self.overlaps = mode.overlap == "on" or (mode.overlap == "auto" and (has_spare_core or not device.is_host))
         changed_options = [name for name, value in changed(mode) if value != "off"]
         replica_options = [name for name in changed_options if name in ("bucket_cap_mb", "overlap", "shard")]
-        for name in replica_options if self.strategy.data_size == 1 else ():
-            logger.info("%s applies among replicas, and these ranks are only one", flag(name))
+        if self.strategy.data_size == 1:
+            for name in replica_options:
+                logger.info("%s applies among replicas, and these ranks are only one", flag(name))
         with raise_on_all_ranks(self.comm):  # one stage may not fit on its GPU
             self.pipeline = Pipeline(
                 full_model,
@@ -323,7 +326,9 @@ class _Replicas:
     """The ranks that hold the same part of the same stage, as a `Group`."""
 
     def __init__(self, mesh: Mesh) -> None:
-        self.group, self.rank, self.size = mesh.mesh.get_group("data"), mesh.replica, mesh.shape[0]
+        self.group = mesh.mesh.get_group("data")
+        self.rank = mesh.replica
+        self.size = mesh.shape[0]
 
     def gather(self, value: T) -> list[T]:
         values = [value] * self.size

@@ -43,12 +43,13 @@ def entries_with_stage(model: nn.Module, pipeline: Pipeline) -> Iterator[tuple[s
 def gather_state(model: nn.Module, pipeline: Pipeline) -> Iterator[tuple[str, Tensor]]:
     """Yield the whole model's tensors on the first rank, one at a time. All ranks must run it to its end."""
     mesh = pipeline.mesh
-    for name, value, stage in entries_with_stage(model, pipeline) if mesh.replica == 0 else ():
-        tensor = value.full_tensor() if stage == mesh.stage and isinstance(value, DTensor) else value
-        if mesh.part == 0 and pipeline.first:
-            yield name, pipeline.link.receive(stage).value if stage else tensor
-        elif mesh.part == 0 and stage == mesh.stage:
-            pipeline.link.send(0, pack(tensor))
+    if mesh.replica == 0:
+        for name, value, stage in entries_with_stage(model, pipeline):
+            tensor = value.full_tensor() if stage == mesh.stage and isinstance(value, DTensor) else value
+            if mesh.part == 0 and pipeline.first:
+                yield name, pipeline.link.receive(stage).value if stage else tensor
+            elif mesh.part == 0 and stage == mesh.stage:
+                pipeline.link.send(0, pack(tensor))
 
 
 class StagedModel(nn.Module):

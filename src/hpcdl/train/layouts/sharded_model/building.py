@@ -67,8 +67,9 @@ def build_outside_memory(make_model: Callable[[], nn.Module], comm: MPI.Intracom
     outside: dict[str, Tensor] = {
         f"parameter {index}": tensor for index, tensor in evictor.alive().items() if tensor not in parameters
     }
-    for tensor in outside.values() if comm.rank else ():
-        tensor.data = tensor.data.clone()
+    if comm.rank:
+        for tensor in outside.values():
+            tensor.data = tensor.data.clone()
     for name, module in model.named_modules():
         attributes = (vars(module) | module._buffers).items()
         outside |= {
@@ -116,11 +117,10 @@ class _Evictor:
                 self._deferred.append(reference)
                 continue
             with suppress(OSError):
-                candidate.data = (
-                    _map_file(self._scratch, candidate)
-                    if self._scratch
-                    else empty_on_disk(candidate).copy_(candidate.detach())
-                )
+                if self._scratch:
+                    candidate.data = _map_file(self._scratch, candidate)
+                else:
+                    candidate.data = empty_on_disk(candidate).copy_(candidate.detach())
                 self._mapped.add(candidate.untyped_storage())
 
     def alive(self) -> dict[int, nn.Parameter]:

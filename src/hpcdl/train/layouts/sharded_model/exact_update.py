@@ -41,11 +41,8 @@ class _Window:
         if self._is_full or not isinstance(value, DTensor):
             return full_tensor(value)
         flat = local(value).reshape(-1)
-        return (
-            nn.functional.pad(flat, (self._left_padding, self._right_padding))
-            if self._left_padding or self._right_padding
-            else flat
-        )
+        padding = self._left_padding, self._right_padding
+        return nn.functional.pad(flat, padding) if any(padding) else flat
 
     def to_sharded(self, value: Any) -> Any:
         """Return this rank's rows of a plain tensor as a sharded one: the inverse of `to_plain`. Scalars stay."""

@@ -127,7 +127,8 @@ class ShardedModelLayout(ShardedLayout):
 
     def _set_reduction(self, algorithm: Any, wire_dtype: str | None) -> None:
         """Install the blocks' reduce-scatter: overlapped, compressed, both or plain."""
-        compressed, overlap = self._compressed_reduction(algorithm, wire_dtype), self._overlap
+        compressed = self._compressed_reduction(algorithm, wire_dtype)
+        overlap = self._overlap
         if overlap:
             self.sharded.reduce_by(partial(OverlappedReduceScatter, overlap, compressed or plain_reduce_scatter))
         elif compressed or self._is_compressed:

@@ -35,19 +35,22 @@ class QuantisedReduceScatter(CustomReduceScatter):
     ) -> None:
         """Put an estimate of this rank's shard of the sum or mean into the output (a collective call)."""
         assert op in (dist.ReduceOp.SUM, dist.ReduceOp.AVG) and not async_op
-        wire, bucket, length = self._wire, self._method.sum.codec.block, len(output_tensor)
+        wire = self._wire
+        bucket = self._method.sum.codec.block
+        length = len(output_tensor)
         self._noise.begin(wire.rank, input_tensor.device)
-        codec, padding = Levels(self._method.bits, bucket, self._noise), -length % bucket
+        codec = Levels(self._method.bits, bucket, self._noise)
+        padding = -length % bucket
         shards = input_tensor.view(wire.size, length)
         bucket_sizes = torch.full((1, (length + padding) // bucket), float(bucket), device=shards.device)
         bucket_sizes[0, -1] -= padding
         padded = (torch.nn.functional.pad(shard[None].float(), (0, padding)) for shard in shards)
         total = torch.zeros(length, dtype=torch.promote_types(shards.dtype, torch.float32), device=shards.device)
         with closing(wire):  # its buffers for all blocks would add up to a part of the whole gradient
-            for rank, payload in enumerate(
-                wire.swap("gradients", torch.cat([codec.encode(shard, bucket_sizes) for shard in padded]))
-            ):
-                total += (
-                    shards[rank] if rank == wire.rank else codec.decode(payload[None], length + padding)[0, :length]
-                )
+            payloads = wire.swap("gradients", torch.cat([codec.encode(shard, bucket_sizes) for shard in padded]))
+            for rank, payload in enumerate(payloads):
+                if rank == wire.rank:
+                    total += shards[rank]
+                else:
+                    total += codec.decode(payload[None], length + padding)[0, :length]
         output_tensor.copy_(total.div_(wire.size) if op == dist.ReduceOp.AVG else total)

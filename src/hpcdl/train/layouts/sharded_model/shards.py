@@ -53,11 +53,10 @@ def gather_state(state: dict[str, Any], comm: MPI.Intracomm, folder: Path | None
         if isinstance(value, DTensor) and wire.rank:
             _send(local(value), 0, wire)
         elif isinstance(value, DTensor):
-            tensor = (
-                empty_on_disk(value, folder)
-                if folder
-                else torch.empty(value.shape, dtype=value.dtype, device=HOST.name)
-            )
+            if folder:
+                tensor = empty_on_disk(value, folder)
+            else:
+                tensor = torch.empty(value.shape, dtype=value.dtype, device=HOST.name)
             local_rows, *other_rows = tensor.chunk(wire.size)
             local_rows.copy_(local(value))
             for rank, rows in enumerate(other_rows, 1):
