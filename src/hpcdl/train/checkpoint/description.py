@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 FORMAT = "hpcdl training"
 LABELS = {"batch_size": "a global batch of", "micro_batch": "micro-batches of", "task_options": "task options"}
 """How a setting is called in a message, unless by its key."""
-FLAGGED = (
+SETTINGS_WITH_FLAGS = (
     *("batch_size", "micro_batch", "bucket_cap_mb", "wire_dtype", "every", "fragments", "ema"),
     *(
         "schedule",
@@ -99,7 +99,7 @@ def _are_equal(saved: Any, current: Any) -> bool:
 def _restoring_flags(name: str, saved: Any, current: Any) -> Iterator[tuple[str, Any]]:
     """Yield the flags that restore a saved setting, each with its value, or with None if it must be left out."""
     values = {}
-    if name in FLAGGED:
+    if name in SETTINGS_WITH_FLAGS:
         values = {name: saved}
     elif name == "task_options":
         values = saved

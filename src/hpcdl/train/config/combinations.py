@@ -41,7 +41,7 @@ REFUSED: dict[str, dict[str, str]] = {
     "schedule onecycle": {"warmup-epochs": STARTS_LOW, "warmup-steps": STARTS_LOW},
     "warmup-steps": {"warmup-epochs": "both set the length of the warm-up"},
 }
-UNLESS = {
+EXCEPTIONS = {
     ("compress signsgd", "clip-norm"): ("compress-feedback", *(f"mode {name}" for name in MODES if name != "sync")),
     **{(one, other): ("mode federated",) for one in ("same-result", "survive") for other in ("compress", "wire-dtype")},
 }
@@ -53,7 +53,7 @@ def check_combinations(options: Mapping[str, Any]) -> None:
     for option, conflicts in REFUSED.items():
         if first := _as_flag(options, option):
             for other, reason in conflicts.items():
-                is_allowed = any(_as_flag(options, exception) for exception in UNLESS.get((option, other), ()))
+                is_allowed = any(_as_flag(options, exception) for exception in EXCEPTIONS.get((option, other), ()))
                 if (second := _as_flag(options, other)) and not is_allowed:
                     raise ConfigError(
                         f"{first} cannot be combined with {second}: {reason}", _option_name(other), _option_name(option)

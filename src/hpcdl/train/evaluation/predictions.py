@@ -19,7 +19,7 @@ from torch.nn.utils.rnn import PackedSequence, unpack_sequence
 from hpcdl.train.task.labels import IGNORE_INDEX
 
 ARRAYS = (Tensor, np.ndarray)
-CANDIDATES = 16
+PADDING_CANDIDATES = 16
 """How many of the values that end rows are tried as the padding value."""
 
 
@@ -219,7 +219,7 @@ def _trailing_padding_value(batches: list[Any]) -> float | None:
         return None
     # Each candidate is counted once for a batch in which a row ends with it.
     values, counts = np.unique(np.concatenate([np.unique(batch[:, -1, 0]) for batch in batches]), return_counts=True)
-    most_frequent = np.argsort(-counts, kind="stable")[:CANDIDATES]
+    most_frequent = np.argsort(-counts, kind="stable")[:PADDING_CANDIDATES]
     for value, count in zip(values[most_frequent].tolist(), counts[most_frequent], strict=True):
         masks = [(np.isnan(batch) if value != value else batch == value).all(2) for batch in batches]
         is_at_end = all((mask[:, 1:] >= mask[:, :-1]).all() and not mask[:, -1].all() for mask in masks)

@@ -20,10 +20,10 @@ from hpcdl.train.task.checks import probing_model, without_compile
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState
 
-GROWTH, SECONDS = 4, 2.0
+BATCH_GROWTH, TIME_LIMIT_S = 4, 2.0
 """A failed trial is repeated on this many times as many batches, for this long: AUC, say, needs both classes."""
 MAX_BATCHES = 2**20
-NEEDS_VALUES = ("ZeroDivisionError", "OverflowError", "FloatingPointError")
+NUMERIC_ERRORS = ("ZeroDivisionError", "OverflowError", "FloatingPointError")
 """Errors that the predictions of an untrained model may cause."""
 
 
@@ -68,13 +68,15 @@ def check_evaluation(run: RunState) -> None:
         if not (outcome.error or missing):
             return
         covers_test_set = batches >= MAX_BATCHES or (not test.is_stream and batches * batch_size >= len(test))
-        is_out_of_time = max(seconds for _, seconds in gathered) > SECONDS
+        is_out_of_time = max(seconds for _, seconds in gathered) > TIME_LIMIT_S
         if covers_test_set or (outcome.error and not outcome.in_metrics) or is_out_of_time:
             break
-        batches *= GROWTH
+        batches *= BATCH_GROWTH
     if not outcome.error:
         _raise_for_missing_metrics(missing, outcome.names, covers_test_set)
-    elif outcome.kind in NEEDS_VALUES or (outcome.kind == "ValueError" and outcome.in_metrics and not covers_test_set):
+    elif outcome.kind in NUMERIC_ERRORS or (
+        outcome.kind == "ValueError" and outcome.in_metrics and not covers_test_set
+    ):
         logger.info("the evaluation could not be checked before training (%s)", outcome.error)
     else:
         culprit = "model" if outcome.in_model else "evaluation"

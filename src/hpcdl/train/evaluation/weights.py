@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 ADAPTER, CONFIG = "adapter_config.json", "config.json"
-SCALE = ("r", "lora_alpha", "use_rslora")
+ADAPTER_SCALE_SETTINGS = ("r", "lora_alpha", "use_rslora")
 """The settings of an adapter that its weights are multiplied by."""
 
 
@@ -128,7 +128,7 @@ def _load_output(folder: Path, model: Any) -> None:
         if differing := sorted(saved.keys() ^ current.keys()):
             raise ValueError(f"only one of its adapter and the task's has {differing[0]}: pass the training's options")
         saved_config = json.loads((folder / ADAPTER).read_bytes())
-        for name in filter(saved_config.__contains__, SCALE):
+        for name in filter(saved_config.__contains__, ADAPTER_SCALE_SETTINGS):
             if saved_config[name] != (actual := getattr(_adapter_config(model), name, saved_config[name])):
                 raise ValueError(
                     f"its adapter has {name} {saved_config[name]}, the task's {actual}: pass the training's options"

@@ -20,7 +20,7 @@ from hpcdl.train.export.safetensors import check_storable, write_safetensors
 from hpcdl.train.export.staging import Replacement, publish, staging
 
 WEIGHTS = "model.safetensors"
-PREFERRED = ("adapter_config.json", WEIGHTS)
+PREFERRED_WEIGHT_FILES = ("adapter_config.json", WEIGHTS)
 """What Transformers loads from a folder in preference to other weights."""
 
 
@@ -160,7 +160,7 @@ def _write_output(directory: Path, model: nn.Module, state: Mapping[str, Tensor]
 def _warn_of_other_weights(directory: Path, model: nn.Module, written: list[str]) -> None:
     """Warn of older files that `from_pretrained` would load instead of those that were written."""
     if hasattr(model, "save_pretrained"):
-        for name in PREFERRED:
+        for name in PREFERRED_WEIGHT_FILES:
             if name in written:
                 break
             if (directory / name).exists():

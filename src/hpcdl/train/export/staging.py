@@ -21,7 +21,7 @@ CANDIDATE, MARK = "hpcdl-candidate", ".hpcdl-run"
 """The subfolder with a model that replaces the folder's own once its run has succeeded, and the file that names it."""
 EARLIER = ".hpcdl-earlier"
 LOGS = ("log.jsonl", "events.out.tfevents")
-OPTIONAL = ("README.md",)
+MODEL_CARDS = ("README.md",)
 """Generated model cards, which give way to the user's own."""
 
 
@@ -145,7 +145,7 @@ def publish(staged: Path, written: list[str] | None = None, backups: dict[Path, 
     files.sort(key=lambda path: (path.suffix == ".safetensors", path))
     replaceable = _unchanged_files(directory)
     new_files = {path.relative_to(staged).as_posix(): _size_and_mtime(path) for path in files}
-    for name in OPTIONAL:
+    for name in MODEL_CARDS:
         if name not in replaceable and os.path.lexists(directory / name):
             new_files.pop(name, None)
     record = staged / RECORD

@@ -29,7 +29,7 @@ from hpcdl.train.config.recipe_options import (
 StepsBefore = Callable[[float], int]
 POWER = 2
 """The exponent of the polynomial decay (You et al. 2017, arXiv 1708.03888, section 5)."""
-RISE = 0.45
+RISE_FRACTION = 0.45
 """The fraction of 1cycle's steps in which the learning rate rises; it falls in as many, and the rest is the tail."""
 UNKNOWN_LENGTH = "the stream's length is unknown"
 
@@ -140,7 +140,7 @@ def _recipe_scheduler(
         optimizer,
         rates,
         total_steps=total,
-        pct_start=RISE,
+        pct_start=RISE_FRACTION,
         anneal_strategy="linear",
         three_phase=True,
         div_factor=1 / min_fraction,

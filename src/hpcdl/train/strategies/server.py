@@ -40,7 +40,7 @@ from hpcdl.train.ranks.group import Alone
 from hpcdl.train.strategies.base import State, StopFlag, Strategy, diverged
 from hpcdl.train.strategies.own_steps import even_batches, local_scaler
 from hpcdl.train.strategies.server_epochs import Epochs
-from hpcdl.train.strategies.server_parts import BoundedSchedule, Signals, Work, redistribute_worker_states
+from hpcdl.train.strategies.server_parts import BoundedSchedule, Signals, WorkerStep, redistribute_worker_states
 from hpcdl.train.sums.compressed_updates import (
     adjust_optimizer,
     byte_figures,
@@ -196,7 +196,7 @@ class ServedStrategy(Strategy):
         if self._session is None:
             progress = self.run.progress
             self._first_step, self._first_samples = progress.step, progress.samples
-            self._worker_step = Work(self, self.epochs, self.compression, asynchronous=self.asynchronous)
+            self._worker_step = WorkerStep(self, self.epochs, self.compression, asynchronous=self.asynchronous)
             if self.comm.rank >= self.servers:
                 self._worker_step.skip(progress)
             # The loop decides when it ends.

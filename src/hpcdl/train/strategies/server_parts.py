@@ -25,7 +25,7 @@ from hpcdl.train.strategies.server_epochs import Epochs
 from hpcdl.train.sums.local import LocalSums, Share
 
 
-class Push:
+class PushUpdate:
     """A worker's update: it unscales and clips the gradient, and leaves the optimiser's step to the servers."""
 
     def __init__(self, learner: Learner, *, has_gradient: bool) -> None:
@@ -53,7 +53,7 @@ class Push:
         return are_finite
 
 
-class Work:
+class WorkerStep:
     """Computes a worker's gradients from its shares of the global batches."""
 
     def __init__(
@@ -107,7 +107,7 @@ class Work:
         strategy.training_mode()
         if self._compression:
             self._compression.begin_epoch(batch.epoch)
-        push = Push(strategy.learner, has_gradient=bool(batch.micro_batches))
+        push = PushUpdate(strategy.learner, has_gradient=bool(batch.micro_batches))
         result = step(self._layout, self._sums, push, Share(batch.micro_batches, samples, samples))
         if result.skipped:
             return Computed(samples, epoch_samples=self._epoch_samples, skipped=1)

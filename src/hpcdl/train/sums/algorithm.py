@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from hpcdl.train.config import TrainConfig
 
-RELEASED = "binary_blocks"
+LEGACY_ALLREDUCE = "binary_blocks"
 """The all-reduce of runs whose checkpoints do not record one."""
 
 
@@ -59,7 +59,7 @@ def resumed_algorithm(configured: Any, current: Any, saved: str, use: Callable[[
 
 def resumed_allreduce(configured: Any, current: Any, state: dict[str, Any], comm: MPI.Intracomm) -> Any:
     """Return the all-reduce to resume with: the saved one, unless it fails or one is configured (a collective call)."""
-    saved = state.get("algorithm", RELEASED)
+    saved = state.get("algorithm", LEGACY_ALLREDUCE)
     return (
         resumed_algorithm(configured, current, saved, lambda name: require_algorithm(name, comm), "all-reduce")
         or current

@@ -17,7 +17,7 @@ from hpcdl.train.data import GlobalBatch
 from hpcdl.train.migrations.wrapped_model import offer_wrapper
 from hpcdl.train.ranks.placement import sum_losses
 from hpcdl.train.strategies.base import State, Strategy
-from hpcdl.train.sums.algorithm import RELEASED, algorithm_of, algorithm_state, name_of, resumed_algorithm
+from hpcdl.train.sums.algorithm import LEGACY_ALLREDUCE, algorithm_of, algorithm_state, name_of, resumed_algorithm
 from hpcdl.train.sums.base import Sums, Totals
 from hpcdl.train.sums.rules import gradient_dtype, report_idle_ranks, torch_dtype
 
@@ -150,7 +150,7 @@ class AllReduceSums(Sums[GlobalBatch]):
             reducer.resize(cap)
         # The releases ran no schedule with compression or with 16 bits.
         is_plain = reducer.hook is reducer.allreduce and not reducer.allreduce.wire_dtype
-        saved = replicated.get("algorithm", RELEASED if is_plain else "auto")
+        saved = replicated.get("algorithm", LEGACY_ALLREDUCE if is_plain else "auto")
         resumed = resumed_algorithm(self.mode.algorithm, self.algorithm, saved, self._switch_algorithm, "all-reduce")
         self.algorithm = resumed or self.algorithm
 

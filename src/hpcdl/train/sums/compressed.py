@@ -20,7 +20,7 @@ from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.sums import compression_rules as rules
 from hpcdl.train.sums.allreduce import AllReduceSums
 
-IN_MEMORY = (
+ONE_NODE_NOTE = (
     "all ranks are on one node, where they add up gradients in their shared memory: there is no wire, and compression "
     "saves nothing but costs time and precision; leave out --compress, unless to try what it does to the accuracy"
 )
@@ -52,7 +52,7 @@ class Compressed:
         self._error_sample = {"error": nan, "plain_s": nan}
         """The error of the epoch's first compressed gradient, and the seconds of its exact sum."""
         if strategy.run.device.is_host and not spans_nodes(strategy.comm):
-            logger.info(IN_MEMORY)
+            logger.info(ONE_NODE_NOTE)
 
     def __str__(self) -> str:
         options = ", ".join(f"{name} {value}" for name, value in self.method.options.items())

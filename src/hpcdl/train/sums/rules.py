@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from hpcdl.train.config import TrainConfig
 
-WIRE = {"fp32": None, "bf16": "bfloat16", "fp16": "float16"}
+WIRE_DTYPES = {"fp32": None, "bf16": "bfloat16", "fp16": "float16"}
 """The default communication dtype between nodes, by precision."""
 
 
@@ -42,7 +42,7 @@ def gradient_dtype(config: TrainConfig, algorithm: Any = None) -> str | None:
     wire_dtype, configured_algorithm, method = (
         getattr(config.mode_options, name, None) for name in ("wire_dtype", "algorithm", "compress")
     )
-    return wire_dtype or (None if configured_algorithm or algorithm or method else WIRE[config.precision])
+    return wire_dtype or (None if configured_algorithm or algorithm or method else WIRE_DTYPES[config.precision])
 
 
 def torch_dtype(name: str | None) -> torch.dtype | None:

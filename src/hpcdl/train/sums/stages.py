@@ -20,7 +20,7 @@ from hpcdl.train.layouts.pipeline.layout import PipelineLayout, seeded
 from hpcdl.train.ranks.placement import sum_losses
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.sums import compressed_updates as updates
-from hpcdl.train.sums.algorithm import RELEASED, algorithm_state, name_of, resumed_algorithm
+from hpcdl.train.sums.algorithm import LEGACY_ALLREDUCE, algorithm_state, name_of, resumed_algorithm
 from hpcdl.train.sums.base import Sums, Totals
 from hpcdl.train.sums.rules import gradient_rounding
 
@@ -127,7 +127,7 @@ class StageSums(Sums[GlobalBatch]):
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Keep the run's algorithm unless another was asked for, and resume from the residuals."""
         layout = self.layout
-        saved, before = replicated.get("algorithm", RELEASED), layout.algorithm
+        saved, before = replicated.get("algorithm", LEGACY_ALLREDUCE), layout.algorithm
         if not resumed_algorithm(layout.mode.algorithm, before, saved, layout.use, "all-reduce"):
             layout.use(before)  # one of the groups may have accepted it
         with raise_on_all_ranks(self.comm):

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from hpcdl.train.ranks.group import Group
     from hpcdl.train.task.definition import Task
 
-HOOK = "_gradient_checkpointing_func"
+CHECKPOINT_FUNCTION = "_gradient_checkpointing_func"
 """The attribute by which a module of Transformers runs a function that is to be recomputed."""
 Attempt = Callable[[nn.Module], Exception | None]
 """Runs the loss on a model, and returns its error."""
@@ -47,8 +47,8 @@ def checkpoint_activations(model: nn.Module, loss: Callable[..., Any] | None = N
         enable: Any = model.gradient_checkpointing_enable
         enable(gradient_checkpointing_kwargs={"use_reentrant": False})
         for name, module in model.named_modules():
-            if HOOK in vars(module):  # which would restore only torch's random state
-                vars(module)[HOOK] = Recomputation(module, name, model_names)
+            if CHECKPOINT_FUNCTION in vars(module):  # which would restore only torch's random state
+                vars(module)[CHECKPOINT_FUNCTION] = Recomputation(module, name, model_names)
         return
     if not (blocks := blocks_of(model)):
         raise ValueError(
@@ -70,7 +70,9 @@ def check_recomputation(
     modules = [*model.modules()]
     if any(group.gather(any(map(nn.parameter.is_lazy, model.parameters())))):
         return
-    needs_gradients = any(HOOK in vars(module) for module in modules)  # or Transformers would not call it
+    needs_gradients = any(
+        CHECKPOINT_FUNCTION in vars(module) for module in modules
+    )  # or Transformers would not call it
 
     def attempt(full_model: nn.Module) -> Exception | None:
         try:
@@ -101,7 +103,8 @@ def _trial_mode(model: nn.Module, loss: Callable[..., Any]) -> Iterator[Trial]:
     """Inside, the model is in training mode and its blocks are tried. Afterwards its state is as before."""
     modules, frozen = [*model.modules()], {*frozen_modules(model, notes=False)}
     recomputations = (
-        vars(module).get(HOOK) or getattr(vars(module).get("forward"), "recomputation", None) for module in modules
+        vars(module).get(CHECKPOINT_FUNCTION) or getattr(vars(module).get("forward"), "recomputation", None)
+        for module in modules
     )
     blocks = [block for block in recomputations if isinstance(block, Recomputation)]
     trial, usage = Trial(), Usage(model, loss)

@@ -22,7 +22,7 @@ TOLERANCE, COARSE_TOLERANCE = 1e-4, 2e-2
 """Relative to an output's largest element, in 32 and 16 bits: kernels may add in another order each time."""
 SAMPLED_ELEMENTS = 4096
 """About this many elements of an output are kept, with its norm, for the comparison in backward."""
-UNVERSIONED = ("data", "data_ptr", "numpy")
+UNVERSIONED_ACCESSORS = ("data", "data_ptr", "numpy")
 """The attributes through which code can write to a tensor without changing its version."""
 
 
@@ -97,7 +97,7 @@ class Recomputation:
         # A counter of calls is to count recomputations too. If it does affect the result, the outputs will differ.
         self._variables = [variable for variable in variables if not usage.is_counter(variable, self._model_names)]
         self._compares_outputs = usage.is_opaque or len(self._variables) < len(variables)
-        self._compares_tensors = any(usage.names.reads[attribute] for attribute in UNVERSIONED)
+        self._compares_tensors = any(usage.names.reads[attribute] for attribute in UNVERSIONED_ACCESSORS)
         snapshot, results = self._snapshot(args, kwargs), []
         for _ in range(2):
             with keeping_random_states(), snapshot.rewound() as (inputs, keywords), _without_autocast_cache():

@@ -14,7 +14,7 @@ from hpcdl.data import DataError
 from hpcdl.train.task.functions import LOOKALIKES
 
 REQUIRED = ("model", "data")
-DYNAMIC = {"*", "exec", "globals", "locals", "vars", "modules"}
+DYNAMIC_NAMES = {"*", "exec", "globals", "locals", "vars", "modules"}
 """With one of these a file may define names that its text does not show."""
 
 
@@ -36,7 +36,7 @@ def refusing_scripts(path: str, source: bytes, namespace: Mapping[str, Any]) -> 
     defined, used = _names(ast.parse(source))
     symbols = symtable(source, path, "exec").get_symbols()  # type: ignore[arg-type]
     assigned = {symbol.get_name() for symbol in symbols if symbol.is_assigned() or symbol.is_declared_global()}
-    uncertain = [] if used & DYNAMIC else [name for name in REQUIRED if name not in defined]
+    uncertain = [] if used & DYNAMIC_NAMES else [name for name in REQUIRED if name not in defined]
     missing = [name for name in uncertain if name not in assigned]
     # A file with another framework's names for them is run, for a message that says which function belongs where.
     if missing and not any(LOOKALIKES.get(name) in missing for name in defined):

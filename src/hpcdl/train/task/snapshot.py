@@ -19,7 +19,7 @@ from hpcdl.torch.private import version
 from hpcdl.train.data.randomness import DEPTH, GENERATORS, WIDTH, get_state, set_state
 from hpcdl.train.task.variables import LIBRARIES, SMALL_BYTES, Variable, is_large
 
-MACHINERY = {*vars(nn.Module()), "forward"} - {"training", "_buffers"}
+INTERNAL_ATTRIBUTES = {*vars(nn.Module()), "forward"} - {"training", "_buffers"}
 """A module's attributes that are left alone: sharding changes hooks and parameters between the passes."""
 _NUMPY = np.random.get_state.__self__  # type: ignore[attr-defined]
 """The generator behind NumPy's global functions."""
@@ -232,11 +232,11 @@ def _restore_items(container: Any, items: Any) -> None:
 
 
 def _attributes(module: nn.Module) -> dict[str, Any]:
-    return {key: value for key, value in vars(module).items() if key not in MACHINERY}
+    return {key: value for key, value in vars(module).items() if key not in INTERNAL_ATTRIBUTES}
 
 
 def _set_attributes(module: nn.Module, attributes: dict[str, Any]) -> None:
-    for key in vars(module).keys() - MACHINERY - attributes.keys():
+    for key in vars(module).keys() - INTERNAL_ATTRIBUTES - attributes.keys():
         del vars(module)[key]
     vars(module).update(attributes)
 

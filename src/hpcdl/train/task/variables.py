@@ -32,8 +32,8 @@ STATELESS = {
 """The libraries whose results depend only on their arguments, and on generators that are restored."""
 MISSING = object()
 """The value of a variable that does not exist."""
-_MACHINERY = {*vars(nn.Module())} - {"_forward_hooks", "_forward_pre_hooks"}
-_IMPLICIT = ("forward", "__call__", "__enter__", "__exit__", "__getattr__", "__getitem__", "__setitem__")
+_INTERNAL_ATTRIBUTES = {*vars(nn.Module())} - {"_forward_hooks", "_forward_pre_hooks"}
+_IMPLICIT_METHODS = ("forward", "__call__", "__enter__", "__exit__", "__getattr__", "__getitem__", "__setitem__")
 
 
 class Variable(NamedTuple):
@@ -116,7 +116,10 @@ class Usage:
             return []
         if isinstance(value, nn.Module):
             if id(value) in self._modules:
-                return [type(value), *(member for name, member in vars(value).items() if name not in _MACHINERY)]
+                return [
+                    type(value),
+                    *(member for name, member in vars(value).items() if name not in _INTERNAL_ATTRIBUTES),
+                ]
             self.is_opaque |= self._should_follow(_package(type(value))) or any((value._modules, value._buffers))
             return []
         if isinstance(value, FunctionType):
@@ -183,7 +186,7 @@ class Usage:
 
     def _named_attributes(self) -> Iterator[Any]:
         """Yield the values of the queued namespaces' attributes that the code names."""
-        names = {*_IMPLICIT, *self.names.reads, *self.names.writes}
+        names = {*_IMPLICIT_METHODS, *self.names.reads, *self.names.writes}
         for owner in self._namespaces:
             attributes: Mapping[str, Any] = vars(owner) if isinstance(owner, type) else owner
             for name in names & attributes.keys():

@@ -54,7 +54,7 @@ from hpcdl.train.progress import Interrupted
 from hpcdl.train.ranks.consistency import hash_line, spread
 from hpcdl.train.ranks.process_group import start_process_group
 from hpcdl.train.strategies.base import BeforeBackward, MakeModel
-from hpcdl.train.sums.compressed import IN_MEMORY
+from hpcdl.train.sums.compressed import ONE_NODE_NOTE
 from hpcdl.train.task.forward import check_recomputation
 from hpcdl.train.task.loss import Loss
 
@@ -96,7 +96,7 @@ class ShardedModelLayout(ShardedLayout):
         if self._method:
             self.summary += f", gradients compressed by {self._method.name}"
             if device.is_host and not spans_nodes(self.comm):
-                logger.info(IN_MEMORY)
+                logger.info(ONE_NODE_NOTE)
         if self._can_overlap():
             self.sharded.prefetch()
             self._overlap = Overlap(dist.new_group(backend="hpcdl", pg_options=backend.options(algorithm=algorithm)))
