@@ -121,6 +121,7 @@ def _read_part(folder: Path, prefix: str) -> Part:
 
 
 def _read_idx(folder: Path, name: str, magic: int) -> tuple[Path, NDArray[np.uint8]]:
+    """Return the path and the array of an IDX file. Raise DataError if its header does not match."""
     path = _find_idx_file(folder, name)
     content = read_bytes(path)
     header = struct.Struct(f">{1 + magic % 256}I")  # the magic's last byte counts the lengths that follow it

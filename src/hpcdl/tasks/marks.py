@@ -59,6 +59,7 @@ class Marked:
         )
 
     def _mark_message(self, index: int, message: Message) -> Message:
+        """Return a copy of a message with marks in its content, tool calls and other text fields."""
         marked, role = dict(message), message["role"]
         for key, value in message.items():
             if key == "content" and isinstance(value, list):

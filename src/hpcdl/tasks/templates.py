@@ -116,7 +116,7 @@ class Template:
             tag for tag in dict.fromkeys(self._end_tags.answer + self._end_tags.call) if tag not in self._end_tags.inner
         ]
 
-    # ---- the check ---------------------------------------------------------------------------------------------------
+    # ---- validation --------------------------------------------------------------------------------------------------
 
     def _render_checked(self, chat: Chat) -> tuple[Chat, Marked, Text]:
         """Return the first spelling of the conversation whose messages are all in the template's text."""

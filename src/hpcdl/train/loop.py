@@ -466,6 +466,7 @@ class Run:
         return figures
 
     def _make_result(self, seconds: float) -> Result:
+        """Return the run's result, with the strategy's summary and the first problem, if any."""
         result = Result(self.model, self.history, stopped_by=self.stopped_by)
         if self.is_interrupted:
             result.status = INTERRUPTED

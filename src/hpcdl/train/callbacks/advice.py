@@ -38,7 +38,7 @@ class Times(NamedTuple):
     step_s: float
     waited_s: float
     exchange_s: float | None
-    """The part of the waiting that is not for slower ranks; None if only the cost model can tell."""
+    """The part of the waiting that is not for slower ranks; None if only the cost model can estimate it."""
     slowest: int | None = None
     """The rank that clearly computes longest, if one does."""
     hidden_s: float = 0.0

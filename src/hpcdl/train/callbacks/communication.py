@@ -94,6 +94,7 @@ class Communication(Callback):
             result.lines[:0] = [overlap_line(times)]
 
     def _advice(self, run: RunState, times: Times) -> list[str]:
+        """Return the lines of advice, measuring the link first if that is not done (a collective call)."""
         shapes = [tuple(parameter.shape) for parameter in run.model.parameters() if parameter.requires_grad]
         if isinstance(run.config.mode, PipelineConfig):  # a rank has only its stage
             shapes = [(run.strategy.parameters, 1)]

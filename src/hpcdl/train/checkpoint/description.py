@@ -1,4 +1,4 @@
-"""The settings that a checkpoint records of its run, and their comparison on resume."""
+"""The settings that a checkpoint records of its run, which must match on resume."""
 
 from __future__ import annotations
 

@@ -133,7 +133,7 @@ def probe_spans(samples: int, largest: int) -> list[list[range]]:
     size = min(samples, largest)
     starts = [0, size] if samples >= 2 * size else [0]
     spans = [range(start, start + size) for start in starts]
-    cuts = [size // 2, 1]  # equal parts work with any model, and unequal ones tell more
+    cuts = [size // 2, 1]  # equal parts work with any model, and unequal ones reveal wrong weights
     return [[span, span[:cut], span[cut:]] if size > 1 else [span] for span, cut in zip(spans, cuts, strict=False)]
 
 

@@ -148,6 +148,7 @@ class IndexedBatches(Batches):
         )
 
     def _generate(self) -> Generator[GlobalBatch]:
+        """Yield the batches from the current position on, prefetched if there are workers or pinned memory."""
         plan = self._plan_batches(self.epoch, self.step)
         loaded: Iterator[dict[int, Any]] = repeat({})
         if self.loading.workers or pins_memory(self.samples):

@@ -39,7 +39,7 @@ class Samples:
         self.dataset = _as_dataset(given if self.loader is None else self.loader.dataset)
         self.is_stream = isinstance(self.dataset, IterableDataset)
         self.length = _length_or_none(self.dataset)
-        """The number of samples in an epoch; None for a stream that does not tell."""
+        """The number of samples in an epoch; None for a stream without a length."""
         if self.length == 0:
             raise ValueError("no sample in a dataset: check its path and filters, and return None for no test set")
         if self.loader is not None:

@@ -56,7 +56,7 @@ class StreamedBatches(Batches):
         self._epoch_start_states = [self._initial]
         """The stream's state at the start of this epoch: each rank's if it shards itself."""
         self._bookmarks: list[dict[str, Any] | None] = []
-        """Where a stream with a state_dict is within this epoch, likewise; without, a resume reads up to there."""
+        """The position within this epoch: each rank's if sharded. Without one, a resume reads up to the position."""
         self._collator_generators = find_generators(samples.collate)
         # The order of a stream depends on the number of workers above 1, so only the task may choose more.
         self.workers = samples.workers if samples.workers > 1 else min(1, loading.workers)

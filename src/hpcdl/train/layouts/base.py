@@ -25,7 +25,7 @@ class Layout:
     """
 
     summary = ""
-    """The layout in words; nothing for a replicated model."""
+    """A description for the run's output; empty for a replicated model."""
     scaler_type = GradScaler
     divides_model = False
     """Whether the model is never run as a whole without exchanges between its blocks."""

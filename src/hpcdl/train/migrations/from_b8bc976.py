@@ -100,6 +100,7 @@ def _parse_schedule(sentence: str, batch: int, current: dict[str, Any]) -> dict[
 def _parse_compression(
     method: str, exchange: str, options_text: str | None, current: dict[str, Any] | None
 ) -> dict[str, Any]:
+    """Return the saved compression in the current form, with the defaults that the old text left out."""
     from hpcdl.compress.catalogue import defaults
 
     # Only the options that were given, in any order.

@@ -65,13 +65,13 @@ class AllReduceSums(Sums[GlobalBatch]):
 
     @property
     def reduction(self) -> str:
-        """The algorithm and the form of the gradients, in words."""
+        """The algorithm and the form of the gradients, for the run's output."""
         name, encoding = name_of(self.algorithm), self._encoding()
         return f"{name} {encoding}" if encoding and name != "auto" else encoding or name
 
     @property
     def summary(self) -> str:  # type: ignore[override]
-        """The all-reduce and its buckets, in words."""
+        """The all-reduce and its buckets, for the run's output."""
         reducer = self.reducer
         buckets = f"buckets of {reducer.bucket_cap_mb or FIXED_MB:g} MiB"
         if reducer.bucket_cap_mb is None and spans_nodes(self.comm):

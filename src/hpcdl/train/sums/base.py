@@ -47,7 +47,7 @@ class Sums(Generic[B_contra]):
     """
 
     summary = ""
-    """The sums in words."""
+    """A description of the reduction, for the run's output."""
 
     def __init__(self, strategy: Strategy) -> None:
         self.strategy, self.config, self.comm = strategy, strategy.config, strategy.comm

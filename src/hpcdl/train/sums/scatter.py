@@ -42,7 +42,7 @@ class ScatterSums(Sums[GlobalBatch]):
 
     @property
     def summary(self) -> str:  # type: ignore[override]
-        """The reduce-scatter in words."""
+        """The reduce-scatter's dtype and algorithm, for the run's output."""
         encoding = f"gradients in {self.wire_dtype} between nodes, " if self.wire_dtype else ""
         return f"{encoding}reduce-scatter {name_of(self.algorithm)}"
 

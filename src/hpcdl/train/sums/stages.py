@@ -50,7 +50,7 @@ class StageSums(Sums[GlobalBatch]):
 
     @property
     def summary(self) -> str:  # type: ignore[override]
-        """The schedule and the reduction in words."""
+        """The schedule and the reduction, for the run's output."""
         layout = self.layout
         schedule = f"{layout.mode.pipeline_schedule} with {layout.micro_batches} micro-batches"
         return updates.summary_with_compression(

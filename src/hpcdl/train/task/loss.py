@@ -155,11 +155,11 @@ class Loss:
         return self.labels is None and self.returns_count is False and not self.observes
 
     def count(self, data: Any) -> int | None:
-        """Return a batch's number of valid targets if its labels tell it before the forward pass, else None."""
+        """Return a batch's number of valid targets if it can be counted from the labels, else None."""
         return self.labels.count(data) if self.labels and not self.returns_count else None
 
     def mean(self, model: Any, data: Any, samples: int = 1) -> tuple[Tensor, float]:
-        """Return a batch's mean loss and its count, which is `samples` if nothing else tells it.
+        """Return a batch's mean loss and its count, which is `samples` unless the targets are counted.
 
         For a count of 0 the loss and its gradients are 0.
         """
@@ -221,6 +221,7 @@ class Loss:
 
 
 def _count_as_float(count: Any) -> float:
+    """Return the count of a (sum, count) pair. Raise TypeError unless it is one number without a gradient."""
     if isinstance(count, Tensor) and (count.numel() != 1 or count.requires_grad):
         got = "a tensor that requires a gradient" if count.numel() == 1 else f"shape {tuple(count.shape)}"
     elif hasattr(count, "__float__"):

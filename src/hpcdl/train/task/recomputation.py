@@ -21,7 +21,7 @@ from hpcdl.train.task.variables import Names, Usage, Variable
 TOLERANCE, COARSE_TOLERANCE = 1e-4, 2e-2
 """Relative to an output's largest element, in 32 and 16 bits: kernels may add in another order each time."""
 SAMPLED_ELEMENTS = 4096
-"""About this many elements of an output are kept, with its norm, for the comparison in backward."""
+"""About this many elements of an output are kept, with its norm, to verify its recomputation."""
 UNVERSIONED_ACCESSORS = ("data", "data_ptr", "numpy")
 """The attributes through which code can write to a tensor without changing its version."""
 

@@ -22,7 +22,7 @@ from hpcdl.train.task.variables import LIBRARIES, SMALL_BYTES, Variable, is_larg
 INTERNAL_ATTRIBUTES = {*vars(nn.Module()), "forward"} - {"training", "_buffers"}
 """A module's attributes that are left alone: sharding changes hooks and parameters between the passes."""
 _NUMPY = np.random.get_state.__self__  # type: ignore[attr-defined]
-"""The generator behind NumPy's global functions."""
+"""The generator that NumPy's global functions use."""
 
 
 class Snapshot:

@@ -44,6 +44,7 @@ class StageGradients(Gradients):
         return self._pipeline.mesh.replica == 0 and parameter.grad is not None and self._pipeline.owns(parameter)
 
     def _norm(self) -> Tensor | float:
+        """Return the norm of the whole model's gradient (a collective call)."""
         counted = [
             own(parameter.grad)
             for parameter in self.model.parameters()

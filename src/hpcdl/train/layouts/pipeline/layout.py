@@ -104,7 +104,7 @@ class PipelineLayout(Layout):
 
     @property
     def summary(self) -> str:  # type: ignore[override]
-        """The mesh in words."""
+        """The numbers of replicas, stages and parts, for the run's output."""
         mode = self.mode
         text = f"{self.strategy.data_size} replicas x {mode.stages} stages x {mode.split} parts of layers"
         return text + ", sharded optimiser" * bool(mode.shard)
@@ -162,7 +162,7 @@ class PipelineLayout(Layout):
             self._on_last_stage(self._try_loss)
             if not self.pipeline.last:
                 self._try_loss(None)
-        batches = self.strategy.batches  # first for what the layers and the data tell
+        batches = self.strategy.batches  # first the checks that need no forward pass
         check_task(
             self.strategy.task,
             self.model,
