@@ -345,5 +345,6 @@ def _notes_on_stopping(model: str, kinds: set[str]) -> Iterator[str]:
             elif token not in known:
                 yield (
                     f"answers end with {tag}, at which the pretrained model does not stop, but --output will. If it "
-                    "has never seen that token, an adapter needs the output layer too: --lora-targets all-linear,lm_head"
+                    "has never seen that token, an adapter needs the output layer too: --lora-targets "
+                    "all-linear,lm_head"
                 )
