@@ -296,8 +296,8 @@ FAULTS = [Fault(*row) for row in [
      "losses.clear()"),
     ("a resumed epoch's loss forgets what came before",
      "train/checkpoint/state.py", "mpi/train/test_fit mpi/train/test_recipe mpi/train/test_compress_train",
-     "dict(own[key]) if own else",
-     "{} if own else"),
+     "dict(per_rank[key]) if per_rank else",
+     "{} if per_rank else"),
 
     # ---- torch.distributed
     ("a reduce_scatter spoils its input",
@@ -501,8 +501,8 @@ FAULTS = [Fault(*row) for row in [
      "correction"),
     ("ranks that have drifted apart are not told of",
      "train/strategies/base.py", "mpi/train/test_train_command mpi/train/test_train",
-     "if problem is None and apart:",
-     "if problem is None and apart < 0:"),
+     "if problem is None and difference:",
+     "if problem is None and difference < 0:"),
     ("DGC's weight decay is as much weaker as it has momentum",
      "train/sums/compression_rules.py", "mpi/train/test_compress_train mpi/train/test_train_command",
      '"weight_decay": group["weight_decay"] / (1 - method.momentum)',
