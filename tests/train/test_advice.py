@@ -4,9 +4,9 @@ import random
 from dataclasses import replace
 
 import pytest
-from hpcdl.collectives import Link
 from train_lines import request
 
+from hpcdl.collectives import Link
 from hpcdl.train.callbacks.advice import Observed, Step, Times, advice, expected_gains, summarise_times
 from hpcdl.train.config.modes import MODES
 from hpcdl.tuning.model import Shape
