@@ -61,7 +61,7 @@ def open_device(name: str | torch.device | None, comm: MPI.Intracomm, local_rank
 
 
 def granted_gpus(environ: Mapping[str, str] = os.environ) -> str | None:
-    """Return "NAME=value" of an environment variable that shows that the job has GPUs; None if there is none."""
+    """Return a variable, with its value, which says that the job was given GPUs; None if there is none."""
     names = [name for name in GPU_LISTS if environ.get(name, "").strip() not in NO_GPUS]
     names += [GPU_COUNT] if environ.get(GPU_COUNT, "") not in ("", "0") else []
     return f"{names[0]}={environ[names[0]]}" if names else None
