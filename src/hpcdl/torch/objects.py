@@ -15,8 +15,8 @@ from torch.nn.parameter import is_lazy
 
 import hpcdl
 from hpcdl.arrays.torch import is_dtensor, lent
-from hpcdl.comm.errors import any_problem, raise_on_all_ranks, require_equal
-from hpcdl.comm.waits import waiting
+from hpcdl.comm.errors import raise_on_all_ranks, require_equal
+from hpcdl.comm.waits import waiting, watched
 from hpcdl.errors import MismatchError
 from hpcdl.torch.local_shards import Detached, layout_of, local, part_of, reshard, same_parts
 from hpcdl.torch.nested import downloaded, mapped, uploaded
@@ -208,25 +208,27 @@ def compare_kinds(own: Channel, kinds: list[tuple[str, str]], root: int) -> None
 def _differing(own: Channel, kinds: list[tuple[str, str]], root: int) -> str | None:
     """The first name, shape or type that is not as on the root, as one line that all ranks get alike."""
     theirs: list[tuple[str, str]] = own.wire.bcast(kinds, root)
-    return any_problem(own.wire, _first_difference(kinds, theirs, root))
+    found: list[str | None] = watched(own.wire).allgather(_first_difference(kinds, own.rank, theirs, root))
+    first, *others = [each for each in found if each] or [""]
+    return f"{first} ({len(others) + 1} of {own.size} ranks differ from rank {root})" if others else first or None
 
 
-def _first_difference(mine: list[tuple[str, str]], theirs: list[tuple[str, str]], root: int) -> str | None:
+def _first_difference(mine: list[tuple[str, str]], rank: int, theirs: list[tuple[str, str]], root: int) -> str | None:
     if mine == theirs:
         return None
-    names, their_names = [name for name, _ in mine], [name for name, _ in theirs]
+    names, their_names = dict(mine), dict(theirs)
     for name in their_names:
-        if name not in set(names):
-            return f"{name!r} is missing, but rank {root} has it"
+        if name not in names:
+            return f"{name!r} is missing on rank {rank}, but rank {root} has it"
     for name in names:
-        if name not in set(their_names):
-            return f"{name!r} does not exist on rank {root}"
+        if name not in their_names:
+            return f"{name!r} is missing on rank {root}, but rank {rank} has it"
     for (name, kind), (their_name, their_kind) in zip(mine, theirs, strict=False):
         if name != their_name:
-            return f"{name!r} comes where rank {root} has {their_name!r}: all ranks must have the same order"
+            return f"rank {rank} has {name!r} where rank {root} has {their_name!r}: all ranks must have the same order"
         if kind != their_kind:
-            return f"{name!r} is {kind}, and on rank {root} {their_kind}"
-    return f"there are {len(mine)} tensors, and on rank {root} {len(theirs)}: a name appears twice"
+            return f"{name!r} differs between ranks: rank {rank} has {kind}, but rank {root} has {their_kind}"
+    return f"rank {rank} has {len(mine)} tensors, but rank {root} has {len(theirs)}: a name appears twice"
 
 
 @torch.no_grad()
@@ -251,11 +253,14 @@ def batches(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
     """The tensors, of one type and together of BATCH_BYTES, or one alone."""
     # Of one type, since within a mixture some would not begin where their type's elements may.
     pending: dict[object, list[Tensor]] = {}
+    nbytes: dict[object, int] = {}
     for tensor in tensors:
-        batch = pending.setdefault((tensor.dtype, tensor.device), [])
-        if batch and sum(one.nbytes for one in batch) + tensor.nbytes > BATCH_BYTES:
+        kind = tensor.dtype, tensor.device
+        batch = pending.setdefault(kind, [])
+        if batch and nbytes[kind] + tensor.nbytes > BATCH_BYTES:
             yield batch
-            batch = pending[tensor.dtype, tensor.device] = []
+            batch = pending[kind] = []
+        nbytes[kind] = tensor.nbytes + (nbytes[kind] if batch else 0)
         batch.append(tensor)
     yield from pending.values()
 

@@ -155,7 +155,7 @@ def test_ranks_that_differ_go_on_each_from_its_own(comm: MPI.Intracomm, folder: 
         save_checkpoint(folder, **parts, extra=extra, comm=comm)
     assert bool(caught) == (comm.rank == 0)
     if caught:
-        what = "is float32 (3, 3) on cpu, and on rank 0 float32 (2, 3)" if stages else "on rank 1 is not bitwise equal"
+        what = "differs between ranks: rank 1 has float32 (3, 3)" if stages else "on rank 1 is not bitwise equal"
         assert f"each rank's own model and optimizer will be saved, as 'weight' {what}" in str(caught[0].message)
     assert train(*range(6, 9))[-1] == whole
     said = refusal(comm, load_checkpoint, folder, model=parts["model"], per_rank=False)

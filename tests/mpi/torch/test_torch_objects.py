@@ -96,15 +96,15 @@ def test_parameters_of_any_length_travel_in_batches(comm: MPI.Intracomm, monkeyp
 def test_parameters_that_differ_between_ranks_are_refused_by_all(comm: MPI.Intracomm) -> None:
     a, b = torch.ones(2, 3), torch.ones(4)
     for wrong, message in [
-        ({"b": b, "a": a}, "'b' comes where rank 0 has 'a': all ranks must have the same order"),
-        ({"a": a}, "'b' is missing, but rank 0 has it"),
-        ({"a": a, "b": b, "c": b}, "'c' does not exist on rank 0"),
-        ({"a": a.t(), "b": b}, "'a' is float32 (3, 2) on cpu, and on rank 0 float32 (2, 3) on cpu"),
-        ({"a": a, "b": b.double()}, "'b' is float64 (4,) on cpu, and on rank 0 float32 (4,) on cpu"),
+        ({"b": b, "a": a}, "rank 2 has 'b' where rank 0 has 'a': all ranks must have the same order"),
+        ({"a": a}, "'b' is missing on rank 2, but rank 0 has it"),
+        ({"a": a, "b": b, "c": b}, "'c' is missing on rank 0, but rank 2 has it"),
+        ({"a": a.t(), "b": b}, "rank 2 has float32 (3, 2) on cpu, but rank 0 has float32 (2, 3) on cpu"),
+        ({"a": a, "b": b.double()}, "'b' differs between ranks: rank 2 has float64 (4,) on cpu, but rank 0 has"),
     ]:
         given = wrong if comm.rank == 2 else {"a": a, "b": b}
         said = refusal(comm, MismatchError, broadcast_parameters, given)
-        assert f"{message} (on rank 2 of 3)" in said and check_consistent(given, comm) == said
+        assert message in said and check_consistent(given, comm) == said
     for what, message in [
         ({"a": None}, "'a' is of type NoneType, not a tensor"),
         ([a, b.expand(3, 4)], "'tensor 1' is expanded"),
@@ -209,9 +209,9 @@ def test_optimisers_that_do_not_fit_are_refused_by_all(comm: MPI.Intracomm) -> N
     parameters = list(network().parameters())
     for wrong, message in [
         (torch.optim.Adam(parameters), "the same class of optimiser: rank 1 has Adam, rank 0 has SGD"),
-        (torch.optim.SGD(parameters[:2]), "'group 0, parameter 2' is missing, but rank 0 has it"),
+        (torch.optim.SGD(parameters[:2]), "'group 0, parameter 2' is missing on rank 1, but rank 0 has it"),
         (torch.optim.SGD([{"params": parameters[:2]}, {"params": parameters[2:]}]), "'group 0, parameter 2' is miss"),
-        (torch.optim.SGD(parameters[::-1]), "'group 0, parameter 0' is float32 (2,) on cpu"),
+        (torch.optim.SGD(parameters[::-1]), "'group 0, parameter 0' differs between ranks: rank 1 has float32 (2,)"),
     ]:
         optimizer = wrong if comm.rank else torch.optim.SGD(parameters)
         assert message in refusal(comm, MismatchError, broadcast_optimizer_state, optimizer)
