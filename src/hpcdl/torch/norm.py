@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 import gc
 from collections.abc import Callable, Iterator, Set
-from contextlib import contextmanager, nullcontext
-from functools import cache
+from contextlib import contextmanager
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -18,7 +18,16 @@ from torch.overrides import TorchFunctionMode
 from hpcdl.comm.communicators import own_communicator
 from hpcdl.logs import warn
 from hpcdl.torch.functional import refuse, sum_on_host
-from hpcdl.torch.private import in_backward, never_compiled
+from hpcdl.torch.norm_probe import mixes_samples
+from hpcdl.torch.private import (
+    checkpoint_state,
+    in_backward,
+    in_trace,
+    in_transform,
+    never_compiled,
+    next_node_number,
+    nodes_since,
+)
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -55,6 +64,9 @@ class SyncBatchNorm(_BatchNorm):
     where the mean is large.
     """
 
+    _is_probe = False
+    """True in the copy on which a subclass is tested. It does not normalise, and so does not communicate."""
+
     def __init__(
         self,
         num_features: int,
@@ -73,6 +85,8 @@ class SyncBatchNorm(_BatchNorm):
         """Normalise; in training a collective call."""
         if not self.training:
             return super().forward(input)
+        if self._is_probe:
+            return input.clone()
         # The gradients' checks use this communicator too, so a rank that skips this layer is noticed.
         comm = own_communicator(self.comm)
         if (error := self._refusal(input)) is not None:
@@ -176,7 +190,8 @@ def _update(
 # ---- conversion --------------------------------------------------------------------------------------------------
 
 _TORCH_CLASSES = (_BatchNorm, nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
-_MOMENTS = ("mean", "var", "std", "var_mean", "std_mean")
+_PROBED_PASSES = {0, *(16**power for power in range(1, 8))}
+"""The forward passes in training in which a subclass is tested: a schedule may turn its own statistics on later."""
 
 
 def convert_sync_batchnorm(module: nn.Module, comm: MPI.Comm | None = None) -> nn.Module:
@@ -186,9 +201,11 @@ def convert_sync_batchnorm(module: nn.Module, comm: MPI.Comm | None = None) -> n
     of other kinds are left alone. An optimiser created earlier keeps working. Not a collective call.
 
     A subclass, such as timm's BatchNormAct2d, keeps its methods and its forward pass, in which `super().forward` and
-    `F.batch_norm` use the global batch. If it computes statistics in another way, its first forward pass in training
-    raises a ValueError that names the layer. The conversion itself raises one for a lazy BatchNorm that has seen no
-    batch, and for a layer whose `forward` was replaced on the instance.
+    `F.batch_norm` use the global batch. Statistics that it computes in another way would stay local. So its first
+    forward pass in training also runs on copies, without those normalisations, and raises a ValueError that names the
+    layer if one sample's output or gradient still depends on others. That test is repeated after 16, 256, ... passes,
+    with a warning; it can miss a dependence that those batches do not show. The conversion itself raises ValueError for
+    a lazy BatchNorm that has seen no batch, and for a layer whose `forward` was replaced on the instance.
     """
     found = list(module.named_modules(remove_duplicate=False))  # one that is used twice has two names
     converted: dict[nn.Module, nn.Module] = {}
@@ -264,9 +281,7 @@ class _Functional(SyncBatchNorm):
     """What `super().forward` reaches in a converted subclass: torch's own code, which calls F.batch_norm."""
 
     def forward(self, input: Tensor) -> Tensor:
-        # A checkpoint inside the subclass's forward calls this again in backward, outside that forward's mode.
-        with _GlobalStatistics(self) if self.training and in_backward() else nullcontext():
-            return _BatchNorm.forward(self, input)
+        return _BatchNorm.forward(self, input)
 
 
 @cache
@@ -276,12 +291,19 @@ def _synchronised(kind: Any) -> Any:
         return kind
 
     def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if not self.training:
+        if not self.training and not self._is_probe:
             return super(result, self).forward(*args, **kwargs)
+        if not (self._is_probe or in_backward() or in_transform() or in_trace() or torch.is_inference_mode_enabled()):
+            passes = vars(self)["_passes"] = vars(self).get("_passes", -1) + 1
+            if passes in _PROBED_PASSES:
+                _probe(self, forward, args, kwargs, is_first=not passes)
+        first_node = next_node_number()
         with _GlobalStatistics(self) as mode:
             output = super(result, self).forward(*args, **kwargs)
-        if not mode.has_normalised and not in_backward():
-            mode.refuse("calls neither super().forward nor F.batch_norm")
+        if mode.is_checkpointed:  # it will normalise again, within one of these nodes
+            for node in nodes_since(first_node, output):
+                node.register_prehook(partial(_enter, mode))
+                node.register_hook(partial(_leave, mode))
         return output
 
     def reduce(self: Any, protocol: int) -> tuple[Any, ...]:
@@ -300,12 +322,61 @@ def _new_synchronised(kind: type) -> object:  # pickles hold this name
     return object.__new__(_synchronised(kind))
 
 
+def _enter(mode: TorchFunctionMode, *_: object) -> None:
+    mode.__enter__()  # type: ignore[no-untyped-call]
+
+
+def _leave(mode: TorchFunctionMode, *_: object) -> None:
+    mode.__exit__(None, None, None)  # type: ignore[no-untyped-call]
+
+
+def _probe(layer: SyncBatchNorm, forward: Callable[..., Any], args: Any, kwargs: Any, *, is_first: bool) -> None:
+    """Refuse a converted subclass that takes statistics of the local batch. Once it has trained, only warn."""
+
+    def make_copy() -> SyncBatchNorm:
+        twin = copy.deepcopy(layer)
+        for each in twin.modules():
+            vars(each)["_is_probe"] = True
+        return twin
+
+    try:
+        is_local = mixes_samples(make_copy, forward, args, kwargs)
+    except Exception as error:
+        if is_first:
+            warn(
+                f"{_described(layer)} could not be tested on a copy ({type(error).__name__}: {error}). If it takes "
+                "statistics other than by super().forward or F.batch_norm, they are those of this rank's batch"
+            )
+        return
+    problem = "takes statistics of the local batch other than by super().forward or F.batch_norm"
+    if is_local and is_first:
+        del vars(layer)["_passes"]  # so that it is refused again
+        _refuse(layer, problem)
+    if is_local:
+        warn(f"{_described(layer)} is only partly synchronised, as its forward now {problem}")
+
+
+def _described(layer: SyncBatchNorm) -> str:
+    return f"{vars(layer).get('_path', '')!r} ({type(layer).__name__})"
+
+
+def _refuse(layer: SyncBatchNorm, problem: str) -> NoReturn:
+    """Raise ValueError on all ranks."""
+    error = ValueError(
+        f"the statistics of {_described(layer)} cannot be synchronised, as its forward {problem}: normalise by "
+        "super().forward, or convert only the module's other layers"
+    )
+    refuse(error, own_communicator(layer.comm))
+
+
 class _GlobalStatistics(TorchFunctionMode):
     """While a converted subclass runs its forward, replaces torch's batch_norm by the synchronised one."""
 
     def __init__(self, layer: SyncBatchNorm) -> None:
         self._layer = layer
-        self.has_normalised = False
+        self._outside = checkpoint_state()
+        self.is_checkpointed = False
+        """Whether the forward has normalised inside a checkpoint of its own."""
 
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -315,10 +386,6 @@ class _GlobalStatistics(TorchFunctionMode):
             names = ("input", "weight", "bias", "running_mean", "running_var", "training", "momentum", "eps")
             given = dict(zip(names, args, strict=False)) | kwargs
             return self._batch_norm(**{name: given[name] for name in names})
-        if getattr(func, "__name__", "") in _MOMENTS and args and args[0].dim() > 1:
-            dims = kwargs.get("dim", args[1] if len(args) > 1 else None)
-            if dims is not False and 0 in (dims if isinstance(dims, list | tuple) else [dims]):
-                self.refuse(f"takes the {func.__name__} of the local batch")
         return func(*args, **kwargs)
 
     def _batch_norm(
@@ -333,21 +400,14 @@ class _GlobalStatistics(TorchFunctionMode):
         eps: float = 1e-5,
     ) -> Tensor:
         layer = self._layer
-        self.has_normalised = True
         if not training:
             return nn.functional.batch_norm(input, running_mean, running_var, weight, bias, training, momentum, eps)
+        self.is_checkpointed |= checkpoint_state() != self._outside
+        if layer._is_probe:
+            return input.clone()
         # Ghost and instance normalisation fold samples into the channels, which then mean other things on each rank.
         if (error := layer._refusal(input)) is not None:
-            self.refuse(f"passes F.batch_norm another input than its own ({error})")
+            _refuse(layer, f"passes F.batch_norm another input than its own ({error})")
         output, n, mean, variance, _ = layer._normalise(own_communicator(layer.comm), input, weight, bias, eps)
         _update(running_mean, running_var, n, mean, variance, momentum)
         return output
-
-    def refuse(self, problem: str) -> NoReturn:
-        """Raise ValueError on all ranks."""
-        layer = self._layer
-        error = ValueError(
-            f"the statistics of {vars(layer).get('_path', '')!r} ({type(layer).__name__}) cannot be synchronised, as "
-            f"its forward {problem}: normalise by super().forward, or convert only the module's other layers"
-        )
-        refuse(error, own_communicator(layer.comm))

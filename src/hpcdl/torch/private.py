@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial, wraps
 from operator import attrgetter
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -80,6 +81,28 @@ def will_accumulate(node: Any) -> bool:
         return bool(torch._C._will_engine_execute_node(node))
     except RuntimeError:  # torch.autograd.grad returns its gradient instead
         return False
+
+
+def next_node_number() -> int:
+    """Return the number that this thread's next node of autograd's graph gets; see `nodes_since`."""
+    return int(torch.autograd._get_sequence_nr())  # type: ignore[attr-defined]
+
+
+def nodes_since(number: int, outputs: Any) -> list[Any]:
+    """Return the nodes of these outputs' graph that were made since `next_node_number` gave that, except for leaves."""
+    found: dict[Any, None] = {}
+    pending = [each.grad_fn for each in tensors_in(outputs)]
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in found and node.next_functions and node._sequence_nr() >= number:
+            found[node] = None
+            pending += [each for each, _ in node.next_functions]
+    return list(found)
+
+
+def checkpoint_state() -> object:
+    """Return a value that changes inside a checkpoint, which turns gradients off or hooks the saved tensors."""
+    return torch.is_grad_enabled(), torch._C._autograd._top_saved_tensors_default_hooks(True)
 
 
 def in_backward() -> bool:
@@ -190,6 +213,14 @@ def never_compiled(kind: Any) -> Any:
         if code := getattr(getattr(each, "fget", each), "__code__", None):
             frames.set_code_exec_strategy(code, skip)
     return kind
+
+
+def never_traced(kind: type) -> None:
+    """As `never_compiled`, for a class whose methods compiled code calls, and would inline. Its bases count too."""
+    for base in kind.__mro__[:-1]:
+        for each in vars(never_compiled(base)).values():
+            if isinstance(each, FunctionType):
+                vars(each)["_torchdynamo_disable"] = True
 
 
 def profiled(name: str, tensors: Any) -> Any:

@@ -2,6 +2,7 @@
 
 import copy
 import pickle
+import threading
 import warnings
 
 import pytest
@@ -75,6 +76,43 @@ class Renormalised(nn.BatchNorm2d):
         return super().forward(x) + x.detach().mean(dim=(0, 2, 3)).view(-1, 1, 1)
 
 
+class Transposed(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x) * x.detach().transpose(0, 1).flatten(1).var(-1).sqrt().clamp(0.3, 3).view(-1, 1, 1)
+
+
+class Summed(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x - torch.einsum("nchw->c", x).view(-1, 1, 1) / x[:, 0].numel())
+
+
+class Streaming(nn.BatchNorm2d):
+    """It subtracts the mean of earlier batches."""
+
+    def forward(self, x):
+        y = x - self.running_mean.view(-1, 1, 1)
+        self.running_mean = self.running_mean.lerp(x.detach().sum(axis=(0, 2, 3)) / x[:, 0].numel(), 0.1)
+        return y
+
+
+class OnlyInBackward(nn.BatchNorm2d):
+    def forward(self, x):
+        mean = x.mean(-4)
+        return super().forward(x) + (mean - mean.detach())
+
+
+class FrozenByHand(nn.BatchNorm2d):
+    def forward(self, x):
+        scale = self.weight * (self.running_var + self.eps).rsqrt()
+        return (x - self.running_mean.view(-1, 1, 1)) * scale.view(-1, 1, 1) + self.bias.view(-1, 1, 1)
+
+
+class Logging(nn.BatchNorm2d):
+    def forward(self, x):
+        self.means = [*getattr(self, "means", []), x.detach().mean(0)]
+        return super().forward(x)
+
+
 class Ghost(nn.BatchNorm2d):
     def forward(self, x):
         return functional.batch_norm(x.view(-1, 8, *x.shape[2:]), None, None, training=True).view_as(x)
@@ -105,7 +143,9 @@ def assert_trains_as_one_process(model, plain, comm, call=None):
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
 
 
-@pytest.mark.parametrize("kind", [Activated, Pasted, Native, Frozen, NeverTrains, Nested, TorchsActivated])
+@pytest.mark.parametrize(
+    "kind", [Activated, Pasted, Native, Frozen, NeverTrains, Nested, TorchsActivated, FrozenByHand, Logging]
+)
 @pytest.mark.thorough(only="Nested")
 def test_a_subclass_keeps_its_behaviour_and_gets_global_statistics(comm, kind):
     plain = network(kind, nn.BatchNorm2d)
@@ -132,15 +172,45 @@ def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
     assert_trains_as_one_process(model, plain, comm)
 
 
-@pytest.mark.parametrize("kind", [ByHand, Renormalised, Ghost])
+@pytest.mark.parametrize("kind", [ByHand, Renormalised, Ghost, Transposed, Summed, Streaming, OnlyInBackward])
 def test_a_subclass_that_cannot_be_synchronised_is_refused_by_name(comm, kind):
     model = convert_sync_batchnorm(network(kind), comm)
-    with pytest.raises(ValueError, match=rf"'1' \(Sync{kind.__name__}\) cannot be synchronised"):
-        model(batch(0, comm)[1])
+    for rows in 4, 1:
+        with pytest.raises(ValueError, match=rf"'1' \(Sync{kind.__name__}\) cannot be synchronised"):
+            model(batch(0, comm)[1][: 4 if kind is Ghost else rows])
     patched = network(nn.BatchNorm2d)
     patched[1].forward = patched[1].forward
     with pytest.raises(ValueError, match="'1' cannot be synchronised"):
         convert_sync_batchnorm(patched, comm)
+
+
+def test_the_test_of_a_subclass_leaves_no_trace_and_allows_dropout(comm):
+    class Dropping(Logging):
+        def forward(self, x):
+            return functional.dropout(super().forward(x), 0.5)
+
+    plain = network(Dropping)
+    states = []
+    for model in convert_sync_batchnorm(copy.deepcopy(plain), comm), plain:
+        torch.manual_seed(0)
+        model(batch(0, comm)[1])
+        states.append((len(model[1].means), int(model[1].num_batches_tracked), torch.rand(1)))
+    assert states[0] == states[1]
+
+
+def test_a_subclass_that_begins_to_take_its_own_statistics_or_cannot_be_copied_warns(comm):
+    class Scheduled(nn.BatchNorm2d):
+        def forward(self, x):
+            return super().forward(x) + (self.num_batches_tracked > 5) * x.mean(0)
+
+    model, x = convert_sync_batchnorm(network(Scheduled, Activated), comm), batch(0, comm)[1]
+    model[3].lock = threading.Lock()
+    with pytest.warns(RuntimeWarning, match=r"'3' \(SyncActivated\) could not be tested"):
+        model(x)
+    for _ in range(15):
+        model(x)
+    with pytest.warns(RuntimeWarning, match=r"'1' \(SyncScheduled\) is only partly synchronised"):
+        model(x)
 
 
 @pytest.mark.parametrize("when", ["before wrapping", "after wrapping", "beside a process group"])
@@ -317,11 +387,21 @@ def test_a_new_layer_of_a_copy_is_rank_0s_before_it_is_used(comm):
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
-def test_a_subclass_may_checkpoint_its_normalisation(comm, reentrant):
+@pytest.mark.parametrize("what", ["parent", "function", "layer"])
+def test_a_subclass_may_checkpoint_its_normalisation(comm, reentrant, what):
     class Checkpointed(Activated):
-        def forward(self, x):
-            return checkpoint(super().forward, x, use_reentrant=reentrant)
+        def block(self, x):
+            return functional.batch_norm(x, None, None, self.weight, self.bias, True).tanh()
 
-    plain = network(Checkpointed)
+        def forward(self, x):
+            if what == "layer":
+                return super().forward(x)
+            return checkpoint(super().forward if what == "parent" else self.block, x, use_reentrant=reentrant).sin()
+
+    class Outer(nn.Sequential):
+        def forward(self, x):
+            return checkpoint(self[1], self[0](x), use_reentrant=reentrant)
+
+    plain = Outer(*network(Checkpointed)) if what == "layer" else network(Checkpointed)
     model = DistributedDataParallel(convert_sync_batchnorm(copy.deepcopy(plain), comm), comm)
     assert_trains_as_one_process(model, plain, comm)
