@@ -235,7 +235,7 @@ FAULTS = [Fault(*row) for row in [
      "self._flat.mul_(self._factor)",
      "pass"),
     ("behind skip_synchronize() nothing is reduced any more",
-     "torch/ddp/optimizer.py", "mpi/torch/test_torch_optimizer mpi/torch/test_torch_scaler",
+     "torch/ddp/synchronizer.py", "mpi/torch/test_torch_optimizer mpi/torch/test_torch_scaler",
      "self._skips = before",
      "pass"),
     ("each rank judges its own gradients for inf",

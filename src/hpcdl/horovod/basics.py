@@ -73,6 +73,14 @@ def add_process_set(process_set: Any) -> ProcessSet:
     return made
 
 
+def process_set_of(ranks: list[int] | None) -> ProcessSet:
+    """Return the registered process set with these ranks, or for None the global one."""
+    communicator()  # raises before `init`
+    if found := [each for each in _sets if ranks in (None, each.ranks)]:
+        return found[0]
+    raise ValueError(f"there is no process set of the ranks {ranks}: call hvd.add_process_set({ranks}) first")
+
+
 def remove_process_set(process_set: ProcessSet) -> bool:
     """Remove a process set, and return whether it was registered. Collective."""
     if there := process_set in _sets[1:]:

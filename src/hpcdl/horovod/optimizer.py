@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
 
 from hpcdl.horovod import ops
-from hpcdl.horovod.basics import Adasum, Average, Sum, communicator
+from hpcdl.horovod.basics import Adasum, Average, Sum, communicator, process_set_of
 from hpcdl.horovod.compression import Compression
 from hpcdl.horovod.sets import WORLD, ProcessSet
-from hpcdl.torch.ddp.optimizer import reducing
+from hpcdl.torch.ddp.copies import Recipe
+from hpcdl.torch.ddp.passes import StepReducer
+from hpcdl.torch.ddp.synchronizer import Synchronizer
 
 
 def DistributedOptimizer(
@@ -26,6 +30,8 @@ def DistributedOptimizer(
     groups: Any = None,
     sparse_as_dense: bool = False,
     process_set: ProcessSet = WORLD,
+    *,
+    gradient_as_bucket_view: bool = True,
 ) -> Any:
     """Make `step()` first average or sum all ranks' gradients, and return the same optimiser."""
     if op not in (Average, Sum) or compression not in (Compression.none, Compression.fp16):
@@ -39,14 +45,10 @@ def DistributedOptimizer(
     if communicator() and not process_set.included():
         optimizer.synchronize, optimizer.skip_synchronize = lambda: None, nullcontext
         return optimizer
-    how = {"average": op == Average, "compare_parameters": False, "keep_sparse": True, "compares_skips": True}
-    wire = torch.float16 if compression is Compression.fp16 else None
-
-    def wrap(_: Any) -> None:
-        reducing(optimizer, named, process_set.comm, wire_dtype=wire, **how)
-
-    process_set.submit("optimizer", None, wrap, op, tensors=ops.with_gradients(optimizer))()
-    _in_order(optimizer, process_set)
+    options: dict[str, Any] = {"average": op == Average, "gradient_as_bucket_view": bool(gradient_as_bucket_view)}
+    options |= {"compare_parameters": False, "keep_sparse": True, "compares_skips": True}
+    options["wire_dtype"] = torch.float16 if compression is Compression.fp16 else None
+    InOrder(optimizer, named, process_set, passes_per_step=backward_passes_per_step, **options).start()
     return optimizer
 
 
@@ -57,24 +59,58 @@ def _set_passes(optimizer: Any, passes: int) -> None:
     optimizer.backward_passes_per_step = passes
 
 
-def _in_order(optimizer: Any, process_set: ProcessSet) -> None:
-    """Have the set's thread reduce the gradients, in turn with its other collectives, and also after `join`."""
-    kind, reduce = f"step-{len(process_set.optimizers)}", optimizer.synchronize
-    process_set.optimizers.append(optimizer)
+class InOrder(Synchronizer):  # pickles hold this name
+    """Has the set's thread reduce the gradients, in turn with its other collectives, and also after `join`."""
 
-    def run(_: Any) -> Any:
-        reduce()
-        return ops.with_gradients(optimizer)
+    def __init__(
+        self,
+        optimizer: Any,
+        named: Iterable[tuple[str, torch.Tensor]],
+        process_set: ProcessSet | list[int] | None,
+        *,
+        passes_per_step: int,
+        **options: Any,
+    ) -> None:
+        """A copy knows only the ranks of its process set, or None for the global one, until it connects."""
+        super().__init__(optimizer, named, process_set, **options)
+        _set_passes(optimizer, passes_per_step)
+        optimizer.set_backward_passes_per_step = partial(_set_passes, optimizer)
 
-    def stand_in(_: Any) -> None:
-        optimizer.zero_grad()
-        reduce()
-        optimizer.zero_grad()
+    def _connect(self) -> StepReducer:
+        optimizer = self._optimizer()
+        if not isinstance(self._place, ProcessSet):
+            self._place = process_set_of(self._place)
+        process_set = self._place
+        made: list[StepReducer] = []
 
-    if not isinstance(optimizer, torch.optim.LBFGS):  # it also reduces the loss, which a rank that has joined lacks
-        process_set.stand_ins[kind] = stand_in
+        def connect(_: Any) -> None:
+            made.append(self._new_reducer(process_set.comm))
 
-    def synchronize() -> None:
-        process_set.submit(kind, None, run, tensors=ops.with_gradients(optimizer))()
+        op = Average if self._options["average"] else Sum
+        process_set.submit("optimizer", None, connect, op, tensors=ops.with_gradients(optimizer))()
+        self._kind = f"step-{len(process_set.optimizers)}"
+        process_set.optimizers.append(optimizer)
+        if not isinstance(optimizer, torch.optim.LBFGS):  # it also reduces the loss, which a rank that has joined lacks
+            process_set.stand_ins[self._kind] = self._stand_in
+        return made[0]
 
-    optimizer.synchronize = synchronize
+    def _recipe(self) -> Recipe:
+        recipe = super()._recipe()
+        place = None if self._place is WORLD else getattr(self._place, "ranks", self._place)
+        passes = self._optimizer().backward_passes_per_step
+        return replace(recipe, place=place, options=recipe.options | {"passes_per_step": passes})
+
+    def synchronize(self) -> None:
+        """Reduce all gradients now (a collective call), so that they can be clipped or inspected before the step."""
+        _ = self.reducer  # a copy connects
+        self._place.submit(self._kind, None, self._reduce, tensors=ops.with_gradients(self._optimizer()))()
+
+    def _reduce(self, _: Any) -> Any:
+        super().synchronize()
+        return ops.with_gradients(self._optimizer())
+
+    def _stand_in(self, _: Any) -> None:
+        with self.reducer.kept.set_aside():
+            self._optimizer().zero_grad()
+            super().synchronize()
+            self._optimizer().zero_grad()

@@ -111,7 +111,7 @@ def test_clipping_behind_synchronize_is_clipping_the_whole_batchs_gradient(comm:
     pair.assert_follows()
 
 
-def test_state_goes_out_and_in_and_a_pickle_is_a_plain_optimiser(comm: MPI.Intracomm) -> None:
+def test_state_goes_out_and_in_and_a_pickle_keeps_its_class(comm: MPI.Intracomm) -> None:
     pair = Pair(comm)
     for step in range(4):
         pair.zero_grad()
@@ -126,8 +126,8 @@ def test_state_goes_out_and_in_and_a_pickle_is_a_plain_optimiser(comm: MPI.Intra
         if step == 2:
             pair.optimiser.load_state_dict(pair.optimiser.state_dict())
     pair.assert_follows()
-    plain = pickle.loads(pickle.dumps(pair.optimiser))
-    assert type(plain) is torch.optim.SGD and not hasattr(plain, "synchronize")
+    loaded = pickle.loads(pickle.dumps(pair.optimiser))
+    assert type(loaded) is torch.optim.SGD and hasattr(loaded, "synchronize")
 
 
 def test_what_cannot_work_is_refused_by_all(comm: MPI.Intracomm) -> None:
@@ -136,7 +136,7 @@ def test_what_cannot_work_is_refused_by_all(comm: MPI.Intracomm) -> None:
         with pytest.raises(ValueError, match=f"{name} must be .*got '?{value}"):
             DistributedOptimizer(SGD(model.parameters()), comm=comm, **({name: value} if comm.rank else {}))
     shorter = model if comm.rank != 1 else model[:3]
-    with pytest.raises(MismatchError, match=r"'4.weight' is missing, but rank 0 has it \(on rank 1 of") as raised:
+    with pytest.raises(MismatchError, match=r"'4.weight' is missing on rank 1, but rank 0 has it") as raised:
         DistributedOptimizer(SGD(shorter.parameters()), shorter.named_parameters(), comm=comm)
     assert same(comm, str(raised.value))
 

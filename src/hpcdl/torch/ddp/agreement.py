@@ -172,7 +172,8 @@ def _diverged(name: str, updated_by: int, kept_by: int) -> str:
         )
     return (
         f"{problem}. {passes}. If parameters, or the optimiser's state or options, were changed or loaded on some "
-        "ranks only, call broadcast_parameters and broadcast_optimizer_state. If processors only round differently, "
+        "ranks only, call broadcast_parameters and broadcast_optimizer_state. An optimiser in backward uses "
+        "unreduced gradients: update after backward. If processors only round differently, "
         "or if each rank perturbs its weights between two passes and restores them, as in sharpness-aware training, "
         "pass compare_parameters=False"
     )

@@ -19,8 +19,15 @@ from hpcdl.torch.optim.scaler import GradScaler
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-OF_TORCH = ("process_group", "device_mesh", "mixed_precision", "init_sync", "check_reduction", "dim")
-"""Arguments of torch's wrapper that are accepted only as None."""
+OF_TORCH = {
+    **dict.fromkeys(("process_group", "device_mesh", "mixed_precision", "bucket_cap_mb_list")),
+    **dict.fromkeys(("delay_all_reduce_named_params", "param_to_hook_all_reduce")),
+    **dict.fromkeys(("check_reduction", "skip_all_reduce_unused_params"), False),
+    **dict.fromkeys(("batched_grad_copy", "lazy_bucket_allocation"), False),
+    "init_sync": True,
+    "dim": 0,
+}
+"""Arguments of torch's wrapper that are accepted only as None, or with this value, which is torch's default."""
 
 
 def check(module: nn.Module, comm: MPI.Comm | None, options: Mapping[str, Any], unknown: Mapping[str, Any]) -> None:
@@ -57,8 +64,9 @@ def _check_unknown(unknown: Mapping[str, Any]) -> None:
     for name, value in unknown.items():
         if name not in OF_TORCH:
             raise TypeError(f"DistributedDataParallel has no argument {name}")
-        if value is not None:
-            instead = "pass an mpi4py communicator as comm" if name in OF_TORCH[:2] else "leave it out"
+        if value is not None and not (isinstance(value, int) and value == OF_TORCH[name]):
+            is_group = name in ("process_group", "device_mesh")
+            instead = "pass an mpi4py communicator as comm" if is_group else "leave it out"
             raise ValueError(f"{name}={value!r} is not supported: {instead}")
 
 
@@ -109,7 +117,7 @@ def _check_same_result(module: nn.Module, options: Mapping[str, Any]) -> None:
         raise ValueError("same_result sums 32-bit integers after backward: leave out wire_dtype and overlap=True")
     used = {
         "ignore": ignored(module, options["ignore"]),
-        "broadcast_buffers=False": not options["broadcast_buffers"],
+        "broadcast_buffers=False (or forward_sync_buffers=False)": not options["broadcast_buffers"],
         "scaler=": options["scaler"] is not None,
     }
     if refused := [name for name, is_used in used.items() if is_used]:

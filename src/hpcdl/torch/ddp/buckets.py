@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor
@@ -33,6 +33,14 @@ the core that computes about 0.5 ms."""
 
 SMALL_BYTES = 1 << 16
 """Up to this size the calls that copy a gradient take longer than the copy."""
+
+_storages: WeakSet[torch.UntypedStorage] = WeakSet()
+"""The memory of all reducers' buckets."""
+
+
+def is_in_bucket(gradient: Tensor) -> bool:
+    """Return whether this dense tensor is a view of a bucket, also of another reducer or of one that is gone."""
+    return gradient.untyped_storage() in _storages
 
 
 class Caps(NamedTuple):
@@ -149,6 +157,7 @@ class Bucket:
         held = [slot for slot in self.slots if slot.holds_gradient()]
         # DLPack gives the same memory a separate storage object, so torch can never move `plan_memory` itself.
         self.flat.data = from_dlpack(self.plan_memory)
+        _storages.add(self.flat.untyped_storage())
         for _, _, view in self.slots:
             view.data = self.flat.as_strided(view.shape, view.stride(), view.storage_offset())
         vars(self).pop("_cached_slots", None)  # this cached property holds the old addresses
@@ -197,12 +206,12 @@ class SmallGradients:
         self._owners: WeakKeyDictionary[torch.UntypedStorage, int] = WeakKeyDictionary()
 
     def defer_copy(self, index: int, gradient: Tensor | None) -> bool:
-        """Return whether a small gradient can be copied into its bucket later, with the others; if so, note it.
+        """Return whether a `deferrable` gradient can be copied into its bucket later, with the others; if so, note it.
 
         In any pass autograd may give two parameters' gradients the same memory. The second must then be copied at once,
         or a later in-place write to one would alter both.
         """
-        if index not in self.deferrable or gradient is None or gradient.is_sparse:
+        if gradient is None or gradient.is_sparse:
             return False
         owner = self.deferred.setdefault(gradient.untyped_storage().data_ptr(), index)
         return owner == index
@@ -261,7 +270,8 @@ def group(
             filled.append(members)
             members = []
             length = 0
-        unfilled[kind] = [*members, index], length + nbytes
+        members.append(index)
+        unfilled[kind] = members, length + nbytes
     filled += [members for members, _ in unfilled.values()]
     # A bucket is ready when the gradient of its last member arrives.
     return sorted(filled, key=lambda members: -members[-1])
@@ -280,6 +290,7 @@ def _allocate(members: Sequence[tuple[str, Tensor]], comm: MPI.Comm) -> tuple[Te
     else:
         flat = torch.zeros(length, dtype=first.dtype, device=first.device)
         device_of(flat).synchronize()  # any stream may be the first to write a gradient there
+    _storages.add(flat.untyped_storage())
     slots = list[Slot]()
     start = 0
     for name, parameter in members:

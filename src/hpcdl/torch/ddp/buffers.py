@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 from zlib import crc32
 
@@ -10,8 +12,11 @@ from torch import Tensor
 from hpcdl.arrays.handoff import stream_ordered
 from hpcdl.comm.waits import watched
 from hpcdl.errors import MismatchError, in_step
+from hpcdl.logs import warn
+from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.ddp.changes import Wrapped
-from hpcdl.torch.objects import copy_from_root, kinds_of, tensor_problem
+from hpcdl.torch.local_shards import layout_of
+from hpcdl.torch.objects import Named, copy_from_root, kinds_of, tensor_problem
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -76,7 +81,22 @@ class Buffers:
                 MismatchError(
                     f"buffer {name} is {kinds[0].get(name, 'missing')} on rank 0 and "
                     f"{kinds[rank].get(name, 'missing')} on rank {rank}, so it cannot be broadcast: register it with "
-                    f"persistent=False, or pass ignore=[{name!r}] or broadcast_buffers=False"
+                    f"persistent=False, or pass ignore=[{name!r}]"
                 )
             )
         return [local[name] for name in kinds[0] if name not in differing and not tensor_problem(local[name])]
+
+
+@contextmanager
+def warning_if_overwritten(named: Named, when: str) -> Iterator[None]:
+    """Warn on this rank if the block changes one of these buffers, which the program wants to stay local."""
+    named = [(name, each) for name, each in named if not tensor_problem(each) and not layout_of(each)]
+    before = read([checksum(each) for _, each in named])
+    yield
+    after = read([checksum(each) for _, each in named])
+    if names := [name for (name, _), old, new in zip(named, before, after, strict=True) if old != new]:
+        warn(
+            f"{when}, this rank's buffers {', '.join(names[:3])}{', ...' * (len(names) > 3)} were overwritten with "
+            "another rank's, which torch's wrapper does not do with broadcast_buffers=False: to keep them local, "
+            "list them in ignore="
+        )

@@ -85,8 +85,8 @@ class BucketReducer(BucketReduction):
         if self is None:  # the wrapper was dropped
             return
         # No end-of-backward callback is queued yet, so this is the pass's first gradient.
-        if self.final_callback() is None:
-            self._on_first_gradient(parameter)  # which may make new buckets
+        if self.final_callback() is None and not self._on_first_gradient(parameter):  # which may make new buckets
+            return
         index = self.index_of.get(id(parameter))
         if index is None:
             return
@@ -96,20 +96,25 @@ class BucketReducer(BucketReduction):
         if scheduler and scheduler.started and scheduler.arrived_after_start(index):
             return
         # Small gradients wait for one fused copy per bucket.
-        if not self._small_gradients.defer_copy(index, parameter.grad):
+        small = self._small_gradients
+        if index not in small.deferrable or not small.defer_copy(index, parameter.grad):
             self._store_gradient(index)
         if scheduler and self._reduction_pending and scheduler.count_gradient(index):
             if scheduler.full and not self.parameter_hooks.others_may_write(parameter):
                 self._start_ready_buckets(scheduler)
             scheduler.poll()
 
-    def _on_first_gradient(self, parameter: Tensor) -> None:
-        """Begin the backward pass from a parameter's hook, if no hook on the module's outputs has done so."""
+    def _on_first_gradient(self, parameter: Tensor) -> bool:
+        """Begin a pass from a parameter's hook, as no hook on the outputs has. Return whether the gradient is ours."""
         if id(parameter) in self.index_of:
             self.begin_backward()
+        return True
 
     def _store_gradient(self, index: int) -> None:
         """Copy the gradient of the parameter with this index to its slot, its place in a bucket."""
+        kept = self.kept
+        if (kept.keeps_all or index in kept.tensors) and kept.keep(index):
+            return  # it stays `.grad`, and is copied when its bucket starts
         slot = self.slots[index]
         # If it is small, this parameter's future gradients may be copied with others in one faster call.
         self._small_gradients.classify(index, slot)
@@ -119,7 +124,11 @@ class BucketReducer(BucketReduction):
     def _start_ready_buckets(self, scheduler: BucketScheduler) -> None:
         """Start reducing the buckets that have all their gradients, while backward continues."""
         for bucket in scheduler.ready_buckets(self.hook):
-            if bucket.device.is_host:  # only there are copies deferred
+            if self.kept.tensors:
+                scheduler.sequential.wait_for_writers(bucket)
+                bucket.copy_gradients(self.extensions.store_gradient, will_reduce=True)
+                self.kept.rebind([self.index_of[id(slot.parameter)] for slot in bucket.slots])
+            elif bucket.device.is_host:  # only there are other copies deferred
                 bucket.copy_gradients(self.extensions.store_gradient, will_reduce=True)
             for extension in self.extensions.before_start:
                 extension(self, bucket)
@@ -131,7 +140,9 @@ class BucketReducer(BucketReduction):
             began = perf_counter()
             self.reduce()
             self.waited_s += perf_counter() - began
-        else:
+            return
+        if not self.kept.tensors:
             for bucket in self.buckets:
                 bucket.copy_gradients(self.extensions.store_gradient, will_reduce=False)
-            self._reset()
+        self.kept.tensors = {}
+        self._reset()

@@ -15,6 +15,7 @@ import hpcdl
 from hpcdl.errors import in_step
 from hpcdl.torch.ddp.agreement import DENSE, Status
 from hpcdl.torch.ddp.changes import Changes
+from hpcdl.torch.ddp.kept import can_take_result
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.steps import listen
 from hpcdl.torch.exact.among import Everybody, host_vector
@@ -45,6 +46,7 @@ class ExactReducer(Reducer):
         *,
         algorithm: Any,
         compare_parameters: bool = True,
+        gradient_as_bucket_view: bool = True,
         **options: Any,
     ) -> None:
         super().__init__((), comm, compare_parameters=False, **options)  # the guard compares buffers too
@@ -64,6 +66,11 @@ class ExactReducer(Reducer):
         """The parameters whose reduced gradient no step has used yet, with their versions."""
         self._carried: dict[int, torch.Tensor] = {}
         """Those gradients, set aside until the next reduction adds to them."""
+        self._uses_views = gradient_as_bucket_view
+        self._results: list[torch.Tensor | None] = [None] * len(self.named)
+        """The tensors that this reducer or autograd has made `.grad`. Any other is the program's."""
+        self._supplied: dict[int, torch.Tensor] = {}
+        """The program's, which get the next result."""
         self._had_local_forward = False
         """Whether this step has had a forward pass with `require_backward_grad_sync` off."""
         self._reached_request = False
@@ -96,10 +103,15 @@ class ExactReducer(Reducer):
         if self._unstepped:
             self._forget_manual_step()
         for index, (_, parameter) in enumerate(self.named):
+            gradient = parameter.grad
+            if gradient is None:
+                continue
+            if gradient is not self._results[index] and can_take_result(gradient, parameter):
+                self._supplied[index] = gradient
             if index not in self._unstepped:
                 parameter.grad = None
-            elif carry and parameter.grad is not None:
-                self._carried[index] = parameter.grad.clone()  # the next sum reuses its memory
+            elif carry:
+                self._carried[index] = gradient.clone()  # the next sum reuses its memory
                 parameter.grad = None
         if carry:
             self._unstepped = {}
@@ -113,7 +125,7 @@ class ExactReducer(Reducer):
         self._unstepped = {}
 
     def run_forward(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Callable[..., None]]:
-        """Call the module. Return its outputs, and the hook for their gradients."""
+        """Call the module. Return its outputs, and the method of this class to call when their gradients arrive."""
         # What forward does to a parameter, such as a clamp, is no step.
         unchanged = [index for index, old in self._unstepped.items() if version(self.named[index][1]) == old]
         outputs = module(*args, **kwargs)
@@ -128,9 +140,9 @@ class ExactReducer(Reducer):
         # A forward pass for a metric must not end the step early, so a request counts only if backward reaches it.
         self.sync.requested = False
         if self.sync.enabled and self.sync.required:
-            return outputs, self._begin_requested_backward
+            return outputs, ExactReducer._begin_requested_backward
         self._had_local_forward |= torch.is_grad_enabled()
-        return outputs, self.begin_backward
+        return outputs, ExactReducer.begin_backward
 
     def _begin_requested_backward(self, *_: object) -> None:
         """The output hook of a forward pass that ran with `require_backward_grad_sync` on."""
@@ -147,6 +159,22 @@ class ExactReducer(Reducer):
             elif earlier.any():  # an unused parameter keeps None, also after zero_grad(set_to_none=False)
                 parameter.grad = earlier
         self._unstepped = {index: version(each) for index, (_, each) in enumerate(self.named)}
+        if self._supplied or not self._uses_views:
+            self._copy_results()
+        else:
+            self._results = [each.grad for each in self._parameters]
+
+    @torch.no_grad()
+    def _copy_results(self) -> None:
+        """Copy the gradients to the tensors that the program has supplied, or without views to new ones."""
+        for index, parameter in enumerate(self._parameters):
+            if (gradient := parameter.grad) is None:
+                continue
+            if (supplied := self._supplied.pop(index, None)) is not None and supplied.dtype is gradient.dtype:
+                parameter.grad = supplied.copy_(gradient)
+                self._results[index] = None
+            else:
+                parameter.grad = self._results[index] = gradient if self._uses_views else gradient.clone()
 
     def before_update(self, optimizer: torch.optim.Optimizer) -> None:
         """Mark the optimiser's gradients as used. Not every optimiser changes the parameters' version counters."""
@@ -154,12 +182,16 @@ class ExactReducer(Reducer):
             for parameter in group["params"]:
                 self._unstepped.pop(self.index_of.get(id(parameter), NO_INDEX), None)
 
-    def _on_first_gradient(self, parameter: torch.Tensor) -> None:
+    def _on_first_gradient(self, parameter: torch.Tensor) -> bool:
         """Begin a pass that has bypassed the wrapper. Autograd has already added to this parameter's gradient."""
+        if self.is_dropped or (self.rivals and self._yields(parameter)):
+            return False
+        if (first := self.index_of.get(id(parameter))) is not None:
+            self._results[first] = parameter.grad
         self._unstepped.pop(self.index_of.get(id(parameter), NO_INDEX), None)
         for index in self._unstepped:  # so the others accumulate too: forward may be what has changed them
             self._unstepped[index] = version(self._parameters[index])
-        super()._on_first_gradient(parameter)
+        return super()._on_first_gradient(parameter)
 
     def _begin_step(self) -> None:
         """Snapshot the model before a step's first micro-batch, and again if its parameters have changed since."""

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 import hpcdl
 from hpcdl.errors import in_step
-from hpcdl.torch.ddp.buffers import Buffers
+from hpcdl.torch.ddp.buffers import Buffers, warning_if_overwritten
 from hpcdl.torch.ddp.changes import Wrapped
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.steps import listen
@@ -110,7 +110,9 @@ class Join:
         copy_from_root([each for _, each in self._wrapped.named_parameters()], self._comm, root)
         buffers = Buffers(self._wrapped, self._comm)
         buffers.root = root
-        buffers.broadcast(same_layout=False)
+        local = [] if self._reducer.buffers else self._wrapped.named_buffers()
+        with warning_if_overwritten(local, "at the end of join()"):
+            buffers.broadcast(same_layout=False)
         if self._reducer.scaler is not None:
             self._reducer.scaler.follow(self._comm, root)
         if len(self._active) < self._comm.size:

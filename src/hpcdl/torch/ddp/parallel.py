@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import copy
+import copyreg
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -20,16 +20,17 @@ from hpcdl.comm.launch import cores_per_rank
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import warn
 from hpcdl.torch.checksums import checksum, read
-from hpcdl.torch.ddp import arguments, attributes
+from hpcdl.torch.ddp import arguments, attributes, copies
 from hpcdl.torch.ddp.agreement import Status
-from hpcdl.torch.ddp.buffers import Buffers
+from hpcdl.torch.ddp.buffers import Buffers, warning_if_overwritten
 from hpcdl.torch.ddp.changes import Changes, Wrapped, layout
 from hpcdl.torch.ddp.exact import ExactReducer
 from hpcdl.torch.ddp.hooks import CommHook, GradBucket, spans_nodes
 from hpcdl.torch.ddp.join import Join, OptimizerStates
+from hpcdl.torch.ddp.ownership import Ownership
 from hpcdl.torch.ddp.parameter_hooks import ParameterHooks
-from hpcdl.torch.ddp.reducer import Reducer
-from hpcdl.torch.ddp.state import use_plain_keys, with_inner_versions
+from hpcdl.torch.ddp.reducer import Reducer, is_wrapped
+from hpcdl.torch.ddp.state import holds_hooks, use_plain_keys, with_inner_versions, without_plain_keys
 from hpcdl.torch.ddp.steps import listen
 from hpcdl.torch.ddp.sync import SyncState
 from hpcdl.torch.nested import moved
@@ -40,6 +41,12 @@ from hpcdl.torch.private import in_backward, leaves_in, will_accumulate
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+_NOT_COPIED = {
+    *("reducer", "_ownership", "_connecting_hooks", "_copied", "_comm", "_wrapped", "_optimizer_states", "_sync"),
+    *("_input_device", "_is_copy", "_has_trained"),
+}
+"""The attributes that a copy makes anew."""
 
 
 class DistributedDataParallel(nn.Module):
@@ -74,14 +81,17 @@ class DistributedDataParallel(nn.Module):
       mean over all micro-batches. A rank holds the gradient of each of its micro-batches until then, and `.grad` is
       None. The result is added to a gradient that was neither cleared nor used in a step. Changing all parameters in
       place, outside forward, counts as a step.
-    - `broadcast_buffers`: False keeps the buffers local to each rank.
+    - `forward_sync_buffers`, or its older name `broadcast_buffers`: False keeps the buffers local to each rank after
+      the start. Under the older name torch does not copy them at the start either, so a rank warns if that changes one.
     - `ignore`: the names of parameters and buffers that are neither broadcast nor reduced.
     - `scaler`: the `hpcdl.torch.GradScaler` in use. It checks each rank's gradients before they are reduced, to find
       its `culprit`. If one is not finite, a hook of `register_comm_hook` is not called, and all gradients are nan.
     - `find_unused_parameters`: rank 0 warns of parameters that no rank has used. They work without it too.
     - `device_ids`, `output_device`: must be the module's only device. With `device_ids` the inputs are moved there.
-    - `static_graph`, `gradient_as_bucket_view`: torch's hints. Every graph is supported, and gradients are always
-      views.
+    - `gradient_as_bucket_view`: each `.grad` is a view of its bucket, which later passes overwrite. With False it is a
+      tensor of its own that may be kept, as by default in torch; that takes the gradients' memory once more. A `.grad`
+      that is there before backward, such as a piece of your own flat tensor, always stays, and gets the result.
+    - `static_graph`: torch's hint; every graph is supported. torch's other arguments are accepted at their defaults.
 
     Layers may be frozen, unfrozen, converted, moved, added or replaced between steps, identically on all ranks; new
     trainable parameters start as rank 0's. Call the wrapper, not `.module`, in the first step after adding one. Sparse
@@ -91,7 +101,8 @@ class DistributedDataParallel(nn.Module):
 
     Layers of torch's nn.SyncBatchNorm are synchronised over `comm`, unless torch can do that over its process group.
     One rank alone may copy, unpickle and evaluate the wrapper. The copy connects to the other ranks when it first
-    trains, or when its `reducer` is used.
+    trains, or when its `reducer` is used. A direct call of the module is reduced too while the wrapper exists, by the
+    one used last if there are several; its hooks go with it. An optimiser that steps within backward is refused.
 
     `reducer.hook` is the function that reduces one bucket, and can be replaced before the first step, as
     `hpcdl.compress.Compression` does.
@@ -117,7 +128,7 @@ class DistributedDataParallel(nn.Module):
         compare_parameters: bool = True,
         same_result: bool = False,
         first_bucket_mb: float | None = None,
-        broadcast_buffers: bool = True,
+        broadcast_buffers: bool | None = True,
         ignore: Collection[str] = (),
         scaler: GradScaler | None = None,
         find_unused_parameters: bool = False,
@@ -125,9 +136,12 @@ class DistributedDataParallel(nn.Module):
         device_ids: list[Any] | None = None,
         output_device: Any = None,
         gradient_as_bucket_view: bool = True,
+        forward_sync_buffers: bool | None = None,
         **unknown: Any,
     ) -> None:
         super().__init__()
+        if forward_sync_buffers is not None:  # it takes precedence, as in torch
+            broadcast_buffers = forward_sync_buffers
         self._options: dict[str, Any] = {
             "algorithm": algorithm,
             "average": average,
@@ -137,7 +151,9 @@ class DistributedDataParallel(nn.Module):
             "wire_dtype": wire_dtype,
             "overlap": overlap,
             "same_result": same_result,
-            "broadcast_buffers": broadcast_buffers,
+            "broadcast_buffers": broadcast_buffers is None or broadcast_buffers,
+            "forward_sync_buffers": forward_sync_buffers,
+            "gradient_as_bucket_view": bool(gradient_as_bucket_view),
             "ignore": (ignore,) if isinstance(ignore, str) else tuple(ignore),
             "scaler": scaler,
             "find_unused_parameters": find_unused_parameters,
@@ -147,22 +163,25 @@ class DistributedDataParallel(nn.Module):
         if not self._is_copy:
             arguments.check(module, comm, self._options, unknown)
         self.module = module
-        self._comm = comm
         self._ignored = arguments.ignored(module, self._options["ignore"])
+        self.scaler = scaler if scaler is not None and scaler.is_enabled() else None
+        self._of_torch: dict[str, Any] = {"static_graph": static_graph, "require_forward_param_sync": False}
+        self._of_torch |= {"parameters_to_ignore": self._ignored}
+        for name in ("device_ids", "output_device", "find_unused_parameters", "gradient_as_bucket_view"):
+            self._of_torch[name] = self._options[name]
+        use_plain_keys(self)
+        self._set_up(comm)
+
+    def _set_up(self, comm: MPI.Intracomm | None) -> None:
+        """Make the attributes that are not copied. Connect, or in a copy prepare to."""
+        self._comm = comm
         self._wrapped = Wrapped(self._modules, self._ignored)
         self._sync = SyncState()
-        self.scaler = scaler if scaler is not None and scaler.is_enabled() else None
         if self.scaler:
             self.scaler.saves_step = True
         named = self._wrapped.named_parameters()
-        self._input_device = arguments.input_device(named, device_ids)
+        self._input_device = arguments.input_device(named, vars(self).get("device_ids", self._options["device_ids"]))
         self._optimizer_states = OptimizerStates(self._wrapped)
-        use_plain_keys(self)
-        hints = {"static_graph": static_graph, "gradient_as_bucket_view": True, "require_forward_param_sync": False}
-        self._of_torch: dict[str, Any] = hints | {"parameters_to_ignore": self._ignored}
-        self._of_torch |= {
-            name: self._options[name] for name in ("device_ids", "output_device", "find_unused_parameters")
-        }
         self._connecting_hooks: ParameterHooks | None = None
         """In a copy that has no reducer yet: hooks that notice a backward pass, also one that bypasses the wrapper."""
         if self._is_copy:
@@ -184,19 +203,27 @@ class DistributedDataParallel(nn.Module):
             self._connecting_hooks = None
         self._synchronise_norms()
         parameters: Named = [(name, each) for name, each in module.named_parameters() if name not in self._ignored]
-        if self._is_copy:
-            _broadcast_to_copy(parameters, self._wrapped.named_buffers(), comm)
-        else:
-            broadcast_parameters([*parameters, *self._wrapped.named_buffers()], comm)
+        buffers = self._wrapped.named_buffers()
+        # torch copies the buffers at the start unless `broadcast_buffers` forbids it, and never for a copy.
+        stay_local = not options["broadcast_buffers"] and (self._is_copy or options["forward_sync_buffers"] is None)
+        with warning_if_overwritten(buffers if stay_local else [], "when the wrapper connected"):
+            if self._is_copy:
+                _broadcast_to_copy(parameters, buffers, comm)
+            else:
+                broadcast_parameters([*parameters, *buffers], comm)
 
         named = self._wrapped.named_parameters()
-        common = {name: options[name] for name in ("algorithm", "average", "compare_parameters")}
+        common = {
+            name: options[name] for name in ("algorithm", "average", "compare_parameters", "gradient_as_bucket_view")
+        }
         if options["same_result"]:
             reducer: Reducer = ExactReducer(module, comm, **common)
         else:
             bucketing = {name: options[name] for name in ("bucket_cap_mb", "first_bucket_mb", "wire_dtype")}
             reducer = Reducer(named, comm, **overlap_options(options["overlap"], comm), **common, **bucketing)
         self.reducer = reducer
+        inner = [vars(each) for each in module.modules() if isinstance(each, DistributedDataParallel)]
+        self._ownership = Ownership(reducer, nested=[each["reducer"] for each in inner if "reducer" in each])
         reducer.sync = self._sync
         reducer.scaler = self.scaler
         trainable = [each for each in named if each[1].requires_grad]
@@ -243,19 +270,19 @@ class DistributedDataParallel(nn.Module):
                     self.reducer.refresh()
         if self._input_device is not None:
             args, kwargs = moved((args, kwargs), self._input_device)
-        if self._connecting_hooks:
-            outputs = self.module(*args, **kwargs)
-            begin: Callable[..., None] = self._connect_and_begin
-        elif self._options["same_result"]:
+        is_connected = self._connecting_hooks is None
+        if is_connected and self._options["same_result"]:
             outputs, begin = cast(ExactReducer, self.reducer).run_forward(self.module, args, kwargs)
         else:
-            outputs = self.module(*args, **kwargs)
-            begin = self.reducer.begin_backward
+            outputs, begin = self.module(*args, **kwargs), Reducer.begin_backward
         # A parameter's hook cannot find the end of backward, as a reentrant checkpoint runs a nested pass for each
         # block. The outputs' gradients are computed first, and always in the outermost pass.
-        tensors = [each for each in _tensors(outputs) if each.grad_fn is not None]
-        if tensors:
-            register_multi_grad_hook(tensors, begin, mode="any")
+        found = [outputs] if isinstance(outputs, Tensor) else _tensors(outputs)
+        tensors = [each for each in found if each.grad_fn is not None]
+        if tensors and is_connected:
+            register_multi_grad_hook(tensors, self._ownership.output_hook(begin), mode="any")
+        elif tensors:
+            register_multi_grad_hook(tensors, partial(_connect_on_output, weakref.ref(self)), mode="any")
         return outputs
 
     def _before_first_training(self) -> None:
@@ -269,12 +296,6 @@ class DistributedDataParallel(nn.Module):
             has_new = any(each.requires_grad and each not in self._copied for each in self._wrapped.parameters())
             if has_new or self._options["same_result"]:
                 self._connect()
-
-    def _connect_and_begin(self, *_: object) -> None:
-        """The hook on a copy's outputs. A pass that only differentiates by the inputs needs no other rank."""
-        nodes = [get_gradient_edge(each).node for each in self._wrapped.parameters() if each.requires_grad]
-        if self._needs_reducer() and any(map(will_accumulate, nodes)):
-            self.reducer.begin_backward()
 
     def _needs_reducer(self) -> bool:
         """Return whether a copy's backward pass does more than add to the local gradients."""
@@ -387,31 +408,67 @@ class DistributedDataParallel(nn.Module):
         use_plain_keys(shallow)
         return shallow
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the attributes and hooks, without the reducer and its communication hook."""
+        state: dict[str, Any] = super().__getstate__()  # type: ignore[no-untyped-call]
+        state = without_plain_keys({name: value for name, value in state.items() if name not in _NOT_COPIED})
+        return state | {"require_backward_grad_sync": self._sync.required}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Become a copy on COMM_WORLD, which connects when it first trains. Not a collective call."""
+        nn.Module.__init__(self)
+        use_plain_keys(self)
+        for name, value in state.items():
+            if holds_hooks(name):
+                vars(self)[name].update(value)
+            else:
+                vars(self)[name] = value
+        is_required = vars(self).pop("require_backward_grad_sync", True)
+        self._is_copy = True
+        self._set_up(None)
+        self._sync.required = is_required
+
     def __deepcopy__(self, memo: dict[int, Any]) -> DistributedDataParallel:
-        """Wrap a copy of the module, with the same communicator and options but no hook. Not a collective call."""
-        module, scaler = copy.deepcopy((self.module, self._options["scaler"]), memo)
-        return _unpickled(type(self), module, self._options | {"scaler": scaler}, self.training, self._comm)
+        """Return a copy with the same communicator. Not a collective call."""
+        twin = memo[id(self)] = type(self).__new__(type(self))
+        memo[id(self._comm)] = self._comm
+        memo.setdefault(id(self._options["algorithm"]), self._options["algorithm"])
+        twin.__setstate__(copies.deep_copies(self.__getstate__(), memo))
+        twin._comm = self._comm
+        return twin
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the module and the options. Unpickling wraps it on COMM_WORLD, and is not a collective call."""
-        return _unpickled, (type(self), self.module, self._options, self.training)
+        """Pickle the attributes that can be pickled."""
+        return copyreg.__newobj__, (type(self),), copies.picklable(self.__getstate__(), self)  # type: ignore[attr-defined]
 
 
-def _unpickled(  # pickles hold this name
+def _unpickled(  # the pickles of releases up to 0.6.0 hold this name
     kind: type[DistributedDataParallel], module: nn.Module, options: dict[str, Any], training: bool, comm: Any = None
 ) -> DistributedDataParallel:
     """Wrap the module without communicating. The wrapper connects when it first trains."""
     wrapper = kind.__new__(kind)
     vars(wrapper)["_is_copy"] = True
-    kind.__init__(wrapper, module, comm, **options)
+    try:
+        kind.__init__(wrapper, module, comm, **options)
+    except TypeError:  # a subclass with other arguments
+        DistributedDataParallel.__init__(wrapper, module, comm, **options)
     wrapper.training = training
     return wrapper
 
 
-def _connect_on_gradient(reference: weakref.ref[DistributedDataParallel], parameter: Tensor) -> None:
-    """Connect a copy whose module was called directly, and have this backward pass end with a reduction."""
+def _connect_on_output(reference: weakref.ref[DistributedDataParallel], *_: object) -> None:
+    """The hook on a copy's outputs. A pass that only differentiates by the inputs needs no other rank."""
     wrapper = reference()
     if wrapper is not None and wrapper._needs_reducer():
+        nodes = [get_gradient_edge(each).node for each in wrapper._wrapped.parameters() if each.requires_grad]
+        if any(map(will_accumulate, nodes)):
+            wrapper.reducer.begin_backward()
+
+
+def _connect_on_gradient(reference: weakref.ref[DistributedDataParallel], parameter: Tensor) -> None:
+    """Connect a copy whose module was called directly and not wrapped again, and have this pass end in a reduction."""
+    wrapper = reference()
+    if wrapper is not None and wrapper._needs_reducer() and not is_wrapped(parameter):
         wrapper.reducer._on_first_gradient(parameter)
 
 

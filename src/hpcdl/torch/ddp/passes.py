@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -12,8 +14,9 @@ from torch import Tensor
 import hpcdl
 from hpcdl.torch.ddp.ahead import Ahead
 from hpcdl.torch.ddp.buckets import Bucket
-from hpcdl.torch.ddp.reducer import Reducer
+from hpcdl.torch.ddp.reducer import Reducer, is_wrapped, reducers_of
 from hpcdl.torch.ddp.skips import Skips
+from hpcdl.torch.ddp.unreduced import UpdateWatch
 from hpcdl.torch.objects import Named
 
 if TYPE_CHECKING:
@@ -44,6 +47,7 @@ class StepReducer(Reducer):
         self._sends_ahead = sends_ahead
         self._ahead: Ahead | None = None
         super().__init__(named, comm, **options)
+        self.watch = UpdateWatch(len(self.slots), is_on=self.comm.size > 1)
         self.skips = Skips() if compares_skips else None
         if self.skips:
             self.extensions.before_exchange.append(self.skips.report)
@@ -57,12 +61,46 @@ class StepReducer(Reducer):
         sends_ahead = self._sends_ahead and self._between_nodes and self.allreduce.any_order
         self._ahead = Ahead(self.buckets, self.allreduce, self.comm, self.control_comm) if sends_ahead else None
 
+    def _set_parameters(self, named: Sequence[tuple[str, Tensor]]) -> None:
+        """Also hook the arrival of gradients: no hook runs when a backward pass begins."""
+        self.parameter_hooks.on_arrival = partial(self._on_arrival, weakref.ref(self))
+        self._is_added = [False] * len(named)
+        """Whether autograd adds each parameter's newest gradient to the tensor that had the one before."""
+        super()._set_parameters(named)
+
     def _sum_buckets(self, buckets: Sequence[Bucket]) -> None:
         """Take the sums of the copies that are still valid, and reduce the other buckets."""
         super()._sum_buckets(self._ahead.finish() if self._ahead and self.hook is self.allreduce else buckets)
 
-    def _on_first_gradient(self, parameter: Tensor) -> None:
-        """Do nothing: backward is not a collective call here, so no reduction is queued."""
+    @staticmethod
+    def _on_arrival(reference: weakref.ref[StepReducer], parameter_id: int, _: Tensor) -> None:
+        """Before autograd accumulates a gradient, see whether `.grad` is the program's. It runs for every gradient."""
+        self = reference()
+        if self is None or parameter_id not in self.index_of:
+            return
+        index = self.index_of[parameter_id]
+        name, parameter, _ = self.slots[index]
+        watch = self.watch
+        watch.gradients += 1
+        if watch.gradients > watch.limit:
+            reductions = sum(each.reductions for each in reducers_of(parameter))
+            watch.check(name, parameter, per_pass=len(self._new_gradients or self.slots), reductions=reductions)
+        kept = self.kept
+        if index in kept.tensors:
+            del kept.tensors[index]
+        gradient = parameter.grad
+        if gradient is None or gradient.is_sparse or gradient.data_ptr() == kept.addresses[index]:
+            self._is_added[index] = gradient is not None and not gradient.is_sparse
+            return
+        self._is_added[index] = kept.is_remembered(index)
+        is_due = parameter_id in self._summed or self._arrivals[parameter_id] == self.passes
+        if kept.keep(index) and is_due and not gradient.any():  # the program clears its tensors in place
+            self._arrivals[parameter_id] = 0
+            self._summed.discard(parameter_id)
+
+    def _on_first_gradient(self, parameter: Tensor) -> bool:
+        """Begin nothing: backward is not a collective call here, so no reduction is queued."""
+        return True
 
     def _store_gradient(self, index: int) -> None:
         """Move a new gradient into its bucket, count the backward pass, and send a copy of the bucket if it is full."""
@@ -71,12 +109,16 @@ class StepReducer(Reducer):
         gradient = slot.parameter.grad
         if gradient is None or (self.changes and not self.changes.is_covered(parameter)):
             return  # a converted parameter gets its new place in the step
-        if (self.passes or self.sums_once) and not slot.holds_gradient():  # the old gradient was set to None
+        kept = self.kept
+        is_kept = (kept.keeps_all or index in kept.tensors) and kept.keep(index)
+        if is_kept:
+            kept.remember(index)
+        if (self.passes or self.sums_once) and not self._is_added[index]:  # the old gradient was set to None
             self._arrivals[id(parameter)] = 0
             self._summed.discard(id(parameter))
         if self.skips and not gradient.is_sparse:
-            self.skips.on_gradient(slot)
-        if not (gradient.is_sparse and self._stays_sparse(parameter)):
+            self.skips.on_gradient(id(parameter), is_added=self._is_added[index])
+        if not is_kept and not (gradient.is_sparse and self._stays_sparse(parameter)):
             will_reduce = True
             self.extensions.store_gradient(slot, will_reduce)
         if self.passes:
@@ -86,14 +128,14 @@ class StepReducer(Reducer):
                     f"{slot.name} has got gradients from more than backward_passes_per_step={self.passes} backward "
                     "passes before step(): pass a larger number, or call optimizer.zero_grad() to start again"
                 )
-        if self._ahead and self.hook is self.allreduce:
+        if self._ahead and self.hook is self.allreduce and not is_kept:
             self._ahead.on_gradient(index)
 
     def reduce(self) -> None:
         """Reduce all gradients (a collective call)."""
         again = []
         if self._summed:
-            again = [slot.name for slot in self.slots if id(slot.parameter) in self._summed and slot.holds_gradient()]
+            again = [slot.name for index, slot in enumerate(self.slots) if self._holds_sum(index)]
         if again:
             raise RuntimeError(
                 f"the gradient of {again[0]} is a sum over the ranks, and would be summed once more: call "
@@ -102,8 +144,25 @@ class StepReducer(Reducer):
             )
         super().reduce()
         self.forget()
+        self.watch.restart()
         if self.sums_once:
-            self._summed = {id(slot.parameter) for slot in self.slots if slot.holds_gradient()}
+            gradients = [(each, each.grad) for _, each in self.named]
+            self._summed = {id(each) for each, gradient in gradients if gradient is not None and not gradient.is_sparse}
+
+    def _holds_sum(self, index: int) -> bool:
+        """Return whether the `.grad` of this parameter is still the one that a sum over the ranks was written to."""
+        slot = self.slots[index]
+        if id(slot.parameter) not in self._summed:
+            return False
+        return slot.holds_gradient() or (self.kept.is_remembered(index) and bool(slot.parameter.grad.any()))  # type: ignore[union-attr]
+
+    def unreduced_parameter(self) -> Tensor | None:
+        """Return a parameter whose gradient is new on this rank, if there are other ranks and no wrapper reduces it."""
+        for index in self._new_gradients if self.comm.size > 1 else ():
+            parameter = self.slots[index].parameter
+            if parameter.grad is not None:
+                return None if is_wrapped(parameter) else parameter
+        return None
 
     def forget(self) -> None:
         """Reset the count of backward passes, and the record of which gradients are already sums."""

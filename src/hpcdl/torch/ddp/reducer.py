@@ -6,6 +6,7 @@ what runs at each extension point; `join()`, `same_result` and `find_unused_para
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +14,7 @@ import torch
 from torch import Tensor
 
 from hpcdl.comm.communicators import own_communicator as own_communicator
-from hpcdl.torch.ddp import late, overflow, rebuild, unused
+from hpcdl.torch.ddp import late, overflow, rebuild, unreduced, unused
 from hpcdl.torch.ddp.agreement import NEW_GRADIENT, GlobalStatus, Status
 from hpcdl.torch.ddp.buckets import FIXED_MB, MIB, Bucket, Caps, default_caps, fill
 from hpcdl.torch.ddp.gpu_host import check_host
@@ -24,6 +25,7 @@ from hpcdl.torch.ddp.sparse import SparseGradients
 from hpcdl.torch.ddp.tied import TiedEmbeddings
 from hpcdl.torch.local_shards import require_plain
 from hpcdl.torch.objects import Named
+from hpcdl.torch.private import in_backward
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -31,9 +33,29 @@ if TYPE_CHECKING:
     from hpcdl.torch.ddp.buffers import Buffers
     from hpcdl.torch.ddp.changes import Changes
 
+_all: weakref.WeakSet[Reducer] = weakref.WeakSet()
+
+
+def reducers_of(*parameters: Tensor) -> list[Reducer]:
+    """Return the reducers that have any of these parameters."""
+    ids = set(map(id, parameters))
+    return [each for each in list(_all) if not each.index_of.keys().isdisjoint(ids)]
+
+
+def is_wrapped(parameter: Tensor) -> bool:
+    """Return whether a connected DistributedDataParallel reduces this parameter's gradient."""
+    return any(each.last_used and not each.is_dropped for each in reducers_of(parameter))
+
 
 class Reducer(overflow.ScaledReducer):
     """Stores the gradients of the named parameters in buckets, and reduces them. Create it on all ranks."""
+
+    # A wrapper's `Ownership` sets these, and `rivals`.
+    is_dropped = False
+    is_replaced = False
+    """Whether its parameters were wrapped again after its wrapper was dropped."""
+    last_used = 0
+    """When its wrapper was made or last ran forward, in the order of all wrappers; 0 if it is an optimiser's."""
 
     def __init__(
         self,
@@ -49,11 +71,13 @@ class Reducer(overflow.ScaledReducer):
         spare_core: bool = False,
         wire_dtype: torch.dtype | None = None,
         compare_parameters: bool = True,
+        gradient_as_bucket_view: bool = True,
     ) -> None:
         control_comm = own_communicator(comm)
         self.comm = own_communicator(comm, "gradients")
         self.average = average
         self.overlap = overlap
+        self.gradient_as_bucket_view = gradient_as_bucket_view
         self.bucket_cap_mb = bucket_cap_mb
         self._first_bucket_mb = first_bucket_mb
         self._between_nodes = spans_nodes(self.comm)
@@ -63,6 +87,8 @@ class Reducer(overflow.ScaledReducer):
         self.sparse = SparseGradients()
         self.tied = TiedEmbeddings()
         # The wrappers set the rest.
+        self.rivals: list[weakref.ref[Reducer]] = []
+        """The reducers of other wrappers of the same parameters, unless one of the wrappers is inside the other."""
         self.changes: Changes | None = None
         self.buffers: Buffers | None = None
         self.on_change: Callable[[Named], object] = lambda _: None
@@ -71,11 +97,12 @@ class Reducer(overflow.ScaledReducer):
         allreduce = AllReduce(self.comm, algorithm, wire_dtype, average=average)
         super().__init__(allreduce, control_comm, self._extension_points(), compare_parameters=compare_parameters)
         self._build_buckets([(name, each) for name, each in named if each.requires_grad], kept=[])
+        _all.add(self)
 
     def _extension_points(self) -> ExtensionPoints[Reducer]:
         """Return what runs at each extension point. Several are collective calls, so their order matters."""
         return ExtensionPoints(
-            before_pass=[lambda reducer: reducer.refresh(), self.tied.hook_output_layer],
+            before_pass=[Reducer._before_pass, self.tied.hook_output_layer],
             store_gradient=self.sparse.store_gradient,
             before_start=[overflow.check_bucket, self.tied.save_sent_gradient, late.divert_late_gradients],
             before_exchange=[
@@ -91,6 +118,14 @@ class Reducer(overflow.ScaledReducer):
             after_reduction=[unused.expose_residuals, self.sparse.exchange_touched_rows, _broadcast_buffers],
             after_abort=[late.clear_buckets, self.tied.set_gradients],
         )
+
+    def _before_pass(self) -> None:
+        """Update the buckets, and find the gradients that the program has supplied."""
+        self.refresh()
+        self.kept.find()
+        # A hook on all optimisers slows their steps and the compiler, so only the first passes have it.
+        if not self.reductions and self.last_used and self.comm.size > 1 and in_backward():
+            unreduced.refuse_steps_in_this_pass(self)
 
     # ---- the buckets ---------------------------------------------------------------------------------------------
 
@@ -172,8 +207,13 @@ class Reducer(overflow.ScaledReducer):
         ids = {id(each) for (_, each), code in zip(self.named, self._usage, strict=False) if code < NEW_GRADIENT}
         return [name for name, each in self.named_parameters() if id(each) in ids]
 
-    def _on_first_gradient(self, parameter: Tensor) -> None:
-        """Begin the backward pass, also if it bypasses the wrapper and has reached a parameter unfrozen since."""
+    def _on_first_gradient(self, parameter: Tensor) -> bool:
+        """Begin a backward pass that bypasses the wrapper, also if it has reached a parameter unfrozen since.
+
+        Return False instead if the wrapper is gone, or if the gradient is another wrapper's.
+        """
+        if self.is_dropped or (self.rivals and self._yields(parameter)):
+            return False
         if id(parameter) in self.index_of or any(each is parameter for _, each in self.named_parameters()):
             gradient = parameter.grad  # `prepare_pass` may drop it, or clear the bucket that holds it
             if self._reduction_pending and gradient is not None:
@@ -181,6 +221,17 @@ class Reducer(overflow.ScaledReducer):
             self.begin_backward()
             if parameter.grad is not gradient:
                 parameter.grad = gradient
+            if self.kept.tensors and id(parameter) in self.index_of:
+                self.kept.drop_if_new(self.index_of[id(parameter)])
+        return True
+
+    def _yields(self, parameter: Tensor) -> bool:
+        """Return whether another wrapper of this parameter is in this backward pass, or has been used more recently."""
+        rivals = [each for rival in self.rivals if (each := rival()) and id(parameter) in each.index_of]
+        return any(
+            each.final_callback() is not None or (each.last_used > self.last_used and not each.is_dropped)
+            for each in rivals
+        )
 
     def refresh(self) -> bool:
         """Give buckets to parameters that were unfrozen, converted or added, and return whether there were any.
@@ -207,9 +258,10 @@ class Reducer(overflow.ScaledReducer):
     def reduce_zeros(self) -> None:
         """Take part in the other ranks' next rebuild or reduction, with zeros as gradients (a collective call)."""
         if not self.refresh():
-            self.drop_gradients()
-            self.reduce_buckets(Status())
-            self.drop_gradients()
+            with self.kept.set_aside():
+                self.drop_gradients()
+                self.reduce_buckets(Status())
+                self.drop_gradients()
 
     def drop_gradients(self) -> None:
         """Set all gradients to None."""

@@ -1,11 +1,12 @@
 """The second half of a gradient's path: from the buckets through the collective, and back as `.grad`.
 
-core.py has the first half, and calls `reduce_buckets` when a backward pass ends.
+core.py has the first half, and calls `reduce` when a backward pass ends.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from types import NoneType
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -14,6 +15,7 @@ from torch import Tensor
 from hpcdl.torch.ddp.agreement import NEW_GRADIENT, GlobalStatus, Status, StatusExchange
 from hpcdl.torch.ddp.buckets import Bucket, SmallGradients
 from hpcdl.torch.ddp.hooks import AllReduce, Hook
+from hpcdl.torch.ddp.kept import KeptGradients
 from hpcdl.torch.ddp.overlap import BucketScheduler
 from hpcdl.torch.ddp.points import ExtensionPoints
 from hpcdl.torch.ddp.sync import SyncState
@@ -24,6 +26,10 @@ if TYPE_CHECKING:
 
 class BucketReduction:
     """Reduces buckets of gradients over the ranks. `BucketReducer` adds the autograd hooks that fill them."""
+
+    gradient_as_bucket_view = True
+    reductions = 0
+    """How often new gradients have been reduced."""
 
     def __init__(
         self,
@@ -50,6 +56,7 @@ class BucketReduction:
         self._small_gradients = SmallGradients()
         self.allreduce.bind(buckets)
         self.slots = [slot for bucket in buckets for slot in bucket.slots]
+        self.kept = KeptGradients(self.slots, keeps_all=not self.gradient_as_bucket_view)
         self._set_parameters([(slot.name, slot.parameter) for slot in self.slots])
         self._reset()
 
@@ -65,7 +72,7 @@ class BucketReduction:
 
     def _reset(self) -> None:
         """Clear the state of the current backward pass."""
-        self.final_callback: Callable[[], object] = lambda: None
+        self.final_callback: Callable[[], object] = NoneType  # returns None, faster than a lambda
         """A weak reference to the callback that ends the running backward pass; it returns None outside a pass.
 
         Only autograd holds the callback, so the reference also dies if backward raises.
@@ -92,15 +99,28 @@ class BucketReduction:
         The ranks first exchange their status: which parameters they have used, and whether backward raised, which
         aborts the reduction. `extensions` are the callbacks of features such as tied embeddings and loss scaling.
         """
-        remaining = self.unstarted_buckets()
-        for bucket in remaining:
-            bucket.copy_gradients(self.extensions.store_gradient, will_reduce=True)
-        global_status = self.exchange_status(status)
-        if global_status.raised:
-            self.abort_reduction(any_started=bool(global_status.started))
-            return
-        if not any(should_skip(self, global_status) for should_skip in self.extensions.skip_sum):
-            self._sum_buckets(remaining)
+        is_reduced = False
+        try:
+            remaining = self.unstarted_buckets()
+            for bucket in remaining:
+                bucket.copy_gradients(self.extensions.store_gradient, will_reduce=True)
+            global_status = self.exchange_status(status)
+            if global_status.raised:
+                self.abort_reduction(any_started=bool(global_status.started))
+                return
+            for should_skip in self.extensions.skip_sum:
+                if should_skip(self, global_status):
+                    break
+            else:
+                self._sum_buckets(remaining)
+            is_reduced = True
+            self._finish_reduction(status, global_status)
+        finally:
+            if self.kept.tensors or self.kept.keeps_all:
+                self.kept.hand_back(is_reduced=is_reduced)
+
+    def _finish_reduction(self, status: Status, global_status: GlobalStatus) -> None:
+        """Make the sums the parameters' gradients, and get ready for the next pass."""
         if self.scheduler:
             # Remember how many gradients each parameter got, to know when its bucket is full in later passes.
             self.scheduler.learn_counts()
@@ -148,6 +168,7 @@ class BucketReduction:
             # gradient, as in torch.autograd.grad. The exchange adds NEW_GRADIENT to the `usage` of each fresh one.
             if self._new_gradients or max(global_status.usage, default=0) >= NEW_GRADIENT:
                 self.sync.requested = False
+                self.reductions += 1
             self._new_gradients = set()
             self._usage = global_status.usage
         for check in self.extensions.after_exchange:
@@ -169,4 +190,5 @@ class BucketReduction:
             self._sum_buckets(self.unstarted_buckets())
             for extension in self.extensions.after_abort:
                 extension(self)
+        self.kept.hand_back(is_reduced=False)
         self._reset()

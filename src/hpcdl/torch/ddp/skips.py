@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.ddp.agreement import GlobalStatus, Status
-from hpcdl.torch.ddp.buckets import Slot
 
 
 class Skips:
@@ -19,13 +18,13 @@ class Skips:
         """Note the optimiser's `zero_grad`, which may zero in place."""
         self._is_cleared = bool(self._unreduced)
 
-    def on_gradient(self, slot: Slot) -> None:
-        """Note a gradient before it is moved to its slot. One that is no longer there was set to None."""
-        if self._is_cleared or (id(slot.parameter) in self._unreduced and not slot.holds_gradient()):
+    def on_gradient(self, parameter_id: int, *, is_added: bool) -> None:
+        """Note a gradient of a parameter. Unless it `is_added` to the last, that was set to None."""
+        if self._is_cleared or (parameter_id in self._unreduced and not is_added):
             self._count = self._count + 1
             self._is_cleared = False
             self._unreduced = set()
-        self._unreduced.add(id(slot.parameter))
+        self._unreduced.add(parameter_id)
 
     def report(self, _: object, status: Status) -> None:
         """Report the count, unless this rank has no gradients, as after `join`."""

@@ -9,13 +9,32 @@ from typing import Any
 from torch import nn
 
 INNER = "module."
+KEY = -1
+"""Of these hooks in a module's dicts. torch's own keys count up from 0 in each process, so a pickle's may recur."""
 
 
 def use_plain_keys(wrapper: nn.Module) -> None:
     """Register the hooks that save plain keys, and load keys with or without "module."."""
-    wrapper.register_state_dict_post_hook(_after_saving)  # type: ignore[no-untyped-call]
-    wrapper.register_load_state_dict_pre_hook(_before_loading)  # type: ignore[no-untyped-call]
-    wrapper.register_load_state_dict_post_hook(_after_loading)  # type: ignore[no-untyped-call]
+    for handle in (
+        wrapper.register_state_dict_post_hook(_after_saving),  # type: ignore[no-untyped-call]
+        wrapper.register_load_state_dict_pre_hook(_before_loading),  # type: ignore[no-untyped-call]
+        wrapper.register_load_state_dict_post_hook(_after_loading),  # type: ignore[no-untyped-call]
+    ):
+        hooks = handle.hooks_dict_ref()
+        hooks[KEY] = hooks.pop(handle.id)
+
+
+def without_plain_keys(attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a wrapper's attributes without the hooks of `use_plain_keys`."""
+    return {
+        name: OrderedDict(each for each in value.items() if each[0] != KEY) if holds_hooks(name) else value
+        for name, value in attributes.items()
+    }
+
+
+def holds_hooks(name: str) -> bool:
+    """Return whether this attribute of a module is a dict of hooks for saving or loading."""
+    return name.startswith(("_state_dict_", "_load_state_dict_")) and name.endswith("_hooks")
 
 
 def with_inner_versions(wrapper: nn.Module, state: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -1,0 +1,116 @@
+"""What deep copies and pickles of the wrappers hold. A copy is made without communication, and connects later."""
+
+from __future__ import annotations
+
+import copy
+import io
+import pickle
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from torch import Tensor, nn
+
+from hpcdl.logs import warn
+
+LOST = "lost"
+"""Stands in a pickle for a communicator of some of the ranks, which cannot be restored."""
+
+
+def deep_copies(state: dict[str, Any], memo: dict[int, Any]) -> dict[str, Any]:
+    """Return deep copies of a wrapper's attributes. One that cannot be copied, such as a lock, is shared."""
+    copies = {"_modules": copy.deepcopy(state["_modules"], memo)} if "_modules" in state else {}
+    for name, value in state.items():
+        known = len(memo)
+        try:
+            copies[name] = copy.deepcopy(value, memo)
+        except Exception:
+            copies[name] = value
+            for key in list(memo)[known:]:  # half-made copies
+                del memo[key]
+    return copies
+
+
+def picklable(state: dict[str, Any], owner: object) -> dict[str, Any]:
+    """Return the attributes of a wrapper without those that cannot be pickled, and warn of these."""
+    lost = [name for name, value in state.items() if name not in ("_modules", "_options") and not _pickles(value)]
+    if lost:
+        warn(f"the pickle of this {type(owner).__name__} lacks {', '.join(lost)}, which cannot be pickled")
+    return {name: value for name, value in state.items() if name not in lost}
+
+
+def _pickles(value: object) -> bool:
+    """Return whether the value can be pickled. Tensors and modules in it are assumed to, and are not written."""
+
+    class Trial(pickle.Pickler):
+        def persistent_id(self, each: object) -> int | None:
+            return 0 if isinstance(each, Tensor | nn.Module) else None
+
+    try:
+        Trial(io.BytesIO()).dump(value)
+    except Exception:
+        return False
+    return True
+
+
+@dataclass(frozen=True)
+class Recipe:  # pickles hold this name
+    """How to make an optimiser's copy reduce as the original does: `kind(copy, names, place, **options)`."""
+
+    kind: Any
+    names: list[str | None]
+    """Of the parameters, in the order of the groups."""
+    place: Any
+    """The communicator, or for Horovod the ranks of the process set; None for all ranks."""
+    options: dict[str, Any]
+
+    def __deepcopy__(self, _: object) -> Recipe:
+        return self
+
+    def __getstate__(self) -> dict[str, Any]:
+        from mpi4py import MPI
+
+        recipe = self
+        if isinstance(comm := self.place, MPI.Comm):  # mpi4py pickles only the predefined communicators
+            place = None if comm.size == MPI.COMM_WORLD.size else MPI.COMM_SELF if comm.size == 1 else LOST
+            recipe = replace(recipe, place=place)
+        if not _pickles(self.options.get("algorithm")):
+            warn("this DistributedOptimizer's algorithm cannot be pickled, so the loaded one will use 'auto'")
+            recipe = replace(recipe, options=self.options | {"algorithm": "auto"})
+        return vars(recipe)
+
+
+def reduce_optimizer(optimizer: Any, recipe: Recipe, protocol: int) -> tuple[Any, ...]:
+    """Return what `__reduce_ex__` of the optimiser's class does, changed so that the copy follows the recipe."""
+    kind: Any = type(optimizer)
+    create, arguments, state, *rest = (*kind.__reduce_ex__(optimizer, protocol), None, None, None)[:5]
+    if state is None:
+        return _complete_optimizer, (create, arguments, recipe)
+    return _blank_optimizer, (create, arguments, recipe), state, *rest
+
+
+def _blank_optimizer(create: Callable[..., Any], arguments: Any, recipe: Recipe) -> Any:  # pickles hold this name
+    """Return an optimiser that follows the recipe once it has been given its state."""
+    optimizer = create(*arguments)
+    vars(optimizer)["__setstate__"] = partial(_set_state, optimizer, recipe)
+    return optimizer
+
+
+def _complete_optimizer(create: Callable[..., Any], arguments: Any, recipe: Recipe) -> Any:  # pickles hold this name
+    """Return the copy of an optimiser whose class rebuilds it without a state."""
+    optimizer = create(*arguments)
+    _follow(optimizer, recipe)
+    return optimizer
+
+
+def _set_state(optimizer: Any, recipe: Recipe, state: Any) -> None:
+    del vars(optimizer)["__setstate__"]
+    optimizer.__setstate__(state)
+    _follow(optimizer, recipe)
+
+
+def _follow(optimizer: Any, recipe: Recipe) -> None:
+    parameters = [each for group in optimizer.param_groups for each in group["params"]]
+    named = [(name, each) for name, each in zip(recipe.names, parameters, strict=False) if name is not None]
+    recipe.kind(optimizer, named, recipe.place, **recipe.options).attach()

@@ -1,0 +1,200 @@
+"""An update that bypasses DistributedOptimizer's step is reduced, or there is a warning or an error."""
+
+import copy
+import warnings
+from collections import OrderedDict
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+
+from torch import nn  # noqa: E402
+from torch.optim import SGD, Optimizer  # noqa: E402
+from training import assert_follows, data, everything, flat, loss_of, network, same  # noqa: E402
+
+import hpcdl.horovod as hvd  # noqa: E402
+from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402
+
+pytestmark = pytest.mark.ranks(2)
+
+
+@pytest.fixture(params=["optimizer", "horovod"])
+def wrap(request, comm):
+    hvd.init(comm)
+    yield hvd.DistributedOptimizer if request.param == "horovod" else lambda each: DistributedOptimizer(each, comm=comm)
+    hvd.shutdown()
+
+
+@pytest.fixture
+def messages():
+    """Returns the RuntimeWarnings so far."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield lambda: [str(each.message) for each in caught if each.category is RuntimeWarning]
+
+
+class Sharp(Optimizer):
+    """Sharpness-aware minimisation, in two half steps or with a closure."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+        self.inner = SGD(self.param_groups, lr=0.05)
+
+    @torch.no_grad()
+    def first_step(self):
+        for p in self.param_groups[0]["params"]:
+            self.state[p]["before"] = p.clone()
+            p += 0.05 * p.grad
+        self.zero_grad()
+
+    @torch.no_grad()
+    def second_step(self):
+        for p in self.param_groups[0]["params"]:
+            p.copy_(self.state[p]["before"])
+        self.inner.step()
+
+    def step(self, closure):
+        self.first_step()
+        closure()
+        self.second_step()
+
+
+class Deaf(SGD):
+    @torch.no_grad()
+    def step(self, closure=None):
+        for p in self.param_groups[0]["params"]:
+            p -= 0.05 * p.grad
+
+
+def train(model, batch, update, steps=4):
+    """Call `update(backward)` after the first backward pass of each step."""
+    for step in range(steps):
+
+        def backward(step=step):
+            loss_of(model, batch(step)).backward()
+
+        model.zero_grad()
+        backward()
+        update(backward)
+
+
+def test_an_optimiser_that_skips_the_constructor_is_reduced(comm, wrap, messages):
+    class Lookahead(Optimizer):  # a new class each time: torch hooks `step` once for a class
+        def __init__(self, inner):
+            self.inner, self.param_groups, self.state, self.defaults = inner, inner.param_groups, {}, {}
+            self._optimizer_step_pre_hooks, self._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
+
+        def step(self, closure=None):
+            return self.inner.step(closure)
+
+    ours, one = network(), network()
+    optimizer, alone = wrap(Lookahead(SGD(ours.parameters(), 0.05))), SGD(one.parameters(), 0.05)
+    train(ours, lambda step: data(step, comm.rank), lambda _: optimizer.step())
+    train(one, lambda step: everything(step, comm.size), lambda _: alone.step())
+    assert_follows(comm, ours, one)
+    assert not messages()
+    hookless = Lookahead(alone)
+    del hookless._optimizer_step_pre_hooks
+    with pytest.raises(TypeError, match="make the optimiser inside it the DistributedOptimizer"):
+        wrap(hookless)
+
+
+@pytest.mark.parametrize("synchronizes", [False, True])
+def test_half_steps_warn_unless_the_program_synchronizes(comm, wrap, messages, synchronizes):
+    def half_steps(optimizer, reduce):
+        return lambda backward: (reduce(), optimizer.first_step(), backward(), reduce(), optimizer.second_step())
+
+    ours, one = network(), network()
+    optimizer = wrap(Sharp(ours.parameters()))
+    reduce = optimizer.synchronize if synchronizes else tuple
+    train(ours, lambda step: data(step, comm.rank), half_steps(optimizer, reduce))
+    train(one, lambda step: everything(step, comm.size), half_steps(Sharp(one.parameters()), tuple))
+    assert same(comm, flat(ours))
+    if synchronizes:
+        assert_follows(comm, ours, one)
+    assert {"call optimizer.synchronize()" in each for each in messages()} == (set() if synchronizes else {True})
+
+
+def test_a_step_that_uses_gradients_before_its_closure_warns(comm, messages):
+    model = network()
+    optimizer = DistributedOptimizer(Sharp(model.parameters()), comm=comm, compare_parameters=False)
+    train(model, lambda step: data(step, comm.rank), lambda again: (optimizer.synchronize(), optimizer.step(again)))
+    assert not messages()
+    train(model, lambda step: data(step, comm.rank), optimizer.step, steps=1)
+    assert ["Sharp.step() has used this rank's unreduced gradients" in each for each in messages()] == [True]
+
+
+def test_a_step_that_ignores_its_closure_raises_unless_the_gradients_are_reduced(comm, wrap):
+    model = network()
+    optimizer = wrap(Deaf(model.parameters()))
+    train(model, lambda step: data(step, comm.rank), lambda _: (optimizer.synchronize(), optimizer.step(tuple)))
+    train(DistributedDataParallel(model, comm), lambda step: data(step, comm.rank), lambda _: optimizer.step(tuple))
+    with pytest.raises(RuntimeError, match=r"Deaf.step\(\) has not called its closure"):
+        train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step(tuple), steps=1)
+
+
+@pytest.mark.parametrize("steps_before", [0, 2])
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_updates_without_any_step_warn_once_within_four_passes(comm, wrap, messages, steps_before, set_to_none):
+    model = network()
+    optimizer = wrap(SGD(model.parameters(), 0.05))
+    train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step(), steps_before)
+    for step in range(8):
+        model.zero_grad(set_to_none)
+        loss_of(model, data(step, comm.rank)).backward()
+        assert ["no gradient is reduced" in each for each in messages()] == [True] * (step >= 3)
+        for p in model.parameters():
+            p.data.sub_(0.05 * p.grad)
+
+
+def test_accumulation_evaluation_and_other_phases_are_quiet(comm, wrap, messages):
+    model = network()
+    optimizer = wrap(SGD(model.parameters(), 0.05))
+    for step in range(9):  # accumulation, with weights that forward renormalises
+        for p in model.parameters():
+            p.data.mul_(0.99)
+        loss_of(model, data(step, comm.rank)).backward()
+    optimizer.step()
+    trained = copy.deepcopy(model.state_dict())
+    for state in network(1).state_dict(), trained:  # an attack on the averaged and on the trained weights
+        model.load_state_dict(state)
+        train(model, lambda step: data(step, comm.rank), lambda _: None, steps=12)
+    for later in wrap(SGD(model.parameters(), 0.05)), SGD(model.parameters(), 0.05):
+        train(model, lambda step: data(step, comm.rank), lambda _, later=later: later.step(), steps=8)
+    with optimizer.skip_synchronize():
+        train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step(), steps=8)
+    assert not messages()
+
+
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="optimizer-step")
+@pytest.mark.parametrize("what", ["step", "all"])
+def test_a_compiled_step_is_reduced(comm, wrap, what):
+    ours, one = nn.Linear(5, 1).double(), nn.Linear(5, 1).double()
+    for model in ours, one:
+        nn.init.ones_(model.weight), nn.init.ones_(model.bias)
+    optimizer, alone = wrap(SGD(ours.parameters(), 0.05)), SGD(one.parameters(), 0.05)
+
+    def step():
+        optimizer.step()
+
+    def whole(x):
+        optimizer.zero_grad()
+        (ours(x) - x.prod(1, keepdim=True)).square().mean().backward()
+        step()
+
+    torch.compiler.reset()
+    if what == "step":
+        step = torch.compile(step, backend="aot_eager")
+    else:
+        whole = torch.compile(whole, backend="aot_eager")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for number in range(3):
+            whole(data(number, comm.rank))
+            x = everything(number, comm.size)
+            alone.zero_grad()
+            (one(x) - x.prod(1, keepdim=True)).square().mean().backward()
+            alone.step()
+    assert_follows(comm, ours, one)
+    assert not [each.message for each in caught if "does not know how to trace" in str(each.message)]
