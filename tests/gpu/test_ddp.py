@@ -213,6 +213,16 @@ def test_a_bucket_waits_for_every_stream_that_fills_it(comm, gpu, stream, scaled
         assert scaler.culprit == (0, 1, "branch.weight")
 
 
+def test_gradients_that_are_no_views_are_copied_after_every_stream_that_writes_them(comm, gpu, stream):
+    net, kept = TwoBranches(gpu), []
+    model = DistributedDataParallel(net, comm, bucket_cap_mb=128 / 2**20, gradient_as_bucket_view=False)
+    for step in range(3):
+        model.zero_grad()
+        model(torch.full((1, 1), step + comm.rank + 1.0, device=gpu)).sum().backward()
+        kept += [each.grad for each in net.parameters()]
+    assert [each.item() for each in kept] == [step + 1.5 for step in range(3) for _ in range(3)]
+
+
 def test_forward_may_have_another_stream_than_backward(comm, gpu, stream, overlap):
     layer, other = nn.Linear(1, 1, bias=False, device=gpu), torch.cuda.Stream(gpu)
     model = DistributedDataParallel(layer, comm, overlap=overlap)

@@ -8,7 +8,7 @@ from gpu_training import assert_same, late, network, numbers, train  # noqa: E40
 
 import hpcdl  # noqa: E402
 import hpcdl.horovod as hvd  # noqa: E402
-from hpcdl.torch.ddp.optimizer import reducing  # noqa: E402
+from hpcdl.torch.ddp.passes import StepReducer  # noqa: E402
 
 pytestmark = pytest.mark.thorough
 
@@ -181,8 +181,8 @@ def test_the_optimizer_is_wrapped_after_the_callers_kernels_on_its_gpu(rank, gpu
 
     def watched(*args, **options):
         seen.append((weight.tolist(), torch.cuda.current_device()))
-        return reducing(*args, **options)
+        return StepReducer(*args, **options)
 
-    monkeypatch.setattr("hpcdl.horovod.optimizer.reducing", watched)
+    monkeypatch.setattr("hpcdl.torch.ddp.synchronizer.StepReducer", watched)
     hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1))
     assert seen == [([1, 1], gpu.index)]
