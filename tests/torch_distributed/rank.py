@@ -1,7 +1,7 @@
 """One rank of torch's own distributed tests, without their spawning: mpiexec -n 3 python rank.py BACKEND FOLDER FIRST
 
 The tests are run in one process a rank, one after the other from number FIRST. What becomes of each rank 0 writes to
-FOLDER/results, a line of JSON for its beginning and one for its end.
+FOLDER/results, a line of JSON for its beginning and one for its end. With WRAPPER set, they test hpcdl's wrapper.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from mpi4py import MPI
+from wrapper_tests import is_for_the_wrapper
 
 LIMIT_S = 40
 LIMITS_S = {"test_ddp_uneven_inputs": 200}
@@ -48,6 +49,11 @@ torch.set_num_threads(1)
 for feature in ("ddp", "subgroup", "plugin"):
     DistTestCases.backend_feature[feature].add("hpcdl")
 
+if os.environ.get("WRAPPER"):
+    import wrapper
+
+    wrapper.install()
+
 from torch.testing._internal.distributed.distributed_test import (  # noqa: E402
     CUSTOM_PG_TIMEOUT,
     Barrier,
@@ -64,8 +70,9 @@ class Suite(TestDistBackend, DistributedTest._DistTestBase):
 
 
 def names() -> list[str]:
-    """Every test, in alphabetical order."""
-    return sorted(name for name in dir(Suite) if name.startswith("test_"))
+    """Every test, or every one that is for hpcdl's wrapper, in alphabetical order."""
+    found = sorted(name for name in dir(Suite) if name.startswith("test_"))
+    return [*filter(is_for_the_wrapper, found)] if os.environ.get("WRAPPER") else found
 
 
 def outcome(test: Any, name: str) -> tuple[str, str]:

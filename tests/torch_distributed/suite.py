@@ -5,6 +5,8 @@ too. Tests that go by the backend's name, and skip or do nothing for one that th
 and told that this is gloo. Of several numbers of ranks the next has only what was skipped for want of ranks. A test
 that hangs ends its start; the next start goes on behind it. With --harness, torch's harness starts the processes of
 each test in place of mpiexec.
+
+Then the tests of DistributedDataParallel run with hpcdl's wrapper. Each passes or has a reason in wrapper_tests.py.
 """
 
 from __future__ import annotations
@@ -19,6 +21,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeAlias
+
+from wrapper_tests import DIFFERENT, NOT_RUN
 
 from hpcdl.testing import Job
 
@@ -54,7 +58,7 @@ def by_harness(backend: str, ranks: int, tests: str, named: str = "") -> Found:
         return {event["ended"]: (event["outcome"], event["why"]) for event in events}
 
 
-def by_mpiexec(backend: str, ranks: int, tests: str, named: str = "") -> Found:
+def by_mpiexec(backend: str, ranks: int, tests: str, named: str = "", **more: str) -> Found:
     """What becomes of every test: pass, skip, fail or hang, and why."""
     found: Found = {}
     with tempfile.TemporaryDirectory(prefix="torch-distributed-") as name:
@@ -63,7 +67,7 @@ def by_mpiexec(backend: str, ranks: int, tests: str, named: str = "") -> Found:
         file.touch()
         first = 0
         while True:
-            env = variables(tests, named or backend)
+            env = variables(tests, named or backend) | more
             output = folder / "output"
             words = str(RANK), backend, name, str(first)
             with open(output, "wb") as out, Job(ranks, *words, env=env, stdout=out, stderr=out) as job:
@@ -114,19 +118,37 @@ def failures(results: Callable[..., Found], ranks: int, tests: str) -> tuple[Fou
     return failed, want_more
 
 
+def wrapper_failures(tests: str) -> int:
+    """Run the tests of DistributedDataParallel with hpcdl's wrapper. Return how many fail without a reason."""
+    found = by_mpiexec("gloo", 2, tests, WRAPPER="1")
+    others = {name: each for name, each in found.items() if each[0] != "pass"}
+    print(f"hpcdl's wrapper: {len(found) - len(others)} pass, {len(others)} do not, {len(NOT_RUN)} are not run")
+    for name, reason in ({name: DIFFERENT[name] for name in found if name in DIFFERENT} | NOT_RUN).items():
+        print(f"  {name}: {reason}" + ("; it passes" if name in found and name not in others else ""))
+    failed = {name: each for name, each in others.items() if name not in DIFFERENT}
+    for name, (outcome, why) in failed.items():
+        print(f"  {outcome.upper()}: {name}\n{why}")
+    return len(failed)
+
+
 def main() -> int:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--ranks", type=int, nargs="+", default=[4, 8])
     parser.add_argument("--tests", default="", help="names, instead of all")
     parser.add_argument("--harness", action="store_true", help="start without an MPI launcher: slower")
+    parser.add_argument("--wrapper", action="store_true", help="only the tests of hpcdl's wrapper")
     options = parser.parse_args()
+    if options.wrapper:
+        return int(wrapper_failures(options.tests) > 0)
     tests, failed = options.tests, 0
     for ranks in options.ranks:
         found, want_more = failures(by_harness if options.harness else by_mpiexec, ranks, tests)
         failed += len(found)
         if not (tests := " ".join(want_more)):
             break
+    if not options.tests:
+        failed += wrapper_failures("")
     return int(failed > 0)
 
 
