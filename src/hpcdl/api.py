@@ -94,22 +94,14 @@ def ireduce_scatter(
     x: Array, comm: Comm = None, *, op: Op = "sum", counts: Counts = None, algorithm: Way = "auto", out: Array = None
 ) -> Work:
     """Start a non-blocking `reduce_scatter`, and return its `Work`; `result()` waits for the result."""
-    if counts is not None:
-        from hpcdl.runtime.counts import uneven
-
-        return uneven.start_reduce_scatter(comm, x, counts, op, algorithm, out)
-    return _running.start(comm, "reduce_scatter", x, op, algorithm, out)
+    return _running.start(comm, "reduce_scatter", x, op, algorithm, out, counts=counts)
 
 
 def plan_reduce_scatter(
     x: Array, comm: Comm = None, *, op: Op = "sum", counts: Counts = None, algorithm: Way = "auto", out: Array = None
 ) -> Plan:
     """Return a persistent `reduce_scatter` of x, as a `Plan`."""
-    if counts is not None:
-        from hpcdl.runtime.counts import uneven
-
-        return uneven.plan_reduce_scatter(comm, x, counts, op, algorithm, out)
-    return _plans.plan(comm, "reduce_scatter", x, op, algorithm, out)
+    return _plans.plan(comm, "reduce_scatter", x, op, algorithm, out, counts=counts)
 
 
 def allgather(x: Array, comm: Comm = None, *, algorithm: Way = "auto", out: Array = None) -> Array:

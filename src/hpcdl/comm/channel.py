@@ -338,17 +338,21 @@ _first = threading.Lock()
 
 
 class _LastLookup:
-    """A cache of one communicator and its channel, as MPI's attribute lookup takes half a microsecond."""
+    """A cache of the last communicator and its channel, as MPI's attribute lookup takes half a microsecond."""
 
-    __slots__ = ("comm_and_channel",)
+    __slots__ = ("comm_and_channel", "recent")
+    recent: dict[int, tuple[object, Any]]
+    """Earlier pairs by the `id` of their communicator, for programs that alternate, as between rows and columns."""
     comm_and_channel: tuple[object, Any]
     """One tuple, so that threads read and replace both at once."""
 
     def clear(self) -> None:
         """Make the next lookup miss. None would not do, as it stands for COMM_WORLD."""
+        self.recent = {}
         self.comm_and_channel = object(), None
 
 
+_RECENT_COMMUNICATORS = 64
 last_lookup = _LastLookup()
 last_lookup.clear()
 
@@ -360,9 +364,10 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
     intracommunicator, and HpcdlError if the channel was interrupted.
     """
     found: Any
-    last_comm, found = last_lookup.comm_and_channel
-    if comm is last_comm and not found.interrupted:
-        return found  # type: ignore[no-any-return]
+    recent = last_lookup.recent
+    if (pair := recent.get(id(comm))) and not pair[1].interrupted:
+        last_lookup.comm_and_channel = pair
+        return pair[1]  # type: ignore[no-any-return]
     given = comm
     if comm is None:
         comm = MPI.COMM_WORLD
@@ -378,7 +383,9 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
     if found.interrupted:
         raise_interrupted()
     if found.opening is None:
-        last_lookup.comm_and_channel = given, found
+        if len(recent) >= _RECENT_COMMUNICATORS:
+            recent.clear()
+        last_lookup.comm_and_channel = recent[id(given)] = given, found
     return found  # type: ignore[no-any-return]
 
 

@@ -15,6 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 from hpcdl import settings
 
+_INTERFACE = 1
+"""As in module.c. Both are raised when a change would make an earlier build of the C kernel fail."""
+
 
 def _load() -> tuple[ModuleType, str]:
     """Return the implementation to use, and why it is not the C kernel (empty if it is)."""
@@ -23,7 +26,10 @@ def _load() -> tuple[ModuleType, str]:
         why = "the C kernel needs the GIL, which PYTHON_GIL=1 turns on"
     elif settings.KERNEL:
         try:
-            return import_module("hpcdl.kernel._native"), ""
+            native = import_module("hpcdl.kernel._native")
+            if getattr(native, "INTERFACE", 0) == _INTERFACE:
+                return native, ""
+            why = "the C kernel was built from another version of hpcdl"
         except ModuleNotFoundError:
             why = "the C kernel was not built"
         except ImportError as error:
@@ -41,7 +47,7 @@ if TYPE_CHECKING:
 else:
     _ports = _chosen if NATIVE else import_module("hpcdl.kernel.port_twin")
     Port, Program, Transfer, sent_bytes = _ports.Port, _ports.Program, _ports.Transfer, _ports.sent_bytes
-    thread_sent_bytes = getattr(_ports, "thread_sent_bytes", sent_bytes)  # an older build of the kernel lacks it
+    thread_sent_bytes = _ports.thread_sent_bytes
     Queue, Routine, Run = _chosen.Queue, _chosen.Routine, _chosen.Run
     address, overlap = _chosen.address, _chosen.overlap
     _coding = _chosen if NATIVE else import_module("hpcdl.kernel.coding_twin")

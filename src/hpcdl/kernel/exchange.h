@@ -33,7 +33,7 @@ typedef struct {
 } View;
 
 int configure_views(PyObject *new_array);
-bool view_of(PyObject *x, bool written, View *); /* whether x is a NumPy array or a plain tensor in host memory */
+bool view_of(PyObject *x, bool written, View *); /* whether x is a NumPy array or number, or a plain tensor in host memory */
 PyObject *empty_tensor_like(PyObject *x);        /* NULL if `allocate` could not resize it */
 PyObject *allocate(PyObject *empty_tensor, PyObject *dtype, Py_ssize_t rows, PyObject *row);
 

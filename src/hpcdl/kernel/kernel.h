@@ -206,6 +206,8 @@ PyObject *remembered(PyObject *module, PyObject *args);
 
 enum { MARK, IS_LAZY, EXCHANGE, DTYPES, TENSOR_FIELDS }; /* of arrays/torch.py's TensorType */
 
+const struct NdArray *unmasked_array(PyObject *x);         /* NULL unless x is a NumPy array of any class but a masked one */
+PyObject *dtype_of_scalar(PyObject *x);                    /* NULL unless x is a NumPy scalar */
 PyObject *const *tensor_type_of(PyObject *x);              /* those fields; NULL unless x is a plain tensor */
 const struct DLExchange *dlpack_of(PyObject *const *type); /* NULL if it cannot describe tensors */
 

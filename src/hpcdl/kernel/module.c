@@ -3,6 +3,8 @@
 
 #include "coding.h"
 
+enum { INTERFACE = 1 }; /* as in __init__.py */
+
 static int bounds(PyObject *buffer, uintptr_t *low, uintptr_t *high) {
     Py_buffer view;
     if (PyObject_GetBuffer(buffer, &view, PyBUF_SIMPLE)) return -1;
@@ -117,7 +119,8 @@ PyMODINIT_FUNC PyInit__native(void) {
     if (module && (PyModule_AddType(module, &RoutineType) || PyModule_AddType(module, &QueueType) ||
                    PyModule_AddType(module, &RunType) || PyModule_AddType(module, &ProgramType) ||
                    PyModule_AddType(module, &PortType) || PyModule_AddType(module, &TransferType) ||
-                   PyModule_AddType(module, &ExchangeType) || intern_port_names()))
+                   PyModule_AddType(module, &ExchangeType) || intern_port_names() ||
+                   PyModule_AddIntConstant(module, "INTERFACE", INTERFACE)))
         Py_CLEAR(module);
     return module;
 }

@@ -10,14 +10,14 @@
 #define DECLARE(name) static PyObject *name##_name;
 NAMES(DECLARE)
 
-static PyObject *dtype_names, *tensor_types, *record, *readers, *get_frame;
+static PyObject *scalar_type, *dtype_names, *op_names, *tensor_types, *record, *readers, *get_frame;
 
 PyObject *configure_shortcut(PyObject *Py_UNUSED(module), PyObject *args) {
 #define INTERN(name) if (!(name##_name = PyUnicode_InternFromString(#name))) return NULL;
     NAMES(INTERN)
     Py_INCREF(args); /* for good */
-    if (!PyArg_ParseTuple(args, "OO!O!OO!O", &array_type, &PyDict_Type, &dtype_names, &PyDict_Type, &tensor_types,
-                          &record, &PyList_Type, &readers, &get_frame))
+    if (!PyArg_ParseTuple(args, "OO!O!O!O!OO!O", &array_type, &PyType_Type, &scalar_type, &PyDict_Type, &dtype_names,
+                          &PyDict_Type, &op_names, &PyDict_Type, &tensor_types, &record, &PyList_Type, &readers, &get_frame))
         return NULL;
     Py_RETURN_NONE;
 }
@@ -35,7 +35,8 @@ typedef struct {
     PyObject *mark;  /* borrowed; tells a tensor's library that it has changed */
     const Py_ssize_t *shape;
     Py_ssize_t ndim, elements;
-    uintptr_t low;
+    uintptr_t low; /* 0 for a scalar, which overlaps nothing */
+    bool is_read_only;
 } Seen;
 
 static void forget(Seen *seen) {
@@ -44,8 +45,22 @@ static void forget(Seen *seen) {
 }
 
 static void see_array(const NdArray *x, Seen *seen) {
-    *seen = (Seen){Py_NewRef(x->dtype), Py_NewRef((PyObject *)x), dtype_names, NULL, x->shape, x->ndim, 1, (uintptr_t)x->data};
+    *seen = (Seen){Py_NewRef(x->dtype), Py_NewRef((PyObject *)x), dtype_names, NULL, x->shape, x->ndim, 1, (uintptr_t)x->data, false};
     for (int axis = 0; axis < x->ndim; axis++) seen->elements *= x->shape[axis];
+}
+
+/* A masked array is known by its name, as importing numpy.ma would slow every start. */
+const NdArray *unmasked_array(PyObject *x) {
+    PyObject *bases = Py_TYPE(x)->tp_mro;
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(bases); i++) {
+        if (PyTuple_GET_ITEM(bases, i) == array_type) return (NdArray *)x;
+        if (!strcmp(((PyTypeObject *)PyTuple_GET_ITEM(bases, i))->tp_name, "MaskedArray")) break;
+    }
+    return NULL;
+}
+
+PyObject *dtype_of_scalar(PyObject *x) {
+    return PyObject_TypeCheck(x, (PyTypeObject *)scalar_type) ? PyObject_GetAttr(x, dtype_name) : NULL;
 }
 
 PyObject *const *tensor_type_of(PyObject *x) {
@@ -72,16 +87,20 @@ static bool see_tensor(PyObject *x, PyObject *const *type, Seen *seen) {
         if (tensor.strides && tensor.shape[axis] > 1 && tensor.strides[axis] != elements) return false;
     uintptr_t low = (uintptr_t)tensor.data + tensor.byte_offset;
     PyObject *buffer = PyMemoryView_FromMemory((char *)low, elements * (tensor.type_bits / 8), PyBUF_WRITE);
-    *seen = (Seen){seen->dtype, buffer, type[DTYPES], type[MARK], (const Py_ssize_t *)tensor.shape, tensor.ndim, elements, low};
+    *seen = (Seen){seen->dtype, buffer, type[DTYPES], type[MARK], (const Py_ssize_t *)tensor.shape, tensor.ndim, elements, low, false};
     return buffer != NULL;
 }
 
-/* Whether x is contiguous, writable and in host memory. If not, an error may be set. */
+/* Whether x is contiguous and in host memory. If not, an error may be set. */
 static bool see(PyObject *x, Seen *seen) {
     const NdArray *array = plain_array(x);
     if (array) return see_array(array, seen), true;
     PyObject *const *type = tensor_type_of(x);
-    return type && see_tensor(x, type, seen);
+    if (type) return see_tensor(x, type, seen);
+    if ((array = unmasked_array(x)) && is_contiguous(array)) return see_array(array, seen), seen->is_read_only = !is_writable(array), true;
+    PyObject *dtype = dtype_of_scalar(x);
+    if (dtype) *seen = (Seen){dtype, Py_NewRef(x), dtype_names, .elements = 1, .is_read_only = true};
+    return dtype != NULL;
 }
 
 /* The ranges are the values of a dict. */
@@ -94,7 +113,8 @@ static bool is_within(uintptr_t address, PyObject *ranges) {
 }
 
 enum { PORT, CACHE, COLLECTIVE, X, OP, ALGORITHM, OUT, ROOT, PATIENCE, COUNTS, ARGUMENTS }; /* the last is optional */
-enum { WORK, WRITES, UNLESS, BLOCKING, STARTED = BLOCKING + 2, FIELDS = STARTED + 2 }; /* of Compiled.shortcut */
+enum { WORK, ABOUT, CODE, FORM_FIELDS };
+enum { WRITES, UNLESS, BLOCKING, STARTED = BLOCKING + FORM_FIELDS, FIELDS = STARTED + FORM_FIELDS }; /* of Compiled.shortcut */
 
 /* The buffers of a call. A program's scratch is the port's last spare one; if that is too short, Python gets another. */
 PyObject *buffers_for(Port *port, PyObject *work, PyObject *x, PyObject *out) {
@@ -180,11 +200,12 @@ enum { KEPT_ARGUMENTS = 5, RECENT_BITS = 5 };
 typedef struct {
     PyObject *arguments[KEPT_ARGUMENTS];
     Form x, out;
+    Py_hash_t counts;
 } Key;
 
 typedef struct {
     Key key;
-    PyObject *objects; /* a tuple: the plan, its shortcut, and what the key points to */
+    PyObject *objects; /* a tuple: the plan, its shortcut, the counts, and what the key points to */
     Py_ssize_t itemsize;
 } Recent;
 
@@ -202,7 +223,7 @@ static Form form_of(const Seen *seen) {
 }
 
 static Recent *place_of(const Key *key, Py_ssize_t elements) {
-    uint64_t hash = (uintptr_t)key->x.dtype + elements;
+    uint64_t hash = (uintptr_t)key->x.dtype + elements + key->counts;
     for (int i = 0; i < KEPT_ARGUMENTS; i++) hash = (hash ^ (uintptr_t)key->arguments[i]) * UINT64_C(0x9E3779B97F4A7C15);
     return &recent[hash >> (64 - RECENT_BITS)];
 }
@@ -219,31 +240,41 @@ static PyObject *shape_of(const Seen *seen) {
 
 /* Returns counts as a tuple, if they are integers in a list, a tuple or a NumPy array. Floats would match integers. */
 static PyObject *tuple_of(PyObject *counts) {
-    if (counts == Py_None) return Py_NewRef(counts);
     PyObject *numbers = (PyObject *)Py_TYPE(counts) == array_type ? PyObject_CallMethodNoArgs(counts, tolist_name) : Py_NewRef(counts);
-    PyObject *tuple = numbers && (PyList_CheckExact(numbers) || PyTuple_CheckExact(numbers)) ? PySequence_Tuple(numbers) : NULL;
+    PyObject *tuple = numbers && (PyList_CheckExact(numbers) || PyTuple_CheckExact(numbers)) ? PyTuple_New(Py_SIZE(numbers)) : NULL;
+    for (Py_ssize_t i = 0; tuple && i < PyTuple_GET_SIZE(tuple); i++) {
+        PyObject *count = i < Py_SIZE(numbers) ? PyNumber_Index(PySequence_Fast_GET_ITEM(numbers, i)) : NULL;
+        if (count) PyTuple_SET_ITEM(tuple, i, count);
+        else Py_CLEAR(tuple);
+    }
     Py_XDECREF(numbers);
-    for (Py_ssize_t i = 0; tuple && i < PyTuple_GET_SIZE(tuple); i++)
-        if (!PyLong_CheckExact(PyTuple_GET_ITEM(tuple, i))) Py_CLEAR(tuple);
     return tuple;
 }
 
-enum { LOOKED_UP = 7 };
+/* Returns the name of one of mpi4py's operations, which cannot be hashed, and anything else as it is. */
+static PyObject *name_of(PyObject *op) {
+    PyObject *name, *theirs;
+    for (Py_ssize_t position = 0; !PyUnicode_CheckExact(op) && PyDict_Next(op_names, &position, &name, &theirs);)
+        if (theirs == op) return name;
+    return op;
+}
+
+enum { LOOKED_UP = 6 };
 
 /* Returns the objects of a Recent from the cache of plans. It owns LOOKED_UP references. */
-static PyObject *look_up(PyObject *const *args, const Seen *x, const Seen *out, Py_ssize_t *itemsize, PyObject **owned) {
+static PyObject *look_up(PyObject *const *args, const Seen *x, const Seen *out, PyObject *counts, Py_ssize_t *itemsize,
+                         PyObject **owned) {
     PyObject *name = PyDict_GetItemWithError(x->names, x->dtype);
     if (!name || (out->buffer && PyDict_GetItemWithError(out->names, out->dtype) != name)) return NULL;
     OWN(shape, shape_of(x));
     OWN(out_shape, shape_of(out));
-    OWN(counts, tuple_of(args[COUNTS]));
-    OWN(signature, PyTuple_Pack(9, args[COLLECTIVE], name, shape, out_shape, args[OP], args[ALGORITHM], args[ROOT], counts,
-                                private_name));
+    OWN(signature, PyTuple_Pack(9, args[COLLECTIVE], name, shape, out_shape, name_of(args[OP]), args[ALGORITHM], args[ROOT],
+                                counts, private_name));
     OWN(compiled, Py_XNewRef(PyDict_GetItemWithError(args[CACHE], signature)));
     OWN(entry, PyObject_GetAttr(compiled, shortcut_name));
     OWN(size, PyObject_GetAttr(x->dtype, itemsize_name));
     if (!PyTuple_Check(entry) || PyTuple_GET_SIZE(entry) != FIELDS || (*itemsize = PyLong_AsSsize_t(size)) < 0) return NULL;
-    return PyTuple_Pack(6, compiled, entry, args[CACHE], signature, x->dtype, out->buffer ? out->dtype : Py_None);
+    return PyTuple_Pack(7, compiled, entry, counts, args[CACHE], signature, x->dtype, out->buffer ? out->dtype : Py_None);
 }
 
 static PyObject *start_cached(PyObject *operation, PyObject *const *args, Seen *x, Seen *out, PyObject **owned, bool *begun) {
@@ -251,12 +282,17 @@ static PyObject *start_cached(PyObject *operation, PyObject *const *args, Seen *
     long long patience_ns = PyLong_AsLongLong(args[PATIENCE]);
     if (patience_ns < 0 || !Py_IS_TYPE(args[PORT], &PortType) || !see(args[X], x) || (!in_place && !see(args[OUT], out)))
         return NULL;
-    Key key = {{args[CACHE], args[COLLECTIVE], args[OP], args[ALGORITHM], args[ROOT]}, form_of(x), form_of(out)};
+    PyObject *counts = args[COUNTS];
+    if (counts != Py_None && !(counts = *owned++ = tuple_of(counts))) return NULL;
+    Key key = {{args[CACHE], args[COLLECTIVE], args[OP], args[ALGORITHM], args[ROOT]}, form_of(x), form_of(out),
+               counts == Py_None ? 0 : PyObject_Hash(counts)};
     Recent *place = place_of(&key, x->elements);
-    bool has_key = args[COUNTS] == Py_None && x->ndim <= MOST_AXES && out->ndim <= MOST_AXES;
+    bool has_key = x->ndim <= MOST_AXES && out->ndim <= MOST_AXES;
     bool is_recent = has_key && place->objects && !memcmp(&place->key, &key, sizeof key);
+    if (is_recent && counts != PyTuple_GET_ITEM(place->objects, 2))
+        is_recent = PyObject_RichCompareBool(counts, PyTuple_GET_ITEM(place->objects, 2), Py_EQ) == 1;
     Py_ssize_t itemsize = place->itemsize;
-    PyObject *objects = is_recent ? Py_NewRef(place->objects) : look_up(args, x, out, &itemsize, owned);
+    PyObject *objects = is_recent ? Py_NewRef(place->objects) : look_up(args, x, out, counts, &itemsize, owned);
     if (!objects) return NULL;
     owned += is_recent ? 0 : LOOKED_UP;
     *owned++ = objects;
@@ -269,8 +305,9 @@ static PyObject *start_cached(PyObject *operation, PyObject *const *args, Seen *
     if (!in_place && x->low < out->low + out->elements * itemsize && out->low < x->low + x->elements * itemsize) return NULL;
     if (PyDict_GET_SIZE(fields[UNLESS]) && is_within(x->low, fields[UNLESS])) return NULL;
     const Seen *target = in_place ? x : out;
-    OWN(buffers, buffers_for((Port *)args[PORT], fields[WORK], x->buffer, target->buffer));
-    Call call = {(Port *)args[PORT], PyTuple_GET_ITEM(objects, 0), fields[WORK], form[0], form[1], buffers,
+    if (target->is_read_only && fields[WRITES] == Py_True) return NULL;
+    OWN(buffers, buffers_for((Port *)args[PORT], form[WORK], x->buffer, target->buffer));
+    Call call = {(Port *)args[PORT], PyTuple_GET_ITEM(objects, 0), form[WORK], form[ABOUT], form[CODE], buffers,
                  .mark = fields[WRITES] == Py_True ? target->mark : NULL, .marked = args[in_place ? X : OUT],
                  .operation = operation, .patience_ns = patience_ns, .tag = patience_ns ? 0 : BY_NUMBER};
     return operation ? start_step(&call, owned, begun) : start(&call, owned, begun);

@@ -4,7 +4,7 @@
 #include "dlpack.h"
 #include "ndarray.h"
 
-#define NAMES(X) X(dtype) X(is_conj) X(is_inference) X(itemsize) X(mask) X(new_empty) X(resize_)
+#define NAMES(X) X(dtype) X(is_conj) X(is_inference) X(itemsize) X(new_empty) X(resize_)
 #define DECLARE(name) static PyObject *name##_name;
 NAMES(DECLARE)
 
@@ -23,7 +23,6 @@ static bool is_false(PyObject *answer) {
 }
 
 static bool view_array(const NdArray *x, bool written, View *view) {
-    if ((PyObject *)Py_TYPE(x) != array_type && PyObject_HasAttr((PyObject *)Py_TYPE(x), mask_name)) return false;
     if (written && !is_writable(x)) return false;
     PyObject *itemsize = PyObject_GetAttr(x->dtype, itemsize_name);
     view->itemsize = itemsize ? PyLong_AsSsize_t(itemsize) : -1;
@@ -33,6 +32,19 @@ static bool view_array(const NdArray *x, bool written, View *view) {
     for (int axis = x->ndim - 1; axis >= 0; axis--)
         if (!add_axis(&view->whole, x->shape[axis], x->strides[axis])) return false;
     return view->itemsize > 0;
+}
+
+/* A number's buffer is its value. Other scalars, such as dates and strings, are left to Python. */
+static bool view_number(PyObject *x, View *view) {
+    PyObject *dtype = dtype_of_scalar(x);
+    Py_buffer buffer;
+    bool has_buffer = dtype && !PyObject_GetBuffer(x, &buffer, PyBUF_RECORDS_RO);
+    Py_XDECREF(dtype); /* NumPy keeps those of numbers */
+    if (!has_buffer) return false;
+    *view = (View){contiguous_piece(buffer.buf, buffer.len), dtype, .itemsize = buffer.len};
+    bool is_number = !buffer.ndim && strchr("?bBhHiIlLqQefdZ", buffer.format[0]);
+    PyBuffer_Release(&buffer);
+    return is_number;
 }
 
 static bool view_tensor(PyObject *x, PyObject *const *type, View *view) {
@@ -52,9 +64,9 @@ static bool view_tensor(PyObject *x, PyObject *const *type, View *view) {
 }
 
 bool view_of(PyObject *x, bool written, View *view) {
-    PyObject *const *type = NULL;
-    bool is_seen = PyObject_TypeCheck(x, (PyTypeObject *)array_type) ? view_array((NdArray *)x, written, view)
-                                                                     : (type = tensor_type_of(x)) && view_tensor(x, type, view);
+    const NdArray *array = unmasked_array(x);
+    PyObject *const *type = array ? NULL : tensor_type_of(x);
+    bool is_seen = array ? view_array(array, written, view) : type ? view_tensor(x, type, view) : !written && view_number(x, view);
     return is_seen && !(written && overlaps_itself(&view->whole));
 }
 

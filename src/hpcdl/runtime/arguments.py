@@ -42,6 +42,7 @@ result. It is a plain tuple, as a short call takes only as long as making six na
 _WITH_ROLES = frozenset(("reduce", "gather", "scatter", "alltoall", "exscan", "gatherv", "scatterv"))
 """The collectives in which ranks have different roles, or out may have to be made."""
 _REDUCING = frozenset(("allreduce", "reduce", "reduce_scatter", "scan", "exscan"))
+_NUMPY_TYPES = ndarray, np.generic
 _buffer_at = MPI.buffer.fromaddress
 
 
@@ -65,6 +66,8 @@ def bind(
         if type(source) is ndarray and source.flags.carray:
             dtype = NUMPY_NAMES[source.dtype]
             x_buffer = source
+        elif isinstance(source, _NUMPY_TYPES):
+            dtype, x_buffer = _plain_input(source, is_written=target is None and has_result)
         else:
             dtype, x_buffer = _plain_tensor(source)
         if target is None:
@@ -101,6 +104,13 @@ def bind(
     if compiled.may_be_shared and lent_ranges:
         return _bind_in_place(channel, compiled, x_buffer, result, None)
     return compiled, (x_buffer, out_buffer), PRIVATE, result, None
+
+
+def _plain_input(x: Array, *, is_written: bool) -> tuple[str, Any]:
+    """Return the type name and a buffer of any contiguous NumPy array or scalar that is only read; else TypeError."""
+    if is_written or not x.flags.c_contiguous or hasattr(x, "mask"):
+        raise TypeError
+    return NUMPY_NAMES[x.dtype], np.asarray(x)
 
 
 def _plain_tensor(x: Array) -> tuple[str, Any]:
@@ -206,6 +216,12 @@ def checked_counts(given: Any, size: int, name: str = "counts") -> tuple[int, ..
     if len(counts) != size or min(counts) < 0 or max(counts) >> 62:
         raise ValueError(f"{name} must be {size} non-negative integers, one for each rank, got {given!r}")
     return counts
+
+
+def with_counts(binder: Callable[..., Any], channel: Channel, *arguments: Any) -> Any:
+    """Call `bind` or one of its relatives, after validating the last argument: a reduce-scatter's counts, or None."""
+    *others, counts = arguments
+    return binder(channel, *others, None if counts is None else checked_counts(counts, channel.size))
 
 
 def _check_options(collective: str, op: Any, algorithm: Any) -> str | None:

@@ -23,7 +23,7 @@ from hpcdl.comm.progress import in_flight, wait
 from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, NUMBER, About, Operation, begin, now
 from hpcdl.kernel.instructions import BY_NUMBER, DONE
-from hpcdl.runtime.arguments import Bound, bind, checked_counts, mark_modified, storage_of
+from hpcdl.runtime.arguments import Bound, bind, mark_modified, storage_of, with_counts
 from hpcdl.runtime.compile.script import MORE, OUT, X
 from hpcdl.runtime.compiled import Compiled, compiled_for_kind
 from hpcdl.runtime.deferred import when_open
@@ -204,7 +204,7 @@ def run_blocking(
     compiles this rank's messages (by `binder`), verifies that all ranks make the same call, and transfers the data.
     `finish` runs it to its end, waiting for each request that it yields.
     """
-    binder = bind if counts is None else _bind_with_counts
+    binder = bind if counts is None else partial(with_counts, bind)
     bind_and_compile = partial(binder, channel, collective, x, op, algorithm, out, root, counts)
     # How long the C extension may block: not at all if other calls are in flight, since only Python advances those.
     patience_ns = NO_WAIT_NS if in_flight else KERNEL_WAIT_NS
@@ -214,13 +214,6 @@ def run_blocking(
         return finish(steps_of(channel, operation, bind_and_compile, patience_ns=patience_ns))
     finally:
         operation[ENDED] = now()
-
-
-def _bind_with_counts(
-    channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any
-) -> Bound:
-    """Validate the user's `counts` of a reduce-scatter, then bind its arrays and find its compiled plan."""
-    return bind(channel, collective, x, op, algorithm, out, root, checked_counts(counts, channel.size))
 
 
 def start_nonblocking(

@@ -176,30 +176,24 @@ class Compiled:
     def shortcut(self) -> tuple[Any, ...] | None:
         """What the C fast path (kernel/shortcut.c) needs to run this cached collective; None if it needs Python.
 
-        The tuple holds the executable, whether this rank writes a result, the address ranges in which the fast path
-        must decline an array, and the description and hash of the blocking and of the non-blocking call. The ranks
+        The tuple holds whether this rank writes a result, the address ranges in which the fast path must decline an
+        array, and the executable, description and hash of the blocking and of the non-blocking call. The ranks
         compare the hash to detect mismatched calls; the flag PRIVATE adds that the array is not in shared memory.
         """
         call = self.signature
         rank = self._code.position.rank
         nonblocking_about, nonblocking_hash = self.nonblocking_header
         returns_a_view = call.collective == "reduce_scatter" and call.out is None
-        # The fast path returns a whole array, not a slice of it; and rank 0 of an exclusive scan has no result.
-        if returns_a_view or not self.runs_in_kernel or (call.collective, rank) == ("exscan", 0):
+        if returns_a_view or not self.runs_in_kernel:  # the fast path returns a whole array, not a slice of it
             return None
-        writes = call.collective not in ("reduce", "gather") or rank == call.root
+        writes = (
+            rank == call.root if call.collective in ("reduce", "gather") else (call.collective, rank) != ("exscan", 0)
+        )
         # `lent_ranges` are the node-shared allocations of `hpcdl.empty`. Arrays there go back to Python, which picks a
         # different executable that sums them without copying.
         shared_ranges = lent_ranges if self.may_be_shared else {}
-        return (
-            self.program,
-            writes,
-            shared_ranges,
-            self.about,
-            self.call_hash | PRIVATE,
-            nonblocking_about,
-            nonblocking_hash | PRIVATE,
-        )
+        blocking = self.program, self.about, self.call_hash | PRIVATE
+        return writes, shared_ranges, *blocking, self.program, nonblocking_about, nonblocking_hash | PRIVATE
 
 
 def _can_sum_in_place(code: Code) -> bool:

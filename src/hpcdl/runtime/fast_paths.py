@@ -15,6 +15,7 @@ from mpi4py import MPI
 from numpy import ndarray
 
 from hpcdl.arrays.host import Array
+from hpcdl.arrays.torch import PLAIN_TENSORS
 from hpcdl.comm.agreement import wait_for_check
 from hpcdl.comm.channel import Channel, last_lookup
 from hpcdl.comm.channel import channel as channel_of
@@ -23,13 +24,13 @@ from hpcdl.comm.progress import engine, in_flight
 from hpcdl.diagnostics.record import CHECKED, ENDED, NEEDED, WAITS, now
 from hpcdl.kernel import Run
 from hpcdl.kernel.instructions import DONE
-from hpcdl.runtime.arguments import bind, bind_later, mark_modified, storage_of
+from hpcdl.runtime.arguments import bind, bind_later, mark_modified, storage_of, with_counts
 from hpcdl.runtime.call import rejoin, run_barrier, run_blocking, start_bound, start_nonblocking
 from hpcdl.runtime.host.shortcut import COMPLETED, PendingCall, shortcut, shortcut_check
 from hpcdl.runtime.plan import BLOCKING, NO_WAIT_NS, NONBLOCKING, Steps, Work, finish
 
-_NUMPY_OR_NONE = ndarray, type(None)
-_TO_OR_FROM_ROOT = frozenset(("reduce", "gather", "scatter"))
+_ONE_ARRAY_ON_SOME_RANKS = frozenset(("reduce", "gather", "scatter", "exscan"))
+"""Those ranks are all but the root; in an exclusive scan it is rank 0, which is passed as its root."""
 NOT_YET = 0
 """In the flight recorder, the time of what has not happened."""
 
@@ -57,7 +58,7 @@ def run(
         source = x
         target = out
         result = x if out is None else out
-        if collective in _TO_OR_FROM_ROOT and channel.rank != root:
+        if collective in _ONE_ARRAY_ON_SOME_RANKS and (channel.rank == root) == (collective == "exscan"):
             source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
         try:
             started = shortcut(
@@ -82,28 +83,42 @@ def _wait_for_shortcut(channel: Channel, pending: PendingCall, result: Any) -> A
         operation[ENDED] = now()
 
 
-def start(comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int = 0) -> Work:
+def start(
+    comm: MPI.Comm | None,
+    collective: str,
+    x: Array,
+    op: Any,
+    algorithm: Any,
+    out: Array,
+    root: int = 0,
+    counts: Any = None,
+) -> Work:
     """Start a non-blocking collective, and return its `Work`: by the C kernel's shortcut if possible."""
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
         channel = channel_of(comm, waits=False)
-    is_numpy = type(x) is ndarray and type(out) in _NUMPY_OR_NONE
-    keep_alive = (x, out) if is_numpy else (storage_of(x), storage_of(out))
+    has_tensor = type(x) in PLAIN_TENSORS or type(out) in PLAIN_TENSORS
+    keep_alive = (storage_of(x), storage_of(out)) if has_tensor else (x, out)
     if channel.opening is not None:
-        return start_bound(channel, partial(bind_later, channel, collective, x, op, algorithm, out, root), keep_alive)
+        capture = partial(with_counts, bind_later, channel, collective, x, op, algorithm, out, root, counts)
+        return start_bound(channel, capture, keep_alive)
     source = x
     target = out
     result = x if out is None else out
-    if collective in _TO_OR_FROM_ROOT and channel.rank != root:
+    if collective in _ONE_ARRAY_ON_SOME_RANKS and (channel.rank == root) == (collective == "exscan"):
         source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
     try:
-        pending = shortcut(channel.port, channel.cache, collective, source, op, algorithm, target, root, NO_WAIT_NS)
+        pending = shortcut(
+            channel.port, channel.cache, collective, source, op, algorithm, target, root, NO_WAIT_NS, counts
+        )
         if pending:
             return QueuedWork(channel, pending, result, keep_alive)
     except BaseException as error:
         channel.interrupt(error, keep_alive)
         raise
-    return start_nonblocking(channel, partial(bind, channel, collective, x, op, algorithm, out, root), keep_alive)
+    binder = bind if counts is None else partial(with_counts, bind)
+    bind_and_compile = partial(binder, channel, collective, x, op, algorithm, out, root, counts)
+    return start_nonblocking(channel, bind_and_compile, keep_alive)
 
 
 def barrier(comm: MPI.Comm | None) -> None:

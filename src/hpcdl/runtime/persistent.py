@@ -20,7 +20,7 @@ from hpcdl.comm.progress import in_flight, wait
 from hpcdl.comm.queues import Queues
 from hpcdl.diagnostics.record import ENDED, NUMBER, About, begin, now
 from hpcdl.kernel.instructions import DONE
-from hpcdl.runtime.arguments import Arrays, Bound, bind_any
+from hpcdl.runtime.arguments import Arrays, Bound, bind_any, with_counts
 from hpcdl.runtime.call import USER_FRAME_DEPTH, fall_back_to_messages
 from hpcdl.runtime.compile.script import whole_lines
 from hpcdl.runtime.compiled import Compiled
@@ -34,11 +34,18 @@ MAX_PERSISTENT = 1000
 
 
 def plan(
-    comm: MPI.Comm | None, collective: str, x: Array, op: Any, algorithm: Any, out: Array = None, root: int = 0
+    comm: MPI.Comm | None,
+    collective: str,
+    x: Array,
+    op: Any,
+    algorithm: Any,
+    out: Array = None,
+    root: int = 0,
+    counts: Any = None,
 ) -> Plan:
     """Return a persistent plan of a collective on these arrays. All ranks must call it."""
     channel = channel_of(comm)
-    return plan_bound(channel, partial(bind_any, channel, collective, x, op, algorithm, out, root))
+    return plan_bound(channel, partial(with_counts, bind_any, channel, collective, x, op, algorithm, out, root, counts))
 
 
 def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound]) -> Plan:

@@ -3,7 +3,7 @@
     start_exchange(port, route, form, arguments, patience_ns)
 
 returns `...`, having done nothing, unless there is a route, the `Arguments` are valid, the algorithm is "auto" or
-"shared", and the arrays are NumPy arrays or plain CPU tensors that do not overlap. Otherwise it starts the call, and
+"shared", and the arrays are NumPy's or plain CPU tensors, and do not overlap. Otherwise it starts the call, and
 waits for it if `patience_ns` > 0. It returns the result of a call that has ended and is not traced.
 
 Else it returns the `Exchange`, with the arguments as `given`, and what host/shortcut.py returns as `begun`. Once done,
@@ -151,9 +151,9 @@ def _describe(
 
 def _load() -> tuple[Callable[..., Any], Any]:
     """Return the kernel's function and its class `Exchange`. Without the C kernel the function does nothing."""
-    native = import_module("hpcdl.kernel._native") if kernel.NATIVE else None
-    if native is None or not hasattr(native, "start_exchange"):  # an older build of the kernel lacks it
+    if not kernel.NATIVE:
         return lambda *_: ..., None
+    native = import_module("hpcdl.kernel._native")
     native.configure_counts(np.empty)
     return native.start_exchange, native.Exchange
 

@@ -2,30 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from math import prod
 from typing import Any
 
 import numpy as np
-from mpi4py import MPI
 
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.vector import new_like, shape_of
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.meeting import PRIVATE, Started
 from hpcdl.diagnostics.record import ABOUT, Operation
-from hpcdl.runtime.arguments import Bound, bind, bind_any, bind_later, checked_counts, storage_of
-from hpcdl.runtime.call import rejoin, start_bound, steps_of
+from hpcdl.runtime.arguments import Bound, bind, checked_counts
+from hpcdl.runtime.call import rejoin, steps_of
 from hpcdl.runtime.compile.signature import AUTO, Counts
 from hpcdl.runtime.compiled import compiled_for
 from hpcdl.runtime.counts.exchanged import Arguments, Pieces
 from hpcdl.runtime.counts.parts import Listed, displaced
 from hpcdl.runtime.counts.shortcut import route_of
-from hpcdl.runtime.persistent import plan_bound
-from hpcdl.runtime.plan import Plan, Steps, Work
+from hpcdl.runtime.plan import Steps
 
 
 class Allgatherv(Pieces):
@@ -162,30 +159,6 @@ class Alltoallw(Pieces):
     def arrays(self) -> tuple[Array, Array]:
         """Return the lists x and out, each paired with a contiguous byte buffer through which its arrays travel."""
         return self._sent.parts(self.x), self._out.parts(self.x)
-
-
-def start_reduce_scatter(comm: MPI.Comm | None, x: Array, counts: Any, op: Any, algorithm: Any, out: Array) -> Work:
-    """Start a non-blocking reduce-scatter with counts, and return its `Work`."""
-    channel, kept_alive = channel_of(comm, False), (storage_of(x), storage_of(out))
-    return start_bound(
-        channel, partial(_bind_reduce_scatter, bind_later, channel, x, counts, op, algorithm, out), kept_alive
-    )
-
-
-def plan_reduce_scatter(comm: MPI.Comm | None, *arguments: Any) -> Plan:
-    """Return a persistent plan of a reduce-scatter with counts."""
-    channel = channel_of(comm)
-    return plan_bound(channel, partial(_bind_reduce_scatter, bind_any, channel, *arguments))
-
-
-def _bind_reduce_scatter(
-    binder: Callable[..., Any], channel: Channel, x: Array, counts: Any, op: Any, algorithm: Any, out: Array
-) -> Any:
-    """Validate the per-rank counts of a reduce-scatter, and prepare the call without starting it.
-
-    `binder` looks up the compiled collective and its buffers, now or through a function that it returns.
-    """
-    return binder(channel, "reduce_scatter", x, op, algorithm, out, 0, checked_counts(counts, channel.size))
 
 
 def exchange(

@@ -3,7 +3,8 @@
     shortcut(port, cache, collective, x, op, algorithm, out, root, patience_ns, counts=None)
 
 returns None, having done nothing, unless the arrays are contiguous, the cache has a plan with a `shortcut` for their
-signature, and the port has scratch for it. Otherwise it starts the call, as a blocking one if `patience_ns` > 0.
+signature, and the port has scratch for it. An x that is only read may be read-only or a NumPy scalar, and `op` may be
+one of mpi4py's constants. Otherwise it starts the call, as a blocking one if `patience_ns` > 0.
 It returns `COMPLETED` if a blocking call has ended, and else a `PendingCall`.
 
     shortcut_check(port, prepared, patience_ns)
@@ -26,6 +27,7 @@ from hpcdl import kernel
 from hpcdl.arrays.host import NUMPY_NAMES
 from hpcdl.arrays.torch import PLAIN_TENSORS
 from hpcdl.diagnostics import record
+from hpcdl.runtime.native import OURS as MPI_OPS
 
 COMPLETED = True
 PendingCall: TypeAlias = tuple[Any, ...]
@@ -33,25 +35,18 @@ PendingCall: TypeAlias = tuple[Any, ...]
 
 
 def _load_shortcuts() -> tuple[Callable[..., Any], ...]:
-    """Configure the C extension's fast path, which starts a cached collective without running Python code.
+    """Configure the kernel's fast path, which starts a cached collective without running Python code.
 
     Return its functions that start a call with arrays, one without, and a persistent plan, and that drop the cached
-    plans. Without the extension all are stubs that return None.
+    plans. Without the C kernel all are stubs that return None.
     """
     if not kernel.NATIVE:
         return (lambda *_: None,) * 4
     native = import_module("hpcdl.kernel._native")
-    native.configure_shortcut(np.ndarray, NUMPY_NAMES, PLAIN_TENSORS, record, record.readers, sys._getframe)
+    types = np.ndarray, np.generic, NUMPY_NAMES, MPI_OPS, PLAIN_TENSORS
+    native.configure_shortcut(*types, record, record.readers, sys._getframe)
     record.other_records.append(native.remembered)
-    forget = getattr(native, "forget_shortcuts", lambda: None)  # an older build of the kernel holds no plans
-    run_plan = getattr(native, "shortcut_plan", lambda *_: None)
-    if not hasattr(native, "configure_counts"):  # nor does it take counts
-
-        def without_counts(*given: Any) -> Any:
-            return native.shortcut(*given[:9]) if len(given) == 9 or given[9] is None else None
-
-        return without_counts, native.shortcut_check, run_plan, forget
-    return native.shortcut, native.shortcut_check, run_plan, forget
+    return native.shortcut, native.shortcut_check, native.shortcut_plan, native.forget_shortcuts
 
 
 shortcut, shortcut_check, shortcut_plan, forget_shortcuts = _load_shortcuts()
