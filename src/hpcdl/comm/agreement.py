@@ -86,7 +86,7 @@ def _error_text(refusal: Exception) -> str:
 
 def _raise_mismatch(channel: Channel, number: int, call: str) -> Generator[Any, None, NoReturn]:
     """Gather every rank's description of its call, and raise: a rank's reported error, or else MismatchError."""
-    table = yield from texts_of_all(channel, channel.tag(number), call)
+    table = yield from texts_of_all(channel, (yield from channel.tag(number)), call)
     _raise_reported_errors(table)
     text = f"the ranks do not call the same collective:\n{shown(table)}"
     has_counts = all(re.match(r"\w+v of ", row) for row in table)
@@ -121,9 +121,10 @@ def call_and_compare(
     except Exception as error:
         problem = _error_text(as_argument_error(error))
         local = failed
-    found = yield from _flags_of_all(channel, channel.tag(number), local)
+    tag = yield from channel.tag(number)
+    found = yield from _flags_of_all(channel, tag, local)
     if found & failed:
-        _raise_reported_errors((yield from texts_of_all(channel, channel.tag(number), problem or "is ready")))
+        _raise_reported_errors((yield from texts_of_all(channel, tag, problem or "is ready")))
     return made, found == local
 
 

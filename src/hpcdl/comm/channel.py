@@ -22,26 +22,27 @@ from mpi4py import MPI
 
 from hpcdl import settings
 from hpcdl.arrays.pinned import Pool
-from hpcdl.comm import backlog, queues
+from hpcdl.comm import backlog, meeting, queues
 from hpcdl.comm.coding import Coder
 from hpcdl.comm.creation import creating
 from hpcdl.comm.descriptors import make_room
 from hpcdl.comm.duplicate import Duplicating, duplicate
 from hpcdl.comm.introduction import introduce, own_card
 from hpcdl.comm.launch import wrong_size
-from hpcdl.comm.meeting import Message, Prepared, Queued, Started, code_of, new_port, tags
+from hpcdl.comm.meeting import Message, Prepared, Queued, Started, code_of, new_port
 from hpcdl.comm.memory import Place, lent, lent_ranges
 from hpcdl.comm.opening import Opening
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.position import Position
-from hpcdl.comm.progress import Sequel, engine, in_flight, stop_before_finalize, wait
+from hpcdl.comm.progress import Sequel, engine, in_flight, stop_before_finalize, until, wait
 from hpcdl.comm.queues import Queues
+from hpcdl.comm.tags import Tags
 from hpcdl.comm.waits import counts_of, identify, waiting, watched
 from hpcdl.diagnostics import watch
-from hpcdl.diagnostics.record import ENDED, About, begin, copied, now
+from hpcdl.diagnostics.record import ENDED, NUMBER, RUN, About, begin, copied, now
 from hpcdl.errors import HpcdlError
 from hpcdl.kernel import Port, Queue
-from hpcdl.kernel.instructions import NUMBERED_TAGS, PLAIN_TAG, SILENT_TAG, SLOTS
+from hpcdl.kernel.instructions import PLAIN_TAG, SILENT_TAG, SLOTS
 from hpcdl.kernel.lines import Listing
 from hpcdl.logs import warn
 from hpcdl.tuning import short
@@ -110,6 +111,7 @@ class Channel(watch.Counted):
         self.pinned = Pool()
         self.natives = deque[object]()
         """A ticket for each non-blocking call by `native` that has not been handed to MPI yet."""
+        self.tags = Tags(meeting.tags(), partial(_live_calls, weakref.ref(self)))
         self.port: Port = _NoPort(0)  # type: ignore[assignment]
         self.only_check = Listing(()).load()
         """The program of the check alone: for a call without data, or one whose data moves afterwards."""
@@ -147,7 +149,7 @@ class Channel(watch.Counted):
         self.barrier = Prepared(work, About("barrier", self.key), code_of("barrier"))
         self.all_native = all(job.has_kernel)
         self.coder = Coder(self.wire, native=self.all_native)
-        self.port = new_port(self.wire, self.queues or (self.board, self.board), self.spare, self.coder)
+        self.port = new_port(self.wire, self.queues or (self.board, self.board), self.spare, self.coder, self.tags)
         _channels.add(self)
         watch.follow(self)
         identify(self._blocking_calls, f"{self.key} blocking", self.peers)
@@ -224,9 +226,10 @@ class Channel(watch.Counted):
                     return Place(memory, offset)
         return None
 
-    def tag(self, number: int) -> int:
-        """Return the MPI tag of the operation with this number, which keeps it apart from others in flight."""
-        return NUMBERED_TAGS + number % tags()
+    def tag(self, number: int) -> Generator[Any, None, int]:
+        """Return the MPI tag of the call with this number, as steps that wait until no earlier call has it."""
+        yield from until(partial(self.tags.is_free, number), self.check_errors)
+        return self.tags.of_call(number)
 
     def poke(self) -> None:
         """Let MPI progress pending messages. Raise the watchdog's error, or HpcdlError if the channel was freed."""
@@ -327,6 +330,13 @@ class Channel(watch.Counted):
         if program and not MPI.Is_finalized():
             program.Free()
         self.spare.clear()
+
+
+def _live_calls(channel_reference: Callable[[], Channel | None]) -> list[int]:
+    """Return the numbers of a channel's non-blocking calls in flight, without the runs of its plans."""
+    owner = channel_reference()
+    operations = (getattr(work, "_operation", None) for work, each in in_flight.copy().items() if each is owner)
+    return [operation[NUMBER] for operation in operations if operation and operation[NUMBER] and not operation[RUN]]
 
 
 _channels: weakref.WeakSet[Channel] = weakref.WeakSet()

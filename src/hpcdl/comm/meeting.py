@@ -11,6 +11,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdl.comm.backoff import Backoff, note_transfer
+from hpcdl.comm.tags import Tags
 from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import NUMBER, About, Operation
 from hpcdl.kernel import Port, Program, Routine, Run, Transfer
@@ -102,18 +103,25 @@ class Queued:
 
 @cache
 def tags() -> int:
-    """Return how many distinct MPI tags there are for numbered operations."""
+    """Return how many distinct MPI tags there are for non-blocking calls and persistent plans."""
     return (MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767) - NUMBERED_TAGS
 
 
-def new_port(wire: MPI.Intracomm, queues: tuple[Any, Any] | None, spare: list[Any] | None, coder: object) -> Port:
+def new_port(
+    wire: MPI.Intracomm,
+    queues: tuple[Any, Any] | None,
+    spare: list[Any] | None,
+    coder: object,
+    tags: Tags | None = None,
+) -> Port:
     """Return a kernel port that sends on `wire`, runs routines in `queues`, and returns used scratch to `spare`.
 
-    The segments of `stream` go through `coder`, the channel's `Coder`.
+    The segments of `stream` go through `coder`, the channel's `Coder`. Only a port with `tags` takes BY_NUMBER.
     """
+    count, is_free = (tags.for_calls, tags.is_free) if tags else (1, None)
     # A probe that finds a message makes no progress.
     probe = partial(wire.Iprobe, wire.rank, SILENT_TAG)
-    return Port(wire, MPI.BYTE, probe, queues or (None, None), spare, tags(), coder)
+    return Port(wire, MPI.BYTE, probe, queues or (None, None), spare, count, coder, is_free)
 
 
 def new_scratch(nbytes: int) -> MPI.buffer:

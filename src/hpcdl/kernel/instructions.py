@@ -79,6 +79,6 @@ WATCH_NS = 200_000
 PLAIN_TAG, CHECK_TAG, SILENT_TAG, NUMBERED_TAGS = 0, 13, 14, 16
 """Blocking calls share PLAIN_TAG, as a rank makes one after the other and messages between two ranks keep their order.
 The other low tags are free for other kinds of messages. Nothing is ever sent with SILENT_TAG. From NUMBERED_TAGS on,
-every operation has a tag of its own."""
+every operation has a tag of its own; see comm/tags.py."""
 BY_NUMBER = -1
 """In place of a tag: the call's own."""

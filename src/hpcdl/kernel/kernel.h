@@ -170,7 +170,7 @@ int free_requests(Program *);
 
 typedef struct Port {
     PyObject_HEAD
-    PyObject *wire, *byte, *probe, *queues[QUEUES], *spare, *coder;
+    PyObject *wire, *byte, *probe, *queues[QUEUES], *spare, *coder, *is_tag_free;
     unsigned long long started, gates[GATES]; /* for each gate, the last call that has left it */
     long tags, transfers; /* those that have not ended */
 } Port;

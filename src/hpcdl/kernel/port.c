@@ -45,6 +45,7 @@ typedef struct {
     long tag;
     int state;
     bool keeps, stepping; /* keeps: it uses the program's requests */
+    bool awaits_tag;      /* an earlier call may still have it */
     bool has_segment;     /* one that may be coded has arrived */
     char listening;
     Py_buffer views[];
@@ -297,12 +298,24 @@ static PyObject *start_in_node(const Port *port, Py_ssize_t queue, const uint64_
                  : queue_append(port->queues[queue], codes[0], codes[1], routine, buffers);
 }
 
+/* Returns whether the transfer may use its tag, or -1. */
+static int has_tag(const Port *port, Transfer *self) {
+    if (!self->awaits_tag) return 1;
+    PyObject *is_free = PyObject_CallFunction(port->is_tag_free, "K", self->number);
+    self->awaits_tag = is_free != Py_True;
+    Py_XDECREF(is_free);
+    return is_free ? !self->awaits_tag : -1;
+}
+
 /* Returns whether the line is done, or -1. */
 static int execute(Port *port, Transfer *self, const Line *line, Patience patience, bool *moved) {
     uint64_t codes[] = {self->lowest, self->highest};
     switch (line->kind) {
     case SEND:
-    case RECEIVE: return post(port, self, line) ? -1 : 1;
+    case RECEIVE: {
+        int may = self->awaits_tag && line->message >= self->running->checks ? has_tag(port, self) : 1;
+        return may <= 0 ? may : post(port, self, line) ? -1 : 1;
+    }
     case WAIT: {
         int done = test(port, self, line->what);
         for (Py_ssize_t more = patience.ns ? 0 : line->lo; more && !done; more--) done = test(port, self, line->what);
@@ -376,7 +389,7 @@ static int step(Port *port, Transfer *self, Patience patience) {
         moved = true;
         if (is_long && PyErr_CheckSignals()) done = -1;
     }
-    if (done > 0 && self->cargo && self->lowest == self->highest) {
+    if (done > 0 && self->cargo && self->lowest == self->highest && (done = has_tag(port, self)) > 0) {
         self->listening = true;
         done = self->cargo->carrier->finish(self->cargo, port, self->tag, &moved);
         self->highest += done == DIFFERENT; /* as if a rank had come with another code */
@@ -453,9 +466,10 @@ PyObject *port_begin(Port *port, PyObject *given, PyObject *work, PyObject *buff
     uint64_t code = given == Py_None ? 0 : PyLong_AsUnsignedLongLongMask(given), number = port->started + 1;
     if (PyErr_Occurred()) return NULL;
     PyObject *started;
-    if (Py_IS_TYPE(work, &ProgramType))
+    if (Py_IS_TYPE(work, &ProgramType)) {
         started = new_transfer((Program *)work, code, buffers, cargo, tag == BY_NUMBER ? NUMBERED_TAGS + (long)(number % port->tags) : tag, number);
-    else if (port->queues[INWARD] && (work == Py_None || Py_IS_TYPE(work, &RoutineType)))
+        if (started && tag == BY_NUMBER) ((Transfer *)started)->awaits_tag = number > (uint64_t)port->tags && port->is_tag_free != Py_None;
+    } else if (port->queues[INWARD] && (work == Py_None || Py_IS_TYPE(work, &RoutineType)))
         started = start_in_node(port, INWARD, (uint64_t[]){code, code}, work == Py_None ? NULL : (Routine *)work, buffers, cargo);
     else
         return PyErr_Format(PyExc_TypeError, "a port starts a program or, if it has a queue, a routine or None; got %R", work);
@@ -491,9 +505,9 @@ static PyObject *port_is_idle(PyObject *object, PyObject *Py_UNUSED(args)) {
 static PyObject *port_is_crowded(PyObject *Py_UNUSED(self), PyObject *Py_UNUSED(args)) { return PyBool_FromLong(crowded); }
 
 static PyObject *port_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
-    PyObject *wire, *byte, *probe, *queues[QUEUES], *spare, *coder = Py_None;
+    PyObject *wire, *byte, *probe, *queues[QUEUES], *spare, *coder = Py_None, *is_tag_free = Py_None;
     long tags;
-    if (!PyArg_ParseTuple(args, "OOO(OO)Ol|O", &wire, &byte, &probe, &queues[INWARD], &queues[OUTWARD], &spare, &tags, &coder))
+    if (!PyArg_ParseTuple(args, "OOO(OO)Ol|OO", &wire, &byte, &probe, &queues[INWARD], &queues[OUTWARD], &spare, &tags, &coder, &is_tag_free))
         return NULL;
     for (int i = 0; i < QUEUES; i++)
         if (tags < 1 || (queues[i] != Py_None && !Py_IS_TYPE(queues[i], &QueueType)))
@@ -505,6 +519,7 @@ static PyObject *port_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSE
     self->probe = Py_NewRef(probe);
     self->spare = Py_NewRef(spare);
     self->coder = Py_NewRef(coder);
+    self->is_tag_free = Py_NewRef(is_tag_free);
     self->tags = tags;
     for (int i = 0; i < QUEUES; i++) self->queues[i] = queues[i] == Py_None ? NULL : Py_NewRef(queues[i]);
     return (PyObject *)self;
@@ -512,7 +527,7 @@ static PyObject *port_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSE
 
 static void port_free(PyObject *object) {
     Port *self = (Port *)object;
-    PyObject *owned[] = {self->wire, self->byte, self->probe, self->spare, self->coder, self->queues[0], self->queues[1]};
+    PyObject *owned[] = {self->wire, self->byte, self->probe, self->spare, self->coder, self->is_tag_free, self->queues[0], self->queues[1]};
     for (int i = 0; i < COUNT(owned); i++) Py_XDECREF(owned[i]);
     Py_TYPE(object)->tp_free(object);
 }

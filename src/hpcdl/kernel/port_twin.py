@@ -92,7 +92,9 @@ class Transfer:
     def __init__(self, port: Port, program: Program, code: int, buffers: tuple[Any, ...], tag: int) -> None:
         self.lowest = self.highest = code
         self.port, self.patience_ns, self._lock = port, 0, threading.Lock()
-        self.number, self.tag = port.started + 1, tag
+        self.number = port.started + 1
+        self._awaits_tag = tag == BY_NUMBER and self.number > port.tags
+        self.tag = tag = NUMBERED_TAGS + self.number % port.tags if tag == BY_NUMBER else tag
         self._watched: dict[int, int] = {}
         self._watched_ns = 0
         self._steps = self._execute(port, program, buffers, tag, self.number)
@@ -117,6 +119,11 @@ class Transfer:
         running, lines = program, enumerate(program.lines, 1)
         while (line := next(lines, None)) is not None:
             following, (kind, what, lo, hi, peer, *floats) = line
+            if self._awaits_tag and kind in (SEND, RECEIVE) and len(requests) >= program.checks:
+                while port.is_tag_free and not port.is_tag_free(number):
+                    yield moved
+                    moved = False
+                self._awaits_tag = False
             if kind == WAIT:
                 self.listening = True
                 while not _has_ended(requests, what, 0 if self.patience_ns else lo):
@@ -224,7 +231,8 @@ class Port:
 
     Messages are calls of `wire`, an mpi4py communicator, with the datatype `byte`.
     `probe` lets MPI work while the rank waits for anything else. `queues` are INWARD and OUTWARD,
-    or None. A transfer that has ended leaves its scratch in `spare`, if that is a list. BY_NUMBER wraps after `tags`.
+    or None. A transfer that has ended leaves its scratch in `spare`, if that is a list. BY_NUMBER wraps after `tags`;
+    from then on such a call starts no message but those of its check until `is_tag_free(number)`.
 
     Programs with messages that may be coded need a `coder`, whose interface is that of `hpcdl.comm.coding.Coder`. Only
     the C kernel times the link for it.
@@ -243,10 +251,11 @@ class Port:
         spare: list[Any] | None,
         tags: int,
         coder: Any = None,
+        is_tag_free: Callable[[int], bool] | None = None,
         /,
     ) -> None:
         self.wire, self.byte, self.queues, self.spare = wire, byte, queues, spare
-        self._probe, self._tags, self.coder = probe, tags, coder
+        self._probe, self.tags, self.coder, self.is_tag_free = probe, tags, coder, is_tag_free
         self.gates = [0] * GATES
         """For each gate, the last call that has left it."""
 
@@ -259,7 +268,6 @@ class Port:
         """
         started: Transfer | Run
         if isinstance(work, Program):
-            tag = NUMBERED_TAGS + (self.started + 1) % self._tags if tag == BY_NUMBER else tag
             started = Transfer(self, work, code or 0, buffers, tag)
         else:
             started = self.queues[INWARD].start(code or 0, work, buffers, 0)

@@ -137,7 +137,7 @@ def run_after_check(
                 execution.native.ticket = check  # it starts when this entry is first in `channel.natives`
             yield from execution.prepare(operation)
             # The argument is the MPI tag: a fixed one for blocking calls, and else one from the sequence number.
-            yield from execution.run(PLAIN if form == BLOCKING else channel.tag(operation[NUMBER]))
+            yield from execution.run(PLAIN if form == BLOCKING else (yield from channel.tag(operation[NUMBER])))
         result = mark_modified(result) if arrays is None else arrays.result()
         if move and lowest == highest:
             yield from move()

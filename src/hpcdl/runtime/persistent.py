@@ -5,20 +5,21 @@ The ranks compared the call when they made the plan, so its runs may come in any
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any
 
 from mpi4py import MPI
 
 from hpcdl.arrays.host import Array
-from hpcdl.comm.agreement import agree, wait_for_check
-from hpcdl.comm.channel import Channel
+from hpcdl.comm.agreement import agree, max_over_ranks, wait_for_check
+from hpcdl.comm.channel import PLAIN, Channel
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.meeting import KERNEL_WAIT_NS, new_port, start_check
 from hpcdl.comm.progress import in_flight, wait
 from hpcdl.comm.queues import Queues
 from hpcdl.diagnostics.record import ENDED, NUMBER, About, begin, now
+from hpcdl.errors import HpcdlError, in_step
 from hpcdl.kernel.instructions import DONE
 from hpcdl.runtime.arguments import Arrays, Bound, bind_any, with_counts
 from hpcdl.runtime.call import USER_FRAME_DEPTH, fall_back_to_messages
@@ -72,12 +73,31 @@ def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound]) -> Plan:
             queues = finish(making_queues, lambda request: wait(channel.polled(request)))
         if lowest != highest or (compiled.in_memory and queues is None):
             compiled, execution = finish(fall_back_to_messages(channel, operation, PERSISTENT, bound, lowest, highest))
-        return make(channel, operation[NUMBER], compiled, buffers, arrays, execution, queues)
+        tag = PLAIN if execution is None else finish(_unused_tag(channel))  # a routine sends no messages
+        made = make(channel, operation[NUMBER], tag, compiled, buffers, arrays, execution, queues)
+        channel.tags.hold(tag, made._scripts[0])  # which a closed plan drops, unless MPI may still be at work on it
+        return made
     except BaseException as error:
         channel.interrupt(error, check)
         raise
     finally:
         operation[ENDED] = now()
+
+
+def _unused_tag(channel: Channel) -> Generator[Any, None, int]:
+    """Return a tag that no plan has on any rank, or raise HpcdlError. Ranks close their plans at different times."""
+    tags = channel.tags
+    place = tags.next_place
+    while place >= tags.for_plans:  # the tags have come round
+        proposed = place
+        (place,) = yield from max_over_ranks(channel, PLAIN, [tags.first_free_place(proposed)])
+        if place == tags.next_place + tags.for_plans:
+            message = f"this MPI has tags for {tags.for_plans} open plans of a communicator: close those not in use"
+            raise in_step(HpcdlError(message))
+        if place == proposed:
+            break
+    tags.next_place = place + 1
+    return tags.of_plan(place)
 
 
 def _slot_bytes(channel: Channel, compiled: Compiled) -> tuple[int, int]:
@@ -95,6 +115,7 @@ def _slot_bytes(channel: Channel, compiled: Compiled) -> tuple[int, int]:
 def make(
     channel: Channel,
     number: int,
+    tag: int,
     compiled: Compiled,
     buffers: tuple[Any, ...],
     arrays: Arrays,
@@ -104,7 +125,6 @@ def make(
     """Return the persistent plan of a call that was checked as operation `number`. All ranks must call it."""
     about, _ = compiled.header(BLOCKING)  # a copy, as a plan's users modify it
     script = compiled.script
-    tag = channel.tag(number)
     if execution is None or script is None:
         return _KernelPlan(channel, number, about, arrays, queues, (compiled.routine, buffers, tag))
     if execution.device is not None:

@@ -260,7 +260,7 @@ def _nonblocking_transfer(channel: Channel, operation: Operation, pieces: Pieces
                 channel, number, partial(compile_transfer, arrays, "mixed")
             )
         yield from execution.prepare(operation)
-        yield from execution.run(channel.tag(number))
+        yield from execution.run((yield from channel.tag(number)))
         return pieces.returned(arrays.result())
     except BaseException as error:
         channel.interrupt(error, taken, execution)
