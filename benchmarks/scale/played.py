@@ -126,13 +126,13 @@ class Played(MPI.Intracomm):
             message[0][:] = self.arriving
 
 
-def _allocate(wire: Played, ranks: tuple[int, ...], part: int, problem: str = "") -> Any:
+def _allocate(wire: Played, ranks: tuple[int, ...], part: int, *more: Any) -> Any:
     """Real shared memory, which the node's first rank has announced."""
     file = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
     try:
         os.ftruncate(file, (part + os.sysconf("SC_PAGESIZE")) * len(ranks))
         wire.announced = b"" if wire.rank == ranks[0] else memory.announced_by(file).encode()
-        made = yield from memory.allocate(wire, ranks, part, problem)
+        made = yield from memory.allocate(wire, ranks, part, *more)
     finally:
         os.close(file)
     assert isinstance(made, memory.Memory), made

@@ -78,6 +78,9 @@ class Channel(watch.Counted):
     """Where this node's ranks run their calls in shared memory. A persistent plan has its own."""
     board: Queue | None = None
     """The queue in which the ranks compare their calls if all are on this node; otherwise None."""
+    no_room = ""
+    """Why this rank's slots in those queues could not grow, if that has happened."""
+    _has_warned = False
     key = ""
     polls = True
     compares_shapes = True
@@ -141,7 +144,8 @@ class Channel(watch.Counted):
             self.refuse_memory("a node's ranks are in several containers: give them one /dev/shm and pid namespace")
         elif len(self.nodes) < self.size and not self.no_memory:
             slots = short.slot_bytes(len(self.nodes)), self.slot_bytes
-            self.queues = job.queues or (yield from self.new_queues(*slots))
+            # Only the check can tell the others that a rank's slots could not grow.
+            self.queues = job.queues or (yield from self.new_queues(*slots, grow=settings.CHECK))
             self.board = self.queues[0] if self.queues and len(self.nodes) == 1 else None
         self.check = self.position.check
         self.only_check = Listing(self.check.lines(), checks=self.check.messages).load()
@@ -180,13 +184,23 @@ class Channel(watch.Counted):
         """The number of the last operation that was started on this communicator."""
         return self.port.started
 
-    def new_queues(self, inward_bytes: int, outward_bytes: int) -> Generator[MPI.Request, None, Queues | None]:
+    def new_queues(
+        self, inward_bytes: int, outward_bytes: int, *, grow: bool = False
+    ) -> Generator[MPI.Request, None, Queues | None]:
         """Create the node's queues in new shared memory, collectively. Warn and return None if any rank lacks it."""
-        made = yield from queues.new_queues(self.wire, self.node, inward_bytes, outward_bytes)
+        made = yield from queues.new_queues(self.wire, self.node, inward_bytes, outward_bytes, grow=grow)
         if isinstance(made, str):
             self.refuse_memory(made)
             return None
         return made
+
+    def reserve_slots(self, inward_bytes: int, outward_bytes: int) -> bool:
+        """Let this rank's slots in the node's queues grow to these lengths, and return whether they could. Local."""
+        for slots, nbytes in zip(self.queues.slots if self.queues else (), (inward_bytes, outward_bytes), strict=False):
+            if problem := slots.reserve(nbytes):
+                self.no_room = f"rank {self.rank}: {problem}"
+                return False
+        return True
 
     def waiting(self, port: Port, started: Started) -> Queued:
         """Return a request-like object by which to wait for a call that the port has started."""
@@ -201,7 +215,12 @@ class Channel(watch.Counted):
         self.position = replace(self.position, memory=False, queues=self.queues is not None)
         self.no_memory, self.shape = reason, self.position.shape
         self.forget_plans()  # cached plans use shared memory, and would not match newly compiled ones
-        if self.rank == 0:
+        self.warn_of_messages(reason)
+
+    def warn_of_messages(self, reason: str) -> None:
+        """Warn on rank 0, once, that shared memory cannot be used."""
+        if self.rank == 0 and not self._has_warned:
+            self._has_warned = True
             warn(
                 f"no memory is shared between the ranks, so all data goes through messages, which are slower ({reason})"
             )

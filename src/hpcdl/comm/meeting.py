@@ -149,6 +149,8 @@ OFFERS_IPC, OFFERS_NCCL = 1, 2
 OFFERING = WHERE - OFFERS_IPC - OFFERS_NCCL
 """A device array whose rank offers CUDA IPC or NCCL has this number plus its offers. Such a route is taken only if all
 ranks make the same offers."""
+NO_ROOM = OFFERING
+"""In place of where the array lies, from a rank whose slots in shared memory could not grow for the call."""
 UNCHECKED = 0
 """The code of every call that the ranks do not compare."""
 

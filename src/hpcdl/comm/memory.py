@@ -2,7 +2,7 @@
 
 The memory is an unnamed file in /dev/shm (O_TMPFILE). The node's first rank creates it, and the others open it through
 /proc. The kernel frees it with the last mapping, so nothing leaks even if the job is killed. Each rank reserves the
-pages of its part up front, so that a full /dev/shm is an error here and not a SIGBUS later.
+pages of its part before it uses them, so that a full /dev/shm is an error here and not a SIGBUS later.
 
 The collective functions are generators: they yield MPI requests, which the caller completes before resuming them.
 """
@@ -10,12 +10,14 @@ The collective functions are generators: they yield MPI requests, which the call
 from __future__ import annotations
 
 import ctypes
+import errno
 import json
 import mmap
 import os
 import secrets
 import weakref
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
+from functools import cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -28,7 +30,7 @@ ROW_BYTES = 512
 """The default size of each rank's text in `exchange`."""
 ANNOUNCED_BYTES = 72
 """An upper bound on the length of what `announced_by` returns."""
-MAP_FIXED = 0x10
+MAP_FIXED, MADV_POPULATE_WRITE = 0x10, 23
 
 _mmap = ctypes.CDLL(None, use_errno=True).mmap
 _mmap.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long
@@ -56,6 +58,26 @@ class Memory(mmap.mmap):
         Its counterpart for torch's gradient buckets has one mapping for each rank.
         """
         return self
+
+    def reserve(self, ranges: Sequence[tuple[int, int]]) -> None:
+        """Allocate the pages of these (offset, length) ranges, without changing them. Raise OSError if that fails."""
+        room = os.statvfs("/dev/shm")
+        # Unlike fallocate, madvise keeps the pages that it got before it failed, and MPI needs some room too.
+        if room.f_blocks and room.f_bavail * room.f_frsize < sum(length for _, length in ranges):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        for offset, length in ranges:
+            self.madvise(MADV_POPULATE_WRITE, offset - offset % mmap.PAGESIZE, length + offset % mmap.PAGESIZE)
+
+
+@cache
+def can_reserve_later() -> bool:
+    """Return whether `Memory.reserve` works here, as it does from Linux 5.14 on."""
+    try:
+        with mmap.mmap(-1, mmap.PAGESIZE) as page:
+            page.madvise(MADV_POPULATE_WRITE)
+    except (OSError, AttributeError):
+        return False
+    return True
 
 
 def label() -> str:
@@ -101,13 +123,14 @@ def first_problem(wire: MPI.Intracomm, problem: str) -> Generator[MPI.Request, N
 
 
 def allocate(
-    wire: MPI.Intracomm, ranks: tuple[int, ...], part: int, problem: str = ""
+    wire: MPI.Intracomm, ranks: tuple[int, ...], part: int, problem: str = "", first: Sequence[tuple[int, int]] = ()
 ) -> Generator[MPI.Request, None, Memory | str]:
     """Allocate zeroed shared memory with `part` bytes for each of this node's `ranks` (a collective call).
 
     This generator yields MPI requests for the caller to complete. Either all ranks of `wire` get their node's `Memory`,
     or all get a message that says why one of them failed. A rank that already knows it cannot take part passes the
-    reason as `problem`. `wire` is the communicator, which may span several nodes.
+    reason as `problem`. `wire` is the communicator, which may span several nodes. If there are `first` (offset,
+    length) ranges, only those of this rank's part get their pages now; the rest needs `Memory.reserve`.
     """
     # Round up to whole pages.
     part = max(1, -(-part // mmap.PAGESIZE)) * mmap.PAGESIZE
@@ -132,9 +155,11 @@ def allocate(
                 # Linux puts a page on the NUMA node of the process that allocates it, so each rank allocates and
                 # touches only its part.
                 start = ranks.index(wire.rank) * part
-                os.posix_fallocate(descriptor, start, part)
+                for offset, length in first or [(0, part)]:
+                    os.posix_fallocate(descriptor, start + offset, length)
                 memory = mapped(descriptor, part * len(ranks))
-                _map_at(memory.address + start, part, descriptor, start, mmap.MAP_POPULATE)
+                if not first:
+                    _map_at(memory.address + start, part, descriptor, start, mmap.MAP_POPULATE)
         except OSError as error:
             problem = f"rank {wire.rank}: {part * len(ranks):,} bytes in /dev/shm: {error}"
         # This is also a barrier: after it, all ranks have opened the file, and its creator can close it.

@@ -4,34 +4,72 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Generator, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from mpi4py import MPI
 
 from hpcdl import kernel
-from hpcdl.comm.memory import allocate
+from hpcdl.comm.memory import Memory, allocate, can_reserve_later
 from hpcdl.kernel import Queue, fence
 from hpcdl.kernel.instructions import SLOTS
 
-Queues: TypeAlias = tuple[Queue, Queue]
-"""INWARD and OUTWARD. Where all ranks are on one node, they are the same."""
-
 SPARE = 4
 """How many are kept. Allocating and mapping them is most of what a new communicator costs."""
+FIRST_BYTES = 4096
+"""How much of each slot has its pages at first, in queues that grow."""
+
+
+class Slots:
+    """The part of a queue's slots that this rank may write to, because it has its pages. It grows on demand."""
+
+    def __init__(self, memory: Memory, starts: Sequence[int], slot_bytes: int, reserved: int) -> None:
+        """`starts` are the offsets of the slots in the memory, and `reserved` bytes of each have their pages."""
+        self._memory, self._starts, self._slot_bytes, self._reserved = memory, starts, slot_bytes, reserved
+
+    def reserve(self, nbytes: int) -> str:
+        """Give the first `nbytes` of each slot their pages. Return why that failed, or "". It needs no other rank."""
+        reserved, wanted = self._reserved, min(nbytes, self._slot_bytes)
+        if wanted > reserved:
+            try:
+                self._memory.reserve([(start + reserved, wanted - reserved) for start in self._starts])
+            except OSError as error:
+                return f"{len(self._starts) * wanted:,} bytes in /dev/shm: {error}"
+            self._reserved = wanted
+        return ""
+
+
+class Queues(tuple[Queue, Queue]):
+    """INWARD and OUTWARD, with their `slots`. Where all ranks are on one node, they are the same."""
+
+    slots: tuple[Slots, Slots]
 
 
 def new_queues(
-    wire: MPI.Intracomm, node: tuple[int, ...], inward_bytes: int, outward_bytes: int
+    wire: MPI.Intracomm, node: tuple[int, ...], inward_bytes: int, outward_bytes: int, *, grow: bool = False
 ) -> Generator[MPI.Request, None, Queues | str]:
-    """Make queues with slots of these lengths; or return why any rank has no memory for them. A collective call."""
+    """Make queues with slots of these lengths; or return why any rank has no memory for them. A collective call.
+
+    If they `grow`, a call must reserve what it writes beyond FIRST_BYTES of a slot.
+    """
     problem = "" if kernel.NATIVE or fence.AVAILABLE else f"rank {wire.rank} has neither the C kernel nor libatomic"
-    first, alone = SLOTS + 2 * outward_bytes, len(node) == wire.size
-    memory = yield from allocate(wire, node, first if alone else first + SLOTS + 2 * inward_bytes, problem)
+    layout = [(0, outward_bytes)]  # each queue's offset in a rank's part, and the length of its two slots
+    if len(node) < wire.size:
+        layout.insert(0, (SLOTS + 2 * outward_bytes, inward_bytes))
+    grow = grow and can_reserve_later()
+    first = [each for at, nbytes in layout for each in ((at, SLOTS + FIRST_BYTES), (at + SLOTS + nbytes, FIRST_BYTES))]
+    part = sum(SLOTS + 2 * nbytes for _, nbytes in layout)
+    memory = yield from allocate(wire, node, part, problem, first if grow else ())
     if isinstance(memory, str):
         return memory
-    place = node.index(wire.rank), len(node), memory.part
-    outward = Queue(memory, *place, outward_bytes)
-    return outward if alone else Queue(memoryview(memory)[first:], *place, inward_bytes), outward
+    written = node if len(node) == 2 else [wire.rank]  # two ranks trade their slots
+    made, slots = [], []
+    for at, nbytes in layout:
+        made.append(Queue(memoryview(memory)[at:], node.index(wire.rank), len(node), memory.part, nbytes))
+        starts = [memory.places[rank] + at + SLOTS + turn * nbytes for rank in written for turn in (0, 1)]
+        slots.append(Slots(memory, starts, nbytes, FIRST_BYTES if grow else nbytes))
+    queues = Queues((made[0], made[-1]))
+    queues.slots = slots[0], slots[-1]
+    return queues
 
 
 class Spare(NamedTuple):

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, NamedTuple, TypeAlias
 
 from hpcdl.kernel import Program, Routine
 from hpcdl.kernel import instructions as kinds
+from hpcdl.kernel.arithmetic import stored_as
 from hpcdl.kernel.instructions import EncodedLine, Instruction, Move
 
 
@@ -23,6 +24,15 @@ class NodeRoutine(NamedTuple):
     chunk: int
     chunks: int
     direct: NodeRoutine | None = None
+
+    def written_bytes(self) -> int:
+        """Return how far into a slot it writes. A `direct` routine writes only addresses, at the start."""
+        moves = (each for each in self.instructions if isinstance(each, Move) and each.length and each.target[0] < 0)
+        itemsize = stored_as(self.dtype).itemsize
+        return max(
+            (move.target[1] + min(move.length, self.chunk) * (4 if move.target[2] else itemsize) for move in moves),
+            default=0,
+        )
 
     def load(self) -> Routine:
         """Return the routine as the kernel holds it."""

@@ -15,10 +15,21 @@ from mpi4py import MPI
 
 from hpcdl.arrays.host import Array
 from hpcdl.collectives.entry import Writer
-from hpcdl.comm.agreement import agree, call_on_all_ranks, wait_for_check
+from hpcdl.comm.agreement import agree, call_on_all_ranks, texts_of_all, wait_for_check
 from hpcdl.comm.channel import PLAIN, Channel
 from hpcdl.comm.channel import channel as channel_of
-from hpcdl.comm.meeting import DEVICE, KERNEL_WAIT_NS, MOVABLE, OFFERING, PRIVATE, WHERE, Message, Started, start_check
+from hpcdl.comm.meeting import (
+    DEVICE,
+    KERNEL_WAIT_NS,
+    MOVABLE,
+    NO_ROOM,
+    OFFERING,
+    PRIVATE,
+    WHERE,
+    Message,
+    Started,
+    start_check,
+)
 from hpcdl.comm.progress import in_flight, wait
 from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, NUMBER, About, Operation, begin, now
@@ -60,6 +71,9 @@ def steps_of(
         yield from agree(channel, "", error, operation)  # which raises on all ranks
         raise
     compiled, _, location, result, arrays = bound  # `arrays` is None if the buffers are the user's arrays themselves
+    program = compiled.program
+    if not compiled.has_room:  # /dev/shm is full: this rank only takes part in the check, and all fall back to messages
+        location, program = NO_ROOM, None
     if location != PRIVATE:  # only an array in ordinary host memory can be moved
         move = None
     if form == BLOCKING:
@@ -75,8 +89,8 @@ def steps_of(
         # non-blocking call gets one from its sequence number, since several may be in flight.
         check_value = call_hash | (MOVABLE if move else location)
         tag = PLAIN if form == BLOCKING else BY_NUMBER
-        check = start_check(channel, operation, check_value, compiled.program, buffers, tag, patience_ns)
-        if check.state == DONE and arrays is None and execution is None and move is None:
+        check = start_check(channel, operation, check_value, program, buffers, tag, patience_ns)
+        if check.state == DONE and arrays is None and execution is None and move is None and location != NO_ROOM:
             operation[CHECKED] = check.met_ns  # when the handshake ended
             return mark_modified(result)
 
@@ -130,7 +144,10 @@ def run_after_check(
         if stream_claim is not None:
             stream_claim.enter()
         lowest, highest = yield from wait_for_check(channel, operation, operation[ABOUT].call, check)
-        if lowest != highest:  # the extremes of the ranks' codes for their kind of memory
+        lacks_room = highest & WHERE == NO_ROOM  # these are the extremes of the ranks' codes for their kind of memory
+        if lacks_room:
+            yield from _report_full_memory(channel, operation, form)
+        if lowest != highest or lacks_room:
             _, execution = yield from fall_back_to_messages(channel, operation, form, bound, lowest, highest)
         if execution is not None:
             if execution.native and queues_for_mpi:
@@ -166,6 +183,16 @@ def rejoin(
     except BaseException as error:
         channel.interrupt(error, keep_alive)
         raise
+
+
+def _report_full_memory(channel: Channel, operation: Operation, form: str) -> Steps:
+    """Warn that a rank's slots in shared memory could not grow, and after a blocking call stop using them for data.
+
+    The ranks learn the outcome of a non-blocking call at different points, by when they may have compiled later calls.
+    """
+    reasons = yield from texts_of_all(channel, (yield from channel.tag(operation[NUMBER])), channel.no_room)
+    report = channel.refuse_memory if form == BLOCKING else channel.warn_of_messages
+    report(next(filter(None, reasons)))
 
 
 def fall_back_to_messages(

@@ -15,7 +15,8 @@ from hpcdl.comm.meeting import PRIVATE, UNCHECKED, code_of
 from hpcdl.comm.memory import lent_ranges
 from hpcdl.diagnostics.record import About
 from hpcdl.kernel import Program, Routine
-from hpcdl.kernel.lines import Listing
+from hpcdl.kernel.instructions import INWARD
+from hpcdl.kernel.lines import InNode, Listing
 from hpcdl.runtime.compile.compiler import Code, compile_call
 from hpcdl.runtime.compile.link import may_skip_check, with_check, without_check
 from hpcdl.runtime.compile.script import Script
@@ -65,6 +66,9 @@ class Compiled:
         here in two special cases, and otherwise by `program` at first use.
         """
         position = channel.position
+        self._channel = channel
+        self._in_node: list[InNode] = []
+        """The steps in the node's shared memory of what has been loaded."""
         self._code = code = compile_call(signature, position)
         self.signature = signature
         self.n = code.n
@@ -77,6 +81,7 @@ class Compiled:
         self.lines = code.script.length  # the number of instructions, by which the cache of plans is bounded
         if code.routine is not None:  # the whole call runs in one node's shared memory
             self.routine = code.routine.load()
+            self._in_node = [InNode(code.routine, INWARD)]
         elif code.ballot is not None:  # an all-reduce whose ranks vote to give slow nodes less of the summing
             self._balanced = Balanced(channel, code)
         elif self.piggybacks:
@@ -124,6 +129,7 @@ class Compiled:
         if self._balanced is not None:  # an all-reduce that gives slow nodes less of the summing
             self.scratch_bytes = self._code.script.scratch_bytes
             self._loaded = self._balanced.for_calls()
+            self._in_node = [line for line in self._code.script.lines if type(line) is InNode]
         elif self.routine is None and not self.piggybacks:
             if self.runs_in_kernel and self._code.script.ahead_if_fast:
                 # This collective has a second variant for fast networks, with fewer messages in flight. Each call picks
@@ -134,6 +140,14 @@ class Compiled:
             elif self._unchecked:  # HPCDL_CHECK=0: a program that sends nothing, in place of the handshake
                 self._load(Listing(self._code.position.check.skipped()))
         return self.routine or self._loaded
+
+    @cached_property
+    def has_room(self) -> bool:
+        """Whether this rank's slots in shared memory are long enough for `program`. They grow here if they must."""
+        needed = [0, 0]
+        for step in self._in_node if self.program else ():
+            needed[step.queue] = max(needed[step.queue], step.routine.written_bytes() if step.routine else 0)
+        return not any(needed) or self._channel.reserve_slots(*needed)
 
     def for_plan(self, *, persistent: bool) -> Program:
         """Return a new kernel program of the script, without the check. A `persistent` one keeps its MPI requests."""
@@ -151,6 +165,8 @@ class Compiled:
     def _load(self, listing: Listing) -> int:
         """Load the listing into the kernel as this plan's program, and return its number of lines."""
         self._loaded = listing.load()
+        if self._code.position.has_queues:
+            self._in_node = [line for line in listing.lines if type(line) is InNode]
         self.scratch_bytes = listing.scratch_bytes
         return len(listing.lines)
 
@@ -184,7 +200,8 @@ class Compiled:
         rank = self._code.position.rank
         nonblocking_about, nonblocking_hash = self.nonblocking_header
         returns_a_view = call.collective == "reduce_scatter" and call.out is None
-        if returns_a_view or not self.runs_in_kernel:  # the fast path returns a whole array, not a slice of it
+        # The fast path returns a whole array, not a slice of it.
+        if returns_a_view or not self.runs_in_kernel or not self.has_room:
             return None
         writes = (
             rank == call.root if call.collective in ("reduce", "gather") else (call.collective, rank) != ("exscan", 0)

@@ -64,6 +64,7 @@ class Route(NamedTuple):
     describe: Callable[..., Description | None]
     rank: int
     size: int
+    """0 if /dev/shm has no room for this rank's slots. The kernel then declines every call."""
     slot_bytes: int
     program: Program | None = None
     place: int = 0
@@ -86,7 +87,9 @@ def _new_route(channel: Channel) -> Route | None:
     """Return a route for ranks that all have the C kernel, or None if there are too many."""
     position = channel.position
     describe = lru_cache(maxsize=1024)(partial(_describe, channel.key, position))
-    common = describe, channel.rank, channel.size, channel.slot_bytes
+    # The lengths are known only as the call runs, so the slots grow to their full size now.
+    has_room = channel.reserve_slots(sys.maxsize, sys.maxsize)
+    common = describe, channel.rank, channel.size if has_room else 0, channel.slot_bytes
     if channel.board is not None:
         return Route(*common)
     if channel.size > PEERS or short_bytes("alltoallv", position) < 0:
