@@ -125,7 +125,8 @@ def compiled(signature, rank, nodes, memory, **more):
     position = Position(rank, nodes, memory, memory, **more)
     peers = [SimpleNamespace(rank=0, host="")] * position.size
     return Compiled(
-        SimpleNamespace(position=position, key="", compares_shapes=True, balances={}, peers=peers), signature
+        SimpleNamespace(position=position, key="", compares_shapes=True, balances={}, contests={}, peers=peers),
+        signature,
     )
 
 

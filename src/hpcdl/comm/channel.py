@@ -74,6 +74,8 @@ class Channel(watch.Counted):
 
     opening: Opening | None
     """The set-up, until it has ended. Before that only `rank` and `size` are known."""
+    failure: HpcdlError | None = None
+    """Why the set-up has failed, if it has said so. Later calls raise that again."""
     queues: Queues | None = None
     """Where this node's ranks run their calls in shared memory. A persistent plan has its own."""
     board: Queue | None = None
@@ -109,6 +111,8 @@ class Channel(watch.Counted):
         """How the calls with counts travel, once the first has asked."""
         self.balances: dict[int, Any] = {}
         """The shares of streamed all-reduces, by the bit length of their bytes."""
+        self.contests: dict[tuple[str, str, int], Any] = {}
+        """The choice between short and long segments, by collective, algorithm and the bit length of the bytes."""
         self.spare: list[Any] = []
         """Scratch that no call uses now."""
         self.pinned = Pool()
@@ -164,6 +168,7 @@ class Channel(watch.Counted):
         if error is None:
             self.opening = None
         else:
+            self.failure = error if isinstance(error, HpcdlError) else None
             self.interrupt(error, self.opening)
 
     def wait_until_open(self) -> None:
@@ -324,6 +329,7 @@ class Channel(watch.Counted):
         self.port = _NoPort(self.begun)  # type: ignore[assignment]
         self.board = self.queues = None
         self.balances.clear()
+        self.contests.clear()
         for comm in (*self._others.values(), self.wire):
             comm.Free()
 
@@ -410,7 +416,7 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
     if waits and found.opening is not None:
         found.wait_until_open()
     if found.interrupted:
-        raise_interrupted()
+        raise_interrupted(found.failure)
     if found.opening is None:
         if len(recent) >= _RECENT_COMMUNICATORS:
             recent.clear()
@@ -429,9 +435,9 @@ def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
     return found  # type: ignore[no-any-return]
 
 
-def raise_interrupted() -> NoReturn:
-    """Raise the HpcdlError that says that a collective on this communicator was interrupted."""
-    raise HpcdlError(
+def raise_interrupted(failure: HpcdlError | None = None) -> NoReturn:
+    """Raise the `failure` of a communicator's set-up, or else an HpcdlError that says that a call was interrupted."""
+    raise failure or HpcdlError(
         "a collective on this communicator was interrupted half-way, so the messages of one call could be mistaken "
         "for another's: continue with a new communicator, as from comm.Dup()"
     )

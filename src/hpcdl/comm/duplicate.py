@@ -9,7 +9,8 @@ In a version whose arguments of that function are unknown, only the blocking MPI
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any, TypeAlias
 
@@ -19,13 +20,22 @@ from mpi4py import MPI
 from hpcdl.comm.creation import by_group, creating, open_mpi
 from hpcdl.comm.pending import keep_alive
 from hpcdl.comm.waits import watched
+from hpcdl.errors import HpcdlError
 from hpcdl.logs import warn
 
 Duplicating: TypeAlias = Generator[Any, None, MPI.Intracomm]
 
 
 def duplicate(comm: MPI.Intracomm, *, blocking: bool) -> Duplicating:
-    """Start, as one collective call on `comm`, and return the remaining steps. `blocking` may differ among ranks."""
+    """Start, as one collective call on `comm`, and return the remaining steps. `blocking` may differ among ranks.
+
+    MPI's ranks agree on a new communicator, so if none is left, all raise HpcdlError.
+    """
+    with _explained():
+        return _explaining(_started(comm, blocking=blocking))
+
+
+def _started(comm: MPI.Intracomm, *, blocking: bool) -> Duplicating:
     vendor, version = MPI.get_vendor()
     if vendor != "Open MPI":
         return _completed(*comm.Idup())
@@ -35,6 +45,41 @@ def duplicate(comm: MPI.Intracomm, *, blocking: bool) -> Duplicating:
         return _ready(watched(comm).Dup())
     all_block = np.array([blocking], np.int32)
     return _under_open_mpi(comm, all_block, keep_alive(comm.Iallreduce(MPI.IN_PLACE, all_block, MPI.MIN), all_block))
+
+
+def _explaining(steps: Duplicating) -> Duplicating:
+    """Run the steps, and test their requests, with an explanation for the errors of an MPI without communicators."""
+    with _explained():
+        try:
+            while True:
+                yield _Explained(next(steps))
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]
+
+
+class _Explained:
+    """A request of those steps."""
+
+    def __init__(self, request: Any) -> None:
+        self._request = request
+
+    def Test(self) -> bool:
+        with _explained():
+            return bool(self._request.Test())
+
+
+@contextmanager
+def _explained() -> Iterator[None]:
+    try:
+        yield
+    except MPI.Exception as error:
+        if error.Get_error_class() not in (MPI.ERR_OTHER, MPI.ERR_INTERN):
+            raise
+        raise HpcdlError(
+            "hpcdl needs a duplicate of each communicator, and MPI could not make one: it has probably run out of "
+            "communicators. MPICH has about 2,000, which is enough for 1,000 of yours. Free those that you no longer "
+            "use, by comm.Free() or destroy_process_group(group), and continue with a new one"
+        ) from error
 
 
 @cache

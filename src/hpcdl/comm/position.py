@@ -38,7 +38,7 @@ class Position:
     @cached_property
     def shape(self) -> Shape:
         """The communicator as the choice of an algorithm sees it; equal on all ranks."""
-        return Shape(tuple(map(len, self.nodes)), self.memory)
+        return Shape(tuple(map(len, self.nodes)), self.memory, self.over_tcp)
 
     @cached_property
     def size(self) -> int:

@@ -14,6 +14,8 @@ enum { SPARE_BUFFERS = 4, SPARE_BYTES = 32 << 20 }; /* as in instructions.py */
 #define CROWDED_PROBE_NS 100000
 /* How long a test stays with a run that has just moved: longer than another rank needs for a chunk. */
 #define FOLLOW_NS 150000
+/* Once all ranks have arrived, a wait for messages lasts this many times longer: MPI copies a long one in tests that fail. */
+#define MOVING_PATIENCE 8
 #define WATCH_NS 200000 /* as in instructions.py */
 /* The link is timed over this many received bytes, as single segments arrive in bursts. */
 #define SAMPLE_BYTES (1 << 20)
@@ -419,8 +421,8 @@ static int advance(Port *port, PyObject *started, int64_t patience_ns) {
         int64_t time = now_ns();
         if (!began) began = yielded = time;
         if (moved || !since) since = time;
-        if (time - since >= patience_ns || time - began >= SLICE_NS) break;
         bool listening = transfer && transfer->listening;
+        if ((time - since) / (listening && transfer->met_ns ? MOVING_PATIENCE : 1) >= patience_ns || time - began >= SLICE_NS) break;
         if (!listening && (PyObject_IsTrue(port->wire) <= 0 || port->probe == Py_None)) break;
         if (!listening) {
             PyObject *found = PyObject_CallNoArgs(port->probe);

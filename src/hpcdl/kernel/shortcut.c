@@ -114,7 +114,7 @@ static bool is_within(uintptr_t address, PyObject *ranges) {
 
 enum { PORT, CACHE, COLLECTIVE, X, OP, ALGORITHM, OUT, ROOT, PATIENCE, COUNTS, ARGUMENTS }; /* the last is optional */
 enum { WORK, ABOUT, CODE, FORM_FIELDS };
-enum { WRITES, UNLESS, BLOCKING, STARTED = BLOCKING + FORM_FIELDS, FIELDS = STARTED + FORM_FIELDS }; /* of Compiled.shortcut */
+enum { WRITES, UNLESS, UNTIL, BLOCKING, STARTED = BLOCKING + FORM_FIELDS, FIELDS = STARTED + FORM_FIELDS }; /* of Compiled.shortcut */
 
 /* The buffers of a call. A program's scratch is the port's last spare one; if that is too short, Python gets another. */
 PyObject *buffers_for(Port *port, PyObject *work, PyObject *x, PyObject *out) {
@@ -304,6 +304,8 @@ static PyObject *start_cached(PyObject *operation, PyObject *const *args, Seen *
     PyObject **form = fields + (patience_ns ? BLOCKING : STARTED);
     if (!in_place && x->low < out->low + out->elements * itemsize && out->low < x->low + x->elements * itemsize) return NULL;
     if (PyDict_GET_SIZE(fields[UNLESS]) && is_within(x->low, fields[UNLESS])) return NULL;
+    if (fields[UNTIL] != Py_None && patience_ns && ((Port *)args[PORT])->started + 1 >= PyLong_AsUnsignedLongLongMask(fields[UNTIL]))
+        return NULL;
     const Seen *target = in_place ? x : out;
     if (target->is_read_only && fields[WRITES] == Py_True) return NULL;
     OWN(buffers, buffers_for((Port *)args[PORT], form[WORK], x->buffer, target->buffer));

@@ -66,12 +66,11 @@ def steps_of(
     # `execution` is any part that Python must drive, such as a GPU transfer, or None.
     try:
         bound = bind_and_compile()
-        buffers, execution = _allocate(channel, form, bound)
+        program, buffers, execution = _allocate(channel, form, bound)
     except Exception as error:
         yield from agree(channel, "", error, operation)  # which raises on all ranks
         raise
     compiled, _, location, result, arrays = bound  # `arrays` is None if the buffers are the user's arrays themselves
-    program = compiled.program
     if not compiled.has_room:  # /dev/shm is full: this rank only takes part in the check, and all fall back to messages
         location, program = NO_ROOM, None
     if location != PRIVATE:  # only an array in ordinary host memory can be moved
@@ -90,7 +89,8 @@ def steps_of(
         check_value = call_hash | (MOVABLE if move else location)
         tag = PLAIN if form == BLOCKING else BY_NUMBER
         check = start_check(channel, operation, check_value, program, buffers, tag, patience_ns)
-        if check.state == DONE and arrays is None and execution is None and move is None and location != NO_ROOM:
+        is_all = arrays is None and execution is None and move is None and location != NO_ROOM and not compiled.contest
+        if check.state == DONE and is_all:
             operation[CHECKED] = check.met_ns  # when the handshake ended
             return mark_modified(result)
 
@@ -102,18 +102,19 @@ def steps_of(
         raise
 
 
-def _allocate(channel: Channel, form: str, bound: Bound) -> tuple[tuple[Any, ...], Execution | None]:
+def _allocate(channel: Channel, form: str, bound: Bound) -> tuple[Any, tuple[Any, ...], Execution | None]:
     """Allocate a collective's scratch before the ranks compare their calls, so that a failure is raised on all.
 
-    Return the buffers for the C kernel (x, out, scratch, and any others), and an `Execution` if Python must drive the
-    transfer, as for GPU arrays and MPI's own all-reduce. The kernel's scratch comes from the communicator's pool.
+    Return the kernel's program, its buffers (x, out, scratch, and any others), and an `Execution` if Python must drive
+    the transfer, as for GPU arrays and MPI's own all-reduce. The kernel's scratch comes from the communicator's pool.
     """
     compiled, buffers, _, _, arrays = bound
     execution = None if compiled.runs_in_kernel else Execution(channel, form, compiled, buffers, arrays)
-    if compiled.program is not None and compiled.scratch_bytes:
-        scratch = programs.take_scratch(channel.spare, compiled.scratch_bytes)
+    program, scratch_bytes = compiled.executable(form)
+    if program is not None and scratch_bytes:
+        scratch = programs.take_scratch(channel.spare, scratch_bytes)
         buffers = (buffers[X], buffers[OUT], scratch, *buffers[MORE:])
-    return buffers, execution
+    return program, buffers, execution
 
 
 def run_after_check(
@@ -149,6 +150,9 @@ def run_after_check(
             yield from _report_full_memory(channel, operation, form)
         if lowest != highest or lacks_room:
             _, execution = yield from fall_back_to_messages(channel, operation, form, bound, lowest, highest)
+        elif (contest := compiled.contest) and form == BLOCKING and operation[NUMBER] >= contest.next_trial:
+            link_bytes = compiled.about.nbytes / (1 if compiled.signature.collective == "allreduce" else 2)
+            yield from contest.after_call(channel, operation[NUMBER], (now() - check.met_ns) / link_bytes)
         if execution is not None:
             if execution.native and queues_for_mpi:
                 execution.native.ticket = check  # it starts when this entry is first in `channel.natives`

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
@@ -23,9 +24,10 @@ from hpcdl.runtime.compile.script import Script
 from hpcdl.runtime.compile.selection import shares_memory
 from hpcdl.runtime.compile.signature import AUTO, Signature
 from hpcdl.runtime.host import programs
+from hpcdl.runtime.host.contests import contest_of
 from hpcdl.runtime.host.rebalancing import Balanced
 from hpcdl.runtime.host.shortcut import forget_shortcuts
-from hpcdl.runtime.plan import NONBLOCKING
+from hpcdl.runtime.plan import BLOCKING, NONBLOCKING
 from hpcdl.tuning.model import HOST, WHOLE_BYTES
 
 CACHED_PLANS, CACHED_LINES = 512, 200_000
@@ -56,19 +58,20 @@ class Compiled:
     """The scratch that `program` needs."""
     _loaded: Program | None = None
     _balanced: Balanced | None = None
+    _long_program: Program | None = None
 
     @_gc_paused()
     def __init__(self, channel: Channel, signature: Signature) -> None:
         """Compile this rank's part of a collective call, for reuse. Raise ValueError or TypeError if it is invalid.
 
-        Every call starts with a handshake in which the ranks compare `call_hash`, a hash of the call's description, to
-        detect mismatched arguments. The result of compiling, `code`, is loaded into the C extension (the "kernel"):
+        Every call starts with the check, in which the ranks compare `call_hash`, a hash of the call's description, to
+        detect mismatched arguments. The result of compiling, `code`, is loaded into the kernel:
         here in two special cases, and otherwise by `program` at first use.
         """
         position = channel.position
         self._channel = channel
         self._in_node: list[InNode] = []
-        """The steps in the node's shared memory of what has been loaded."""
+        """The steps of `program` in the node's shared memory."""
         self._code = code = compile_call(signature, position)
         self.signature = signature
         self.n = code.n
@@ -95,6 +98,8 @@ class Compiled:
         """Whether the C kernel runs the whole call. If not, Python drives the transfer, by an `Execution`."""
         self.nccl_programs: dict[tuple[int, int], Any] = {}
         """A cache of the instructions translated into NCCL calls, for each alignment of the input and output arrays."""
+        self.contest = contest_of(channel, code)
+        """Chooses between short and long segments for blocking calls; None if their length is fixed."""
         self.may_be_shared = nbytes > WHOLE_BYTES and _can_sum_in_place(code)
         """Whether it pays to find out if the array lies in node-shared memory."""
 
@@ -129,7 +134,6 @@ class Compiled:
         if self._balanced is not None:  # an all-reduce that gives slow nodes less of the summing
             self.scratch_bytes = self._code.script.scratch_bytes
             self._loaded = self._balanced.for_calls()
-            self._in_node = [line for line in self._code.script.lines if type(line) is InNode]
         elif self.routine is None and not self.piggybacks:
             if self.runs_in_kernel and self._code.script.ahead_if_fast:
                 # This collective has a second variant for fast networks, with fewer messages in flight. Each call picks
@@ -141,9 +145,26 @@ class Compiled:
                 self._load(Listing(self._code.position.check.skipped()))
         return self.routine or self._loaded
 
+    def executable(self, form: str) -> tuple[Routine | Program | None, int]:
+        """Return what the kernel runs for a blocking or a non-blocking call, and the scratch that this needs.
+
+        It is `program`, unless this is a blocking call between two nodes and it is the turn of long segments.
+        """
+        if self.contest is not None and form == BLOCKING and self.contest.is_long(self._channel.begun + 1):
+            return self._in_long_segments
+        return self.program, self.scratch_bytes
+
+    @cached_property
+    def _in_long_segments(self) -> tuple[Program, int]:
+        listing = with_check(compile_call(self.signature, self._code.position, long_segments=True))
+        self._long_program = listing.load()
+        return self._long_program, listing.scratch_bytes
+
     @cached_property
     def has_room(self) -> bool:
-        """Whether this rank's slots in shared memory are long enough for `program`. They grow here if they must."""
+        """Whether this rank's slots in shared memory are long enough for the call. They grow here if they must."""
+        if self._balanced is not None or self.contest is not None:  # a long call, with several programs
+            return not self.in_memory or self._channel.reserve_slots(0, sys.maxsize)
         needed = [0, 0]
         for step in self._in_node if self.program else ():
             needed[step.queue] = max(needed[step.queue], step.routine.written_bytes() if step.routine else 0)
@@ -159,8 +180,14 @@ class Compiled:
     def free(self) -> None:
         """Free the MPI requests that this plan's program has kept, and clear the C shortcut's cache."""
         forget_shortcuts()
-        if self._loaded is not None:
-            self._loaded.Free()
+        for program in (self._loaded, self._long_program):
+            if program is not None:
+                program.Free()
+
+    def renew_shortcut(self) -> None:
+        """Make the kernel read `shortcut` again, as a trial of the `contest` has ended."""
+        vars(self).pop("shortcut", None)
+        forget_shortcuts()
 
     def _load(self, listing: Listing) -> int:
         """Load the listing into the kernel as this plan's program, and return its number of lines."""
@@ -193,7 +220,8 @@ class Compiled:
         """What the C fast path (kernel/shortcut.c) needs to run this cached collective; None if it needs Python.
 
         The tuple holds whether this rank writes a result, the address ranges in which the fast path must decline an
-        array, and the executable, description and hash of the blocking and of the non-blocking call. The ranks
+        array, the number from which it must decline blocking calls (or None), and the executable,
+        description and hash of the blocking and of the non-blocking call. The ranks
         compare the hash to detect mismatched calls; the flag PRIVATE adds that the array is not in shared memory.
         """
         call = self.signature
@@ -209,8 +237,12 @@ class Compiled:
         # `lent_ranges` are the node-shared allocations of `hpcdl.empty`. Arrays there go back to Python, which picks a
         # different executable that sums them without copying.
         shared_ranges = lent_ranges if self.may_be_shared else {}
-        blocking = self.program, self.about, self.call_hash | PRIVATE
-        return writes, shared_ranges, *blocking, self.program, nonblocking_about, nonblocking_hash | PRIVATE
+        program, next_trial = self.program, None
+        if self.contest is not None:
+            program = self._in_long_segments[0] if self.contest.long_wins else program
+            next_trial = self.contest.next_trial
+        blocking = program, self.about, self.call_hash | PRIVATE
+        return writes, shared_ranges, next_trial, *blocking, self.program, nonblocking_about, nonblocking_hash | PRIVATE
 
 
 def _can_sum_in_place(code: Code) -> bool:

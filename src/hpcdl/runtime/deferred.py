@@ -34,7 +34,7 @@ class _Deferred(Work):
         """Start the real call, now that the set-up has ended, and keep its work or its error."""
         try:
             if self._channel.interrupted:
-                raise_interrupted()
+                raise_interrupted(self._channel.failure)
             self._work = start()
         except Exception as error:
             self._error = error

@@ -20,7 +20,8 @@ class Execution:
     """The part of a collective that runs after the ranks have compared their calls, with the memory that it needs.
 
     It exists for GPU arrays, for MPI's own all-reduce (`native`), for the fallback to messages, and in a `Plan`.
-    It is made before the comparison, so that one rank's lack of memory is an error on all.
+    It is made before the check, so that one rank's lack of memory is an error on all. That of the fallback is made
+    after the check, which shows the need for it.
     """
 
     device: DeviceCall | None = None

@@ -20,6 +20,7 @@ from hpcdl.collectives.timing.topology import SWITCH, Dragonfly, FatTree, Torus
 from hpcdl.tuning.model import (
     BUILT_IN,
     CLOSE,
+    HOST,
     KINDS,
     Links,
     Shape,
@@ -30,6 +31,7 @@ from hpcdl.tuning.model import (
     serves,
     topology_of,
 )
+from hpcdl.tuning.short import is_sent_in_halves
 from hpcdl.tuning.streaming import streamed_choice
 from hpcdl.tuning.table import FOR_COMPARISON, Rule, Table
 from hpcdl.tuning.units import columns, show_bytes, show_seconds, whole_number
@@ -41,6 +43,13 @@ LIKELY = (SWITCH, FatTree(), Dragonfly(), Torus())
 """The networks that `auto` prepares for if the topology is unknown."""
 PREMIUM = 1.1
 """For that it accepts up to this factor over the least time on one switch."""
+
+_PLACES = {
+    "private": "in ordinary host memory",
+    "shared": "in shared memory",
+    "device": "on GPUs",
+    "mixed": "in memory that differs between ranks",
+}
 
 FEW_GPU_NODES = 8
 """Up to here a ring has at most 16 groups, and the launches do not matter."""
@@ -69,6 +78,9 @@ def choose_for(
     """Return the algorithm that `auto` takes. `nbytes` is cut to its 4 leading bits, so that the choice is cached."""
     rounded = nbytes >> (few := max(0, nbytes.bit_length() - 4)) << few
     if rides(collective, nbytes, shape, dtype, kind) and not _ruled(collective, rounded, shape, dtype, kind, table):
+        is_tuned = table and table.rule(collective, shape.sizes, dtype, kind)
+        if shape.over_tcp and not is_tuned and is_sent_in_halves(collective, shape.sizes, nbytes):
+            return "ring"
         return "radix"  # every other algorithm needs the same messages for its check, and then its own
     return _choice(collective, rounded, shape, dtype, kind, table)
 
@@ -211,7 +223,7 @@ def explained(
     rows.sort(key=lambda row: (row.measured is None, row.measured or row.predicted))
     if tuned:
         rows += [Candidate(name, None, tuned.time(name, nbytes)) for name in tuned.measured if name in FOR_COMPARISON]
-    question = f"{collective} of {show_bytes(nbytes)} of {dtype} in {kind} arrays, {shape}"
+    question = f"{collective} of {show_bytes(nbytes)} of {dtype} {_PLACES[kind]}, {shape}"
     flat = entry_of(chosen, collective).flat
     streamed = flat.writer is Writer.STREAM or flat.pattern is Pattern.CHAIN
     why = _reason(
@@ -222,6 +234,7 @@ def explained(
         is_guessing=_is_guessing(shape, links),
         streamed=streamed,
         on_gpus=chosen == _gpu_choice(collective, shape, kind),
+        in_halves=chosen == "ring" and kind in HOST and is_sent_in_halves(collective, shape.sizes, nbytes),
     )
     if _counts_launches(shape, kind) and not (tuned and tuned.algorithm(nbytes) == chosen):
         why = f"{why}. Those that would be slow by NCCL, which launches a group for each round, are left out"
@@ -241,9 +254,12 @@ def _reason(
     is_guessing: bool,
     streamed: bool,
     on_gpus: bool,
+    in_halves: bool,
 ) -> str:
     is_short = entry_of(chosen).writer is Writer.RADIX
-    how = "it is short, so its data rides on the consistency check" if is_short else ""
+    how = "it is short, so its data is sent in the messages by which the ranks compare their calls" if is_short else ""
+    if in_halves:
+        how = "over TCP, MPI sends half of it at once, but would wait for the receiver before sending all of it"
     if streamed:
         how = "it is long and there are few nodes, so it travels in a pipeline, which the predictions leave out"
     how = "it uses the links between all GPUs of the node at once" if on_gpus else how

@@ -29,6 +29,8 @@ class Shape(NamedTuple):
 
     sizes: tuple[int, ...]
     memory: bool
+    over_tcp: bool = True
+    """Whether the messages between nodes travel without RDMA."""
 
     @property
     def size(self) -> int:

@@ -18,6 +18,16 @@ FABRIC_BYTES = 8 << 10
 PIECES = 4096
 """The most pieces of an all-to-all that a node's first rank sorts: each takes about 10 us to compile.
 Also the most terms that the kernel adds in one move."""
+TCP_EAGER_BYTES = (64 << 10) - 96
+"""The most data in a message of the check that Open MPI sends eagerly over TCP: 64 KiB with the headers."""
+
+
+def is_sent_in_halves(collective: str, sizes: tuple[int, ...], nbytes: int) -> bool:
+    """Return whether two ranks should sum by `ring` over TCP, as only half of the vector can be sent eagerly.
+
+    The first half travels with the check. That makes two trips for the three of a rendezvous, and gives the same bits.
+    """
+    return collective == "allreduce" and sizes == (1, 1) and TCP_EAGER_BYTES < nbytes <= 2 * TCP_EAGER_BYTES
 
 
 def room_bytes(nodes: int) -> int:

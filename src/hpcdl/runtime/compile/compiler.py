@@ -28,10 +28,11 @@ from hpcdl.runtime.compile.pacing import Pacing
 from hpcdl.runtime.compile.places import as_radix, by_peer, divisor_of, vectors_of
 from hpcdl.runtime.compile.script import Script, Vectors, whole_lines
 from hpcdl.runtime.compile.selection import can_piggyback, chosen, requested, shares_memory
-from hpcdl.runtime.compile.signature import Signature
+from hpcdl.runtime.compile.signature import AUTO, Signature
+from hpcdl.tuning import segments
 from hpcdl.tuning.coding import CODED_TYPES
 from hpcdl.tuning.model import HOST
-from hpcdl.tuning.short import FABRIC_BYTES
+from hpcdl.tuning.short import FABRIC_BYTES, TCP_EAGER_BYTES, is_sent_in_halves
 
 
 @dataclass
@@ -58,17 +59,30 @@ class Code:
     """Whether the ranks of a node work in shared memory; equal on all ranks."""
     ballot: Ballot | None = None
     """The votes of a streamed all-reduce whose shares follow the network."""
+    long_segments: bool = False
+
+    @property
+    def is_sent_in_halves(self) -> bool:
+        """Whether `auto` has passed over `radix`, to send two messages that MPI sends eagerly."""
+        position, nbytes = self.position, self.n * self.script.itemsize
+        is_short_by_auto = self.requested == AUTO and self.is_short and position.over_tcp
+        return is_short_by_auto and is_sent_in_halves(self.call.collective, position.shape.sizes, nbytes)
 
 
 def compile_call(
-    signature: Signature, position: Position, *, persistent: bool = False, spared: Mapping[int, str] | None = None
+    signature: Signature,
+    position: Position,
+    *,
+    persistent: bool = False,
+    spared: Mapping[int, str] | None = None,
+    long_segments: bool = False,
 ) -> Code:
     """Choose a collective's algorithm, and return the instructions for the rank at `position` in the topology.
 
     Raises ValueError or TypeError for an invalid call. Before a call the ranks exchange messages to verify that they
     all make the same one. Short data may travel inside those, except in a `persistent` collective, which verifies only
     once. `spared` is for load balancing in the pipelined all-reduce: it lists the nodes that are to do none of the
-    additions, each with its reason, "slow" or "late".
+    additions, each with its reason, "slow" or "late". `long_segments` is for a call that `may_take_long_segments`.
     """
     signature.check(position.rank, position.size)
     call = signature.in_bytes(position.size)  # a type that is only copied, such as a record, is treated as bytes
@@ -81,6 +95,7 @@ def compile_call(
     code = Code(
         call, position, n, compared_name, algorithm, is_short, persistent, spared or {}, Script(call.dtype, call.op)
     )
+    code.long_segments = long_segments
     # Generate the instructions. `Relayed` wraps an algorithm whose messages carry compressed data, and has its own code
     # generator.
     if isinstance(call.algorithm, relay.Relayed):
@@ -89,6 +104,15 @@ def compile_call(
     else:
         WRITERS[algorithm.writer](code)
     return code
+
+
+def may_take_long_segments(code: Code) -> bool:
+    """Return whether a call's segments are short for the sake of TCP between two nodes. All ranks get the same."""
+    call, position = code.call, code.position
+    if len(position.nodes) != 2 or not position.over_tcp or call.kind not in HOST or code.ballot is not None:
+        return False
+    has_segments = isinstance(code.algorithm, Algorithm) and not isinstance(call.algorithm, relay.Relayed)
+    return has_segments and call.collective in messages.BOTH_WAYS and _bytes_of_lane(code) >= segments.LEAST_BYTES
 
 
 def write_messages(code: Code) -> None:
@@ -318,6 +342,12 @@ def _open_ballot(code: Code, group: list[int], length: int) -> None:
         code.script.scratch_bytes = whole_lines(position.check.scratch_bytes)  # terms may arrive during the check
 
 
+def _bytes_of_lane(code: Code) -> int:
+    """Return the bytes of the vector, or of the slice that each rank of a node exchanges in a two-level algorithm."""
+    lanes = min(code.position.shape.sizes) if code.algorithm.all_lanes else 1
+    return code.n * code.script.itemsize // lanes
+
+
 def _pacing(code: Code) -> Pacing:
     """Return the options for cutting the call's data into messages and pipelining them.
 
@@ -331,14 +361,17 @@ def _pacing(code: Code) -> Pacing:
     segment_bytes = None
     coded_peers = set[int]()
     if len(position.nodes) > 1 and call.kind in HOST:
-        # In some two-level algorithms each rank of a node exchanges only its own slice (lane) with other nodes.
-        lanes = min(position.shape.sizes) if code.algorithm.all_lanes else 1
-        nbytes = code.n * code.script.itemsize // lanes
-        nodes = len(position.nodes)
+        nodes, nbytes = len(position.nodes), _bytes_of_lane(code)
         segment_bytes = segment_between_nodes(call.collective, code.algorithm, nodes, nbytes, tcp=position.over_tcp)
+        if code.is_sent_in_halves:
+            segment_bytes = TCP_EAGER_BYTES
+        elif code.long_segments:
+            segment_bytes = segments.LONG_SEGMENT_BYTES
         # Only `stream`, as the algorithm between nodes (`flat`), compresses, and only for peers on other nodes.
-        if code.algorithm.flat.writer is Writer.STREAM and call.dtype in CODED_TYPES:
+        elif code.algorithm.flat.writer is Writer.STREAM and call.dtype in CODED_TYPES:
             coded_peers = {*range(position.size)} - {*position.node}
     mirrored = call.collective == "allreduce"  # the sums return along the paths by which their terms came
     on_fabric = segment_bytes is not None and not position.over_tcp  # RDMA between nodes, as on InfiniBand
-    return Pacing(call.kind == "device", segment_bytes, mirrored, code.ballot, coded_peers, on_fabric)
+    return Pacing(
+        call.kind == "device", segment_bytes, mirrored, code.ballot, coded_peers, on_fabric, code.long_segments
+    )

@@ -28,7 +28,7 @@ from hpcdl.runtime.compile.relay import Relayed
 from hpcdl.runtime.compile.script import NOT_WIDENED, Region, Script, X, kernel_op, whole_lines
 from hpcdl.runtime.compile.signature import AUTO
 from hpcdl.runtime.compile.streamed import EAGER_BYTES
-from hpcdl.tuning.short import slot_bytes
+from hpcdl.tuning.short import TCP_EAGER_BYTES, slot_bytes
 
 MOST_RANKS = 64
 """Every rank works out the opening of all, which for a ring takes time in the square of their number."""
@@ -50,7 +50,9 @@ Opening: TypeAlias = Mapping[tuple[int, int], Sequence[ScheduledSend]]
 def opening_of(code: Code) -> Opening:
     """Return a call's opening if the check can carry all of it, and else an empty one. All ranks get the same."""
     call, position, algorithm, check = code.call, code.position, code.algorithm, code.position.check
-    if call.collective != "allreduce" or code.requested == AUTO or isinstance(call.algorithm, Relayed):
+    if call.collective != "allreduce" or isinstance(call.algorithm, Relayed):
+        return {}
+    if code.requested == AUTO and not code.is_sent_in_halves:
         return {}
     if not isinstance(algorithm, Algorithm) or algorithm.writer is not Writer.MESSAGES or position.size > MOST_RANKS:
         return {}
@@ -61,6 +63,7 @@ def opening_of(code: Code) -> Opening:
         longest = min(longest, slot) if position.memory else 0
     if len(nodes) == 1 or code.n * code.script.itemsize > longest:
         return {}
+    room = min(check.room, TCP_EAGER_BYTES if code.is_sent_in_halves else EAGER_BYTES)
     gather, ranks = reordered(algorithm, position.switch_order).gather, range(position.size)
     first_of, itemsize = {rank: node[0] for node in nodes for rank in node}, _itemsize(code)
     opening, between, arriving = defaultdict(list), Counter[tuple[int, int]](), Counter[int]()
@@ -70,7 +73,7 @@ def opening_of(code: Code) -> Opening:
             opening[pair].append(message)
             between[pair] += nbytes
             arriving[target] += nbytes * (message.receiver != target)
-            if target not in targets or between[pair] > min(check.room, EAGER_BYTES) or arriving[target] > slot:
+            if target not in targets or between[pair] > room or arriving[target] > slot:
                 return {}
     return opening
 
@@ -85,7 +88,21 @@ def with_opening(code: Code, opening: Opening) -> tuple[list[Line], int]:
     for sender, place in loader.arrived:
         riders[Irecv, sender].append(place)
     rest = _without(riders, pipelined(code.script), check.messages, _itemsize(code), start)
+    if code.is_sent_in_halves and code.algorithm.name == "ring":
+        rest = _adding_from_inbox(rest)
     return [*check.lines(cargo), *rest], start + code.script.scratch_bytes
+
+
+def _adding_from_inbox(lines: Iterable[Line]) -> Iterator[Line]:
+    """Yield the lines of a ring of two ranks, with the one term that arrives added where it lies, and not copied."""
+    copied: dict[Operand, Operand] = {}
+    for line in lines:
+        if not isinstance(line, Move):
+            yield line
+        elif not copied:
+            copied[line.target] = line.sources[0]
+        else:
+            yield line._replace(sources=tuple(copied.get(source, source) for source in line.sources))
 
 
 def _targets(nodes: Nodes) -> Iterator[set[int]]:

@@ -23,3 +23,5 @@ class Pacing(NamedTuple):
     """The peers with which `stream` may exchange coded segments."""
     on_fabric: bool = False
     """Whether host arrays travel between nodes by RDMA, as on InfiniBand."""
+    long_segments: bool = False
+    """Whether they travel by a TCP that is as fast as the processor, in segments that need a rendezvous."""

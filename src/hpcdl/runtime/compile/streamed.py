@@ -16,6 +16,7 @@ from hpcdl.kernel.instructions import SCRATCH, Operand
 from hpcdl.kernel.lines import Irecv, Isend, Post
 from hpcdl.runtime.compile.pacing import Pacing
 from hpcdl.runtime.compile.script import Region, Script, whole_lines
+from hpcdl.tuning.segments import LONG_SEGMENT_BYTES
 from hpcdl.tuning.short import PIECES
 
 SEGMENTS, SHORTEST_BYTES, EAGER_BYTES = 16, 32 << 10, 60 << 10
@@ -44,6 +45,8 @@ WAITING_BYTES = 24 << 20
 def _for_link(parties: int, nbytes: int, pacing: Pacing) -> tuple[int, int]:
     """Return the segment length for `nbytes` among this many ranks, and how many bytes to keep in flight at least."""
     share = max(SHORTEST_BYTES, -(-nbytes // (parties * SEGMENTS)))
+    if pacing.long_segments:
+        return LONG_SEGMENT_BYTES, 0
     if pacing.on_fabric:
         least = FABRIC_SEGMENT_BYTES if parties == 2 else LONGEST_BYTES
         return min(FABRIC_SEGMENT_BYTES, max(least, share)), FABRIC_WINDOW_BYTES

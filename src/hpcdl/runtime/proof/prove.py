@@ -13,7 +13,7 @@ from hpcdl.collectives.entry import Writer
 from hpcdl.comm.position import Position
 from hpcdl.kernel.instructions import INWARD
 from hpcdl.kernel.lines import InNode, Join, Line, Listing, NodeRoutine, Wait
-from hpcdl.runtime.compile.compiler import Code, compile_call
+from hpcdl.runtime.compile.compiler import Code, compile_call, may_take_long_segments
 from hpcdl.runtime.compile.groups import groups_of, with_aligned_messages
 from hpcdl.runtime.compile.link import may_skip_check, on_a_fast_link, with_check, without_check
 from hpcdl.runtime.compile.script import Script, kernel_op
@@ -99,6 +99,9 @@ def _host_forms(codes: Sequence[Code]) -> Iterator[Form]:
     if any(code.script.ahead_if_fast for code in codes):
         for name, fast in (("a call on fast links", codes), ("a call with one fast link", codes[:1])):
             yield Form(name, [*map(with_check, [*map(on_a_fast_link, fast), *codes[len(fast) :]])], checked=True)
+    if may_take_long_segments(codes[0]):
+        longer = [compile_call(code.call, code.position, long_segments=True) for code in codes]
+        yield Form("a call in long segments", [*map(with_check, longer)], checked=True)
     if may_skip_check(codes[0]) and codes[0].cargo is None:
         yield Form("an unchecked call", [with_check(code, compare=False) for code in codes])
     plans = [compile_call(code.call, code.position, persistent=True) for code in codes]
