@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import re
 import sys
 import threading
 import weakref
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any, TypeAlias
@@ -456,6 +457,19 @@ def device_of(x: Any) -> Device:
     elif cupy is not None and isinstance(x, cupy.ndarray):
         return _device(CupyDevice, x.device.id)
     return HOST
+
+
+GPU_COUNT = "SLURM_GPUS_ON_NODE"
+GPU_LISTS = ("SLURM_STEP_GPUS", "SLURM_JOB_GPUS", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
+NO_GPUS = ("", "-1", "NoDevFiles")
+"""What these lists hold where a job has none."""
+
+
+def granted_gpus(environ: Mapping[str, str] = os.environ) -> str | None:
+    """Return a variable, with its value, which says that the job was given GPUs; None if there is none."""
+    names = [name for name in GPU_LISTS if environ.get(name, "").strip() not in NO_GPUS]
+    names += [GPU_COUNT] if environ.get(GPU_COUNT, "") not in ("", "0") else []
+    return f"{names[0]}={environ[names[0]]}" if names else None
 
 
 DEVICE_NAME = re.compile(r"cpu|auto|cuda(?::([0-9]{1,9}))?")

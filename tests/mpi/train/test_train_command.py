@@ -22,6 +22,7 @@ from mpi4py import MPI
 from pretended import on_nodes
 from train_lines import printed
 
+from hpcdl.arrays.device import GPU_COUNT, GPU_LISTS
 from hpcdl.cli.main import main
 from hpcdl.logs import host
 
@@ -29,7 +30,6 @@ pytest.importorskip("torch", reason="torch is not installed")
 
 from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.train.loop import Run
-from hpcdl.train.ranks import placement
 from hpcdl.train.strategies.sync import SyncStrategy
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("no_advice")]
@@ -417,7 +417,7 @@ def test_mnist_is_learnt_to_93_percent(train: Train) -> None:
 @pytest.fixture
 def no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
-    for name in (*placement.GPU_LISTS, placement.GPU_COUNT):
+    for name in (*GPU_LISTS, GPU_COUNT):
         monkeypatch.delenv(name, raising=False)
 
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 import hpcdl
-from hpcdl.arrays.device import HOST, Device, TorchDevice, choose_device
+from hpcdl.arrays.device import HOST, Device, TorchDevice, choose_device, granted_gpus
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import watched
 from hpcdl.logs import logger
@@ -26,10 +26,6 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 AUTO = "auto"
-GPU_COUNT = "SLURM_GPUS_ON_NODE"
-GPU_LISTS = ("SLURM_STEP_GPUS", "SLURM_JOB_GPUS", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
-NO_GPUS = ("", "-1", "NoDevFiles")
-"""What these lists hold where a job has none."""
 
 
 # ---- the rank's device -----------------------------------------------------------------------------------------------
@@ -58,13 +54,6 @@ def open_device(name: str | torch.device | None, comm: MPI.Intracomm, local_rank
     with raise_on_all_ranks(comm, ValueError):  # a GPU in exclusive mode, say, refuses a second rank
         device.use()
     return device
-
-
-def granted_gpus(environ: Mapping[str, str] = os.environ) -> str | None:
-    """Return a variable, with its value, which says that the job was given GPUs; None if there is none."""
-    names = [name for name in GPU_LISTS if environ.get(name, "").strip() not in NO_GPUS]
-    names += [GPU_COUNT] if environ.get(GPU_COUNT, "") not in ("", "0") else []
-    return f"{names[0]}={environ[names[0]]}" if names else None
 
 
 def report_idle_gpus(comm: MPI.Intracomm) -> None:
