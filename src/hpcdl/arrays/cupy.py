@@ -36,6 +36,7 @@ class CupyFamily(Family):
     """CuPy arrays, and other libraries' arrays in CUDA memory."""
 
     fused_terms = MAX_TERMS
+    compiles_kernels = True
 
     def adopt(self, x: Array, kind: str) -> Array:
         """Return a CuPy view of an object with `__cuda_array_interface__`. `kind` names its class in errors."""

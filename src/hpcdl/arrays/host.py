@@ -97,6 +97,8 @@ class Family:
     """How to reach a flat array's memory where it is not host memory."""
     fused_terms = 0
     """The most terms that `reducer` combines in one GPU kernel; 0 if the library has only binary operations."""
+    compiles_kernels = False
+    """Whether a GPU kernel is compiled and loaded at its first launch, which can fail on one rank alone."""
 
     def shaped(self, flat: Array, shape: Sequence[int]) -> Array:
         """Return a view of a flat array with this shape."""

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 from operator import index
 from typing import TypeAlias
 
@@ -26,6 +27,7 @@ from hpcdl.errors import UnsupportedArrayError
 
 AnyFamily: TypeAlias = NumpyFamily | TorchFamily | CupyFamily
 TORCH, CUPY = TorchFamily(), CupyFamily()
+_unpacking_kernels: set[object] = set()
 
 
 def family(x: Array) -> tuple[AnyFamily, Array]:
@@ -136,6 +138,17 @@ class UserArray(Vector):
         """Copy the user's array into the packed copy, if there is one."""
         if self.packed:
             self.library.put(self._shaped, self.array)
+
+    def load_unpacking(self) -> None:
+        """Make CuPy compile and load the kernel of `unpack`, by copying back the values that have just been packed."""
+        if self.packed and self.library.compiles_kernels:
+            axes = [*zip(self.layout.shape, self.layout.strides, strict=True)]
+            # CuPy joins evenly spaced axes, and has a kernel for each number of those that remain.
+            joins = tuple((outer == length * inner, length > 1) for (_, outer), (length, inner) in pairwise(axes))
+            kernel = self.array.device.id, self.layout.dtype, axes[0][0] > 1, joins
+            if kernel not in _unpacking_kernels:
+                self.library.put(self.array, self._shaped)
+                _unpacking_kernels.add(kernel)
 
     def unpack(self) -> None:
         """Copy the contiguous working copy, if any, back into the user's array, and mark that modified for autograd."""

@@ -321,6 +321,8 @@ class Arrays:
             self._check_out(collective)
         if self.x.device is not None:
             device = device_of(self.x.flat)
+            if self.target.packed and has_result and type(self.target) is UserArray:
+                self.target.load_unpacking()  # before the check, and before the turn orders the call after it
             if self.target is not self.x and device_of(self.target.flat) is not device:
                 # Compute into a temporary array on the GPU of x; `deliver` copies it to out.
                 self._out_on_other_gpu = self.target, Turn(device_of(self.target.flat))

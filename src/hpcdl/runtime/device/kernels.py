@@ -1,8 +1,13 @@
-"""The moves of a script as kernel launches of CuPy or torch. All their memory is allocated before the call starts."""
+"""The moves of a script as kernel launches of CuPy or torch.
+
+Their memory is allocated, and CuPy's kernels are compiled and loaded, before the check: so a failure is raised on all
+ranks.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from copy import copy
 from functools import cache, partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -23,15 +28,25 @@ class _Needs(NamedTuple):
     """The room for partial sums, where terms are combined two at a time."""
     divisor: int
     """The number by which a mean is divided; 1 if nothing is."""
+    samples: Collection[Move]
+    """A short move in the scratch for each kernel that the library compiles."""
+    loaded_on: set[Device]
+    """The GPUs on which those kernels have been loaded."""
+
+
+SAMPLE_LENGTH, SAMPLE_BYTES = 2, 32
+"""The elements of each operand of a sample, and the room for them."""
 
 
 _needs: WeakKeyDictionary[Script, dict[AnyFamily, _Needs]] = WeakKeyDictionary()
+_loaded: set[tuple[Device, str, str | None, Move]] = set()
+"""The samples that have been launched, each with its GPU, type and reduction."""
 
 
 class Kernels:
     """Launches a script's copies and reductions on a call's GPU arrays.
 
-    CuPy takes one kernel for a reduction of any number of terms. torch takes one for each addition.
+    CuPy takes one kernel for a reduction of up to 64 terms. torch takes one for each addition.
     """
 
     def __init__(
@@ -46,7 +61,7 @@ class Kernels:
         """Allocate the GPU memory for the local copies and reductions in `script`, a rank's part of a collective.
 
         `x` is the input and `out` the output. One call of `allocate` gets `scratch_bytes` of scratch, followed by an
-        accumulator for partial sums if some sum has too many terms for one kernel. Nothing is launched yet.
+        accumulator for partial sums if some sum has too many terms for one kernel. No array is touched yet.
         """
         self._script = script
         self._family = x.family  # the array library: CuPy or torch
@@ -62,6 +77,26 @@ class Kernels:
         if needs.divisor != 1:
             self._divisor = _divisor(device, x.family, _sum_type(script), needs.divisor)
         self._launches: dict[Move, list[Action]] = {}
+        if device not in needs.loaded_on:
+            for sample in needs.samples:
+                self._load(device, sample)
+            needs.loaded_on.add(device)
+
+    def _load(self, device: Device, sample: Move) -> None:
+        """Make the library compile and load a sample's kernels, by launching them on a little memory of their own."""
+        key = device, self._script.dtype, self._script.op, sample
+        if key not in _loaded:
+            trial = copy(self)
+            trial._accumulator_offset = SAMPLE_BYTES * (1 + len(sample.sources))
+            with device.on(device.communication_stream()):
+                trial.memories = [
+                    None,
+                    None,
+                    self._family.device(device.empty(trial._accumulator_offset + SAMPLE_BYTES)),
+                ]
+                for launch in trial._bind(sample):
+                    launch()
+            _loaded.add(key)
 
     def launch(self, move: Move) -> None:
         """Launch the kernels of one copy or reduction. The communication stream must be current."""
@@ -74,8 +109,8 @@ class Kernels:
     def _bind(self, move: Move) -> list[Action]:
         """Return the functions that launch the kernels of one copy or reduction, in order.
 
-        The array library (`family`) reduces up to `fused_terms` terms in one kernel. More are added two at a time: in
-        the target if that can hold the partial sums, and else in an accumulator in the scratch.
+        The array library (`family`) reduces up to `fused_terms` terms in one kernel, or else two. Partial sums go to
+        the target if that can hold them, and else to an accumulator in the scratch.
         """
         script = self._script
         family = self._family
@@ -93,12 +128,16 @@ class Kernels:
         terms = [view(source) for source in move.sources]
         if _is_copy(move):
             return [family.copier(target, terms[0])]
-        if len(terms) <= family.fused_terms:
-            return [family.reducer(str(script.op), script.dtype, target, terms, move.divisor)]
-        total = target
-        if _needs_accumulator(move, script):
+        total, most = target, family.fused_terms
+        if len(terms) > most and _needs_accumulator(move, script):
             total = view((SCRATCH, self._accumulator_offset, widens(script.dtype, script.op)))
-        return self._bind_pairwise(move, target, terms, total)
+        if not most:
+            return self._bind_pairwise(move, target, terms, total)
+        launches = []
+        while len(terms) > most:
+            launches.append(family.reducer(str(script.op), script.dtype, total, terms[:most], 1))
+            terms[:most] = [total]
+        return [*launches, family.reducer(str(script.op), script.dtype, target, terms, move.divisor)]
 
     def _bind_pairwise(self, move: Move, target: Array, terms: list[Array], total: Array) -> list[Action]:
         """Return launches that combine the terms two at a time in `total`, divide, and leave the result in `target`."""
@@ -125,7 +164,7 @@ class Kernels:
 def _needs_of(script: Script, family: AnyFamily) -> _Needs:
     """Return what to allocate for a rank's instructions (`script`): an accumulator's size, and a mean's divisor.
 
-    The array library `family` adds up to `fused_terms` arrays in one kernel. A longer sum is added pairwise, and may
+    The array library `family` adds up to `fused_terms` arrays in one kernel. A longer sum takes several, and may
     need an accumulator. The divisor is needed in advance because torch keeps it in GPU memory. The result is cached,
     since every call would otherwise scan the instructions.
     """
@@ -137,9 +176,18 @@ def _needs_of(script: Script, family: AnyFamily) -> _Needs:
     moves = [line for line in script.lines if isinstance(line, Move)]
     pairwise = [move for move in moves if len(move.sources) > family.fused_terms]
     longest = max((move.length for move in pairwise if _needs_accumulator(move, script)), default=0)
-    needs = _Needs(longest * ITEMSIZES[_sum_type(script)], max((move.divisor for move in moves), default=1))
+    divisor = max((move.divisor for move in moves), default=1)
+    samples = dict.fromkeys(map(_sample_of, moves if family.compiles_kernels else ()))
+    needs = _Needs(longest * ITEMSIZES[_sum_type(script)], divisor, samples, set())
     _needs.setdefault(script, {})[family] = needs
     return needs
+
+
+def _sample_of(move: Move) -> Move:
+    """Return a short move in the scratch that takes the same kernels."""
+    operands = move.target, *move.sources
+    target, *sources = ((SCRATCH, SAMPLE_BYTES * place, wide) for place, (_, _, wide) in enumerate(operands))
+    return Move(target, tuple(sources), SAMPLE_LENGTH, min(move.divisor, 2))
 
 
 def _needs_accumulator(move: Move, script: Script) -> bool:

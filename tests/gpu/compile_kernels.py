@@ -1,0 +1,106 @@
+"""Compile hpcdl's GPU kernels with the real NVRTC, for the architectures given: make test-nvrtc. It needs no GPU.
+
+CuPy generates the source for each type, operation, mix of 16- and 32-bit terms and width of index. The status is 1
+unless all compile, the parameters of the widest fit into 4 KiB, no product has a fused multiply-add, and no sum or mean
+of real numbers has one or an approximate division. The kernels of one type share a file, to save time.
+"""
+
+import re
+import sys
+import warnings
+from itertools import product
+
+import cupy
+import ml_dtypes
+import numpy as np
+from cupy._core import _kernel
+from cupy.cuda import compiler
+
+from hpcdl.arrays.cupy_kernel import _EXPRESSIONS, MAX_TERMS, reduction_kernel
+from hpcdl.arrays.host import HALVES, TYPES
+from hpcdl.arrays.vector import check_op
+from hpcdl.errors import UnsupportedArrayError
+
+ARRAY, INDEXER, SCALAR = 1, 2, 3  # the kinds of CuPy's kernel arguments
+warnings.simplefilter("ignore")
+
+
+class CaughtError(Exception):
+    """Holds the source and the options that CuPy was about to compile."""
+
+
+def catch(source, options, *_, **__):
+    raise CaughtError(source, options)
+
+
+compiler._compile_using_nvrtc_no_warning = catch
+compiler._get_arch = lambda: "80"  # these two would ask the GPU
+compiler._get_arch_for_options_for_nvrtc = lambda arch=None: ("-arch=sm_80", "cubin")
+
+
+def source_of(op, name, flags, short_index=True):
+    stored = np.dtype(ml_dtypes.bfloat16 if name == "bfloat16" else name)
+    *terms, target = (np.dtype("float32") if flag or name == "float32" else stored for flag in flags)
+    kernel = reduction_kernel(op, name, tuple(each == np.float32 for each in (*terms, target)), divides=op == "mean")
+    type_map = kernel._decide_params_type((*terms, None), (target,))[2]
+    arrays = [_kernel._ArgInfo(ARRAY, cupy.ndarray, dtype, 1, True, short_index) for dtype in (*terms, target)]
+    scalar = _kernel._ArgInfo(SCALAR, cupy._core._scalar.CScalar, np.dtype("float32"), 0, True, True)
+    indexer = _kernel._ArgInfo(INDEXER, cupy._core._carray.Indexer, None, 1, True, short_index)
+    arguments = (*arrays[:-1], scalar, arrays[-1], indexer)
+    generate = _kernel._get_elementwise_kernel_code.__wrapped__  # its cache would ask for the current GPU
+    try:
+        code = generate(arguments, type_map, kernel.params, kernel.operation, kernel.name, kernel.preamble)
+        cupy._core.core.compile_with_cache(code, kernel.kwargs.get("options", ()))
+    except CaughtError as caught:
+        return caught.args
+
+
+def cases(name):
+    for op in _EXPRESSIONS:
+        try:
+            check_op(op, name)
+        except UnsupportedArrayError:
+            continue
+        yield op, (False,) * 4, True
+        if op == "sum":
+            yield op, (False,) * 3, False
+        if op == ("mean" if "float" in name or "complex" in name else "sum"):
+            yield op, (False,) * (MAX_TERMS + 1), True
+        if op == "mean":
+            yield op, (False,) * 2, True
+        if name in HALVES and op in ("sum", "mean", "prod"):
+            for flags in product((False, True), repeat=3):
+                yield op, flags, True
+
+
+def main():
+    count = wrong = 0
+    for name in TYPES:
+        includes, bodies = {}, []
+        for number, (op, flags, short_index) in enumerate(cases(name)):
+            source, options = source_of(op, name, flags, short_index)
+            includes |= dict.fromkeys(re.findall(r"#include.*", source))
+            body = re.sub(r"(hpcdl_\w+)", rf"\1_{number}", re.sub(r"#include.*", "", source))
+            bodies.append(f"namespace n{number} {{{body}}}")
+        source = "\n".join([*includes, *bodies])
+        for arch in sys.argv[1:] or ["80"]:
+            program = compiler._NVRTCProgram(source, "k.cu", method="cubin")
+            program.compile((*options, f"-arch=sm_{arch}", "--device-as-default-execution-space"))
+            ptx = cupy.cuda.nvrtc.getPTX(program.ptr).decode()
+            widest, fused = 0, set()
+            for kernel, text in re.findall(r"\.entry (\w+)(.*?)\n}\n", ptx, re.DOTALL):
+                widest = max(widest, 8 + sum(map(int, re.findall(r"_param_\d+\[(\d+)\]", text))))
+                if re.search(r"fma\.|div\.(approx|full)", text):
+                    fused.add(kernel.split("_")[1])
+            wrong += widest > 4096 or bool(fused - ({"mean"} if "complex" in name else set()))
+            count += len(bodies)
+            print(
+                f"{name}, sm_{arch}: {len(bodies)} kernels, parameters {widest} bytes, fused: {sorted(fused)}",
+                flush=True,
+            )
+    print(count, "kernels; CuPy", cupy.__version__, "NVRTC", cupy.cuda.nvrtc.getVersion())
+    return int(bool(wrong))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
