@@ -35,7 +35,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run run-gpu check-extras test test-rest test-thorough test-all test-numpy test-oldest test-newest test-rdma test-arm planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
+.PHONY: help venv run run-gpu check-extras test-nvrtc test test-rest test-thorough test-all test-numpy test-oldest test-newest test-rdma test-arm planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -105,8 +105,15 @@ GPUS     = $(if $(FAKECUDA_ORDER),0,$(shell nvidia-smi -L 2>/dev/null | grep -c 
 GPU_NP   = $(if $(filter file,$(origin NP)),$(if $(filter 0 1,$(GPUS)),2,$(GPUS)),$(NP))
 
 run-gpu: $(READY) ## sum a CuPy array by each algorithm, on the GPUs or, where there is none, on emulated ones
-	$(if $(and $(VENV),$(filter-out 0,$(GPUS))),PYTHON=$(PYTHON) tests/gpu/install.sh)
-	@PYTHON=$(PYTHON) $(if $(filter file,$(origin PROGRAM)),EMULATE=cupy) tests/gpu/run.sh $(MPIEXEC) -n $(GPU_NP) $(PYTHON) $(PROGRAM) $(ARGS)
+	@venv=$(if $(and $(VENV),$(filter-out 0,$(GPUS))),$$(PYTHON=$(PYTHON) MPI=$(MPI) tests/gpu/install.sh),$(VENV)) && \
+	  PYTHON=$(PYTHON) $(if $(filter file,$(origin PROGRAM)),EMULATE=cupy) tests/gpu/run.sh \
+	  $(patsubst $(VENV)/bin/%,$${venv}/bin/%,$(MPIEXEC) -n $(GPU_NP) $(PYTHON)) $(PROGRAM) $(ARGS)
+
+# Compile every kernel that CuPy generates for hpcdl with NVIDIA's own compiler, which needs no GPU; ARGS="80 90"
+test-nvrtc: $(READY)
+	test -d build/nvrtc || { $(PYTHON) -m pip install --quiet --no-deps --upgrade --target build/nvrtc.new \
+	  cupy-cuda13x cuda-pathfinder 'nvidia-cuda-nvrtc==13.*' 'nvidia-cuda-runtime==13.*' ml-dtypes && mv build/nvrtc.new build/nvrtc; }
+	PYTHONPATH=build/nvrtc:$$PYTHONPATH $(PYTHON) tests/gpu/compile_kernels.py $(ARGS)
 
 # Ask pip whether the documented install lines for GPUs resolve, with and without torch; it installs nothing
 check-extras: $(READY)

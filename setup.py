@@ -79,8 +79,6 @@ setup(
             "horovod/path/**/*.py",
         ],
     },
-    # jobs/gpu.py runs this file where jobs/ has been copied away from the clone.
-    data_files=[("share/hpcdl", [str(path) for path in Path("examples").glob("gpu.py")])],
     install_requires=["numpy>=1.25", "mpi4py>=4.1", 'tomli>=2.0; python_version < "3.11"'],
     extras_require={
         # The MPI itself from a wheel, for machines without one. One of the three per environment.

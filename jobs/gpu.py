@@ -1,4 +1,4 @@
-"""Run examples/gpu.py, for job files of earlier releases that name this file."""
+"""Run the sums of gpu.sbatch, for job files of earlier releases that name this file."""
 
 import runpy
 

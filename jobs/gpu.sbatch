@@ -1,5 +1,5 @@
 #!/bin/bash
-# One rank for each GPU. sbatch gpu.sbatch runs examples/gpu.py, which sums an array with CuPy or torch.
+# One rank for each GPU. sbatch gpu.sbatch sums an array with CuPy or torch, and fails if neither can use the GPUs.
 # sbatch gpu.sbatch --routes checks every route between two GPUs and two nodes, and prints its bandwidth beside NCCL's.
 # sbatch gpu.sbatch --report FILE does that briefly, examines the nodes, and writes a report without host or user names.
 #SBATCH --job-name=hpcdl-gpu

@@ -1,19 +1,40 @@
 #!/bin/sh
-# Install CuPy and NCCL into $PYTHON's environment, for torch's CUDA version, or else the driver's. For make run-gpu.
+# Install CuPy and NCCL for a CUDA version that the driver and all GPUs support, and print the environment that has them.
+# That is $PYTHON's, unless its torch or CuPy is for another version. For make run-gpu.
 set -e
-if "$PYTHON" -c 'import cupy, nccl' 2>/dev/null; then
-  exit
-fi
-cuda=$("$PYTHON" -c 'import torch; print((torch.version.cuda or "").partition(".")[0])' 2>/dev/null || true)
-library=
-if [ -z "$cuda" ]; then  # a CUDA build of torch would have brought NCCL's library
-  cuda=$(nvidia-smi | sed -n 's/.*CUDA[A-Z ]* Version: *\([0-9]*\).*/\1/p')
-  [ "${cuda:-0}" -le 13 ] || cuda=13  # a driver serves earlier versions too
-  library=nvidia-nccl-cu$cuda
-fi
-if [ "$cuda" != 12 ] && [ "$cuda" != 13 ]; then
-  echo "CuPy needs CUDA 12 or 13; torch or nvidia-smi reports '$cuda'" >&2
+exec 3>&1 >&2
+
+driver=$(nvidia-smi | sed -n 's/.*CUDA[A-Z ]* Version: *\([0-9][0-9]*\).*/\1/p' | head -n 1)
+capability=$(nvidia-smi --query-gpu=compute_cap --format=csv,noheader 2>/dev/null | grep -E '^[0-9]+\.[0-9]$' | sort -n | head -n 1)
+facts="the driver supports up to CUDA ${driver:-(unknown)}, and the oldest GPU has compute capability ${capability:-(unknown)}"
+tenths=$(echo "${capability:-5.0}" | tr -d .)  # in doubt CUDA 12, which serves more GPUs
+if [ "${driver:-0}" -lt 12 ] || [ "$tenths" -lt 50 ]; then
+  echo "CuPy needs CUDA 12, so driver 525 or newer and compute capability 5.0; but $facts"
   exit 1
 fi
-echo "Installing CuPy and NCCL for CUDA $cuda; some minutes, once"
-"$PYTHON" -m pip install --quiet --constraint constraints.txt --editable ".[cuda$cuda]" $library
+cuda=12
+if [ "$driver" -ge 13 ] && [ "$tenths" -ge 75 ]; then cuda=13; fi
+
+torch=$("$PYTHON" -c 'import torch; print((torch.version.cuda or "").partition(".")[0])' 2>/dev/null || true)
+cupy_of() { "$1" -c '
+from importlib.metadata import distributions
+print(*(cuda for cuda in (12, 13) if any(distributions(name=f"cupy-cuda{cuda}x"))))' 2>/dev/null || true; }
+installed=${torch:-$(cupy_of "$PYTHON")}
+why="CUDA 13 needs driver 580 and compute capability 7.5"
+if [ "$installed$cuda" = 1213 ]; then cuda=12 why="that is what is installed"; fi
+echo "Taking CUDA $cuda: $facts; $why"
+
+venv=$(dirname "$(dirname "$PYTHON")") extras=cuda$cuda
+if [ "${installed:-$cuda}" != $cuda ]; then  # the two versions of NCCL's library would overwrite each other
+  echo "$venv has packages for CUDA $installed, which cannot run here. Using .venv-${MPI:-mpich}-cuda$cuda, which has no torch"
+  venv=.venv-${MPI:-mpich}-cuda$cuda extras=$extras,${MPI:-mpich} torch=
+  [ -d "$venv" ] || "$PYTHON" -m venv --without-pip "$venv"
+fi
+if [ "$(cupy_of "$venv/bin/python")" != $cuda ] || ! "$venv/bin/python" -c 'import cupy, nccl' 2>/dev/null; then
+  echo "Installing CuPy and NCCL; some minutes, once"
+  library=nvidia-nccl-cu$cuda
+  [ -z "$torch" ] || library=  # a CUDA build of torch has brought it
+  "$PYTHON" -m pip install --quiet 'pip>=22.3'  # for --python
+  "$PYTHON" -m pip --python "$venv/bin/python" install --quiet --constraint constraints.txt --editable ".[$extras]" $library
+fi
+echo "$venv" >&3
