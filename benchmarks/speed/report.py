@@ -212,6 +212,31 @@ def other_calls(entries: Sequence[Entry]) -> Iterator[str]:
         yield "A row `a/b` compares two calls of hpcdl: `fresh/kept` is a new view at each call against one array."
 
 
+def spellings(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield what short calls cost as mpi4py programs spell them."""
+    if found := of(entries, "spellings"):
+        yield "## Other spellings"
+        yield "Calls on 8 bytes, over the plainest spelling of the same call, on 2 ranks of one host."
+        rows = (
+            [f"`{cells[0]['row']}`", f"`{cells[0]['baseline']}`", *(show_ratio(cell["ratio"]) for cell in cells)]
+            for cells in zip(*(entry["results"] for entry in found), strict=True)
+        )
+        yield table(["call", "over", *(MPIS[entry["mpi"]] for entry in found)], rows)
+
+
+def pair(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the sums between two hosts at many sizes."""
+    ratios: dict[int, dict[str, str]] = {}
+    for entry in of(entries, "pair"):
+        for cell in entry["results"]:
+            title = f"`{cell['row'].replace('allreduce', 'auto')}` / {MPIS[entry['mpi']]}"
+            ratios.setdefault(cell["size"], {})[title] = show_ratio(cell["ratio"])
+    if ratios:
+        titles = [*next(iter(ratios.values()))]
+        yield "All-reduces between 2 hosts of 1 rank, by plain TCP, at more sizes:"
+        yield table(["size", *titles], ([show_bytes(size), *map(row.get, titles)] for size, row in ratios.items()))
+
+
 def with_counts(entries: Sequence[Entry]) -> Iterator[str]:
     """Yield the summary and the rows of the calls with counts."""
     rows = []
@@ -331,10 +356,12 @@ def page(entries: Sequence[Entry]) -> str:
         *(wrapped("Failed: {part}, {mpi}, {ranks} ranks, {code}: {problem}.".format(**each)) for each in failed),
         *overview(entries),
         *hosts(entries),
+        *pair(entries),
         *fabric(entries),
         *with_counts(entries),
         *over_equal(entries),
         *other_calls(entries),
+        *spellings(entries),
         *costs(entries),
         *more_ranks(entries),
         "## Method",

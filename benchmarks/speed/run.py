@@ -31,7 +31,7 @@ from benchmarks.standard.run import BENCHMARKS, FOLDERS, ROOT, Measurement, mach
 
 RELEASE = "b8bc976"
 PARTS = ("map", "counts", "fresh", "lengths", "memory", "fully_shard", "ranks", "once", "hosts", "counts_hosts")
-PARTS += ("fabric", "over_equal", "instructions", "funneled")
+PARTS += ("fabric", "over_equal", "instructions", "funneled", "spellings", "pair")
 AS_FABRIC = {"HPCDL_NODES": "1+1", "HPCDL_RDMA": "1"}
 LAYOUTS = {
     ("2x1", "TCP"): "4MiB",
@@ -42,6 +42,10 @@ LAYOUTS = {
     ("2+1", "TCP"): "256KiB",
 }
 """Hosts and their link, each with the longest size. The first three are drawn."""
+PAIR_SIZES = ",".join(
+    str(factor << power) for power in range(13, 25) for factor in (2, 3) if factor << power <= 32 << 20
+)
+"""Between two hosts, where MPI changes its protocol: each power of two from 16 KiB, and a size between each two."""
 
 
 class Job(NamedTuple):
@@ -79,6 +83,7 @@ def jobs() -> Iterator[Job]:
         yield Job("map", mpi, "map.py")
         yield Job("counts", mpi, "map.py --rows counts --sizes 64,256,1KiB,4KiB,16KiB,64KiB,256KiB,1MiB,4MiB")
         yield Job("fresh", mpi, "map.py --rows fresh/kept", code="no kernel")
+        yield Job("spellings", mpi, "spellings.py")
         yield Job("once", mpi, "used_once.py")
         yield Job("fully_shard", mpi, "fully_shard_step.py")
     for mpi, code in [*product(MPIS, ["current"]), ("mpich", "no kernel")]:
@@ -95,6 +100,7 @@ def jobs() -> Iterator[Job]:
         yield Job("hosts", mpi, command, ranks, variant=link)
     for mpi in MPIS:
         yield Job("counts_hosts", mpi, "map.py --rows counts --sizes 64,4KiB,64KiB,1MiB,4MiB", "2x1", variant="TCP")
+        yield Job("pair", mpi, f"map.py --rows allreduce,ring --sizes {PAIR_SIZES} --seconds 1", "2x1", variant="TCP")
     for run, mpi in product(range(FABRIC_RUNS), ("mpich", "openmpi")):
         command = f"map.py --rows fabric --sizes {','.join(sizes)} --seconds 0.1"
         yield Job("fabric", mpi, command, variant=f"{STAND_IN}, run {run + 1}")

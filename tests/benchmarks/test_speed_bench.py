@@ -47,6 +47,21 @@ def test_every_row_passes_its_check() -> None:
         assert speed_map.measure(row, 1024, budget_s=0)["rounds"] == 3
 
 
+@pytest.mark.ranks(2)
+@pytest.mark.thorough
+def test_every_spelling_passes_its_check_and_is_on_the_page() -> None:
+    from benchmarks.speed import report, spellings
+
+    for call in (*spellings.SPELLINGS, *spellings.SPELLINGS.values()):
+        contender = spellings.contender(call)
+        block(spellings.comm, contender, 2)
+        assert contender.correct(2), call
+    cells = [{"row": "allreduce", "baseline": "plain", "size": 3 << 15, "ratio": 1.25}]
+    entries = [{"part": part, "mpi": "mpich", "results": cells} for part in ("spellings", "pair")]
+    assert "| `allreduce` | `plain` | 1.25 |" in [*report.spellings(entries)][-1]
+    assert "| 96 KiB | 1.25 |" in [*report.pair(entries)][-1]
+
+
 @pytest.mark.ranks(3)
 def test_the_expected_results_are_those_of_mpi() -> None:
     from benchmarks.speed.cases import collective, comm

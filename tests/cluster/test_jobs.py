@@ -240,14 +240,14 @@ def test_sbatch_reads_a_quoted_value_as_it_was_given(slurm: Slurm, tmp_path: Pat
 
 @needs_mpich
 def test_each_rank_takes_the_gpu_of_its_local_rank(slurm: Slurm, tmp_path: Path) -> None:
-    job = slurm.submit("--gpus-per-node=2", RUN, ROOT / "examples" / "gpu.py", cwd=tmp_path, env=variables())
-    job.wait("COMPLETED")
+    """SLURM's GPUs are not real here, and a job that cannot use those that it was given fails."""
+    job = slurm.submit("--gpus-per-node=2", RUN, ROOT / "jobs" / "gpu.py", cwd=tmp_path, env=variables())
+    job.wait("FAILED")
     for rank in range(4):
         host, local = rank // 2 + 1, rank % 2
         line = f"rank {rank} on {NAMES}{host}: local rank {local}, CUDA_VISIBLE_DEVICES 0,1, would take cuda:{local}"
         assert line in job.log().splitlines(), job.log()
-    assert "so its ranks use the CPU" in job.log()
-    assert "The sum of 4 tensors is right on every rank." in job.log()
+    assert "the job was given GPUs" in job.log() and ": right" not in job.log()
 
 
 @needs_ulfm

@@ -68,7 +68,9 @@ def test_a_users_algorithm_is_compiled_right():
 FORMS = {
     "shared 2 --n 70000 --collective allgather": ["a routine in shared memory", "direct copies"],
     "stream 3 --nodes 3x1 --n 60000": ["a call with a spared node", "a plan with a spared node", "NCCL's groups"],
-    "auto 2 --nodes 2x1 --n 1200000": ["a call on fast links", "a call with one fast link"],
+    "auto 2 --nodes 2x1 --n 1200000": ["a call on fast links", "a call with one fast link", "a call in long segments"],
+    "auto 2 --nodes 2x1 --n 30001": ["a call"],
+    "auto 4 --nodes 2x2 --n 600000": ["a call in long segments"],
     "auto 4 --nodes 2x2 --n 9": ["a call", "a persistent plan", "a script on GPUs", "a script on the host"],
     "ring 3 --nodes 2+1 --n 9": ["an unchecked call"],
 }

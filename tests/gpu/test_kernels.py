@@ -6,6 +6,7 @@ import time
 from contextlib import contextmanager
 from functools import partial
 from itertools import product
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -147,6 +148,32 @@ def test_unaligned_arrays_and_an_out_on_another_gpu_allocate_nothing_after_the_c
     assert not found
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("form", ["plain", pytest.param("plan", marks=pytest.mark.exhaustive)])
+def test_a_kernel_that_one_rank_cannot_load_is_an_error_on_all_before_any_data_moves(
+    comm, cupy, transport, monkeypatch, form
+):
+    """Each case has a type and an operation that no other test gives a kernel."""
+    from cupy.cuda import compiler
+
+    dtype, op = "uint16" if form == "plan" else "int16", "bxor" if settings.NCCL else "bor"
+    monkeypatch.setattr(on_host, "SHORT_BYTES", 0)
+    hpcdl.allreduce(cupy.ones(9, "float32"), comm, algorithm="ring")
+    values, load, loaded_after = np.full((40, 3), 1 << comm.rank, dtype), compiler._compile_module_with_cache, []
+    x = cupy.asarray(values)[:, :2]
+    with monkeypatch.context() as patch:
+        if comm.rank == 1:
+            patch.setattr(compiler, "_compile_module_with_cache", Mock(side_effect=RuntimeError("out of memory")))
+        with pytest.raises(hpcdl.UnsupportedArrayError, match="out of memory"):
+            call("allreduce", form, x, comm, op=op, algorithm="ring")
+    before = channel(comm).begun
+    spy = Mock(side_effect=lambda *a, **k: loaded_after.append(channel(comm).begun - before) or load(*a, **k))
+    monkeypatch.setattr(compiler, "_compile_module_with_cache", spy)
+    call("allreduce", form, x, comm, op=op, algorithm="ring")
+    assert not any(loaded_after) and (loaded_after or comm.rank == 0)
+    assert x.base.get().tolist() == [[3, 3, 1 << comm.rank]] * 40
+
+
 # ---- kernels and calls
 
 
@@ -162,6 +189,7 @@ def test_each_addition_is_one_kernel(comm, cupy, fakecuda, nccl, monkeypatch, al
     monkeypatch.setattr(settings, "NCCL", by_nccl)
     monkeypatch.setattr(messages, "MESSAGE_BYTES", 64 << 10)
     x = cupy.ones(100 << 10, "float32")
+    hpcdl.allreduce(x, comm, algorithm=algorithm, op="mean")  # which loads that kernel by a launch
     with hpcdl.plan_allreduce(x, comm, algorithm=algorithm) as plan:
         for run in (plan, lambda: hpcdl.allreduce(x, comm, algorithm=algorithm, op="mean")):
             before = fakecuda.counts()

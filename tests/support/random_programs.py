@@ -12,6 +12,7 @@ HPCDL_NODES=2+1 choose the other paths. --also takes more that MPI allows, separ
   free    a communicator is freed while non-blocking calls on it are in flight
   swap    two non-blocking calls on different communicators are started in either order
   shares  segments are short, and streamed all-reduces spare other nodes from call to call
+  tags    MPI has only a few dozen tags, so they come round while calls and plans are live
 """
 
 import argparse
@@ -59,6 +60,10 @@ if "shares" in ALSO:
     sparing.Tally.count = count_at_random
     streamed.EAGER_BYTES = messages.PIPELINED_BYTES = messages.FORWARDED_BYTES = 2048
     streaming.LEAST_BYTES = streaming.LEAST_PART_BYTES = ballot.LEAST_BYTES = 4096
+if "tags" in ALSO:
+    from hpcdl.comm import meeting
+
+    meeting.tags = lambda: 48
 
 WORLD = MPI.COMM_WORLD
 np.seterr(all="ignore")

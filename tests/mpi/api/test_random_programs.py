@@ -21,6 +21,6 @@ thorough = pytest.mark.thorough
     ids=str,
 )
 def test_every_program_ends_with_numpys_results(ranks, seeds, variables):
-    words = str(ROOT / "tests/support/random_programs.py"), "--seeds", seeds, "--also", "cold,block,free,swap"
+    words = str(ROOT / "tests/support/random_programs.py"), "--seeds", seeds, "--also", "cold,block,free,swap,tags"
     done = run_ranks(ranks, *words, env=variables, timeout_s=HANG_S)
     assert done.returncode == 0 and done.stdout.startswith("0 wrong"), done.stdout + done.stderr

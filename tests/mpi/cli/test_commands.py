@@ -26,7 +26,7 @@ pytestmark = pytest.mark.ranks(2)
     [
         ("draw ring 3", "allreduce by ring on 3 ranks"),
         ("simulate --nodes 2x1 --bytes 64", "2 ranks on 2 nodes of 1"),
-        ("explain --bytes 25MiB", "allreduce of 25 MiB of float32 in private arrays, 2 ranks on "),
+        ("explain --bytes 25MiB", "allreduce of 25 MiB of float32 in ordinary host memory, 2 ranks on "),
     ],
 )
 def test_all_ranks_speak_once(command: Command, words: str, said: str) -> None:

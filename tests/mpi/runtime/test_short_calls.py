@@ -152,4 +152,4 @@ def test_choose_and_explain_name_it(comm):
     for on in layouts(comm):
         assert hpcdl.choose(8, on) == "radix" != hpcdl.choose(1 << 20, on)
         assert hpcdl.choose(8, on, kind="device") != "radix"
-        assert "rides on the consistency check" in str(hpcdl.explain(8, on))
+        assert "it is short, so its data is sent in the messages" in str(hpcdl.explain(8, on))

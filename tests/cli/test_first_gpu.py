@@ -1,0 +1,76 @@
+"""The way to a first real GPU, with stand-ins for nvidia-smi, CuPy, torch and pip."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from limits import HANG_S
+from pages import ROOT
+
+from hpcdl.arrays.device import GPU_COUNT, GPU_LISTS
+from hpcdl.testing import run_ranks
+
+SMI = """#!/bin/sh
+case "$*" in
+    -L) echo "GPU 0: NVIDIA A100" ;;
+    *compute_cap*) printf '%s\\n' $CAPABILITIES ;;
+    *) echo "| NVIDIA-SMI 1.2.3    Driver Version: 1.2.3    CUDA Version: $DRIVER     |" ;;
+esac
+"""
+PYTHON = """#!/bin/sh
+case "$*" in
+    *"import torch"*) echo $TORCH ;;
+    -m*) echo "$*" ;;
+    *) exit 1 ;;
+esac
+"""
+CUPY = "raise RuntimeError('cudaErrorInsufficientDriver')"
+
+
+def write(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+        (folder / name).chmod(0o755)
+
+
+@pytest.mark.parametrize(
+    ("driver", "capabilities", "torch", "installed", "venv"),
+    [
+        ("13.0", "8.0 10.0", "13", ".[cuda13]", ".venv"),
+        ("14.1", "12.0", "", ".[cuda13] nvidia-nccl-cu13", ".venv"),
+        ("13.0", "8.0", "12", ".[cuda12]", ".venv"),
+        ("12.4", "8.0", "", ".[cuda12] nvidia-nccl-cu12", ".venv"),
+        ("12.4", "8.0", "13", ".[cuda12,mpich] nvidia-nccl-cu12", ".venv-mpich-cuda12"),
+        ("13.0", "10.0 7.0", "13", ".[cuda12,mpich] nvidia-nccl-cu12", ".venv-mpich-cuda12"),
+        ("13.0", "[N/A]", "", ".[cuda12] nvidia-nccl-cu12", ".venv"),
+        ("11.8", "8.0", "13", "", ""),
+        ("12.4", "3.7", "", "", ""),
+    ],
+)
+def test_cuda_is_chosen_by_the_driver_and_the_oldest_card(tmp_path, driver, capabilities, torch, installed, venv):
+    write(tmp_path, {"nvidia-smi": SMI, ".venv/bin/python": PYTHON})
+    variables = {"DRIVER": driver, "CAPABILITIES": capabilities, "TORCH": torch, "PYTHON": ".venv/bin/python"}
+    variables["PATH"] = f"{tmp_path}:{os.environ['PATH']}"
+    script = ROOT / "tests/gpu/install.sh"
+    done = subprocess.run(["sh", script], cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=HANG_S)
+    assert (done.stdout.strip(), done.stderr.partition("--editable ")[2].strip()) == (venv, installed)
+    assert bool(done.returncode) == (not venv) and f"supports up to CUDA {driver[:2]}" in done.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.real_start
+@pytest.mark.parametrize("case", ["listed", "allocated", "example"])
+def test_a_gpu_that_no_library_can_use_is_a_failure_with_its_error_and_remedy(tmp_path, case):
+    write(
+        tmp_path,
+        {"cupy.py": CUPY, "torch.py": "raise ImportError", "nvidia-smi": SMI if case == "listed" else "#!/bin/sh\n"},
+    )
+    variables = dict.fromkeys((*GPU_LISTS, GPU_COUNT), "") | {"SLURM_JOB_GPUS": "0" * (case == "allocated")}
+    variables["PATH"] = f"{tmp_path}:{os.environ['PATH']}"
+    variables["PYTHONPATH"] = os.pathsep.join([str(tmp_path), *filter(None, sys.path)])
+    program = [str(ROOT / "examples/gpu.py")] if case == "example" else ["-m", "hpcdl.cli.gpu_example"]
+    done = run_ranks(2, *program, env=variables, timeout_s=HANG_S)
+    assert done.returncode and "right" not in done.stdout
+    assert "cudaErrorInsufficientDriver" in done.stderr and "pip install '.[cuda12]'" in done.stderr, done.stderr
