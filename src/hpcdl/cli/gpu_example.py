@@ -55,7 +55,7 @@ def _by_torch(local_rank: int) -> Gpu:
 
 def take_gpu(local_rank: int) -> tuple[Gpu, list[str]]:
     """Make this rank's GPU the current one. Return it, or else the CPU, and the errors of the libraries that failed."""
-    errors = []
+    errors = list[str]()
     for name, take in (("CuPy", _by_cupy), ("torch", _by_torch)):
         try:
             return take(local_rank), errors

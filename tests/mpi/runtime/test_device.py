@@ -54,6 +54,6 @@ def test_agreeing_that_nobody_lacks_memory_takes_few_messages(comm: MPI.Intracom
         return MPI.REQUEST_NULL
 
     wide: Any = SimpleNamespace(
-        rank=0, size=4096, wire=SimpleNamespace(Isend=post, Irecv=post), tag=int, check_errors=int
+        rank=0, size=4096, wire=SimpleNamespace(Isend=post, Irecv=post), tag=lambda _: iter(()), check_errors=int
     )
     assert finish(call_on_all_ranks(wide, 1, lambda: "made")) == "made" and len(posted) == 2 * 12
