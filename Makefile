@@ -111,8 +111,8 @@ run-gpu: $(READY) ## sum a CuPy array by each algorithm, on the GPUs or, where t
 
 # Compile every kernel that CuPy generates for hpcdl with NVIDIA's own compiler, which needs no GPU; ARGS="80 90"
 test-nvrtc: $(READY)
-	test -d build/nvrtc || { $(PYTHON) -m pip install --quiet --no-deps --upgrade --target build/nvrtc.new \
-	  cupy-cuda13x cuda-pathfinder 'nvidia-cuda-nvrtc==13.*' 'nvidia-cuda-runtime==13.*' ml-dtypes && mv build/nvrtc.new build/nvrtc; }
+	test -d build/nvrtc || { $(PYTHON) -m pip install --quiet --upgrade --target build/nvrtc.new \
+	  cupy-cuda13x 'nvidia-cuda-nvrtc==13.*' 'nvidia-cuda-runtime==13.*' ml-dtypes && mv build/nvrtc.new build/nvrtc; }
 	PYTHONPATH=build/nvrtc:$$PYTHONPATH $(PYTHON) tests/gpu/compile_kernels.py $(ARGS)
 
 # Ask pip whether the documented install lines for GPUs resolve, with and without torch; it installs nothing

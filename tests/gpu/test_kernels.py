@@ -4,7 +4,7 @@ import random
 import sys
 import time
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from itertools import product
 from unittest.mock import Mock
 
@@ -14,6 +14,7 @@ from cases import call
 
 import hpcdl
 from hpcdl import settings
+from hpcdl.arrays import cupy_kernel
 from hpcdl.arrays import nccl as binding
 from hpcdl.arrays.host import TYPES
 from hpcdl.arrays.vector import CUPY, UserArray, check_op
@@ -153,10 +154,14 @@ def test_unaligned_arrays_and_an_out_on_another_gpu_allocate_nothing_after_the_c
 def test_a_kernel_that_one_rank_cannot_load_is_an_error_on_all_before_any_data_moves(
     comm, cupy, transport, monkeypatch, form
 ):
-    """Each case has a type and an operation that no other test gives a kernel."""
     from cupy.cuda import compiler
 
-    dtype, op = "uint16" if form == "plan" else "int16", "bxor" if settings.NCCL else "bor"
+    # A source of its own, so that no other test has loaded this kernel.
+    dtype, op = "int16", "bor"
+    monkeypatch.setitem(cupy_kernel._EXPRESSIONS, op, f"total | term /* {form} {settings.NCCL} */")
+    monkeypatch.setattr("hpcdl.arrays.cupy.reduction_kernel", cache(cupy_kernel.reduction_kernel.__wrapped__))
+    monkeypatch.setattr("hpcdl.runtime.device.kernels._loaded", set())
+    channel(comm).forget_plans()
     monkeypatch.setattr(on_host, "SHORT_BYTES", 0)
     hpcdl.allreduce(cupy.ones(9, "float32"), comm, algorithm="ring")
     values, load, loaded_after = np.full((40, 3), 1 << comm.rank, dtype), compiler._compile_module_with_cache, []
