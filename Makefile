@@ -110,10 +110,13 @@ run-gpu: $(READY) ## sum a CuPy array by each algorithm, on the GPUs or, where t
 	  $(patsubst $(VENV)/bin/%,$${venv}/bin/%,$(MPIEXEC) -n $(GPU_NP) $(PYTHON)) $(PROGRAM) $(ARGS)
 
 # Compile every kernel that CuPy generates for hpcdl with NVIDIA's own compiler, which needs no GPU; ARGS="80 90"
-test-nvrtc: $(READY)
-	test -d build/nvrtc || { $(PYTHON) -m pip install --quiet --upgrade --target build/nvrtc.new \
-	  cupy-cuda13x 'nvidia-cuda-nvrtc==13.*' 'nvidia-cuda-runtime==13.*' ml-dtypes && mv build/nvrtc.new build/nvrtc; }
-	PYTHONPATH=build/nvrtc:$$PYTHONPATH $(PYTHON) tests/gpu/compile_kernels.py $(ARGS)
+test-nvrtc: build/nvrtc/.ready
+	PYTHONPATH=src build/nvrtc/bin/python tests/gpu/compile_kernels.py $(ARGS)
+
+build/nvrtc/.ready:
+	python3 -m venv --clear build/nvrtc
+	build/nvrtc/bin/python -m pip install --quiet cupy-cuda13x 'nvidia-cuda-nvrtc==13.*' 'nvidia-cuda-runtime==13.*' ml-dtypes
+	@touch $@
 
 # Ask pip whether the documented install lines for GPUs resolve, with and without torch; it installs nothing
 check-extras: $(READY)
