@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any
 
 from hpcdl.comm.backoff import Backoff
+from hpcdl.comm.locks import TryLock
 
 
 class Opening:
@@ -18,7 +18,7 @@ class Opening:
         self._steps, self._ended = steps, ended
         self._awaited: Any = None
         self._deferred = deque[Callable[[], object]]()
-        self._lock = threading.Lock()
+        self._lock = TryLock()
         self.done = self.moved = False
 
     def defer(self, action: Callable[[], object]) -> None:
@@ -32,8 +32,11 @@ class Opening:
     def Test(self) -> bool:
         """Return whether the steps have ended. An error is raised once, to whoever was driving them."""
         self.moved = False
-        if self.done or not self._lock.acquire(blocking=False):
-            return self.done
+        if not self.done:
+            self._lock.attempt(self._advance)
+        return self.done
+
+    def _advance(self) -> None:
         try:
             while not self.done and (self._awaited is None or self._awaited.Test()):
                 self._awaited, self.moved = next(self._steps, None), True
@@ -42,9 +45,6 @@ class Opening:
         except BaseException as error:
             self._end(error)
             raise
-        finally:
-            self._lock.release()
-        return self.done
 
     def Wait(self) -> None:
         """Wait until they have ended."""

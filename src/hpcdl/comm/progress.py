@@ -21,6 +21,7 @@ from mpi4py import MPI
 
 from hpcdl.arrays.device import leave_device_unchosen
 from hpcdl.comm.backoff import SHORTEST_NAP_S, Backoff
+from hpcdl.comm.locks import TryLock
 from hpcdl.comm.meeting import Awaited, Message
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.pump import pump
@@ -206,6 +207,7 @@ class Engine:
         self._wakeup = threading.Lock()
         self._wakeup.acquire()  # the thread sleeps on it, which costs half of what an Event does
         self._thread: threading.Thread | None = None
+        self._aside: set[threading.Thread] = set()  # the former progress threads that run a future's callbacks
         self._urgent: set[object] = set()  # the operations that the rank is blocked on
         self._jobs: deque[Callable[[], object]] = deque()  # functions that the thread is to run
 
@@ -214,15 +216,20 @@ class Engine:
 
         Without MPI_THREAD_MULTIPLE no thread is started.
         """
-        self.idle = False
-        if self._asleep:
-            self._signal_wakeup()
-        elif self._thread is None and has_threads():
-            with self._lock:
-                if self._thread is None and not self._stopped:
-                    # A daemon: a rank that ends on an error must not wait for it.
-                    self._thread = threading.Thread(target=self._run, name="hpcdl engine", daemon=True)
-                    self._thread.start()
+        try:
+            self.idle = False
+            if self._asleep:
+                self._signal_wakeup()
+            elif self._thread is None and has_threads():
+                with self._lock:
+                    if self._thread is None and not self._stopped:
+                        # A daemon: a rank that ends on an error must not wait for it.
+                        thread = threading.Thread(target=self._run, name="hpcdl engine", daemon=True)
+                        thread.start()
+                        self._thread = thread
+        except BaseException:  # an interrupt: the next caller must try again
+            self.idle = True
+            raise
 
     def alert(self) -> None:
         """Make the progress thread look for work now, even if it is in a timed sleep."""
@@ -235,14 +242,33 @@ class Engine:
         This is for a rank that is blocked on the operation, but cannot advance it itself.
         """
         if operation not in self._urgent:
-            self._urgent.add(operation)
-            self.alert()
+            try:
+                self._urgent.add(operation)
+                self.alert()
+            except BaseException:  # an interrupt: the next caller must try again
+                self._urgent.discard(operation)
+                raise
+
+    def is_hurried(self, operation: object) -> bool:
+        """Return whether the operation was passed to `hurry`, and has been in flight since."""
+        return operation in self._urgent
+
+    def step_aside(self, action: Callable[[], object], *, is_needed: bool) -> None:
+        """Run the program's code, which may block, on the progress thread. `stop` waits for it.
+
+        Another thread takes over the role meanwhile: at once if one `is_needed`, and else at the next `wake`.
+        """
+        self._aside.add(thread := threading.current_thread())
+        try:
+            self._without_role(action, is_needed)
+        finally:
+            self._aside.discard(thread)
 
     def run(self, job: Callable[[], object]) -> None:
         """Queue `job` to run on the progress thread, and return at once. Requires MPI_THREAD_MULTIPLE.
 
-        The job may block, but must not raise. While it blocks, `_run_job` lets a new progress thread handle the other
-        jobs and operations. Otherwise ranks that wait for them in different orders could deadlock.
+        The job may block, but must not raise. While it blocks, a new progress thread handles the other jobs and
+        operations. Otherwise ranks that wait for them in different orders could deadlock.
         """
         self._jobs.append(job)
         self.alert()
@@ -250,7 +276,7 @@ class Engine:
     def is_current(self) -> bool:
         """Return whether the caller is the progress thread.
 
-        It is False inside a queued job, since `_run_job` clears `_thread` so that another thread can take over.
+        It is False inside a queued job, since another thread may take over meanwhile.
         """
         return self._thread is threading.current_thread()
 
@@ -259,9 +285,9 @@ class Engine:
         while self.unfinished:
             self.unfinished.popitem()[1]()
         with self._lock:
-            self._stopped, thread = True, self._thread
+            self._stopped, threads = True, {self._thread, *self._aside} - {threading.current_thread()}
         self._signal_wakeup()
-        if thread is not None:
+        for thread in filter(None, threads):
             thread.join(5.0)
 
     def _signal_wakeup(self) -> None:
@@ -280,13 +306,13 @@ class Engine:
         it is woken.
         """
         scan_s = FIRST_SCAN_S
-        while self._jobs or not self._stopped:
+        self._claim_role()  # in case `wake` was interrupted
+        while self.is_current() and (self._jobs or not self._stopped):
             # After GPU work this thread must not return to its default, GPU 0, which would create a CUDA context there.
             # That is set anew in each pass, since a job that selects a GPU resets it.
             leave_device_unchosen()
             if self._jobs:
-                if not self._run_job():
-                    return
+                self._without_role(self._jobs.popleft(), bool(in_flight or self._jobs))
                 continue
             self.idle = not in_flight
             self.attended = False  # a thread that advances the operations itself sets this again during the sleep
@@ -305,21 +331,21 @@ class Engine:
                 self._asleep = False
                 scan_s = FIRST_SCAN_S
 
-    def _run_job(self) -> bool:
-        """Run the next queued job, and return whether this is still the progress thread.
-
-        The job may block, so the thread gives up that role meanwhile, and `wake` may start another in its place.
-        """
-        job = self._jobs.popleft()
+    def _without_role(self, action: Callable[[], object], is_needed: bool) -> None:
+        """Run an action that may block. Meanwhile this is not the progress thread, and `wake` may start another."""
         self._thread = None
         self.idle = True
-        if in_flight or self._jobs:
+        if is_needed or self._jobs:
             self.wake()
-        job()
-        del job
+        try:
+            action()
+        finally:
+            self._claim_role()
+
+    def _claim_role(self) -> None:
+        """Become the progress thread, unless there is one."""
         with self._lock:
             self._thread = self._thread or threading.current_thread()
-            return self.is_current()
 
     def _is_urgent(self) -> bool:
         """Return whether an operation passed to `hurry` is still in flight, and forget those that have ended."""
@@ -368,6 +394,8 @@ class Engine:
         was_urgent = False
         while self._has_work():
             moved = turn()  # one pass over MPI and all operations
+            if not self.is_current():  # another thread has taken over, whose wake-up a nap here could take
+                return
             is_urgent = self._is_urgent()
             # The network's time for NAP_BYTES; `link_ns` is its measured nanoseconds per byte.
             link_s = max(FIRST_NAP_S, NAP_BYTES * self.link_ns / 1e9)
@@ -414,7 +442,7 @@ class Sequel:
 
         It registers itself as an operation in flight, so that every waiting thread and the progress thread poll it.
         """
-        self._operations, self._action = operations, [action]
+        self._operations, self._action, self._lock = operations, action, TryLock()
         in_flight[self] = None
         engine.wake()
 
@@ -424,14 +452,13 @@ class Sequel:
         This object is polled like a non-blocking operation, and removes itself from `in_flight` afterwards. It serves
         to free a communicator's resources after the last calls on it.
         """
-        if any(each in in_flight for each in self._operations):
+        return not any(each in in_flight for each in self._operations) and bool(self._lock.attempt(self._run))
+
+    def _run(self) -> bool:
+        if self not in in_flight:
             return False
         try:
-            action = self._action.pop()  # one thread gets it
-        except IndexError:
-            return False
-        try:
-            action()
+            self._action()
         finally:
             del in_flight[self]
         return True

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import suppress
@@ -15,6 +14,7 @@ from torch import Tensor
 import hpcdl
 from hpcdl.arrays.device import Device, Event, device_of
 from hpcdl.arrays.handoff import Handoff
+from hpcdl.comm.locks import TryLock
 from hpcdl.comm.signals import signals_postponed
 from hpcdl.errors import HpcdlError
 from hpcdl.torch.private import outside_modes, outside_trace
@@ -109,7 +109,7 @@ class CallQueue:
         self._ground, self._progress = ground, progress
         self._tickets: deque[Ticket] = deque()
         self._error: BaseException | None = None
-        self._lock, self._is_awaited = threading.Lock(), False
+        self._lock, self._is_awaited = TryLock(), False
 
     def add(self, calls: Calls[None], like: Tensor) -> Ticket:
         """Run a generator after the earlier ones, and after the kernels on the tensor's current stream."""
@@ -125,12 +125,7 @@ class CallQueue:
 
     def drive(self) -> bool:
         """Go as far as is possible without waiting, and return whether anything moved."""
-        if not self._tickets or not self._lock.acquire(blocking=False):
-            return False
-        try:
-            return self._advance()
-        finally:
-            self._lock.release()
+        return bool(self._tickets and self._lock.attempt(self._advance))
 
     def poll(self) -> None:
         """Let these calls, and all others in flight, advance for a moment."""
