@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 
+from hpcdl.comm.locks import TryLock
 from hpcdl.comm.progress import engine, in_flight
+from hpcdl.errors import HpcdlError
 from hpcdl.runtime.plan import Plan, Work
 
 
@@ -17,15 +18,22 @@ class Chain:
 
     def __init__(self, plans: Iterator[Plan]) -> None:
         """Register the chain as in flight. Starting a plan already sends, so even the first is left to `drive`."""
-        self._plans, self._lock = plans, threading.Lock()
+        self._plans, self._lock = plans, TryLock()
         self._next: Plan | None = next(plans)
-        in_flight[self] = self._next.ground
-        engine.wake() if engine.is_polled() else engine.alert()
+        ground = self._next.ground
+        try:
+            in_flight[self] = ground
+            engine.wake() if engine.is_polled() else engine.alert()
+        except BaseException as interrupt:  # the caller gets no chain to wait for
+            ground.interrupt(interrupt, self)
+            in_flight.pop(self, None)
+            raise
 
     def drive(self) -> bool:
         """Advance without blocking, and return whether anything moved."""
-        if not self._lock.acquire(blocking=False):
-            return False
+        return bool(self._lock.attempt(self._advance))
+
+    def _advance(self) -> bool:
         moved = False
         try:
             while self._next is not None:
@@ -37,10 +45,15 @@ class Chain:
                 self._work, self._next, moved = None, next(self._plans, None), True
         except Exception as error:
             self._work, self._next, self._error = None, None, error
+        except BaseException as interrupt:  # it may have ended the iterator, which would then pass for complete
+            plan, self._work, self._next = self._next, None, None
+            self._error = HpcdlError(f"these collectives were interrupted half-way by {interrupt!r}")
+            if plan is not None:
+                plan.ground.interrupt(interrupt, plan)
+            raise
         finally:
             if self._next is None:
                 in_flight.pop(self, None)
-            self._lock.release()
         return moved
 
     def is_neglected(self, before_ns: int) -> bool:
@@ -50,9 +63,11 @@ class Chain:
     def wait(self) -> None:
         """Block until the last plan has completed. Raise the error of a plan or of the iterator, if there was one."""
         while self in in_flight:
-            with self._lock:  # so that nobody else polls it meanwhile
-                if self._work is not None:
-                    self._work.wait()
-            self.drive()
+            try:
+                with self._lock:  # so that nobody else polls it meanwhile
+                    if self._work is not None:
+                        self._work.wait()
+            finally:
+                self.drive()  # which also ends the chain after an error
         if self._error is not None:
             raise self._error

@@ -26,9 +26,14 @@ class _Deferred(Work):
 
     def __init__(self, channel: Channel, opening: Opening, start: Callable[[], Work]) -> None:
         self._channel, self._opening, self._began_ns = channel, opening, now()
-        in_flight[self] = channel
-        opening.defer(lambda: self._start(start))
-        engine.wake()
+        try:
+            in_flight[self] = channel
+            opening.defer(lambda: self._start(start))
+            engine.wake()
+        except BaseException as interrupt:  # the program gets no work, and the set-up may have no driver
+            channel.interrupt(interrupt, opening)
+            in_flight.pop(self, None)
+            raise
 
     def _start(self, start: Callable[[], Work]) -> None:
         """Start the real call, now that the set-up has ended, and keep its work or its error."""
@@ -39,7 +44,7 @@ class _Deferred(Work):
         except Exception as error:
             self._error = error
         finally:
-            del in_flight[self]
+            in_flight.pop(self, None)
 
     @property
     def has_ended(self) -> bool:
@@ -49,6 +54,8 @@ class _Deferred(Work):
         """Advance the set-up, or the call once it has started, without blocking. Return whether anything moved."""
         if self._work is not None:
             return self._work.drive()
+        if self._opening.done:  # an interrupt has kept the call from starting
+            in_flight.pop(self, None)
         try:
             return self._opening.Test()
         except Exception as error:  # the set-up failed, which interrupts the channel

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from threading import Lock
 from typing import Any
 
 from mpi4py import MPI
@@ -19,6 +18,7 @@ from hpcdl.arrays.torch import PLAIN_TENSORS
 from hpcdl.comm.agreement import wait_for_check
 from hpcdl.comm.channel import Channel, last_lookup
 from hpcdl.comm.channel import channel as channel_of
+from hpcdl.comm.locks import TryLock
 from hpcdl.comm.meeting import KERNEL_WAIT_NS, PRIVATE
 from hpcdl.comm.progress import engine, in_flight
 from hpcdl.diagnostics.record import CHECKED, ENDED, NEEDED, WAITS, now
@@ -200,15 +200,11 @@ class QueuedWork(Work):
                 self._done = True
                 del in_flight[self]
                 return True
-            self._lock = Lock()
+            self._lock = TryLock()
             self._steps = self._remaining(pending, result, keep_alive)
             self._has_steps = True
         except BaseException as error:
-            self._error = error
-            self._done = True
-            self._operation[ENDED] = now()
-            in_flight.pop(self, None)
-            channel.interrupt(error, references)
+            self._fail(error, references)
             if not isinstance(error, Exception):
                 raise  # the user's Ctrl-C
         return False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
@@ -11,12 +10,13 @@ from typing import Any, Literal, NoReturn, Protocol, TypeAlias, TypeVar
 from mpi4py import MPI
 
 from hpcdl.comm.channel import held, raise_interrupted
+from hpcdl.comm.locks import TryLock
 from hpcdl.comm.meeting import Awaited
 from hpcdl.comm.progress import background, drive_all, engine, in_flight, wait
 from hpcdl.compat.imports import old_names
 from hpcdl.compat.runtime_plan import OldPlanMembers
 from hpcdl.diagnostics.record import BEGAN, ENDED, NEEDED, WAITS, About, Operation, begin, need, now
-from hpcdl.errors import in_step
+from hpcdl.errors import HpcdlError, in_step
 
 __all__ = ["NAMELESS", "Owner", "Plan", "Steps", "Work", "finish", "in_flight", "on_stream", "wait"]
 
@@ -127,11 +127,18 @@ class Plan(OldPlanMembers):
 
     def __call__(self) -> Any:
         """Run the collective on the arrays' current contents, and return what the blocking function would."""
-        operation = self.enter(depth=1)
+        if self.state != "idle":
+            self._refuse()
+        operation = None
         try:
+            operation = self.enter(depth=1)
             return finish(self.steps())
+        except BaseException as error:  # the run is counted, even if its steps have not begun
+            self._owner.interrupt(error, self)
+            raise
         finally:
-            operation[ENDED] = now()
+            if operation:
+                operation[ENDED] = now()
 
     def enter(self, depth: int | None) -> Operation:
         """Count a new run, and return its entry in the flight recorder. Raise RuntimeError if closed or in flight.
@@ -152,7 +159,13 @@ class Plan(OldPlanMembers):
 
     def start(self, *, aside: bool = False) -> Work:
         """Start the collective, and return its `Work`. With `aside`, only waiting for that work advances it."""
-        return Work(self.steps(), self.enter(depth=None if aside else 1), aside=aside, ground=self._owner)
+        if self.state != "idle":
+            self._refuse()
+        try:
+            return Work(self.steps(), self.enter(depth=None if aside else 1), aside=aside, ground=self._owner)
+        except BaseException as error:  # the run is counted, and the program gets no work
+            self._owner.interrupt(error, self)
+            raise
 
     def close(self) -> None:
         """Free the requests; the plan cannot be called any more. Local: the other ranks need not take part."""
@@ -196,6 +209,7 @@ class Work:
     _value: Any = None
     _error: BaseException | None = None
     _done = False
+    _channel: Any = None
 
     def __init__(
         self,
@@ -211,17 +225,20 @@ class Work:
         A work that is `aside` advances only when it is itself waited for or tested. Any other is registered as in
         flight, and its channel `ground` is not freed before it ends.
         """
-        self._steps = steps
-        self._operation = operation
-        operation[WAITS] = 0
-        operation[NEEDED:] = operation[NEEDED:] or [0]
-        self._lock = threading.Lock()
-        waits = iter([pass_first])  # at most the first request is waited for
-        self._advance(lambda awaited: next(waits, False) and wait(awaited, self))
-        if not (aside or self._done):
-            in_flight[self] = ground  # also keeps the array alive as long as MPI may write to it
-            if engine.idle:
-                engine.wake()
+        self._steps, self._operation, self._channel, self._lock = steps, operation, ground, TryLock()
+        try:
+            operation[WAITS] = 0
+            operation[NEEDED:] = operation[NEEDED:] or [0]
+            waits = iter([pass_first])  # at most the first request is waited for
+            self._advance(lambda awaited: next(waits, False) and wait(awaited, self))
+            if not (aside or self._done):
+                in_flight[self] = ground  # also keeps the array alive as long as MPI may write to it
+                if engine.idle:
+                    engine.wake()
+        except BaseException as interrupt:  # the program gets no work
+            with self._lock:
+                self._fail(interrupt)
+            raise
 
     @property
     def has_ended(self) -> bool:
@@ -247,27 +264,36 @@ class Work:
 
     def _advance(self, is_done: Callable[[Awaited], bool]) -> None:
         """Run the steps while `passed(request)` finds each request done, and store their result or error at the end."""
-        if not self._lock.acquire(blocking=False):
-            return  # another thread is driving it, or this one in an outer frame
+        self._lock.attempt(self._resume, is_done)  # unless another thread drives it, or this one in an outer frame
+
+    def _resume(self, is_done: Callable[[Awaited], bool]) -> None:
         try:
-            while not self._done:
-                if self._awaited is not None and not is_done(self._awaited):
-                    return
-                self._awaited = next(self._steps)
-        except StopIteration as end:
-            self._value = end.value
-            self._done = True
+            try:
+                while not self._done:
+                    if self._awaited is not None and not is_done(self._awaited):
+                        return
+                    self._awaited = next(self._steps)
+            except StopIteration as end:
+                self._value, self._done = end.value, True
+            self._operation[ENDED] = self._operation[ENDED] or now()
+            in_flight.pop(self, None)
         except BaseException as error:
-            self._error = error
-            self._done = True
-            self._steps.close()  # the error may have come from `is_done`, outside the steps
+            self._error, self._done = error, True  # before any call, at which a signal handler could raise
+            self._fail(error)
             if not isinstance(error, Exception):
                 raise  # the user's Ctrl-C
-        finally:
-            if self._done:
-                self._operation[ENDED] = now()
-                in_flight.pop(self, None)
-            self._lock.release()
+
+    def _fail(self, error: BaseException, *arrays: object) -> None:
+        """End the work with an error. After an interrupt its communicator is unusable, and later waits say so."""
+        self._error, self._done = error, True
+        if steps := getattr(self, "_steps", None):
+            steps.close()  # the error may have come from a request, outside the steps
+        if not getattr(error, "in_step", False) and hasattr(self._channel, "interrupt"):
+            self._channel.interrupt(error, self, arrays)
+        if not isinstance(error, Exception):
+            self._error = HpcdlError(f"this collective was interrupted half-way by {error!r}")
+        self._operation[ENDED] = now()
+        in_flight.pop(self, None)
 
     def is_completed(self) -> bool:
         """Return whether it has completed or failed. Advances other outstanding work too, without blocking."""
@@ -277,13 +303,17 @@ class Work:
 
     def wait(self) -> None:
         """Block until it is complete. If it failed, every call raises the error."""
-        self._operation[WAITS] = now()
-        if background.nap_s is None:
-            need(self._operation)
-        while not self._done:
-            self._advance(lambda awaited: wait(awaited, self))
-            if not self._done:
-                time.sleep(OTHER_DRIVER_NAP_S)
+        try:
+            self._operation[WAITS] = now()
+            if background.nap_s is None:
+                need(self._operation)
+            while not self._done:
+                self._advance(lambda awaited: wait(awaited, self))
+                if not self._done:
+                    time.sleep(OTHER_DRIVER_NAP_S)
+        except BaseException:  # if it can go on, the progress thread is to take it over
+            self._operation[WAITS] = 0
+            raise
         if self._error is not None:
             raise self._error
 
