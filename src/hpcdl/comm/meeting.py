@@ -27,6 +27,9 @@ ranks share cores, with each other or with anything else, they hold up the ranks
 KERNEL_WAIT_NS = 150_000
 """How long the kernel waits before signal handlers get a turn: longer than another rank needs for a chunk."""
 
+SIGNAL_TAGS = 4093
+"""The highest tags are for the signals of torch/backend/messages.py. A prime, so that regular steps do not collide."""
+
 
 class Awaited(Protocol):
     """What a collective waits for: an MPI request, or an object with the same two methods."""
@@ -104,7 +107,7 @@ class Queued:
 @cache
 def tags() -> int:
     """Return how many distinct MPI tags there are for non-blocking calls and persistent plans."""
-    return (MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767) - NUMBERED_TAGS
+    return (MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767) - NUMBERED_TAGS - SIGNAL_TAGS
 
 
 def new_port(
