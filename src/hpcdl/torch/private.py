@@ -9,7 +9,7 @@ import importlib
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache, partial, wraps
 from operator import attrgetter
 from types import FunctionType
@@ -229,10 +229,8 @@ def profiled(name: str, tensors: Any) -> Any:
     return torch._C._profiler._RecordFunctionFast(f"hpcdl:{name}", tensors_in(tensors)) if on else _NOTHING
 
 
-def is_observed() -> bool:
-    """Return whether torch.profiler runs, or a TorchDispatchMode is active, also ahead of the dispatcher."""
-    is_profiled = torch.autograd.profiler._is_profiler_enabled
-    return bool(is_profiled or torch._C._len_torch_dispatch_stack() or is_in_torch_dispatch_mode())
+dispatch_modes: Callable[[], int] = torch._C._len_torch_dispatch_stack
+"""Return how many TorchDispatchModes are active in this thread."""
 
 
 def is_tracking_works() -> bool:
@@ -265,7 +263,13 @@ def without_dispatch_modes() -> Any:
     return disable() if torch._C._len_torch_dispatch_stack() else _NOTHING
 
 
-_NOTHING = nullcontext()
+class _Nothing:
+    """As `nullcontext`, without its two calls of Python code: each of the backend's operations enters one."""
+
+    __enter__ = __exit__ = "".format  # takes any arguments, and returns a false value
+
+
+_NOTHING = _Nothing()
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from unittest.mock import Mock
 import pytest
 from limits import HANG_S
 from mpi4py import MPI
+from turns import rank_0_first
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -686,11 +687,70 @@ def test_a_sparse_sum_is_one_call_and_equals_the_dense_sum(begin, comm, monkeypa
 def test_the_caller_drives_ddps_buckets_at_the_end_of_backward(world, comm, monkeypatch):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1, bias=False))
     monkeypatch.setattr("hpcdl.comm.progress.Engine._has_work", lambda self: False)
+    monkeypatch.setattr("hpcdl.comm.backoff.PATIENCE_S", HANG_S)
     for _ in range(3):
         model.zero_grad()
         time.sleep(0.005 * comm.rank)
         model(torch.full((2,), 2.0 * comm.rank)).sum().backward()
         assert model.module.weight.grad.tolist() == [[1, 1]]
+
+
+@pytest.mark.ranks(2)
+def test_the_first_part_of_a_backward_pass_does_not_wait_for_ddps_buckets(world, comm):
+    class Model(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.body, self.head = (torch.nn.Linear(2, 2, bias=False) for _ in range(2))
+
+        def forward(self, x):
+            hidden = self.body(x)
+            return self.head(cut := hidden.detach().requires_grad_()).sum(), hidden, cut
+
+    model = torch.nn.parallel.DistributedDataParallel(Model(), bucket_cap_mb=1e-6)
+    for _ in range(3):  # the first step has a single bucket
+        model.zero_grad()
+        loss, hidden, cut = model(torch.full((2,), comm.rank + 1.0))
+        with rank_0_first(comm):
+            loss.backward()
+        hidden.backward(cut.grad)
+        assert torch.allclose(model.module.head.weight.grad[0], hidden * 1.5 / (comm.rank + 1))
+
+
+@pytest.mark.ranks(2)
+def test_a_queued_sparse_sum_may_be_driven_in_another_mode_than_that_of_its_call(world, comm, monkeypatch):
+    monkeypatch.setattr("hpcdl.comm.progress.Engine._has_work", lambda self: False)
+    for is_inference in (True, False):
+        with rank_0_first(comm), torch.inference_mode(is_inference):
+            x = torch.sparse_coo_tensor([[1, 1, 3]], [1.0, 2.0, 3.0], (5,))
+            works = dist.all_reduce(torch.ones(1), async_op=True), dist.all_reduce(x, async_op=True)
+        with torch.inference_mode(not is_inference):
+            assert all(work.wait() for work in works)
+        with torch.inference_mode(is_inference):
+            assert x.to_dense().tolist() == [0, 6, 0, 6, 0]
+
+
+@pytest.mark.ranks(2)
+def test_a_broadcast_leaves_the_version_of_the_roots_tensor(world, comm):
+    for is_async, step, dtype in product((False, True), (1, 2), (torch.float32, torch.float8_e5m2)):
+        x = torch.full((4,), comm.rank + 1.0).to(dtype)[::step]
+        version = x._version
+        work = dist.broadcast(x, 0, async_op=is_async)
+        assert not is_async or work.wait()
+        assert x.float().eq(1).all() and (x._version == version) == (comm.rank == 0)
+
+
+@pytest.mark.ranks(2)
+def test_an_argument_in_place_of_the_options_is_honoured_or_refused(world, comm):
+    x, out = torch.full((2,), comm.rank + 1.0), torch.zeros(1)
+    world.reduce_scatter_single(out, x, dist.ReduceOp.MIN).wait()
+    world.allreduce_coalesced([x], dist.ReduceOp.MAX).wait()
+    assert x.tolist() == [2, 2] and out == 1
+    with pytest.raises(TypeError):
+        world.all_gather_single(x, out, "quickly")
+    if comm.rank == 0:
+        with pytest.raises(dist.DistBackendError, match=r"timed out after 0\.01 s"):
+            world.barrier(timedelta(seconds=0.01)).wait()
+    comm.Barrier()
 
 
 @pytest.mark.ranks(2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from datetime import timedelta
 from itertools import product
@@ -25,7 +26,7 @@ from hpcdl.torch.backend import messages  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
-LONG = 1 << 19  # more elements than MPI sends ahead of their receive
+LONG = 1 << 19  # more elements than MPI sends ahead of their receive, within a node
 SHORTLY = timedelta(seconds=0.01)
 
 
@@ -52,12 +53,13 @@ def test_messages_stand_for_longer_than_the_timeout(world, comm, monkeypatch):
     works += dist.batch_isend_irecv(
         [dist.P2POp(dist.irecv, notes[2], 0, tag=2), dist.P2POp(dist.isend, long + 5, 0, tag=3)]
     )
-    for work in works:
+    pending = works if len(world.channel.nodes) == 1 else works[:3]
+    for work in pending:
         assert not work.is_completed()
         with pytest.raises(dist.DistBackendError, match="still running"):
             work.wait(SHORTLY)
     standing = [each for each in record.in_flight() if each[record.ABOUT].comm == world.channel.key]
-    assert len(standing) == 4 and not any(each[record.WAITS] for each in standing)  # or the watch reports a stall
+    assert len(standing) >= len(pending) and not any(each[record.WAITS] for each in standing)  # or a stall is reported
     outlast(world, comm)
     until(notes.all)  # they arrive although nobody asks
     assert notes.flatten().tolist() == [7, 8, 9]
@@ -98,7 +100,7 @@ def test_a_group_is_destroyed_with_messages_pending_and_they_reach_no_later_one(
     works = [dist.irecv(note, other, group), dist.irecv(note, None, group, tag=1)]
     works.append(dist.isend(torch.ones(LONG), other, group, tag=2))
     dist.destroy_process_group(group)
-    for work in works:
+    for work in works if len(world.channel.nodes) == 1 else works[:2]:
         with pytest.raises(dist.DistBackendError, match="destroyed"):
             work.wait()
     for number in range(2):
@@ -212,3 +214,62 @@ def test_all_pieces_of_a_message_from_any_rank_come_from_one_sender(world, comm,
         for _ in range(0 if comm.rank else 2):
             source = dist.recv(x := torch.zeros(length, dtype=torch.int64), tag=length)
             assert x.tolist() == [10 * source + n for n in range(length)]
+
+
+@pytest.mark.parametrize("length", [0, 4, LONG])
+@pytest.mark.parametrize("is_sender_first", [True, False])
+def test_receives_from_any_rank_and_from_one_match_in_the_order_of_posting(world, comm, length, is_sender_first):
+    sources = [None, 0, None, None, 0]
+    tensors = [torch.full((length,), 0.0 if comm.rank else n + 1.0) for n in range(len(sources))]
+    if bool(comm.rank) == is_sender_first:
+        dist.barrier()
+    pairs = zip(tensors, sources, strict=True)
+    works = [dist.irecv(x, source, tag=3) if comm.rank else dist.isend(x, 1, tag=3) for x, source in pairs]
+    if bool(comm.rank) != is_sender_first:
+        dist.barrier()
+    assert all(work.wait() for work in reversed(works))
+    assert all(x.eq(n + 1).all() for n, x in enumerate(tensors))
+    assert [work.source_rank() for work in works] == [comm.rank - 1] * len(works)
+
+
+def test_a_standing_receive_from_any_rank_holds_up_no_other_tag(world, comm):
+    standing, x = torch.zeros(1), torch.full((1,), 1.0 - comm.rank)
+    work = dist.irecv(standing, tag=1) if comm.rank else None
+    dist.recv(x, 0) if comm.rank else dist.send(x, 1)
+    dist.barrier()
+    work.wait() if comm.rank else dist.send(x + 1, 1, tag=1)
+    assert x == 1 and standing == 2 * comm.rank
+
+
+@pytest.mark.parametrize("source", [0, None])
+def test_a_standing_long_receive_does_not_take_the_signal_of_another_message(world, comm, monkeypatch, source):
+    notes, standing, x = [], torch.zeros(LONG), torch.zeros(LONG)
+    monkeypatch.setattr(messages, "note_transfer", lambda: notes.append(True))
+    work = dist.irecv(standing, source, tag=1024) if comm.rank else None
+    dist.recv(x, 0) if comm.rank else dist.send(x, 1)
+    dist.barrier()
+    if comm.rank:
+        with work._task.lane._lock:  # no other thread is in the midst of a test
+            notes.clear()
+        assert not any(work.is_completed() for _ in range(20)) and not notes
+    dist.barrier()
+    work.wait() if comm.rank else dist.send(standing, 1, tag=1024)
+
+
+def test_a_wait_for_a_message_can_be_repeated_after_ctrl_c_in_a_poll(world, comm, monkeypatch):
+    x = torch.full((4,), 1.0 - comm.rank)
+    if comm.rank:
+        work = dist.irecv(x, 0)
+        with monkeypatch.context() as patch:
+            patch.setattr(messages.Receive, "Test", interrupt_main_thread)
+            with pytest.raises(KeyboardInterrupt):
+                work.wait()
+    comm.Barrier()
+    work.wait() if comm.rank else dist.send(x, 1)
+    assert x.all()
+
+
+def interrupt_main_thread(_):
+    if threading.current_thread() is threading.main_thread():
+        raise KeyboardInterrupt
+    return False

@@ -1,11 +1,9 @@
-"""monitored_barrier: whom it waits for, for how long, and whom it names.
-
-Each test ends with a barrier that succeeds, or keeps its communicator: unreceived messages could reach a later group.
-"""
+"""monitored_barrier: whom it waits for, for how long, and whom it names."""
 
 import re
 from datetime import timedelta
 
+import numpy as np
 import pytest
 from conditions import until
 from limits import HANG_S
@@ -98,6 +96,21 @@ def test_a_long_report_is_cut_for_the_other_ranks(world, comm, monkeypatch):
         elsewhere(comm)
     assert text.startswith("rank 1 did not enter") and "é" * 100 in text and text.endswith("end") == (comm.rank == 0)
     monitored_barrier()
+
+
+def test_a_message_of_another_groups_barrier_does_not_count(world, comm, monkeypatch):
+    monkeypatch.setattr(monitored, "GRACE_S", HANG_S)
+    earlier = dist.new_group()
+    if comm.rank:  # as if MPI had delivered it to the next communicator
+        world.channel.wire.Send(np.array([earlier.monitored + 1]), 0, monitored.CAME)
+    elsewhere(comm)
+    if comm.rank == 0:
+        assert failure(monitored_barrier, None, timedelta(seconds=0.05), True).startswith("ranks 1, 2 did not enter")
+    elsewhere(comm)
+    if comm.rank:
+        failure(monitored_barrier)
+    dist.destroy_process_group()
+    assert world.comm  # it is kept, with the messages that nobody has received
 
 
 def test_a_timeout_must_be_positive(world):

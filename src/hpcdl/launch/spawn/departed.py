@@ -25,16 +25,16 @@ class DepartureMonitor:
         previous, self._stuck_since, now = self._stuck_since, {}, time.monotonic()
         groups = [group for group in process_groups() if group.name() == "hpcdl"]
         for group in groups:
-            for lane in (group._lane, *group._messages):
-                task = next(iter(lane.tasks.copy()), None)
-                if task is None or not task.operation[WAITS]:
+            for lane in (group.lane, *group.message_lanes()):
+                task = lane.first()
+                if not hasattr(task, "operation") or not task.operation[WAITS]:  # none, or a callback
                     continue
                 self._stuck_since[task, lane.moves] = since = previous.get((task, lane.moves), now)
                 if now - since < STUCK_S:
                     continue
                 departed = _translate_ranks(group.comm, ranks)
                 # A collective needs every member; a message may be for any one that is left.
-                if departed and (lane is group._lane or len(departed) == group.size() - 1):
+                if departed and (lane is group.lane or len(departed) == group.size() - 1):
                     lane.abort(
                         f"the spawned worker that was rank {departed[0]} of this process group has ended, but this one "
                         "still waits for it: all workers must make the same calls, for example as many training steps"

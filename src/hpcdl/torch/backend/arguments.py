@@ -13,8 +13,10 @@ Lists: TypeAlias = Sequence[Tensor] | Sequence[Sequence[Tensor]]
 
 def options_of(kind: type[Any], given: Any, timeout: Any = None, **field: Any) -> Any:
     """torch's options as they are given, or new ones from the arguments of a short form, such as allreduce(x, op)."""
-    if isinstance(given, kind):
+    if isinstance(given, kind) or all(hasattr(given, name) for name in ("asyncOp", *field)):
         return given
+    if not field and given is not None:
+        timeout = given  # as in barrier(timeout); torch refuses anything else
     made = kind()
     for name, value in field.items():
         value = given if value is None else value

@@ -59,11 +59,13 @@ def numbers(tensor: Tensor, op: str) -> Tensor:
     return torch.view_as_real(tensor)
 
 
-def _reduced(group: NamedGroup, operation: Operation, collective: str, x: Tensor, op: str, **more: Any) -> Steps:
+def _reduced(
+    group: NamedGroup, entry: Operation, name: str, x: Any, op: str, out: Any = None, root: int = 0, move: Any = None
+) -> Steps:
     """Return the steps of a collective that combines the ranks' tensors."""
     if op == "mean" and "int" in kind_of(x):
-        return _truncated_mean(group, operation, collective, x, more.get("root", 0))
-    return direct.run(group, operation, collective, x, op, **more)
+        return _truncated_mean(group, entry, name, x, root)
+    return direct.run(group, entry, name, x, op, out, root, move)
 
 
 def _truncated_mean(group: NamedGroup, operation: Operation, collective: str, x: Tensor, root: int) -> Steps:

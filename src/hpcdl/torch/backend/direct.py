@@ -23,6 +23,8 @@ from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.named import NamedGroup
 
 MOST_ROUTES = 256
+NO_WAIT_NS = 1
+"""The kernel goes as far as it can without waiting. With 0 it would make the `i` form of the call."""
 
 
 def run(
@@ -39,8 +41,8 @@ def run(
     channel, algorithm, begun, held = group.channel, group.algorithm(collective), None, (x, out)
     try:
         if move is None:
-            port, cache = channel.port, channel.cache
-            begun = shortcut_for(operation, port, cache, collective, x, op, algorithm, out, root, group.patience_ns)
+            port, cache, patience_ns = channel.port, channel.cache, group.lane.patience_ns or NO_WAIT_NS
+            begun = shortcut_for(operation, port, cache, collective, x, op, algorithm, out, root, patience_ns)
         if begun is True:
             return
         if begun is not None:
@@ -75,7 +77,7 @@ def exchange(
         route = _add_route(group, call)
     try:
         arguments = collective, x, counts, None, out, out_counts, None, 0, "auto"
-        begun = exchange_for(operation, channel.port, route, "", arguments, group.patience_ns)
+        begun = exchange_for(operation, channel.port, route, "", arguments, group.lane.patience_ns or NO_WAIT_NS)
         if begun is ...:
             return None
         check = check_of(begun)

@@ -6,13 +6,14 @@ through pybind11. torch 2.13 has renamed several, so they are there under both n
 
 from __future__ import annotations
 
-import threading
+import operator
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache, partial
 from typing import Any
+from zlib import crc32
 
 import torch
 from mpi4py import MPI
@@ -24,23 +25,21 @@ from hpcdl.comm.cores import allowed_cores
 from hpcdl.comm.meeting import KERNEL_WAIT_NS
 from hpcdl.comm.progress import give_way, in_flight
 from hpcdl.diagnostics import watch
-from hpcdl.diagnostics.messages import PendingMessage
-from hpcdl.diagnostics.record import ENDED, NUMBER, WAITS, About, Operation, begin, now
+from hpcdl.diagnostics.record import ENDED, NEEDED, WAITS, About, Operation, begin, now
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import calls, messages, monitored, moves, sparse
 from hpcdl.torch.backend.arguments import Lists, Tensors, list_of, one, options_of
-from hpcdl.torch.backend.named import NO_WAIT_NS, NamedGroup
+from hpcdl.torch.backend.named import NamedGroup
 from hpcdl.torch.backend.outputs import destination
-from hpcdl.torch.backend.posted import MessageWork
-from hpcdl.torch.backend.progress import SUCCEEDED, Health, Lane, MessageTask, Task
-from hpcdl.torch.backend.steps import Start, any_gpu_in_use, together
-from hpcdl.torch.backend.work import NO_LIMIT, GroupWork, Together
+from hpcdl.torch.backend.posted import MessageTask, MessageWork
+from hpcdl.torch.backend.progress import Lane, Task
+from hpcdl.torch.backend.steps import Start, any_gpu_in_use, on_devices, together
+from hpcdl.torch.backend.work import GroupWork, Together
 from hpcdl.torch.private import (
     allgather_options,
     called_by_ddp,
     in_backward,
     in_make_fx,
-    is_observed,
     is_tracking_works,
     never_compiled,
     profiled,
@@ -59,6 +58,9 @@ def _bytes_of(tensors: Sequence[Tensor]) -> int:
     return sum([each.numel() * each.element_size() for each in tensors])
 
 
+_about = lru_cache(maxsize=256)(About)
+
+
 @lru_cache(maxsize=256)
 def _about_message(key: str, is_send: bool, dtype: torch.dtype, shape: torch.Size, rank: int, tag: int) -> About:
     """Return the description of a message for the flight recorder."""
@@ -73,22 +75,18 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def __init__(self, comm: MPI.Intracomm, algorithm: str, timeout_s: float, store: Any) -> None:
         super().__init__(comm, algorithm, timeout_s, store)
-        self._health = Health(self.channel)
-        self._lane = Lane(self._health)
         self._between_nodes = len(self.channel.nodes) > 1
         self._largest_tag = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)
-        self._messages: set[Lane] = set()
-        self._messages_lock = threading.Lock()
         self._coalesced: list[GroupWork] | None = None
-        self.monitored = 0
-        """The number of the last monitored barrier."""
+        self.monitored = crc32(self.channel.key.encode()) << 31
+        """The number of the last monitored barrier. Groups count from different numbers: see `monitored.py`."""
         self.kept: list[tuple[object, list[MPI.Request]]] = []
         """Messages of monitored barriers that may still be on their way."""
 
     @property
     def broken(self) -> str:
         """Why the group cannot be used any more; empty if it can."""
-        return self._health.broken
+        return self.health.broken
 
     # ---- running -------------------------------------------------------------------------------------------------
 
@@ -96,90 +94,54 @@ class ProcessGroupHpcdl(NamedGroup):
         self, name: str, start: Start, outputs: Sequence[Any], given: Any, inputs: Sequence[Any] = ()
     ) -> GroupWork:
         """Start a collective after the earlier ones, and wait for it unless it is asynchronous."""
-        self._refuse_if_unusable(name)
-        operation = begin(About(name, self.channel.key), 0, 0, None)
-        lane, steps, is_async = self._lane, together(self, operation, start), given.asyncOp
-        if not (any_gpu_in_use() or is_observed()) and lane.reserve():
-            task = self._begin(steps, operation, given, is_async)
-        else:
-            task = Task(steps, operation, self._limit(given), self._missing, outputs, inputs)
+        if self.health.broken or in_make_fx():
+            self._refuse(name)
+        operation = begin(_about(name, self.channel.key), 0, 0, None)
+        lane, steps, is_async = self.lane, together(self, operation, start), given.asyncOp
+        try:
+            steps, devices = on_devices(steps, outputs, inputs) if any_gpu_in_use() else (steps, ())
+            task = Task(lane, steps, operation, self.timeout_s, given)
+            work, task.devices = GroupWork(task, outputs), devices
             if is_async:
                 operation[WAITS] = 0  # nobody does yet
             with profiled(name, inputs or outputs):
                 lane.put(task)
-                if not is_async:
-                    lane.wait(task)
-                elif not (task.done or task.devices) and len(lane.tasks) == 1:
-                    lane.advance()
-        work = GroupWork(lane, task, outputs)
-        if is_async:
-            if self._between_nodes and in_backward() and not task.devices and self._needs_its_cores():
-                give_way()
-            if not task.done:
-                is_long = self._between_nodes and _bytes_of(inputs or outputs) > SHORT_BYTES
-                lane.start(at_once=is_long or bool(task.devices))
-            if is_tracking_works():
-                work.track()
-        elif task is not SUCCEEDED:
-            work.wait()
+                if len(lane.entries) == 1 and not devices:
+                    lane.advance(0 if is_async else KERNEL_WAIT_NS)  # most short calls end here
+                if not task.done:  # a trace is to show how long it overlaps computation
+                    operation[NEEDED:] = operation[NEEDED:] or [0]
+                if not is_async and (not task.done or task.error):
+                    work.wait()
+            if is_async:
+                if self._between_nodes and in_backward() and not devices and self._needs_its_cores():
+                    give_way()
+                if not task.done:
+                    is_long = self._between_nodes and _bytes_of(inputs or outputs) > SHORT_BYTES
+                    lane.start(at_once=is_long or bool(devices))
+                if is_tracking_works():
+                    work.track()
+        except BaseException:
+            # After an interrupt a call that is queued goes on, as its peers may have begun it. Any other was not made.
+            if any(isinstance(each, Task) and each.operation is operation for each in lane.entries.copy()):
+                task.was_awaited = True
+                lane.start(at_once=True)
+            else:
+                operation[ENDED] = operation[ENDED] or now()
+            raise
         if self._coalesced is not None:
             self._coalesced.append(work)
         return work
-
-    def _begin(self, steps: Steps, operation: Operation, given: Any, is_async: bool) -> Task:
-        """Take the first step in the reserved lane, and release that. Most calls end here, and need no task."""
-        awaited = error = None
-        try:
-            self.patience_ns = NO_WAIT_NS if is_async else KERNEL_WAIT_NS
-            try:
-                if (awaited := next(steps, None)) is None:
-                    operation[ENDED] = now()
-                    return SUCCEEDED
-            except BaseException as raised:
-                error = raised
-            task = Task(steps, operation, self._limit(given), self._missing)
-            task.go_on_from(awaited, error)
-            self._lane.tasks.appendleft(task)  # ahead of what other threads have called meanwhile
-        except BaseException as interrupt:
-            self._health.fail(interrupt)
-            raise
-        finally:
-            self.patience_ns = NO_WAIT_NS
-            self._lane.release()
-        if error is not None:
-            self._lane.advance()
-            if not isinstance(error, Exception):
-                raise error  # the user's Ctrl-C
-        return task
 
     def _needs_its_cores(self) -> bool:
         """Return whether messages between nodes would be moved on a core that computes."""
         return len(self.channel.node) * torch.get_num_threads() >= len(allowed_cores())
 
-    def _refuse_if_unusable(self, call: str) -> None:
-        """Raise if the group has failed, or make_fx traces: torch's dispatcher does not see a group in Python."""
-        if self._health.broken:
-            raise dist.DistBackendError(self._health.broken)
-        if in_make_fx():
-            raise RuntimeError(
-                f"make_fx cannot trace {call} of the backend hpcdl: use the functional collectives, torch.compile or "
-                "torch.export"
-            )
-
-    def _limit(self, given: Any) -> float:
-        """Return the timeout of a call with these options, in seconds."""
-        own: timedelta = given.timeout
-        return own.total_seconds() if own > NO_LIMIT else self.timeout_s
-
-    def _missing(self, operation: Operation) -> list[str]:
-        """Return lines that name the ranks that have not entered an operation."""
-        if self.channel.size == 1:
-            return []
-        return watch.watch().survey(self.channel, (self.channel.key, operation[NUMBER], 0))
-
-    def _elsewhere(self, operation: Operation) -> list[str]:
-        """Return lines that say what the other ranks are doing."""
-        return watch.watch().doing(self.channel)
+    def _refuse(self, call: str) -> None:
+        """Raise since the group has failed, or make_fx traces: torch's dispatcher does not see a group in Python."""
+        if self.health.broken:
+            raise dist.DistBackendError(self.health.broken)
+        remedy = "use the functional collectives, torch.compile or torch.export"
+        raise RuntimeError(f"make_fx cannot trace {call} of the backend hpcdl: {remedy}")
 
     # ---- collectives ---------------------------------------------------------------------------------------------
 
@@ -188,33 +150,24 @@ class ProcessGroupHpcdl(NamedGroup):
         given = options_of(dist.AllreduceOptions, opts, timeout, reduceOp=op)
         tensor = one(tensors)
         if tensor.layout != torch.strided:
-            return self._run(
-                "all_reduce", lambda to: sparse.all_reduce(self, tensor, given.reduceOp, to), [tensor], given
-            )
-        bucket = called_by_ddp()
-        target = destination(tensor, given)
-
-        def start(to: Operation) -> Steps:
-            return calls.all_reduce(self, target, given.reduceOp, to, bucket=bucket)
-
-        return self._run("all_reduce", start, [tensor], given)
+            return self._run("all_reduce", partial(sparse.all_reduce, self, tensor, given.reduceOp), [tensor], given)
+        bucket, target = called_by_ddp(), destination(tensor, given)
+        start = partial(calls.all_reduce, self, target, given.reduceOp)
+        return self._run("all_reduce", partial(start, bucket=True) if bucket else start, [tensor], given)
 
     def allreduce_coalesced(self, tensors: Sequence[Tensor], opts: Any = None) -> GroupWork:
         """All-reduce several tensors, in one call for each type and device."""
-        given = options_of(dist.AllreduceCoalescedOptions, opts)
+        given = options_of(dist.AllreduceCoalescedOptions, opts, reduceOp=None)
         every = list(tensors)
         targets = destination(every, given)
-
-        def start(to: Operation) -> Steps:
-            return calls.all_reduce_together(self, targets, given.reduceOp, to)
-
+        start = partial(calls.all_reduce_together, self, targets, given.reduceOp)
         return self._run("all_reduce_coalesced", start, every, given)
 
     def broadcast(self, tensors: Tensors, opts: Any = None, timeout: Any = None, *, root: Any = None) -> GroupWork:
         """Give all ranks the root's tensor."""
         given = options_of(dist.BroadcastOptions, opts, timeout, rootRank=root)
         tensor = one(tensors)
-        target = destination(tensor, given, written=given.rootRank != self.channel.rank)
+        target = destination(tensor, given, is_read_only=given.rootRank == self.channel.rank)
         return self._run("broadcast", lambda to: calls.broadcast(self, target, given.rootRank, to), [tensor], given)
 
     def reduce(
@@ -225,11 +178,8 @@ class ProcessGroupHpcdl(NamedGroup):
         if op is not None:
             given.reduceOp = op
         tensor = one(tensors)
-        target = destination(tensor, given, written=given.rootRank == self.channel.rank)
-
-        def start(to: Operation) -> Steps:
-            return calls.reduce(self, target, given.reduceOp, given.rootRank, to)
-
+        target = destination(tensor, given) if given.rootRank == self.channel.rank else tensor
+        start = partial(calls.reduce, self, target, given.reduceOp, given.rootRank)
         return self._run("reduce", start, [tensor], given)
 
     def allgather(self, outputs: Lists, inputs: Tensors, opts: Any = None, timeout: Any = None) -> GroupWork:
@@ -243,9 +193,7 @@ class ProcessGroupHpcdl(NamedGroup):
         """Concatenate all ranks' tensors in `output`."""
         given = options_of(allgather_options(), opts)
         target = destination(output, given)
-        return self._run(
-            "all_gather_single", lambda to: calls.all_gather(self, target, mine, to), [output], given, [mine]
-        )
+        return self._run("all_gather_single", partial(calls.all_gather, self, target, mine), [output], given, [mine])
 
     def allgather_coalesced(
         self, output_lists: Sequence[Sequence[Tensor]], inputs: Sequence[Tensor], opts: Any = None
@@ -270,27 +218,21 @@ class ProcessGroupHpcdl(NamedGroup):
         given = options_of(dist.ReduceScatterOptions, opts, timeout, reduceOp=op)
         output, every = one(outputs), list_of(inputs)
         target = destination(output, given)
-
-        def start(to: Operation) -> Steps:
-            return calls.reduce_scatter(self, target, every, given.reduceOp, to)
-
+        start = partial(calls.reduce_scatter, self, target, every, given.reduceOp)
         return self._run("reduce_scatter", start, [output], given, every)
 
     def reduce_scatter_single(self, output: Tensor, whole: Tensor, opts: Any = None) -> GroupWork:
         """Combine all ranks' tensors; rank r gets part r."""
-        given = options_of(dist.ReduceScatterOptions, opts)
+        given = options_of(dist.ReduceScatterOptions, opts, reduceOp=None)
         target = destination(output, given)
-
-        def start(to: Operation) -> Steps:
-            return calls.reduce_scatter(self, target, whole, given.reduceOp, to)
-
+        start = partial(calls.reduce_scatter, self, target, whole, given.reduceOp)
         return self._run("reduce_scatter_single", start, [output], given, [whole])
 
     def reduce_scatter_single_coalesced(
         self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None
     ) -> GroupWork:
         """Combine several tensors of all ranks each; rank r gets part r of each."""
-        given = options_of(dist.ReduceScatterOptions, opts)
+        given = options_of(dist.ReduceScatterOptions, opts, reduceOp=None)
 
         def one(group: ProcessGroupHpcdl, output: Tensor, whole: Tensor, to: Operation) -> Steps:
             return calls.reduce_scatter(group, output, whole, given.reduceOp, to)
@@ -315,13 +257,11 @@ class ProcessGroupHpcdl(NamedGroup):
         given = options_of(dist.GatherOptions, opts, timeout, rootRank=root)
         into, mine = list_of(outputs), one(inputs)
         targets = destination(into, given)
-        return self._run(
-            "gather", lambda to: moves.gather(self, targets, mine, given.rootRank, to), [into], given, [mine]
-        )
+        return self._run("gather", partial(moves.gather, self, targets, mine, given.rootRank), [into], given, [mine])
 
     def gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
         """Concatenate all ranks' tensors in the root's `output`. torch has this call from 2.14 on."""
-        given = options_of(dist.GatherOptions, opts, None)
+        given = options_of(dist.GatherOptions, opts, rootRank=None)
 
         def start(to: Operation) -> Steps:
             rows, size = [], self.channel.size
@@ -344,9 +284,7 @@ class ProcessGroupHpcdl(NamedGroup):
         given = options_of(dist.ScatterOptions, opts, timeout, rootRank=root)
         output, every = one(outputs), list_of(inputs)
         target = destination(output, given)
-        return self._run(
-            "scatter", lambda to: moves.scatter(self, target, every, given.rootRank, to), [output], given, every
-        )
+        return self._run("scatter", partial(moves.scatter, self, target, every, given.rootRank), [output], given, every)
 
     def alltoall(
         self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None, timeout: Any = None
@@ -370,10 +308,7 @@ class ProcessGroupHpcdl(NamedGroup):
         given = options_of(dist.AllToAllOptions, opts, timeout)
         splits = list(output_splits or ()), list(input_splits or ())
         target = destination(output, given)
-
-        def start(to: Operation) -> Steps:
-            return moves.all_to_all_single(self, target, whole, *splits, to)
-
+        start = partial(moves.all_to_all_single, self, target, whole, *splits)
         return self._run("all_to_all_single", start, [output], given, [whole])
 
     def barrier(self, opts: Any = None, timeout: Any = None) -> GroupWork:
@@ -410,50 +345,50 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def _message(self, tensor: Tensor, rank: int, tag: int, *, is_send: bool) -> MessageWork:
         """Start a message to or from a rank, without waiting for earlier collectives."""
-        if not 0 <= tag <= self._largest_tag:
+        if not 0 <= operator.index(tag) <= self._largest_tag:
             raise ValueError(f"tag must be between 0 and {self._largest_tag} with this MPI, got {tag}")
         about = _about_message(self.channel.key, is_send, tensor.dtype, tensor.shape, rank, tag)
-        self._refuse_if_unusable(about.call)
+        if self.health.broken or in_make_fx():
+            self._refuse(about.call)
         operation = begin(about, 0, 0, None)
-        source: list[int] = []
         operation[WAITS:] = 0, 0, 0  # nobody waits for it or needs it yet
-        turn = messages.Turn(self.unposted_sends if is_send else self.unposted_receives) if any_gpu_in_use() else None
+        source: list[int] = []
+        lane, has_gpu = Lane(self.health), any_gpu_in_use()
+        unposted = self.unposted_sends if is_send else self.unposted_receives
+        turn = messages.Turn(unposted, tag) if has_gpu or unposted or rank == MPI.ANY_SOURCE else None
         if is_send:
             steps = messages.send(self, turn, tensor, rank, tag, about.call)
         else:
-            steps = messages.receive(self, turn, destination(tensor) if turn else tensor, rank, tag, source)
-
-        def new_task() -> tuple[Lane, Task]:
-            lane, tensors = Lane(self._health), [tensor] if turn else []
-            task = MessageTask(steps, operation, self.timeout_s, self._elsewhere, tensors)
+            steps = messages.receive(self, turn, destination(tensor) if has_gpu else tensor, rank, tag, source)
+        steps, devices = on_devices(steps, tensor) if has_gpu else (steps, ())
+        task = MessageTask(lane, steps, operation, self.timeout_s)
+        task.devices, task.turn, task.is_send = devices, turn, is_send
+        task.peers = range(self.channel.size) if rank == MPI.ANY_SOURCE else (rank,)
+        work = MessageWork(task, (tensor,))
+        work.source = source
+        try:
+            lane.entries.append(task)
             if turn:
-                task.around(turn.held)
-            peers = range(self.channel.size) if rank == MPI.ANY_SOURCE else [rank]
-            task.pending = PendingMessage(operation, self.channel, peers, is_send=is_send)
-            lane.tasks.append(task)
-            with self._messages_lock:
-                self._messages = {other for other in self._messages if other.tasks} | {lane}
-            return lane, task
-
-        work = MessageWork(self._lane, operation, steps, tensor, source, new_task)
-        is_long = self._between_nodes and _bytes_of([tensor]) > messages.SIGNALLED_BYTES
-        if turn or is_long or is_observed():
+                turn.take()
             with profiled("send" if is_send else "recv", [tensor]):
-                work.give_task(at_once=is_long)
-        else:
-            work.post(tests=is_send)  # a short send is complete at once
+                lane.advance()
+            if not task.done:
+                is_long = self._between_nodes and _bytes_of([tensor]) > messages.SIGNALLED_BYTES
+                lane.start(at_once=is_long or bool(devices))
+        except BaseException as interrupt:  # the program gets no work, and cannot know whether the message travels
+            self.health.fail(interrupt)
+            lane.abort(self.health.broken)
+            raise
         if is_tracking_works():
             work.track()
         if self._coalesced is not None:
             self._coalesced.append(work)
         return work
 
-    def _message_lanes(self) -> set[Lane]:
-        """Give every pending message a lane, and return those."""
-        for each in list(in_flight):
-            if isinstance(each, MessageWork) and each.collectives is self._lane:
-                each.give_task()
-        return self._messages
+    def message_lanes(self) -> list[Lane]:
+        """Return the lanes of the pending messages."""
+        lanes = [each for each in list(in_flight) if isinstance(each, Lane) and each.health is self.health]
+        return [lane for lane in lanes if lane is not self.lane and lane.entries]
 
     def _start_coalescing(self, device: object) -> None:
         self._coalesced = []
@@ -466,16 +401,16 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def shutdown(self) -> None:
         """Wait for the collectives under way, give up the messages that stay pending, and free the communicator."""
-        if self._health.broken == CLOSED:
+        if self.health.broken == CLOSED:
             return
-        for task in list(self._lane.tasks):
-            self._lane.wait(task)
-        until = time.monotonic() + LINGER_S
-        tasks = [(lane, task) for lane in self._message_lanes() for task in list(lane.tasks)]
-        pending = [lane for lane, task in tasks if not lane.wait(task, until - time.monotonic())]
-        usable = not (self._health.broken or self._health.has_lost_peer)
+        self.lane.drain()
+        until, pending = time.monotonic() + LINGER_S, list[Lane]()
+        while lanes := {*self.message_lanes()} - {*pending}:  # a callback may start another
+            pending += [lane for lane in lanes if not lane.drain(until)]
+        self.lane.drain(close=CLOSED)
+        usable = self.health.broken == CLOSED and not self.health.has_stray_messages
         watch.retire(self.channel, is_destroyed=True)
-        self._health.broken = CLOSED
+        self.health.broken = CLOSED
         if MPI.Is_finalized():
             return
         for lane in pending:
@@ -490,6 +425,6 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def abort(self) -> None:
         """Fail all pending operations."""
-        for lane in (self._lane, *self._message_lanes()):
+        for lane in (self.lane, *self.message_lanes()):
             lane.abort("this process group was aborted")
         watch.retire(self.channel, is_destroyed=True)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from mpi4py import MPI
@@ -12,46 +12,52 @@ from torch import Tensor
 from torch.distributed import DistBackendError
 
 from hpcdl.comm.backoff import note_transfer
-from hpcdl.comm.channel import PLAIN, held
+from hpcdl.comm.channel import held
+from hpcdl.comm.meeting import SIGNAL_TAGS, tags
+from hpcdl.comm.progress import Polled
 from hpcdl.diagnostics.record import traffic
 from hpcdl.errors import RankEndedError
+from hpcdl.kernel.instructions import NUMBERED_TAGS
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.mailbox import Mailbox, mailbox_of
 from hpcdl.torch.backend.named import NamedGroup
 
 MESSAGE_BYTES = 1 << 30
 """Longer ones are cut: MPI counts may be C ints."""
-SIGNALLED_BYTES, SIGNAL_TAG = 256 << 10, PLAIN + 7
+SIGNALLED_BYTES = 256 << 10
 """A longer message may need many polls of both ranks, and MPI does not say when it begins to move. So both also post an
 empty synchronous message, on hpcdl's private communicator. Once that completes, the peer is there."""
+
+
+def signal_tag(tag: int) -> int:
+    """Return the tag of the signal of a message with this tag. Messages that share one only cost a rank its sleep."""
+    return NUMBERED_TAGS + tags() + tag % SIGNAL_TAGS
 
 
 class Receive:
     """A message that must be just as long as its buffer."""
 
-    def __init__(self, comm: MPI.Comm, buffer: list[Any], source: int, tag: int) -> None:
-        self._request = comm.Irecv(buffer, source, tag)
-        self._wanted, self._status = buffer[1], MPI.Status()
-
-    source = property(lambda self: self._status.Get_source())
+    def __init__(self, comm: MPI.Comm, buffer: list[Any], source: int, tag: int, matched: MPI.Message | None) -> None:
+        self._request = comm.Irecv(buffer, source, tag) if matched is None else matched.Irecv(buffer)
+        self._source, self._wanted, self._status, self._is_matched = (
+            source,
+            buffer[1],
+            MPI.Status(),
+            matched is not None,
+        )
 
     def Test(self) -> bool:
         """Return whether the message has arrived."""
         try:
-            return self._request.Test(self._status) and self._checked()
+            return (not self._request or self._request.Test(self._status)) and self._checked()
         except MPI.Exception as error:
             if error.Get_error_class() != MPI.ERR_TRUNCATE:
                 raise
             raise DistBackendError(f"a message is longer than the {self._wanted} bytes of the tensor here") from None
 
-    def Wait(self) -> object:
-        """Wait until the message has arrived."""
-        self._request.Wait(self._status)
-        return self._checked()
-
     def cancel(self) -> None:
         """Take it back, unless its message has begun to arrive."""
-        if self._request and not MPI.Is_finalized():
+        if self._request and not (self._is_matched or MPI.Is_finalized()):
             self._request.Cancel()
             with suppress(MPI.Exception):  # a message that is too long has come meanwhile
                 self._request.Test()
@@ -60,7 +66,7 @@ class Receive:
         count = self._status.Get_count(MPI.BYTE)
         if count != self._wanted:
             raise DistBackendError(
-                f"rank {self.source} has sent {count} bytes, and the tensor here has {self._wanted}: both sides must "
+                f"rank {self._source} has sent {count} bytes, and the tensor here has {self._wanted}: both sides must "
                 "pass tensors of the same type and number of elements"
             )
         return True
@@ -102,7 +108,7 @@ def awaited(requests: list[Any], mailbox: Mailbox, signal: MPI.Request | None = 
             signal.Test()
         raise
     if signal and not signal.Test():
-        signal.Free()  # signals match by rank alone, so it may belong to another message
+        signal.Free()
 
 
 def send(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: int, name: str) -> Steps:
@@ -114,7 +120,7 @@ def send(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: i
         yield turn
     if absent := group.absent(rank):
         raise RankEndedError(f"{absent}, so {name} cannot complete")
-    signal = group.channel.wire.Issend(b"", rank, SIGNAL_TAG) if nbytes > SIGNALLED_BYTES else None
+    signal = group.channel.wire.Issend(b"", rank, signal_tag(tag)) if nbytes > SIGNALLED_BYTES else None
     requests = [group.comm.Isend(mailbox.buffer(piece), rank, tag) for piece in messages(nbytes)]
     if turn:
         turn.leave()
@@ -127,21 +133,21 @@ def send(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: i
 def receive(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: int, source: list[int]) -> Steps:
     """Return the steps of a receive from a rank, or from MPI.ANY_SOURCE. They append the sender to `source`."""
     mailbox = mailbox_of(group, tensor, read=False)
-    pieces = messages(mailbox.nbytes)
-    # All pieces are posted at once, or a later receive would get one; but they must come from the rank of the first.
-    known = 1 if rank == MPI.ANY_SOURCE else len(pieces)
     yield from mailbox.before_receive()
     if turn and not turn.Test():
         yield turn
-    signal = group.channel.wire.Irecv(bytearray(), rank, SIGNAL_TAG) if mailbox.nbytes > SIGNALLED_BYTES else None
-    receives = [Receive(group.comm, mailbox.buffer(piece), rank, tag) for piece in pieces[:known]]
+    comm, matched, receives = group.comm, None, []
+    if rank == MPI.ANY_SOURCE:  # MPICH over UCX never completes such an Irecv if the message has arrived before it
+        while (matched := comm.Improbe(MPI.ANY_SOURCE, tag, status := MPI.Status())) is None:
+            yield Polled(partial(comm.Iprobe, MPI.ANY_SOURCE, tag))
+        rank = status.Get_source()
+    signal = group.channel.wire.Irecv(bytearray(), rank, signal_tag(tag)) if mailbox.nbytes > SIGNALLED_BYTES else None
+    for piece in messages(mailbox.nbytes):  # all at once, or a later receive would get one
+        receives.append(Receive(comm, mailbox.buffer(piece), rank, tag, matched))
+        matched = None
     if turn:
         turn.leave()
     yield from awaited(receives, mailbox, signal)
-    rank = receives[0].source if rank == MPI.ANY_SOURCE else rank
-    if known < len(pieces):
-        others = [Receive(group.comm, mailbox.buffer(piece), rank, tag) for piece in pieces[known:]]
-        yield from awaited(others, mailbox, MPI.Request())  # a null request is complete
     group.channel.received[rank] += 1
     yield from mailbox.after_receive()
     mailbox.release()
@@ -150,25 +156,22 @@ def receive(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag
 
 
 class Turn:
-    """A place among the messages that MPI has yet to get: it matches by order, and one may wait for a GPU."""
+    """A place among the messages that MPI has yet to get, since it matches those of one tag by their order.
 
-    def __init__(self, unposted: deque[object]) -> None:
-        self._unposted, self._has_left = unposted, False
+    A message may wait for a GPU, and a receive from any rank waits for its sender.
+    """
 
-    def held(self, steps: Steps) -> Steps:
-        """Take the place before a message's first step, and give it up at the latest after its last."""
-        self._unposted.append(self)
-        try:
-            yield from steps
-        finally:
-            self.leave()
+    def __init__(self, unposted: dict[object, int], tag: int) -> None:
+        self._unposted, self._tag = unposted, tag
+
+    def take(self) -> None:
+        """Take the last place."""
+        self._unposted[self] = self._tag
 
     def leave(self) -> None:
-        """Note that the message is posted."""
-        if not self._has_left:
-            self._has_left = True
-            self._unposted.remove(self)
+        """Note that the message is posted, or has failed."""
+        self._unposted.pop(self, None)
 
     def Test(self) -> bool:
-        """Return whether all earlier ones are posted."""
-        return self._unposted[0] is self
+        """Return whether all earlier messages of its tag are posted."""
+        return next(turn for turn, tag in self._unposted.copy().items() if tag == self._tag) is self

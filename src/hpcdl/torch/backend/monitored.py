@@ -1,4 +1,7 @@
-"""A barrier that tells who has not come."""
+"""A barrier that tells who has not come.
+
+A failed one leaves messages behind, which MPI may deliver even to a later communicator. So each carries a number.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +47,7 @@ def barrier(given: Any, timeout: timedelta | None, wait_all_ranks: bool) -> None
     first = group.channel.rank == 0
     verdict = _collect(group, timeout_s, wait_all_ranks) if first else _report(group, timeout_s)
     if verdict:
+        group.health.has_stray_messages = True
         raise dist.DistBackendError(verdict)
 
 
@@ -55,7 +59,7 @@ def _collect(group: Any, timeout_s: float, wait_all_ranks: bool) -> str:
     def all_came() -> bool:
         for rank, request in list(waiting.items()):
             if request.Test():
-                if words[rank] < number:  # of an earlier one, which it came to too late
+                if not 0 <= int(words[rank]) - number < 1 << 30:  # of an earlier barrier, or of an earlier group
                     waiting[rank] = wire.Irecv(words[rank : rank + 1], rank, CAME)
                 else:
                     del waiting[rank]

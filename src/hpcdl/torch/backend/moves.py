@@ -110,7 +110,6 @@ def described(dtype: torch.dtype, shape: Sequence[int]) -> str:
 def gather(group: NamedGroup, outputs: Sequence[Tensor], mine: Tensor, root: int, operation: Operation) -> Steps:
     """Every rank's tensor on the root; each may have its own length."""
     size, me = group.channel.size, group.channel.rank
-
     check_root(root, size)
     if me == root:
         check_count(outputs, size, "gather_list on the root")
@@ -122,7 +121,6 @@ def gather(group: NamedGroup, outputs: Sequence[Tensor], mine: Tensor, root: int
 def scatter(group: NamedGroup, output: Tensor, inputs: Sequence[Tensor], root: int, operation: Operation) -> Steps:
     """Each rank gets its own of the root's tensors; each may have its own length."""
     size, me = group.channel.size, group.channel.rank
-
     check_root(root, size)
     if me == root:
         check_count(inputs, size, "scatter_list on the root")
@@ -134,7 +132,6 @@ def scatter(group: NamedGroup, output: Tensor, inputs: Sequence[Tensor], root: i
 def all_to_all(group: NamedGroup, outputs: Sequence[Tensor], inputs: Sequence[Tensor], operation: Operation) -> Steps:
     """Tensor r of a rank goes to rank r, whose tensor of this rank's number it becomes; of any lengths."""
     size, me = group.channel.size, group.channel.rank
-
     check_count(outputs, size, "the list of outputs")
     check_count(inputs, size, "the list of inputs")
     check_equal(outputs[me], inputs[me])
@@ -173,7 +170,6 @@ def all_to_all_single(
 def all_gather_uneven(group: NamedGroup, outputs: Sequence[Tensor], mine: Tensor, operation: Operation) -> Steps:
     """Every rank's tensor on every rank, each of its own length, which all ranks know."""
     size, me = group.channel.size, group.channel.rank
-
     check_count(outputs, size, "the list of outputs")
     check_equal(outputs[me], mine)
     sends, receives = dict.fromkeys(range(size), mine), dict(enumerate(outputs))

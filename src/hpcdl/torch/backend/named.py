@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
@@ -16,6 +15,7 @@ from hpcdl.arrays.vector import TORCH
 from hpcdl.collectives.catalogue import AUTO, UNSCHEDULED
 from hpcdl.comm.channel import Channel, channel
 from hpcdl.diagnostics import watch
+from hpcdl.torch.backend.progress import Health, Lane
 from hpcdl.torch.private import never_compiled
 
 if TYPE_CHECKING:
@@ -28,9 +28,6 @@ else:
     Base = dist.ProcessGroup
 
 
-NO_WAIT_NS = 1
-"""The kernel goes as far as it can without waiting. With 0 it would make the `i` form of the call."""
-
 OTHERS = ("reduce", "broadcast", "allgather", "reduce_scatter")
 """The collectives besides all-reduce that algorithms serve."""
 
@@ -39,14 +36,14 @@ OTHERS = ("reduce", "broadcast", "allgather", "reduce_scatter")
 class NamedGroup(Base):
     """A process group of this backend that has no operations yet."""
 
-    patience_ns = NO_WAIT_NS
-    """For how long the kernel may wait for other ranks when a collective starts."""
-
     def __init__(self, comm: MPI.Intracomm, algorithm: str, timeout_s: float, store: Any) -> None:
         super().__init__(comm.rank, comm.size)
         self.comm = comm
         self.channel: Channel = channel(comm)
         self.channel.compares_shapes = False
+        self.health = Health(self.channel)
+        self.lane = Lane(self.health)
+        """The queue of its collectives."""
         self._exits = watch.watch().exits if comm.size > 1 else None
         self.set_algorithm(algorithm)
         self.timeout_s, self._store = timeout_s, store
@@ -54,8 +51,8 @@ class NamedGroup(Base):
         self.routes: dict[str, Any] = {}
         """By the name of a call, the channel's route for the kernel's exchanges, and its copy for that call."""
         TORCH.layout_of(torch.empty(0, device="cpu"))  # the kernel knows torch's tensors from the first one on
-        self.unposted_sends, self.unposted_receives = deque[object](), deque[object]()
-        """The messages that MPI has yet to get, in the order of their calls."""
+        self.unposted_sends, self.unposted_receives = dict[object, int](), dict[object, int]()
+        """The messages that MPI has yet to get, in the order of their calls, with their tags."""
 
     def absent(self, rank: int | None = None) -> str:
         """Say that this rank has ended, or without one a member that a collective needs. Else return an empty string.

@@ -13,20 +13,20 @@ from hpcdl.torch.private import without_dispatch_modes
 PLAIN = (Tensor, torch.nn.Parameter)
 
 
-def destination(tensors: Any, opts: Any = None, *, written: bool = True) -> Any:
+def destination(tensors: Any, opts: Any = None, *, is_read_only: bool = False) -> Any:
     """Return what an operation is to write to in place of a tensor, or of nested lists of them.
 
     The version of an asynchronous operation's output must rise at the call. Selective activation checkpointing notes
     it when the call returns, and takes a later rise for a mutation. So the steps get an alias with its own counter.
-    `written` is false on a rank that only reads the tensor, such as the root of a broadcast.
+    The root of a broadcast, which `is_read_only`, gets one in blocking calls too: its version must not rise at all.
     """
-    if opts is not None and not opts.asyncOp:
+    if opts is not None and not (opts.asyncOp or is_read_only):
         return tensors
     if isinstance(tensors, list):
         return [destination(each) for each in tensors]
     if type(tensors) not in PLAIN or tensors.layout != torch.strided or tensors.is_inference():
         return tensors
-    if written:
+    if not is_read_only:
         arguments.mark_modified(tensors)
     with without_dispatch_modes():
         return tensors.data

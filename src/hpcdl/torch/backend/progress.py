@@ -1,8 +1,10 @@
-"""The pending operations of process groups, and the threads that drive them.
+"""The pending operations of process groups, and how threads drive them. docs/decisions/0011 has the rules.
 
 A group's collectives run in one lane, one after the other in the order of their calls; each message has a lane of its
-own. A thread that waits for a task drives all lanes, and the progress engine drives them if no thread waits.
+own. A thread that waits for a task drives all lanes, and the progress thread drives them if no thread waits.
 So two groups never block each other, in whatever order a rank waits for them.
+
+A signal handler may raise after any call, so each change of state here is either one statement or can be repeated.
 """
 
 from __future__ import annotations
@@ -13,408 +15,335 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from threading import get_ident
+from datetime import timedelta
+from functools import cached_property
 from typing import Any
 
 from torch.distributed import DistBackendError
 
 from hpcdl.arrays.device import Device
 from hpcdl.comm.backoff import Backoff
+from hpcdl.comm.channel import Channel, held
+from hpcdl.comm.locks import TryLock
 from hpcdl.comm.meeting import KERNEL_WAIT_NS, Awaited, Queued
 from hpcdl.comm.progress import NEGLECTED_NS, drive_all, engine, in_flight
-from hpcdl.diagnostics.counts import Counted
-from hpcdl.diagnostics.messages import PendingMessage
-from hpcdl.diagnostics.record import ABOUT, BEGAN, ENDED, NEEDED, NUMBER, WAITS, Operation, need, now
-from hpcdl.errors import MismatchError, RankEndedError
+from hpcdl.diagnostics.record import ABOUT, BEGAN, ENDED, NUMBER, WAITS, Operation, now
+from hpcdl.diagnostics.watch import watch
+from hpcdl.errors import RankEndedError, UnsupportedArrayError
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.steps import any_gpu_in_use, on_devices
-from hpcdl.torch.private import without_dispatch_modes
+from hpcdl.torch.private import dispatch_modes, without_dispatch_modes
 
-QUICK_BYTES = 1 << 20
-"""Up to this length, handing a call to another thread costs about as much as the call."""
+NO_LIMIT = timedelta(0)
 
 
 @dataclass
 class Health:
     """Whether a group can still be used. All its lanes share this."""
 
-    channel: Counted
+    channel: Channel
     broken: str = ""
     """Why the group is unusable; empty while it is usable."""
-    has_lost_peer: bool = False
-    """Whether a message has failed because its peer has left. Messages to other ranks still work, as with gloo."""
+    has_stray_messages: bool = False
+    """Whether a message or a monitored barrier has failed, without making the group unusable."""
 
     def fail(self, error: BaseException) -> None:
         """Mark the group as unusable, because an operation has failed half-way."""
-        self.broken = self.broken or (
-            f"this process group cannot be used any more, since an operation on it failed: {error}"
-        )
+        why = f"since an operation on it failed: {str(error) or repr(error)}"
+        self.broken = self.broken or f"this process group cannot be used any more, {why}"
 
 
 class Task:
-    """One operation: its steps, its deadline and its outcome."""
+    """A collective from its start to its end: its steps, the request that they wait for, and its outcome.
+
+    Only `resume` runs the steps, under the lock of the task's lane.
+    """
 
     devices: Sequence[Device] = ()
     """The GPUs of its tensors."""
     deadline = math.inf
-    has_begun = done = False
-    error: BaseException | None = None
-    _awaited: Awaited | None = None
-    _first_error: Exception | None = None
+    was_awaited = False
+    _can_test_again = False
+    """Whether an interrupted test of a request can be repeated. The kernel's tests move data, and cannot."""
 
-    def __init__(
-        self,
-        steps: Steps,
-        operation: Operation,
-        timeout_s: float,
-        missing: Callable[[Operation], list[str]],
-        *tensors: Any,
-    ) -> None:
-        """Create an operation of a process group from `steps`, a generator that yields the requests to wait for.
+    def __init__(self, lane: Lane, steps: Steps, operation: Operation, timeout_s: float, options: Any = None) -> None:
+        """`operation` is its entry in the flight recorder. A timeout in torch's `options` overrides `timeout_s`."""
+        self.lane, self._steps, self.operation = lane, steps, operation
+        self._timeout_s, self._options = timeout_s, options
+        self.has_begun = self._is_in_step = self.done = False
+        self._awaited: Awaited | None = None
+        self.error: BaseException | None = None
+        self.callbacks: list[Callback] = []
+        """Those that complete its futures. The lane takes them when the task has ended."""
 
-        `operation` is its flight recorder entry, a list of fields. `missing` describes the absent ranks after
-        `timeout_s`. `tensors` are its inputs and outputs: on a GPU, the steps are ordered after the caller's kernels on
-        them.
-        """
-        if any_gpu_in_use():
-            steps, self.devices = on_devices(steps, *tensors)
-        self._steps = steps
-        # Append the field at index NEEDED as 0, unless the entry has it. It will hold the time at which the caller
-        # first blocks on this operation, so that traces can show how much of it overlapped with computation.
-        operation[NEEDED:] = operation[NEEDED:] or [0]
-        self.operation = operation
-        self.timeout_s = timeout_s
-        self.missing = missing
-        self._lock = threading.Lock()
-        self._callbacks: list[Callable[[], object]] = []
+    def resume(self) -> None:
+        """Run the steps for as long as their requests are complete. End the task after the last, or at an error."""
+        # Selective activation checkpointing counts a thread's operators by a mode, and needs the same count when it
+        # recomputes; but which thread runs a step depends on timing.
+        if dispatch_modes():
+            with without_dispatch_modes():
+                return self.resume()
+        if self._is_in_step and self.error is None:
+            raise DistBackendError("a signal handler cannot wait for a process group whose call it has interrupted")
+        if self.devices and engine.is_current():
+            self.devices[0].use()  # MPI's calls would else open GPU 0
+        if not self.has_begun and self.lane.health.broken:
+            self.error = DistBackendError(self.lane.health.broken)
+        try:
+            while self.error is None:
+                if (awaited := self._awaited) is not None and not self.lane.has_passed(awaited):
+                    break
+                if awaited is self._awaited:  # else a signal handler has resumed the steps meanwhile
+                    self.has_begun = self._is_in_step = True
+                    self._awaited = next(self._steps, None)
+                    self._is_in_step = False
+                if self._awaited is None:
+                    return self.end()
+        except BaseException as error:
+            if isinstance(error, Exception) or self._is_in_step or not (self._can_test_again or self._awaited is None):
+                self.error = error
+                self._steps.close()  # the error may have come from a request, outside the steps
+                self.end()
+            if not isinstance(error, Exception):
+                raise  # the user's Ctrl-C
+            return None
+        if not (self.error or self.done):
+            self.error = self.overdue()
+        return None if self.error is None else self.end()
 
-    def started(self) -> None:
-        """Start the task's timeout, now that all earlier tasks of its queue have ended."""
-        self.deadline = time.monotonic() + self.timeout_s
-        self.has_begun = True
-        # The hang watchdog reads from the flight recorder entry since when a thread has waited (WAITS). A wait on a
-        # torch future cannot be observed, so assume that one began when the collective was called (BEGAN).
-        self.operation[WAITS] = self.operation[BEGAN]
+    def end(self) -> None:
+        """Publish the outcome. An error that leaves the operation half done makes the group unusable."""
+        if (error := self.error) is None or getattr(error, "in_step", isinstance(error, UnsupportedArrayError)):
+            self._awaited = None  # it has succeeded, or was refused before any data moved
+        else:
+            held.append(self)  # MPI may still write to its buffers
+            self.abandon(error)
+            if not isinstance(error, Exception):
+                self.error = DistBackendError(f"interrupted by {error!r}")
+        self.operation[ENDED] = now()
+        self.done = True
+
+    def abandon(self, error: BaseException) -> None:
+        """Tell the group and the watchdog that this rank has left the operation half-way."""
+        health = self.lane.health
+        health.fail(error)
+        health.channel.unfinished = health.channel.unfinished or self.operation[NUMBER]
+        if not isinstance(error, Exception):
+            health.channel.interrupt(error)
+
+    def overdue(self) -> Exception | None:
+        """Return the error of a pending task whose peer has exited or whose time is up. The first call starts that."""
+        if self.deadline == math.inf:
+            if self._options.timeout > NO_LIMIT:
+                self._timeout_s = self._options.timeout.total_seconds()
+            # A wait on a future cannot be observed, so the watchdog is to assume that one began at the call.
+            self.operation[WAITS] = self.operation[BEGAN]
+            self.deadline = time.monotonic() + self._timeout_s
+        verdict = self.lane.health.channel.verdict
+        return verdict if isinstance(verdict, RankEndedError) else self._timed_out()
+
+    def _timed_out(self) -> Exception | None:
+        if time.monotonic() < self.deadline:
+            return None
+        limit = f"{self._timeout_s:g} s, the timeout of the process group or of this call"
+        return DistBackendError(f"timed out after {limit}, in {self.waits_for()}")
 
     def awaited(self, limit_s: float | None) -> None:
-        """Note that a thread starts to wait for this task: store the time for the hang watchdog, unless one is stored.
-
-        WAITS is that field of the flight recorder entry. `limit_s`, the wait's own timeout, is used only by the
-        override in `MessageTask`.
-        """
+        """Tell the watchdog that a thread waits for it, for at most `limit_s`."""
         self.operation[WAITS] = self.operation[WAITS] or now()
 
     def left(self) -> None:
-        """Handle a `wait(timeout)` that has given up. This does nothing for a collective; messages override it."""
-
-    def close(self) -> None:
-        """Release what an abandoned task holds. This does nothing for a collective; messages override it."""
-
-    def lost(self, channel: Counted) -> RankEndedError | None:
-        """Return the error with which this collective must fail because a rank has exited, or None if none has.
-
-        The watchdog thread stores its findings as `verdict` on `channel`, the state of the group's communicator. This
-        is a method because `MessageTask` overrides it: a send or receive depends only on its own peer.
-        """
-        return channel.verdict if isinstance(channel.verdict, RankEndedError) else None
-
-    def begin(self) -> None:
-        """Start the operation: run its generator until it yields the first request to wait for.
-
-        `go_on_from` starts the timeout and stores that request, or the error, which is raised when the task is next
-        polled. torch's dispatch modes are off, so that they do not see the backend's internal tensor operations.
-        """
-        try:
-            with without_dispatch_modes():
-                self.go_on_from(next(self._steps, None), None)
-        except BaseException as error:
-            self.go_on_from(None, error)
-            if not isinstance(error, Exception):
-                raise  # the user's Ctrl-C
-
-    def go_on_from(self, awaited: Awaited | None, error: BaseException | None) -> None:
-        """Mark the task as started, and store the outcome of its generator's first step: a request or an error.
-
-        Callers may take that step before they create a task, since most short operations end in it and need none. The
-        next poll (`ended`) tests the request `awaited`, or raises `error`. An interrupt such as Ctrl-C is stored as a
-        DistBackendError.
-        """
-        self.started()
-        self._awaited = awaited
-        self._first_error = (
-            error if isinstance(error, Exception | None) else DistBackendError(f"interrupted by {error!r}")
-        )
-
-    def ended(self, lane: Lane, patience_ns: int) -> bool:
-        """Poll the operation: run it as far as it can go, and return whether it has ended. Raise if it fails.
-
-        Its generator yields requests. `lane`, the task's queue, tests each, for up to `patience_ns`; the first that is
-        still pending ends this call.
-        """
-        # The progress thread has a current CUDA device of its own.
-        if self.devices and engine.is_current():
-            self.devices[0].use()  # MPI's calls and the future's callbacks would else open GPU 0
-        if not self.has_begun:
-            self.started()
-        if self._first_error is not None:
-            raise self._first_error
-        # Hide the steps' tensor operations from torch's dispatch modes. Selective activation checkpointing uses one to
-        # count a thread's operations, and needs the same count when it recomputes; but whether a step runs on that
-        # thread or on the progress thread depends on timing.
-        with without_dispatch_modes():
-            try:
-                while self._awaited is None or lane.has_passed(self._awaited, patience_ns):
-                    if (awaited := next(self._steps, None)) is None:
-                        return True
-                    self._awaited = awaited
-            except BaseException:
-                self._steps.close()  # the error may have come from a request, outside the steps
-                raise
-        return False
-
-    def finish(self, error: BaseException | None = None) -> None:
-        """Record the outcome, and run the callbacks."""
-        self.error = error
-        self.operation[ENDED] = now()
-        with self._lock:
-            self.done = True
-            callbacks, self._callbacks = self._callbacks, []
-        # Release the generator and its buffers, unless the task failed half-way and MPI may still write to them.
-        if self not in _abandoned:
-            self._steps, self._awaited = _NO_STEPS, None
-        for callback in callbacks:
-            callback()
-
-    def when_done(self, callback: Callable[[], object]) -> None:
-        """Run a callback on the thread that completes the task, or now if it is complete."""
-        with self._lock:
-            if not self.done:
-                self._callbacks.append(callback)
-                return
-        callback()
-
-    @property
-    def has_callbacks(self) -> bool:
-        """Whether its completion may run the user's code."""
-        return bool(self._callbacks)
+        """Note that a wait with a limit has ended before the task."""
 
     def waits_for(self) -> str:
-        """Describe the call and the ranks that it waits for, for the message of a timeout."""
-        return "\n".join([self.operation[ABOUT].call, *self.missing(self.operation)])
+        """Describe the call and the ranks that have not entered it."""
+        channel = self.lane.health.channel
+        missing = watch().survey(channel, (channel.key, self.operation[NUMBER], 0)) if channel.size > 1 else []
+        return "\n".join([self.operation[ABOUT].call, *missing])
 
 
-class MessageTask(Task):
-    """A send or a receive. As with gloo, its timeout counts from `wait()`: it may be posted long before the peer's."""
+class Callback:
+    """The completion of a future, which runs the program's code, and its place in a lane.
 
-    pending: PendingMessage | None = None
-    """The record by which the watchdog reports that the peer has left."""
+    The collectives that it calls run at that place. Later entries of the lane wait until it has returned.
+    """
 
-    def lost(self, channel: Counted) -> RankEndedError | None:
-        """Return the error that the watchdog thread has set if this message's peer has exited, or None."""
-        return self.pending.error if self.pending else None
+    done = is_inline = False
+    blocked_in: Lane | None = None
+    """The lane for which it is waiting."""
 
-    def around(self, outer: Callable[[Steps], Steps]) -> None:
-        """Wrap the generator of this send or receive in another, `outer`, which adds code before and after it.
+    def __init__(self, lane: Lane, action: Callable[[], object], devices: Sequence[Device]) -> None:
+        """`action` is repeated if it was interrupted."""
+        self.lane, self._action, self.devices = lane, action, devices
+        self._lock = TryLock()
 
-        The group uses this to reserve a message's place in the order of posting, since MPI matches by order. Wrapping
-        after construction makes that happen before a GPU message waits for the kernels on its tensor.
-        """
-        self._steps = outer(self._steps)
+    def run(self) -> None:
+        """Run it on this thread, unless it is running or has run."""
+        if not self.done:
+            self._lock.attempt(self._run)
 
-    def started(self) -> None:
-        """Note that the send or receive is posted. Its timeout starts only when a thread waits for it."""
-        self.has_begun = True
-
-    def awaited(self, limit_s: float | None) -> None:
-        """Note that a thread has called `wait()` on this send or receive, and start its timeout, as gloo does.
-
-        That is the process group's timeout, after which the message fails. It is not started if the caller has passed
-        its own, `limit_s`, which ends only that `wait()`.
-        """
-        super().awaited(limit_s)
-        if limit_s is None:
-            self.deadline = min(self.deadline, time.monotonic() + self.timeout_s)
-
-    def left(self) -> None:
-        """Note that a `wait(timeout)` on this send or receive has timed out, so that the watchdog reports no hang.
-
-        This clears WAITS, the flight recorder's field for the time since which a thread has been waiting.
-        """
-        # A finite deadline was set by a plain `wait()`, in which another thread is still blocked: keep the field.
-        if self.deadline == math.inf:
-            self.operation[WAITS] = 0
-
-    def close(self) -> None:
-        """Close the generator of an abandoned send or receive, which cancels a pending receive."""
-        self._steps.close()
+    def _run(self) -> None:
+        outer = current.callback
+        try:
+            current.callback = self
+            if not engine.is_current():
+                self._action()
+            else:
+                if self.devices:
+                    self.devices[0].use()
+                is_alone = len(in_flight) == 1 and self.lane.first() is self
+                engine.step_aside(self._action, is_needed=not is_alone)
+            self._action, self.done = tuple, True  # which releases the futures
+        finally:
+            current.callback = outer
 
 
-_abandoned: list[Task] = []
-"""Tasks that failed half-way. MPI may still write to their buffers, so these are kept."""
+class _Current(threading.local):
+    callback: Callback | None = None
+    """The innermost that this thread is running."""
 
-_NO_STEPS: Steps = (each for each in range(0))
 
-SUCCEEDED = Task(_NO_STEPS, [0] * NEEDED, 0.0, lambda _: [])
-"""Stands for every operation that has ended at its call."""
-SUCCEEDED.finish()
+current = _Current()
 
 
 class Lane:
-    """Tasks that run one after the other."""
+    """Tasks that run one after the other, and the callbacks between them. An entry stays until it is done."""
+
+    moves = 0
+    """Grows whenever a request completes or advances, so that callers can tell progress from idling."""
+    patience_ns = 0
+    """For how long the thread that holds the lock lets the kernel wait for other ranks."""
+    _waiting = _neglected_ns = 0
 
     def __init__(self, health: Health) -> None:
-        """Create an empty queue of operations that run in order. `health` says whether their group is still usable."""
         self.health = health
-        self.tasks: deque[Task] = deque()
-        self.moves = 0
-        """Grows whenever a request completes or advances, so that callers can tell progress from idling."""
-        self.waiting = 0
-        """The number of threads that wait for its tasks, and drive them."""
-        self._lock = threading.RLock()
-        # The thread that is running the tasks, or 0; and the time from which the progress thread may take over.
-        self._owner = self._neglected_ns = 0
+        self.entries: deque[Task | Callback] = deque()
+        self.due: dict[Callback, object] = {}
+        """The callbacks whose futures are complete. They need not wait for their place, unlike their collectives."""
+        self._lock = TryLock()
 
-    def put(self, task: Task) -> None:
-        """Queue a task after the earlier ones. If a callback of this queue's tasks adds it, run it now instead."""
-        if self.health.broken:
-            raise DistBackendError(self.health.broken)
-        if self._owner != get_ident():
-            self.tasks.append(task)
-            return
-        # This thread is driving the queue, so the caller is a callback of the task that has just ended. Ranks may have
-        # queued different numbers of later tasks, so only the front keeps one order on all. The callback may block on
-        # the result, so the task runs now.
-        self.tasks.appendleft(task)
-        self.wait(task)
+    _callback_lock = cached_property(lambda self: TryLock())  # most lanes never need it
 
-    def reserve(self) -> bool:
-        """Try to take exclusive use of the queue, so that this thread can begin an operation without queueing it.
+    def first(self) -> Task | Callback | None:
+        """Return the first entry, if there is one."""
+        try:
+            return self.entries[0]
+        except IndexError:
+            return None
 
-        Return False if it has tasks, is in use, or its process group has failed. After True, call `release`.
-        """
-        if not self._lock.acquire(blocking=False):
-            return False
-        if self.tasks or self._owner or self.health.broken:
-            self._lock.release()
-            return False
-        self._owner = get_ident()
-        return True
-
-    def release(self) -> None:
-        """End the exclusive use of the queue that `reserve` has granted to this thread."""
-        self._owner = 0
-        self._lock.release()
+    def put(self, new: Task | Callback) -> None:
+        """Queue an entry: last, or for a callback of this lane at that callback's place."""
+        if (caller := current.callback) is None or caller.done:
+            self.entries.append(new)
+        elif caller.lane is self:
+            with self._lock:
+                self.entries.insert(self.entries.index(caller), new)
+        else:  # in another group, the callbacks of one lane take turns in the order of their places
+            with caller.lane._lock:
+                entries = [*caller.lane.entries]
+            for entry in entries[: entries.index(caller)]:
+                if isinstance(entry, Callback):
+                    caller.lane.wait(entry)
+            self.entries.append(new)
 
     def advance(self, patience_ns: int = 0) -> None:
-        """Run the queued tasks in order until one has to wait. Do nothing if another thread is running them.
+        """Run the tasks in order until an entry has to wait. Do nothing if a thread is running them."""
+        self._lock.attempt(self._advance, patience_ns)
 
-        A request of the C extension may block for up to `patience_ns`; an MPI request is only tested.
-        """
-        if not self._lock.acquire(blocking=False):
-            return
-        # Nonzero if this call is nested in another of the same thread, as from a task's callback.
-        outer_owner = self._owner
-        self._owner = get_ident()
-        try:
-            # A nested call stops after one task, the one that the callback has put at the front. The callback may yet
-            # start more collectives, and these must precede the rest of the queue to keep one order on all ranks.
-            while self.tasks and self._advance(self.tasks[0], patience_ns) and not outer_owner:
-                pass
-        finally:
-            self._owner = outer_owner
-            self._lock.release()
+    def _advance(self, patience_ns: int) -> None:
+        entries, self.patience_ns = self.entries, patience_ns
+        while entries:
+            if isinstance(entry := entries[0], Task):
+                if not entry.done:
+                    entry.resume()
+                if entry.done and entry.callbacks:
+                    self.due[callback := entry.callbacks[0]] = None
+                    entries.appendleft(callback)
+                    del entry.callbacks[0]
+                    continue
+            if not entry.done:
+                return
+            if entries and entries[0] is entry:  # else a signal handler has advanced the lane meanwhile
+                entries.popleft()
+        # The value in `in_flight` is None. Entries are appended without the lock, so one may have come just now.
+        if in_flight.pop(self, self) is None and entries:
+            self.start(at_once=True)
 
-    def has_passed(self, awaited: Awaited, patience_ns: int) -> bool:
-        """Return whether a task's request is complete. Increment the counter `moves` if it has made any progress.
-
-        A request of the C extension (`Queued`) may block for up to `patience_ns`; an MPI request is only tested.
-        """
+    def has_passed(self, awaited: Awaited) -> bool:
+        """Return whether a task's request is complete, and count its progress."""
         if isinstance(awaited, Queued):
-            is_complete = awaited.Test(patience_ns)
+            is_complete = awaited.Test(self.patience_ns)
             self.moves += is_complete or awaited.moved
         else:
             self.moves += (is_complete := awaited.Test())
         return is_complete
 
-    def _advance(self, task: Task, patience_ns: int) -> bool:
-        """Advance the first task of the queue, and return whether it has ended, by success, error or timeout.
+    def call_back(self) -> None:
+        """Run the due callbacks, one at a time. Beside a running one, run only the first entry: it may wait for that.
 
-        An error that leaves the operation half done makes the process group unusable, and fails all queued tasks. The
-        exception is a message whose peer has left: messages to other ranks still work.
+        A callback leaves those of other lanes to the progress thread, since they may wait for it.
         """
-        error: BaseException | None = None
-        try:
-            if not task.ended(self, patience_ns):
-                if lost := task.lost(self.health.channel):
-                    task.close()
-                    raise lost
-                if time.monotonic() < task.deadline:
-                    return False
-                error = DistBackendError(
-                    f"timed out after {task.timeout_s:g} s, the timeout of the process group or of this call, in "
-                    f"{task.waits_for()}"
-                )
-        except BaseException as raised:
-            error = raised
-        # A mismatch or a refused argument ends the call on all ranks before any data has moved.
-        if error is not None and not isinstance(error, MismatchError | TypeError | ValueError):
-            self._abandon(task)
-            if isinstance(task, MessageTask) and isinstance(error, RankEndedError):
-                self.health.has_lost_peer = True
-            else:
-                self.health.fail(error)
-        self.tasks.remove(task)
-        task.finish(error)
-        while self.health.broken and self.tasks:
-            self.tasks.popleft().finish(DistBackendError(self.health.broken))
-        if error is not None and not isinstance(error, Exception):
-            raise error  # the user's Ctrl-C
+        if (caller := current.callback) is not None and caller.lane is not self:
+            self.hurry()
+        elif caller is not None or not self._callback_lock.attempt(self._run_due):
+            if isinstance(first := self.first(), Callback) and first in self.due:
+                first.run()
+            self.advance()
+
+    def _run_due(self) -> bool:
+        while (callback := next(iter(self.due.copy()), None)) is not None:
+            callback.run()
+            if not callback.done:  # another thread is running it
+                return False
+            del self.due[callback]
+            self.moves += 1
+            self.advance()
         return True
 
-    def _abandon(self, task: Task) -> None:
-        """Keep a failed task alive, as MPI may still write to its buffers, and record it as unfinished.
+    def wait(self, entry: Task | Callback, limit_s: float | None = None, *, while_moving: bool = False) -> bool:
+        """Drive this lane, and the rank's other operations, until `entry` is done. Return whether it is.
 
-        The communicator's state keeps the sequence number of the first operation that this rank has given up.
+        Give up after `limit_s`, or with `while_moving` as soon as the wait would begin to sleep.
         """
-        _abandoned.append(task)
-        self.health.channel.unfinished = self.health.channel.unfinished or task.operation[NUMBER]
-
-    def wait(self, task: Task, limit_s: float | None = None) -> bool:
-        """Run the queued tasks on this thread until `task` is complete. Return False if `limit_s` passes first.
-
-        Between polls it also advances the rank's other operations in flight, and backs off while none makes progress.
-        """
-        need(task.operation)  # record for traces when the caller began to block on it
         deadline = math.inf if limit_s is None else time.monotonic() + limit_s
-        backoff = None
-        self.waiting += 1
+        backoff, caller = None, current.callback
         try:
-            while not task.done:
+            while True:
                 moves_before = self.moves
-                # Block briefly in the C extension, as a turn of this loop takes as long as a short collective. The
-                # progress thread (`engine`) only polls, since it serves other operations too.
-                self.advance(0 if (backoff and backoff.is_long) or engine.is_current() else KERNEL_WAIT_NS)
-                if task.done:
-                    break
-                if time.monotonic() > deadline:
+                # Block briefly in the kernel, as a turn of this loop takes as long as a short collective.
+                self._waiting, patience_ns = 1, 0 if backoff and backoff.is_long else KERNEL_WAIT_NS
+                self._advance(patience_ns) if self._lock.is_mine() else self.advance(patience_ns)  # in a signal handler
+                if self.due:
+                    self._waiting = 0  # a callback may block
+                    self.call_back()
+                if entry.done:
+                    return True
+                if backoff is None:
+                    backoff = Backoff()
+                    if isinstance(entry, Task):
+                        entry.awaited(limit_s)
+                if time.monotonic() > deadline or (while_moving and backoff.is_long):
                     return False
-                backoff = backoff or Backoff()
-                # Advance this rank's other operations too, since a peer may need one of them first. `in_flight` has
-                # others if its length exceeds 1, or 0 when this queue is not in it. The pause is told whether anything
-                # progressed.
+                if caller is not None:
+                    caller.blocked_in = self
+                    self._overtake(caller, entry)
+                # A peer may need another operation of this rank first.
                 backoff.pause(self.moves != moves_before or (len(in_flight) > (self in in_flight) and drive_all(self)))
         finally:
-            self.waiting -= 1
-            self._leave_if_empty()  # an empty queue is taken off the progress thread's list
-        return True
+            self._waiting = 0  # any other waiting thread sets it again
+            if caller is not None:
+                caller.blocked_in = None
 
-    def start(self, *, at_once: bool) -> None:
-        """Register this queue with the progress thread (`engine`), which advances it while no thread waits for it.
+    def _overtake(self, caller: Callback, entry: Task | Callback) -> None:
+        """Move a callback behind the entry for which `caller` waits, if they would otherwise wait for each other."""
+        with self._lock:
+            if isinstance(first := self.first(), Callback) and first is not entry and entry in self.entries:
+                is_crosswise = caller.lane is not self and first.blocked_in not in (None, self)
+                if first is caller or is_crosswise:
+                    self.entries.insert(self.entries.index(entry) + 1, first)
+                    self.entries.popleft()
 
-        That begins now if `at_once`, and else after NEGLECTED_NS, since the caller often comes to wait by itself.
-        """
-        if self._owner == get_ident():  # in a callback, whose task has run already
-            return
+    def start(self, *, at_once: bool = False) -> None:
+        """Have the progress thread advance the lane: now, or after NEGLECTED_NS, as the caller often comes to wait."""
         if at_once or self not in in_flight:
             self._neglected_ns = 0 if at_once else now() + NEGLECTED_NS
         in_flight[self] = None
@@ -424,64 +353,49 @@ class Lane:
             engine.wake()
 
     def hurry(self) -> None:
-        """Make sure that the queued tasks advance while the rank blocks on a future, which advances nothing itself.
-
-        The calling thread tries to complete a single short call on CPU tensors, unless a thread (`_owner`) is already
-        running the queue. The progress thread (`engine`) gets whatever remains.
-        """
-        tasks = self.tasks.copy()
-        for task in tasks:
-            need(task.operation)  # record for traces when the caller began to block on it
-        if len(tasks) == 1 and not (self._owner or task.devices) and task.operation[ABOUT].nbytes <= QUICK_BYTES:
-            self.advance(KERNEL_WAIT_NS)  # may block this long in the C extension (the "kernel"; not a GPU's)
-            self._leave_if_empty()
-        if self.tasks:
+        """Have the progress thread advance the lane without sleeping, since the rank may block on a future."""
+        if self.entries:
+            in_flight[self] = None
             engine.hurry(self)
 
     def drive(self) -> bool:
-        """Advance the queued tasks without blocking, and return whether any made progress.
-
-        The progress thread (`engine`) calls this, and so does a user's thread that waits for some other operation. A
-        user's thread leaves tasks that have callbacks to the progress thread.
-        """
+        """Advance the lane for a thread that does not wait for it, and return whether anything moved."""
         moves_before = self.moves
-        tasks = self.tasks.copy()
-        if not engine.is_current() and any(task.has_callbacks for task in tasks):
-            # A callback must not run inside an unrelated call, whose caller may hold what it needs.
-            if engine.attended:  # the progress thread is resting, as it expects a waiting thread to do all the work
-                engine.hurry(self)
-        elif self._owner != get_ident() and not self.waiting:
-            # This thread is not already inside the queue's tasks, and no thread is advancing them in `wait`.
+        if not self._waiting:
             self.advance()
-        self._leave_if_empty()
+            if self.due and engine.is_current():
+                self.call_back()
+            elif self.due and engine.attended:  # in an unrelated call, whose caller may hold what a callback needs
+                engine.hurry(self)
         return self.moves != moves_before
 
-    def _leave_if_empty(self) -> None:
-        """If this queue is empty, remove it from `in_flight`, the dict of what the progress thread has to advance.
-
-        No lock is held, so another thread may queue a task between the test and the removal. In that case, put the
-        queue back and alert the progress thread.
-        """
-        # A queue's value in the dict is None, so `pop` returns None exactly if the queue was there.
-        if not self.tasks and in_flight.pop(self, self) is None and self.tasks:  # another thread has just queued one
-            in_flight[self] = None
-            engine.alert()
-
     def is_neglected(self, before_ns: int) -> bool:
-        """Return whether the progress thread should advance this queue, because no other thread does.
+        """Return whether no thread waits for the lane, and the time in which its caller may come is over."""
+        return not self._waiting and now() > self._neglected_ns
 
-        That is so if no thread is blocked in `wait` on its tasks, and the grace period in which the caller may still
-        come to do that is over. The progress thread passes an age limit, `before_ns`, to everything that it polls; a
-        queue has its own, `_neglected_ns`.
+    def drain(self, deadline: float = math.inf, close: str = "") -> bool:
+        """Wait until the lane is idle, and then mark the group as unusable for the reason `close`, if there is one.
+
+        Return False if a task is pending at the deadline. Callbacks are always waited for, but not by themselves.
         """
-        return not self.waiting and now() > self._neglected_ns
+        if current.callback is not None and current.callback.lane is self:
+            current.callback.done = True
+        while True:
+            with self._lock:
+                if (entry := self.first()) is None:
+                    self.health.broken = self.health.broken or close
+                    return True
+            is_limited = isinstance(entry, Task) and deadline < math.inf
+            if not self.wait(entry, deadline - time.monotonic() if is_limited else None):
+                return False
 
     def abort(self, why: str) -> None:
-        """Mark the process group as unusable for the reason `why`, and fail all queued tasks with DistBackendError."""
+        """Mark the group as unusable for the reason `why`, and fail the lane's tasks with DistBackendError."""
         self.health.broken = self.health.broken or why
         with self._lock:
-            while self.tasks:
-                task = self.tasks.popleft()
-                self._abandon(task)
-                task.close()
-                task.finish(DistBackendError(self.health.broken))
+            for entry in self.entries.copy():
+                if isinstance(entry, Task) and not entry.done:
+                    entry.error = DistBackendError(self.health.broken)
+                    entry.end()
+        self.advance()
+        self.call_back()

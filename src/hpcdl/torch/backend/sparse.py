@@ -32,11 +32,12 @@ def all_reduce(group: NamedGroup, tensor: Tensor, op: Any, operation: Operation)
             f"{name} of a tensor of layout {tensor.layout}: of sparse tensors only the sum and mean of "
             "torch.sparse_coo are supported; make the others dense"
         )
-    mine = tensor.detach().coalesce()
-    if factor is not None:
-        mine = scaled(mine, factor).coalesce()
+    with torch.inference_mode(tensor.is_inference()):  # a queued call runs in the mode of whoever drives it
+        mine = tensor.detach().coalesce()
+        mine = mine if factor is None else scaled(mine, factor).coalesce()
+        packed = _packed(mine)
     call = f"all_reduce of sparse {name_of(tensor)}, {tensor.sparse_dim()} dimensions sparse"
-    messages = yield from _gathered(group, operation, call, _packed(mine))
+    messages = yield from _gathered(group, operation, call, packed)
     with torch.inference_mode(tensor.is_inference()), torch.no_grad():
         terms = [*_unpacked(messages, mine, group.channel.size, is_mean=name == "mean")]
         # Adding coalesced tensors merges them. By pairs, no row is copied more than log2(size) times.

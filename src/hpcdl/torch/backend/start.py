@@ -24,6 +24,7 @@ from hpcdl.errors import HpcdlError
 from hpcdl.launch.bootstrap import interface, world_name
 from hpcdl.logs import warn
 from hpcdl.torch.backend import Options, options
+from hpcdl.torch.backend.ending import finish_at_exit
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.backend.rendezvous import check_alive, keep_serving, meet
 from hpcdl.torch.private import check_backend_names, other_backends, without_dispatch_modes
@@ -75,6 +76,7 @@ def create(wanted: Any, given: Any) -> ProcessGroupHpcdl:
     comm = _open_communicator(wanted.group_id, members, max(timeout_s, LEAST_OPENING_S))
     if whole:
         install_abort_hook()
+    finish_at_exit()
     group = ProcessGroupHpcdl(comm, given.algorithm, timeout_s, wanted.store)
     if whole and comm.rank == 0 and len(group.channel.nodes) > 1 and not world_name() and interface.mpi_variables():
         warn(f"{interface.GLOO} does not apply under an MPI launcher: set {' or '.join(interface.LISTS)} instead")

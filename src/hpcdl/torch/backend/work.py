@@ -5,11 +5,10 @@ torch's own works, made from futures, would lose the error: `wait()` returns Tru
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from itertools import count
 from typing import Any
 
 import torch
@@ -17,7 +16,11 @@ from torch import Tensor
 from torch.distributed import DistBackendError, Work
 from torch.futures import Future
 
-from hpcdl.torch.backend.progress import Lane, Task
+from hpcdl.comm.meeting import KERNEL_WAIT_NS
+from hpcdl.comm.progress import engine
+from hpcdl.diagnostics.record import ABOUT, need
+from hpcdl.torch.backend.futures import future_of, may_block
+from hpcdl.torch.backend.progress import NO_LIMIT, Callback, Task, current
 from hpcdl.torch.private import (
     at_the_end_of_backward,
     called_by_ddp,
@@ -29,7 +32,8 @@ from hpcdl.torch.private import (
     wait_for_tracked,
 )
 
-NO_LIMIT = timedelta(0)
+QUICK_BYTES = 1 << 20
+"""Up to this length, handing a call to another thread costs about as much as the call."""
 
 _tracked: dict[int, list[Task]] = {}
 """By the address of a storage, the tasks that torch has been given for `wait_tensor` on it."""
@@ -39,13 +43,13 @@ _tracked: dict[int, list[Task]] = {}
 class GroupWork(Work):
     """torch's handle of an operation, which is a task in a lane."""
 
+    orders_callbacks = True
     _future: Future[Any] | None = None
+    _callbacks: Sequence[Callback] = ()
     _tracked: Sequence[tuple[int, Tensor]] = ()
 
-    def __init__(self, lane: Lane, task: Task, outputs: Sequence[Any]) -> None:
-        """Wrap `task`, an operation in the queue `lane`, as a torch `Work` whose result is `outputs`."""
+    def __init__(self, task: Task, outputs: Sequence[Any]) -> None:
         super().__init__()
-        self._lane = lane
         self._task = task
         self._outputs = outputs
 
@@ -72,9 +76,10 @@ class GroupWork(Work):
 
     def is_completed(self) -> bool:
         """Return whether the operation has succeeded or failed. Advance it without blocking."""
-        if not self._task.done:
-            self._lane.advance()
-        return self._task.done
+        if not self._task.done or self._callbacks:
+            self._task.lane.advance()
+            self._task.lane.call_back()
+        return self._task.done and (self._future is None or self._future.done())
 
     def is_success(self) -> bool:
         """Return whether the operation has completed without an error."""
@@ -82,25 +87,27 @@ class GroupWork(Work):
 
     def exception(self) -> BaseException | None:
         """Return the operation's error, or None if it has not failed."""
-        return self._task.error
+        return self._task.error if self._task.done else None
 
     def wait(self, timeout: timedelta = NO_LIMIT) -> bool:
         """Block until the operation has completed, and return True. If it has failed, every call raises its error.
 
         After `timeout`, raise DistBackendError and leave it running. After the group's timeout the operation fails.
         """
-        if not self._task.done:
+        task = self._task
+        if not task.done or self._callbacks:
             limit_s = timeout.total_seconds() if timeout > NO_LIMIT else None
-            # Tell the hang watchdog of this wait; `left` takes that back for a send or receive.
-            self._task.awaited(limit_s)
-            if not self._lane.wait(self._task, limit_s):
-                self._task.left()
-                raise DistBackendError(f"not complete after {limit_s:g} s, and still running: {self._task.waits_for()}")
-        # Drop the reference that torch holds for `wait_tensor`.
+            need(task.operation)
+            task.was_awaited = True
+            if not (task.done or task.lane.wait(task, limit_s)):
+                task.left()
+                raise DistBackendError(f"not complete after {limit_s:g} s, and still running: {task.waits_for()}")
+            if self._callbacks:
+                _wait_for_callbacks(self._callbacks, limit_s)
         if self._tracked:
             self._untrack()
-        if self._task.error is not None:
-            raise self._task.error
+        if task.error is not None:
+            raise task.error
         return True
 
     def synchronize(self) -> None:
@@ -119,23 +126,18 @@ class GroupWork(Work):
     def get_future(self) -> Future[Any]:
         """Return a future of the output tensors. It raises the operation's error, in C++ too."""
         if self._future is None:
-            self._future = _future_of([self], self._value, is_for_ddp=called_by_ddp())
+            self._callbacks = []
+            self._future = _future_of([self], self._outputs, self._callbacks, is_for_ddp=called_by_ddp())
         return self._future
-
-    def _value(self) -> list[Any]:
-        """Return the output tensors of the finished operation, or raise its error."""
-        if self._task.error is not None:
-            raise self._task.error
-        return list(self._outputs)
 
 
 class Together(Work):
     """One work that stands for several, as after a coalesced batch."""
 
     def __init__(self, works: Sequence[GroupWork]) -> None:
-        """Combine several works into one, which is complete when all of them are."""
         super().__init__()
         self._works = list(works)
+        self._callbacks: list[Callback] = []
 
     def is_completed(self) -> bool:
         """Return whether all have succeeded or failed."""
@@ -149,6 +151,7 @@ class Together(Work):
         """Wait for each in turn, and return True. Raise the first error."""
         for work in self._works:
             work.wait(timeout)
+        _wait_for_callbacks(self._callbacks, timeout.total_seconds() if timeout > NO_LIMIT else None)
         return True
 
     def result(self) -> list[Tensor]:
@@ -157,51 +160,50 @@ class Together(Work):
 
     def get_future(self) -> Future[Any]:
         """Return a future that, once all operations of this batch have ended, holds a list of their output tensors."""
-        works = self._works
-        return _future_of(works, lambda: [each for work in works for each in work._value()])
+        return _future_of(self._works, [each for work in self._works for each in work._outputs], self._callbacks)
 
 
-def _future_of(works: Sequence[GroupWork], value: Callable[[], list[Any]], *, is_for_ddp: bool = False) -> Future[Any]:
-    """Return a future that, once all works have ended, holds what `value()` returns or raises.
+def _wait_for_callbacks(callbacks: Sequence[Callback], limit_s: float | None) -> None:
+    """As with gloo, a work ends after the callbacks of its future. A callback does not wait: it may be one of them."""
+    for callback in callbacks if current.callback is None else ():
+        if not callback.done:
+            callback.lane.wait(callback, limit_s)
 
-    Blocking on a future advances nothing, so this also arranges for the works to be advanced: by the progress thread,
-    or, with `is_for_ddp`, by the caller at the end of backward, where DistributedDataParallel waits for them.
-    """
-    tasks = [work._task for work in works]
-    # Given its GPUs, a future runs callbacks on separate streams, and makes a waiter's stream wait for those.
-    devices = {device.name for task in tasks for device in task.devices}
-    all_done: Future[None] = Future(devices=[*devices])
-    # A future that is set to an exception from Python holds it as its value, and C++ would take that for tensors. One
-    # whose callback raises fails in C++ as well.
-    future = all_done.then(lambda _: value())
-    done_count = count(1)
-    for task in tasks:
-        if not task.done:
-            task.awaited(None)  # counts as a wait from now on, for the hang watchdog and the group's timeout
-        task.when_done(lambda: all_done.set_result(None) if next(done_count) == len(tasks) else None)
+
+def _future_of(
+    works: Sequence[GroupWork], outputs: Sequence[Any], callbacks: list[Callback], *, is_for_ddp: bool = False
+) -> Future[Any]:
+    """Return the future of some works, and see to it that they advance, since blocking on a future drives nothing."""
+    tasks, pending, is_ordered = [], [], bool(works)
     for work in works:
-        if work._task.done:
+        tasks.append(task := work._task)
+        is_ordered &= work.orders_callbacks
+        if task.done:
             continue
-        # `_lane` is the work's queue. `hurry` has the progress thread poll it without sleeping, which would take the
-        # CPU from a running backward pass. `start` has that thread poll it at its normal pace.
+        is_long = task.operation[ABOUT].nbytes > QUICK_BYTES
+        if work.orders_callbacks and may_block():  # as in PowerSGD, whose callbacks wait for the future next
+            task.lane.wait(task)
+        elif len(task.lane.entries) == 1 and not (task.devices or in_backward() or is_long):
+            task.lane.advance(KERNEL_WAIT_NS)
+        pending += () if task.done else (task,)
+    future: Future[Any] = future_of(tasks, outputs, callbacks, is_ordered=is_ordered)
+    for task in pending:
+        task.awaited(None)
         if not in_backward():
-            work._lane.hurry()
-        elif is_for_ddp:
-            at_the_end_of_backward(partial(_complete, work))
-        else:
-            work._lane.start(at_once=True)  # a hook may block on it sooner
-            at_the_end_of_backward(work._lane.hurry)
-    if not tasks:
-        all_done.set_result(None)
+            _complete(task, is_for_ddp=False)
+            continue
+        if not is_for_ddp:  # a hook may block on it sooner. To hurry now would take the core from backward
+            task.lane.start(at_once=True)
+        at_the_end_of_backward(partial(_complete, task, is_for_ddp=is_for_ddp))
     return future
 
 
-def _complete(work: GroupWork) -> None:
-    """Drive one of DDP's works to its end, just before DDP would block on its future.
+def _complete(task: Task, *, is_for_ddp: bool) -> None:
+    """Leave a task to the progress thread, as the rank may block on its future now. Drive one of DDP's while it moves.
 
-    If an outer backward pass is still running, do not block it: leave the work to the progress thread.
+    DDP waits at the end of the backward pass that has computed its last gradients, which this one may not be.
     """
-    if running_node() is None:
-        work._lane.wait(work._task)
-    else:  # only the inner pass of a reentrant checkpoint has ended
-        work._lane.hurry()
+    need(task.operation)
+    drives = is_for_ddp and running_node() is None and not engine.is_hurried(task.lane)  # no outer pass is running
+    if not (drives and task.lane.wait(task, while_moving=True)):
+        task.lane.hurry()

@@ -1,0 +1,173 @@
+"""The callbacks of futures: where their collectives run, what they may wait for, and who waits for them."""
+
+import signal
+import threading
+
+import pytest
+from conditions import until
+from limits import HANG_S
+from turns import rank_0_first
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+
+import torch.distributed as dist  # noqa: E402
+
+from hpcdl.comm.backoff import Backoff  # noqa: E402
+
+pytestmark = pytest.mark.ranks(2)
+
+
+def powers(count):
+    return [torch.full((4,), 10.0**n) for n in range(count)]
+
+
+def are_sums(tensors):
+    return [x[0].item() for x in tensors] == [2 * 10.0**n for n in range(len(tensors))]
+
+
+def future(x, group=None):
+    return dist.all_reduce(x, group=group, async_op=True).get_future()
+
+
+ATTACH = {
+    "then": lambda first, callback: first.then(callback),
+    "add_done_callback": lambda first, callback: first.add_done_callback(callback),
+    "then of then": lambda first, callback: first.then(lambda _: None).then(callback),
+}
+
+
+@pytest.mark.parametrize("way", ATTACH)
+def test_a_callbacks_collectives_run_where_it_was_attached(world, comm, way):
+    """On rank 0 the future is pending then, and on rank 1 complete."""
+    for is_async in (False, True):
+        a, b, c, d = tensors = powers(4)
+        with rank_0_first(comm):
+            first, second = future(a), future(b)
+            comm.rank and first.wait()
+            ATTACH[way](first, lambda _, c=c, is_async=is_async: dist.all_reduce(c, async_op=is_async))
+            last = dist.all_reduce(d, async_op=True)
+        assert last.wait() and second.done() and are_sums(tensors)
+
+
+@pytest.mark.parametrize("has_two_groups", [False, True])
+def test_callbacks_may_be_attached_in_another_order_than_that_of_their_futures(world, comm, has_two_groups):
+    group, (a, b, c, d) = dist.new_group() if has_two_groups else None, (tensors := powers(4))
+    with rank_0_first(comm):
+        first, second = future(a), future(b)
+        comm.rank and second.wait()
+        futures = [second.then(lambda _: future(c, group).wait()), first.then(lambda _: future(d, group).wait())]
+    torch.futures.wait_all(futures)
+    assert are_sums(tensors)
+
+
+def test_a_callback_of_torchs_collect_all_runs_right_after_its_operation(world, comm):
+    a, b, c = tensors = powers(3)
+    with rank_0_first(comm):
+        first = future(a)
+        comm.rank and first.wait()
+        torch.futures.collect_all([first]).then(lambda _: dist.all_reduce(b))
+        last = dist.all_reduce(c, async_op=True)
+    assert last.wait() and are_sums(tensors)
+
+
+def test_a_callback_does_not_wait_for_the_calls_before_its_place(world, comm):
+    a, b = tensors = powers(2)
+    if comm.rank == 0:
+        first, second = future(a), future(b)
+        chained = first.then(lambda done: done.value()[0] + 1)
+    comm.Barrier()
+    dist.all_reduce(a) if comm.rank else chained.wait()
+    comm.Barrier()
+    dist.all_reduce(b) if comm.rank else second.wait()
+    assert are_sums(tensors)
+
+
+def test_a_callback_may_wait_for_any_future_of_another_group(world, comm):
+    other, (a, b, c) = dist.new_group(), (tensors := powers(3))
+    began = threading.Event()
+
+    def callback(_):
+        began.set()
+        earlier.wait()
+        future(c, other).wait()
+
+    if comm.rank == 0:
+        earlier = future(b, other)
+        chained = future(a).then(callback)
+    comm.Barrier()
+    dist.all_reduce(a) if comm.rank else began.wait(HANG_S)
+    comm.Barrier()
+    (dist.all_reduce(b, group=other), dist.all_reduce(c, group=other)) if comm.rank else chained.wait()
+    assert are_sums(tensors)
+
+
+def test_a_callback_in_a_callback_may_return_to_the_first_group(world, comm):
+    other, (a, b, c, d) = dist.new_group(), (tensors := powers(4))
+    with rank_0_first(comm):
+        chained = future(a).then(lambda _: future(b, other).then(lambda _: dist.all_reduce(c)).wait())
+        last = future(d)
+    torch.futures.wait_all([chained, last])
+    assert are_sums(tensors)
+
+
+def test_a_callback_may_wait_for_a_later_call_of_its_group(world, comm):
+    a, b = tensors = powers(2)
+    with rank_0_first(comm):
+        first = future(a)
+        chained = first if comm.rank else first.then(lambda _: later.wait())
+        later = dist.all_reduce(b, async_op=True)
+    chained.wait(), later.wait()
+    assert are_sums(tensors)
+
+
+@pytest.mark.parametrize("waits", ["wait", "destroy"])
+def test_a_running_callback_is_waited_for(world, comm, monkeypatch, waits):
+    group, (a, b) = dist.new_group(), (tensors := powers(2))
+    began, is_awaited, pause = threading.Event(), threading.Event(), Backoff.pause
+
+    def callback(_):
+        began.set()
+        assert is_awaited.wait(HANG_S)
+        group.allreduce(b).wait()
+
+    def noted_pause(*arguments, **keywords):
+        if threading.current_thread() is threading.main_thread():
+            is_awaited.set()
+        pause(*arguments, **keywords)
+
+    if comm.rank == 0:
+        work = group.allreduce(a)
+        work.get_future().then(callback)
+    comm.Barrier()
+    if comm.rank:
+        group.allreduce(a).wait(), group.allreduce(b).wait()
+    else:
+        until(began.is_set)
+        monkeypatch.setattr(Backoff, "pause", noted_pause)
+        work.wait() if waits == "wait" else dist.destroy_process_group(group)
+        is_awaited.set()
+    assert are_sums(tensors)
+
+
+def test_a_signal_handler_may_make_a_call_while_the_rank_waits(world, comm, monkeypatch):
+    a, b = tensors = powers(2)
+    has_passed = type(world.lane).has_passed
+
+    def handler(*_):
+        comm.Barrier()
+        dist.all_reduce(b)
+
+    def signalled(lane, awaited):
+        monkeypatch.undo()
+        passed = has_passed(lane, awaited)
+        signal.raise_signal(signal.SIGUSR2)
+        return passed
+
+    previous = signal.signal(signal.SIGUSR2, handler)
+    try:
+        comm.Barrier() if comm.rank else monkeypatch.setattr(type(world.lane), "has_passed", signalled)
+        dist.all_reduce(a)
+        comm.rank and dist.all_reduce(b)
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
+    assert are_sums(tensors)
