@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from contextlib import ExitStack, suppress
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from beside import side_by_side
@@ -167,6 +168,63 @@ def test_lifelines_show_all_ranks_who_has_died_without_anybody_waiting(job, monk
     eventually(lambda: all(each.exits.disconnected == dead and each.exits.any_absent for each in survivors))
     for each in survivors:
         assert "is gone" in each.exits.absent_member(job.channels[each.rank])
+
+
+class Network:
+    """A stand-in for the client of all ranks' `Exits`, which counts connections and delivers in a random order."""
+
+    host = ("n",)
+
+    def __init__(self, size, random):
+        self.connections, self.ended, self._random, self._queue = 0, set(), random, []
+        peers = [Peer(rank, "n", 1, 1, str(rank), ()) for rank in range(size)]
+        self.worlds = [SimpleNamespace(peers=peers, rank=rank) for rank in range(size)]
+        self.exits = [exits.Exits(rank, self) for rank in range(size)]
+        for each, world in zip(self.exits, self.worlds, strict=True):
+            each.lifelines.connect = lambda peers: None
+            each.follow(world)
+            each.hold_lifelines(world)
+
+    def ask_all(self, peers, question, notices):
+        self.connections += len(peers)
+        self._queue += [(peer.rank, notices) for peer in peers]
+
+    def deliver(self):
+        while self._queue:
+            rank, notices = self._queue.pop(self._random.randrange(len(self._queue)))
+            if rank not in self.ended:
+                self.exits[rank].take(notices)
+
+    def end(self, ranks, *, is_killed):
+        self.ended.update(ranks)
+        for rank in () if is_killed else ranks:
+            self.exits[rank].announce([])
+            self.deliver()
+        for rank in ranks:
+            for other in {*exits.neighbours(self.worlds[rank], rank, 1)} - self.ended:
+                self.exits[other]._on_disconnection([self.worlds[rank].peers[rank]])
+        self.deliver()
+
+    def unaware_of(self, rank):
+        running = (each for each in self.exits if each.rank not in self.ended)
+        return [each.rank for each in running if not each.absent(self.worlds[each.rank], [rank])]
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("size", [130, 1000])
+@pytest.mark.exhaustive(only="1000")
+def test_all_ranks_learn_of_the_first_end_and_of_a_later_death_by_n_log_n_messages(size, is_killed):
+    network, flood = Network(size, random := Random(size)), size * size.bit_length()
+    first, *others = random.sample(range(size), size)
+    network.end([first], is_killed=is_killed)
+    assert network.unaware_of(first) == [] and network.connections < flood
+    node = [rank for rank in range(40, 44) if rank != first]
+    network.end(node, is_killed=True)
+    assert not any(map(network.unaware_of, node)) and network.connections < 5 * flood
+    for rank in others[: size // 2]:
+        network.end({rank} - network.ended, is_killed=False)
+    network.end({*others} - network.ended - {*others[-size // 4 :]}, is_killed=True)
+    assert network.connections < (1 + exits.MOST_SPREAD) * flood + exits.NOTIFIED * size
 
 
 def test_a_lifeline_that_the_network_breaks_is_made_again_and_is_no_death(job):

@@ -5,12 +5,13 @@ predecessor that has sent none. It takes that one for dead only if a notice woul
 successors, connections from that host get through, and the other successors have no notice either.
 
 Where no MPI launcher ends the job, each rank also holds a lifeline to those predecessors, and so need not wait to learn
-of a death.
+of a death. In a larger job the ranks pass that news on, and that of the first rank to end: see `Exits._spread`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import threading
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 
 from hpcdl import settings
@@ -21,6 +22,8 @@ from hpcdl.diagnostics.lifelines import Lifelines
 from hpcdl.diagnostics.server import Answer, Peer
 
 NOTIFIED = 64
+MOST_SPREAD = 8
+"""A rank passes on this many deaths: when a launcher kills all ranks, nobody needs to learn of each."""
 FREED = 100
 """The counts of this many freed communicators are kept, the latest."""
 ENDED_PROGRAM, DESTROYED = "has ended its program", "has destroyed the process group"
@@ -58,6 +61,7 @@ class Exits:
         self._successors: dict[str, Peer] = {}
         self._greeted: set[str] = set()
         self._refusals: dict[str, int] = {}
+        self._news = threading.Lock()
 
     def follow(self, channel: Counted) -> None:
         """Remember whom to notify. They may still use the communicator after this rank has freed it."""
@@ -76,18 +80,24 @@ class Exits:
         self.lifelines.connect([world.peers[rank] for rank in neighbours(world, world.rank, -1)])
 
     def _on_disconnection(self, peers: list[Peer]) -> None:
-        """Note that these processes have ended. The first survivor after a dead rank informs the distant ranks."""
-        assert self._world is not None
-        self.note_ends(disconnected=[peer.rank for peer in peers])
-        everybody, died = self._world.peers, self.disconnected - {*self.notices}
-        if died and len(everybody) > NOTIFIED + 1 and (self.rank - 1) % len(everybody) in self.disconnected:
-            others = [peer for peer in everybody if peer.rank != self.rank and peer.rank not in self.disconnected]
-            self._client.ask_all(others, "disconnected", ranks=[*died])
+        """Note that these processes have ended."""
+        self.take({str(peer.rank): None for peer in peers})
 
-    def note_ends(self, *, lost: Iterable[int] = (), disconnected: Iterable[int] = ()) -> None:
-        """Add ranks of the job to the sets of these names."""
+    def _spread(self, ended: int) -> None:
+        """Tell the ranks at the distances 1, 2, 4, ... after this one that a rank has ended, as far round as that rank.
+
+        Each does the same once, so all n learn of it by fewer than n log2(n) messages, most of them in several ways.
+        """
+        everybody = self._world.peers if self._world else ()
+        if (size := len(everybody)) > NOTIFIED + 1:
+            steps = [1 << bit for bit in reversed(range(((ended - self.rank - 1) % size).bit_length()))]
+            ranks = {*self.notices, *self.disconnected}
+            peers = [everybody[rank] for step in steps if (rank := (self.rank + step) % size) not in ranks]
+            self._client.ask_all(peers, "left", notices={ended: self.notices.get(ended)})
+
+    def note_ends(self, *, lost: Iterable[int] = ()) -> None:
+        """Add ranks of the job to those that are known to have died, and update `any_absent`."""
         self.lost.update(lost)
-        self.disconnected.update(disconnected)
         if self.notices or self.lost or self.disconnected:
             self.any_absent = True
 
@@ -141,10 +151,21 @@ class Exits:
             return ""
         return self.absent(channel, range(len(channel.peers)))
 
-    def take(self, notices: dict[str, Answer]) -> None:
-        """Keep notices that have arrived."""
-        self.notices.update({int(rank): counts for rank, counts in notices.items()})
-        self.note_ends()
+    def take(self, notices: Mapping[str, Answer | None]) -> None:
+        """Keep notices that have arrived, and pass on what is news. None stands for a lifeline that has closed."""
+        news = []
+        with self._news:
+            for rank, counts in ((int(rank), counts) for rank, counts in notices.items()):
+                if counts is not None:
+                    news += [] if self.notices else [rank]
+                    self.notices[rank] = counts
+                elif rank not in self.disconnected:
+                    is_death = rank not in self.notices and len(self.disconnected - {*self.notices}) < MOST_SPREAD
+                    news += [rank] if is_death else []
+                    self.disconnected.add(rank)
+            self.note_ends()
+        for rank in news:
+            self._spread(rank)
 
     def inquire(self, channel: Counted, rank: int) -> Answer | str:
         """Ask a rank how far it has come on the communicator."""

@@ -153,10 +153,8 @@ class Watch:
                 return {"rank": self._reporters.setdefault(question["text"], question["for"])}
             case "exiting":
                 return {"is": self.exits.is_exiting}
-            case "left":  # the final counts of ranks that have ended their program
+            case "left":  # the final counts of ranks that have ended their program, or None if they have died
                 self.exits.take(question["notices"])
-            case "disconnected":  # ranks whose connections have closed
-                self.exits.note_ends(disconnected=question["ranks"])
             case "notice":  # has that rank announced its exit to this one?
                 rank, notices = question["of"], self.exits.notices
                 return {"notices": {rank: notices[rank]} if rank in notices else {}}
