@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 
-from hpcdl.comm.cores import allowed_cores
+from hpcdl.comm.cores import allowed_cores, cpu_quota
 from hpcdl.comm.pump import pump
 from hpcdl.diagnostics.ends import ends_job
 
@@ -46,12 +46,15 @@ def note_transfer() -> None:
 
 @cache
 def is_oversubscribed() -> bool:
-    """Return whether the launcher has started more ranks on this node than it has cores."""
+    """Return whether the launcher has started more ranks on this node than it has cores, or their quota allows."""
     cores = set(allowed_cores())
     with suppress(OSError, AttributeError):
         cores |= os.sched_getaffinity(os.getppid())  # the launcher may have bound this rank to one of its cores
+    count = len(cores)
+    if quota := cpu_quota(process=os.getppid()):  # the launcher's is shared by its ranks
+        count = min(count, max(1, quota.whole_cores))
     sizes = [os.environ.get(name, "") for name in LOCAL_SIZES]
-    return any(size.isdecimal() and int(size) > len(cores) for size in sizes)
+    return any(size.isdecimal() and int(size) > count for size in sizes)
 
 
 class Backoff:

@@ -16,6 +16,8 @@ class Quota(NamedTuple):
     """Rounded up."""
     group: int
     """The same for all processes of a node that share it."""
+    whole_cores: int = 0
+    """Rounded down."""
 
 
 def allowed_cores() -> set[int]:
@@ -29,10 +31,10 @@ def usable_cores() -> int:
     return min(len(allowed_cores()), quota.cores) if quota else len(allowed_cores())
 
 
-def cpu_quota(root: Path = Path("/")) -> Quota | None:
-    """Return the tightest quota of this process's control group and those above it, version 1 or 2; None if none."""
+def cpu_quota(root: Path = Path("/"), process: int | str = "self") -> Quota | None:
+    """Return the tightest quota of a process's control group and those above it, version 1 or 2; None if none."""
     try:
-        lines = (root / "proc/self/cgroup").read_text().splitlines()
+        lines = (root / f"proc/{process}/cgroup").read_text().splitlines()
     except OSError:
         return None
     quotas = []
@@ -46,5 +48,5 @@ def cpu_quota(root: Path = Path("/")) -> Quota | None:
             with suppress(OSError, ValueError):  # no such group, or "max"
                 quota, period = map(int, " ".join((folder / name).read_text() for name in files).split())
                 if quota > 0:
-                    quotas.append(Quota(math.ceil(quota / period), folder.stat().st_ino))
+                    quotas.append(Quota(math.ceil(quota / period), folder.stat().st_ino, quota // period))
     return min(quotas, default=None)

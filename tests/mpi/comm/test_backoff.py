@@ -1,6 +1,7 @@
 """A wait sleeps only where no other rank can need it. The clock is replaced, and the time asleep is added up."""
 
 import threading
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -95,8 +96,15 @@ def test_a_background_thread_naps_beyond_its_limit_only_when_idle_in_place_of_gl
     assert set(clock.run(1, lambda: (backoff.note_transfer(), poll()))) == {2e-3}
 
 
-@pytest.mark.parametrize(("ranks", "expected"), [("2", False), ("3", True), ("", False)])
-def test_a_rank_that_is_bound_to_one_core_counts_its_launchers(monkeypatch, ranks, expected):
+@pytest.mark.parametrize(
+    ("ranks", "quota", "expected"),
+    [("2", 0, False), ("3", 0, True), ("", 0, False), ("2", 1.5, True), ("2", 2, False), ("1", 0.5, False)],
+)
+def test_a_rank_that_is_bound_to_one_core_counts_its_launchers(monkeypatch, tmp_path, ranks, quota, expected):
+    for name, text in {"proc/1/cgroup": "0::/", "sys/fs/cgroup/cpu.max": f"{int(quota * 100) or 'max'} 100"}.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr(backoff, "cpu_quota", partial(backoff.cpu_quota, tmp_path))
     monkeypatch.setattr(backoff, "allowed_cores", lambda: {0})
     environ = {"OMPI_COMM_WORLD_LOCAL_SIZE": ranks}
     system = SimpleNamespace(environ=environ, getppid=lambda: 1, sched_getaffinity=lambda _: {0, 1})
