@@ -1,0 +1,65 @@
+"""The explorer and the fuzzer: a fixed, seeded sample of each in CI, and all of their cases in `make test-all`."""
+
+import re
+from pathlib import Path
+
+import pytest
+from limits import HANG_S
+
+from hpcdl.testing import run_ranks
+
+pytest.importorskip("torch", reason="torch is not installed")
+
+pytestmark = pytest.mark.thorough
+
+FOLDER = Path(__file__).parent
+SCENARIOS = re.findall(r"^def ([a-z]\w+)\(run\)", (FOLDER / "scenarios.py").read_text(), re.MULTILINE)
+DRIVING = r"torch/backend/(progress|posted|work|futures|messages)|runtime/(plan|chain|fast_paths)|torch/calls|locks"
+"""The files in which threads and interrupts meet."""
+
+
+def run(ranks, program, *arguments, nodes=""):
+    words, env = map(str, arguments), {"HPCDL_NODES": nodes} if nodes else {}
+    done = run_ranks(ranks, str(FOLDER / program), *words, env=env, timeout_s=3 * HANG_S)
+    assert done.returncode == 0, done.stdout + done.stderr[-8000:]
+    return done.stdout
+
+
+def explore(names, *options, nodes=""):
+    """Return by scenario how many stops were hit, and how many were seen."""
+    printed = run(2, "explore.py", *names, *options, nodes=nodes)
+    found = {name: (int(hit), int(seen)) for name, hit, seen in re.findall(r"(\w+): .* (\d+) of (\d+) stops", printed)}
+    assert [*found] == names
+    return found
+
+
+@pytest.mark.parametrize(("kind", "runs"), [("held", 15), ("interrupted", 30)])
+def test_a_sample_of_stops_in_every_scenario_gives_no_wrong_result(kind, runs):
+    names = [name for name in SCENARIOS if name.startswith("interrupted") == (kind == "interrupted")]
+    found = explore(names, "--runs", runs, "--only", DRIVING)
+    assert sum(hit for hit, _ in found.values()) > len(names)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("nodes", ["2", "1+1"])
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_no_stop_gives_a_wrong_result(name, nodes):
+    for part in ("0/2", "1/2"):
+        hit, seen = explore([name], "--rounds", 2, "--part", part, nodes=nodes)[name]
+        assert hit > seen / 2
+
+
+@pytest.mark.parametrize(
+    ("ranks", "nodes", "options"),
+    [
+        pytest.param(3, "", "--rounds 8", id="sample"),
+        pytest.param(3, "2+1", "--first 8 --rounds 4 --shake 0.02 --oracle loop", id="shaken"),
+        pytest.param(2, "", "--first 100 --rounds 100 --shake 0.02", id="two"),
+        pytest.param(3, "", "--first 200 --rounds 100", id="three"),
+        pytest.param(4, "2+2", "--first 300 --rounds 100 --oracle loop", id="four"),
+    ],
+)
+@pytest.mark.exhaustive(but=["sample", "shaken"])
+def test_random_calls_give_the_results_of_gloo(ranks, nodes, options):
+    printed = run(ranks, "fuzz_backend.py", *options.split(), nodes=nodes)
+    assert int(re.search(r"(\d+) calls, \d+ by_gloo, 0 failures", printed)[1]) > 50
