@@ -1,0 +1,39 @@
+"""The tests of the backend's messages, with each rank on a host of its own. HPCDL_NODES leaves MPI in shared memory."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from limits import HANG_S
+
+from cluster.hosts import Hosts, missing
+from hpcdl.testing.launch import environment, is_open_mpi
+
+pytestmark = [pytest.mark.thorough, pytest.mark.skipif(bool(missing()), reason=missing())]
+
+TESTS = Path(__file__).parents[1]
+LAUNCHER = """
+import os, pathlib, sys
+sys.path.append({tests!r})
+from cluster.hosts import Hosts
+count, *program = sys.argv[sys.argv.index("-n") + 1 :]
+line = Hosts(int(count)).mpiexec({mpi!r}, pathlib.Path(sys.executable).parent, 1, program)
+os.execv(line[0], line)
+"""
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.exhaustive(only="3")
+def test_messages_pass_their_tests_over_tcp(tmp_path, ranks):
+    pytest.importorskip("torch")
+    launcher = tmp_path / "launcher.py"
+    launcher.write_text(LAUNCHER.format(tests=str(TESTS), mpi="openmpi" if is_open_mpi() else "mpich"))
+    files = [TESTS / "mpi" / "torch" / f"test_torch_backend{name}.py" for name in ("", "_messages")]
+    chosen = f"message and np{ranks} and not between_nodes"  # that test sets the nodes itself
+    command = [sys.executable, "-m", "pytest", "-v", "-p", "no:cacheprovider", "-k", chosen, *files]
+    env = environment() | {"MPIEXEC": f"{sys.executable} {launcher}"}
+    with Hosts(ranks, rate=""), (log := tmp_path / "log").open("w") as file:
+        done = subprocess.run(command, cwd=TESTS.parent, env=env, stdout=file, stderr=file, timeout=HANG_S)
+    assert done.returncode == 0 and re.search(r"= \d+ passed, \d+ deselected", log.read_text()), log.read_text()
