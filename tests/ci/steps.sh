@@ -18,7 +18,7 @@ launches() {
     bound_step 0 make test-rest TESTS="${programs[*]}"
     bound_step 0 make test-finetune
     step make cluster-test
-    step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_deaths.py  # under Open MPI
+    step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_{deaths,messages}.py  # under Open MPI
     remaining_steps
 }
 
