@@ -371,7 +371,8 @@ class ProcessGroupHpcdl(NamedGroup):
             if turn:
                 turn.take()
             with profiled("send" if is_send else "recv", [tensor]):
-                lane.advance()
+                if not devices:  # else it first waits for kernels, and its turn keeps its place
+                    lane.advance()
             if not task.done:
                 is_long = self._between_nodes and _bytes_of([tensor]) > messages.SIGNALLED_BYTES
                 lane.start(at_once=is_long or bool(devices))
