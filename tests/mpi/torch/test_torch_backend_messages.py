@@ -200,7 +200,7 @@ def test_a_send_keeps_its_memory_if_the_tensor_is_given_other_memory(world, comm
         if comm.rank == 0:
             storage = StorageWeakRef(x.untyped_storage())
             x.set_()
-            assert not storage.expired()
+            assert not storage.expired() or work.is_completed()  # over TCP, MPI may have taken it at once
     assert work.wait() and x.all()
 
 
