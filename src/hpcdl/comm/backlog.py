@@ -15,7 +15,7 @@ from mpi4py import MPI
 from hpcdl.kernel.instructions import PLAIN_TAG
 
 TAG = PLAIN_TAG + 12
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 """Room is freed as soon as the receivers call MPI. Those that have died or finalised never do."""
 
 
@@ -24,6 +24,6 @@ def deliver(comm: MPI.Intracomm) -> None:
     if MPI.get_vendor()[0] == "Open MPI":  # its MPI_Finalize makes progress, and its communicators may be revoked
         return
     requests = [comm.Irecv(bytearray(), comm.rank, TAG), comm.Isend(b"", comm.rank, TAG)]
-    until = time.monotonic() + PATIENCE_S
-    while not MPI.Request.Testall(requests) and time.monotonic() < until:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not MPI.Request.Testall(requests) and time.monotonic() < deadline:
         os.sched_yield()

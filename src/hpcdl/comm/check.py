@@ -34,7 +34,7 @@ from hpcdl.tuning.short import room_bytes
 
 MARGIN_BYTES = 64
 """The room for the header before a message's data; a whole cache line, so that the data is aligned."""
-OPENING_BYTES = 64 << 10
+EAGER_BYTES = 64 << 10
 """A check of one round has room for a named algorithm's first messages, up to the longest that MPI sends eagerly."""
 
 
@@ -60,16 +60,16 @@ class Check:
 
     def __init__(self, nodes: Nodes, rank: int) -> None:
         self.nodes, self.sizes = nodes, tuple(map(len, nodes))
-        number, node = next((number, node) for number, node in enumerate(nodes) if rank in node)
+        node_index, node = next((index, node) for index, node in enumerate(nodes) if rank in node)
         self._shares_node = len(node) > 1
-        self.room = max(room_bytes(len(nodes)), OPENING_BYTES if len(nodes) <= MAX_RADIX else 0)
+        self.room = max(room_bytes(len(nodes)), EAGER_BYTES if len(nodes) <= MAX_RADIX else 0)
         """The most data in one message."""
         self._rounds = [
-            ([nodes[source][0] for source, _ in each.sources], [nodes[target][0] for target in each.targets])
-            for each in (exchanges(len(nodes), number) if rank == node[0] else ())
+            ([nodes[source][0] for source, _ in exchange.sources], [nodes[target][0] for target in exchange.targets])
+            for exchange in (exchanges(len(nodes), node_index) if rank == node[0] else ())
         ]
         sources = [source for sources, _ in self._rounds for source in sources]
-        self.inboxes = {peer: MARGIN_BYTES + at * (MARGIN_BYTES + self.room) for at, peer in enumerate(sources)}
+        self.inboxes = {peer: MARGIN_BYTES + index * (MARGIN_BYTES + self.room) for index, peer in enumerate(sources)}
         """Where the data of each peer's message arrives in the scratch."""
         self.scratch_bytes = len(sources) * (MARGIN_BYTES + self.room) + MARGIN_BYTES * bool(sources)
         self.rounds = len(self._rounds)
@@ -83,11 +83,11 @@ class Check:
         if len(self.nodes) == 1:
             return [InNode(None, INWARD), Join(), Verdict()]
         lines: list[Line] = []
-        posted: dict[tuple[type[Post], int], int] = {}
+        message_numbers: dict[tuple[type[Post], int], int] = {}
 
         def post(kind: type[Post], peer: int, lo: int, hi: int) -> None:
             """Append an Isend or Irecv of scratch bytes `lo` to `hi` and their header, and note its number."""
-            posted[kind, peer] = len(posted)
+            message_numbers[kind, peer] = len(message_numbers)
             lines.append(kind(SCRATCH, lo - HEADER_BYTES, hi, peer))
 
         def receive_all() -> None:
@@ -100,12 +100,12 @@ class Check:
             lines.append(InNode(cargo.inward, INWARD))
             receive_all()
             lines += [Join()] if self._rounds else []
-        sending: list[Line] = []
+        send_waits: list[Line] = []
         empty = Span(self.scratch_bytes, self.scratch_bytes)
         for gate, (sources, targets) in enumerate(self._rounds):
             packing, sent, _ = cargo.legs[gate] if cargo.legs else Leg((), {}, {})
             spans = {peer: sent.get(peer, empty) for peer in targets}
-            lines += [*sending, *packing]
+            lines += [*send_waits, *packing]
             lines += [Stamp(lo - HEADER_BYTES) for lo in {lo for lo, _ in spans.values()}]
             lines.append(Enter(gate))
             for peer, span in spans.items():
@@ -114,12 +114,12 @@ class Check:
             if not gate and not self._shares_node:
                 receive_all()
             for peer in sources:
-                lines += [Wait([posted[Irecv, peer]]), Merge(self.inboxes[peer] - HEADER_BYTES)]
-            sending = [Wait([posted[Isend, peer]]) for peer in targets]
+                lines += [Wait([message_numbers[Irecv, peer]]), Merge(self.inboxes[peer] - HEADER_BYTES)]
+            send_waits = [Wait([message_numbers[Isend, peer]]) for peer in targets]
         if self._shares_node:
             lines += [Enter(len(self._rounds)), InNode(cargo.outward, OUTWARD)]
             lines += [Join()] if holds_node else [Leave(), Join()]
-        return [*lines, *sending, Verdict(), *cargo.unpacking]
+        return [*lines, *send_waits, Verdict(), *cargo.unpacking]
 
     def is_direct(self, group: Sequence[int]) -> bool:
         """Return whether the group is the whole communicator, one rank a node, and all exchange codes in one round."""
@@ -132,12 +132,18 @@ class Check:
         `first` peers' codes; and the remaining lines.
         """
         lines, count = self.lines(), len(self.inboxes)
-        at = next(number for number, each in enumerate(lines) if isinstance(each, Wait))
-        heard = {peer: lines[at + 2 * number : at + 2 * number + 2] for number, peer in enumerate(self.inboxes)}
-        waits = (line.messages[0] for line in lines[at:] if isinstance(line, Wait))
+        first_wait = next(number for number, line in enumerate(lines) if isinstance(line, Wait))
+        lines_by_peer = {
+            peer: lines[first_wait + 2 * number : first_wait + 2 * number + 2]
+            for number, peer in enumerate(self.inboxes)
+        }
+        waits = (line.messages[0] for line in lines[first_wait:] if isinstance(line, Wait))
         receives = dict(zip(self.inboxes, waits, strict=False))
-        sooner, later = ([each for peer in heard if (peer in first) == side for each in heard[peer]] for side in (1, 0))
-        return lines[:at], receives, sooner, later + lines[at + 2 * count :]
+        first_lines, other_lines = (
+            [line for peer in lines_by_peer if (peer in first) == is_first for line in lines_by_peer[peer]]
+            for is_first in (1, 0)
+        )
+        return lines[:first_wait], receives, first_lines, other_lines + lines[first_wait + 2 * count :]
 
     def skipped(self, *, holds_node: bool = False) -> list[Line]:
         """Return the lines that replace a skipped check. They send nothing, but keep overlapping calls in order."""

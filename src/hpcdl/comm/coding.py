@@ -32,18 +32,18 @@ class Coder:
         self._forced = settings.CODING if native else bool(settings.CODING)
         self.is_on = bool(self._forced)
         """Whether the port sends through `Isend`."""
-        self._last: tuple[MPI.Request | None, object, bytes | None] = None, None, None
+        self._last_send: tuple[MPI.Request | None, object, bytes | None] = None, None, None
         """The last send: its request, its segment's place, and the coded bytes."""
-        self._had_core_ns = 0
+        self._cpu_time_ns = 0
 
     def Isend(self, segment: memoryview, dtype: str, peer: int, tag: int) -> MPI.Request:
         """Start sending a segment of floats, coded if that pays. The request keeps the coded bytes until it ends."""
-        place, (request, last_place, coded) = (address(segment), len(segment), dtype), self._last
+        segment_key, (request, last_key, coded) = (address(segment), len(segment), dtype), self._last_send
         # A sum goes to all peers. While an earlier send of it is in flight, it cannot have changed.
-        if not (request and place == last_place):
+        if not (request and segment_key == last_key):
             coded = self._pack(segment, dtype)
         request = self._wire.Isend(coded or segment, peer, tag)
-        self._last = request, place, coded
+        self._last_send = request, segment_key, coded
         traffic.saved_bytes += len(segment) - len(coded or segment)
         return request
 
@@ -51,9 +51,9 @@ class Coder:
         """Return the coded segment, or None if it does not shrink or the switch sees no gain in trying."""
         if not self._forced and (self.is_paused or not self._switch.wants_next(computing=engine.is_computing())):
             return None
-        began = thread_time_ns()
+        start_ns = thread_time_ns()
         coded = pack(dtype, segment)
-        self._switch.packed(len(segment), len(coded or segment), thread_time_ns() - began)
+        self._switch.packed(len(segment), len(coded or segment), thread_time_ns() - start_ns)
         return coded
 
     def decode(self, segment: memoryview, dtype: str, coded_bytes: int) -> None:
@@ -62,10 +62,10 @@ class Coder:
 
     def received(self, nbytes: int, took_ns: int) -> None:
         """Let the switch time the link by `nbytes` that have arrived in `took_ns`."""
-        had_core_ns = process_time_ns() + Backoff.background_ns
-        spare_ns, self._had_core_ns = min(took_ns, had_core_ns - self._had_core_ns), had_core_ns
+        cpu_time_ns = process_time_ns() + Backoff.background_ns
+        available_ns, self._cpu_time_ns = min(took_ns, cpu_time_ns - self._cpu_time_ns), cpu_time_ns
         if not engine.is_computing():  # or the time would be that of the computation
-            self._switch.received(max(1, took_ns) / nbytes, spare_ns / nbytes)
+            self._switch.received(max(1, took_ns) / nbytes, available_ns / nbytes)
             engine.link_ns = self._switch.link_ns
             self.is_on = self._switch.is_on if self._forced is None else self._forced
 
@@ -73,8 +73,8 @@ class Coder:
 @contextmanager
 def paused() -> Iterator[None]:
     """Code nothing in this block, unless HPCDL_CODING=1. It is for timing calls on made-up data."""
-    before, Coder.is_paused = Coder.is_paused, True
+    was_paused, Coder.is_paused = Coder.is_paused, True
     try:
         yield
     finally:
-        Coder.is_paused = before
+        Coder.is_paused = was_paused

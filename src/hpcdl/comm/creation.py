@@ -29,20 +29,20 @@ negative tag also gives a creation the highest priority."""
 def creating(call: Callable[[], Result], check_errors: Callable[[], object]) -> Generator[Any, None, Result]:
     """Return the steps of a blocking call that creates communicators."""
     if open_mpi() and has_threads() and kernel.create_and_free:
-        call = partial(_letting_others_pass, call, kernel.create_and_free)
+        call = partial(_call_while_lifting_ban, call, kernel.create_and_free)
     return without_blocking(call, check_errors)
 
 
 def by_group(comm: MPI.Intracomm) -> MPI.Intracomm:
     """Duplicate an Open MPI communicator with messages that neither its collectives nor its receives can match."""
-    group, made = comm.Get_group(), ctypes.c_void_p()
+    group, handle = comm.Get_group(), ctypes.c_void_p()
     failed = open_mpi().ompi_comm_create_group(
-        ctypes.c_void_p(comm.handle), ctypes.c_void_p(group.handle), HIDDEN_TAG, ctypes.byref(made)
+        ctypes.c_void_p(comm.handle), ctypes.c_void_p(group.handle), HIDDEN_TAG, ctypes.byref(handle)
     )
     group.Free()
-    if failed or made.value is None:
+    if failed or handle.value is None:
         raise MPI.Exception(MPI.ERR_INTERN)
-    return MPI.Intracomm(MPI.Comm.fromhandle(made.value))
+    return MPI.Intracomm(MPI.Comm.fromhandle(handle.value))
 
 
 @cache
@@ -55,15 +55,15 @@ def open_mpi() -> Any:
     return library if hasattr(library, "ompi_comm_create_group") else None
 
 
-def _letting_others_pass(call: Callable[[], Result], create_and_free: Callable[..., object]) -> Result:
-    alone = by_group(MPI.COMM_SELF)  # without our attributes, whose callbacks would need the GIL
-    group, flag, entered = alone.Get_group(), bytearray(1), threading.Lock()
-    creation = _address(open_mpi().ompi_comm_create_group), alone.handle, group.handle, HIDDEN_TAG
-    arguments = creation, _address(open_mpi().MPI_Comm_free), entered.release, flag
+def _call_while_lifting_ban(call: Callable[[], Result], create_and_free: Callable[..., object]) -> Result:
+    self_comm = by_group(MPI.COMM_SELF)  # without our attributes, whose callbacks would need the GIL
+    group, stop_flag, entered = self_comm.Get_group(), bytearray(1), threading.Lock()
+    creation = _function_address(open_mpi().ompi_comm_create_group), self_comm.handle, group.handle, HIDDEN_TAG
+    arguments = creation, _function_address(open_mpi().MPI_Comm_free), entered.release, stop_flag
     thread = threading.Thread(target=create_and_free, args=arguments, name="hpcdl set-up", daemon=True)
 
     def stop() -> None:
-        flag[0] = 1
+        stop_flag[0] = 1
         thread.join()
 
     entered.acquire()
@@ -76,8 +76,8 @@ def _letting_others_pass(call: Callable[[], Result], create_and_free: Callable[.
         stop()
         if engine.unfinished.pop(stop, None):  # else MPI is being finalised
             group.Free()
-            alone.Free()
+            self_comm.Free()
 
 
-def _address(function: Any) -> int | None:
+def _function_address(function: Any) -> int | None:
     return ctypes.cast(function, ctypes.c_void_p).value

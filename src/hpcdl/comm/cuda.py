@@ -56,27 +56,27 @@ def detect(
     """Decide from mpi4py's `get_vendor` and `Get_library_version`, the loaded libraries and the environment."""
     (name, version), description = vendor, description.lower()
     if "cray mpich" in description:  # with the switch on and its GPU transport not linked, MPI_Init aborts
-        return _switch("Cray MPICH", "MPICH_GPU_SUPPORT_ENABLED", environ)
+        return _from_variable("Cray MPICH", "MPICH_GPU_SUPPORT_ENABLED", environ)
     if name == "Open MPI" and version < (5,):
         return Awareness(False, "Open MPI before version 5 reports how it was built, not whether GPU support is on")
-    answer = _query(libraries, rocm)
+    answer = _query_libraries(libraries, rocm)
     if "mvapich" in f"{name.lower()} {description}":
         variable = "MV2_USE_ROCM" if rocm else "MV2_USE_CUDA"
         # A build without GPU support ignores the switch. Its description has the options it was configured with.
-        built = answer.aware or any(
+        is_built_for_gpus = answer.aware or any(
             word in description for word in ("-gdr", "-enable-rocm" if rocm else "-enable-cuda")
         )
-        if built and ("mvapich2" in f"{name.lower()} {description}" or variable in environ):
-            return _switch("MVAPICH", variable, environ)
+        if is_built_for_gpus and ("mvapich2" in f"{name.lower()} {description}" or variable in environ):
+            return _from_variable("MVAPICH", variable, environ)
     return answer
 
 
-def _switch(mpi: str, variable: str, environ: Mapping[str, str]) -> Awareness:
-    on = environ.get(variable, "").strip() == "1"
-    return Awareness(on, f"{mpi} has {variable}=1" if on else f"{mpi} needs {variable}=1")
+def _from_variable(mpi: str, variable: str, environ: Mapping[str, str]) -> Awareness:
+    is_on = environ.get(variable, "").strip() == "1"
+    return Awareness(is_on, f"{mpi} has {variable}=1" if is_on else f"{mpi} needs {variable}=1")
 
 
-def _query(libraries: Sequence[Any], rocm: bool) -> Awareness:
+def _query_libraries(libraries: Sequence[Any], rocm: bool) -> Awareness:
     """Ask the library. MPICH's general query comes first: in version 3.4 the one for CUDA can abort."""
     for library in libraries:
         if hasattr(library, "MPIX_GPU_query_support"):
@@ -84,15 +84,15 @@ def _query(libraries: Sequence[Any], rocm: bool) -> Awareness:
             failed = library.MPIX_GPU_query_support(
                 GPU_SUPPORT_HIP if rocm else GPU_SUPPORT_CUDA, ctypes.pointer(supported)
             )
-            return _answer("MPIX_GPU_query_support", not failed and supported.value == 1)
+            return _from_query("MPIX_GPU_query_support", not failed and supported.value == 1)
     for function in ("MPIX_Query_rocm_support", "MPIX_Query_hip_support") if rocm else ("MPIX_Query_cuda_support",):
         for library in libraries:
             if hasattr(library, function):
-                return _answer(function, getattr(library, function)() == 1)
+                return _from_query(function, getattr(library, function)() == 1)
     return Awareness(False, "this MPI has no query for GPU support")
 
 
-def _answer(function: str, aware: bool) -> Awareness:
+def _from_query(function: str, aware: bool) -> Awareness:
     return Awareness(aware, f"{function} says {'yes' if aware else 'no'}")
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import resource
 from contextlib import suppress
 
-SPARE = 512
+RESERVED_DESCRIPTORS = 512
 """What MPI, the data loader and the program are left at least."""
 
 
 def make_room(ranks: int) -> None:
     """Raise the soft limit if it is too low for a connection from every rank, as torch's store needs."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < ranks + SPARE:
+    if 0 <= soft < ranks + RESERVED_DESCRIPTORS:
         wanted = soft + 2 * ranks
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted if hard < 0 else min(wanted, hard), hard))

@@ -31,13 +31,13 @@ def raise_on_all_ranks(comm: MPI.Comm, kind: type[Exception] | None = None) -> I
     try:
         yield
     except Exception as error:
-        _, line = _gather_errors(comm, error)
+        _, message = _gather_errors(comm, error)
         if kind is None:
             raise
-        raise kind(line) from error
-    error_class, line = _gather_errors(comm, None)
-    if line:
-        raise (kind or error_class)(line)
+        raise kind(message) from error
+    error_class, message = _gather_errors(comm, None)
+    if message:
+        raise (kind or error_class)(message)
 
 
 def any_problem(comm: MPI.Comm, problem: str | None) -> str | None:
@@ -65,7 +65,9 @@ def _gather_errors(comm: MPI.Comm, error: Exception | None) -> tuple[type[Except
     Both come from the lowest rank that failed. The message is None if no rank did.
     """
     errors = watched(comm).allgather(error and (_portable_class(error), _message(error)))
-    return next((each[0] for each in errors if each), HpcdlError), _summarise([each and each[1] for each in errors])
+    return next((entry[0] for entry in errors if entry), HpcdlError), _summarise(
+        [entry and entry[1] for entry in errors]
+    )
 
 
 def _summarise(problems: Sequence[str | None]) -> str | None:
@@ -73,14 +75,14 @@ def _summarise(problems: Sequence[str | None]) -> str | None:
 
     Unless all ranks have that message, append which ranks do, and whether others have a different one.
     """
-    first = next((problem for problem in problems if problem), None)
-    if first is None or all(problem == first for problem in problems):
-        return first
-    ranks = [rank for rank, problem in enumerate(problems) if problem == first]
-    has_others = any(problem and problem != first for problem in problems)
+    message = next((problem for problem in problems if problem), None)
+    if message is None or all(problem == message for problem in problems):
+        return message
+    ranks = [rank for rank, problem in enumerate(problems) if problem == message]
+    has_others = any(problem and problem != message for problem in problems)
     where = f"on rank {ranks[0]}" if len(ranks) == 1 else f"on {len(ranks)} ranks, the first is {ranks[0]}"
     suffix = "; others report something else" if has_others else ""
-    return f"{first} ({where} of {len(problems)}{suffix})"
+    return f"{message} ({where} of {len(problems)}{suffix})"
 
 
 def _portable_class(error: Exception) -> type[Exception]:
@@ -89,11 +91,14 @@ def _portable_class(error: Exception) -> type[Exception]:
     Only built-in and hpcdl classes qualify, since other ranks may not have imported the rest. The fallback is
     HpcdlError.
     """
-    for kind in type(error).__mro__:
-        if issubclass(kind, SELF_EXPLANATORY) and kind.__module__.partition(".")[0] in ("builtins", "hpcdl"):
+    for error_class in type(error).__mro__:
+        if issubclass(error_class, SELF_EXPLANATORY) and error_class.__module__.partition(".")[0] in (
+            "builtins",
+            "hpcdl",
+        ):
             with suppress(TypeError):  # some classes, such as UnicodeDecodeError, need more arguments
-                kind("")
-                return kind
+                error_class("")
+                return error_class
     return HpcdlError
 
 

@@ -25,7 +25,7 @@ from hpcdl.tuning import table
 CARD_BYTES = ROW_BYTES + 128
 """Room for what a rank says."""
 
-ALONE = '[0,"",0,0,"",[]]'
+BLANK_CARD = '[0,"",0,0,"",[]]'
 """What a rank that has nobody to be asked by says of itself."""
 
 
@@ -52,36 +52,36 @@ class Introduction(NamedTuple):
 def own_card() -> str:
     """Return what this process says of itself."""
     own = watch.watch() if MPI.COMM_WORLD.size > 1 or settings.TRACE else None
-    return f"{os.getpid()} {_node()}\n{kernel.NATIVE:d}{_has_rdma():d}\n{own.card() if own else ALONE}"
+    return f"{os.getpid()} {_node_label()}\n{kernel.NATIVE:d}{_has_rdma():d}\n{own.card() if own else BLANK_CARD}"
 
 
 def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generator[Any, None, Introduction]:
     """The steps of exchanging the cards, with the length of the tuning table and the names of the spare queues."""
-    tuned = table.known() if wire.rank == 0 else None
-    pickled = pickle.dumps(tuned.of_size(wire.size)) if tuned else b""
+    tuning_table = table.known() if wire.rank == 0 else None
+    pickled = pickle.dumps(tuning_table.of_size(wire.size)) if tuning_table else b""
     spares = queues.offer()
     try:
         card += f"\n{len(pickled)}\n{bool(settings.TOPOLOGY):d}\n{' '.join(spare.name for spare in spares)}"
         rows = [row.split("\n") for row in (yield from exchange(wire, card, CARD_BYTES))]
-        members, flags, cards, lengths, topologies, offers = zip(*rows, strict=True)
-        found = queues.choose(spares, offers, members) if wants_queues else None
+        members, flags, watchdog_cards, table_lengths, topologies, offers = zip(*rows, strict=True)
+        reused_queues = queues.choose(spares, offers, members) if wants_queues else None
     finally:
         queues.keep(spares)
-    if nbytes := int(lengths[0]):
+    if nbytes := int(table_lengths[0]):
         received = bytearray(pickled or nbytes)
         yield keep_alive(wire.Ibcast(received), received)
-        tuned = pickle.loads(received)
+        tuning_table = pickle.loads(received)
     labels = [member.partition(" ")[2] for member in members]
-    nodes = yield from _nodes(wire, labels)
+    nodes = yield from _find_nodes(wire, labels)
     order = None
     if "1" in topologies:
         addresses = yield from exchange(wire, racks.own_row())
-        topology, order = racks.network(addresses, nodes, tuned.topology if tuned else None)
-        tuned = table.with_topology(tuned, topology)
+        topology, order = racks.network(addresses, nodes, tuning_table.topology if tuning_table else None)
+        tuning_table = table.with_topology(tuning_table, topology)
     can_share = all(labels[rank] == labels[node[0]] for node in nodes for rank in node)
-    peers, has_kernel = watch.parse_all(cards), [each[0] == "1" for each in flags]
-    over_tcp = any(each[1] == "0" for each in flags)
-    return Introduction(members, peers, has_kernel, over_tcp, nodes, can_share, tuned, found, order)
+    peers, has_kernel = watch.parse_all(watchdog_cards), [rank_flags[0] == "1" for rank_flags in flags]
+    over_tcp = any(rank_flags[1] == "0" for rank_flags in flags)
+    return Introduction(members, peers, has_kernel, over_tcp, nodes, can_share, tuning_table, reused_queues, order)
 
 
 @cache
@@ -89,28 +89,28 @@ def _has_rdma() -> bool:
     return rdma.transport().is_rdma
 
 
-def _node() -> str:
+def _node_label() -> str:
     """What is equal on the ranks of one node, whether it is a real one or pretended."""
-    pretended = parse_nodes(settings.NODES, MPI.COMM_WORLD.size) if settings.NODES else ()
-    number = next((number for number, ranks in enumerate(pretended) if MPI.COMM_WORLD.rank in ranks), "")
+    emulated_nodes = parse_nodes(settings.NODES, MPI.COMM_WORLD.size) if settings.NODES else ()
+    number = next((number for number, ranks in enumerate(emulated_nodes) if MPI.COMM_WORLD.rank in ranks), "")
     return f"{label()} {number}"
 
 
-def _nodes(wire: MPI.Intracomm, labels: list[str]) -> Generator[Any, None, Nodes]:
+def _find_nodes(wire: MPI.Intracomm, labels: list[str]) -> Generator[Any, None, Nodes]:
     """The ranks of each node, from what `_node` says on each rank. A collective call."""
     containers = {label.rpartition(" ")[0] for label in set(labels)}
     if len({label.partition(" ")[0] for label in containers}) == len(containers):
         return group_by(labels)
 
     # Several containers run on one kernel. The launcher knows whether each is a node, or holds a rank of one node.
-    def first_ranks() -> list[int]:
-        local = wire.Split_type(MPI.COMM_TYPE_SHARED)
-        first = local.bcast(wire.rank)
-        local.Free()
-        return wire.allgather(first)
+    def gather_node_leaders() -> list[int]:
+        node_comm = wire.Split_type(MPI.COMM_TYPE_SHARED)
+        leader = node_comm.bcast(wire.rank)
+        node_comm.Free()
+        return wire.allgather(leader)
 
-    firsts = yield from creating(first_ranks, lambda: None)
-    return group_by(zip(firsts, (label.rpartition(" ")[2] for label in labels), strict=True))
+    node_leaders = yield from creating(gather_node_leaders, lambda: None)
+    return group_by(zip(node_leaders, (label.rpartition(" ")[2] for label in labels), strict=True))
 
 
 __getattr__ = old_names(__name__)

@@ -26,23 +26,23 @@ class Jobs:
         self._never_inline = never_inline
         self._queue: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
         self._lock, self._is_running = threading.Lock(), False
-        self._last: Future[Any] | None = None
+        self._last_future: Future[Any] | None = None
         self._nap_s, self._awaited_at = nap_s, 0
 
     def submit(self, job: Callable[[], T]) -> Future[T]:
         """Start a job after the earlier ones, and return its future. If MPI allows no second thread, run it now."""
         future: Future[T] = Future()
-        self._last = future
+        self._last_future = future
         if not (has_threads() or self._never_inline):
             future.set_result(job())
             return future
         with self._lock:
             self._queue.append((job, future))
-            starts, self._is_running = not self._is_running, True
-        if starts and has_threads():
-            engine.run(self._work)
-        elif starts:
-            threading.Thread(target=self._work, name="hpcdl jobs", daemon=True).start()
+            needs_runner, self._is_running = not self._is_running, True
+        if needs_runner and has_threads():
+            engine.run(self._run_jobs)
+        elif needs_runner:
+            threading.Thread(target=self._run_jobs, name="hpcdl jobs", daemon=True).start()
         return future
 
     def wait(self, future: Future[Any]) -> None:
@@ -55,10 +55,10 @@ class Jobs:
 
     def drain(self) -> None:
         """Wait until all jobs have returned or raised."""
-        if self._last is not None:
-            self.wait(self._last)
+        if self._last_future is not None:
+            self.wait(self._last_future)
 
-    def _work(self) -> None:
+    def _run_jobs(self) -> None:
         background.nap_s = lambda: 0 if self._awaited_at else self._nap_s
         while self._run_next():
             pass
@@ -70,22 +70,22 @@ class Jobs:
                 self._is_running = False
                 return False
             job, future = self._queue.popleft()
-        end: Callable[[Any], None] = future.set_result
-        began = now()
+        complete: Callable[[Any], None] = future.set_result
+        start_ns = now()
         try:
             outcome = job()
         except BaseException as error:
-            end, outcome = future.set_exception, error
+            complete, outcome = future.set_exception, error
         del job  # the waiter may count on its arguments being free
-        self._note_exposure(began)
-        end(outcome)
+        self._record_wait_time(start_ns)
+        complete(outcome)
         return True
 
-    def _note_exposure(self, began: int) -> None:
+    def _record_wait_time(self, start_ns: int) -> None:
         """Record for the operations of the job that began then since when the rank has waited for them."""
         thread = threading.get_ident()
         for operation in reversed(copied(operations)):
-            if operation[BEGAN] < began:
+            if operation[BEGAN] < start_ns:
                 break
             if operation[THREAD] == thread:
                 operation[NEEDED:] = [self._awaited_at]

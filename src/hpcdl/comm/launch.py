@@ -50,36 +50,36 @@ def classify(environ: Mapping[str, str] = os.environ) -> Launch:
     The result also has the job's size, this process's rank and the process management interface, as far as the
     environment gives them. The launcher is NOBODY if there is none, and UNKNOWN if HPCDL_DETECT=0 forbids detection.
     """
-    if not _detect(environ):
+    if not _may_detect(environ):
         return Launch(UNKNOWN)
 
-    def number(*names: str) -> int | None:
+    def first_integer(*names: str) -> int | None:
         """Return the value of the first of these environment variables that holds an integer, or None."""
         return next((int(environ[name]) for name in names if environ.get(name, "").isdecimal()), None)
 
     # torchrun comes first: any variables of srun or mpiexec then describe torchrun's process, not this one.
     # The command hpcdl run sets that variable too, but repeats its value in OWN_RUN_ID.
     if environ.get("TORCHELASTIC_RUN_ID") not in (None, environ.get(OWN_RUN_ID)):
-        return Launch(TORCHRUN, number("WORLD_SIZE"), number("RANK"))
+        return Launch(TORCHRUN, first_integer("WORLD_SIZE"), first_integer("RANK"))
     if "OMPI_COMM_WORLD_RANK" in environ:
-        return Launch(OPEN_MPI, number("OMPI_COMM_WORLD_SIZE"), number("OMPI_COMM_WORLD_RANK"), "pmix")
+        return Launch(OPEN_MPI, first_integer("OMPI_COMM_WORLD_SIZE"), first_integer("OMPI_COMM_WORLD_RANK"), "pmix")
     if "PMI_RANK" in environ:
-        size, rank = number("PMI_SIZE"), number("PMI_RANK")
+        size, rank = first_integer("PMI_SIZE"), first_integer("PMI_RANK")
         # MPICH's and Intel's mpiexec (Hydra) set MPI_LOCALNRANKS; srun's pmi2 plugin does not.
         if "PMI_JOBID" in environ and "MPI_LOCALNRANKS" not in environ:
             return Launch(SRUN, size, rank, "pmi2")
-        intel = any(name.startswith(("I_MPI_HYDRA_", "HYDRA_BSTRAP_")) for name in environ)
-        return Launch(INTEL if intel else HYDRA, size, rank, "pmi1")
-    step, size = number("SLURM_STEP_ID"), number("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
+        is_intel = any(name.startswith(("I_MPI_HYDRA_", "HYDRA_BSTRAP_")) for name in environ)
+        return Launch(INTEL if is_intel else HYDRA, size, rank, "pmi1")
+    step, size = first_integer("SLURM_STEP_ID"), first_integer("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
     if step is not None and step not in NO_STEPS:  # NO_STEPS: reserved IDs, which no step of srun has
-        return Launch(SRUN, size, number("SLURM_PROCID"), "pmix" if "PMIX_RANK" in environ else "")
+        return Launch(SRUN, size, first_integer("SLURM_PROCID"), "pmix" if "PMIX_RANK" in environ else "")
     if "PMIX_RANK" in environ:  # PRRTE, on which Open MPI's mpiexec is built
-        return Launch(OPEN_MPI, None, number("PMIX_RANK"), "pmix")
+        return Launch(OPEN_MPI, None, first_integer("PMIX_RANK"), "pmix")
     if "SLURM_JOB_ID" in environ:
         # A batch script has SLURM_TASK_PID and no step ID; salloc's shell lacks the former or has a reserved step ID.
         # The job's name cannot tell them apart, since users also name batch jobs bash.
-        batch = "SLURM_TASK_PID" in environ and step not in NO_STEPS
-        return Launch(BATCH if batch else SHELL, number("SLURM_NTASKS"))
+        is_batch = "SLURM_TASK_PID" in environ and step not in NO_STEPS
+        return Launch(BATCH if is_batch else SHELL, first_integer("SLURM_NTASKS"))
     return Launch(NOBODY)
 
 
@@ -91,19 +91,19 @@ def under_launcher(environ: Mapping[str, str] = os.environ) -> bool:
 def wrong_size(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
     """Return a warning if MPI's world has one rank although the launcher announces several, else None."""
     name = next((name for name in SIZES if environ.get(name, "").isdecimal()), None)
-    if not _detect(environ) or size > 1 or name is None or int(environ[name]) <= 1:
+    if not _may_detect(environ) or size > 1 or name is None or int(environ[name]) <= 1:
         return None
     conflict = f"{name} says {environ[name]} processes, but MPI says this is rank 0 of 1"
-    by = classify(environ).by
-    if by in (BATCH, SHELL):
-        return f"{conflict}: {by} is one process. {right_launcher(vendor)}"
+    launcher = classify(environ).by
+    if launcher in (BATCH, SHELL):
+        return f"{conflict}: {launcher} is one process. {right_launcher(vendor)}"
     return f"{conflict}: if they were started together, each now trains alone. {right_launcher(vendor)}"
 
 
 def started_alone(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
     """Return an error if a launcher has started several processes and MPI knows of this one alone, else None."""
-    wrong = wrong_size(size, environ, vendor) if under_launcher(environ) else None
-    return wrong and f"{wrong}. If they are meant to be independent, set HPCDL_DETECT=0"
+    warning = wrong_size(size, environ, vendor) if under_launcher(environ) else None
+    return warning and f"{warning}. If they are meant to be independent, set HPCDL_DETECT=0"
 
 
 def right_launcher(vendor: str = "") -> str:
@@ -124,17 +124,17 @@ def right_launcher(vendor: str = "") -> str:
 def contradiction(rank: int, size: int, environ: Mapping[str, str] = os.environ) -> str | None:
     """Return a warning if RANK or WORLD_SIZE, which torch reads, differs from MPI's value, else None."""
     expected = {"RANK": rank, "WORLD_SIZE": size}
-    wrong = [
+    conflicts = [
         f"{name}={environ[name]}" for name, value in expected.items() if name in environ and environ[name] != str(value)
     ]
-    if not _detect(environ) or not wrong:
+    if not _may_detect(environ) or not conflicts:
         return None
-    return f"{' and '.join(wrong)} contradict MPI, for which this is rank {rank} of {size}: MPI's ranks count here"
+    return f"{' and '.join(conflicts)} contradict MPI, for which this is rank {rank} of {size}: MPI's ranks count here"
 
 
 def cores_per_rank(comm: MPI.Comm) -> int:
     """Return how many cores each rank of this node may use, with or without binding. A collective call."""
-    ranks, cores, allowed = _node(comm)
+    ranks, cores, allowed = _count_node_cores(comm)
     return max(1, min(allowed, cores // ranks))
 
 
@@ -142,7 +142,7 @@ def crowding(comm: MPI.Comm) -> str | None:
     """Return a hint on all ranks if any node has more ranks than cores, else None. A collective call."""
     from mpi4py import MPI
 
-    nodes = [(ranks, cores) for ranks, cores, _ in watched(comm).allgather(_node(comm))]
+    nodes = [(ranks, cores) for ranks, cores, _ in watched(comm).allgather(_count_node_cores(comm))]
     ranks, cores = max(nodes, key=lambda node: node[0] / node[1])
     return crowded(ranks, cores, MPI.get_vendor()[0])
 
@@ -157,12 +157,12 @@ def crowded(ranks: int, cores: int, vendor: str, environ: Mapping[str, str] = os
     return hint
 
 
-def _detect(environ: Mapping[str, str]) -> bool:
+def _may_detect(environ: Mapping[str, str]) -> bool:
     """Return whether the launcher may be detected from the environment: True unless HPCDL_DETECT is off."""
     return truth(environ.get("HPCDL_DETECT", "")) is not False  # settings.py refuses an unknown word
 
 
-def _node(comm: MPI.Comm) -> tuple[int, int, int]:
+def _count_node_cores(comm: MPI.Comm) -> tuple[int, int, int]:
     """Return this node's number of ranks, the cores that they may use together, and those of this rank alone."""
     from mpi4py import MPI
 
@@ -173,5 +173,5 @@ def _node(comm: MPI.Comm) -> tuple[int, int, int]:
     cores = len(set[int]().union(*(cores for cores, _ in gathered)))
     quotas = {quota for _, quota in gathered}  # ranks of one control group share one
     if None not in quotas:
-        cores = min(cores, sum(each.cores for each in quotas))
+        cores = min(cores, sum(quota.cores for quota in quotas))
     return len(gathered), cores, min(len(allowed), quota.cores) if quota else len(allowed)

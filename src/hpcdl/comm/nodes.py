@@ -24,10 +24,10 @@ def parse_nodes(text: str, size: int) -> Nodes:
 
     "3+1" are the sizes of nodes that hold the ranks one after the other, "0,1,0,1" is the node of each rank.
     """
-    plain = re.sub(r"\s", "", text)
-    if re.fullmatch(r"\d+(,\d+)+", plain) and plain.count(",") + 1 == size:
-        return group_by(plain.split(","))
-    if re.fullmatch(r"[1-9]\d*(\+[1-9]\d*)*", plain) and sum(sizes := [*map(int, plain.split("+"))]) == size:
+    compact = re.sub(r"\s", "", text)
+    if re.fullmatch(r"\d+(,\d+)+", compact) and compact.count(",") + 1 == size:
+        return group_by(compact.split(","))
+    if re.fullmatch(r"[1-9]\d*(\+[1-9]\d*)*", compact) and sum(sizes := [*map(int, compact.split("+"))]) == size:
         return packed(sizes, range(size))
     raise ValueError(
         f"HPCDL_NODES={text}: expected sizes of nodes that add up to {size}, such as 3+1 for 4 ranks, or the node of "

@@ -21,7 +21,7 @@ def before_first_reduction(action: Callable[[], object]) -> None:
     """Call `action` whenever this rank is about to make the first lower-case reduction on any communicator."""
     keyval = MPI.Comm.Create_keyval()  # like mpi4py's own, a duplicate does not inherit it
 
-    def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
+    def wrap(method: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(method)
         def reduction(self: MPI.Comm, *arguments: Any, **keywords: Any) -> Any:
             if not self or self.Get_attr(keyval):
@@ -33,7 +33,7 @@ def before_first_reduction(action: Callable[[], object]) -> None:
 
         return reduction
 
-    for kind in MPI.Comm, MPI.Intracomm, MPI.Intercomm:
-        (namespace,) = gc.get_referents(vars(kind))  # an extension type refuses setattr
-        namespace.update({name: wrapped(namespace[name]) for name in METHODS if name in namespace})
-        ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
+    for comm_class in MPI.Comm, MPI.Intracomm, MPI.Intercomm:
+        (namespace,) = gc.get_referents(vars(comm_class))  # an extension type refuses setattr
+        namespace.update({name: wrap(namespace[name]) for name in METHODS if name in namespace})
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(comm_class))

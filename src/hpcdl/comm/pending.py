@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 Request = TypeVar("Request", bound="MPI.Request")
 
 
-def keep_past_exit(thing: object) -> None:
+def keep_past_exit(value: object) -> None:
     """Never free it: MPI_Finalize still delivers messages, and mpi4py calls it after Python has cleared its modules."""
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
 
 
 _pending: dict[int, tuple[MPI.Request, tuple[object, ...]]] = {}

@@ -17,13 +17,13 @@ from mpi4py import MPI
 
 PROBES, MOST_ROUNDS = 4, 64
 """Calls are timed in rounds of so many."""
-BUSY = 2.5
+BUSY_RATIO = 2.5
 """A round has moved data if it takes this many times as long as an idle one."""
 BURST_ROUNDS = 4
 """This many such rounds in a row are no accident. After a nap, cold caches slow the first ones."""
-DRIFT = 1.0005
+IDLE_DRIFT = 1.0005
 """The estimate of an idle round rises by this factor while none is as short: more connections make MPI slower."""
-AWAY_NS = 500_000
+MAX_PREEMPTED_NS = 500_000
 """Pumping ends once its thread was off the processor for this long. An MPI that is set to yield when it is idle gives
 a computing thread a whole time slice at each call, and the switches would pass for work."""
 
@@ -46,15 +46,15 @@ class Pump:
             request.Wait()
 
     def _until_idle(self, probe: Callable[[], object]) -> bool:
-        before = thread_time_ns()
-        away = monotonic_ns() - before
+        previous_cpu_ns = thread_time_ns()
+        off_cpu_ns = monotonic_ns() - previous_cpu_ns
         for rounds in range(MOST_ROUNDS):
             for _ in range(PROBES):
                 probe()
-            after = thread_time_ns()
-            took, before = after - before, after
-            self._idle_ns = min(max(took, 1000), DRIFT * self._idle_ns)
-            if took < BUSY * self._idle_ns or monotonic_ns() - after > away + AWAY_NS:
+            cpu_ns = thread_time_ns()
+            round_ns, previous_cpu_ns = cpu_ns - previous_cpu_ns, cpu_ns
+            self._idle_ns = min(max(round_ns, 1000), IDLE_DRIFT * self._idle_ns)
+            if round_ns < BUSY_RATIO * self._idle_ns or monotonic_ns() - cpu_ns > off_cpu_ns + MAX_PREEMPTED_NS:
                 return False
             self.bursts += rounds + 1 == BURST_ROUNDS
         return True

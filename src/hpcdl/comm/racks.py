@@ -14,7 +14,7 @@ from hpcdl.collectives.timing.topology import SWITCH, SYNTAX, FatTree
 from hpcdl.errors import VariableError
 
 SLURM = "slurm"
-SETTING_CHARACTERS, LEVELS = 100, 8
+MAX_SETTING_LENGTH, MAX_LEVELS = 100, 8
 """What fits into a rank's row: the setting, and the lowest levels of its address."""
 
 
@@ -31,9 +31,9 @@ def own_row() -> str:
     address = os.environ.get("SLURM_TOPOLOGY_ADDR", "") if settings.TOPOLOGY == SLURM else ""
     # A node's name may have dots; the pattern, such as switch.switch.node, has the number of levels.
     pattern = os.environ.get("SLURM_TOPOLOGY_ADDR_PATTERN") or address
-    names = address.split(".", pattern.count("."))[-LEVELS:] if address else []
+    names = address.split(".", pattern.count("."))[-MAX_LEVELS:] if address else []
     digests = [hashlib.sha256(os.fsencode(name)).hexdigest()[:12] for name in names]
-    return f"{settings.TOPOLOGY[:SETTING_CHARACTERS]!a}\n{' '.join(digests)}"
+    return f"{settings.TOPOLOGY[:MAX_SETTING_LENGTH]!a}\n{' '.join(digests)}"
 
 
 def network(rows: Sequence[str], nodes: Nodes, tuned: Topology | None) -> Network:
@@ -41,50 +41,50 @@ def network(rows: Sequence[str], nodes: Nodes, tuned: Topology | None) -> Networ
 
     Raises VariableError, alike on all ranks, if their settings differ or cannot be followed.
     """
-    given, _, addresses = zip(*(row.partition("\n") for row in rows), strict=True)
-    if other := next((rank for rank, setting in enumerate(given) if setting != given[0]), None):
+    values, _, addresses = zip(*(row.partition("\n") for row in rows), strict=True)
+    if other := next((rank for rank, setting in enumerate(values) if setting != values[0]), None):
         raise VariableError(
-            f"HPCDL_TOPOLOGY must be equal on all ranks: rank 0 has {given[0]}, rank {other} {given[other]}"
+            f"HPCDL_TOPOLOGY must be equal on all ranks: rank 0 has {values[0]}, rank {other} {values[other]}"
         )
-    if (setting := given[0][1:-1]) == SLURM:
+    if (setting := values[0][1:-1]) == SLURM:
         return (
             _from_slurm([addresses[node[0]].split() for node in nodes], nodes, tuned) if len(nodes) > 1 else Network()
         )
     try:
-        cabled = topology(setting)
-        cabled.check(len(nodes))
+        parsed = topology(setting)
+        parsed.check(len(nodes))
     except ValueError as error:
         hint = "" if SYNTAX not in str(error) else "; or slurm"
         raise VariableError(f"HPCDL_TOPOLOGY: {error}{hint}") from None
-    return Network(cabled if len(nodes) > 1 else None)
+    return Network(parsed if len(nodes) > 1 else None)
 
 
 def _from_slurm(addresses: Sequence[Sequence[str]], nodes: Nodes, tuned: Topology | None) -> Network:
-    seen: dict[tuple[str, ...], int] = {}  # the first rank below each switch, and on each node
+    first_ranks: dict[tuple[str, ...], int] = {}  # the first rank below each switch, and on each node
     for address, (rank, *_) in zip(addresses, nodes, strict=True):
         if len(address) < 2:
             raise VariableError(
                 f"HPCDL_TOPOLOGY=slurm, but SLURM_TOPOLOGY_ADDR names no switch on rank {rank}. SLURM sets it only "
                 "with a topology plugin (see scontrol show topology): unset HPCDL_TOPOLOGY, or give it a topology"
             )
-        if (twin := seen.get((*address,))) is not None:
+        if (other_rank := first_ranks.get((*address,))) is not None:
             raise VariableError(
-                f"HPCDL_TOPOLOGY=slurm, but the ranks {twin} and {rank} are on two nodes and have the same "
+                f"HPCDL_TOPOLOGY=slurm, but the ranks {other_rank} and {rank} are on two nodes and have the same "
                 "SLURM_TOPOLOGY_ADDR, as if the launcher had copied it: start the ranks with srun"
             )
         for level in range(len(address)):
-            seen.setdefault(tuple(address[: level + 1]), rank)
-    keys = [[seen[tuple(address[: level + 1])] for level in range(len(address))] for address in addresses]
+            first_ranks.setdefault(tuple(address[: level + 1]), rank)
+    keys = [[first_ranks[tuple(address[: level + 1])] for level in range(len(address))] for address in addresses]
     order = tuple(rank for _, node in sorted(zip(keys, nodes, strict=True)) for rank in node)
-    racks = Counter((*address[:-1],) for address in addresses)
-    return Network(_with_racks(tuned, racks), None if order == tuple(range(len(order))) else order)
+    rack_sizes = Counter((*address[:-1],) for address in addresses)
+    return Network(_topology_of_racks(tuned, rack_sizes), None if order == tuple(range(len(order))) else order)
 
 
-def _with_racks(tuned: Topology | None, racks: Counter[tuple[str, ...]]) -> Topology:
+def _topology_of_racks(tuned: Topology | None, rack_sizes: Counter[tuple[str, ...]]) -> Topology:
     """SLURM knows no cables: they are the tuning table's, else those of a fat tree that is oversubscribed 4:1."""
-    if len(racks) == 1:
+    if len(rack_sizes) == 1:
         return SWITCH
-    nodes = max(racks.values())
+    nodes_per_rack = max(rack_sizes.values())
     if isinstance(tuned, FatTree):
-        return FatTree(nodes, tuned.uplinks)
-    return tuned or FatTree(nodes, max(1, nodes // 4))
+        return FatTree(nodes_per_rack, tuned.uplinks)
+    return tuned or FatTree(nodes_per_rack, max(1, nodes_per_rack // 4))

@@ -20,7 +20,7 @@ PML_NAME = slice(84, 148)
 """Where the name lies in a component of Open MPI 4 and 5."""
 VARIABLES = {"ucx": "UCX_TLS", "ofi": "FI_PROVIDER", "cm": "FI_PROVIDER", "ob1": "OMPI_MCA_btl"}
 """What lists the transports of each layer. A site may set those of other layers too."""
-WITHOUT_RDMA = re.compile(
+NON_RDMA_TRANSPORT = re.compile(
     r"tcp|sockets|net|udp|self|sh?m|mm|posix|sysv|cma|knem|xpmem|vader|(sm)?cuda.*|gdr_copy|rocm.*"
 )
 """The transports of UCX, libfabric and Open MPI that need no RDMA adapter."""
@@ -37,20 +37,20 @@ def transport() -> Transport:
     """Return what MPI, which must have started, uses between nodes. MPI has no call for that, so it is inferred."""
     if settings.RDMA is not None:
         return Transport(settings.RDMA, f"HPCDL_RDMA={settings.RDMA:d} is set")
-    if (device := _open_device()) is None:
+    if (device := _find_open_device()) is None:
         return Transport(False, "MPI has opened no RDMA device")
     # NCCL opens the device too, and so may a part of MPI that carries no messages.
     layer = _message_layer()
-    name = VARIABLES.get(layer, "")
-    listed = os.environ.get(name, "").lower()
-    if all(WITHOUT_RDMA.fullmatch(each.partition(";")[0]) for each in listed.split(",")):
-        return Transport(False, f"{name}={listed} is set")
-    if layer == "ob1" and listed[:1] in ("", "^") and b"btl_openib" not in (PROCESS / "maps").read_bytes():
+    variable = VARIABLES.get(layer, "")
+    transports = os.environ.get(variable, "").lower()
+    if all(NON_RDMA_TRANSPORT.fullmatch(name.partition(";")[0]) for name in transports.split(",")):
+        return Transport(False, f"{variable}={transports} is set")
+    if layer == "ob1" and transports[:1] in ("", "^") and b"btl_openib" not in (PROCESS / "maps").read_bytes():
         return Transport(False, "Open MPI has chosen ob1, not UCX")
     return Transport(True, f"MPI has opened {device}")
 
 
-def _open_device() -> str | None:
+def _find_open_device() -> str | None:
     """Return an RDMA device that this process holds open."""
     for descriptor in PROCESS.glob("fd/*"):
         with suppress(OSError):  # it has just been closed
@@ -67,6 +67,6 @@ def _message_layer() -> str:
     with suppress(ValueError):  # it is not Open MPI
         component = (ctypes.c_char * PML_NAME.stop).in_dll(ctypes.CDLL(MPI.__file__), "mca_pml_base_selected_component")
         return component.raw[PML_NAME].partition(b"\0")[0].decode(errors="replace")
-    built = re.search(r"Device:\s*ch4:(\w+)", MPI.Get_library_version())
-    default = built[1] if built else "ofi" if MPI.get_vendor()[0] == "Intel MPI" else ""
+    match = re.search(r"Device:\s*ch4:(\w+)", MPI.Get_library_version())
+    default = match[1] if match else "ofi" if MPI.get_vendor()[0] == "Intel MPI" else ""
     return os.environ.get("MPIR_CVAR_CH4_NETMOD", "").lower() or default

@@ -14,11 +14,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from types import FrameType
 
-INSIST_S = 2.0
+SECOND_INTERRUPT_S = 2.0
 """A second Ctrl-C this long after the first is not postponed, so that a wait for a stuck rank can be ended."""
 SIGACTION_BYTES = 1 << 10  # more than any system's struct has
 _sigaction = ctypes.PyDLL(None).sigaction
-_NUMBERS = sorted(_signal.valid_signals())
+_SIGNAL_NUMBERS = sorted(_signal.valid_signals())
 _postponing: set[object] = set()
 
 
@@ -28,14 +28,14 @@ def signals_postponed() -> Iterator[None]:
     if _postponing or threading.current_thread() is not threading.main_thread():
         yield
         return
-    handlers = {number: each for number in _NUMBERS if callable(each := _signal.getsignal(number))}
+    handlers = {number: installed for number in _SIGNAL_NUMBERS if callable(installed := _signal.getsignal(number))}
     # Python does not know of a handler's flags, nor of a library's handler that passes signals on to it.
     actions = {number: ctypes.create_string_buffer(SIGACTION_BYTES) for number in handlers}
     arrived: dict[int, tuple[float, FrameType | None]] = {}
 
     def record(number: int, frame: FrameType | None) -> None:
         since, _ = arrived.setdefault(number, (time.monotonic(), frame))
-        if record not in _postponing or (number == _signal.SIGINT and time.monotonic() > since + INSIST_S):
+        if record not in _postponing or (number == _signal.SIGINT and time.monotonic() > since + SECOND_INTERRUPT_S):
             del arrived[number]
             handlers[number](number, frame)
 

@@ -30,9 +30,15 @@ Comm = TypeVar("Comm", bound="MPI.Comm")
 
 COLLECTIVES = ("allgather", "allreduce", "alltoall", "bcast", "gather", "scatter", "barrier", "Barrier")
 CONSTRUCTORS = ("Dup", "Split", "Split_type")
-SLEEPING = ("allgather", "barrier", "Barrier")
+LONG_WAITS = ("allgather", "barrier", "Barrier")
 """The calls in which ranks may wait long for one that works alone, as on a checkpoint."""
-_HELPERS = (__name__, "hpcdl.comm.errors", "hpcdl.torch.checkpoint.pending", "hpcdl.train.ranks.group", "contextlib")
+_SKIPPED_MODULES = (
+    __name__,
+    "hpcdl.comm.errors",
+    "hpcdl.torch.checkpoint.pending",
+    "hpcdl.train.ranks.group",
+    "contextlib",
+)
 
 
 def watched(comm: Comm) -> Comm:
@@ -62,13 +68,13 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: boo
     number = counts.begun + 1
     if collective:
         counts.begun = number
-    operation = record.begin(record.About(f"{call} in {_caller()}", counts.key), number, 0, None)
+    operation = record.begin(record.About(f"{call} in {_caller_name()}", counts.key), number, 0, None)
     try:
         # A blocking call spins, and cannot raise the error about a lost rank. So the ranks meet before it.
         senders = array("i", [1])
-        if collective and (call in SLEEPING or not ends.ends_job()):
-            mine = array("i", [has_data])
-            request = keep_alive(comm.Iallreduce(mine, senders), mine, senders)
+        if collective and (call in LONG_WAITS or not ends.ends_job()):
+            local_has_data = array("i", [has_data])
+            request = keep_alive(comm.Iallreduce(local_has_data, senders), local_has_data, senders)
             Message(request, counts.check_errors, is_transfer=False).Wait()
         yield senders[0] > 0
     finally:
@@ -121,10 +127,10 @@ def _keyval() -> int:
     return MPI.Comm.Create_keyval()
 
 
-def _caller() -> str:
+def _caller_name() -> str:
     """Return the name of the nearest public function that waits, such as save_checkpoint."""
     frame: FrameType = sys._getframe(1)
-    while frame.f_back and (frame.f_globals.get("__name__") in _HELPERS or frame.f_code.co_name[0] in "_<"):
+    while frame.f_back and (frame.f_globals.get("__name__") in _SKIPPED_MODULES or frame.f_code.co_name[0] in "_<"):
         frame = frame.f_back
     return frame.f_code.co_name
 
@@ -140,7 +146,7 @@ def _watched_class() -> type[Any]:
         def call(self: MPI.Intracomm, *arguments: Any, **keywords: Any) -> Any:
             with waiting(self, name):
                 result = unwatched(self, *arguments, **keywords)
-            return _derived(result, self) if name in CONSTRUCTORS and result else result
+            return _watch_derived(result, self) if name in CONSTRUCTORS and result else result
 
         return call
 
@@ -153,12 +159,16 @@ def _watched_class() -> type[Any]:
     return type("Watched", (MPI.Intracomm,), methods | {"allgather": allgather})
 
 
-def _derived(comm: MPI.Intracomm, parent: MPI.Intracomm) -> MPI.Intracomm:
+def _watch_derived(comm: MPI.Intracomm, parent: MPI.Intracomm) -> MPI.Intracomm:
     """Return a communicator that was just made from another, with the peers that are known there."""
-    if (known := counts_of(parent)).key:
-        own, whole = comm.Get_group(), parent.Get_group()
-        ranks = own.Translate_ranks(None, whole)
-        own.Free()
-        whole.Free()
-        identify(counts_of(comm), f"{known.key}/{known.begun}.{ranks[0]}", [known.peers[rank] for rank in ranks])
+    if (parent_counts := counts_of(parent)).key:
+        group, parent_group = comm.Get_group(), parent.Get_group()
+        ranks = group.Translate_ranks(None, parent_group)
+        group.Free()
+        parent_group.Free()
+        identify(
+            counts_of(comm),
+            f"{parent_counts.key}/{parent_counts.begun}.{ranks[0]}",
+            [parent_counts.peers[rank] for rank in ranks],
+        )
     return watched(comm)

@@ -42,14 +42,14 @@ def _guard_forkserver() -> None:
         exec(_SETUP, {})  # this process is the server
     server: Any = vars(forkserver)["_forkserver"]
 
-    def guarded(module_names: Sequence[str]) -> list[str]:
+    def with_hpcdl_first(module_names: Sequence[str]) -> list[str]:
         # With __main__ the server would import the program before anything is unpickled.
         names = [name for name in module_names if name not in ("__main__", "hpcdl")]
         return ["hpcdl", *names] if names or "hpcdl" in module_names else []
 
     @wraps(forkserver.set_forkserver_preload)
     def set_preload(module_names: Sequence[str], **options: Any) -> None:
-        server.set_forkserver_preload(guarded(module_names), **options)
+        server.set_forkserver_preload(with_hpcdl_first(module_names), **options)
 
     vars(forkserver)["set_forkserver_preload"] = set_preload
-    server._preload_modules = guarded(server._preload_modules)
+    server._preload_modules = with_hpcdl_first(server._preload_modules)
