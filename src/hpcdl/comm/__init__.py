@@ -1,1 +1,1 @@
-"""Communicators and their ranks: nodes, shared memory, the consistency check, agreed errors and the progress engine."""
+"""Communicators and their ranks: nodes, shared memory, the check, agreed errors and the progress thread."""

@@ -20,7 +20,7 @@ TIMEOUT_S = 10.0
 
 
 def deliver(comm: MPI.Intracomm) -> None:
-    """Call MPI until this process's queue is empty, or for PATIENCE_S. MPICH bypasses it if `comm` has one rank."""
+    """Call MPI until its queue is empty, or for TIMEOUT_S. MPICH bypasses the queue if `comm` has one rank."""
     if MPI.get_vendor()[0] == "Open MPI":  # its MPI_Finalize makes progress, and its communicators may be revoked
         return
     requests = [comm.Irecv(bytearray(), comm.rank, TAG), comm.Isend(b"", comm.rank, TAG)]

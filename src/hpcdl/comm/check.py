@@ -1,10 +1,10 @@
-"""The consistency check with which every call begins: lines in which the ranks compare the hashes of their calls.
+"""The check with which every call begins, as lines for the kernel.
 
-On one node they do so in shared memory. Otherwise a node's ranks hand their hashes, or codes, to its first rank, the
-first ranks make the exchanges of `radix`, and each hands the verdict back. Every message has a header with the lowest
-and the highest code so far, and every receive has room for the data of any short call, which follows the header.
+On one node the ranks compare their codes in shared memory. Otherwise they hand them to their node's first rank, and the
+first ranks make the exchanges of `radix` and hand the verdict back. Each message has a header with the lowest and
+highest code so far, and each receive has room for any cargo after it.
 
-Calls in flight overlap. Gates keep them in one order wherever the other side matches by order.
+Calls in flight overlap. Gates keep them in order wherever the other side matches by order.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from hpcdl.tuning.short import room_bytes
 MARGIN_BYTES = 64
 """The room for the header before a message's data; a whole cache line, so that the data is aligned."""
 EAGER_BYTES = 64 << 10
-"""A check of one round has room for a named algorithm's first messages, up to the longest that MPI sends eagerly."""
+"""The longest message that MPI sends eagerly. A one-round check has this room for an algorithm's first messages."""
 
 
 class Leg(NamedTuple):
-    """The data of one exchange: what fills the messages, and their bytes in the scratch, by peer."""
+    """The cargo of one round: the lines that pack it, and each peer's bytes in the scratch."""
 
     packing: Sequence[Line]
     sent: Mapping[int, Span]
@@ -76,22 +76,18 @@ class Check:
         self.messages = len(sources) + sum(len(targets) for _, targets in self._rounds)
 
     def lines(self, cargo: Cargo = Cargo(), *, holds_node: bool = False) -> list[Line]:  # noqa: B008
-        """Return this rank's lines of the check, which also carry the `cargo` of a short call.
-
-        With `holds_node`, later calls stay out of the node's OUTWARD queue until this one has ended.
-        """
+        """Return the lines of the check. With `holds_node`, later calls stay out of OUTWARD until this one ends."""
         if len(self.nodes) == 1:
             return [InNode(None, INWARD), Join(), Verdict()]
         lines: list[Line] = []
         message_numbers: dict[tuple[type[Post], int], int] = {}
 
         def post(kind: type[Post], peer: int, lo: int, hi: int) -> None:
-            """Append an Isend or Irecv of scratch bytes `lo` to `hi` and their header, and note its number."""
+            """Append an Isend or Irecv of a header and the scratch bytes `lo` to `hi`."""
             message_numbers[kind, peer] = len(message_numbers)
             lines.append(kind(SCRATCH, lo - HEADER_BYTES, hi, peer))
 
         def receive_all() -> None:
-            """Append an Irecv into the inbox of every peer that sends to this rank."""
             for peer, lo in self.inboxes.items():
                 post(Irecv, peer, lo, lo + self.room)
 
@@ -128,8 +124,7 @@ class Check:
     def in_parts(self, first: Container[int]) -> tuple[list[Line], dict[int, int], list[Line], list[Line]]:
         """Split the lines of a one-round check, so that a caller can wait for the `first` peers before the others.
 
-        Return the lines up to the first wait; the number of the message from each peer; the lines that wait for the
-        `first` peers' codes; and the remaining lines.
+        Return the lines before any wait, each peer's message number, the waits for `first`, and the remaining lines.
         """
         lines, count = self.lines(), len(self.inboxes)
         first_wait = next(number for number, line in enumerate(lines) if isinstance(line, Wait))

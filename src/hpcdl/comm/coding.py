@@ -1,7 +1,7 @@
-"""Send the segments of `stream` in a lossless code where that saves time, and decode those that arrive so.
+"""Compress the segments of `stream` losslessly where that saves time. `kernel/coding_twin.py` has the format.
 
-A coded segment is shorter than the raw one, and that is how the receiver tells them apart. So a raw segment travels
-without a header or a copy, and the ranks need not agree on anything. `kernel/coding_twin.py` has the format.
+The receiver recognises a coded segment by its shorter length, so a raw one needs no header or copy, and the ranks need
+not agree on anything.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from hpcdl.tuning.coding import CodingSwitch
 
 
 class Coder:
-    """What a port calls for the messages that may be coded. While it is off, that is once for each MiB received."""
+    """Codes and decodes a port's segments. While it is off, the port calls it only once for each MiB received."""
 
     Status = MPI.Status
     is_paused = False
 
     def __init__(self, wire: MPI.Intracomm, *, native: bool) -> None:
-        """Send on `wire`. Unless all ranks have the C kernel (`native`), only HPCDL_CODING=1 turns the code on."""
+        """Unless all ranks have the kernel (`native`), only HPCDL_CODING=1 turns coding on."""
         self._wire, self._switch = wire, CodingSwitch()
         self._forced = settings.CODING if native else bool(settings.CODING)
         self.is_on = bool(self._forced)
         """Whether the port sends through `Isend`."""
         self._last_send: tuple[MPI.Request | None, object, bytes | None] = None, None, None
-        """The last send: its request, its segment's place, and the coded bytes."""
+        """The request, the segment's address, length and type, and the coded bytes."""
         self._cpu_time_ns = 0
 
     def Isend(self, segment: memoryview, dtype: str, peer: int, tag: int) -> MPI.Request:
-        """Start sending a segment of floats, coded if that pays. The request keeps the coded bytes until it ends."""
+        """Start sending a segment of floats, coded if that pays. The request keeps the coded bytes alive."""
         segment_key, (request, last_key, coded) = (address(segment), len(segment), dtype), self._last_send
         # A sum goes to all peers. While an earlier send of it is in flight, it cannot have changed.
         if not (request and segment_key == last_key):
@@ -48,7 +48,7 @@ class Coder:
         return request
 
     def _pack(self, segment: memoryview, dtype: str) -> bytes | None:
-        """Return the coded segment, or None if it does not shrink or the switch sees no gain in trying."""
+        """Return the coded segment, or None if it does not shrink or is not worth trying."""
         if not self._forced and (self.is_paused or not self._switch.wants_next(computing=engine.is_computing())):
             return None
         start_ns = thread_time_ns()
@@ -57,11 +57,11 @@ class Coder:
         return coded
 
     def decode(self, segment: memoryview, dtype: str, coded_bytes: int) -> None:
-        """Replace the code that has arrived in the first bytes of a segment by the floats that it stands for."""
+        """Decode a segment in place from its first `coded_bytes`."""
         unpack(dtype, bytes(segment[:coded_bytes]), segment)
 
     def received(self, nbytes: int, took_ns: int) -> None:
-        """Let the switch time the link by `nbytes` that have arrived in `took_ns`."""
+        """Report a transfer's duration to the switch, which turns coding on or off."""
         cpu_time_ns = process_time_ns() + Backoff.background_ns
         available_ns, self._cpu_time_ns = min(took_ns, cpu_time_ns - self._cpu_time_ns), cpu_time_ns
         if not engine.is_computing():  # or the time would be that of the computation
@@ -72,7 +72,7 @@ class Coder:
 
 @contextmanager
 def paused() -> Iterator[None]:
-    """Code nothing in this block, unless HPCDL_CODING=1. It is for timing calls on made-up data."""
+    """Code nothing in this block, unless HPCDL_CODING=1: for timing calls on made-up data."""
     was_paused, Coder.is_paused = Coder.is_paused, True
     try:
         yield

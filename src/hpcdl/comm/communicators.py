@@ -9,9 +9,9 @@ if TYPE_CHECKING:
 
 
 def own_communicator(comm: MPI.Comm | None, name: str = "training") -> MPI.Intracomm:
-    """Return the duplicate of `comm` with this name. The first call is collective, and it is freed with `comm`.
+    """Return the duplicate of `comm` with this name, which is freed with `comm`. The first call is collective.
 
-    The collectives of a background thread need one, so that they do not mix with those of the main thread.
+    A background thread needs one, so that its collectives do not mix with the main thread's.
     """
     from hpcdl.comm.channel import channel
 

@@ -3,7 +3,7 @@
 Once a rank has begun to create a communicator, Open MPI 4 to 6 let no creation of lower priority start there until
 all ranks have joined in. But mpi4py holds the GIL while it duplicates a communicator at the first object reduction.
 A rank in that call cannot join in, and waits for one whose call cannot start. Open MPI lifts its ban whenever any
-creation ends. So while ours waits, a thread in the C kernel creates a communicator of this rank alone every 50 ms.
+creation ends. So while ours waits, a thread in the kernel creates a communicator of this rank alone every 50 ms.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ negative tag also gives a creation the highest priority."""
 
 
 def creating(call: Callable[[], Result], check_errors: Callable[[], object]) -> Generator[Any, None, Result]:
-    """Return the steps of a blocking call that creates communicators."""
+    """Return a blocking call that creates communicators as steps."""
     if open_mpi() and has_threads() and kernel.create_and_free:
         call = partial(_call_while_lifting_ban, call, kernel.create_and_free)
     return without_blocking(call, check_errors)
@@ -47,7 +47,7 @@ def by_group(comm: MPI.Intracomm) -> MPI.Intracomm:
 
 @cache
 def open_mpi() -> Any:
-    """Return Open MPI's library, in the versions where the arguments of its internal function are known; else None."""
+    """Return Open MPI's library if the arguments of its `ompi_comm_create_group` are known, else None."""
     vendor, version = MPI.get_vendor()
     if vendor != "Open MPI" or version[0] not in (4, 5, 6):
         return None
@@ -56,6 +56,7 @@ def open_mpi() -> Any:
 
 
 def _call_while_lifting_ban(call: Callable[[], Result], create_and_free: Callable[..., object]) -> Result:
+    """Call `call` while a thread keeps creating and freeing a communicator of this rank alone."""
     self_comm = by_group(MPI.COMM_SELF)  # without our attributes, whose callbacks would need the GIL
     group, stop_flag, entered = self_comm.Get_group(), bytearray(1), threading.Lock()
     creation = _function_address(open_mpi().ompi_comm_create_group), self_comm.handle, group.handle, HIDDEN_TAG

@@ -1,4 +1,4 @@
-"""Can the MPI in use read device memory? A wrong yes is a segmentation fault, a wrong no only costs copies."""
+"""Detect whether MPI can read GPU memory. A wrong yes is a segmentation fault; a wrong no only costs copies."""
 
 from __future__ import annotations
 
@@ -24,10 +24,7 @@ class Awareness(NamedTuple):
 
 
 def mpi_reads_devices(rocm: bool = False) -> bool:
-    """Return whether MPI is given GPU pointers (CUDA, or with `rocm` ROCm): as configured, or else as detected.
-
-    Ranks may differ in this, since the bytes that they send are the same either way.
-    """
+    """Return whether MPI gets CUDA or `rocm` pointers. Ranks may differ, as they send the same bytes either way."""
     return _detected(rocm).aware if settings.CUDA_AWARE is None else settings.CUDA_AWARE
 
 
@@ -97,10 +94,7 @@ def _from_query(function: str, aware: bool) -> Awareness:
 
 
 def _mpi_libraries() -> list[ctypes.CDLL]:
-    """The process itself, and the MPI libraries that it has loaded, which need not be visible through it.
-
-    They are called libmpi.so.12, libmpi_abi.so.0, libmpi_cray.so.12.
-    """
+    """Return the process itself and its loaded libmpi* libraries, whose symbols it need not expose."""
     libraries = [ctypes.CDLL(None)]
     maps = Path("/proc/self/maps")
     if maps.exists():

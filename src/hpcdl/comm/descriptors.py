@@ -6,7 +6,7 @@ import resource
 from contextlib import suppress
 
 RESERVED_DESCRIPTORS = 512
-"""What MPI, the data loader and the program are left at least."""
+"""The minimum left for MPI, the data loader and the program."""
 
 
 def make_room(ranks: int) -> None:

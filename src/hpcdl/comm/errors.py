@@ -19,14 +19,10 @@ SELF_EXPLANATORY = (HpcdlError, ValueError, TypeError, OSError)
 
 @contextmanager
 def raise_on_all_ranks(comm: MPI.Comm, kind: type[Exception] | None = None) -> Iterator[None]:
-    """Raise on all ranks if the block raises on any rank (a collective call).
+    """Raise on all ranks if the block raises on any (a collective call). The block must not communicate.
 
-        with raise_on_all_ranks(comm):
-            data = path.read_bytes()
-
-    A rank that failed re-raises its exception. The others raise one with the class and message of the lowest failed
-    rank. If `kind` is given, every rank raises that class instead, with the same message. The block must not
-    communicate, since a failed rank leaves it early.
+    A failed rank re-raises its exception; the others raise the class and message of the lowest failed rank. With
+    `kind`, all raise that class instead.
     """
     try:
         yield
@@ -41,18 +37,12 @@ def raise_on_all_ranks(comm: MPI.Comm, kind: type[Exception] | None = None) -> I
 
 
 def any_problem(comm: MPI.Comm, problem: str | None) -> str | None:
-    """Combine each rank's error message, or None, into one line that is equal on all ranks (a collective call).
-
-    Return None if no rank has a problem.
-    """
+    """Return one summary of all ranks' error messages, or None if they all pass None (a collective call)."""
     return _summarise(watched(comm).allgather(problem))
 
 
 def require_equal(comm: MPI.Comm, what: str, value: object, kind: type[Exception] = MismatchError) -> None:
-    """Raise `kind` on all ranks unless they all pass the same `value` (a collective call).
-
-    `what` names the value in the message.
-    """
+    """Raise `kind` on all ranks unless they pass the same `value`, named `what` (a collective call)."""
     values = watched(comm).allgather(value)
     for rank, other in enumerate(values):
         if other != values[0]:
@@ -60,10 +50,7 @@ def require_equal(comm: MPI.Comm, what: str, value: object, kind: type[Exception
 
 
 def _gather_errors(comm: MPI.Comm, error: Exception | None) -> tuple[type[Exception], str | None]:
-    """Gather each rank's exception, or None, and return a class and a message to raise (a collective call).
-
-    Both come from the lowest rank that failed. The message is None if no rank did.
-    """
+    """Return the class and message of the lowest failed rank's error; no message if none failed (a collective call)."""
     errors = watched(comm).allgather(error and (_portable_class(error), _message(error)))
     return next((entry[0] for entry in errors if entry), HpcdlError), _summarise(
         [entry and entry[1] for entry in errors]
@@ -71,10 +58,7 @@ def _gather_errors(comm: MPI.Comm, error: Exception | None) -> tuple[type[Except
 
 
 def _summarise(problems: Sequence[str | None]) -> str | None:
-    """Return the first message of a list with one entry per rank, or None if there is no message.
-
-    Unless all ranks have that message, append which ranks do, and whether others have a different one.
-    """
+    """Return the first of the ranks' messages, with which ranks have it unless all do; or None."""
     message = next((problem for problem in problems if problem), None)
     if message is None or all(problem == message for problem in problems):
         return message
@@ -86,11 +70,7 @@ def _summarise(problems: Sequence[str | None]) -> str | None:
 
 
 def _portable_class(error: Exception) -> type[Exception]:
-    """Return the most specific class of `error` that another rank can construct from a message alone.
-
-    Only built-in and hpcdl classes qualify, since other ranks may not have imported the rest. The fallback is
-    HpcdlError.
-    """
+    """Return the most specific class of `error` that any rank has imported and can construct from a message."""
     for error_class in type(error).__mro__:
         if issubclass(error_class, SELF_EXPLANATORY) and error_class.__module__.partition(".")[0] in (
             "builtins",
@@ -103,7 +83,7 @@ def _portable_class(error: Exception) -> type[Exception]:
 
 
 def _message(error: Exception) -> str:
-    """Format an exception for the user, with its class name only if the message alone would be unclear."""
+    """Format an exception, with its class name only if the message alone would be unclear."""
     if isinstance(error, OSError) and error.filename:
         return f"{error.filename}: {error.strerror}"
     return str(error) if isinstance(error, SELF_EXPLANATORY) and str(error) else f"{type(error).__name__}: {error}"

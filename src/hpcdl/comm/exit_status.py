@@ -33,7 +33,7 @@ def report_exit() -> Iterator[None]:
 
 
 def _write_after_exit(file: str, status: int) -> None:
-    """Leave the writing to a shell: threads, exit handlers and MPI_Finalize are still to come, and may take long."""
+    """Have a shell write the status after the process ends: threads, exit handlers and MPI_Finalize may be slow."""
     import subprocess
 
     reader, _writer = os.pipe()  # the writing end closes with this process

@@ -1,4 +1,4 @@
-"""What the ranks of a new communicator tell each other: who and where they are, and what they bring."""
+"""The first exchange on a new communicator: each rank sends a business card with its process, node and abilities."""
 
 from __future__ import annotations
 
@@ -23,14 +23,13 @@ from hpcdl.diagnostics import watch
 from hpcdl.tuning import table
 
 CARD_BYTES = ROW_BYTES + 128
-"""Room for what a rank says."""
 
 BLANK_CARD = '[0,"",0,0,"",[]]'
-"""What a rank that has nobody to be asked by says of itself."""
+"""The watchdog's part of the card, on a rank that runs none."""
 
 
 class Introduction(NamedTuple):
-    """What all ranks know afterwards."""
+    """What all ranks learn from the cards."""
 
     members: tuple[str, ...]
     """The processes, by rank."""
@@ -44,19 +43,19 @@ class Introduction(NamedTuple):
     table: table.Table | None
     """Rank 0's tuning table, with the topology of HPCDL_TOPOLOGY."""
     queues: Queues | None
-    """Those of a freed communicator of the same members, if all ranks have kept them."""
+    """The queues of a freed communicator of the same members, if all ranks have kept them."""
     order: tuple[int, ...] | None
     """The ranks in the order of their switches, if HPCDL_TOPOLOGY asks for it and they are scattered."""
 
 
 def own_card() -> str:
-    """Return what this process says of itself."""
+    """Return this process's card: its PID and node, whether it has the kernel and RDMA, and its watchdog's address."""
     own = watch.watch() if MPI.COMM_WORLD.size > 1 or settings.TRACE else None
     return f"{os.getpid()} {_node_label()}\n{kernel.NATIVE:d}{_has_rdma():d}\n{own.card() if own else BLANK_CARD}"
 
 
 def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generator[Any, None, Introduction]:
-    """The steps of exchanging the cards, with the length of the tuning table and the names of the spare queues."""
+    """Exchange the cards and the names of spare queues, broadcast rank 0's tuning table, and find the nodes."""
     tuning_table = table.known() if wire.rank == 0 else None
     pickled = pickle.dumps(tuning_table.of_size(wire.size)) if tuning_table else b""
     spares = queues.offer()
@@ -90,19 +89,19 @@ def _has_rdma() -> bool:
 
 
 def _node_label() -> str:
-    """What is equal on the ranks of one node, whether it is a real one or pretended."""
+    """Return a string that is equal on the ranks of one node, whether real or emulated by HPCDL_NODES."""
     emulated_nodes = parse_nodes(settings.NODES, MPI.COMM_WORLD.size) if settings.NODES else ()
     number = next((number for number, ranks in enumerate(emulated_nodes) if MPI.COMM_WORLD.rank in ranks), "")
     return f"{label()} {number}"
 
 
 def _find_nodes(wire: MPI.Intracomm, labels: list[str]) -> Generator[Any, None, Nodes]:
-    """The ranks of each node, from what `_node` says on each rank. A collective call."""
+    """Return each node's ranks, given every rank's `_node_label` (a collective call)."""
     containers = {label.rpartition(" ")[0] for label in set(labels)}
     if len({label.partition(" ")[0] for label in containers}) == len(containers):
         return group_by(labels)
 
-    # Several containers run on one kernel. The launcher knows whether each is a node, or holds a rank of one node.
+    # Several containers run on one host. The launcher knows whether each is a node, or holds a rank of one node.
     def gather_node_leaders() -> list[int]:
         node_comm = wire.Split_type(MPI.COMM_TYPE_SHARED)
         leader = node_comm.bcast(wire.rank)

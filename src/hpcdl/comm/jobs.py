@@ -15,14 +15,14 @@ T = TypeVar("T")
 
 
 class Jobs:
-    """A queue of functions that the progress engine calls one after the other.
+    """A queue of functions that the progress thread calls in order.
 
-    Their collectives need a communicator that nothing else uses meanwhile. They sleep for up to `nap_s` between their
-    looks at MPI, to leave the core to the computation, unless somebody waits for the queue.
+    Their collectives need a communicator that nothing else uses meanwhile. They sleep for up to `nap_s` between polls,
+    to leave the core to the computation, unless a thread waits for the queue.
     """
 
     def __init__(self, nap_s: float = LAST_NAP_S, *, never_inline: bool = False) -> None:
-        """With `never_inline` jobs get a thread at any level of MPI: the caller then makes no MPI call meanwhile."""
+        """With `never_inline`, jobs get a thread at any MPI thread level; the caller must not call MPI meanwhile."""
         self._never_inline = never_inline
         self._queue: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
         self._lock, self._is_running = threading.Lock(), False
@@ -30,7 +30,7 @@ class Jobs:
         self._nap_s, self._awaited_at = nap_s, 0
 
     def submit(self, job: Callable[[], T]) -> Future[T]:
-        """Start a job after the earlier ones, and return its future. If MPI allows no second thread, run it now."""
+        """Queue a job and return its future. If MPI allows no second thread, run it now."""
         future: Future[T] = Future()
         self._last_future = future
         if not (has_threads() or self._never_inline):
@@ -65,6 +65,7 @@ class Jobs:
         background.nap_s = None
 
     def _run_next(self) -> bool:
+        """Run the oldest job and complete its future. Return False if there is none."""
         with self._lock:
             if not self._queue:
                 self._is_running = False
@@ -82,7 +83,7 @@ class Jobs:
         return True
 
     def _record_wait_time(self, start_ns: int) -> None:
-        """Record for the operations of the job that began then since when the rank has waited for them."""
+        """Record, on this thread's operations since `start_ns`, when the rank began to wait for them."""
         thread = threading.get_ident()
         for operation in reversed(copied(operations)):
             if operation[BEGAN] < start_ns:

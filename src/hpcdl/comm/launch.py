@@ -34,7 +34,7 @@ NO_STEPS = range(0xFFFFFFF0, 1 << 32)
 
 
 class Launch(NamedTuple):
-    """The launcher of this process, and the place that it has given to it, according to the environment."""
+    """This process's launcher, job size and rank, as far as the environment gives them."""
 
     by: str
     size: int | None = None
@@ -45,16 +45,11 @@ class Launch(NamedTuple):
 
 
 def classify(environ: Mapping[str, str] = os.environ) -> Launch:
-    """Return what launched this process, judged by environment variables.
-
-    The result also has the job's size, this process's rank and the process management interface, as far as the
-    environment gives them. The launcher is NOBODY if there is none, and UNKNOWN if HPCDL_DETECT=0 forbids detection.
-    """
+    """Identify the launcher from the environment: NOBODY if there is none, UNKNOWN with HPCDL_DETECT=0."""
     if not _may_detect(environ):
         return Launch(UNKNOWN)
 
     def first_integer(*names: str) -> int | None:
-        """Return the value of the first of these environment variables that holds an integer, or None."""
         return next((int(environ[name]) for name in names if environ.get(name, "").isdecimal()), None)
 
     # torchrun comes first: any variables of srun or mpiexec then describe torchrun's process, not this one.
@@ -71,7 +66,7 @@ def classify(environ: Mapping[str, str] = os.environ) -> Launch:
         is_intel = any(name.startswith(("I_MPI_HYDRA_", "HYDRA_BSTRAP_")) for name in environ)
         return Launch(INTEL if is_intel else HYDRA, size, rank, "pmi1")
     step, size = first_integer("SLURM_STEP_ID"), first_integer("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
-    if step is not None and step not in NO_STEPS:  # NO_STEPS: reserved IDs, which no step of srun has
+    if step is not None and step not in NO_STEPS:
         return Launch(SRUN, size, first_integer("SLURM_PROCID"), "pmix" if "PMIX_RANK" in environ else "")
     if "PMIX_RANK" in environ:  # PRRTE, on which Open MPI's mpiexec is built
         return Launch(OPEN_MPI, None, first_integer("PMIX_RANK"), "pmix")
@@ -107,7 +102,7 @@ def started_alone(size: int, environ: Mapping[str, str] = os.environ, vendor: st
 
 
 def right_launcher(vendor: str = "") -> str:
-    """Return advice on how to start the ranks of an MPI library. `vendor` is its name in MPI.get_vendor()."""
+    """Return advice on how to start the ranks of an MPI library, named as by MPI.get_vendor()."""
     if vendor == "Open MPI":
         return (
             "Start the ranks by Open MPI's own mpiexec, or by srun --mpi=pmix where srun --mpi=list names it; "
@@ -158,12 +153,11 @@ def crowded(ranks: int, cores: int, vendor: str, environ: Mapping[str, str] = os
 
 
 def _may_detect(environ: Mapping[str, str]) -> bool:
-    """Return whether the launcher may be detected from the environment: True unless HPCDL_DETECT is off."""
     return truth(environ.get("HPCDL_DETECT", "")) is not False  # settings.py refuses an unknown word
 
 
 def _count_node_cores(comm: MPI.Comm) -> tuple[int, int, int]:
-    """Return this node's number of ranks, the cores that they may use together, and those of this rank alone."""
+    """Return this node's number of ranks, the cores that they may use together, and this rank's cores."""
     from mpi4py import MPI
 
     allowed, quota = allowed_cores(), cpu_quota()

@@ -1,7 +1,4 @@
-"""Which ranks are on which node.
-
-Groups of ranks are tuples, ordered by their first rank.
-"""
+"""Which ranks are on which node. Groups of ranks are tuples, ordered by their first rank."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from hpcdl.collectives import Nodes, packed
 
 
 def group_by(labels: Iterable[Hashable]) -> Nodes:
-    """The ranks that have the same label, in the order in which labels first appear: "abab" is ((0, 2), (1, 3))."""
+    """Group the ranks by equal labels: "abab" gives ((0, 2), (1, 3))."""
     groups: dict[Hashable, list[int]] = {}
     for rank, label in enumerate(labels):
         groups.setdefault(label, []).append(rank)
@@ -20,10 +17,7 @@ def group_by(labels: Iterable[Hashable]) -> Nodes:
 
 
 def parse_nodes(text: str, size: int) -> Nodes:
-    """The nodes that HPCDL_NODES pretends there are, for size ranks.
-
-    "3+1" are the sizes of nodes that hold the ranks one after the other, "0,1,0,1" is the node of each rank.
-    """
+    """Parse HPCDL_NODES: the nodes' sizes, as in "3+1", or each rank's node, as in "0,1,0,1"."""
     compact = re.sub(r"\s", "", text)
     if re.fullmatch(r"\d+(,\d+)+", compact) and compact.count(",") + 1 == size:
         return group_by(compact.split(","))

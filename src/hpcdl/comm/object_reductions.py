@@ -18,7 +18,7 @@ METHODS = ("reduce", "allreduce", "scan", "exscan")
 
 
 def before_first_reduction(action: Callable[[], object]) -> None:
-    """Call `action` whenever this rank is about to make the first lower-case reduction on any communicator."""
+    """Call `action` before this rank's first reduction of objects on each communicator."""
     keyval = MPI.Comm.Create_keyval()  # like mpi4py's own, a duplicate does not inherit it
 
     def wrap(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -16,7 +16,7 @@ Request = TypeVar("Request", bound="MPI.Request")
 
 
 def keep_past_exit(value: object) -> None:
-    """Never free it: MPI_Finalize still delivers messages, and mpi4py calls it after Python has cleared its modules."""
+    """Never free a value: MPI_Finalize still delivers messages after Python has cleared its modules."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
 
 
@@ -25,14 +25,14 @@ keep_past_exit(_pending)
 
 
 def keep_alive(request: Request, *buffers: object) -> Request:
-    """Keep the request and the buffers until the request has completed or, if persistent, is freed. Return it."""
+    """Keep a request and its buffers until it has completed or, if persistent, is freed. Return it."""
     release_completed()
     _pending[id(request)] = request, buffers
     return request
 
 
 def release_completed() -> None:
-    """Drop the requests that have become null. Makes no MPI call, so another thread may be waiting for any of them."""
+    """Drop the null requests. This calls no MPI function, so another thread may be waiting for any request."""
     for key, (request, _) in _pending.copy().items():
         if not request:
             _pending.pop(key, None)

@@ -1,4 +1,4 @@
-"""Lets MPI move all the data that it can move now, at the least cost to a rank that computes.
+"""Let MPI move all the data that it can move now, at the least cost to a rank that computes.
 
 MPI moves data only while it is called, one call may move only 8 KiB, and it does not say whether it has moved any. But
 such a call takes several times as long as an idle one. A fixed number of calls would either waste the core or fall
@@ -16,13 +16,13 @@ from time import monotonic_ns, thread_time_ns
 from mpi4py import MPI
 
 PROBES, MOST_ROUNDS = 4, 64
-"""Calls are timed in rounds of so many."""
+"""The calls in one timed round, and the most rounds in a row."""
 BUSY_RATIO = 2.5
 """A round has moved data if it takes this many times as long as an idle one."""
 BURST_ROUNDS = 4
-"""This many such rounds in a row are no accident. After a nap, cold caches slow the first ones."""
+"""This many busy rounds in a row count as a transfer. After a nap, cold caches slow the first ones."""
 IDLE_DRIFT = 1.0005
-"""The estimate of an idle round rises by this factor while none is as short: more connections make MPI slower."""
+"""The idle time's estimate grows by this factor unless a round is as short: more connections make MPI slower."""
 MAX_PREEMPTED_NS = 500_000
 """Pumping ends once its thread was off the processor for this long. An MPI that is set to yield when it is idle gives
 a computing thread a whole time slice at each call, and the switches would pass for work."""
@@ -37,7 +37,7 @@ class Pump:
         """How often MPI has been seen to move data."""
 
     def __call__(self) -> bool:
-        """Return whether MPI was still busy at the end."""
+        """Pump, and return whether MPI was still busy at the end."""
         request = MPI.Grequest.Start()  # one for each call: two threads must not test the same request
         try:
             return self._until_idle(request.Test)
@@ -46,6 +46,7 @@ class Pump:
             request.Wait()
 
     def _until_idle(self, probe: Callable[[], object]) -> bool:
+        """Call `probe` in timed rounds until one is idle or preempted. Return True if none was."""
         previous_cpu_ns = thread_time_ns()
         off_cpu_ns = monotonic_ns() - previous_cpu_ns
         for rounds in range(MOST_ROUNDS):

@@ -1,4 +1,4 @@
-"""What HPCDL_TOPOLOGY says of the network: a topology, or "slurm" for the switches that SLURM names."""
+"""The network according to HPCDL_TOPOLOGY: a topology, or "slurm" for the switches that SLURM names."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Network(NamedTuple):
 
     topology: Topology | None = None
     order: tuple[int, ...] | None = None
-    """The ranks switch by switch and node by node; None if they are in that order, or nobody has asked for it."""
+    """The ranks sorted by switch and node; None if that is rank order, or was not asked for."""
 
 
 def own_row() -> str:
@@ -37,9 +37,9 @@ def own_row() -> str:
 
 
 def network(rows: Sequence[str], nodes: Nodes, tuned: Topology | None) -> Network:
-    """Return the network from every rank's `own_row` and the tuning table's topology.
+    """Return the network, given every rank's `own_row` and the tuning table's topology.
 
-    Raises VariableError, alike on all ranks, if their settings differ or cannot be followed.
+    Raise VariableError on all ranks if their settings differ or are invalid.
     """
     values, _, addresses = zip(*(row.partition("\n") for row in rows), strict=True)
     if other := next((rank for rank, setting in enumerate(values) if setting != values[0]), None):
@@ -60,6 +60,7 @@ def network(rows: Sequence[str], nodes: Nodes, tuned: Topology | None) -> Networ
 
 
 def _from_slurm(addresses: Sequence[Sequence[str]], nodes: Nodes, tuned: Topology | None) -> Network:
+    """Return the network, given each node's switches from the top down and its own name."""
     first_ranks: dict[tuple[str, ...], int] = {}  # the first rank below each switch, and on each node
     for address, (rank, *_) in zip(addresses, nodes, strict=True):
         if len(address) < 2:
@@ -81,7 +82,7 @@ def _from_slurm(addresses: Sequence[Sequence[str]], nodes: Nodes, tuned: Topolog
 
 
 def _topology_of_racks(tuned: Topology | None, rack_sizes: Counter[tuple[str, ...]]) -> Topology:
-    """SLURM knows no cables: they are the tuning table's, else those of a fat tree that is oversubscribed 4:1."""
+    """Return a topology with the tuning table's uplinks, as SLURM knows none; by default a 4:1 fat tree."""
     if len(rack_sizes) == 1:
         return SWITCH
     nodes_per_rack = max(rack_sizes.values())

@@ -19,7 +19,7 @@ PROCESS = Path("/proc/self")
 PML_NAME = slice(84, 148)
 """Where the name lies in a component of Open MPI 4 and 5."""
 VARIABLES = {"ucx": "UCX_TLS", "ofi": "FI_PROVIDER", "cm": "FI_PROVIDER", "ob1": "OMPI_MCA_btl"}
-"""What lists the transports of each layer. A site may set those of other layers too."""
+"""The variable that lists each layer's transports. A site may set those of unused layers too."""
 NON_RDMA_TRANSPORT = re.compile(
     r"tcp|sockets|net|udp|self|sh?m|mm|posix|sysv|cma|knem|xpmem|vader|(sm)?cuda.*|gdr_copy|rocm.*"
 )
@@ -34,7 +34,7 @@ class Transport(NamedTuple):
 
 
 def transport() -> Transport:
-    """Return what MPI, which must have started, uses between nodes. MPI has no call for that, so it is inferred."""
+    """Infer what MPI, which must have started, uses between nodes. MPI has no query for that."""
     if settings.RDMA is not None:
         return Transport(settings.RDMA, f"HPCDL_RDMA={settings.RDMA:d} is set")
     if (device := _find_open_device()) is None:
@@ -51,7 +51,6 @@ def transport() -> Transport:
 
 
 def _find_open_device() -> str | None:
-    """Return an RDMA device that this process holds open."""
     for descriptor in PROCESS.glob("fd/*"):
         with suppress(OSError):  # it has just been closed
             file = os.readlink(descriptor)
@@ -61,7 +60,7 @@ def _find_open_device() -> str | None:
 
 
 def _message_layer() -> str:
-    """Return what carries this MPI's messages, such as "ucx"; empty if it does not show."""
+    """Return the layer that carries MPI's messages, such as "ucx", or "" if it is unknown."""
     from mpi4py import MPI
 
     with suppress(ValueError):  # it is not Open MPI

@@ -24,7 +24,7 @@ _postponing: set[object] = set()
 
 @contextmanager
 def signals_postponed() -> Iterator[None]:
-    """Run the handlers of signals that arrive inside at the end of the outermost such block."""
+    """Delay signal handlers until the end of the outermost such block."""
     if _postponing or threading.current_thread() is not threading.main_thread():
         yield
         return

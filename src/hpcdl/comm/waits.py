@@ -50,10 +50,10 @@ def watched(comm: Comm) -> Comm:
 
 @contextmanager
 def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: bool = True) -> Iterator[bool]:
-    """Have the watchdog report a stall inside, and who is missing.
+    """Have the watchdog report a stall in this block, and which ranks are missing.
 
-    Unless it is `collective`, only some ranks come here, as for a message. A watched collective must then follow.
-    Yields False if all ranks have arrived and none `has_data`: the call can then be left out.
+    If it is not `collective`, as for a message, a watched collective must follow. Yield False if no rank `has_data`, so
+    that the call can be skipped.
     """
     from hpcdl.comm.meeting import Message
     from hpcdl.comm.pending import keep_alive
@@ -83,10 +83,7 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: boo
 
 @contextmanager
 def waiting_for(comm: MPI.Comm, ranks: Sequence[int], what: str) -> Iterator[PeerWait]:
-    """Have the watchdog report a stall inside, and what these ranks do. For messages and polling: nothing is counted.
-
-    `what` follows the ranks in the report, as in "for rank 0, a server".
-    """
+    """Have the watchdog report a stall in a wait for messages from `ranks`, described as `what`. It is not counted."""
     from hpcdl.diagnostics import peers, watch
 
     wait = peers.PeerWait(counts_of(comm), ranks, what)
@@ -137,7 +134,7 @@ def _caller_name() -> str:
 
 @cache
 def _watched_class() -> type[Any]:
-    """The class is made on first use, as importing mpi4py starts MPI."""
+    """Create the watched subclass of Intracomm; on first use, as importing mpi4py starts MPI."""
     from mpi4py import MPI
 
     def method(name: str) -> Callable[..., Any]:
@@ -160,7 +157,7 @@ def _watched_class() -> type[Any]:
 
 
 def _watch_derived(comm: MPI.Intracomm, parent: MPI.Intracomm) -> MPI.Intracomm:
-    """Return a communicator that was just made from another, with the peers that are known there."""
+    """Return a new communicator watched, with its peers taken from its parent's."""
     if (parent_counts := counts_of(parent)).key:
         group, parent_group = comm.Get_group(), parent.Get_group()
         ranks = group.Translate_ranks(None, parent_group)

@@ -13,7 +13,7 @@ _SETUP = "import mpi4py, signal; mpi4py.rc.initialize = False; signal.signal(sig
 
 
 class _WithoutMPI:
-    """Is unpickled in a worker ahead of the program."""
+    """Turns MPI's start off when a worker unpickles it, ahead of the program."""
 
     def __reduce__(self) -> Any:
         return exec, (_SETUP, {})
@@ -37,7 +37,7 @@ def disable_mpi_in_workers() -> None:
 
 
 def _guard_forkserver() -> None:
-    """Keep the program's preloaded modules, whether it names them before or after this, but not their start of MPI."""
+    """Keep the fork server's preloaded modules from starting MPI, whenever the program names them."""
     if any("from multiprocessing.forkserver import main" in word for word in sys.orig_argv):
         exec(_SETUP, {})  # this process is the server
     server: Any = vars(forkserver)["_forkserver"]
