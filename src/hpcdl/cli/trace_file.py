@@ -142,7 +142,7 @@ def _event(entry: dict[str, Any], main_threads: dict[int, int]) -> Event:
         in_background=bool(args.get("started")) or thread != main_threads.setdefault(rank, thread),
         kind=(name, str(args["algorithm"]), size),
         comm=str(args["comm"]),
-        # Equal on all ranks: the call's number and, for a persistent collective, which run of it this is.
+        # Equal on all ranks: the call's number and, for a persistent plan, which run of it this is.
         operation=(name, int(args["number"]), int(args.get("run", 0))),
         at=str(args["at"]),
         nbytes=args["bytes"],

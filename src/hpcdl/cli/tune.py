@@ -157,8 +157,7 @@ def run(arguments: argparse.Namespace) -> int:
             on_gpu = None if kind in HOST else gpu
             seconds = remaining_s / (len(steps) - number)
             names = candidates("allreduce", shape, "device" if on_gpu else kind) + ("native",) * has_native(dtype)
-            # Drop the algorithm radix unless the array is short enough (`rides`) to be sent inside the messages by
-            # which the ranks check that they make the same call.
+            # Drop radix unless the array is short enough to travel with the check.
             names = tuple(
                 name
                 for name in names

@@ -75,8 +75,7 @@ def run_compiled(arguments: argparse.Namespace) -> int:
     """Run hpcdl verify --compiled: verify the code that an algorithm is compiled to, instead of its schedule.
 
     Print what was proved, with a count for each compiled form. Return 0 if the code is correct and 1 if not. Raise
-    Refused if the arguments are invalid or too large. In the output, a script is the list of messages and local
-    operations that a rank's schedule is compiled to, and a plan is a persistent collective.
+    Refused if the arguments are invalid or too large.
     """
     from hpcdl.runtime.compile.signature import ROOTED
     from hpcdl.runtime.proof.cases import WITH_COUNTS, has_other_choice, prove_algorithm

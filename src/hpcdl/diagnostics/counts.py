@@ -28,8 +28,8 @@ class Final(NamedTuple):
     def misses(self, number: int, run: int) -> bool:
         """Return whether the departed rank never did its part of operation `number`, or of that plan's run `run`.
 
-        A plan is a persistent collective, known by the number of the operation that created it. `run` is 0 for a plain
-        call. If the plan's count of runs is unknown, return False.
+        A persistent plan has the number of the operation that created it. `run` is 0 for a plain call. If the plan's
+        count of runs is unknown, return False.
         """
         runs = self.runs.get(str(number))
         return not has_entered(self.last, runs, number, run) and (run == 0 or runs is not None)
@@ -67,10 +67,7 @@ class Counted:
             raise self.verdict
 
     def plan_runs(self) -> dict[int, int]:
-        """Return how often each plan has run, by the number of the operation that created it.
-
-        A plan is a persistent collective. Recently closed ones are included.
-        """
+        """Return each open or recently closed plan's count of runs, by the number of the operation that created it."""
         return self._closed | {plan.number: plan.runs for plan in copied(self.plans) if plan.about}
 
     def final(self, *, is_destroyed: bool = False) -> Final:
@@ -87,7 +84,7 @@ class Counted:
     def order(self) -> dict[int, int]:
         """Return how many collectives of each kind this rank has begun, to detect ranks that call in different orders.
 
-        Key 0 counts the ordinary calls. Any other key is the sequence number of a persistent collective (plan), and
+        Key 0 counts the ordinary calls. Any other key is the sequence number of a persistent plan, and
         counts its runs. If each of two ranks leads in some count, their orders differ. Left out are plans with no
         description (`about`), and those of gradient buckets, which another thread may run at any time.
         """
@@ -119,7 +116,7 @@ def steady_order(channel: Counted) -> dict[int, int]:
 def cross(mine: dict[int, int], theirs: dict[str, int]) -> bool:
     """Return whether each of two ranks leads in some count, which proves that they call in different orders.
 
-    The counts are of collectives begun on one communicator: plain calls, and the runs of each persistent collective.
+    The counts are of collectives begun on one communicator: plain calls, and the runs of each persistent plan.
     `theirs` has come as JSON, so its keys are strings.
     """
     pairs = [(count, theirs[str(key)]) for key, count in mine.items() if str(key) in theirs]
@@ -135,7 +132,7 @@ def has_entered(last: int, runs: int | None, number: int, run: int) -> bool:
 
 
 def name_of(channel: Counted, rank: int) -> str:
-    """Return a rank's name for reports, such as "rank 2 (node7)". `channel` is the state of its communicator.
+    """Return a rank's name for reports, such as "rank 2 (node7)".
 
     If it has another rank in COMM_WORLD, say 10, the name is "rank 2 (node7, of the job 10)".
     """

@@ -50,7 +50,7 @@ Operation: TypeAlias = list[Any]
     CODE, INSTRUCTION   the caller's code object and bytecode offset
     THREAD              the calling thread
     BEGAN               when it began, in nanoseconds like the rest; 0 means not yet
-    CHECKED             when the consistency check ended
+    CHECKED             when the check ended
     WAITS               since when a thread has been waiting for it
     ENDED               when it ended
     NEEDED              only if it overlaps computation: when the rank stopped computing to wait for it

@@ -1,4 +1,4 @@
-"""The memory barrier of the NumPy path: data must be visible before the flag that announces it."""
+"""The memory barrier of the kernel's NumPy twin: data must be visible before the flag that announces it."""
 
 from __future__ import annotations
 

@@ -65,13 +65,13 @@ class ExchangeContext:
         """
 
     def interrupt(self, error: BaseException, *arrays: object) -> None:
-        """Do nothing. After an error, a persistent collective (`Plan`) calls this to mark its communicator unusable.
+        """Do nothing. After an error, a persistent plan calls this to mark its communicator unusable.
 
         A fault-tolerant all-reduce must go on instead: `Survivors` keeps the buffers alive and recovers.
         """
 
     def remember(self, number: int, runs: int) -> None:
-        """Do nothing. A persistent collective (`Plan`) reports its count of runs here when it is closed.
+        """Do nothing. A persistent plan reports its count of runs here when it is closed.
 
         Only the hang watchdog needs that count, and it does not monitor fault-tolerant all-reduces.
         """
@@ -151,8 +151,7 @@ class Exchange:
         else:
             program = collectives.program("allreduce", algorithm, comm_ranks, context.rank, whole)
             write(script, program, algorithm, vectors, context.rank, len(comm_ranks), divisor)
-        # Prepare the C extension to execute the instructions on the buffers (input, output, scratch). `port` is its
-        # handle for the communicator; the Nones turn off its shared-memory queues and other extras.
+        # The buffers are input, output and scratch. This port only sends messages: it has no queues in shared memory.
         buffers = work.host, work.host, programs.new_scratch(script.scratch_bytes)
         port = Port(wire, MPI.BYTE, None, (None, None), None, 1)
         host_program = programs.program_of(script, persistent=True)

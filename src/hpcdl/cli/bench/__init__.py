@@ -177,7 +177,6 @@ def run(arguments: argparse.Namespace) -> int:
     output_format = arguments.format
     init_command(comm)
     # The defaults of --buffers and --algorithms depend on the nodes and on the other options.
-    # `channel` is hpcdl's state for the communicator; its `nodes` lists the ranks of each node.
     has_one_node = len(channel(comm).nodes) == 1
     on_host = [name for name in names(ON_HOST) if has_one_node or name != "shared"]
     # --routes compares the transports of GPU arrays: host staging, CUDA-aware MPI, CUDA IPC and NCCL.

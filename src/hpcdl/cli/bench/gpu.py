@@ -69,7 +69,6 @@ def find_gpu(comm: MPI.Intracomm, allowed: tuple[str, ...], dtype: str) -> Gpu:
     """
     from hpcdl.comm.channel import channel
 
-    # hpcdl's state for the communicator. This rank's index in its `node` is the local rank.
     world_channel = channel(comm)
     problems = []
     for library in allowed:

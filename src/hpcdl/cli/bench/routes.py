@@ -87,8 +87,8 @@ def _forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
 def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: object) -> Plan | str:
     """Return an all-reduce plan for `x` that uses `route` on all ranks, or else a string that says why it cannot.
 
-    A plan is a persistent collective, and a route its transport for GPU data: NCCL, CUDA IPC, device pointers given to
-    MPI, or staging on the host. This is a collective call. `options` are passed to `hpcdl.plan_allreduce`.
+    The routes are NCCL, CUDA IPC, device pointers given to MPI, and staging on the host. This is a collective call.
+    `options` are passed to `hpcdl.plan_allreduce`.
     """
     from hpcdl.comm.channel import channel
     from hpcdl.runtime.device import routes

@@ -236,7 +236,7 @@ def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) ->
     node_comm = watched(comm).Split(node_ranks[0], comm.rank)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        # Set up hpcdl's state for this node's ranks, and read why they have no shared memory, if so.
+        # Open a channel for this node's ranks, and read why they have no shared memory, if so.
         reason = channel(node_comm).no_memory
     node_comm.Free()
     detached = f"ranks on {', '.join(split_hosts)} do not see each other's memory" if split_hosts else ""

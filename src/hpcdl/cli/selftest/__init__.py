@@ -158,7 +158,6 @@ def survey_ranks(comm: MPI.Intracomm, words: Sequence[str]) -> Here:
     layouts = [each for each in layouts_by_rank[0] if all(each in other for other in layouts_by_rank)]
     if missing := sorted({layout for rank_layouts in layouts_by_rank for layout in rank_layouts} - set(layouts)):
         logger.info(f"not all ranks can make arrays of {', '.join(missing)}, so these are left out")
-    # The channel is the library's state for `comm`. `nodes` lists each node's ranks, and `node` those of this one.
     world_channel = channel(comm)
     cases.use_device(layouts, world_channel.node.index(world_channel.rank))
     return Here(comm.size, len(world_channel.nodes), layouts)

@@ -389,7 +389,7 @@ def _results(
 ) -> Iterator[Any]:
     """Call the case's collective on `x` in the case's form, and yield the result.
 
-    The form is "plain" (blocking), "i" (non-blocking) or "plan" (a persistent collective). A plan yields two results,
+    The form is "plain" (blocking), "i" (non-blocking) or "plan" (persistent). A plan yields two results,
     from a blocking call and from `start()`. `write` restores the input between them.
     """
     if case.form == "plan":

@@ -50,7 +50,7 @@ class AllReduce:
         self.op = "mean" if average else "sum"
 
     def bind(self, buckets: Sequence[Bucket]) -> None:
-        """Create the persistent collectives (plans) that all-reduce these buckets (a collective call).
+        """Create the persistent plans that all-reduce these buckets (a collective call).
 
         With `wire_dtype` they send 16 bits between nodes. Also decide whether ranks may start buckets in any order.
         """
@@ -73,7 +73,7 @@ class AllReduce:
         self.any_order = uses_schedules and all(bucket.device.is_host for bucket in buckets)
 
     def stages(self, bucket: Bucket) -> Iterator[Plan]:
-        """Return the persistent collectives that reduce a bucket. Run each to its end before taking the next."""
+        """Return the persistent plans that reduce a bucket. Run each to its end before taking the next."""
         if self._half_precision:
             return self._half_precision[bucket.index].stages()
         return iter([self._plans[bucket.index]])

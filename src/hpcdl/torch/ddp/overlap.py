@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class SequentialHooks:
-    """Runs a hook on one bucket after the other, as jobs of the progress engine.
+    """Runs a hook on one bucket after the other, as jobs of the progress thread.
 
     On a GPU each job runs after the kernels that fill the bucket, and before those that the caller launches after
     `wait`.
