@@ -131,7 +131,7 @@ def _allocate(wire: Played, ranks: tuple[int, ...], part: int, *more: Any) -> An
     file = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
     try:
         os.ftruncate(file, (part + os.sysconf("SC_PAGESIZE")) * len(ranks))
-        wire.announced = b"" if wire.rank == ranks[0] else memory.announced_by(file).encode()
+        wire.announced = b"" if wire.rank == ranks[0] else memory.announce_file(file).encode()
         made = yield from memory.allocate(wire, ranks, part, *more)
     finally:
         os.close(file)
@@ -210,7 +210,7 @@ def measure(comm: Played, collective: str, nbytes: int, root: int = 0, algorithm
     def again() -> list[Compiled]:
         return [compile_whole(own, each.signature) for each in compiled]
 
-    own.forget_plans()
+    own.clear_plan_cache()
     forget()
     before, comm.messages, comm.most = descriptors(), 0, 0
     with patch("hpcdl.runtime.compiled.Compiled", timed):
@@ -220,8 +220,8 @@ def measure(comm: Played, collective: str, nbytes: int, root: int = 0, algorithm
         with plan_of(*arguments, comm, **options) as plan:
             plan()
             more = descriptors() - before
-    own.forget_plans()
-    own.only_check.Free()
+    own.clear_plan_cache()
+    own.check_program.Free()
     assert not comm.alive
     return Row(compiled[-1].about.algorithm if compiled else "", sum(times), messages, comm.most, more, again)
 

@@ -160,7 +160,7 @@ def test_a_rank_bound_to_fewer_cores_than_threads_is_told_its_launchers_flag() -
         assert (found.level, found.do) == (WARNING, widen(Launch(by), 2)) and flag in found.do
         assert found.seen == "OMP_NUM_THREADS asks for 2 threads, and a rank may use 1 core"
     few = worst(about_cores(Launch(OPEN_MPI), "Open MPI", [[0]] * 4, 4, {"OMP_NUM_THREADS": "1"}))
-    assert "4 ranks share 1 core" in few.seen and environment.YIELD in few.seen
+    assert "4 ranks share 1 core" in few.seen and environment.YIELD_VARIABLE in few.seen
     assert few.do.startswith("The node has 4 cores: mpiexec --map-by")
 
 

@@ -19,10 +19,10 @@ from hpcdl.comm.launch import (
     TORCHRUN,
     UNKNOWN,
     classify,
-    contradiction,
     crowded,
+    rank_variable_warning,
     under_launcher,
-    wrong_size,
+    world_size_warning,
 )
 
 # As they were found inside jobs of SLURM, MPICH 5.0, Open MPI 5.0 and Intel MPI 2021.
@@ -84,7 +84,7 @@ def test_one_variable_has_the_environment_left_alone() -> None:
         off = environ | {"HPCDL_DETECT": "0", "RANK": "99"}
         assert classify(off).by == UNKNOWN
         assert not under_launcher(off)
-        assert wrong_size(1, off) is contradiction(0, 1, off) is None
+        assert world_size_warning(1, off) is rank_variable_warning(0, 1, off) is None
 
 
 @pytest.mark.parametrize(
@@ -102,31 +102,33 @@ def test_one_variable_has_the_environment_left_alone() -> None:
     ],
 )
 def test_ranks_that_do_not_know_of_each_other_are_warned(size: int, environ: dict[str, str], name: str | None) -> None:
-    warning = wrong_size(size, environ)
+    warning = world_size_warning(size, environ)
     assert (warning is None) if name is None else (warning is not None and warning.startswith(name))
 
 
 def test_a_batch_script_is_told_to_start_the_ranks_with_what_its_mpi_needs() -> None:
-    assert "batch script is one process. Start the ranks by MPICH's own" in str(wrong_size(1, SBATCH, "MPICH"))
-    assert "srun --mpi=pmi2" in str(wrong_size(1, SBATCH, "MPICH"))
-    assert "srun --mpi=pmix" in str(wrong_size(1, SBATCH, "Open MPI"))
-    assert "each now trains alone" in str(wrong_size(1, PMI2, "Open MPI"))
+    assert "batch script is one process. Start the ranks by MPICH's own" in str(world_size_warning(1, SBATCH, "MPICH"))
+    assert "srun --mpi=pmi2" in str(world_size_warning(1, SBATCH, "MPICH"))
+    assert "srun --mpi=pmix" in str(world_size_warning(1, SBATCH, "Open MPI"))
+    assert "each now trains alone" in str(world_size_warning(1, PMI2, "Open MPI"))
 
 
 def test_mpi_wins_over_rank_and_world_size() -> None:
-    assert contradiction(1, 4, {"RANK": "1", "WORLD_SIZE": "4"}) is None
-    assert contradiction(1, 4, {}) is None
-    assert str(contradiction(1, 4, {"RANK": "6", "WORLD_SIZE": "7"})).startswith(
+    assert rank_variable_warning(1, 4, {"RANK": "1", "WORLD_SIZE": "4"}) is None
+    assert rank_variable_warning(1, 4, {}) is None
+    assert str(rank_variable_warning(1, 4, {"RANK": "6", "WORLD_SIZE": "7"})).startswith(
         "RANK=6 and WORLD_SIZE=7 contradict MPI"
     )
-    assert str(contradiction(1, 4, {"RANK": "1", "WORLD_SIZE": "nonsense"})).startswith("WORLD_SIZE=nonsense contra")
+    assert str(rank_variable_warning(1, 4, {"RANK": "1", "WORLD_SIZE": "nonsense"})).startswith(
+        "WORLD_SIZE=nonsense contra"
+    )
 
 
 def test_only_ranks_that_outnumber_the_cores_are_hinted_at_with_what_helps_their_mpi() -> None:
     assert crowded(2, 2, "MPICH", {}) is None
     assert crowded(3, 1, "MPICH", {}) == "3 ranks share 1 core of a node, so they wait for each other"
-    assert f"{environment.YIELD}=1" in str(crowded(4, 2, "Open MPI", {}))
-    assert environment.YIELD not in str(crowded(4, 2, "Open MPI", {environment.YIELD: "1"}))
+    assert f"{environment.YIELD_VARIABLE}=1" in str(crowded(4, 2, "Open MPI", {}))
+    assert environment.YIELD_VARIABLE not in str(crowded(4, 2, "Open MPI", {environment.YIELD_VARIABLE: "1"}))
 
 
 def test_the_first_communicator_warns_once_of_ranks_that_are_alone() -> None:

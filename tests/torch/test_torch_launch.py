@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from limits import HANG_S
 
-from hpcdl.comm.launch import RANKS
+from hpcdl.comm.launch import RANK_VARIABLES
 from hpcdl.testing import run_ranks
 
 pytest.importorskip("torch", reason="torch is not installed")
@@ -23,7 +23,7 @@ def installed(tmp_path: Path) -> dict[str, str]:
     folder.mkdir()
     (folder / "METADATA").write_text("Metadata-Version: 2.1\nName: hpcdl-plugin\nVersion: 0\n")
     (folder / "entry_points.txt").write_text("[torch.backends]\nhpcdl = hpcdl_backend:register\n")
-    environ = {name: value for name, value in os.environ.items() if name not in RANKS}
+    environ = {name: value for name, value in os.environ.items() if name not in RANK_VARIABLES}
     return {**environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), str(SOURCE)])}
 
 

@@ -103,7 +103,7 @@ def rows(monkeypatch: pytest.MonkeyPatch, addresses: str, setting: str = "slurm"
     monkeypatch.setenv("SLURM_TOPOLOGY_ADDR_PATTERN", pattern)
     for address in addresses.split():
         monkeypatch.setenv("SLURM_TOPOLOGY_ADDR", address)
-        found.append(racks.own_row())
+        found.append(racks.local_row())
     return found
 
 

@@ -10,7 +10,7 @@ import time
 from typing import TYPE_CHECKING
 
 from hpcdl.comm import errors as verdict
-from hpcdl.comm.launch import crowding, started_alone
+from hpcdl.comm.launch import crowding, singleton_error
 from hpcdl.comm.waits import waiting
 from hpcdl.logs import configure, logger
 
@@ -30,7 +30,7 @@ def init_command(comm: MPI.Comm) -> None:
     """
     from mpi4py import MPI
 
-    if comm != MPI.COMM_SELF and (problem := started_alone(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0])):
+    if comm != MPI.COMM_SELF and (problem := singleton_error(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0])):
         raise Refused(problem)
     configure(comm)
     if hint := crowding(comm):

@@ -32,22 +32,22 @@ def agree(
     if refusal is not None:
         refusal = as_argument_error(refusal)
         call = _error_text(refusal)
-    local = operation or begin(About(call, channel.key), number=0, run=0, depth=None)
-    if not local[ABOUT].comm:  # it was recorded before its arguments were examined
-        local[ABOUT] = About(call, channel.key)
+    entry = operation or begin(About(call, channel.key), number=0, run=0, depth=None)
+    if not entry[ABOUT].comm:  # it was recorded before its arguments were examined
+        entry[ABOUT] = About(call, channel.key)
     check = None
     try:
-        check = start_check(channel, local, code_of(call))
-        yield from wait_for_check(channel, local, call, check)
+        check = start_check(channel, entry, code_of(call))
+        yield from wait_for_check(channel, entry, call, check)
         if refusal is not None:
             raise in_step(refusal)
-        return int(local[NUMBER])
+        return int(entry[NUMBER])
     except BaseException as error:
         channel.interrupt(error, check)
         raise
     finally:
-        if local is not operation:
-            local[ENDED] = now()
+        if entry is not operation:
+            entry[ENDED] = now()
 
 
 def wait_for_check(
@@ -86,17 +86,17 @@ def _error_text(refusal: Exception) -> str:
 
 def _raise_mismatch(channel: Channel, number: int, call: str) -> Generator[Any, None, NoReturn]:
     """Gather every rank's description of its call, and raise: a rank's reported error, or else MismatchError."""
-    table = yield from texts_of_all(channel, (yield from channel.tag(number)), call)
-    _raise_reported_errors(table)
-    text = f"the ranks do not call the same collective:\n{shown(table)}"
-    has_counts = all(re.match(r"\w+v of ", row) for row in table)
-    vectors = [row for row in table if row.endswith("in rows of shape ()")]
-    if has_counts and any("float64" in row or len(vectors) < len(table) for row in vectors):
+    calls = yield from texts_of_all(channel, (yield from channel.tag(number)), call)
+    _raise_reported_errors(calls)
+    text = f"the ranks do not call the same collective:\n{shown(calls)}"
+    has_counts = all(re.match(r"\w+v of ", row) for row in calls)
+    vector_calls = [row for row in calls if row.endswith("in rows of shape ()")]
+    if has_counts and any("float64" in row or len(vector_calls) < len(calls) for row in vector_calls):
         text += (
             "\nAn empty array needs the others' type and row shape too, but np.array([]) is a vector of float64: "
             "write np.array(rows, dtype=...).reshape(-1, COLUMNS)"
         )
-    raise in_step(MismatchError(text, table))
+    raise in_step(MismatchError(text, calls))
 
 
 def call_on_all_ranks(channel: Channel, number: int, make: Callable[[], Result]) -> Generator[Any, None, Result]:
@@ -114,26 +114,26 @@ def call_and_compare(
 
     If either function fails on any rank, all ranks raise. The messages have the tag of operation `number`.
     """
-    failed, yes, no = 1, 2, 4  # flags
+    failed, is_true, is_false = 1, 2, 4  # flags
     problem = ""
     try:
-        local = yes if predicate(made := make()) else no
+        local_flags = is_true if predicate(result := make()) else is_false
     except Exception as error:
         problem = _error_text(as_argument_error(error))
-        local = failed
+        local_flags = failed
     tag = yield from channel.tag(number)
-    found = yield from _flags_of_all(channel, tag, local)
-    if found & failed:
+    all_flags = yield from _or_over_ranks(channel, tag, local_flags)
+    if all_flags & failed:
         _raise_reported_errors((yield from texts_of_all(channel, tag, problem or "is ready")))
-    return made, found == local
+    return result, all_flags == local_flags
 
 
 def on_any_rank(channel: Channel, tag: int, flag: bool) -> Generator[Any, None, bool]:
     """Return whether any rank's flag is set, after log2(size) rounds of point-to-point messages."""
-    return bool((yield from _flags_of_all(channel, tag, flag)))
+    return bool((yield from _or_over_ranks(channel, tag, flag)))
 
 
-def _flags_of_all(channel: Channel, tag: int, flags: int) -> Generator[Any, None, int]:
+def _or_over_ranks(channel: Channel, tag: int, flags: int) -> Generator[Any, None, int]:
     """Return the bitwise OR of one byte of flags over all ranks, after log2(size) rounds of messages."""
     rank = channel.rank
     size = channel.size
@@ -205,11 +205,11 @@ def texts_of_all(channel: Channel, tag: int, text: str) -> Generator[Any, None, 
     return [row.decode(errors="replace") for row in np.roll(rows, rank).tolist()]
 
 
-def _raise_reported_errors(table: Sequence[str]) -> None:
+def _raise_reported_errors(rows: Sequence[str]) -> None:
     """Raise UnsupportedArrayError or ValueError if any rank's row of the table reports such an error."""
-    for kind, error in (("unsupported: ", UnsupportedArrayError), ("invalid: ", ValueError)):
-        if any(row.startswith(kind) for row in table):
-            raise in_step(error(f"a rank cannot take part in this collective, so none does:\n{shown(table)}"))
+    for prefix, error_class in (("unsupported: ", UnsupportedArrayError), ("invalid: ", ValueError)):
+        if any(row.startswith(prefix) for row in rows):
+            raise in_step(error_class(f"a rank cannot take part in this collective, so none does:\n{shown(rows)}"))
 
 
 __getattr__ = old_names(__name__)

@@ -26,14 +26,14 @@ PATIENCE_S = 2e-3
 CONTENDED_PATIENCE_S = 3e-4
 """The same where ranks compete for a core. A rank that yields is ready to run, so the system would leave two that wait
 on one core and two that compute on the other."""
-SPIN_S = 2.5e-4
+YIELD_INTERVAL_S = 2.5e-4
 """A long wait that stays awake yields only this often. Beside a busy process each yield costs a time slice."""
 SHORTEST_NAP_S, LONGEST_NAP_S = 5e-5, 0.025
-SHARE = 1 / 60
+IDLE_NAP_FRACTION = 1 / 60
 """An idle nap takes this share of the wait so far, so it adds less than 2 % to the wait."""
-OVERSLEPT_S = 6e-5
+TIMER_SLACK_S = 6e-5
 """What Linux adds to a sleep."""
-LOCAL_SIZES = ("MPI_LOCALNRANKS", "OMPI_COMM_WORLD_LOCAL_SIZE", "LOCAL_WORLD_SIZE")
+LOCAL_SIZE_VARIABLES = ("MPI_LOCALNRANKS", "OMPI_COMM_WORLD_LOCAL_SIZE", "LOCAL_WORLD_SIZE")
 
 _awake_until = 0.0
 
@@ -53,25 +53,25 @@ def is_oversubscribed() -> bool:
     count = len(cores)
     if quota := cpu_quota(process=os.getppid()):  # the launcher's is shared by its ranks
         count = min(count, max(1, quota.whole_cores))
-    sizes = [os.environ.get(name, "") for name in LOCAL_SIZES]
+    sizes = [os.environ.get(name, "") for name in LOCAL_SIZE_VARIABLES]
     return any(size.isdecimal() and int(size) > count for size in sizes)
 
 
 class Backoff:
     """The pauses of one wait."""
 
-    background_ns = 0
+    background_nap_ns = 0
     """For how long all background threads have napped so far."""
     is_long = False
     """Whether the wait has outlasted its patience. Its polls should then return at once."""
 
-    _quiet_since = _yielded_at = 0.0
+    _idle_since = _yielded_at = 0.0
     _nap_s = SHORTEST_NAP_S
 
     def __init__(self, sleep: Callable[[float], object] | None = None, *, shares_core: bool = False) -> None:
         """`shares_core` is for a second thread, whose rank may be computing even if it waits for that thread."""
         self._sleep, self._shares_core = sleep, shares_core
-        self._bursts = pump.bursts
+        self._seen_bursts = pump.bursts
 
     def pause(self, moved: bool = False, *, is_contended: bool = False) -> None:
         """Pass the time until the next poll of a wait that blocks its rank. Return at once if the last has `moved`.
@@ -79,20 +79,20 @@ class Backoff:
         `is_contended` says that another process has been seen to take the core.
         """
         if moved:
-            self._quiet_since, self._nap_s, self.is_long = 0.0, SHORTEST_NAP_S, False
+            self._idle_since, self._nap_s, self.is_long = 0.0, SHORTEST_NAP_S, False
             return
         now_s = time.monotonic()
-        self._quiet_since = self._quiet_since or now_s
+        self._idle_since = self._idle_since or now_s
         if not self.is_long:
             patience_s = CONTENDED_PATIENCE_S if is_contended and is_oversubscribed() else PATIENCE_S
-            self.is_long = now_s - self._quiet_since >= patience_s
+            self.is_long = now_s - self._idle_since >= patience_s
             os.sched_yield()
             return
         pump()
         shares_core, idle_s = self._shares_core or is_oversubscribed(), self._idle_nap_s(now_s)
         if now_s >= _awake_until and (shares_core or not ends_job()):
             self._nap(max(SHORTEST_NAP_S, idle_s))
-        elif shares_core or now_s - self._yielded_at >= SPIN_S:
+        elif shares_core or now_s - self._yielded_at >= YIELD_INTERVAL_S:
             os.sched_yield()
             self._yielded_at = time.monotonic()
 
@@ -105,19 +105,19 @@ class Backoff:
             self.pause(moved)
             return
         now_s = time.monotonic()
-        self._quiet_since = self._quiet_since or now_s
+        self._idle_since = self._idle_since or now_s
         self._nap(nap_s := max(self._nap_s, self._idle_nap_s(now_s)))
         self._nap_s = min(2 * self._nap_s, longest_s)
-        Backoff.background_ns += int(nap_s * 1e9)
+        Backoff.background_nap_ns += int(nap_s * 1e9)
 
     def _idle_nap_s(self, now_s: float) -> float:
         """Return the length of an idle wait's nap, or 0 if a peer may need this rank."""
-        if pump.bursts != self._bursts:  # the only sign of the program's own messages
-            self._bursts = pump.bursts
+        if pump.bursts != self._seen_bursts:  # the only sign of the program's own messages
+            self._seen_bursts = pump.bursts
             note_transfer()
         if ends_job() or now_s < _awake_until:
             return 0.0
-        return min(SHARE * (now_s - self._quiet_since) - OVERSLEPT_S, LONGEST_NAP_S)
+        return min(IDLE_NAP_FRACTION * (now_s - self._idle_since) - TIMER_SLACK_S, LONGEST_NAP_S)
 
     def _nap(self, seconds: float) -> None:
         (self._sleep or time.sleep)(seconds)

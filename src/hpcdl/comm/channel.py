@@ -24,17 +24,17 @@ from hpcdl import settings
 from hpcdl.arrays.pinned import Pool
 from hpcdl.comm import backlog, meeting, queues
 from hpcdl.comm.coding import Coder
-from hpcdl.comm.creation import creating
-from hpcdl.comm.descriptors import make_room
-from hpcdl.comm.duplicate import Duplicating, duplicate
-from hpcdl.comm.introduction import introduce, own_card
-from hpcdl.comm.launch import wrong_size
+from hpcdl.comm.creation import creation_steps
+from hpcdl.comm.descriptors import raise_open_file_limit
+from hpcdl.comm.duplicate import DuplicationSteps, duplicate
+from hpcdl.comm.introduction import introduce, local_card
+from hpcdl.comm.launch import world_size_warning
 from hpcdl.comm.meeting import Message, Prepared, Queued, Started, code_of, new_port
 from hpcdl.comm.memory import Place, lent, lent_ranges
 from hpcdl.comm.opening import Opening
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.position import Position
-from hpcdl.comm.progress import Sequel, engine, in_flight, stop_before_finalize, until, wait
+from hpcdl.comm.progress import DeferredAction, engine, in_flight, stop_before_finalize, until, wait
 from hpcdl.comm.queues import Queues
 from hpcdl.comm.tags import Tags
 from hpcdl.comm.waits import counts_of, identify, waiting, watched
@@ -48,20 +48,20 @@ from hpcdl.logs import warn
 from hpcdl.tuning import short
 
 PLAIN = PLAIN_TAG
-APART_TAGS = {"native": PLAIN + 5, "grouped": PLAIN + 6}
+DUPLICATE_TAGS = {"native": PLAIN + 5, "grouped": PLAIN + 6}
 """The duplicates that `Channel.apart` makes, each with the tag by which it is created."""
 
-FREED = "the communicator was freed while an operation on it was in progress"
+FREED_MESSAGE = "the communicator was freed while an operation on it was in progress"
 
 
-class _NoPort:
+class _ClosedPort:
     """A placeholder for the port of a channel that is not open. Using it raises HpcdlError."""
 
     def __init__(self, started: int) -> None:
         self.started = started
 
     def start(self, *_: object) -> NoReturn:
-        raise HpcdlError(FREED)
+        raise HpcdlError(FREED_MESSAGE)
 
     advance = start
 
@@ -103,7 +103,7 @@ class Channel(watch.Counted):
         self._comm, self.rank, self.size = comm, comm.rank, comm.size
         self._blocking_calls = counts_of(comm)
         self.lock = threading.Lock()
-        self._others: dict[str, MPI.Intracomm] = {}
+        self._extra_comms: dict[str, MPI.Intracomm] = {}
         self.cache: OrderedDict[tuple[Any, ...], Any] = OrderedDict()
         """Compiled plans by signature, the oldest first."""
         self.cached_lines = 0
@@ -118,44 +118,58 @@ class Channel(watch.Counted):
         self.pinned = Pool()
         self.natives = deque[object]()
         """A ticket for each non-blocking call by `native` that has not been handed to MPI yet."""
-        self.tags = Tags(meeting.tags(), partial(_live_calls, weakref.ref(self)))
-        self.port: Port = _NoPort(0)  # type: ignore[assignment]
-        self.only_check = Listing(()).load()
+        self.tags = Tags(meeting.tags(), partial(_calls_in_flight, weakref.ref(self)))
+        self.port: Port = _ClosedPort(0)  # type: ignore[assignment]
+        self.check_program = Listing(()).load()
         """The program of the check alone: for a call without data, or one whose data moves afterwards."""
 
         self.no_memory = "" if settings.SHARED else "HPCDL_SHARED=0"
         """Why the ranks of a node share no memory; empty if they do, or have not tried yet."""
-        card = own_card()
-        self.opening = Opening(self._open(duplicate(comm, blocking=blocking), card), self._opened)
+        card = local_card()
+        self.opening = Opening(self._setup_steps(duplicate(comm, blocking=blocking), card), self._end_setup)
 
-    def _open(self, duplicating: Duplicating, card: str) -> Generator[Any, None, None]:
+    def _setup_steps(self, duplicating: DuplicationSteps, card: str) -> Generator[Any, None, None]:
         """Run the steps of the set-up: duplicate the communicator, learn its nodes, and create the queues and port.
 
         `card` is this rank's description of itself for the other ranks.
         """
         self.wire = watched((yield from duplicating))
-        job = yield from introduce(self.wire, card, wants_queues=not self.no_memory)
-        self.members, self.peers, self.nodes, self.table = job.members, job.peers, job.nodes, job.table
+        introduction = yield from introduce(self.wire, card, wants_queues=not self.no_memory)
+        self.members, self.peers, self.nodes, self.table = (
+            introduction.members,
+            introduction.peers,
+            introduction.nodes,
+            introduction.table,
+        )
         self.key = f"{self.peers[0].rank}.{self.peers[0].serial}"
         self.node = next(ranks for ranks in self.nodes if self.rank in ranks)
-        memory, native = not self.no_memory, all(job.has_kernel[rank] for rank in self.node)
-        self.position = Position(self.rank, self.nodes, memory, memory, native, job.over_tcp, job.order, self.table)
+        shares_memory, native = not self.no_memory, all(introduction.has_kernel[rank] for rank in self.node)
+        self.position = Position(
+            self.rank,
+            self.nodes,
+            shares_memory,
+            shares_memory,
+            native,
+            introduction.over_tcp,
+            introduction.order,
+            self.table,
+        )
         """What the compiler knows of this rank and the communicator."""
         self.shape, self.slot_bytes = self.position.shape, self.position.slot_bytes
         if self.size == 1:
             self.board = Queue(bytearray(SLOTS), 0, 1, SLOTS, 0)
-        elif not self.no_memory and not job.can_share:
+        elif not self.no_memory and not introduction.can_share:
             self.refuse_memory("a node's ranks are in several containers: give them one /dev/shm and pid namespace")
         elif len(self.nodes) < self.size and not self.no_memory:
-            slots = short.slot_bytes(len(self.nodes)), self.slot_bytes
+            slot_bytes = short.slot_bytes(len(self.nodes)), self.slot_bytes
             # Only the check can tell the others that a rank's slots could not grow.
-            self.queues = job.queues or (yield from self.new_queues(*slots, grow=settings.CHECK))
+            self.queues = introduction.queues or (yield from self.new_queues(*slot_bytes, grow=settings.CHECK))
             self.board = self.queues[0] if self.queues and len(self.nodes) == 1 else None
         self.check = self.position.check
-        self.only_check = Listing(self.check.lines(), checks=self.check.messages).load()
-        work = None if self.board else self.only_check
-        self.barrier = Prepared(work, About("barrier", self.key), code_of("barrier"))
-        self.all_native = all(job.has_kernel)
+        self.check_program = Listing(self.check.lines(), checks=self.check.messages).load()
+        program = None if self.board else self.check_program
+        self.barrier = Prepared(program, About("barrier", self.key), code_of("barrier"))
+        self.all_native = all(introduction.has_kernel)
         self.coder = Coder(self.wire, native=self.all_native)
         self.port = new_port(self.wire, self.queues or (self.board, self.board), self.spare, self.coder, self.tags)
         _channels.add(self)
@@ -163,7 +177,7 @@ class Channel(watch.Counted):
         identify(self._blocking_calls, f"{self.key} blocking", self.peers)
         identify(counts_of(self.wire), f"{self.key} private", self.peers)
 
-    def _opened(self, error: BaseException | None) -> None:
+    def _end_setup(self, error: BaseException | None) -> None:
         """Mark the channel as open, or as interrupted if its set-up has failed with this error."""
         if error is None:
             self.opening = None
@@ -193,11 +207,11 @@ class Channel(watch.Counted):
         self, inward_bytes: int, outward_bytes: int, *, grow: bool = False
     ) -> Generator[MPI.Request, None, Queues | None]:
         """Create the node's queues in new shared memory, collectively. Warn and return None if any rank lacks it."""
-        made = yield from queues.new_queues(self.wire, self.node, inward_bytes, outward_bytes, grow=grow)
-        if isinstance(made, str):
-            self.refuse_memory(made)
+        result = yield from queues.new_queues(self.wire, self.node, inward_bytes, outward_bytes, grow=grow)
+        if isinstance(result, str):
+            self.refuse_memory(result)
             return None
-        return made
+        return result
 
     def reserve_slots(self, inward_bytes: int, outward_bytes: int) -> bool:
         """Let this rank's slots in the node's queues grow to these lengths, and return whether they could. Local."""
@@ -209,7 +223,7 @@ class Channel(watch.Counted):
 
     def waiting(self, port: Port, started: Started) -> Queued:
         """Return a request-like object by which to wait for a call that the port has started."""
-        return Queued(port, started, self.poke)
+        return Queued(port, started, self.progress_mpi)
 
     def polled(self, request: MPI.Request) -> Message:
         """Wrap an MPI request so that waiting for it yields the core, and raises the watchdog's errors."""
@@ -219,7 +233,7 @@ class Channel(watch.Counted):
         """Stop using shared memory for data, and warn on rank 0. All ranks must call it, with the same reason."""
         self.position = replace(self.position, memory=False, queues=self.queues is not None)
         self.no_memory, self.shape = reason, self.position.shape
-        self.forget_plans()  # cached plans use shared memory, and would not match newly compiled ones
+        self.clear_plan_cache()  # cached plans use shared memory, and would not match newly compiled ones
         self.warn_of_messages(reason)
 
     def warn_of_messages(self, reason: str) -> None:
@@ -255,11 +269,11 @@ class Channel(watch.Counted):
         yield from until(partial(self.tags.is_free, number), self.check_errors)
         return self.tags.of_call(number)
 
-    def poke(self) -> None:
+    def progress_mpi(self) -> None:
         """Let MPI progress pending messages. Raise the watchdog's error, or HpcdlError if the channel was freed."""
         self.check_errors()
         if not self.wire:  # a thread still waits for the others, and MPI would end the job
-            raise HpcdlError(FREED)
+            raise HpcdlError(FREED_MESSAGE)
         self.wire.Iprobe(self.rank, SILENT_TAG)
 
     def has_ended(self, rank: int) -> bool:
@@ -283,10 +297,10 @@ class Channel(watch.Counted):
 
         It is freed with the channel. MPI matches collectives by their order, so each thread needs a separate one.
         """
-        if name not in self._others:
+        if name not in self._extra_comms:
             with waiting(self.wire, f"making a communicator for {name}") if make else nullcontext():
-                self._others[name] = watched((make or self.wire.Dup)())
-        return self._others[name]
+                self._extra_comms[name] = watched((make or self.wire.Dup)())
+        return self._extra_comms[name]
 
     def apart(self, name: str) -> Generator[Any, None, MPI.Intracomm]:
         """Return the duplicate of this name, as steps that create it on first use.
@@ -294,12 +308,12 @@ class Channel(watch.Counted):
         It is for non-blocking calls, which need it at no fixed point among the communicator's other collectives. All
         ranks must call this, each from one call at a time.
         """
-        if name not in self._others:
+        if name not in self._extra_comms:
             group = self.wire.Get_group()
-            make: Any = partial(self.wire.Create_group, group, APART_TAGS[name])
-            self._others[name] = yield from creating(make, self.check_errors)
+            create: Any = partial(self.wire.Create_group, group, DUPLICATE_TAGS[name])
+            self._extra_comms[name] = yield from creation_steps(create, self.check_errors)
             group.Free()
-        return self._others[name]
+        return self._extra_comms[name]
 
     def close(self) -> None:
         """Free the channel once its calls have completed. MPI calls this when the user's communicator is freed."""
@@ -309,16 +323,18 @@ class Channel(watch.Counted):
             self._free_after_calls()
         else:
             # Free has returned already: MPICH calls back when the last request ends, while it holds its locks.
-            Sequel((), self._free_after_calls)
+            DeferredAction((), self._free_after_calls)
 
     def _free_after_calls(self) -> None:
         """Free the channel now, or schedule that for when its calls in flight and its set-up have ended."""
         if not self.interrupted and (calls := [call for call, owner in in_flight.copy().items() if owner is self]):
-            Sequel(calls, self._free_after_calls)  # a call that waits for the set-up leaves another in its place
+            DeferredAction(
+                calls, self._free_after_calls
+            )  # a call that waits for the set-up leaves another in its place
         elif self.opening is None:
             self._free()
         elif not self.interrupted:  # else MPI may still be at work on the duplicate
-            Sequel((), self._free_after_calls)  # the set-up is just ending
+            DeferredAction((), self._free_after_calls)  # the set-up is just ending
 
     def _free(self) -> None:
         """Free the plans and the private communicators. Keep idle queues for the next communicator of these ranks."""
@@ -326,26 +342,26 @@ class Channel(watch.Counted):
         watch.retire(self)
         if self.queues and not (self.interrupted or self.no_memory or self.verdict) and self.port.is_idle():
             queues.keep([queues.Spare(f"{self.key}.{self.begun}", self.members, self.queues)])
-        self.port = _NoPort(self.begun)  # type: ignore[assignment]
+        self.port = _ClosedPort(self.begun)  # type: ignore[assignment]
         self.board = self.queues = None
         self.balances.clear()
         self.contests.clear()
-        for comm in (*self._others.values(), self.wire):
+        for comm in (*self._extra_comms.values(), self.wire):
             comm.Free()
 
     def release(self) -> None:
         """Close the plans, and free the requests, pinned memory and IPC links. It needs no other rank."""
         for plan in copied(self.plans):
             plan.close()
-        self.forget_plans()
+        self.clear_plan_cache()
         if not MPI.Is_finalized():
-            self.only_check.Free()
+            self.check_program.Free()
         if not self.interrupted:  # else a stream may be waiting for a rank that is gone
             self.pinned.drain()
             if self.ipc is not None:
                 self.ipc.close()
 
-    def forget_plans(self) -> None:
+    def clear_plan_cache(self) -> None:
         """Empty the cache of plans, and free their requests and the spare scratch."""
         plans, self.cache, self.cached_lines = self.cache, OrderedDict(), 0
         if not MPI.Is_finalized():
@@ -357,10 +373,12 @@ class Channel(watch.Counted):
         self.spare.clear()
 
 
-def _live_calls(channel_reference: Callable[[], Channel | None]) -> list[int]:
+def _calls_in_flight(channel_reference: Callable[[], Channel | None]) -> list[int]:
     """Return the numbers of a channel's non-blocking calls in flight, without the runs of its plans."""
     owner = channel_reference()
-    operations = (getattr(work, "_operation", None) for work, each in in_flight.copy().items() if each is owner)
+    operations = (
+        getattr(work, "_operation", None) for work, work_channel in in_flight.copy().items() if work_channel is owner
+    )
     return [operation[NUMBER] for operation in operations if operation and operation[NUMBER] and not operation[RUN]]
 
 
@@ -369,7 +387,7 @@ held: list[object] = []
 """Buffers of interrupted collectives, kept alive because MPI may still write to them."""
 keep_past_exit(held)
 _keyval = MPI.KEYVAL_INVALID
-_first = threading.Lock()
+_attach_lock = threading.Lock()
 
 
 class _LastLookup:
@@ -403,7 +421,7 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
     if (pair := recent.get(id(comm))) and not pair[1].interrupted:
         last_lookup.comm_and_channel = pair
         return pair[1]  # type: ignore[no-any-return]
-    given = comm
+    original_comm = comm
     if comm is None:
         comm = MPI.COMM_WORLD
     if isinstance(comm, MPI.Comm) and comm == MPI.COMM_NULL:
@@ -420,15 +438,15 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
     if found.opening is None:
         if len(recent) >= _RECENT_COMMUNICATORS:
             recent.clear()
-        last_lookup.comm_and_channel = recent[id(given)] = given, found
+        last_lookup.comm_and_channel = recent[id(original_comm)] = original_comm, found
     return found  # type: ignore[no-any-return]
 
 
 def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
     """Create a communicator's channel and store it as its attribute, unless another thread has. Return the channel."""
-    with _first:
+    with _attach_lock:
         if _keyval == MPI.KEYVAL_INVALID:
-            _first_use()
+            _set_up_process()
         found: Any = comm.Get_attr(_keyval)
         if found is None:
             comm.Set_attr(_keyval, found := Channel(comm, blocking=blocking))
@@ -443,13 +461,13 @@ def raise_interrupted(failure: HpcdlError | None = None) -> NoReturn:
     )
 
 
-def _first_use() -> None:
+def _set_up_process() -> None:
     """Set up the process, once: the attribute key for channels, and the hooks for finalize, fork and exit."""
     global _keyval
     # No copy function: a duplicate of the communicator starts without our attribute, and gets its own.
-    _keyval = MPI.Comm.Create_keyval(delete_fn=lambda comm, keyval, each: each.close())
+    _keyval = MPI.Comm.Create_keyval(delete_fn=lambda comm, keyval, attached: attached.close())
     # A program's own MPI_Finalize begins by deleting the attributes of COMM_SELF.
-    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _finalizing()), True)
+    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _on_finalize()), True)
     stop_before_finalize()
     # Finalisers of the parent's garbage, as of a plan, call MPI, whose locks a thread may have held at the fork.
     os.register_at_fork(after_in_child=gc.freeze)
@@ -457,36 +475,36 @@ def _first_use() -> None:
     # is freed here, since a dead rank would let a collective call hang.
     atexit.register(_at_exit)
     if MPI.COMM_WORLD.rank == 0:
-        make_room(MPI.COMM_WORLD.size)
-    if wrong := wrong_size(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0]):
+        raise_open_file_limit(MPI.COMM_WORLD.size)
+    if wrong := world_size_warning(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0]):
         warn(wrong)
 
 
-def _finalizing() -> None:
+def _on_finalize() -> None:
     """Stop the progress engine and free all channels' cached requests, when the program calls MPI_Finalize."""
     engine.stop()
     _deliver_backlog()
-    for each in copied(_channels):
-        each.forget_plans()
-        each.only_check.Free()
+    for open_channel in copied(_channels):
+        open_channel.clear_plan_cache()
+        open_channel.check_program.Free()
 
 
 def _at_exit() -> None:
     """Stop the progress engine, announce the exit to the watchdog, and free each channel's local resources."""
-    if os.getpid() != _process:
+    if os.getpid() != _rank_pid:
         return  # a forked child's end is not the rank's
     engine.stop()
     watch.leave()
-    for each in copied(_channels):
-        each.release()
+    for open_channel in copied(_channels):
+        open_channel.release()
     if not MPI.Is_finalized():
         _deliver_backlog()
 
 
 def _deliver_backlog() -> None:
     """Let MPI send what it has queued; by a private communicator if one is left, as the program may receive any tag."""
-    wires = (each.wire for each in copied(_channels) if each.wire and each.size > 1)
+    wires = (open_channel.wire for open_channel in copied(_channels) if open_channel.wire and open_channel.size > 1)
     backlog.deliver(next(wires, MPI.COMM_WORLD))
 
 
-_process = os.getpid()
+_rank_pid = os.getpid()

@@ -62,7 +62,7 @@ class Coder:
 
     def received(self, nbytes: int, took_ns: int) -> None:
         """Report a transfer's duration to the switch, which turns coding on or off."""
-        cpu_time_ns = process_time_ns() + Backoff.background_ns
+        cpu_time_ns = process_time_ns() + Backoff.background_nap_ns
         available_ns, self._cpu_time_ns = min(took_ns, cpu_time_ns - self._cpu_time_ns), cpu_time_ns
         if not engine.is_computing():  # or the time would be that of the computation
             self._switch.received(max(1, took_ns) / nbytes, available_ns / nbytes)

@@ -42,9 +42,9 @@ def cpu_quota(root: Path = Path("/"), process: int | str = "self") -> Quota | No
         if controllers and "cpu" not in controllers.split(","):
             continue
         files = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if controllers else ("cpu.max",)
-        own = Path(path.lstrip("/"))
+        cgroup = Path(path.lstrip("/"))
         # Up to the top: in a container the path may be the host's, while the top is the container's own group.
-        for folder in (root / "sys/fs/cgroup" / controllers / each for each in (own, *own.parents)):
+        for folder in (root / "sys/fs/cgroup" / controllers / ancestor for ancestor in (cgroup, *cgroup.parents)):
             with suppress(OSError, ValueError):  # no such group, or "max"
                 quota, period = map(int, " ".join((folder / name).read_text() for name in files).split())
                 if quota > 0:

@@ -26,17 +26,17 @@ HIDDEN_TAG = -(1 << 20)
 negative tag also gives a creation the highest priority."""
 
 
-def creating(call: Callable[[], Result], check_errors: Callable[[], object]) -> Generator[Any, None, Result]:
+def creation_steps(call: Callable[[], Result], check_errors: Callable[[], object]) -> Generator[Any, None, Result]:
     """Return a blocking call that creates communicators as steps."""
-    if open_mpi() and has_threads() and kernel.create_and_free:
+    if open_mpi_library() and has_threads() and kernel.create_and_free:
         call = partial(_call_while_lifting_ban, call, kernel.create_and_free)
     return without_blocking(call, check_errors)
 
 
-def by_group(comm: MPI.Intracomm) -> MPI.Intracomm:
+def duplicate_by_group(comm: MPI.Intracomm) -> MPI.Intracomm:
     """Duplicate an Open MPI communicator with messages that neither its collectives nor its receives can match."""
     group, handle = comm.Get_group(), ctypes.c_void_p()
-    failed = open_mpi().ompi_comm_create_group(
+    failed = open_mpi_library().ompi_comm_create_group(
         ctypes.c_void_p(comm.handle), ctypes.c_void_p(group.handle), HIDDEN_TAG, ctypes.byref(handle)
     )
     group.Free()
@@ -46,7 +46,7 @@ def by_group(comm: MPI.Intracomm) -> MPI.Intracomm:
 
 
 @cache
-def open_mpi() -> Any:
+def open_mpi_library() -> Any:
     """Return Open MPI's library if the arguments of its `ompi_comm_create_group` are known, else None."""
     vendor, version = MPI.get_vendor()
     if vendor != "Open MPI" or version[0] not in (4, 5, 6):
@@ -57,10 +57,10 @@ def open_mpi() -> Any:
 
 def _call_while_lifting_ban(call: Callable[[], Result], create_and_free: Callable[..., object]) -> Result:
     """Call `call` while a thread keeps creating and freeing a communicator of this rank alone."""
-    self_comm = by_group(MPI.COMM_SELF)  # without our attributes, whose callbacks would need the GIL
+    self_comm = duplicate_by_group(MPI.COMM_SELF)  # without our attributes, whose callbacks would need the GIL
     group, stop_flag, entered = self_comm.Get_group(), bytearray(1), threading.Lock()
-    creation = _function_address(open_mpi().ompi_comm_create_group), self_comm.handle, group.handle, HIDDEN_TAG
-    arguments = creation, _function_address(open_mpi().MPI_Comm_free), entered.release, stop_flag
+    creation = _function_address(open_mpi_library().ompi_comm_create_group), self_comm.handle, group.handle, HIDDEN_TAG
+    arguments = creation, _function_address(open_mpi_library().MPI_Comm_free), entered.release, stop_flag
     thread = threading.Thread(target=create_and_free, args=arguments, name="hpcdl set-up", daemon=True)
 
     def stop() -> None:

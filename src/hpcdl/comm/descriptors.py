@@ -9,7 +9,7 @@ RESERVED_DESCRIPTORS = 512
 """The minimum left for MPI, the data loader and the program."""
 
 
-def make_room(ranks: int) -> None:
+def raise_open_file_limit(ranks: int) -> None:
     """Raise the soft limit if it is too low for a connection from every rank, as torch's store needs."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < ranks + RESERVED_DESCRIPTORS:

@@ -17,59 +17,59 @@ from typing import Any, TypeAlias
 import numpy as np
 from mpi4py import MPI
 
-from hpcdl.comm.creation import by_group, creating, open_mpi
+from hpcdl.comm.creation import creation_steps, duplicate_by_group, open_mpi_library
 from hpcdl.comm.pending import keep_alive
 from hpcdl.comm.waits import watched
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import warn
 
-Duplicating: TypeAlias = Generator[Any, None, MPI.Intracomm]
+DuplicationSteps: TypeAlias = Generator[Any, None, MPI.Intracomm]
 
 
-def duplicate(comm: MPI.Intracomm, *, blocking: bool) -> Duplicating:
+def duplicate(comm: MPI.Intracomm, *, blocking: bool) -> DuplicationSteps:
     """Start, as one collective call on `comm`, and return the remaining steps. `blocking` may differ among ranks.
 
     MPI's ranks agree on a new communicator, so if none is left, all raise HpcdlError.
     """
-    with _explained():
-        return _explaining(_started(comm, blocking=blocking))
+    with _translate_errors():
+        return _with_translated_errors(_start_duplication(comm, blocking=blocking))
 
 
-def _started(comm: MPI.Intracomm, *, blocking: bool) -> Duplicating:
+def _start_duplication(comm: MPI.Intracomm, *, blocking: bool) -> DuplicationSteps:
     vendor, version = MPI.get_vendor()
     if vendor != "Open MPI":
-        return _completed(*comm.Idup())
-    if open_mpi() is None:
+        return _idup_steps(*comm.Idup())
+    if open_mpi_library() is None:
         if not blocking and comm.size > 1:
             _warn_of_blocking(version)
-        return _ready(watched(comm).Dup())
+        return _finished_steps(watched(comm).Dup())
     all_block = np.array([blocking], np.int32)
-    return _under_open_mpi(comm, all_block, keep_alive(comm.Iallreduce(MPI.IN_PLACE, all_block, MPI.MIN), all_block))
+    return _open_mpi_steps(comm, all_block, keep_alive(comm.Iallreduce(MPI.IN_PLACE, all_block, MPI.MIN), all_block))
 
 
-def _explaining(steps: Duplicating) -> Duplicating:
+def _with_translated_errors(steps: DuplicationSteps) -> DuplicationSteps:
     """Run the steps, and test their requests, with an explanation for the errors of an MPI without communicators."""
-    with _explained():
+    with _translate_errors():
         try:
             while True:
-                yield _Explained(next(steps))
+                yield _TranslatingRequest(next(steps))
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]
 
 
-class _Explained:
+class _TranslatingRequest:
     """A request of those steps."""
 
     def __init__(self, request: Any) -> None:
         self._request = request
 
     def Test(self) -> bool:
-        with _explained():
+        with _translate_errors():
             return bool(self._request.Test())
 
 
 @contextmanager
-def _explained() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except MPI.Exception as error:
@@ -90,18 +90,18 @@ def _warn_of_blocking(version: tuple[int, ...]) -> None:
     )
 
 
-def _ready(made: MPI.Intracomm) -> Duplicating:
+def _finished_steps(new_comm: MPI.Intracomm) -> DuplicationSteps:
     yield from ()
-    return made
+    return new_comm
 
 
-def _completed(made: MPI.Intracomm, request: MPI.Request) -> Duplicating:
+def _idup_steps(new_comm: MPI.Intracomm, request: MPI.Request) -> DuplicationSteps:
     yield request
-    return made
+    return new_comm
 
 
-def _under_open_mpi(comm: MPI.Intracomm, all_block: Any, request: MPI.Request) -> Duplicating:
+def _open_mpi_steps(comm: MPI.Intracomm, all_block: Any, request: MPI.Request) -> DuplicationSteps:
     yield request
     if all_block[0]:
-        return (yield from _completed(*comm.Idup()))
-    return (yield from creating(partial(by_group, comm), lambda: None))
+        return (yield from _idup_steps(*comm.Idup()))
+    return (yield from creation_steps(partial(duplicate_by_group, comm), lambda: None))

@@ -13,7 +13,7 @@ from mpi4py import MPI
 from hpcdl import kernel, settings
 from hpcdl.collectives import Nodes
 from hpcdl.comm import queues, racks, rdma
-from hpcdl.comm.creation import creating
+from hpcdl.comm.creation import creation_steps
 from hpcdl.comm.memory import ROW_BYTES, exchange, label
 from hpcdl.comm.nodes import group_by, parse_nodes
 from hpcdl.comm.pending import keep_alive
@@ -48,10 +48,12 @@ class Introduction(NamedTuple):
     """The ranks in the order of their switches, if HPCDL_TOPOLOGY asks for it and they are scattered."""
 
 
-def own_card() -> str:
+def local_card() -> str:
     """Return this process's card: its PID and node, whether it has the kernel and RDMA, and its watchdog's address."""
-    own = watch.watch() if MPI.COMM_WORLD.size > 1 or settings.TRACE else None
-    return f"{os.getpid()} {_node_label()}\n{kernel.NATIVE:d}{_has_rdma():d}\n{own.card() if own else BLANK_CARD}"
+    watcher = watch.watch() if MPI.COMM_WORLD.size > 1 or settings.TRACE else None
+    return (
+        f"{os.getpid()} {_node_label()}\n{kernel.NATIVE:d}{_has_rdma():d}\n{watcher.card() if watcher else BLANK_CARD}"
+    )
 
 
 def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generator[Any, None, Introduction]:
@@ -74,7 +76,7 @@ def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generato
     nodes = yield from _find_nodes(wire, labels)
     order = None
     if "1" in topologies:
-        addresses = yield from exchange(wire, racks.own_row())
+        addresses = yield from exchange(wire, racks.local_row())
         topology, order = racks.network(addresses, nodes, tuning_table.topology if tuning_table else None)
         tuning_table = table.with_topology(tuning_table, topology)
     can_share = all(labels[rank] == labels[node[0]] for node in nodes for rank in node)
@@ -108,7 +110,7 @@ def _find_nodes(wire: MPI.Intracomm, labels: list[str]) -> Generator[Any, None, 
         node_comm.Free()
         return wire.allgather(leader)
 
-    node_leaders = yield from creating(gather_node_leaders, lambda: None)
+    node_leaders = yield from creation_steps(gather_node_leaders, lambda: None)
     return group_by(zip(node_leaders, (label.rpartition(" ")[2] for label in labels), strict=True))
 
 

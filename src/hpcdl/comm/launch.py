@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 # The job's size according to MPICH's mpiexec or SLURM's pmi2, Open MPI, and srun. SLURM_NTASKS is also set in a batch
 # script, where it reveals a forgotten mpiexec or srun. It comes last because under mpiexec it counts the nodes.
-SIZES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
-RANKS = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "SLURM_STEP_ID")
-YIELD = "OMPI_MCA_mpi_yield_when_idle"
+SIZE_VARIABLES = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
+RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "SLURM_STEP_ID")
+YIELD_VARIABLE = "OMPI_MCA_mpi_yield_when_idle"
 OWN_RUN_ID = "_HPCDL_RUN_ID"
 """hpcdl run repeats its TORCHELASTIC_RUN_ID here, so that it is not mistaken for torchrun."""
 
@@ -29,7 +29,7 @@ LAUNCHERS = (HYDRA, INTEL, OPEN_MPI, SRUN)
 TORCHRUN, BATCH, SHELL, NOBODY = "torchrun", "a SLURM batch script", "a shell in a SLURM allocation", "nobody"
 UNKNOWN = "HPCDL_DETECT=0"
 
-NO_STEPS = range(0xFFFFFFF0, 1 << 32)
+RESERVED_STEP_IDS = range(0xFFFFFFF0, 1 << 32)
 """The step IDs that SLURM reserves for the batch script and salloc's shell, which no srun has started."""
 
 
@@ -66,14 +66,14 @@ def classify(environ: Mapping[str, str] = os.environ) -> Launch:
         is_intel = any(name.startswith(("I_MPI_HYDRA_", "HYDRA_BSTRAP_")) for name in environ)
         return Launch(INTEL if is_intel else HYDRA, size, rank, "pmi1")
     step, size = first_integer("SLURM_STEP_ID"), first_integer("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
-    if step is not None and step not in NO_STEPS:
+    if step is not None and step not in RESERVED_STEP_IDS:
         return Launch(SRUN, size, first_integer("SLURM_PROCID"), "pmix" if "PMIX_RANK" in environ else "")
     if "PMIX_RANK" in environ:  # PRRTE, on which Open MPI's mpiexec is built
         return Launch(OPEN_MPI, None, first_integer("PMIX_RANK"), "pmix")
     if "SLURM_JOB_ID" in environ:
         # A batch script has SLURM_TASK_PID and no step ID; salloc's shell lacks the former or has a reserved step ID.
         # The job's name cannot tell them apart, since users also name batch jobs bash.
-        is_batch = "SLURM_TASK_PID" in environ and step not in NO_STEPS
+        is_batch = "SLURM_TASK_PID" in environ and step not in RESERVED_STEP_IDS
         return Launch(BATCH if is_batch else SHELL, first_integer("SLURM_NTASKS"))
     return Launch(NOBODY)
 
@@ -83,25 +83,25 @@ def under_launcher(environ: Mapping[str, str] = os.environ) -> bool:
     return classify(environ).by in LAUNCHERS
 
 
-def wrong_size(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
+def world_size_warning(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
     """Return a warning if MPI's world has one rank although the launcher announces several, else None."""
-    name = next((name for name in SIZES if environ.get(name, "").isdecimal()), None)
+    name = next((name for name in SIZE_VARIABLES if environ.get(name, "").isdecimal()), None)
     if not _may_detect(environ) or size > 1 or name is None or int(environ[name]) <= 1:
         return None
     conflict = f"{name} says {environ[name]} processes, but MPI says this is rank 0 of 1"
     launcher = classify(environ).by
     if launcher in (BATCH, SHELL):
-        return f"{conflict}: {launcher} is one process. {right_launcher(vendor)}"
-    return f"{conflict}: if they were started together, each now trains alone. {right_launcher(vendor)}"
+        return f"{conflict}: {launcher} is one process. {launcher_advice(vendor)}"
+    return f"{conflict}: if they were started together, each now trains alone. {launcher_advice(vendor)}"
 
 
-def started_alone(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
+def singleton_error(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
     """Return an error if a launcher has started several processes and MPI knows of this one alone, else None."""
-    warning = wrong_size(size, environ, vendor) if under_launcher(environ) else None
+    warning = world_size_warning(size, environ, vendor) if under_launcher(environ) else None
     return warning and f"{warning}. If they are meant to be independent, set HPCDL_DETECT=0"
 
 
-def right_launcher(vendor: str = "") -> str:
+def launcher_advice(vendor: str = "") -> str:
     """Return advice on how to start the ranks of an MPI library, named as by MPI.get_vendor()."""
     if vendor == "Open MPI":
         return (
@@ -116,7 +116,7 @@ def right_launcher(vendor: str = "") -> str:
     return "Use the mpiexec of the MPI that mpi4py loads, or srun with the --mpi that it needs"
 
 
-def contradiction(rank: int, size: int, environ: Mapping[str, str] = os.environ) -> str | None:
+def rank_variable_warning(rank: int, size: int, environ: Mapping[str, str] = os.environ) -> str | None:
     """Return a warning if RANK or WORLD_SIZE, which torch reads, differs from MPI's value, else None."""
     expected = {"RANK": rank, "WORLD_SIZE": size}
     conflicts = [
@@ -147,8 +147,8 @@ def crowded(ranks: int, cores: int, vendor: str, environ: Mapping[str, str] = os
     if ranks <= cores:
         return None
     hint = f"{ranks} ranks share {cores} core{'s' if cores > 1 else ''} of a node, so they wait for each other"
-    if vendor == "Open MPI" and environ.get(YIELD) != "1":
-        hint += f"; {YIELD}=1 makes waiting ranks yield their core"
+    if vendor == "Open MPI" and environ.get(YIELD_VARIABLE) != "1":
+        hint += f"; {YIELD_VARIABLE}=1 makes waiting ranks yield their core"
     return hint
 
 

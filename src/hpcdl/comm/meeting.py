@@ -80,10 +80,10 @@ class Queued:
     moved = False
     """Whether the last test made progress."""
 
-    def __init__(self, port: Port, started: Started, poke: Callable[[], object]) -> None:
+    def __init__(self, port: Port, started: Started, progress_mpi: Callable[[], object]) -> None:
         self._port = port
         self._started = started
-        self._poke = poke
+        self._progress_mpi = progress_mpi
 
     def Test(self, patience_ns: int = 0) -> bool:
         """Advance the call until nothing has moved for `patience_ns`, and return whether it has ended."""
@@ -91,7 +91,7 @@ class Queued:
         self.moved = self._port.advance(started, patience_ns)
         if started.state != PENDING:
             return True
-        self._poke()
+        self._progress_mpi()
         if started.met_ns and getattr(started, "listening", False):  # all ranks have arrived, and MPI moves the data
             note_transfer()
         return False
@@ -195,7 +195,7 @@ def start_check(
     # Ranks with a common shared-memory area (`board`) compare there, without a program. Others need one that only
     # exchanges the hashes by messages, and a scratch buffer for it, taken from the pool `spare` if possible.
     if program is None and channel.board is None:
-        program = channel.only_check
+        program = channel.check_program
         nbytes = channel.check.scratch_bytes
         scratch = (spare_scratch(channel.spare, nbytes) or new_scratch(nbytes)) if nbytes else None
         buffers = None, None, scratch

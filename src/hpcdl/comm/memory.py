@@ -28,7 +28,7 @@ from hpcdl.diagnostics.record import boot
 
 ROW_BYTES = 512
 """The default size of each rank's text in `exchange`."""
-ANNOUNCED_BYTES = 72
+ANNOUNCEMENT_BYTES = 72
 """An upper bound on the length of what `announced_by` returns."""
 MAP_FIXED, MADV_POPULATE_WRITE = 0x10, 23
 
@@ -61,9 +61,9 @@ class Memory(mmap.mmap):
 
     def reserve(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Allocate the pages of these (offset, length) ranges, without changing them. Raise OSError if that fails."""
-        room = os.statvfs("/dev/shm")
+        filesystem = os.statvfs("/dev/shm")
         # Unlike fallocate, madvise keeps the pages that it got before it failed, and MPI needs some room too.
-        if room.f_blocks and room.f_bavail * room.f_frsize < sum(length for _, length in ranges):
+        if filesystem.f_blocks and filesystem.f_bavail * filesystem.f_frsize < sum(length for _, length in ranges):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         for offset, length in ranges:
             self.madvise(MADV_POPULATE_WRITE, offset - offset % mmap.PAGESIZE, length + offset % mmap.PAGESIZE)
@@ -123,7 +123,11 @@ def first_problem(wire: MPI.Intracomm, problem: str) -> Generator[MPI.Request, N
 
 
 def allocate(
-    wire: MPI.Intracomm, ranks: tuple[int, ...], part: int, problem: str = "", first: Sequence[tuple[int, int]] = ()
+    wire: MPI.Intracomm,
+    ranks: tuple[int, ...],
+    part_bytes: int,
+    problem: str = "",
+    initial_ranges: Sequence[tuple[int, int]] = (),
 ) -> Generator[MPI.Request, None, Memory | str]:
     """Allocate zeroed shared memory with `part` bytes for each of this node's `ranks` (a collective call).
 
@@ -133,7 +137,7 @@ def allocate(
     length) ranges, only those of this rank's part get their pages now; the rest needs `Memory.reserve`.
     """
     # Round up to whole pages.
-    part = max(1, -(-part // mmap.PAGESIZE)) * mmap.PAGESIZE
+    part_bytes = max(1, -(-part_bytes // mmap.PAGESIZE)) * mmap.PAGESIZE
     descriptor = -1
     memory = None
     problem = problem or unsupported()
@@ -143,25 +147,25 @@ def allocate(
         if wire.rank == ranks[0] and not problem:
             try:
                 descriptor = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
-                os.ftruncate(descriptor, part * len(ranks))
-                announcement = announced_by(descriptor)
+                os.ftruncate(descriptor, part_bytes * len(ranks))
+                announcement = announce_file(descriptor)
             except OSError as error:
                 problem = f"rank {wire.rank}: /dev/shm: {error}"
-        announcements = yield from exchange(wire, announcement, ANNOUNCED_BYTES)
+        announcements = yield from exchange(wire, announcement, ANNOUNCEMENT_BYTES)
         try:
             if announcements[ranks[0]] and not problem:
                 if descriptor < 0:
-                    descriptor = opened(announcements[ranks[0]])
+                    descriptor = open_announced(announcements[ranks[0]])
                 # Linux puts a page on the NUMA node of the process that allocates it, so each rank allocates and
                 # touches only its part.
-                start = ranks.index(wire.rank) * part
-                for offset, length in first or [(0, part)]:
+                start = ranks.index(wire.rank) * part_bytes
+                for offset, length in initial_ranges or [(0, part_bytes)]:
                     os.posix_fallocate(descriptor, start + offset, length)
-                memory = mapped(descriptor, part * len(ranks))
-                if not first:
-                    _map_at(memory.address + start, part, descriptor, start, mmap.MAP_POPULATE)
+                memory = map_file(descriptor, part_bytes * len(ranks))
+                if not initial_ranges:
+                    _map_at(memory.address + start, part_bytes, descriptor, start, mmap.MAP_POPULATE)
         except OSError as error:
-            problem = f"rank {wire.rank}: {part * len(ranks):,} bytes in /dev/shm: {error}"
+            problem = f"rank {wire.rank}: {part_bytes * len(ranks):,} bytes in /dev/shm: {error}"
         # This is also a barrier: after it, all ranks have opened the file, and its creator can close it.
         problem = yield from first_problem(wire, problem)
     finally:
@@ -170,13 +174,13 @@ def allocate(
     if problem or memory is None:
         return problem
     memory.ranks = ranks
-    memory.part = part
+    memory.part = part_bytes
     memory.token = json.loads(announcements[0])[3]  # rank 0's random number: the allocation's ID on all nodes
-    memory.places = {rank: number * part for number, rank in enumerate(ranks)}
+    memory.places = {rank: number * part_bytes for number, rank in enumerate(ranks)}
     return memory
 
 
-def mapped(descriptor: int, nbytes: int) -> Memory:
+def map_file(descriptor: int, nbytes: int) -> Memory:
     """Map the first `nbytes` of an open file as shared memory. The descriptor may be closed afterwards.
 
     Python's mmap of a file would hold a duplicate descriptor for its lifetime, so this creates an anonymous mapping and
@@ -196,7 +200,7 @@ def _map_at(address: int, nbytes: int, descriptor: int, offset: int, flags: int)
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-def announced_by(descriptor: int) -> str:
+def announce_file(descriptor: int) -> str:
     """Return the JSON with which other processes of the node can open this file, by passing it to `opened`.
 
     It lists this process's PID, the descriptor, the inode, and a random token that identifies the allocation.
@@ -204,7 +208,7 @@ def announced_by(descriptor: int) -> str:
     return json.dumps([os.getpid(), descriptor, os.fstat(descriptor).st_ino, secrets.randbits(62)])
 
 
-def opened(announcement: str) -> int:
+def open_announced(announcement: str) -> int:
     """Open another process's file through /proc, given its `announced_by` string, and return a new descriptor.
 
     Raise OSError if access is denied, or if the inode differs because the PID belongs to another namespace.

@@ -13,9 +13,9 @@ from hpcdl.comm.locks import TryLock
 class Opening:
     """Steps that yield MPI requests, driven by whoever tests them. What is deferred runs after them, in its order."""
 
-    def __init__(self, steps: Generator[Any, None, None], ended: Callable[[BaseException | None], object]) -> None:
+    def __init__(self, steps: Generator[Any, None, None], on_end: Callable[[BaseException | None], object]) -> None:
         """`ended` is called last, with the error if there was one."""
-        self._steps, self._ended = steps, ended
+        self._steps, self._on_end = steps, on_end
         self._awaited: Any = None
         self._deferred = deque[Callable[[], object]]()
         self._lock = TryLock()
@@ -54,8 +54,8 @@ class Opening:
 
     def _end(self, error: BaseException | None) -> None:
         if error is not None:
-            self._ended(error)
+            self._on_end(error)
         while self._deferred:
             self._deferred.popleft()()
-        self._ended(None)
+        self._on_end(None)
         self.done = True

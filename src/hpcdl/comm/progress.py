@@ -34,15 +34,15 @@ NEGLECTED_NS = 1_000_000
 """A call is neglected if no thread waits for it this long after its start."""
 FIRST_SCAN_S, LAST_SCAN_S = 1e-3, 16e-3
 """The time between two scans for neglected calls doubles while there is none, as each scan takes the GIL."""
-POLL_NS, POLLED_NS, TURNS = 1_000_000, 50_000_000, 4
+POLL_INTERVAL_NS, RECENT_NS, MAX_POLL_TURNS = 1_000_000, 50_000_000, 4
 """The least time between two calls of `poll`; how long the thread pauses after one; and the most turns in one."""
-BACKLOG_NS, BACKLOG_POLLED_NS = 400_000_000, 8_000_000
+BACKLOG_NS, BACKLOG_PAUSE_NS = 400_000_000, 8_000_000
 """Once a call has been in flight for this long, the thread pauses only briefly after a poll. A poll fills at most a
 socket's buffer, and 4 MiB last 35 ms at 1 Gbit/s."""
 FIRST_NAP_S, LAST_NAP_S = SHORTEST_NAP_S, 2e-3
 """The time between two turns of a thread doubles while nothing moves."""
-STAND_IN_NS, STAND_IN_NAP_S = 1_000_000_000, 6e-3
-"""For this long after a poll or `give_way` the rank counts as computing, and the thread wakes at this interval."""
+STANDBY_NS, STANDBY_NAP_S = 1_000_000_000, 6e-3
+"""For this long after a poll or `note_computing` the rank counts as computing, and the thread wakes at this interval."""
 NAP_BYTES = 4 << 20
 """No nap is longer than the link needs for this much, which is what a long call keeps in flight."""
 WINDOW = 16
@@ -69,7 +69,7 @@ hidden: set[object] = set()
 """The operations that hpcdl has started by itself. The program's signal handlers must not interrupt them."""
 
 
-_turns = count(0, WINDOW)
+_window_offsets = count(0, WINDOW)
 
 
 def drive_all(but: object = None) -> bool:
@@ -93,7 +93,7 @@ def _drive_all(excluded: object) -> bool:
     operations = list(in_flight)
     if len(operations) > 2 * WINDOW:
         # `_turns` grows by WINDOW at each call. Advancing thousands at every call would take quadratic time.
-        window_start = WINDOW + next(_turns) % (-(-len(operations) // WINDOW) * WINDOW - WINDOW)
+        window_start = WINDOW + next(_window_offsets) % (-(-len(operations) // WINDOW) * WINDOW - WINDOW)
         operations = operations[:WINDOW] + operations[window_start : window_start + WINDOW]
     for operation in operations:
         if operation is not excluded:
@@ -110,25 +110,25 @@ def poll() -> bool:
     moves = 0
     # Poll at most once in POLL_NS, and for at most TURNS passes (`turn`) over MPI and the operations. Without
     # MPI_THREAD_MULTIPLE there is no progress thread, so any caller polls.
-    if in_flight and now() > engine.polled_ns + POLL_NS and (_caller.is_computing() or not has_threads()):
-        while moves < TURNS and turn():
+    if in_flight and now() > engine.polled_ns + POLL_INTERVAL_NS and (_cpu_usage.is_computing() or not has_threads()):
+        while moves < MAX_POLL_TURNS and turn():
             moves += 1
         # Tell the progress thread both that its work has just been done, and that the core is busy computing.
         engine.polled_ns = engine.computing_ns = now()
     return moves > 0
 
 
-def give_way() -> None:
+def note_computing() -> None:
     """Record that the calling thread is busy computing, if it has used the CPU for most of the recent time.
 
     The background thread that advances non-blocking operations reads this time stamp, and wakes less often for a while,
     since each wake-up takes the core and the GIL from the computation. Unlike `poll`, this advances nothing itself.
     """
-    if _caller.is_computing():
+    if _cpu_usage.is_computing():
         engine.computing_ns = now()
 
 
-class _Caller(threading.local):
+class _CpuUsage(threading.local):
     _wall_ns = _cpu_ns = 0
     _is_computing = True
 
@@ -137,7 +137,7 @@ class _Caller(threading.local):
 
         Its CPU time is compared with the wall time at most once in POLLED_NS; in between, the last answer is reused.
         """
-        if (wall_ns := now() - self._wall_ns) > POLLED_NS:
+        if (wall_ns := now() - self._wall_ns) > RECENT_NS:
             cpu_ns = time.thread_time_ns() - self._cpu_ns
             self._is_computing = 2 * cpu_ns > wall_ns
             self._wall_ns += wall_ns
@@ -145,7 +145,7 @@ class _Caller(threading.local):
         return self._is_computing
 
 
-_caller = _Caller()
+_cpu_usage = _CpuUsage()
 
 
 def turn() -> bool:
@@ -171,7 +171,7 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
     while in_flight and (len(in_flight) > 1 or me not in in_flight):
         if awaited.Test():
             return True
-        engine.attended = True  # tells the progress thread that it need not advance them
+        engine.has_waiter = True  # tells the progress thread that it need not advance them
         backoff = backoff or Backoff()
         backoff.pause(drive_all(me) or getattr(awaited, "moved", False))
     awaited.Wait()
@@ -192,7 +192,7 @@ class Engine:
     def __init__(self) -> None:
         """Set up the state of the progress thread, which the first `wake` starts."""
         self.idle = True  # whether the thread must be woken for a new operation
-        self.attended = False
+        self.has_waiter = False
         """Set by a thread that advances all operations while it waits for one. The progress thread then stays out."""
         # When the user's thread last advanced the operations itself (`poll`), and when it last reported that it is
         # using the CPU. After either, the progress thread wakes less often, to leave it the core.
@@ -207,7 +207,9 @@ class Engine:
         self._wakeup = threading.Lock()
         self._wakeup.acquire()  # the thread sleeps on it, which costs half of what an Event does
         self._thread: threading.Thread | None = None
-        self._aside: set[threading.Thread] = set()  # the former progress threads that run a future's callbacks
+        self._callback_threads: set[threading.Thread] = (
+            set()
+        )  # the former progress threads that run a future's callbacks
         self._urgent: set[object] = set()  # the operations that the rank is blocked on
         self._jobs: deque[Callable[[], object]] = deque()  # functions that the thread is to run
 
@@ -236,7 +238,7 @@ class Engine:
         self.wake()
         self._signal_wakeup()
 
-    def hurry(self, operation: object) -> None:
+    def mark_urgent(self, operation: object) -> None:
         """Make the progress thread advance an operation without sleeping, until it ends.
 
         This is for a rank that is blocked on the operation, but cannot advance it itself.
@@ -249,20 +251,20 @@ class Engine:
                 self._urgent.discard(operation)
                 raise
 
-    def is_hurried(self, operation: object) -> bool:
+    def is_urgent(self, operation: object) -> bool:
         """Return whether the operation was passed to `hurry`, and has been in flight since."""
         return operation in self._urgent
 
-    def step_aside(self, action: Callable[[], object], *, is_needed: bool) -> None:
+    def run_blocking(self, action: Callable[[], object], *, needs_successor: bool) -> None:
         """Run the program's code, which may block, on the progress thread. `stop` waits for it.
 
-        Another thread takes over the role meanwhile: at once if one `is_needed`, and else at the next `wake`.
+        Another thread takes over the role meanwhile: at once if one `needs_successor`, and else at the next `wake`.
         """
-        self._aside.add(thread := threading.current_thread())
+        self._callback_threads.add(thread := threading.current_thread())
         try:
-            self._without_role(action, is_needed)
+            self._run_detached(action, needs_successor)
         finally:
-            self._aside.discard(thread)
+            self._callback_threads.discard(thread)
 
     def run(self, job: Callable[[], object]) -> None:
         """Queue `job` to run on the progress thread, and return at once. Requires MPI_THREAD_MULTIPLE.
@@ -285,7 +287,7 @@ class Engine:
         while self.unfinished:
             self.unfinished.popitem()[1]()
         with self._lock:
-            self._stopped, threads = True, {self._thread, *self._aside} - {threading.current_thread()}
+            self._stopped, threads = True, {self._thread, *self._callback_threads} - {threading.current_thread()}
         self._signal_wakeup()
         for thread in filter(None, threads):
             thread.join(5.0)
@@ -312,11 +314,11 @@ class Engine:
             # That is set anew in each pass, since a job that selects a GPU resets it.
             leave_device_unchosen()
             if self._jobs:
-                self._without_role(self._jobs.popleft(), bool(in_flight or self._jobs))
+                self._run_detached(self._jobs.popleft(), bool(in_flight or self._jobs))
                 continue
             self.idle = not in_flight
-            self.attended = False  # a thread that advances the operations itself sets this again during the sleep
-            if not self._is_urgent():  # urgent: the rank is blocked until this thread completes an operation
+            self.has_waiter = False  # a thread that advances the operations itself sets this again during the sleep
+            if not self._has_urgent():  # urgent: the rank is blocked until this thread completes an operation
                 self._nap(scan_s)
             scan_s = min(2 * scan_s, LAST_SCAN_S)
             if self._has_work():
@@ -331,11 +333,11 @@ class Engine:
                 self._asleep = False
                 scan_s = FIRST_SCAN_S
 
-    def _without_role(self, action: Callable[[], object], is_needed: bool) -> None:
+    def _run_detached(self, action: Callable[[], object], needs_successor: bool) -> None:
         """Run an action that may block. Meanwhile this is not the progress thread, and `wake` may start another."""
         self._thread = None
         self.idle = True
-        if is_needed or self._jobs:
+        if needs_successor or self._jobs:
             self.wake()
         try:
             action()
@@ -347,10 +349,10 @@ class Engine:
         with self._lock:
             self._thread = self._thread or threading.current_thread()
 
-    def _is_urgent(self) -> bool:
+    def _has_urgent(self) -> bool:
         """Return whether an operation passed to `hurry` is still in flight, and forget those that have ended."""
         if self._urgent:
-            self._urgent.difference_update([each for each in self._urgent.copy() if each not in in_flight])
+            self._urgent.difference_update([urgent for urgent in self._urgent.copy() if urgent not in in_flight])
         return bool(self._urgent)
 
     def _has_work(self) -> bool:
@@ -361,19 +363,19 @@ class Engine:
         """
         if self._stopped or self._jobs:
             return False
-        if self._is_urgent():
+        if self._has_urgent():
             return True
         # A waiting thread is advancing all operations, or the user's thread did so by `poll` within BACKLOG_POLLED_NS.
-        if self.attended or now() < self.polled_ns + BACKLOG_POLLED_NS:
+        if self.has_waiter or now() < self.polled_ns + BACKLOG_PAUSE_NS:
             return False
         # Take on an operation without a waiter once it is NEGLECTED_NS old. If the user's thread polls regularly, allow
         # it the much longer BACKLOG_NS: only an operation that old shows that polling alone is too slow.
         before_ns = now() - (BACKLOG_NS if self.is_polled() else NEGLECTED_NS)
-        return any(each.is_neglected(before_ns) for each in list(in_flight))
+        return any(operation.is_neglected(before_ns) for operation in list(in_flight))
 
     def is_polled(self) -> bool:
         """Return whether a computing thread has recently advanced the operations in flight by calling `poll`."""
-        return now() < self.polled_ns + POLLED_NS
+        return now() < self.polled_ns + RECENT_NS
 
     def is_computing(self) -> bool:
         """Return whether the user's thread reported, within the last POLLED_NS, that it is busy computing.
@@ -381,7 +383,7 @@ class Engine:
         Communication then competes with it for the core. Callers use this to decide whether compressing messages is
         worth the CPU time, and whether a transfer's duration reflects the network's speed.
         """
-        return now() < self.computing_ns + POLLED_NS
+        return now() < self.computing_ns + RECENT_NS
 
     def _drive(self) -> None:
         """Advance the operations in flight for as long as they need the progress thread, sleeping between attempts.
@@ -396,17 +398,17 @@ class Engine:
             moved = turn()  # one pass over MPI and all operations
             if not self.is_current():  # another thread has taken over, whose wake-up a nap here could take
                 return
-            is_urgent = self._is_urgent()
+            is_urgent = self._has_urgent()
             # The network's time for NAP_BYTES; `link_ns` is its measured nanoseconds per byte.
             link_s = max(FIRST_NAP_S, NAP_BYTES * self.link_ns / 1e9)
             # Normally the sleeps start short and double. They start over after progress, or when an operation has just
             # become urgent. But if nothing has moved and the user's thread has computed within STAND_IN_NS, this thread
             # is only a backup for that one's polls, and takes the long sleep STAND_IN_NAP_S to leave it the core.
-            if moved or is_urgent or now() > self.computing_ns + STAND_IN_NS:
+            if moved or is_urgent or now() > self.computing_ns + STANDBY_NS:
                 longest_s = 0 if is_urgent else min(LAST_NAP_S, link_s)
                 backoff.pause_in_background(moved or is_urgent > was_urgent, longest_s)
             else:
-                self._nap(min(STAND_IN_NAP_S, link_s))
+                self._nap(min(STANDBY_NAP_S, link_s))
             was_urgent = is_urgent
 
 
@@ -434,7 +436,7 @@ def has_threads() -> bool:
     return MPI.Query_thread() == MPI.THREAD_MULTIPLE
 
 
-class Sequel:
+class DeferredAction:
     """An action that runs once some operations are no longer in flight."""
 
     def __init__(self, operations: Collection[object], action: Callable[[], object]) -> None:
@@ -452,7 +454,7 @@ class Sequel:
         This object is polled like a non-blocking operation, and removes itself from `in_flight` afterwards. It serves
         to free a communicator's resources after the last calls on it.
         """
-        return not any(each in in_flight for each in self._operations) and bool(self._lock.attempt(self._run))
+        return not any(operation in in_flight for operation in self._operations) and bool(self._lock.attempt(self._run))
 
     def _run(self) -> bool:
         if self not in in_flight:
@@ -469,7 +471,7 @@ class Sequel:
         The progress thread asks this of everything in flight, to find work that no other thread will do. No thread ever
         waits for the callback, so that is the case as soon as it is due, whatever the age limit `before_ns`.
         """
-        return not any(each in in_flight for each in self._operations)
+        return not any(operation in in_flight for operation in self._operations)
 
 
 class Polled:

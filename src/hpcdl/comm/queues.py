@@ -13,9 +13,9 @@ from hpcdl.comm.memory import Memory, allocate, can_reserve_later
 from hpcdl.kernel import Queue, fence
 from hpcdl.kernel.instructions import SLOTS
 
-SPARE = 4
+MAX_SPARES = 4
 """How many are kept. Allocating and mapping them is most of what a new communicator costs."""
-FIRST_BYTES = 4096
+INITIAL_SLOT_BYTES = 4096
 """How much of each slot has its pages at first, in queues that grow."""
 
 
@@ -56,18 +56,22 @@ def new_queues(
     if len(node) < wire.size:
         layout.insert(0, (SLOTS + 2 * outward_bytes, inward_bytes))
     grow = grow and can_reserve_later()
-    first = [each for at, nbytes in layout for each in ((at, SLOTS + FIRST_BYTES), (at + SLOTS + nbytes, FIRST_BYTES))]
-    part = sum(SLOTS + 2 * nbytes for _, nbytes in layout)
-    memory = yield from allocate(wire, node, part, problem, first if grow else ())
+    initial_ranges = [
+        byte_range
+        for offset, nbytes in layout
+        for byte_range in ((offset, SLOTS + INITIAL_SLOT_BYTES), (offset + SLOTS + nbytes, INITIAL_SLOT_BYTES))
+    ]
+    part_bytes = sum(SLOTS + 2 * nbytes for _, nbytes in layout)
+    memory = yield from allocate(wire, node, part_bytes, problem, initial_ranges if grow else ())
     if isinstance(memory, str):
         return memory
-    written = node if len(node) == 2 else [wire.rank]  # two ranks trade their slots
-    made, slots = [], []
-    for at, nbytes in layout:
-        made.append(Queue(memoryview(memory)[at:], node.index(wire.rank), len(node), memory.part, nbytes))
-        starts = [memory.places[rank] + at + SLOTS + turn * nbytes for rank in written for turn in (0, 1)]
-        slots.append(Slots(memory, starts, nbytes, FIRST_BYTES if grow else nbytes))
-    queues = Queues((made[0], made[-1]))
+    writable_ranks = node if len(node) == 2 else [wire.rank]  # two ranks trade their slots
+    kernel_queues, slots = [], []
+    for offset, nbytes in layout:
+        kernel_queues.append(Queue(memoryview(memory)[offset:], node.index(wire.rank), len(node), memory.part, nbytes))
+        starts = [memory.places[rank] + offset + SLOTS + slot * nbytes for rank in writable_ranks for slot in (0, 1)]
+        slots.append(Slots(memory, starts, nbytes, INITIAL_SLOT_BYTES if grow else nbytes))
+    queues = Queues((kernel_queues[0], kernel_queues[-1]))
     queues.slots = slots[0], slots[-1]
     return queues
 
@@ -88,7 +92,7 @@ _lock = threading.Lock()
 def keep(spares: Sequence[Spare]) -> None:
     """Keep them for later communicators, in place of the oldest."""
     with _lock:
-        _spares[:] = [*_spares, *spares][-SPARE:]
+        _spares[:] = [*_spares, *spares][-MAX_SPARES:]
 
 
 def offer() -> list[Spare]:
@@ -98,12 +102,12 @@ def offer() -> list[Spare]:
     return offered
 
 
-def choose(offered: list[Spare], everybodys: Sequence[str], members: tuple[str, ...]) -> Queues | None:
+def choose(offered: list[Spare], names_by_rank: Sequence[str], members: tuple[str, ...]) -> Queues | None:
     """Take the newest spare of these members that all ranks have offered, each as names with spaces between."""
     usable = {spare.name: spare for spare in offered if spare.members == members}
     # By rank 0's order: set-ups that overlap leave the spares in another order on each rank.
-    for name in reversed(everybodys[0].split()):
-        if name in usable and all(name in names.split() for names in set(everybodys)):
+    for name in reversed(names_by_rank[0].split()):
+        if name in usable and all(name in names.split() for names in set(names_by_rank)):
             offered.remove(usable[name])
             return usable[name].queues
     return None

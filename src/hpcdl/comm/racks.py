@@ -26,7 +26,7 @@ class Network(NamedTuple):
     """The ranks sorted by switch and node; None if that is rank order, or was not asked for."""
 
 
-def own_row() -> str:
+def local_row() -> str:
     """Return this rank's setting and, for "slurm", digests of its switches from the top down and of its node."""
     address = os.environ.get("SLURM_TOPOLOGY_ADDR", "") if settings.TOPOLOGY == SLURM else ""
     # A node's name may have dots; the pattern, such as switch.switch.node, has the number of levels.

@@ -53,7 +53,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from hpcdl import settings
 from hpcdl.comm import reporter
-from hpcdl.comm.launch import started_alone
+from hpcdl.comm.launch import singleton_error
 from hpcdl.comm.nodes import group_by
 from hpcdl.comm.waits import watched
 from hpcdl.compat.imports import old_names
@@ -98,7 +98,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if reporter.has_reporter() or "HPCDL_STOPPED" in os.environ:
         signal.signal(signal.SIGUSR1, keep_for_later)
         atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)
-    if alone_message := started_alone(world.size, vendor=MPI.get_vendor()[0]):
+    if alone_message := singleton_error(world.size, vendor=MPI.get_vendor()[0]):
         _exit_with_usage_error(alone_message, 0)
     world_channel = channel(world)
     problem = problem or _options_mismatch(options, world_channel) or script.missing(options)

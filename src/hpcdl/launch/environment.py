@@ -10,7 +10,15 @@ from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING
 
 import hpcdl
-from hpcdl.comm.launch import OWN_RUN_ID, SRUN, TORCHRUN, classify, contradiction, cores_per_rank, wrong_size
+from hpcdl.comm.launch import (
+    OWN_RUN_ID,
+    SRUN,
+    TORCHRUN,
+    classify,
+    cores_per_rank,
+    rank_variable_warning,
+    world_size_warning,
+)
 from hpcdl.comm.waits import watched
 from hpcdl.diagnostics.addresses import addresses
 from hpcdl.diagnostics.listeners import bind, bind_all, port_of
@@ -32,7 +40,10 @@ def prepare(world: MPI.Intracomm, options: Options) -> None:
 
     from hpcdl.comm.channel import channel
 
-    for warning in (contradiction(world.rank, world.size), wrong_size(world.size, vendor=MPI.get_vendor()[0])):
+    for warning in (
+        rank_variable_warning(world.rank, world.size),
+        world_size_warning(world.size, vendor=MPI.get_vendor()[0]),
+    ):
         if warning:
             warnings.warn(warning, RuntimeWarning, stacklevel=3)
     # Otherwise each rank's torch would use all cores of the node.

@@ -158,7 +158,7 @@ class Exchange:
         # Each call of `steps` starts one run. `Queued` wraps the run as an MPI request, and calls `check_errors`
         # whenever a test finds it incomplete.
         steps = partial(
-            programs.run, host_program, port, buffers, EXCHANGE_TAG, partial(Queued, poke=context.check_errors)
+            programs.run, host_program, port, buffers, EXCHANGE_TAG, partial(Queued, progress_mpi=context.check_errors)
         )
         self.plan = Plan(context, [steps])
         self.plan.requests = [host_program]

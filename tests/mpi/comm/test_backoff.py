@@ -31,7 +31,7 @@ class Clock:
     def sleep(self, seconds):
         if threading.current_thread() is threading.main_thread():
             self.naps.append(seconds)
-            self.now += seconds + backoff.OVERSLEPT_S
+            self.now += seconds + backoff.TIMER_SLACK_S
 
     def run(self, seconds, pause):
         """Poll for that long, and return the naps."""

@@ -16,7 +16,7 @@ def test_a_first_call_does_not_disturb_mpis_collectives_in_a_later_open_mpi(comm
     if major == 6 and MPI.get_vendor()[0] != "Open MPI":
         pytest.skip("needs Open MPI's internal function")
     monkeypatch.setattr(MPI, "get_vendor", lambda: ("Open MPI", (major, 0, 0)))
-    for cached in (creation.open_mpi, duplicate._warn_of_blocking):
+    for cached in (creation.open_mpi_library, duplicate._warn_of_blocking):
         cached.cache_clear()
         request.addfinalizer(cached.cache_clear)
     with warnings.catch_warnings(record=True) as caught:

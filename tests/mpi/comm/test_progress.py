@@ -176,7 +176,7 @@ def test_a_deferred_action_is_in_flight_until_it_has_ended(comm):
         is_made.wait()
         seen.append(sequel in progress.in_flight)
 
-    sequel = progress.Sequel((), action)
+    sequel = progress.DeferredAction((), action)
     is_made.set()
     while not seen or sequel in progress.in_flight:
         progress.drive_all()
@@ -246,7 +246,9 @@ def test_the_thread_sleeps_without_calls_and_leaves_those_alone_that_are_waited_
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.parametrize(("call", "computes"), [("poll", True), ("give_way", True), ("give_way", False), ("", True)])
+@pytest.mark.parametrize(
+    ("call", "computes"), [("poll", True), ("note_computing", True), ("note_computing", False), ("", True)]
+)
 @pytest.mark.parametrize("link_ns", [8.4, 0.1], ids=["1 Gbit/s", "10 GB/s"])
 def test_the_thread_wakes_seldom_only_for_a_caller_that_computes(comm, monkeypatch, call, computes, link_ns):
     naps, nap, enough = [], progress.engine._nap, threading.Event()
@@ -263,8 +265,8 @@ def test_the_thread_wakes_seldom_only_for_a_caller_that_computes(comm, monkeypat
         def is_neglected(self, before_ns):
             return True
 
-    monkeypatch.setattr(progress._Caller, "is_computing", lambda _: computes)
-    monkeypatch.setattr(progress, "STAND_IN_NS", 10**12)
+    monkeypatch.setattr(progress._CpuUsage, "is_computing", lambda _: computes)
+    monkeypatch.setattr(progress, "STANDBY_NS", 10**12)
     monkeypatch.setattr(progress.engine, "link_ns", link_ns)
     monkeypatch.setattr(progress.engine, "polled_ns", -(10**12))
     monkeypatch.setattr(progress.engine, "computing_ns", -(10**12))
@@ -275,7 +277,7 @@ def test_the_thread_wakes_seldom_only_for_a_caller_that_computes(comm, monkeypat
             getattr(progress, call)()
         progress.engine.wake()
         assert enough.wait(HANG_S)
-    assert (progress.STAND_IN_NAP_S in naps) == bool(call and computes and link_ns > 1)
+    assert (progress.STANDBY_NAP_S in naps) == bool(call and computes and link_ns > 1)
     if call and computes and link_ns < 1:
         assert pytest.approx((4 << 20) / 10e9) in naps  # as long as a window lasts
 

@@ -94,7 +94,7 @@ def test_wide_rounds_in_batches_give_the_same_bits(comm, monkeypatch, peers):
     monkeypatch.setattr("hpcdl.runtime.compile.messages.SEGMENT_BYTES", 32 << 10)
     with on_nodes(comm, ",".join(str(rank % 2) for rank in range(size))) as on:
         whole = results(on)
-        channel(on).forget_plans()
+        channel(on).clear_plan_cache()
         monkeypatch.setattr("hpcdl.runtime.compile.messages.PEERS", peers)
         assert results(on) == whole
 
@@ -180,7 +180,7 @@ def test_rank_0_gets_a_descriptor_for_each_rank(monkeypatch, ranks, limits, set_
     calls = []
     monkeypatch.setattr(resource, "getrlimit", lambda _: limits)
     monkeypatch.setattr(resource, "setrlimit", lambda _, new: calls.append(new))
-    descriptors.make_room(ranks)
+    descriptors.raise_open_file_limit(ranks)
     assert calls == set_to
 
 
@@ -234,4 +234,4 @@ def test_a_refused_descriptor_names_the_user_namespace(comm, monkeypatch):
 
 def test_an_announcement_fits_its_row():
     longest = str([2**22, 2**31 - 1, 2**64 - 1, 2**62 - 1])
-    assert len(longest) <= memory.ANNOUNCED_BYTES
+    assert len(longest) <= memory.ANNOUNCEMENT_BYTES

@@ -86,7 +86,7 @@ def test_long_scripts_and_spare_scratch_are_bounded(comm, monkeypatch):
 def test_one_rank_may_have_lost_a_plan_that_the_others_have(comm):
     for step, algorithm in product(range(4), ("auto", "ring")):
         if comm.rank == step % 2:
-            channel(comm).forget_plans()
+            channel(comm).clear_plan_cache()
         assert (hpcdl.allreduce(np.full(50_000, step), comm, algorithm=algorithm) == 2 * step).all()
 
 
@@ -138,7 +138,7 @@ def test_a_plan_that_has_left_the_cache_is_freed(comm):
     for _ in range(3):
         hpcdl.allreduce(np.ones(3), comm)
     (watch,) = map(weakref.ref, channel(comm).cache.values())
-    channel(comm).forget_plans()
+    channel(comm).clear_plan_cache()
     assert watch() is None
 
 

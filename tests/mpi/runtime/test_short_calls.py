@@ -108,7 +108,7 @@ def test_one_message_goes_from_each_node_to_each_and_a_long_call_still_knows_the
         own = channels.channel(on)
         right = [node[0] for node in own.nodes if comm.rank == own.node[0] != node[0]]
         for collective, form in product(COLLECTIVES, ("plain", "i")):
-            own.forget_plans()  # or a kept request might be started
+            own.clear_plan_cache()  # or a kept request might be started
             peers.clear()
             outcome(collective, form, x, on, comm.size - 1)
             assert sorted(peers) == right, collective

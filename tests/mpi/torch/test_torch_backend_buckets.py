@@ -86,7 +86,7 @@ def test_where_one_rank_cannot_all_stay_right(world: Any) -> None:
         raise OSError("planted")
 
     check(world, torch.zeros(LENGTH), moved=True)  # the group has its gate and its staging area
-    for target in ((shared.os, "posix_fallocate"), (buckets, "announced_by")):  # no room, or not opened
+    for target in ((shared.os, "posix_fallocate"), (buckets, "announce_file")):  # no room, or not opened
         bucket = torch.ones(LENGTH)
         with pytest.MonkeyPatch.context() as patch:
             if world.rank() == 1:
@@ -141,7 +141,7 @@ def test_the_progress_thread_gives_way_to_backward_between_nodes_without_a_spare
     calls = []
     monkeypatch.setattr(settings, "NODES", nodes)
     monkeypatch.setattr(groups, "allowed_cores", lambda: range(cores))
-    monkeypatch.setattr(groups, "give_way", lambda: calls.append(None))
+    monkeypatch.setattr(groups, "note_computing", lambda: calls.append(None))
     world = begin()
     model = DistributedDataParallel(nn.Linear(2, 1, bias=False), process_group=world)
     dist.all_reduce(torch.ones(1), async_op=True).wait()
@@ -212,6 +212,6 @@ def test_the_progress_thread_gives_way_until_a_node_has_more_cores_than_threads(
     model = DistributedDataParallel(nn.Linear(2, 1, bias=False), process_group=begin())
     for cores in (4, 5):
         monkeypatch.setattr(groups, "allowed_cores", lambda cores=cores: range(cores))
-        monkeypatch.setattr(groups, "give_way", give_way := Mock())
+        monkeypatch.setattr(groups, "note_computing", note_computing := Mock())
         model(torch.ones(2)).sum().backward()
-        assert give_way.called == (cores == 4)
+        assert note_computing.called == (cores == 4)

@@ -39,7 +39,7 @@ def outlast(group, comm):
 
 
 def test_messages_stand_for_longer_than_the_timeout(world, comm, monkeypatch):
-    monkeypatch.setattr("hpcdl.comm.backoff.SHARE", 0.1)
+    monkeypatch.setattr("hpcdl.comm.backoff.IDLE_NAP_FRACTION", 0.1)
     notes, long = torch.zeros(3, 1), torch.zeros(LONG)
     if comm.rank == 0:
         outlast(world, comm)

@@ -74,7 +74,7 @@ def test_a_stated_number_that_is_not_mpis_is_refused_before_the_store_is_opened(
     ]:
         with pytest.raises(hpcdl.HpcdlError, match=f"this is {stated}, and MPI knows it as rank {comm.rank} of 2"):
             complete(*arguments)
-    monkeypatch.setattr(defaults, "started_alone", lambda *_, **__: "each rank is alone")
+    monkeypatch.setattr(defaults, "singleton_error", lambda *_, **__: "each rank is alone")
     with pytest.raises(hpcdl.HpcdlError, match="each rank is alone"):
         complete("env://", {})
 

@@ -18,7 +18,7 @@ from hpcdl.cli.doctor import bug_report, devices, fabric, launch, node, probe, r
 from hpcdl.cli.doctor.report import ERROR, Finding, as_json, as_text, merged, several, status
 from hpcdl.cli.doctor.watch import STARTED, Child, End
 from hpcdl.cli.doctor.watch import watched as in_child
-from hpcdl.comm.launch import TORCHRUN, classify, contradiction
+from hpcdl.comm.launch import TORCHRUN, classify, rank_variable_warning
 from hpcdl.comm.nodes import group_by, parse_nodes
 from hpcdl.comm.waits import watched
 
@@ -208,7 +208,7 @@ def about_rank(comm: MPI.Intracomm, mpi: str) -> Rank:
     must_match = {"MPI": mpi, **versions()} | {
         name: value for name, value in os.environ.items() if name.startswith("HPCDL_") and "SECRET" not in name
     }
-    return Rank(platform.node(), label(), cores, must_match, contradiction(comm.rank, comm.size))
+    return Rank(platform.node(), label(), cores, must_match, rank_variable_warning(comm.rank, comm.size))
 
 
 def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) -> tuple[str, str] | None:

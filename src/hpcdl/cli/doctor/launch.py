@@ -24,7 +24,7 @@ from hpcdl.comm.launch import (
     UNKNOWN,
     Launch,
     crowded,
-    right_launcher,
+    launcher_advice,
 )
 
 
@@ -91,7 +91,7 @@ def launcher_for(vendor: str) -> str:
     """Return advice on how to launch this MPI library's programs, and on where to find its mpiexec."""
     bundled = Path(sys.prefix) / "bin" / "mpiexec"
     hint = f"This environment has its own: {bundled}" if bundled.exists() else "Load the module of that MPI"
-    return f"{right_launcher(vendor)}. {hint}"
+    return f"{launcher_advice(vendor)}. {hint}"
 
 
 def mpiexec_on_path() -> tuple[str, str]:

@@ -19,7 +19,16 @@ from mpi4py import MPI
 from torch import Tensor
 
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.memory import ANNOUNCED_BYTES, announced_by, exchange, first_problem, lent, mapped, opened, unsupported
+from hpcdl.comm.memory import (
+    ANNOUNCEMENT_BYTES,
+    announce_file,
+    exchange,
+    first_problem,
+    lent,
+    map_file,
+    open_announced,
+    unsupported,
+)
 from hpcdl.diagnostics.record import copied
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.private import moved
@@ -111,15 +120,15 @@ def bring(
     announced, address, files = "", 0, []
     try:
         file, address = move()
-        announced = announced_by(file)
+        announced = announce_file(file)
     except (OSError, RuntimeError) as error:
         problem = f"rank {wire.rank}: /dev/shm: {error}"
-    rows = yield from exchange(wire, announced, ANNOUNCED_BYTES)
+    rows = yield from exchange(wire, announced, ANNOUNCEMENT_BYTES)
     try:
         for rank in ranks if all(rows) else ():
-            file = opened(rows[rank])
+            file = open_announced(rows[rank])
             try:
-                files.append(mapped(file, nbytes))
+                files.append(map_file(file, nbytes))
             finally:
                 os.close(file)
     except OSError as error:

@@ -10,7 +10,7 @@ from urllib.parse import parse_qs, urlparse
 from torch.distributed import DistBackendError
 
 import hpcdl
-from hpcdl.comm.launch import started_alone
+from hpcdl.comm.launch import singleton_error
 from hpcdl.diagnostics.addresses import is_one_node
 from hpcdl.errors import HpcdlError
 from hpcdl.launch.bootstrap import has_launcher
@@ -46,7 +46,7 @@ def complete(url: str, rank: int, size: int, timeout: timedelta) -> tuple[int, i
         confine("", None, one_node=True)
     if is_complete:
         return rank, size
-    if alone := started_alone(world.size, vendor=MPI.get_vendor()[0]):
+    if alone := singleton_error(world.size, vendor=MPI.get_vendor()[0]):
         raise HpcdlError(alone)
     true_rank, true_size = (
         ours if theirs is None else theirs for theirs, ours in zip(numbers, (world.rank, world.size), strict=True)

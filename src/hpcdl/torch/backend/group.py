@@ -23,7 +23,7 @@ from torch import distributed as dist
 from hpcdl.comm.agreement import agree
 from hpcdl.comm.cores import allowed_cores
 from hpcdl.comm.meeting import KERNEL_WAIT_NS
-from hpcdl.comm.progress import give_way, in_flight
+from hpcdl.comm.progress import in_flight, note_computing
 from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.record import ENDED, NEEDED, WAITS, About, Operation, begin, now
 from hpcdl.runtime.plan import Steps
@@ -114,7 +114,7 @@ class ProcessGroupHpcdl(NamedGroup):
                     work.wait()
             if is_async:
                 if self._between_nodes and in_backward() and not devices and self._needs_its_cores():
-                    give_way()
+                    note_computing()
                 if not task.done:
                     is_long = self._between_nodes and _bytes_of(inputs or outputs) > SHORT_BYTES
                     lane.start(at_once=is_long or bool(devices))

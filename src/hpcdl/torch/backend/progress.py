@@ -191,7 +191,7 @@ class Callback:
                 if self.devices:
                     self.devices[0].use()
                 is_alone = len(in_flight) == 1 and self.lane.first() is self
-                engine.step_aside(self._action, is_needed=not is_alone)
+                engine.run_blocking(self._action, needs_successor=not is_alone)
             self._action, self.done = tuple, True  # which releases the futures
         finally:
             current.callback = outer
@@ -356,7 +356,7 @@ class Lane:
         """Have the progress thread advance the lane without sleeping, since the rank may block on a future."""
         if self.entries:
             in_flight[self] = None
-            engine.hurry(self)
+            engine.mark_urgent(self)
 
     def drive(self) -> bool:
         """Advance the lane for a thread that does not wait for it, and return whether anything moved."""
@@ -365,8 +365,8 @@ class Lane:
             self.advance()
             if self.due and engine.is_current():
                 self.call_back()
-            elif self.due and engine.attended:  # in an unrelated call, whose caller may hold what a callback needs
-                engine.hurry(self)
+            elif self.due and engine.has_waiter:  # in an unrelated call, whose caller may hold what a callback needs
+                engine.mark_urgent(self)
         return self.moves != moves_before
 
     def is_neglected(self, before_ns: int) -> bool:

@@ -15,7 +15,7 @@ from mpi4py import MPI
 from torch import distributed as dist
 
 from hpcdl.comm.channel import attach_channel
-from hpcdl.comm.launch import right_launcher, under_launcher
+from hpcdl.comm.launch import launcher_advice, under_launcher
 from hpcdl.comm.meeting import Message
 from hpcdl.comm.progress import wait, without_blocking
 from hpcdl.comm.waits import waiting_for, watched
@@ -150,7 +150,7 @@ def check_numbers(rank: int, members: Sequence[int], whole: bool) -> None:
             f"mpiexec -n {n if whole else max(members) + 1} python -m hpcdl.run SCRIPT, or by srun"
         )
     if world.size == 1:
-        raise HpcdlError(f"{text}: {right_launcher(MPI.get_vendor()[0])}")
+        raise HpcdlError(f"{text}: {launcher_advice(MPI.get_vendor()[0])}")
     raise HpcdlError(
         f"{text}: give init_process_group MPI's numbers; mpiexec ... python -m hpcdl.run SCRIPT puts them into RANK "
         "and WORLD_SIZE"

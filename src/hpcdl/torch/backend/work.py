@@ -205,6 +205,6 @@ def _complete(task: Task, *, is_for_ddp: bool) -> None:
     DDP waits at the end of the backward pass that has computed its last gradients, which this one may not be.
     """
     need(task.operation)
-    drives = is_for_ddp and running_node() is None and not engine.is_hurried(task.lane)  # no outer pass is running
+    drives = is_for_ddp and running_node() is None and not engine.is_urgent(task.lane)  # no outer pass is running
     if not (drives and task.lane.wait(task, while_moving=True)):
         task.lane.hurry()

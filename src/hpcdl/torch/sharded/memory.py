@@ -83,7 +83,7 @@ def allocate(wire: MPI.Intracomm, node: tuple[int, ...], nbytes: int, *, has_gra
 
     The node's first rank creates the file, and the others open it. The gradient buffers must be reserved later.
     """
-    from hpcdl.comm.memory import announced_by, opened  # starts MPI
+    from hpcdl.comm.memory import announce_file, open_announced  # starts MPI
 
     pages = -(-nbytes // PAGE)
     local_rank = node.index(wire.rank)
@@ -96,11 +96,11 @@ def allocate(wire: MPI.Intracomm, node: tuple[int, ...], nbytes: int, *, has_gra
                 file = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
                 stack.callback(os.close, file)
                 os.ftruncate(file, total)
-                file_address = announced_by(file)
+                file_address = announce_file(file)
         file_address = wire.allgather(file_address)[node[0]]
         with raise_on_all_ranks(wire, OSError):
             if local_rank:
-                file = opened(file_address)
+                file = open_announced(file_address)
                 stack.callback(os.close, file)
             # Reserved here, so that too little space is no bus error later, and each part lies near its rank.
             first, last = (pages * position // len(node) for position in (local_rank, local_rank + 1))
