@@ -24,10 +24,10 @@ Result = TypeVar("Result")
 def agree(
     channel: Channel, call: str, refusal: Exception | None = None, operation: Operation | None = None
 ) -> Generator[Any, None, int]:
-    """Check that all ranks pass the same text `call`, and return the operation's number. Raise MismatchError if not.
+    """Run the check on the description `call`, and return the operation's number, or raise MismatchError.
 
-    A rank with invalid arguments passes its error as `refusal`; then all raise ValueError or TypeError. After either
-    error the communicator is still usable. Without an `operation`, the flight recorder gets a new one.
+    A rank with invalid arguments passes its error as `refusal`; then all raise ValueError or TypeError. The
+    communicator stays usable. Without an `operation`, the flight recorder gets a new one.
     """
     if refusal is not None:
         refusal = as_argument_error(refusal)
@@ -53,15 +53,9 @@ def agree(
 def wait_for_check(
     channel: Channel, operation: Operation, call: str, check: Started
 ) -> Generator[Any, None, tuple[int, int]]:
-    """Wait until the ranks have compared their calls. Raise MismatchError on all ranks if the calls differ.
-
-    Each rank contributes a hash of its call, whose low WHERE_BITS say in which kind of memory its array lies. Return
-    the lowest and the highest of these values, which can differ only in those bits. `check` is that comparison, started
-    in the C kernel, and `call` describes this rank's call for the error. This generator yields requests for the caller
-    to complete.
-    """
+    """Return the ranks' lowest and highest code, which differ only in WHERE_BITS; else raise MismatchError on all."""
     if check.state == PENDING:
-        yield channel.waiting(channel.port, check)  # the port is the kernel's queue of this communicator's calls
+        yield channel.waiting(channel.port, check)
     operation[CHECKED] = check.met_ns  # for the flight recorder: when all ranks had arrived
     lowest = check.lowest
     highest = check.highest
@@ -71,7 +65,7 @@ def wait_for_check(
 
 
 def as_argument_error(error: Exception) -> ValueError | TypeError:
-    """Return an error as a ValueError or TypeError that all ranks can raise. Others, like MemoryError, are wrapped."""
+    """Return an error as a ValueError or TypeError, wrapping any other."""
     if isinstance(error, ValueError | TypeError):
         return error
     refusal = UnsupportedArrayError(f"{type(error).__name__}: {error}")
@@ -80,12 +74,12 @@ def as_argument_error(error: Exception) -> ValueError | TypeError:
 
 
 def _error_text(refusal: Exception) -> str:
-    """Return the text that stands for a rank's error in the check, with a prefix for the type to raise."""
+    """Return an error as a call's description for the check, with a prefix for the type to raise."""
     return f"{'unsupported' if isinstance(refusal, TypeError) else 'invalid'}: {refusal}"
 
 
 def _raise_mismatch(channel: Channel, number: int, call: str) -> Generator[Any, None, NoReturn]:
-    """Gather every rank's description of its call, and raise: a rank's reported error, or else MismatchError."""
+    """Gather all descriptions of the call, and raise a rank's reported error, or else MismatchError."""
     calls = yield from texts_of_all(channel, (yield from channel.tag(number)), call)
     _raise_reported_errors(calls)
     text = f"the ranks do not call the same collective:\n{shown(calls)}"
@@ -100,20 +94,14 @@ def _raise_mismatch(channel: Channel, number: int, call: str) -> Generator[Any, 
 
 
 def call_on_all_ranks(channel: Channel, number: int, make: Callable[[], Result]) -> Generator[Any, None, Result]:
-    """Call `make` on every rank, and return this rank's result. If it fails on any rank, all ranks raise.
-
-    It is for steps of the checked operation `number` that can fail on one rank alone, such as an allocation.
-    """
+    """Return `make()`, a local part of operation `number`, such as an allocation. If any rank fails, all raise."""
     return (yield from call_and_compare(channel, number, make, lambda _: False))[0]
 
 
 def call_and_compare(
     channel: Channel, number: int, make: Callable[[], Result], predicate: Callable[[Result], bool]
 ) -> Generator[Any, None, tuple[Result, bool]]:
-    """Call `make` on every rank; return its result, and whether `is_so(result)` is the same on all ranks.
-
-    If either function fails on any rank, all ranks raise. The messages have the tag of operation `number`.
-    """
+    """Like `call_on_all_ranks`, but also return whether `predicate(result)` is equal on all ranks."""
     failed, is_true, is_false = 1, 2, 4  # flags
     problem = ""
     try:
@@ -129,12 +117,12 @@ def call_and_compare(
 
 
 def on_any_rank(channel: Channel, tag: int, flag: bool) -> Generator[Any, None, bool]:
-    """Return whether any rank's flag is set, after log2(size) rounds of point-to-point messages."""
+    """Return whether any rank's flag is set."""
     return bool((yield from _or_over_ranks(channel, tag, flag)))
 
 
 def _or_over_ranks(channel: Channel, tag: int, flags: int) -> Generator[Any, None, int]:
-    """Return the bitwise OR of one byte of flags over all ranks, after log2(size) rounds of messages."""
+    """Return the ranks' bitwise OR of one byte, in log2(size) rounds."""
     rank = channel.rank
     size = channel.size
     received = bytearray(1)
@@ -153,7 +141,7 @@ def _or_over_ranks(channel: Channel, tag: int, flags: int) -> Generator[Any, Non
 
 
 def max_over_ranks(channel: Channel, tag: int, values: Sequence[int]) -> Generator[Any, None, list[int]]:
-    """Return the ranks' maximum of each value, after log4(size) rounds of point-to-point messages."""
+    """Return the ranks' maximum of each value, in log4(size) rounds."""
     rank = channel.rank
     size = channel.size
     wire = channel.wire
@@ -185,7 +173,7 @@ class _Requests(list[MPI.Request]):
 
 
 def texts_of_all(channel: Channel, tag: int, text: str) -> Generator[Any, None, list[str]]:
-    """Return every rank's text in rank order, cut to ROW_BYTES, after log2(size) rounds of Bruck's all-gather."""
+    """Return all ranks' texts in rank order, cut to ROW_BYTES, by Bruck's all-gather."""
     rank = channel.rank
     size = channel.size
     rows = np.zeros(size, f"S{ROW_BYTES}")  # this rank's row comes first
@@ -206,7 +194,7 @@ def texts_of_all(channel: Channel, tag: int, text: str) -> Generator[Any, None, 
 
 
 def _raise_reported_errors(rows: Sequence[str]) -> None:
-    """Raise UnsupportedArrayError or ValueError if any rank's row of the table reports such an error."""
+    """Raise UnsupportedArrayError or ValueError if any rank's row reports one."""
     for prefix, error_class in (("unsupported: ", UnsupportedArrayError), ("invalid: ", ValueError)):
         if any(row.startswith(prefix) for row in rows):
             raise in_step(error_class(f"a rank cannot take part in this collective, so none does:\n{shown(rows)}"))

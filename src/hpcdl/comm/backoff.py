@@ -22,7 +22,7 @@ from hpcdl.comm.pump import pump
 from hpcdl.diagnostics.ends import ends_job
 
 PATIENCE_S = 2e-3
-"""For this long after progress a wait only yields the core: what it overslept would delay every round."""
+"""For this long after progress a wait only yields the core, as oversleeping would delay every round."""
 CONTENDED_PATIENCE_S = 3e-4
 """The same where ranks compete for a core. A rank that yields is ready to run, so the system would leave two that wait
 on one core and two that compute on the other."""
@@ -30,9 +30,8 @@ YIELD_INTERVAL_S = 2.5e-4
 """A long wait that stays awake yields only this often. Beside a busy process each yield costs a time slice."""
 SHORTEST_NAP_S, LONGEST_NAP_S = 5e-5, 0.025
 IDLE_NAP_FRACTION = 1 / 60
-"""An idle nap takes this share of the wait so far, so it adds less than 2 % to the wait."""
+"""An idle nap takes this fraction of the wait so far, and so lengthens it by less than 2 %."""
 TIMER_SLACK_S = 6e-5
-"""What Linux adds to a sleep."""
 LOCAL_SIZE_VARIABLES = ("MPI_LOCALNRANKS", "OMPI_COMM_WORLD_LOCAL_SIZE", "LOCAL_WORLD_SIZE")
 
 _awake_until = 0.0
@@ -61,7 +60,7 @@ class Backoff:
     """The pauses of one wait."""
 
     background_nap_ns = 0
-    """For how long all background threads have napped so far."""
+    """The total of all background threads."""
     is_long = False
     """Whether the wait has outlasted its patience. Its polls should then return at once."""
 
@@ -69,12 +68,12 @@ class Backoff:
     _nap_s = SHORTEST_NAP_S
 
     def __init__(self, sleep: Callable[[float], object] | None = None, *, shares_core: bool = False) -> None:
-        """`shares_core` is for a second thread, whose rank may be computing even if it waits for that thread."""
+        """`shares_core` is for a second thread, whose rank may be computing."""
         self._sleep, self._shares_core = sleep, shares_core
         self._seen_bursts = pump.bursts
 
     def pause(self, moved: bool = False, *, is_contended: bool = False) -> None:
-        """Pass the time until the next poll of a wait that blocks its rank. Return at once if the last has `moved`.
+        """Yield or nap until a blocking wait's next poll, unless the last one has `moved`.
 
         `is_contended` says that another process has been seen to take the core.
         """
@@ -97,10 +96,7 @@ class Backoff:
             self._yielded_at = time.monotonic()
 
     def pause_in_background(self, moved: bool, longest_s: float) -> None:
-        """Like `pause`, for a thread that has just pumped MPI: nap twice as long each time, up to `longest_s`.
-
-        With 0 the rank waits for this thread.
-        """
+        """Like `pause`, for a thread that has just pumped MPI: naps double up to `longest_s`, 0 if the rank waits."""
         if moved or not longest_s:
             self.pause(moved)
             return

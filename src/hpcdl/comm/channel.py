@@ -1,4 +1,4 @@
-"""hpcdl's state for a communicator: a private duplicate, its nodes, its shared memory and its cached plans.
+"""The channel of a communicator: its private duplicate, nodes, shared memory and cached plans.
 
 hpcdl's messages travel on the duplicate, so they never match the user's. The channel is an MPI attribute of the
 communicator, and is freed with it.
@@ -49,13 +49,13 @@ from hpcdl.tuning import short
 
 PLAIN = PLAIN_TAG
 DUPLICATE_TAGS = {"native": PLAIN + 5, "grouped": PLAIN + 6}
-"""The duplicates that `Channel.apart` makes, each with the tag by which it is created."""
+"""The tags by which `Channel.apart` creates its duplicates."""
 
 FREED_MESSAGE = "the communicator was freed while an operation on it was in progress"
 
 
 class _ClosedPort:
-    """A placeholder for the port of a channel that is not open. Using it raises HpcdlError."""
+    """Stands in for the port of a channel that is not open, and raises HpcdlError."""
 
     def __init__(self, started: int) -> None:
         self.started = started
@@ -75,18 +75,18 @@ class Channel(watch.Counted):
     opening: Opening | None
     """The set-up, until it has ended. Before that only `rank` and `size` are known."""
     failure: HpcdlError | None = None
-    """Why the set-up has failed, if it has said so. Later calls raise that again."""
+    """Why the set-up has failed. Later calls raise it again."""
     queues: Queues | None = None
     """Where this node's ranks run their calls in shared memory. A persistent plan has its own."""
     board: Queue | None = None
-    """The queue in which the ranks compare their calls if all are on this node; otherwise None."""
+    """The queue for the check if all ranks are on this node; otherwise None."""
     no_room = ""
-    """Why this rank's slots in those queues could not grow, if that has happened."""
+    """Why this rank's slots could not grow, or ""."""
     _has_warned = False
     key = ""
     polls = True
     compares_shapes = True
-    """If not, the ranks compare only their arrays' types and numbers of elements, as torch's backends do."""
+    """If not, the check covers only types and numbers of elements, as in torch's backends."""
 
     ipc: Any = None
     """The CUDA IPC links to the node's other ranks, once a call has offered them."""
@@ -121,18 +121,15 @@ class Channel(watch.Counted):
         self.tags = Tags(meeting.tags(), partial(_calls_in_flight, weakref.ref(self)))
         self.port: Port = _ClosedPort(0)  # type: ignore[assignment]
         self.check_program = Listing(()).load()
-        """The program of the check alone: for a call without data, or one whose data moves afterwards."""
+        """For a call without data, or one whose data moves after the check."""
 
         self.no_memory = "" if settings.SHARED else "HPCDL_SHARED=0"
-        """Why the ranks of a node share no memory; empty if they do, or have not tried yet."""
+        """Why the ranks of a node share no memory, or ""."""
         card = local_card()
         self.opening = Opening(self._setup_steps(duplicate(comm, blocking=blocking), card), self._end_setup)
 
     def _setup_steps(self, duplicating: DuplicationSteps, card: str) -> Generator[Any, None, None]:
-        """Run the steps of the set-up: duplicate the communicator, learn its nodes, and create the queues and port.
-
-        `card` is this rank's description of itself for the other ranks.
-        """
+        """Duplicate the communicator, exchange the ranks' cards, and create the queues and the port."""
         self.wire = watched((yield from duplicating))
         introduction = yield from introduce(self.wire, card, wants_queues=not self.no_memory)
         self.members, self.peers, self.nodes, self.table = (
@@ -154,7 +151,6 @@ class Channel(watch.Counted):
             introduction.order,
             self.table,
         )
-        """What the compiler knows of this rank and the communicator."""
         self.shape, self.slot_bytes = self.position.shape, self.position.slot_bytes
         if self.size == 1:
             self.board = Queue(bytearray(SLOTS), 0, 1, SLOTS, 0)
@@ -178,7 +174,7 @@ class Channel(watch.Counted):
         identify(counts_of(self.wire), f"{self.key} private", self.peers)
 
     def _end_setup(self, error: BaseException | None) -> None:
-        """Mark the channel as open, or as interrupted if its set-up has failed with this error."""
+        """Mark the channel as open, or after an error as interrupted."""
         if error is None:
             self.opening = None
         else:
@@ -186,7 +182,7 @@ class Channel(watch.Counted):
             self.interrupt(error, self.opening)
 
     def wait_until_open(self) -> None:
-        """Block until the set-up has ended, as an operation of the flight recorder. An error interrupts the channel."""
+        """Block until the set-up has ended. An error interrupts the channel."""
         if (opening := self.opening) is None or self.interrupted:
             return
         operation = begin(About(f"the first collective on a communicator of {self.size} ranks", ""), 0, 0, None)
@@ -200,7 +196,7 @@ class Channel(watch.Counted):
 
     @property
     def begun(self) -> int:  # type: ignore[override]
-        """The number of the last operation that was started on this communicator."""
+        """The number of the last operation that was started."""
         return self.port.started
 
     def new_queues(
@@ -222,7 +218,7 @@ class Channel(watch.Counted):
         return True
 
     def waiting(self, port: Port, started: Started) -> Queued:
-        """Return a request-like object by which to wait for a call that the port has started."""
+        """Return a request for a call that the port has started."""
         return Queued(port, started, self.progress_mpi)
 
     def polled(self, request: MPI.Request) -> Message:
@@ -245,17 +241,14 @@ class Channel(watch.Counted):
             )
 
     def lend(self, memory: Any) -> None:
-        """Register shared memory that holds users' arrays, so that `find` locates them until it is freed."""
+        """Register shared memory that holds users' arrays, for `find`."""
         memory.members = self.members
         lent.add(memory)
         lent_ranges[memory.token] = memory.address, memory.address + len(memory)
         weakref.finalize(memory, lent_ranges.pop, memory.token).atexit = False
 
     def find(self, address: int, nbytes: int) -> Place | None:
-        """Return the shared memory and the offset at which `nbytes` from this address lie, or None.
-
-        They must be within this rank's part of memory that was allocated for this communicator's processes and node.
-        """
+        """Locate an address range in this rank's part of this communicator's shared memory, or return None."""
         for memory in copied(lent):
             if 0 <= address - memory.address < len(memory) and memory.members == self.members:
                 offset = address - memory.address - memory.places[self.rank]
@@ -265,12 +258,12 @@ class Channel(watch.Counted):
         return None
 
     def tag(self, number: int) -> Generator[Any, None, int]:
-        """Return the MPI tag of the call with this number, as steps that wait until no earlier call has it."""
+        """Wait until no earlier call has the MPI tag of call `number`, and return it."""
         yield from until(partial(self.tags.is_free, number), self.check_errors)
         return self.tags.of_call(number)
 
     def progress_mpi(self) -> None:
-        """Let MPI progress pending messages. Raise the watchdog's error, or HpcdlError if the channel was freed."""
+        """Let MPI make progress. Raise the watchdog's error, or HpcdlError if the channel was freed."""
         self.check_errors()
         if not self.wire:  # a thread still waits for the others, and MPI would end the job
             raise HpcdlError(FREED_MESSAGE)
@@ -281,9 +274,9 @@ class Channel(watch.Counted):
         return watch.has_left(self.peers[rank].rank)
 
     def interrupt(self, error: BaseException, *arrays: object) -> None:
-        """Mark the channel and its plans as unusable, because this rank has left a collective by an error.
+        """Mark the channel and its plans as unusable after an error, unless all ranks raise it.
 
-        The `arrays` are kept alive, as MPI may still write to them. An error that all ranks raise changes nothing.
+        The `arrays` are kept alive, as MPI may still write to them.
         """
         if getattr(error, "in_step", False):
             return
@@ -293,9 +286,9 @@ class Channel(watch.Counted):
             plan.interrupt()
 
     def other(self, name: str, make: Callable[[], MPI.Intracomm] | None = None) -> MPI.Intracomm:
-        """Return the extra communicator of this name. The first call is collective, and creates it by `make` or `Dup`.
+        """Return the extra communicator of this name, which the first call creates collectively by `make` or `Dup`.
 
-        It is freed with the channel. MPI matches collectives by their order, so each thread needs a separate one.
+        It is freed with the channel. MPI matches collectives by their order, so each thread needs its own.
         """
         if name not in self._extra_comms:
             with waiting(self.wire, f"making a communicator for {name}") if make else nullcontext():
@@ -303,10 +296,9 @@ class Channel(watch.Counted):
         return self._extra_comms[name]
 
     def apart(self, name: str) -> Generator[Any, None, MPI.Intracomm]:
-        """Return the duplicate of this name, as steps that create it on first use.
+        """Like `other`, as steps for non-blocking calls, which have no fixed place among the other collectives.
 
-        It is for non-blocking calls, which need it at no fixed point among the communicator's other collectives. All
-        ranks must call this, each from one call at a time.
+        All ranks must call this, each from one call at a time.
         """
         if name not in self._extra_comms:
             group = self.wire.Get_group()
@@ -326,7 +318,7 @@ class Channel(watch.Counted):
             DeferredAction((), self._free_after_calls)
 
     def _free_after_calls(self) -> None:
-        """Free the channel now, or schedule that for when its calls in flight and its set-up have ended."""
+        """Free the channel as soon as its calls in flight and its set-up have ended."""
         if not self.interrupted and (calls := [call for call, owner in in_flight.copy().items() if owner is self]):
             DeferredAction(
                 calls, self._free_after_calls
@@ -362,7 +354,7 @@ class Channel(watch.Counted):
                 self.ipc.close()
 
     def clear_plan_cache(self) -> None:
-        """Empty the cache of plans, and free their requests and the spare scratch."""
+        """Free the cached plans with their requests, and the spare scratch."""
         plans, self.cache, self.cached_lines = self.cache, OrderedDict(), 0
         if not MPI.Is_finalized():
             for plan in list(plans.values()):
@@ -374,7 +366,7 @@ class Channel(watch.Counted):
 
 
 def _calls_in_flight(channel_reference: Callable[[], Channel | None]) -> list[int]:
-    """Return the numbers of a channel's non-blocking calls in flight, without the runs of its plans."""
+    """Return the numbers of a channel's non-blocking calls, without the runs of its persistent plans."""
     owner = channel_reference()
     operations = (
         getattr(work, "_operation", None) for work, work_channel in in_flight.copy().items() if work_channel is owner
@@ -411,10 +403,9 @@ last_lookup.clear()
 
 
 def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
-    """Return the channel of a communicator, by default COMM_WORLD. The first call for a communicator is collective.
+    """Return the channel of an intracommunicator, by default COMM_WORLD. The first call is collective.
 
-    Without `waits` the channel may still be `opening`. Raise ValueError for COMM_NULL, TypeError for anything but an
-    intracommunicator, and HpcdlError if the channel was interrupted.
+    Without `waits` it may still be `opening`. Raise HpcdlError if it was interrupted.
     """
     found: Any
     recent = last_lookup.recent
@@ -443,7 +434,7 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
 
 
 def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
-    """Create a communicator's channel and store it as its attribute, unless another thread has. Return the channel."""
+    """Return a communicator's channel, which is created unless another thread has done so."""
     with _attach_lock:
         if _keyval == MPI.KEYVAL_INVALID:
             _set_up_process()
@@ -454,7 +445,7 @@ def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
 
 
 def raise_interrupted(failure: HpcdlError | None = None) -> NoReturn:
-    """Raise the `failure` of a communicator's set-up, or else an HpcdlError that says that a call was interrupted."""
+    """Raise the set-up's `failure`, or else the error about an interrupted call."""
     raise failure or HpcdlError(
         "a collective on this communicator was interrupted half-way, so the messages of one call could be mistaken "
         "for another's: continue with a new communicator, as from comm.Dup()"
@@ -462,7 +453,7 @@ def raise_interrupted(failure: HpcdlError | None = None) -> NoReturn:
 
 
 def _set_up_process() -> None:
-    """Set up the process, once: the attribute key for channels, and the hooks for finalize, fork and exit."""
+    """Create the attribute key for channels, and install the hooks for finalize, fork and exit."""
     global _keyval
     # No copy function: a duplicate of the communicator starts without our attribute, and gets its own.
     _keyval = MPI.Comm.Create_keyval(delete_fn=lambda comm, keyval, attached: attached.close())
@@ -481,7 +472,7 @@ def _set_up_process() -> None:
 
 
 def _on_finalize() -> None:
-    """Stop the progress engine and free all channels' cached requests, when the program calls MPI_Finalize."""
+    """Stop the progress thread and free all channels' cached requests."""
     engine.stop()
     _deliver_backlog()
     for open_channel in copied(_channels):
@@ -490,7 +481,7 @@ def _on_finalize() -> None:
 
 
 def _at_exit() -> None:
-    """Stop the progress engine, announce the exit to the watchdog, and free each channel's local resources."""
+    """Stop the progress thread, announce the exit to the watchdog, and free the channels' local resources."""
     if os.getpid() != _rank_pid:
         return  # a forked child's end is not the rank's
     engine.stop()
@@ -502,7 +493,7 @@ def _at_exit() -> None:
 
 
 def _deliver_backlog() -> None:
-    """Let MPI send what it has queued; by a private communicator if one is left, as the program may receive any tag."""
+    """Let MPI send what it has queued; on a wire if one is left, as the program may receive any tag."""
     wires = (open_channel.wire for open_channel in copied(_channels) if open_channel.wire and open_channel.size > 1)
     backlog.deliver(next(wires, MPI.COMM_WORLD))
 

@@ -48,7 +48,7 @@ def _start_duplication(comm: MPI.Intracomm, *, blocking: bool) -> DuplicationSte
 
 
 def _with_translated_errors(steps: DuplicationSteps) -> DuplicationSteps:
-    """Run the steps, and test their requests, with an explanation for the errors of an MPI without communicators."""
+    """Run the steps, and test their requests, inside `_translate_errors`."""
     with _translate_errors():
         try:
             while True:
@@ -58,7 +58,7 @@ def _with_translated_errors(steps: DuplicationSteps) -> DuplicationSteps:
 
 
 class _TranslatingRequest:
-    """A request of those steps."""
+    """A request that is tested inside `_translate_errors`."""
 
     def __init__(self, request: Any) -> None:
         self._request = request
@@ -70,6 +70,7 @@ class _TranslatingRequest:
 
 @contextmanager
 def _translate_errors() -> Iterator[None]:
+    """Turn MPI's error for running out of communicators into an HpcdlError with a remedy."""
     try:
         yield
     except MPI.Exception as error:
@@ -101,6 +102,7 @@ def _idup_steps(new_comm: MPI.Intracomm, request: MPI.Request) -> DuplicationSte
 
 
 def _open_mpi_steps(comm: MPI.Intracomm, all_block: Any, request: MPI.Request) -> DuplicationSteps:
+    """Wait for the all-reduce of `all_block`, then duplicate by Idup if all ranks block, else on a thread."""
     yield request
     if all_block[0]:
         return (yield from _idup_steps(*comm.Idup()))

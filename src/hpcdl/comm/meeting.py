@@ -1,4 +1,4 @@
-"""Starting the consistency check, and waiting for MPI's requests and for calls that the kernel runs."""
+"""Start the check, and wait for MPI's requests and for calls that the kernel runs."""
 
 from __future__ import annotations
 
@@ -40,19 +40,16 @@ class Awaited(Protocol):
 
 
 class Message:
-    """An MPI request that is polled, so that Ctrl-C gets through. `check_errors` raises the watchdog's error."""
+    """An MPI request that is polled, as MPI's own Wait would block Ctrl-C and the watchdog's errors."""
 
     def __init__(self, request: Any, check_errors: Callable[[], object], *, is_transfer: bool = True) -> None:
-        """Wrap an MPI request for polling. `check_errors` is called between polls, and raises if the call has failed.
-
-        `is_transfer` says that polling moves data, so a waiting thread must stay awake. Otherwise it may sleep.
-        """
+        """`check_errors` is called between polls. If polling moves data (`is_transfer`), waiting threads stay awake."""
         self._request = request
         self._check_errors = check_errors
         self._is_transfer = is_transfer
 
     def Test(self) -> bool:
-        """Return whether the request is complete. If it is not, raise any error that the watchdog has reported."""
+        """Return whether the request is complete. If not, raise any error from the watchdog."""
         if self._request.Test():
             return True
         self._check_errors()
@@ -61,21 +58,18 @@ class Message:
         return False
 
     def Wait(self) -> None:
-        """Poll until the request is complete. MPI's own Wait would block Ctrl-C and the watchdog's errors."""
+        """Poll until the request is complete."""
         test = self._request.Test
         for _ in range(SPIN_POLLS):
             if test():
                 return
-        backoff = Backoff()  # from here on, yield or sleep between polls, and check for errors
+        backoff = Backoff()
         while not self.Test():
             backoff.pause()
 
 
 class Queued:
-    """A call that a port of the kernel has started, with the interface of an MPI request.
-
-    `poke` lets MPI progress other messages, for which another rank may be waiting, and raises the watchdog's error.
-    """
+    """A call that a port has started, as an MPI request. `progress_mpi` serves messages that other ranks wait for."""
 
     moved = False
     """Whether the last test made progress."""
@@ -117,9 +111,9 @@ def new_port(
     coder: object,
     tags: Tags | None = None,
 ) -> Port:
-    """Return a kernel port that sends on `wire`, runs routines in `queues`, and returns used scratch to `spare`.
+    """Return a port that sends on `wire`, runs routines in `queues`, and returns used scratch to `spare`.
 
-    The segments of `stream` go through `coder`, the channel's `Coder`. Only a port with `tags` takes BY_NUMBER.
+    The segments of `stream` go through `coder`. Only a port with `tags` takes BY_NUMBER.
     """
     count, is_free = (tags.for_calls, tags.is_free) if tags else (1, None)
     # A probe that finds a message makes no progress.
@@ -134,7 +128,7 @@ def new_scratch(nbytes: int) -> MPI.buffer:
 
 
 def spare_scratch(spare: list[MPI.buffer], nbytes: int) -> MPI.buffer | None:
-    """Pop the most recently used scratch and return it. Return None if there is none, or if it is too short."""
+    """Pop the most recently used scratch, or return None if there is none or it is too short."""
     try:
         scratch = spare.pop()
     except IndexError:
@@ -155,14 +149,11 @@ ranks make the same offers."""
 NO_ROOM = OFFERING
 """In place of where the array lies, from a rank whose slots in shared memory could not grow for the call."""
 UNCHECKED = 0
-"""The code of every call that the ranks do not compare."""
+"""The code of a call that skips the check."""
 
 
 def code_of(call: str) -> int:
-    """Return the hash of a call's description, by which the ranks check that they make the same call.
-
-    The low WHERE_BITS are left zero, for the caller to add in which kind of memory the array lies.
-    """
+    """Return the code of a call's description, with the low WHERE_BITS left zero for the kind of memory."""
     return zlib.crc32(call.encode()) << WHERE_BITS
 
 
@@ -183,17 +174,11 @@ def start_check(
     tag: int = PLAIN_TAG,
     patience_ns: int = 0,
 ) -> Started:
-    """Start a collective in the C extension, beginning with a check that all ranks make the same call.
+    """Start `program`, or the check alone, with the code `check_value`, and store its number in `operation`.
 
-    The ranks compare `check_value`, a hash of the call. `program` is a compiled list of instructions that does that
-    check and then moves the data in `buffers`, by messages with the MPI tag `tag`; with None only the check runs. The
-    call's sequence number is stored in `operation`, its flight recorder entry.
-
-    The C code advances the call until it ends or has stalled for `patience_ns`, so the returned handle may or may not
-    be complete. `channel` is hpcdl's state for the communicator, and its `port` the C code's queue of calls on it.
+    The kernel advances the call until it ends or has stalled for `patience_ns`.
     """
-    # Ranks with a common shared-memory area (`board`) compare there, without a program. Others need one that only
-    # exchanges the hashes by messages, and a scratch buffer for it, taken from the pool `spare` if possible.
+    # On one node the check runs in shared memory, without a program.
     if program is None and channel.board is None:
         program = channel.check_program
         nbytes = channel.check.scratch_bytes

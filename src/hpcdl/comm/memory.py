@@ -1,10 +1,10 @@
 """Allocate memory that is shared by all ranks of a node.
 
 The memory is an unnamed file in /dev/shm (O_TMPFILE). The node's first rank creates it, and the others open it through
-/proc. The kernel frees it with the last mapping, so nothing leaks even if the job is killed. Each rank reserves the
+/proc. Linux frees it with the last mapping, so nothing leaks even if the job is killed. Each rank reserves the
 pages of its part before it uses them, so that a full /dev/shm is an error here and not a SIGBUS later.
 
-The collective functions are generators: they yield MPI requests, which the caller completes before resuming them.
+The functions that take a `wire` are collective, and run as steps.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from hpcdl.diagnostics.record import boot
 ROW_BYTES = 512
 """The default size of each rank's text in `exchange`."""
 ANNOUNCEMENT_BYTES = 72
-"""An upper bound on the length of what `announced_by` returns."""
 MAP_FIXED, MADV_POPULATE_WRITE = 0x10, 23
 
 _mmap = ctypes.CDLL(None, use_errno=True).mmap
@@ -53,10 +52,7 @@ class Memory(mmap.mmap):
     """The processes of the communicator for which it was allocated, by rank."""
 
     def file(self, rank: int) -> mmap.mmap:
-        """Return the mapping that contains `rank`'s part. In this class, one mapping contains all parts.
-
-        Its counterpart for torch's gradient buckets has one mapping for each rank.
-        """
+        """Return the mapping that contains `rank`'s part: this one. torch's gradient buckets have one for each rank."""
         return self
 
     def reserve(self, ranges: Sequence[tuple[int, int]]) -> None:
@@ -81,11 +77,7 @@ def can_reserve_later() -> bool:
 
 
 def label() -> str:
-    """Return a string that is equal on ranks that can share memory.
-
-    They need the same running kernel, the same /dev/shm, and the same PID namespace, to open each other's files through
-    /proc.
-    """
+    """Return a string that is equal on ranks that can share memory: same boot, /dev/shm and PID namespace."""
     try:
         shm = os.stat("/dev/shm")
         return f"{boot()} {os.readlink('/proc/self/ns/pid')} {shm.st_dev} {shm.st_ino}"
@@ -101,10 +93,7 @@ def unsupported() -> str:
 
 
 def exchange(wire: MPI.Intracomm, text: str, nbytes: int = ROW_BYTES) -> Generator[MPI.Request, None, list[str]]:
-    """All-gather one string from each rank, truncated to `nbytes`, and return the strings in rank order.
-
-    This generator yields the MPI request for the caller to complete. `wire` is the communicator.
-    """
+    """All-gather one string from each rank, truncated to `nbytes`."""
     local_text = np.array([text.encode()], f"S{nbytes}")
     rows = np.zeros(wire.size, f"S{nbytes}")
     yield keep_alive(wire.Iallgather(local_text.view(np.uint8), rows.view(np.uint8)))
@@ -112,11 +101,7 @@ def exchange(wire: MPI.Intracomm, text: str, nbytes: int = ROW_BYTES) -> Generat
 
 
 def first_problem(wire: MPI.Intracomm, problem: str) -> Generator[MPI.Request, None, str]:
-    """Return the error message of the lowest rank that has one, or "" if all ranks pass "".
-
-    This generator yields MPI requests for the caller to complete, and acts as a barrier. The messages are only
-    exchanged if an all-reduce shows that there is one.
-    """
+    """Return the error message of the lowest rank that has one, or "". This is also a barrier."""
     any_failed = np.array([bool(problem)], np.int32)
     yield keep_alive(wire.Iallreduce(MPI.IN_PLACE, any_failed, MPI.MAX), any_failed)
     return next(filter(None, (yield from exchange(wire, problem)))) if any_failed[0] else ""
@@ -129,12 +114,10 @@ def allocate(
     problem: str = "",
     initial_ranges: Sequence[tuple[int, int]] = (),
 ) -> Generator[MPI.Request, None, Memory | str]:
-    """Allocate zeroed shared memory with `part` bytes for each of this node's `ranks` (a collective call).
+    """Allocate zeroed shared memory with `part_bytes` for each of this node's `ranks`.
 
-    This generator yields MPI requests for the caller to complete. Either all ranks of `wire` get their node's `Memory`,
-    or all get a message that says why one of them failed. A rank that already knows it cannot take part passes the
-    reason as `problem`. `wire` is the communicator, which may span several nodes. If there are `first` (offset,
-    length) ranges, only those of this rank's part get their pages now; the rest needs `Memory.reserve`.
+    All ranks of `wire` get their node's memory, or all get the reason why one has failed, such as its `problem`. With
+    `initial_ranges` (offset, length), the rest of this rank's part needs `Memory.reserve` before use.
     """
     # Round up to whole pages.
     part_bytes = max(1, -(-part_bytes // mmap.PAGESIZE)) * mmap.PAGESIZE
@@ -181,11 +164,9 @@ def allocate(
 
 
 def map_file(descriptor: int, nbytes: int) -> Memory:
-    """Map the first `nbytes` of an open file as shared memory. The descriptor may be closed afterwards.
+    """Map a file's first `nbytes` as shared memory, whose pages are faulted in on first use.
 
-    Python's mmap of a file would hold a duplicate descriptor for its lifetime, so this creates an anonymous mapping and
-    maps the file over it. Pages are faulted in on first use, since a rank reads only a slice of the other ranks'
-    arrays.
+    The file is mapped over an anonymous mapping, as Python's mmap would keep a duplicate of the descriptor.
     """
     memory = Memory(-1, nbytes, flags=mmap.MAP_PRIVATE)
     memory.address = np.frombuffer(memory, np.uint8).__array_interface__["data"][0]
@@ -194,25 +175,19 @@ def map_file(descriptor: int, nbytes: int) -> Memory:
 
 
 def _map_at(address: int, nbytes: int, descriptor: int, offset: int, flags: int) -> None:
-    """Map a range of a file, shared and writable, over the existing mapping at `address`. Raise OSError on failure."""
+    """Map a range of a file, shared and writable, over the mapping at `address`, or raise OSError."""
     access = mmap.PROT_READ | mmap.PROT_WRITE
     if _mmap(address, nbytes, access, flags | mmap.MAP_SHARED | MAP_FIXED, descriptor, offset) != address:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def announce_file(descriptor: int) -> str:
-    """Return the JSON with which other processes of the node can open this file, by passing it to `opened`.
-
-    It lists this process's PID, the descriptor, the inode, and a random token that identifies the allocation.
-    """
+    """Return the JSON for `open_announced`: PID, descriptor, inode, and a random ID of the allocation."""
     return json.dumps([os.getpid(), descriptor, os.fstat(descriptor).st_ino, secrets.randbits(62)])
 
 
 def open_announced(announcement: str) -> int:
-    """Open another process's file through /proc, given its `announced_by` string, and return a new descriptor.
-
-    Raise OSError if access is denied, or if the inode differs because the PID belongs to another namespace.
-    """
+    """Open another process's file through /proc, and return the descriptor, or raise OSError."""
     pid, remote_descriptor, inode, _ = json.loads(announcement)
     try:
         descriptor = os.open(f"/proc/{pid}/fd/{remote_descriptor}", os.O_RDWR | os.O_CLOEXEC)

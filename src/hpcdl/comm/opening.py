@@ -11,10 +11,10 @@ from hpcdl.comm.locks import TryLock
 
 
 class Opening:
-    """Steps that yield MPI requests, driven by whoever tests them. What is deferred runs after them, in its order."""
+    """Steps that are driven by whoever tests them. Deferred actions run after them, in order."""
 
     def __init__(self, steps: Generator[Any, None, None], on_end: Callable[[BaseException | None], object]) -> None:
-        """`ended` is called last, with the error if there was one."""
+        """`on_end` is called last, with the error if there was one."""
         self._steps, self._on_end = steps, on_end
         self._awaited: Any = None
         self._deferred = deque[Callable[[], object]]()
@@ -47,7 +47,7 @@ class Opening:
             raise
 
     def Wait(self) -> None:
-        """Wait until they have ended."""
+        """Wait until the steps have ended."""
         backoff = Backoff()
         while not self.Test():
             backoff.pause(self.moved)

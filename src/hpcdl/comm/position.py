@@ -25,9 +25,9 @@ class Position:
     memory: bool = True
     """Whether data may pass through shared memory."""
     queues: bool = True
-    """Whether the ranks of a node compare their calls in shared memory. They still do if it runs out later."""
+    """Whether a node's check runs in shared memory. It still does if that runs out later."""
     native: bool = True
-    """Whether all ranks of this node have the C kernel. It changes the length of chunks, and no bit of a result."""
+    """Whether all ranks of this node have the kernel. It changes the length of chunks, and no bit of a result."""
     over_tcp: bool = True
     switch_order: tuple[int, ...] | None = None
     """The ranks in the order of the network's switches, if that is known and differs from rank order."""
@@ -52,7 +52,7 @@ class Position:
 
     @cached_property
     def has_queues(self) -> bool:
-        """Whether any node has several ranks that compare their calls through queues in shared memory."""
+        """Whether any node has several ranks with queues in shared memory."""
         return self.queues and len(self.nodes) < self.size
 
     @cached_property
@@ -67,5 +67,5 @@ class Position:
 
     @cached_property
     def check(self) -> Check:
-        """This rank's part in the consistency check."""
+        """This rank's part in the check."""
         return Check(self.nodes if self.has_queues else tuple(zip(range(self.size))), self.rank)

@@ -14,7 +14,7 @@ from hpcdl.kernel import Queue, fence
 from hpcdl.kernel.instructions import SLOTS
 
 MAX_SPARES = 4
-"""How many are kept. Allocating and mapping them is most of what a new communicator costs."""
+"""Allocating and mapping queues is most of what a new communicator costs."""
 INITIAL_SLOT_BYTES = 4096
 """How much of each slot has its pages at first, in queues that grow."""
 
@@ -49,7 +49,7 @@ def new_queues(
 ) -> Generator[MPI.Request, None, Queues | str]:
     """Make queues with slots of these lengths; or return why any rank has no memory for them. A collective call.
 
-    If they `grow`, a call must reserve what it writes beyond FIRST_BYTES of a slot.
+    If they `grow`, a call must reserve what it writes beyond INITIAL_SLOT_BYTES of a slot.
     """
     problem = "" if kernel.NATIVE or fence.AVAILABLE else f"rank {wire.rank} has neither the C kernel nor libatomic"
     layout = [(0, outward_bytes)]  # each queue's offset in a rank's part, and the length of its two slots
@@ -90,7 +90,7 @@ _lock = threading.Lock()
 
 
 def keep(spares: Sequence[Spare]) -> None:
-    """Keep them for later communicators, in place of the oldest."""
+    """Keep spare queues for later communicators, in place of the oldest."""
     with _lock:
         _spares[:] = [*_spares, *spares][-MAX_SPARES:]
 
@@ -103,7 +103,7 @@ def offer() -> list[Spare]:
 
 
 def choose(offered: list[Spare], names_by_rank: Sequence[str], members: tuple[str, ...]) -> Queues | None:
-    """Take the newest spare of these members that all ranks have offered, each as names with spaces between."""
+    """Take the newest spare of these members that all ranks offer. Each rank's names are separated by spaces."""
     usable = {spare.name: spare for spare in offered if spare.members == members}
     # By rank 0's order: set-ups that overlap leave the spares in another order on each rank.
     for name in reversed(names_by_rank[0].split()):

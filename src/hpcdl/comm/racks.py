@@ -37,7 +37,7 @@ def local_row() -> str:
 
 
 def network(rows: Sequence[str], nodes: Nodes, tuned: Topology | None) -> Network:
-    """Return the network, given every rank's `own_row` and the tuning table's topology.
+    """Return the network, given every rank's `local_row` and the tuning table's topology.
 
     Raise VariableError on all ranks if their settings differ or are invalid.
     """
