@@ -602,7 +602,7 @@ def _comm(comm: Comm) -> MPI.Comm:
 
 
 def _channel(comm: Comm) -> Channel:
-    """Return hpcdl's state for the communicator. The first call for a communicator is collective."""
+    """Return the communicator's channel. The first call for a communicator is collective."""
     return _channels.channel(comm)
 
 

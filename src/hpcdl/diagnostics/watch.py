@@ -164,7 +164,7 @@ class Watch:
         """Return whether this rank has entered and completed an operation, its last one, and where it is now.
 
         This answers another rank's query for a stall report. The operation is given by its communicator's `key`, its
-        sequence `number`, and which `run` of a persistent collective it is, or 0.
+        sequence `number`, and which `run` of a persistent plan it is, or 0.
         """
         channel = self._channel(key)
         entered = channel is not None and has_entered(channel.begun, channel.plan_runs().get(number), number, run)
@@ -246,7 +246,7 @@ class Watch:
         there, so the waiting ranks share the search.
         """
         number = operation[NUMBER]  # its sequence number on the communicator
-        run = operation[RUN]  # which run of a persistent collective; 0 for an ordinary call
+        run = operation[RUN]  # which run of a persistent plan; 0 for an ordinary call
         if ended := self.exits.ended_before(channel, number, run):
             self._handle_lost_rank(
                 channel, ended[0], f"{ENDED_PROGRAM}, and will not enter", operation, ended[1].is_destroyed
@@ -299,12 +299,12 @@ class Watch:
         end_job()
 
     def _stalled(self, channel: Counted | None, operation: Operation) -> None:
-        """Have a report printed on the ranks that a stalled operation waits for. `channel` is its communicator's state.
+        """Have a report printed on the ranks that a stalled operation waits for.
 
         `_report` forwards all ranks' requests to one rank, which prints once. RANK is the first level of that
         forwarding (rank, host, job). Without a `channel` no other rank can be reached, so this one prints, once.
         """
-        # The communicator, the operation's sequence number, and which run it is of a persistent collective, or 0.
+        # The communicator, the operation's sequence number, and which run it is of a persistent plan, or 0.
         identity = (operation[ABOUT].comm, operation[NUMBER], operation[RUN])
         what = describe(operation)
         if channel is not None:

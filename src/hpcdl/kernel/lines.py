@@ -1,6 +1,6 @@
 """The lines of scripts and programs, one type for each kind, and their encoding for the kernel.
 
-Buffers are numbered, and `lo`, `hi` and `at` count bytes. A call's code is the hash by which the ranks compare calls.
+Buffers are numbered, and `lo`, `hi` and `at` count bytes.
 """
 
 from __future__ import annotations

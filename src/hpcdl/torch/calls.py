@@ -96,7 +96,7 @@ class Ticket:
 
 
 class CallQueue:
-    """Runs generators in order, by non-blocking calls, which the progress engine and `poll` advance.
+    """Runs generators in order, by non-blocking calls, which the progress thread and `poll` advance.
 
     The next call is started by whichever thread finds the last one complete, so nothing else may use their
     communicators. `ground` is the channel that owns these: it outlives what is in the queue.

@@ -1,4 +1,4 @@
-"""Which calls are short: their data rides on the messages of the consistency check, by `radix`."""
+"""Which calls are short: their data rides on the messages of the check, by `radix`."""
 
 from __future__ import annotations
 
