@@ -161,7 +161,7 @@ def test_a_kernel_that_one_rank_cannot_load_is_an_error_on_all_before_any_data_m
     monkeypatch.setitem(cupy_kernel._EXPRESSIONS, op, f"total | term /* {form} {settings.NCCL} */")
     monkeypatch.setattr("hpcdl.arrays.cupy.reduction_kernel", cache(cupy_kernel.reduction_kernel.__wrapped__))
     monkeypatch.setattr("hpcdl.runtime.device.kernels._loaded", set())
-    channel(comm).forget_plans()
+    channel(comm).clear_plan_cache()
     monkeypatch.setattr(on_host, "SHORT_BYTES", 0)
     hpcdl.allreduce(cupy.ones(9, "float32"), comm, algorithm="ring")
     values, load, loaded_after = np.full((40, 3), 1 << comm.rank, dtype), compiler._compile_module_with_cache, []

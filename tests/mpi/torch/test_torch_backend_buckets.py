@@ -201,7 +201,7 @@ def test_a_bucket_moves_only_within_the_limits_of_dev_shm_and_of_descriptors(wor
                 patch.setattr(*change)
             assert is_moved(world) == moves, number
     if comm.rank:
-        monkeypatch.setattr(buckets, "opened", Mock(side_effect=OSError("planted")))
+        monkeypatch.setattr(buckets, "open_announced", Mock(side_effect=OSError("planted")))
     is_moved(world)  # the sum is right all the same
 
 
