@@ -5,6 +5,7 @@ This module is outside the package, since importing that would load NumPy into e
 
 from __future__ import annotations
 
+import ast
 import faulthandler
 import os
 import pickle
@@ -21,13 +22,14 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from _pytest.unittest import TestCaseFunction
 
-from hpcdl_pytest_marks import FOLDER, MARK, RANKS_PARAMETER, ROLE, START_LIMIT_S, ranks_mark, ranks_of
+from hpcdl_pytest_marks import FOLDER, MARK, RANKS_PARAMETER, ROLE, START_LIMIT_S, UNCOLLECTED, ranks_mark, ranks_of
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")
 """The variables in which launchers pass a process its rank. Not SLURM_PROCID, which a batch script has too."""
+SIZE = r"(get_)?(world_|comm_|mpi_)?size|n_?(procs|ranks)"
 MUTED_OUTPUT = pytest.StashKey[tuple[Any, Any, StringIO]]()
 
 
@@ -42,7 +44,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         ("ranks", "numbers of ranks for tests that take comm and have no ranks mark, such as 1 2 3", None, "2"),
         ("ranks_ahead", "start the tests on ranks while the other tests are still running", "bool", False),
         ("ranks_jobs", "with ranks_ahead, how many numbers of ranks are tested at the same time", None, "1"),
-        ("ranks_timeout", "timeout in seconds of a test on ranks that has no timeout mark", None, "60"),
+        ("ranks_timeout", "timeout in seconds of a test on ranks that has no timeout mark (default: 60)", None, ""),
     ]
     for name, text, kind, default in keys:
         if name not in parser._inidict:
@@ -65,6 +67,9 @@ def pytest_load_initial_conftests() -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marks. In a rank, adopt the options of the pytest process that has started it."""
     config.addinivalue_line("markers", MARK)
+    config.stash[UNCOLLECTED] = {}
+    arguments = [*map(str, config.invocation_params.args), *os.environ.get("PYTEST_ADDOPTS", "").split()]
+    config.option.has_timeout_argument = any(each.partition("=")[0] == "--timeout" for each in arguments)
     if not config.pluginmanager.hasplugin("timeout"):
         config.addinivalue_line("markers", "timeout(seconds): how long the test may take")
     # Set only in ranks that a parent pytest has started; it names the folder with the parent's options.
@@ -81,15 +86,13 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     collection.
     """
     config = session.config
-    if FOLDER in os.environ:
-        # A parent pytest has started this rank, so ranks are needed: start MPI and register the plugin now.
-        role(config)
-    elif any(os.environ.get(name, "0") != "0" for name in RANK_VARIABLES) and config.pluginmanager.hasplugin(
-        "terminal"
-    ):
+    is_muted = FOLDER in os.environ or any(os.environ.get(name, "0") != "0" for name in RANK_VARIABLES)
+    if is_muted and config.pluginmanager.hasplugin("terminal"):
         writer = config.get_terminal_writer()
         config.stash[MUTED_OUTPUT] = writer, writer._file, StringIO()
         writer._file = config.stash[MUTED_OUTPUT][2]
+    if FOLDER in os.environ:  # a parent pytest has started this rank, so ranks are needed
+        role(config)
 
 
 @pytest.hookimpl(trylast=True)
@@ -111,26 +114,34 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """Parametrise the unittest.TestCase methods that run under MPI, and start MPI even if collection fails.
-
-    Those methods have `pytest.mark.ranks`, or use the fixture `comm`. pytest does not call `pytest_generate_tests` for
-    them, so each is replaced here by one test for each number of ranks.
-    """
-    report = yield
-    # Other ranks may have collected this file and be waiting in MPI_Init, so this one must call it too, as creating the
-    # plugin by `role` does. A skipped file counts only if mpi4py is installed: its absence may be why it skips.
-    if not report.passed and is_rank() and may_use_ranks(collector) and (report.failed or find_spec("mpi4py")):
-        role(collector.config)
+    """Parametrize the methods of a unittest.TestCase, which pytest does not, and ask ranks about a doubtful file."""
+    config = collector.config
+    try:
+        report = yield
+    except SystemExit:
+        if is_rank() and may_use_ranks(collector):
+            role(config)
+        raise
+    if not report.passed and is_rank():
+        config.stash[UNCOLLECTED][str(collector.path)] = report
+        # Other ranks may have collected this file and be waiting in MPI_Init, so this one must call it too, as `role`
+        # does. A skipped file counts only if mpi4py is installed: its absence may be why it skips.
+        if may_use_ranks(collector) and (report.failed or find_spec("mpi4py")):
+            role(config)
     collected: list[pytest.Item | pytest.Collector] = []
     for node in report.result:
         if isinstance(node, TestCaseFunction) and (ranks_mark(node) or RANKS_PARAMETER in node.fixturenames):
-            counts = role(collector.config).counts(ranks_mark(node))
+            counts = role(config).counts(ranks_mark(node))
             from hpcdl.testing.testcase import on_ranks
 
             collected += [on_ranks(node, count) for count in counts]
         else:
             collected.append(node)
     report.result = collected
+    if type(collector) is pytest.Module and not is_rank() and needs_ranks_to_collect(collector, report):
+        report = role(config).collect_on_ranks(collector, report)
+    if hasattr(starter := config.stash.get(ROLE, None), "collected"):
+        starter.collected(collector, report)
     return report
 
 
@@ -202,6 +213,39 @@ def may_use_ranks(collector: pytest.Collector) -> bool:
     return any(os.access(file, os.R_OK) and re.search(pattern, file.read_bytes()) for file in files)
 
 
+def needs_ranks_to_collect(file: pytest.Module, report: pytest.CollectReport) -> bool:
+    """Return whether ranks must collect a file now. Usually it is enough that they do so when its tests run.
+
+    It is not if this process has found no test to start them for, or if cases are listed or selected by name.
+    """
+    config, option = file.config, file.config.option
+    if not report.passed and re.search(r"could not import|(Import|NotFound|Syntax|Usage)Error", str(report.longrepr)):
+        return False
+    names = "collectonly keyword markexpr deselect lf failedfirst stepwise".split()  # noqa: SIM905
+    selects = any(getattr(option, name, False) for name in names) or hasattr(config, "workerinput")
+    named = [*map(str, config.args), *(config.cache.get("cache/lastfailed", ()) if getattr(option, "lf", 0) else ())]
+    named = [each.partition("::")[2] for each in named if f"{file.path.name}::" in each and "[" in each]
+    has_tests = any(ranks_of(node) or isinstance(node, pytest.Collector) for node in report.result)
+    if has_tests and not selects and not named:
+        return False
+    text = file.path.read_bytes()
+    takes_comm = re.search(rb"def test\w*\([^)]*\bcomm\b", text) and not re.search(rb"def comm\(", text)
+    if not any(map(ranks_of, report.result)) and not (b"mark.ranks" in text or takes_comm):
+        return False
+    is_unknown = any("::" not in each and each not in (node.name for node in report.result) for each in named)
+    return (not report.passed or is_unknown or reads_size(ast.parse(text))) and (
+        ROLE in config.stash or (may_use_ranks(file) and bool(find_spec("mpi4py")))
+    )
+
+
+def reads_size(node: ast.AST) -> bool:
+    """Return whether code seems to ask for the number of ranks while it is collected."""
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name != "pytest_generate_tests":
+        return any(map(reads_size, node.decorator_list))
+    name = node.attr if isinstance(node, ast.Attribute) else node.name if isinstance(node, ast.alias) else ""
+    return bool(re.fullmatch(SIZE, name, re.IGNORECASE)) or any(map(reads_size, ast.iter_child_nodes(node)))
+
+
 def is_rank() -> bool:
     """Return whether a launcher has started this process as a rank, judged by the environment alone."""
     # A parent pytest sets FOLDER for its ranks; mpiexec and srun set one of RANK_VARIABLES.
@@ -217,7 +261,7 @@ def role(config: pytest.Config) -> Any:
     if ROLE not in config.stash:
         if is_rank():
             # The import starts MPI, which would hang if another rank never does the same. So set a timer that dumps the
-            # stack to the uncaptured standard error and exits; `Rank` cancels it.
+            # stack to the uncaptured standard error and exits; `Rank` replaces it.
             capture = config.pluginmanager.getplugin("capturemanager")
             with capture.global_and_fixture_disabled() if capture else nullcontext():
                 terminal = os.dup(2)

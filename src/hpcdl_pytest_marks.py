@@ -12,14 +12,14 @@ RANKS_PARAMETER = "hpcdl_ranks"
 """The name of the parameter that holds a test's number of ranks."""
 FOLDER = "HPCDL_TEST_FOLDER"
 """The variable that names the folder through which a starter passes tests to its ranks, and receives the results."""
-NOT_FOR_RANKS = ("basetemp", "xmlpath", "usepdb", "trace", "numprocesses", "maxprocesses", "dist", "tx", "px")
-"""Options of which each rank would make something of its own: folders, reports, further processes."""
 START_LIMIT_S = 120
 """For a rank to import MPI, torch and its tests."""
 MARK = "ranks(n, ...): run the test on n MPI ranks, once for each number"
 IMPORT_PATH = [*sys.path]
 """As it was before pytest added the folders of the tests."""
 ROLE = pytest.StashKey[Any]()
+UNCOLLECTED = pytest.StashKey[dict[str, pytest.CollectReport]]()
+"""In a rank, by path, the reports of the files and folders that have failed or skipped."""
 
 
 def ranks_mark(item: pytest.Item) -> pytest.Mark | None:
@@ -33,7 +33,7 @@ def ranks_mark(item: pytest.Item) -> pytest.Mark | None:
     return mark
 
 
-def ranks_of(item: pytest.Item) -> int:
+def ranks_of(item: pytest.Item | pytest.Collector) -> int:
     """On how many ranks an item runs; 0 for what no other rank takes part in."""
     callspec = getattr(item, "callspec", None)
     return callspec.params.get(RANKS_PARAMETER, 0) if callspec else 0

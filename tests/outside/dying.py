@@ -12,7 +12,7 @@ pytestmark = pytest.mark.timeout(900)
 
 
 def set_constants(**values):
-    vars(sys.modules["hpcdl.testing.rank"]).update(values)
+    vars(sys.modules["hpcdl.testing.watch"]).update(values)
 
 
 def sleep_for_ever():
@@ -65,7 +65,7 @@ def test_sleeps():
 
 
 def test_fails_while_the_other_computes(comm, subtests):
-    set_constants(GRACE_S=0.3, PROBE_S=0.05, STACKS_S=2)
+    set_constants(GRACE_S=0.3)
     threading.Thread(target=sleep_for_ever, daemon=True).start()
     comm.Barrier()
     if comm.rank == 0:
@@ -77,17 +77,38 @@ def test_fails_while_the_other_computes(comm, subtests):
 
 
 def test_skips_late(comm):
-    set_constants(GRACE_S=2, PROBE_S=0.1)
-    time.sleep(3 * comm.rank)
+    set_constants(GRACE_S=3)
+    time.sleep(5 * comm.rank)
     pytest.skip("everywhere")
 
 
 @pytest.mark.timeout(0)
 def test_skips_while_the_other_waits(comm):
-    set_constants(GRACE_S=0.3, PROBE_S=0.05, STACKS_S=0.1)
+    set_constants(GRACE_S=0.3)
     if comm.rank == 1:
         pytest.skip("no data here")
     comm.Barrier()
+
+
+def test_fails_before_a_barrier_in_its_teardown(comm, request):
+    set_constants(GRACE_S=0.3)
+    request.addfinalizer(comm.Barrier)
+    assert comm.rank == 0, "rank 1 " + "has a reason"
+    comm.Recv(bytearray(8), source=1)
+
+
+def test_fails_while_rank_0_holds_the_interpreter(comm):
+    set_constants(GRACE_S=0.3)
+    assert comm.rank == 0, "rank 1 " + "has a reason"
+    comm.allreduce(1)  # mpi4py's first such call on a communicator keeps the GIL
+
+
+def test_fails_everywhere_before_a_slow_teardown(comm, request):
+    set_constants(GRACE_S=2)
+    request.addfinalizer(comm.Barrier)
+    request.addfinalizer(lambda: time.sleep(5 * (comm.rank == 0)))
+    comm.Barrier()
+    raise ValueError
 
 
 def test_after(comm):

@@ -90,6 +90,11 @@ def test_fails_as_expected():
 
 
 @pytest.mark.xfail(strict=True)
+def test_fails_as_expected_on_rank_1(comm):
+    assert comm.rank != 1
+
+
+@pytest.mark.xfail(strict=True)
 def test_passes_unexpectedly():
     pass
 

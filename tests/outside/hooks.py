@@ -18,7 +18,7 @@ from hpcdl_pytest_marks import FOLDER
 RANK = int(os.environ.get("PMI_RANK", os.environ.get("PMIX_RANK", -1)))
 HAS_STARTER = FOLDER in os.environ or not is_rank()
 defaults, seen = {}, set()
-left_after_test_s, exits_later, exits_later_in_tests, naps = [], [], [], []
+exits_later, exits_later_in_tests, naps = [], [], []
 
 
 def left_s():
@@ -31,7 +31,7 @@ def note(file, text):
 
 
 def set_constants(**values):
-    constants = vars(sys.modules["hpcdl.testing.rank"])
+    constants = vars(sys.modules["hpcdl.testing.watch"])
     defaults.update({name: constants[name] for name in values.keys() - defaults.keys()})
     constants.update(values)
 
@@ -62,16 +62,22 @@ def pytest_collection_modifyitems(items):
 
 def pytest_runtest_logstart(nodeid):
     note(f"hooks{RANK}", f"start {nodeid}")
-    exits_later_in_tests.append(bool(exits_later))
     if not is_rank() and "results_arrive_early" in nodeid:
-        starter = sys.modules["hpcdl.testing.starter"]
-        starter.time = SimpleNamespace(monotonic=lambda: time.monotonic() + 600 * len(naps), sleep=nap)
-        vars(starter).pop("open", None)
+        job = sys.modules["hpcdl.testing.job"]
+        job.time = SimpleNamespace(monotonic=lambda: time.monotonic() + 600 * len(naps), sleep=nap)
+        vars(job).pop("open", None)
+
+
+def pytest_runtest_logreport(report):
+    note(f"hooks{RANK}", f"report {report.nodeid}")
 
 
 def pytest_runtest_logfinish(nodeid):
     note(f"hooks{RANK}", f"finish {nodeid}")
-    left_after_test_s.append(left_s())
+
+
+def pytest_runtest_setup():
+    exits_later_in_tests.append(bool(exits_later))
 
 
 def nap(seconds):
@@ -85,7 +91,7 @@ def nap(seconds):
 
 def pytest_collection_finish():
     if not is_rank():
-        sys.modules["hpcdl.testing.starter"].open = open_lagging
+        sys.modules["hpcdl.testing.job"].open = open_lagging
 
 
 def open_lagging(path, mode):
@@ -105,6 +111,4 @@ def patient_ranks():
 
 
 def pytest_sessionfinish():
-    if is_rank():
-        time.sleep(0.2 * RANK)  # by itself, rank 0 would be first
-        note("finished", RANK)
+    note("finished", RANK)

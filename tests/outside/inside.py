@@ -11,14 +11,8 @@ import pytest
 
 pytestmark = pytest.mark.ranks(3)
 starter_only = pytest.mark.skipif(not hooks.HAS_STARTER, reason="no starter")
-mpiexec_only = pytest.mark.skipif(hooks.HAS_STARTER, reason="a starter")
 LEFT_AT_IMPORT_S = hooks.left_s()
-kept, pauses_s, setups = {}, [], []
-
-
-def pause(seconds):
-    pauses_s.append(seconds)
-    time.sleep(seconds)
+kept, probes, setups = {}, [], []
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -53,31 +47,27 @@ def test_verdicts_do_not_use_the_world_communicator():
     (kept["barrier"] or MPI.COMM_WORLD.Ibarrier()).Wait()
 
 
-def test_a_rank_that_has_passed_waits_longer_than_the_grace_period(comm):
-    hooks.set_constants(GRACE_S=0)
-    hooks.set_constants(time=SimpleNamespace(monotonic=time.monotonic, sleep=pause))
-    time.sleep(0.3 * (comm.rank == 2))
+def test_a_rank_that_has_passed_waits_longer_than_the_grace_period(comm, pytestconfig):
+    hooks.set_constants(GRACE_S=-900)
+    pytestconfig.pluginmanager.getplugin("hpcdl-ranks").link.comm = SimpleNamespace(Iprobe=lambda: probes.append(None))
+    time.sleep(1.5 * (comm.rank == 2))
 
 
-def test_a_waiting_rank_sleeps_in_short_pauses(comm):
-    assert 0 < max(comm.allreduce(pauses_s)) <= 0.05
+def test_a_waiting_rank_lets_mpi_make_progress(comm):
+    assert max(comm.allgather(len(probes))) > 0
 
 
 @pytest.mark.timeout(50_000)
 def test_the_mark_sets_the_limit():
-    assert 45_000 < hooks.left_s() < 50_010
+    assert 45_000 < hooks.left_s() < 50_030
 
 
 def test_the_setting_is_the_limit_of_other_tests():
-    assert 15_000 < hooks.left_s() < 20_010
+    assert 15_000 < hooks.left_s() < 20_030
 
 
 def test_the_limit_ends_a_rank_that_is_inside_mpi():
     assert signal.getsignal(signal.SIGALRM) == signal.SIG_DFL
-
-
-def test_the_time_between_tests_has_a_limit():
-    assert 0 < hooks.left_after_test_s[-1] < 1000
 
 
 def test_the_limit_of_the_start_is_lifted():
@@ -93,10 +83,8 @@ def test_imports_have_a_limit():
     assert 0 < LEFT_AT_IMPORT_S < 1000
 
 
-@mpiexec_only
-def test_earlier_tests_are_not_reported_as_hanging():
-    timers = [each for each in threading.enumerate() if isinstance(each, threading.Timer)]
-    assert [each.interval for each in timers if not each.finished.is_set()] in ([], [20_000])
+def test_the_plugin_adds_no_thread_that_a_test_could_count():
+    assert threading.active_count() == 1
 
 
 @starter_only

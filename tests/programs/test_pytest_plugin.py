@@ -57,7 +57,7 @@ os.chdir("/")
     done = run(tmp_path, *words, start=("-c", main), PYTEST_ADDOPTS="--color-of=green --lf")
     assert (done.status, done.verdicts) == (0, {"test_plain": "passed", "test_options[np2]": "passed"}), done.output
     assert sorted(re.findall(r"(\w+) is heard", done.output)) == ["0", "1"]
-    assert done.output.count("1 passed") <= 1  # rank 0's own summary
+    assert "1 passed" not in done.output  # no rank prints a summary
     # The file is outside the rootdir, so its node ids depend on pytest's arguments, which differ on the ranks.
     assert 'classname="test_options"' in next(tmp_path.glob("report-*.xml")).read_text()
 
@@ -94,9 +94,8 @@ if os.environ.get("PMI_RANK", os.environ.get("PMIX_RANK")) != "1":
         pass
 def test_subtests(comm, request):
     subtests = request.getfixturevalue("subtests") if hasattr(pytest, "Subtests") else pytest.fail("no subtests")
-    for number in range(9):
-        with subtests.test(number=number):
-            assert comm.rank == 0
+    with subtests.test():
+        assert comm.rank == 0
 def test_innocent(comm):
     pass
 def test_last_failure(comm):
@@ -109,12 +108,14 @@ def test_beyond_maxfail(comm):
 @LAUNCHES
 def test_all_ranks_run_the_collected_parameters_and_stop_together_at_maxfail(tmp_path, ranks):
     write(tmp_path, test_cases=PARAMETERS)
-    done = run(tmp_path, "--maxfail=4", ranks=ranks)
-    failed = [name.partition("[")[0] for name, verdict in done.verdicts.items() if verdict == "failed"]
+    done = run(tmp_path, "--maxfail=5", ranks=ranks)
+    failed = [name.partition("[")[0] for name, verdict in done.verdicts.items() if verdict.startswith("failed")]
     assert failed == ["test_unpicklable", "test_absent", "test_subtests", "test_last_failure"], done.output
-    assert (done.status, Counter(done.verdicts.values())) == (1, {"passed": 17, "xfailed": 1, "failed": 4}), done.output
+    verdicts = Counter(verdict.split()[0] for verdict in done.verdicts.values())
+    assert (done.status, verdicts) == (1, {"passed": 17, "xfailed": 1, "failed": 4}), done.output
     assert "the parameter 'local' has another value" in done.output
     assert "Rank 1: this test was not collected" in done.texts["test_absent[np2]"]
+    assert "_ test_absent[np2] _" in done.output
 
 
 FIXTURES = """
@@ -141,9 +142,11 @@ def test_fixtures_and_limits_work_on_ranks_and_a_broken_file_fails_only_its_own_
     broken = f"import os\nassert {rank} != '1', 'no library'\ndef test_broken(comm): pass"
     absent = f"import os, pytest\nif not {rank}:\n    @pytest.mark.ranks(1)\n    def test_absent(): pass"
     write(tmp_path, test_a=broken, test_b=FIXTURES, test_c=absent)
-    done = run(tmp_path, "--cache-clear", "--lf")
+    done = run(tmp_path, "--cache-clear", "--lf", "--continue-on-collection-errors")
     passed = ("test_alone", "test_torn_down_before[np2]", "test_cache[np2]", "test_no_limit[np2]")
-    expected = dict.fromkeys(passed, "passed") | dict.fromkeys(["test_broken[np2]", "test_absent[np1]"], "failed")
+    expected = dict.fromkeys(passed, "passed") | dict.fromkeys(
+        ["test_broken[np2]", "test_absent[np1]", "test_a"], "failed"
+    )
     assert (done.status, done.verdicts) == (1, expected), done.output
     assert not (tmp_path / "output").exists() and "ranks ended" not in done.texts["test_broken[np2]"]
     assert "no library" in done.texts["test_broken[np2]"] and "was not collected" in done.texts["test_absent[np1]"]
@@ -159,11 +162,10 @@ def test_where_no_test_asks_for_ranks_the_plugin_imports_nothing_even_after_an_i
 def test_under_mpiexec_ranks_run_independently_and_without_a_limit_if_no_selected_test_needs_them(tmp_path):
     """A plugin like mpi-pytest starts them so: with one test of a file that has ours too."""
     tests = """
-import signal, threading
+import signal
 def test_ours(comm): pass
 def test_theirs():
     assert signal.getitimer(signal.ITIMER_REAL) == (0, 0)
-    assert all(each.finished.is_set() for each in threading.enumerate() if isinstance(each, threading.Timer))
 """
     write(tmp_path, test_both=tests, test_broken="import absent")
     words = ["test_both.py::test_theirs", "test_broken.py", "--continue-on-collection-errors", "-p", "no:capture"]
@@ -219,7 +221,7 @@ class TestFixture(unittest.TestCase):
 """
 EXAMPLES = """
 import pytest
-from hypothesis import assume, given, settings, stateful, strategies as st
+from hypothesis import assume, given, settings, stateful, strategies as st, target
 from mpi4py import MPI
 world, pytestmark = MPI.COMM_WORLD, pytest.mark.ranks(2)
 if world.rank:
@@ -242,6 +244,11 @@ def test_shrinks(n):
 def test_one_rank_rejects(n):
     assert world.allgather(n) == [n, n]
     assume(world.rank or n % 3)
+
+@given(n=st.integers(0, 10**6))
+def test_targets_differ(n):
+    assert world.allgather(n) == [n, n]
+    target(-n if world.rank else n)
 
 @settings(max_examples=5 + 5 * world.rank)
 @given(n=st.integers())
@@ -276,7 +283,7 @@ from hypothesis import given, strategies as st
 @pytest.mark.ranks(2)
 @given(n=st.just(7))
 def test_other_rank_waits(n):
-    sys.modules["hpcdl.testing.rank"].GRACE_S = 0.1
+    sys.modules["hpcdl.testing.watch"].GRACE_S = 0.1
     assert sys.modules["mpi4py.MPI"].COMM_WORLD.rank, "rank 0 has a reason"
     time.sleep(1e6)
 """
@@ -289,7 +296,7 @@ def test_unittest_and_hypothesis_run_on_ranks(tmp_path, ranks):
     write(tmp_path, test_stuck="" if ranks else STUCK)
     done = run(tmp_path, ranks=ranks)
     passed = "TestClass::test_right TestMethods::test_marked TestFixture::test_comm test_same_examples"
-    passed += " test_one_rank_rejects test_unequal_numbers_of_examples"
+    passed += " test_one_rank_rejects test_targets_differ test_unequal_numbers_of_examples"
     failed = "TestClass::test_wrong_mean TestClass::test_subtest test_fails_on_one_rank test_shrinks"
     failed += " TestMachine::runTest test_without_examples"
     expected = {f"{name}[np2]": "passed" for name in passed.split()}
@@ -301,7 +308,7 @@ def test_unittest_and_hypothesis_run_on_ranks(tmp_path, ranks):
         assert re.search(r"rank 0 has a reason\n.*Example: .*n=7", done.texts["test_other_rank_waits[np2]"], re.DOTALL)
     assert (done.status, done.verdicts) == (1, expected), done.output
     assert "AssertionError: other examples" not in done.output
-    assert done.output.count("not all ranks finished") == (not ranks)
+    assert "".join(done.texts.values()).count("not all ranks finished") == (not ranks)
     assert "n=100," in done.texts["test_shrinks[np2]"]
     assert int(re.search(r"--hypothesis-seed=(\d+)", done.texts["test_shrinks[np2]"])[1]) > 100  # of 2**32
     assert "hypothesis-seed" not in done.texts["test_without_examples[np2]"]

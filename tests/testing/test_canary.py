@@ -35,7 +35,7 @@ def test_fails_in_a_subtest(comm, request):
         assert comm.rank == 0
 """
 FAILED = ["crashes_at_exit[np1]", "fails_on[0-np2]", "fails_on[1-np2]"]
-FAILED += ["fails_in_teardown[np2]", "fails_in_a_subtest[np2]"]
+FAILED += ["fails_in_a_subtest[np2]"]
 LIMIT_S = 900
 
 
@@ -48,7 +48,7 @@ def problem(folder):
     env = {name: value for name, value in os.environ.items() if name not in ("PYTEST_ADDOPTS", "CI", "BUILD_NUMBER")}
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=LIMIT_S)
     found = {name: verdict for verdict, name in re.findall(r"(?m)^([A-Z]+) test_ranks.py::test_(\S+)", done.stdout)}
-    expected = {"passes[np2]": "PASSED"} | dict.fromkeys(FAILED, "FAILED")
+    expected = {"passes[np2]": "PASSED", "fails_in_teardown[np2]": "ERROR"} | dict.fromkeys(FAILED, "FAILED")
     if (done.returncode, found) == (1, expected):
         return ""
     return f"{done.stdout}{done.stderr}\nExpected status 1 and {expected},\ngot {done.returncode} and {found}"

@@ -71,6 +71,20 @@ def test_the_mark_timeout_overrides_the_setting_and_0_is_no_limit(tmp_path):
     assert [*map(time_limit_s, collect(tmp_path, "-o", "ranks_timeout=0").items)] == [none_s, 0.5, 300, none_s]
 
 
+@pytest.mark.parametrize(
+    ("words", "seconds"),
+    [
+        (["-o", "timeout=600"], 600),
+        (["-o", "timeout=600", "-o", "ranks_timeout=300"], 300),
+        (["--timeout=100", "-o", "ranks_timeout=300"], 100),
+    ],
+    ids=["setting", "both settings", "argument"],
+)
+def test_the_limit_of_pytest_timeout_holds_unless_a_more_specific_one_is_given(tmp_path, words, seconds):
+    write(tmp_path, test_it="import pytest\n@pytest.mark.timeout(method='thread')\ndef test_it(comm): pass")
+    assert time_limit_s(collect(tmp_path, *words, load=["hpcdl_pytest", "pytest_timeout"]).items[0]) == seconds
+
+
 @pytest.mark.parametrize("given", [(), (0,), (2, -1), ("two",), ([2, 3],)], ids=str)
 def test_counts_that_are_no_positive_numbers_are_refused(given):
     with pytest.raises(pytest.UsageError, match="ranks takes numbers of ranks") as caught:

@@ -27,10 +27,10 @@ def search(body, other, options=FEW):
         seen.settings = settings()
         body(n)
 
-    def exchange(outcome, text):
+    def exchange(outcome, text, scores):
         seen.sent.append(outcome)
         seen.texts.append(text)
-        return {outcome, other(seen.drawn[-1])}
+        return [(outcome, scores), (other(seen.drawn[-1]), {})]
 
     seen.item, inner = SimpleNamespace(obj=test, add_report_section=Mock()), test.hypothesis.inner_test
     try:
@@ -99,7 +99,7 @@ def test_methods_are_kept_in_step_and_coroutines_are_left_to_their_plugin():
         async def coroutine(self, n):
             pass
 
-    tests, exchange, inner = Tests(), Mock(return_value={PASSED}), Tests.coroutine.hypothesis.inner_test
+    tests, exchange, inner = Tests(), Mock(return_value=[(PASSED, {})]), Tests.coroutine.hypothesis.inner_test
     with in_lockstep(SimpleNamespace(obj=tests.method), exchange):
         tests.method()
     assert exchange.call_count == 5

@@ -172,7 +172,7 @@ def test_only_a_whole_variable_marks_a_process():
 
 
 def test_a_job_removes_only_the_new_shared_memory_files_of_mpi_that_nobody_uses(launcher, tmp_path, monkeypatch):
-    launcher("")
+    launcher("exit 1")
     shm = tmp_path / "shm"
     shm.mkdir()
     monkeypatch.setattr(launch, "Path", lambda path: shm if path == "/dev/shm" else Path(path))
@@ -202,7 +202,7 @@ def test_a_job_removes_only_the_new_shared_memory_files_of_mpi_that_nobody_uses(
 
 
 def test_a_job_leaves_the_shared_memory_files_of_another_user(launcher, tmp_path, monkeypatch):
-    launcher("")
+    launcher("exit 1")
     monkeypatch.setattr(launch, "Path", lambda path: tmp_path if path == "/dev/shm" else Path(path))
     with Job(1) as job:
         job.process.wait(HANG_S)
@@ -210,6 +210,27 @@ def test_a_job_leaves_the_shared_memory_files_of_another_user(launcher, tmp_path
         os.utime(file, (time.time(),) * 2)
         monkeypatch.setattr(os, "geteuid", lambda: file.stat().st_uid + 1)
     assert file.exists()
+
+
+@pytest.mark.parametrize(
+    ("status", "mapped", "left"), [(0, None, "ab"), (1, {"mpich_shm_a"}, "b")], ids=["clean exit", "known files"]
+)
+def test_a_job_leaves_the_files_that_cannot_be_its_own(launcher, tmp_path, monkeypatch, status, mapped, left):
+    launcher(f"exit {status}")
+    monkeypatch.setattr(launch, "Path", lambda path: tmp_path if path == "/dev/shm" else Path(path))
+    with Job(1) as job:
+        job.process.wait(HANG_S)
+        job.shared_memory = mapped
+        for name in "ab":
+            (file := tmp_path / f"mpich_shm_{name}").touch()
+            os.utime(file, (time.time(),) * 2)
+    assert sorted(file.name[-1] for file in tmp_path.glob("mpich_shm_*")) == [*left]
+
+
+def test_inside_a_job_step_of_slurm_the_ranks_may_share_its_cores(monkeypatch):
+    monkeypatch.delenv("SLURM_OVERLAP", raising=False)
+    monkeypatch.setenv("SLURM_STEP_ID", "0")
+    assert launch.environment()["SLURM_OVERLAP"] == "1"
 
 
 @pytest.mark.thorough

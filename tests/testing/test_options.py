@@ -60,7 +60,7 @@ def test_options_that_cannot_be_pickled_are_parsed_again_and_sentinels_stay_the_
     monkeypatch.setenv("PYTEST_ADDOPTS", "--in-variable='b b'")
     starter.option.in_variable = starter.option.of_no_parser = lambda: None
     sentinel = rank.option.sentinel
-    write_options(starter, tmp_path)
+    write_options(starter, tmp_path, 2)
     read_options(rank, tmp_path)
     assert [rank.option.in_ini(), rank.option.in_variable(), rank.option.in_arguments()] == ["a", "b b", "c"]
     assert rank.option.sentinel is sentinel
@@ -69,9 +69,10 @@ def test_options_that_cannot_be_pickled_are_parsed_again_and_sentinels_stay_the_
 def test_ranks_get_all_options_but_those_for_reports_debuggers_workers_and_selection_by_the_cache(configs, tmp_path):
     starter, rank = configs
     passed = ["verbose", "maxfail", "keyword", "tbstyle", "coverage_of_mine", "no_header"]
-    withheld = "xmlpath usepdb trace numprocesses maxprocesses dist tx px cov_source no_cov no_cov_on_fail "
+    withheld = "xmlpath log_file report_log usepdb trace numprocesses maxprocesses dist tx px "
+    withheld += "cov_source no_cov no_cov_on_fail "
     withheld += "lf failedfirst newfirst cacheclear stepwise stepwise_skip stepwise_reset"
     vars(starter.option).update(dict.fromkeys([*passed, *withheld.split()], "given"))
-    write_options(starter, tmp_path)
+    write_options(starter, tmp_path, 2)
     read_options(rank, tmp_path)
     assert {name for name, value in vars(rank.option).items() if value == "given"} == {*passed}

@@ -11,6 +11,7 @@ from limits import HANG_S
 from testing.projects import run_here, use_launcher, write
 
 import hpcdl_pytest_marks
+from hpcdl.testing import job as rank_job
 from hpcdl.testing import starter
 from hpcdl.testing.asked import all_stacks
 
@@ -79,8 +80,8 @@ def test_a_job_that_dies_at_its_start_fails_all_its_tests_with_the_end_of_its_ou
 
 
 def test_a_job_that_never_begins_a_test_is_killed(run, monkeypatch):
-    assert starter.START_LIMIT_S > hpcdl_pytest_marks.START_LIMIT_S >= 60  # the ranks dump their stacks first
-    monkeypatch.setattr(starter, "START_LIMIT_S", 0.05)
+    assert rank_job.START_LIMIT_S > hpcdl_pytest_marks.START_LIMIT_S >= 60  # the ranks dump their stacks first
+    monkeypatch.setattr(rank_job, "START_LIMIT_S", 0.05)
     done = run("exec sleep 100000", "-k", "1-np2", "-o", "ranks_timeout=0")
     assert done.status == 1 and "before this test began, with status -15" in done.texts["test_ranked[1-np2]"]
 
@@ -122,6 +123,11 @@ def test_no_job_and_no_folder_outlive_a_run_that_stops_early(run, watcher, tmp_p
 def test_jobs_start_without_pytests_cache_and_write_to_the_terminal_with_s(run, capfd):
     done = run("echo out; echo err >&2; exit 7", "-p", "no:cacheprovider", "-s", "-k", "1-np2")
     assert capfd.readouterr() == ("out\n", "err\n") and "with status 7" in done.texts["test_ranked[1-np2]"]
+
+
+def test_ranks_start_mpi_although_the_variable_keeps_the_login_node_from_it(run, monkeypatch):
+    monkeypatch.setenv("MPI4PY_RC_INITIALIZE", "0")
+    assert "start=1" in run("echo start=$MPI4PY_RC_INITIALIZE", "-k", "1-np2").texts["test_ranked[1-np2]"]
 
 
 def test_ranks_import_only_the_files_of_their_own_tests(run, watcher, tmp_path):

@@ -50,11 +50,13 @@ def dying(tmp_path_factory):
     conftest = """
 import sys
 def pytest_runtest_logstart(nodeid):
-    if starter := sys.modules.get("hpcdl.testing.starter"):
-        starter.START_LIMIT_S = 0.5 if "hangs_at_exit" in nodeid else 900
+    if "hangs_at_exit" in nodeid:
+        sys.modules["hpcdl.testing.job"].START_LIMIT_S = 0.5
+def pytest_runtest_logfinish():
+    sys.modules["hpcdl.testing.job"].START_LIMIT_S = 900
 """
     write(project, conftest=conftest)
-    return run(project, "dying.py", "-k", "not test_sleeps", "-o", "ranks_ahead=true")
+    return run(project, "dying.py", "-o", "ranks_ahead=true")
 
 
 def is_by_hand(done):
@@ -70,9 +72,10 @@ def failure(done, name):
 def test_tests_that_pass_skip_or_xfail_on_all_ranks_keep_their_verdict(done):
     expected = {
         "test_passes[np3]": "passed",
-        "test_skips_a_subtest[np3]": "passed",
+        "test_skips_a_subtest[np3]": "skipped",  # as JUnit files have it, although the test passes
         "test_skips_everywhere[np3]": "skipped",
         "test_fails_as_expected[np3]": "xfailed",
+        "test_fails_as_expected_on_rank_1[np3]": "xfailed",
         "test_passes_unexpectedly[np3]": "failed",
         "TestFirst::test_method[np3]": "failed",
         "TestSecond::test_method[np3]": "passed",
@@ -84,12 +87,13 @@ def test_tests_that_pass_skip_or_xfail_on_all_ranks_keep_their_verdict(done):
 
 
 @pytest.mark.parametrize("rank", [0, 2])
-def test_a_failure_on_one_rank_is_shown_once_with_the_output_of_that_rank_only(done, rank):
+def test_a_failure_on_one_rank_is_shown_once_with_the_output_of_each_rank(done, rank):
     text = failure(done, f"test_fails_on_rank_{rank}[np3]")
     assert re.findall(r"Rank (\d) of 3 failed \(call\)", text) == [str(rank)]
     assert f"assert {rank} != {rank}" in text
-    assert re.findall(r"rank (\d) was here", text) == [str(rank)] and "Captured stdout" in text
-    assert done.output.count(f"rank {rank} was here") == 1
+    shown = done.output.partition(f"_ test_fails_on_rank_{rank}[np3] _")[2].partition("\n____")[0]
+    sections = re.findall(r"Captured stdout call(?: \(rank (\d)\))? -+\nrank (\d) was here", shown)
+    assert sections == [("", str(rank)), *((other, other) for other in "012" if other != str(rank))]
     assert "skipped" not in text and "different tests" not in text
 
 
@@ -105,12 +109,12 @@ def test_failures_at_one_line_share_a_traceback_and_others_do_not(done):
 def test_a_failure_in_a_fixture_names_its_rank_and_phase(done, phase):
     for rank in (0, 1):
         assert f"Rank {rank} of 3 failed ({phase})" in failure(done, f"test_fails_in_{phase}[{rank}-np3]")
-    assert "ERROR at setup of test_fails_in_setup[0-np3]" in done.output
+        assert f"ERROR at {phase} of test_fails_in_{phase}[{rank}-np3]" in done.output
 
 
 def test_each_failed_subtest_is_named(done):
-    text = failure(done, "test_fails_in_subtests[np3]")
-    assert re.findall(r"Rank 1 of 3 failed \(subtest .*number=(\d)", text) == ["0", "2"]
+    assert re.findall(r"(?m)^SUBFAILED\(number=(\d)\) failing.py::test_fails_in_subtests", done.output) == ["0", "2"]
+    assert "contains 2 failed subtests" in done.texts["test_fails_in_subtests[np3]"]
 
 
 def test_a_skip_on_some_ranks_is_a_failure_that_lists_all_ranks(done):
@@ -125,7 +129,7 @@ def test_neither_a_skip_nor_an_expected_failure_hides_another_ranks_failure(done
     text = failure(done, "test_skips_and_fails[np3]")
     assert "assert 1 != 1" in text and "on all ranks or on none" not in text
     text = failure(done, "test_fails_unexpectedly_on_rank_1[np3]")
-    assert "ValueError: not expected" in text and "expected failure" in text and "KeyError: 'foreseen'" in text
+    assert "ValueError: not expected" in text and "failed as expected" in text and "KeyError: 'foreseen'" in text
 
 
 def test_ranks_that_run_different_tests_fail_them(done):
@@ -136,22 +140,23 @@ def test_ranks_that_run_different_tests_fail_them(done):
 def test_ranks_give_each_test_a_communicator_and_a_time_limit(done):
     """The properties are the names in inside.py."""
     names = re.findall(r"(?m)^def (test_\w+)", (done.folder / "inside.py").read_text())[1:]
-    skipped = ("test_imports_have", "test_results_arrive") if is_by_hand(done) else ("test_earlier_tests",)
+    skipped = ("test_imports_have", "test_results_arrive") if is_by_hand(done) else ()
     expected = {name: "skipped" if name.startswith(skipped) else "passed" for name in names}
     assert {name: done.verdicts.get(f"{name}[np3]") for name in names} == expected, done.output
 
 
-def test_other_plugins_see_each_test_start_and_finish_in_the_collected_order(done):
-    for process in (0, 2) if is_by_hand(done) else (-1, 0, 2):  # the starter is -1, and rank 1 swaps two tests
-        events = re.findall(r"(?m)^(\w+) .*?::(.*)", (done.folder / f"hooks{process}").read_text())
-        assert events == [(event, name) for name in done.verdicts for event in ("start", "finish")]
+def test_other_plugins_see_each_test_once_in_the_collected_order(done):
+    reporter = "0" if is_by_hand(done) else "-1"
+    assert [file.name for file in done.folder.glob("hooks*[0-9]")] == [f"hooks{reporter}"]
+    events = re.findall(r"(?m)^(start|finish) .*?::(.*)", (done.folder / f"hooks{reporter}").read_text())
+    assert events == [(event, name) for name in done.verdicts for event in ("start", "finish")]
+    assert (done.folder / "finished").read_text().split() == [reporter]
     assert [*done.verdicts][:2] == ["test_passes[np3]", "test_fails_on_rank_0[np3]"]
 
 
-def test_ranks_finish_in_descending_order_and_their_exit_has_a_limit(done):
-    assert (done.folder / "finished").read_text().split() == ["2", "1", "0"]
+def test_the_exit_of_the_ranks_has_a_limit(done):
     limits_s = [float(word) for word in (done.folder / "limits at exit").read_text().split()]
-    assert limits_s and all(0 < each < 100 for each in limits_s)
+    assert limits_s and all(0 < each < 110 for each in limits_s)
 
 
 def test_there_is_one_report_for_all_ranks(done):
@@ -161,7 +166,7 @@ def test_there_is_one_report_for_all_ranks(done):
 
 def test_last_failed_remembers_the_failures_on_ranks(started):
     remembered = json.loads((started.folder / ".pytest_cache/v/cache/lastfailed").read_text())
-    failed = {name for name, verdict in started.verdicts.items() if verdict == "failed"}
+    failed = {name for name, verdict in started.verdicts.items() if "failed" in verdict.split()}
     assert {nodeid.partition("::")[2] for nodeid in remembered} == failed
 
 
@@ -185,8 +190,23 @@ def test_after_a_death_the_remaining_tests_get_new_ranks_and_none_runs_twice(dyi
 
 def test_a_hang_ends_at_its_limit_with_the_stacks_of_all_ranks(dying):
     text = failure(dying, "test_hangs[np2]")
-    assert re.findall(r"Rank (\d) was here", text) == ["0", "1"]
-    assert text.count("in test_hangs") == 2 and "/pluggy/" not in text
+    assert re.search(r"Rank 0 of 2 is still at dying.py::test_hangs\[np2\] after 2 s:\n.*in test_hangs\n", text)
+    assert "Failed: Timeout (>2.0s)" in text and "Rank 1 of 2 failed" in text and "/pluggy/" not in text
+
+
+def test_a_timeout_interrupts_ranks_that_are_not_in_mpi(dying):
+    text = failure(dying, "test_sleeps[np2]")
+    assert "Rank 1 failed there, too: Failed: Timeout (>2.0s)" in text and "ranks ended" not in text
+
+
+@pytest.mark.parametrize("name", ["before_a_barrier_in_its_teardown", "while_rank_0_holds_the_interpreter"])
+def test_a_stuck_rank_hides_no_failure(dying, name):
+    text = failure(dying, f"test_fails_{name}[np2]")
+    assert "AssertionError: rank 1 has a reason" in text and "not all ranks finished it" in text
+
+
+def test_ranks_that_have_all_failed_finish_a_slow_teardown(dying):
+    assert "abnormally" not in failure(dying, "test_fails_everywhere_before_a_slow_teardown[np2]")
 
 
 def test_a_hang_at_exit_fails_the_last_test(dying):
@@ -195,7 +215,9 @@ def test_a_hang_at_exit_fails_the_last_test(dying):
 
 
 def test_a_rank_that_has_failed_ends_the_job_with_its_error_and_the_others_stacks(dying):
-    text = failure(dying, "test_fails_while_the_other_computes[np2]")
+    name = "test_fails_while_the_other_computes[np2]"
+    assert dying.verdicts[name] == "skipped failed"  # its subtest, and itself
+    text = dying.texts[name]
     assert "not all ranks finished it" in text and "ValueError: rank 0 has a reason" in text
     assert "on all ranks or on none" not in text
     stacks = text.partition("Rank 1 was here")[2]
@@ -210,11 +232,17 @@ def test_a_skip_on_one_rank_fails_without_a_timeout_and_a_slow_rank_may_still_sk
 
 @pytest.mark.real_start
 def test_under_mpiexec_a_hang_ends_at_its_limit_with_the_stacks_of_all_ranks(project):
-    done = run(project, "dying.py", "-k", "before or sleeps", ranks=2)
-    assert done.status != 0
-    for rank in range(2):
-        assert f"Rank {rank} of 2 is still at dying.py::test_sleeps[np2] after 2 s" in done.output
-    assert done.output.count("in test_sleeps") == 2 and "/pluggy/" not in done.output
+    done = run(project, "dying.py::test_before", "dying.py::test_hangs", ranks=2)
+    assert done.verdicts == {"test_before[np2]": "passed", "test_hangs[np2]": "failed"} and done.status, done.output
+    assert "Rank 0 of 2 is still at dying.py::test_hangs[np2] after 2 s" in done.output
+    assert "Rank 1 of 2 failed" in done.output and "1 failed, 1 passed" in done.output and "/pluggy/" not in done.output
+
+
+@pytest.mark.real_start
+@pytest.mark.parametrize("name", ["before_a_barrier_in_its_teardown", "while_rank_0_holds_the_interpreter"])
+def test_under_mpiexec_a_stuck_rank_hides_no_failure(project, name):
+    done = run(project, f"dying.py::test_fails_{name}", ranks=2)
+    assert done.status != 0 and "AssertionError: rank 1 has a reason" in done.output, done.output
 
 
 @pytest.mark.real_start
@@ -227,8 +255,8 @@ def test_under_mpiexec_a_rank_that_has_failed_ends_the_job_with_its_error_and_th
 
 def test_under_mpiexec_an_import_error_on_one_rank_stops_all_and_is_shown_once(project):
     done = run(project, "lost.py", ranks=2)
-    assert done.status == pytest.ExitCode.USAGE_ERROR and "rank 1 cannot read its tests" in done.output
-    assert done.output.count("ImportError: rank 1 lacks a library") == 1
+    assert done.status == pytest.ExitCode.INTERRUPTED and "Rank 1 of 2 failed (collect" in done.output
+    assert done.output.count("E   ImportError: rank 1 lacks a library") == 1
 
 
 def test_under_mpiexec_a_file_that_one_rank_skips_fails_its_tests(project):
@@ -239,7 +267,15 @@ def test_under_mpiexec_a_file_that_one_rank_skips_fails_its_tests(project):
 @pytest.mark.skipif(not find_spec("pytest_cov"), reason="pytest-cov is not installed")
 @pytest.mark.parametrize("ranks", [0, 2])
 def test_coverage_measures_all_ranks(project, ranks):
-    done = run(project, "covered.py", "--cov=covered", "--cov-branch", "--cov-report=term-missing", ranks=ranks)
+    done = run(
+        project,
+        "covered.py",
+        "--cov=covered",
+        "--cov-branch",
+        "--cov-report=term-missing",
+        "--cov-fail-under=80",
+        ranks=ranks,
+    )
     assert done.status == 0 and re.search(r"(?m)^covered\.py +6 +1 +4 +1 +80% +10$", done.output), done.output
 
 

@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
-PYTESTS = ("/pluggy/", "/_pytest/", "/pytest/__main__.py", "<frozen runpy>")
+PYTESTS: tuple[str, ...] = ("/pluggy/", "/_pytest/", "/pytest/__main__.py", "<frozen runpy>")
+PYTESTS += tuple(f"/hpcdl/testing/{name}.py" for name in ("rank", "sender", "watch"))
 """Thirty frames under every test."""
+DEFAULT_LIMIT_S = 60
 NO_LIMIT_S = 30 * 24 * 3600.0
 
 
@@ -25,11 +27,29 @@ def counts(config: pytest.Config, mark: pytest.Mark | None) -> tuple[int, ...]:
 
 
 def time_limit_s(item: pytest.Item) -> float:
-    """How long a test may take: its mark timeout, or the project's limit. As in pytest-timeout, 0 means none."""
+    """Return how long a test may take. The most specific setting holds; as in pytest-timeout, 0 means no limit."""
+    config, mark = item.config, item.get_closest_marker("timeout")
+    limits = [mark and (mark.args[0] if mark.args else mark.kwargs.get("timeout")), config.getini("ranks_timeout")]
+    # pytest-timeout's limit beats ranks_timeout only if it is given for this run, and not by the project.
+    limits.insert(1 if config.option.has_timeout_argument else 2, getattr(config, "_env_timeout", None))
+    return float(next((each for each in limits if each not in (None, "")), DEFAULT_LIMIT_S)) or NO_LIMIT_S
+
+
+def limits_only_the_call(item: pytest.Item) -> bool:
+    """Return pytest-timeout's `func_only`: whether the test's fixtures may take any time."""
     mark = item.get_closest_marker("timeout")
-    if mark is None:
-        return float(item.config.getini("ranks_timeout")) or NO_LIMIT_S
-    return float(mark.args[0] if mark.args else mark.kwargs["timeout"]) or NO_LIMIT_S
+    default = getattr(item.config, "_env_timeout_func_only", False)
+    return bool(mark.kwargs.get("func_only", default) if mark else default)
+
+
+def refuse_debugger(config: pytest.Config, item: pytest.Item) -> None:
+    """Raise UsageError if an option would open a debugger in this test on ranks."""
+    for name, flag in ("usepdb", "--pdb"), ("trace", "--trace"):
+        if getattr(config.option, name, False):
+            raise pytest.UsageError(
+                f"{flag} cannot debug {item.nodeid}, whose ranks have no terminal: deselect the tests on ranks, "
+                f"or run `mpiexec -n 1 python -m pytest {flag}` on one that is marked for 1 rank"
+            )
 
 
 def all_stacks(folder: Path) -> str:

@@ -18,9 +18,13 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from hpcdl_pytest_marks import ranks_of
+
 MAX_DEPTH = 4
 """Of objects inside objects, when parameters are compared. Containers do not count."""
 MAX_NESTING = 32
+Function = tuple[str, ...]
+"""A test's file, classes and name without parameters. Node ids of files outside the rootdir depend on the arguments."""
 
 
 class Value(NamedTuple):
@@ -34,25 +38,13 @@ class Case(NamedTuple):
     """A collected test."""
 
     nodeid: str
-    function: tuple[str, ...]
-    """Its file, classes and name without parameters. Node ids of files outside the rootdir depend on the arguments."""
+    function: Function
     name: str
     ids: tuple[str, ...]
     parameters: dict[str, Value]
-
-
-class Missing(pytest.Item):
-    """Stands for a test that the ranks could not reproduce, and fails."""
-
-    problem = ""
-
-    def runtest(self) -> None:
-        """Fail with the reason."""
-        pytest.fail(self.problem, pytrace=False)
-
-    def repr_failure(self, excinfo: Any, style: Any = None) -> str:
-        """The reason, without a traceback."""
-        return self.problem
+    size: int
+    """Its number of ranks."""
+    marks: tuple[bytes | None, ...] = ()
 
 
 def describe(items: Sequence[pytest.Item]) -> list[Case]:
@@ -61,14 +53,24 @@ def describe(items: Sequence[pytest.Item]) -> list[Case]:
     values: dict[int, Value] = {}
     cases = []
     for item in items:
+        if isinstance(case := getattr(item, "case", None), Case):  # it stands in for a test of another process
+            cases.append(case)
+            continue
         parameters = _parameters(item)
         for value in parameters.values():
             if id(value) not in values:
                 values[id(value)] = Value(digests.of(value), pickled(value))
         ids = tuple(item.callspec._idlist) if hasattr(item, "callspec") else ()
         described = {name: values[id(value)] for name, value in parameters.items()}
-        cases.append(Case(item.nodeid, _function(item), item.name, ids, described))
+        cases.append(Case(item.nodeid, function_of(item), item.name, ids, described, ranks_of(item)))
     return cases
+
+
+def fingerprint(items: Sequence[pytest.Item]) -> str:
+    """Return a hash of the tests' names and parameters."""
+    digests = _Digests()
+    cases = [(item.name, [*map(digests.of, _parameters(item).values())]) for item in items]
+    return hashlib.sha256(ascii(cases).encode()).hexdigest()
 
 
 def reproduce(cases: Sequence[Case], items: Sequence[pytest.Item]) -> list[pytest.Item | str]:
@@ -76,9 +78,9 @@ def reproduce(cases: Sequence[Case], items: Sequence[pytest.Item]) -> list[pytes
     digests = _Digests()
     by_function = defaultdict(list)
     for item in items:
-        by_function[_function(item)].append(item)
-    by_name = {(_function(item), item.name): item for item in items}
-    seen = Counter[tuple[str, ...]]()
+        by_function[function_of(item)].append(item)
+    by_name = {(function_of(item), item.name): item for item in items}
+    seen = Counter[Function]()
 
     def differing(case: Case, item: pytest.Item) -> list[str]:
         mine = _parameters(item)
@@ -125,9 +127,12 @@ def _rebuilt(case: Case, item: Any, names: Sequence[str]) -> pytest.Item | str:
     return rebuilt
 
 
-def _function(item: pytest.Item) -> tuple[str, ...]:
-    classes = [node.name for node in item.listchain() if isinstance(node, pytest.Class)]
-    return str(item.path), *classes, getattr(item, "originalname", item.name)
+def function_of(node: Any) -> Function:
+    """Return what the cases of one test function have in common in all processes."""
+    if isinstance(case := getattr(node, "case", None), Case):
+        return case.function
+    _, *classes = [each.name for each in node.listchain()[:-1] if each.path == node.path] or [""]
+    return str(node.path), *classes, getattr(node, "originalname", node.name)
 
 
 def _parameters(item: pytest.Item) -> dict[str, Any]:

@@ -23,8 +23,8 @@ class Outcome(Enum):
     FAILED = 2
 
 
-Exchange = Callable[[Outcome, str], set[Outcome]]
-"""Takes this rank's outcome of an example and the text of its failure, and returns the outcomes of all ranks."""
+Exchange = Callable[[Outcome, str, dict[str, float]], list[Any]]
+"""Takes an example's outcome, the text of its failure and its scores. Returns each rank's outcome and scores."""
 
 
 class _Diverged(BaseException):
@@ -96,22 +96,32 @@ def _adapt_settings(test: Any) -> None:
 
 def _exchanging(inner: Callable[..., Any], exchange: Exchange) -> Callable[..., Any]:
     from hypothesis import reject
+    from hypothesis.control import current_build_context
     from hypothesis.errors import UnsatisfiedAssumption
+
+    def compare(outcome: Outcome, failure: str = "") -> set[Outcome]:
+        """Return all ranks' outcomes. Scores of `target` steer the search, so all ranks take the highest."""
+        scores = current_build_context().data.target_observations
+        ranks = exchange(outcome, failure, dict(scores))
+        pairs = sorted(pair for _, theirs in ranks for pair in theirs.items())
+        scores.clear()
+        scores.update(pairs)
+        return {each for each, _ in ranks}
 
     @functools.wraps(inner)
     def run_example(*args: Any, **kwargs: Any) -> Any:
         try:
             result = inner(*args, **kwargs)
         except UnsatisfiedAssumption:
-            if Outcome.FAILED in exchange(Outcome.REJECTED, ""):
+            if Outcome.FAILED in compare(Outcome.REJECTED):
                 raise _Diverged(None, "") from None
             raise
         except (Exception, pytest.fail.Exception) as error:
             example = ", ".join([*map(repr, args), *(f"{name}={value!r}" for name, value in kwargs.items())])
-            if exchange(Outcome.FAILED, f"{traceback.format_exc()}Example: {example}") != {Outcome.FAILED}:
+            if compare(Outcome.FAILED, f"{traceback.format_exc()}Example: {example}") != {Outcome.FAILED}:
                 raise _Diverged(error, example) from None
             raise
-        outcomes = exchange(Outcome.PASSED, "")
+        outcomes = compare(Outcome.PASSED)
         if Outcome.FAILED in outcomes:
             raise _Diverged(None, "")
         if Outcome.REJECTED in outcomes:

@@ -46,6 +46,8 @@ def environment(extra: dict[str, str] | None = None) -> dict[str, str]:
         }
         if os.geteuid() == 0:  # in a container; Open MPI asks twice
             variables |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+    if "SLURM_STEP_ID" in os.environ:  # as in `srun --pty bash`: a further step would wait for this one's cores
+        variables["SLURM_OVERLAP"] = "1"
     return variables | os.environ | (extra or {})
 
 
@@ -68,6 +70,8 @@ class Job:
     ) -> None:
         self.command = [*mpiexec(), *options, "-n", str(n), sys.executable, *arguments]
         self.began = time.time()
+        self.shared_memory: set[str] | None = None
+        """The names of the files in /dev/shm that the ranks have mapped, if the caller knows them."""
         self.mark = f"HPCDL_TEST_JOB={uuid.uuid4().hex}"
         self.process = subprocess.Popen(
             self.command,
@@ -98,11 +102,13 @@ class Job:
                     os.kill(pid, signal.SIGKILL)
             self.process.poll()  # else it stays a zombie
             time.sleep(0.01)
-        self.process.wait()
-        if files := left_over(self.began):
+        # MPI_Finalize removes the files, so after a clean exit all that are there belong to other jobs.
+        files = left_over(self.began) if self.process.wait() else []
+        if files := [file for file in files if self.shared_memory is None or file.name in self.shared_memory]:
             time.sleep(0.1)  # a job beside this one may be about to map what it has just made
             for file in {*files} & {*left_over(self.began)}:
-                file.unlink(missing_ok=True)
+                with suppress(OSError):
+                    file.unlink()
 
 
 def marked(mark: str) -> list[int]:

@@ -5,17 +5,21 @@ from __future__ import annotations
 import os
 import pickle
 import shlex
+import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import pytest
 
 from hpcdl.testing.cases import pickled
-from hpcdl_pytest_marks import IMPORT_PATH, NOT_FOR_RANKS
+from hpcdl_pytest_marks import IMPORT_PATH
 
 NEEDED = ("no:terminal", "no:hpcdl", "no:hpcdl_pytest")
 """Plugins that the ranks keep, even if the starting process has disabled or replaced them."""
+NOT_FOR_RANKS = ("report_log", "usepdb", "trace", "numprocesses", "maxprocesses", "dist", "tx", "px")
+"""Options of which each rank would make something of its own: reports, debuggers, further processes."""
 OF_THE_CACHE = ("lf", "failedfirst", "newfirst", "cacheclear", "stepwise", "stepwise_skip", "stepwise_reset")
 """Tests on ranks may use pytest's cache, but only the starting process selects tests by it or clears it."""
 
@@ -30,6 +34,7 @@ def command_line(config: pytest.Config) -> list[str]:
     words = ["-q", "--color=no", f"--rootdir={config.rootpath}", f"--import-mode={option.importmode}"]
     words += [f"--capture={option.capture}", f"--assert={option.assertmode}"]
     words += [f"--override-ini={each}" for each in (*(option.override_ini or ()), "addopts=")]
+    words += [f"--pythonwarnings={each}" for each in option.pythonwarnings or ()]
     # The plugin of hypothesis imports all of it at the end, used or not: a second of each rank.
     if not any(value for name, value in vars(option).items() if name.startswith("hypothesis_")):
         plugins.append("no:hypothesispytest")
@@ -41,13 +46,36 @@ def command_line(config: pytest.Config) -> list[str]:
     return words
 
 
-def write_options(config: pytest.Config, folder: Path) -> None:
+def python_arguments() -> list[str]:
+    """Return the interpreter's flags, and what makes coverage measure the ranks too if it measures this process."""
+    words: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    words = [word for word in words if word != "-B" or not os.environ.get("PYTHONDONTWRITEBYTECODE")]
+    module = sys.modules.get("coverage")
+    if not (measuring := module and module.Coverage.current()):
+        return words
+    words += ["-m", "coverage", "run", "--parallel-mode", *["--branch"] * bool(measuring.get_option("run:branch"))]
+    if measuring.config.config_file:
+        words.append(f"--rcfile={os.path.abspath(measuring.config.config_file)}")
+    for name in ("source", "omit", "include", "data_file"):
+        if value := measuring.get_option(f"run:{name}"):
+            words.append(f"--{name.replace('_', '-')}={value if isinstance(value, str) else ','.join(value)}")
+    return words
+
+
+def write_options(config: pytest.Config, folder: Path, size: int, **overrides: Any) -> None:
     """Write the values of all options, and the arguments from which the ranks parse those that cannot be pickled."""
+    option = config.option
+    if getattr(option, "basetemp", None):  # a folder for each job, since pytest empties it
+        overrides["basetemp"] = str(config._tmp_path_factory.mktemp(f"np{size}-"))  # type: ignore[attr-defined]
+    if getattr(option, "xmlpath", None):  # the ranks send what they would write to these files
+        overrides["xmlpath"] = os.devnull
+    if hasattr(option, "log_file") and (option.log_file or config.getini("log_file")):
+        overrides["log_file"] = os.devnull
     values = {
         name: None if type(value) is object else pickled(value)  # a sentinel's copy would be another one
         for name, value in vars(config.option).items()
         if name not in (*NOT_FOR_RANKS, *OF_THE_CACHE) and not name.startswith(("cov_", "no_cov"))
-    }
+    } | {name: pickled(value) for name, value in overrides.items()}
     arguments = [*config.getini("addopts"), *shlex.split(os.environ.get("PYTEST_ADDOPTS", ""))]
     arguments += map(str, config.invocation_params.args)
     (folder / "options").write_bytes(pickle.dumps((values, arguments)))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from collections.abc import Set
 from contextlib import suppress
 from types import FrameType
@@ -26,9 +27,10 @@ class BusyProbe:
         signal.signal(REPLY, self._on_reply)
 
     def send(self) -> None:
-        """Probe the other ranks."""
+        """Probe the ranks of this node, this one too."""
         self.has_reply = False
         self.signal_others(PROBE)
+        signal.pthread_kill(threading.main_thread().ident or 0, PROBE)
 
     def signal_others(self, number: int) -> None:
         """Send a signal to the other ranks of this node."""
@@ -37,14 +39,15 @@ class BusyProbe:
                 os.kill(pid, number)
 
     def _on_probe(self, _: int, frame: FrameType | None) -> None:
-        if not _is_communicating(frame):
+        if not is_communicating(frame):
+            self.has_reply = True
             self.signal_others(REPLY)
 
     def _on_reply(self, *_: object) -> None:
         self.has_reply = True
 
 
-def _is_communicating(frame: FrameType | None) -> bool:
+def is_communicating(frame: FrameType | None) -> bool:
     """Return whether the test is in a function of hpcdl or mpi4py, which may wait in Python."""
     while frame is not None:
         package = frame.f_globals.get("__name__", "").partition(".")[0]

@@ -2,42 +2,47 @@
 
 from __future__ import annotations
 
-import json
 import os
-import pickle
-import shutil
-import subprocess
-import sys
-import tempfile
-import time
-from collections.abc import Callable, Generator
-from contextlib import suppress
-from pathlib import Path
+import re
+import warnings
+from collections import defaultdict
+from collections.abc import Generator
+from functools import partial
 from typing import Any, NoReturn
 
 import pytest
 
-from hpcdl.testing.asked import all_stacks, counts, time_limit_s
-from hpcdl.testing.cases import describe
-from hpcdl.testing.launch import Job, mpiexec
-from hpcdl.testing.options import command_line, refuse_plugin_objects, write_options
-from hpcdl_pytest_marks import FOLDER, ranks_of
-
-START_LIMIT_S = 180  # longer than the ranks' limit, so that they can dump their stacks first
-OUTPUT_TAIL = 6000  # characters of a dead job's output to show
+from hpcdl.testing.asked import counts, refuse_debugger
+from hpcdl.testing.cases import Case, Function, describe, function_of
+from hpcdl.testing.events import pack_warning, replay, unpack_report
+from hpcdl.testing.job import RankJob
+from hpcdl.testing.launch import mpiexec
+from hpcdl.testing.merge import Event, merge
+from hpcdl.testing.options import refuse_plugin_objects
+from hpcdl.testing.selection import Request, StandIn, graft, key_of
+from hpcdl_pytest_marks import ranks_of
 
 
 class Starter:
     """The plugin that a pytest process registers when it does not run under mpiexec itself."""
 
     def __init__(self, config: pytest.Config) -> None:
-        """Set up the plugin with no mpiexec jobs yet, and decide whether jobs may start ahead of their tests."""
         self.config = config
-        # The mpiexec job for each number of ranks, and how many of them may run at once.
-        self.rank_jobs: dict[int, RankJob] = {}
-        self.jobs = 1
+        self.jobs: dict[int, RankJob] = {}
+        self.waiting: dict[int, list[pytest.Item]] = {}
+        """By number of ranks, as `jobs`: the tests that a job has yet to report."""
+        self.last: dict[int, pytest.Item | None] = {}
+        """The test that a job has reported last; None after its collection."""
+        self.dead: dict[int, str] = {}
+        """Why a job has died before its first test. A new one would, too."""
+        self.known: dict[int, dict[Function, set[str]]] = defaultdict(lambda: defaultdict(set))
+        self.files: dict[pytest.Collector, tuple[list[Case], pytest.CollectReport]] = {}
+        """For the files that ranks have collected: their cases, and this process's report."""
+        self.replaced: set[pytest.Item] = set()
+        self.warnings: list[list[Any]] = []
+        """Those of the collection, which the ranks repeat."""
         self.sizes: list[int] = []
-        """The numbers of ranks of the selected tests, in ascending order."""
+        self.most_jobs, self.is_interrupted = 1, False
         # With -s the ranks' output would mix with that of other tests. A worker of pytest-xdist receives its tests
         # one by one, so it cannot start them early.
         self.ahead = config.getini("ranks_ahead") and config.option.capture != "no" and not self.is_worker()
@@ -47,29 +52,74 @@ class Starter:
         return counts(self.config, mark)
 
     def communicator(self, item: pytest.Item) -> NoReturn:
-        """Stand in for the fixture `comm` in the parent pytest process, which has no communicator: fail the test.
+        """Fail a test that has requested `comm` dynamically, as with `request.getfixturevalue`."""
+        text = f"{item.name} is not known to need ranks: name comm among its arguments, or mark it ranks(n)"
+        pytest.fail(text, pytrace=False)
 
-        Tests that declare `comm` or the mark `ranks` are sent to MPI ranks, where this method's counterpart returns
-        one. A test gets here only by requesting it dynamically, as with `request.getfixturevalue`.
-        """
-        pytest.fail(
-            f"{item.name} is not known to need ranks: name comm among its arguments, or mark it ranks(n)", False
-        )
+    def is_worker(self) -> bool:
+        """Return whether this process is a worker of pytest-xdist."""
+        return hasattr(self.config, "workerinput")
+
+    # Collection
+
+    def collect_on_ranks(self, file: pytest.Collector, report: pytest.CollectReport) -> pytest.CollectReport:
+        """Let ranks collect a file whose tests may depend on their number. Return the file's new report."""
+        written = re.findall(r"mark\.ranks\(([\d, ]+)\)", file.path.read_text(errors="replace"))
+        sizes = sorted({*map(int, re.findall(r"\d+", " ".join(written)))} - {0}) or [max(self.counts(None))]
+        found: dict[int, list[Case]] = {}
+        for size in sizes:
+            try:
+                found[size] = self.probe(file, size)
+            except OSError as error:  # as on a machine where MPI does not run, which may be why the file skips
+                warnings.warn(f"{size} ranks could not collect {file.nodeid}: {error}", pytest.PytestWarning, 1)
+                return report
+            except ImportError as error:
+                return report if report.failed else pytest.CollectReport(report.nodeid, "failed", error.args[0], None)
+            sizes += sorted({case.size for case in found[size]} - {0, *sizes})
+        # Ranks that skip the file have no list. Their cases are taken from others, so that they show as skipped.
+        every = [each for size in sizes for each in found[size] if each.size == size or not found.get(each.size)]
+        cases = [*{(case.function, case.name): case for case in every}.values()]
+        if not any(case.size for case in cases):
+            return report
+        self.files[file] = cases, report
+        return report if report.passed else pytest.CollectReport(report.nodeid, "passed", None, [])
+
+    def probe(self, file: pytest.Collector, size: int) -> list[Case]:
+        """Return the cases that ranks collect. Raise ImportError if a rank fails to, and OSError if their job does."""
+        mpiexec()
+        job = RankJob(self.config, size, [str(file.path)], Request(only_collects=True))
+        try:
+            ranks, is_complete = job.next_step(list)
+            for kind, data in merge(ranks):
+                if kind == "report":
+                    raise ImportError(unpack_report(self.config, data).longrepr)
+            if not is_complete or job.wait() != 0:
+                raise OSError(job.describe_end("before they had done so"))
+            cases: list[Case] = (job.plan() or ((), []))[1]
+            return cases
+        finally:
+            job.end()
+
+    def collected(self, collector: pytest.Collector, report: pytest.CollectReport) -> None:
+        """Put the ranks' cases into a collector's report, if they have collected its file. Note all its cases."""
+        for file in self.files.keys() & collector.listchain() if report.passed else ():
+            report.result = graft(collector, report.result, *self.files[file])
+        for node in report.result:
+            if size := ranks_of(node):
+                self.known[size][function_of(node)].add(node.name)
+
+    def pytest_warning_recorded(self, warning_message: Any, when: str) -> None:
+        """Remember the warnings of the collection."""
+        if when != "runtest":
+            self.warnings.append(pack_warning(warning_message))
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        """Put ordinary tests first, and group the others by number of ranks, so that each number needs one mpiexec.
-
-        Also record each MPI test's time limit. Raise UsageError now if there is no mpiexec, or if such a test needs a
-        fixture that exists only in this process.
-        """
-        for item in items:
-            if ranks_of(item):
-                refuse_plugin_objects(self.config, item)
-                item.stash[LIMIT_S] = time_limit_s(item)
-                item.add_marker(pytest.mark.timeout(0), append=False)  # the ranks enforce the limit
+        """Put ordinary tests first, and group the others by number of ranks, so that each number needs one mpiexec."""
         items.sort(key=ranks_of)
-        self.jobs = concurrent_jobs(self.config)
+        self.most_jobs = concurrent_jobs(self.config)
+        for item in filter(ranks_of, items):
+            refuse_plugin_objects(self.config, item)
         if items and ranks_of(items[-1]):
             try:
                 mpiexec()
@@ -80,195 +130,176 @@ class Starter:
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         """Record the numbers of ranks that the selected tests need."""
         self.sizes = sorted({*map(ranks_of, session.items)} - {0})
+        if self.sizes and not self.config.option.collectonly:
+            refuse_debugger(self.config, next(filter(ranks_of, session.items)))
+
+    # Tests
 
     @pytest.hookimpl(tryfirst=True)
-    def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
-        """For a test on ranks, start its job if necessary and log the ranks' reports. Leave other tests to pytest."""
+    def pytest_runtest_protocol(self, item: pytest.Item) -> bool | None:
+        """For a test on ranks, start its job if necessary and report its events. Leave other tests to pytest."""
         if self.ahead:
             self.run_ahead(item)
-        size = ranks_of(item)
-        if not size:
+        if not (size := ranks_of(item)):
             return None
-        item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-        if size not in self.rank_jobs or not self.rank_jobs[size].covers(item):
-            # Tests are sorted by number of ranks, so smaller jobs are over. One new job runs the rest of this size.
-            self.end(size)
-            items = item.session.items
-            rest = [other for other in items[items.index(item) :] if ranks_of(other) == size]
-            self.rank_jobs[size] = RankJob(self.config, [item] if self.is_worker() else rest)
-        for report in self.rank_jobs[size].reports(item):
-            item.ihook.pytest_runtest_logreport(report=report)
-        item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
+        has_started, where = False, {"nodeid": item.nodeid, "location": item.location}
+        while item not in self.replaced:
+            if self.waiting.get(size, [])[:1] != [item]:
+                self.end(size)  # tests are sorted by number of ranks, so smaller jobs are over
+                items = item.session.items
+                rest = [each for each in items[items.index(item) :] if ranks_of(each) == size]
+                self.start([item] if self.is_worker() else [each for each in rest if each not in self.replaced])
+            if size not in self.last:
+                self.adopt_collection(item)
+                continue
+            if not has_started:
+                has_started = True
+                item.ihook.pytest_runtest_logstart(**where)
+            if (events := self.next_test(item)) is not None:
+                if error := replay(item.session, item, events):
+                    raise error
+                break
+        if has_started:
+            item.ihook.pytest_runtest_logfinish(**where)
         return True
+
+    def start(self, items: list[pytest.Item]) -> None:
+        """Start a job for these tests, all of which need the same number of ranks."""
+        config, size = self.config, ranks_of(items[0])
+        picks = defaultdict(list)
+        for argument in config.args:
+            name, bracket, ids = str(argument).partition("[")
+            path, *parts = name.split("::")
+            pick = (*parts[:-1], parts[-1] + bracket + ids) if parts else ()
+            picks[os.path.abspath(config.invocation_params.dir / path)].append(pick)
+        # The ranks run ahead of this process, so they count the failures that end the run themselves.
+        left = [config.option.maxfail - items[0].session.testsfailed] if config.option.maxfail else []
+        if stepwise := config.pluginmanager.getplugin("stepwiseplugin"):
+            left.append(1 + stepwise.skip)
+        request = Request(describe(items), dict(self.known[size]), dict(picks))
+        files = (str(item.path) for item in items)
+        self.jobs[size] = RankJob(config, size, files, request, maxfail=min(left, default=0))
+        self.waiting[size] = items
+
+    def adopt_collection(self, current: pytest.Item) -> None:
+        """Wait for a job's collection. Report its errors, and make its list of tests the session's."""
+        session, size = current.session, ranks_of(current)
+        job, self.last[size] = self.jobs[size], None
+        ranks, is_complete = job.next_step(list)
+        events = [(kind, data) for kind, data in merge(ranks) if kind != "warning" or data not in self.warnings]
+        failures = session.testsfailed
+        if error := replay(session, None, events):
+            raise error
+        if (count := session.testsfailed - failures) and not self.config.option.continue_on_collection_errors:
+            raise session.Interrupted(f"{count} error{'s' * (count > 1)} during collection")
+        if not is_complete:
+            reasons = [data for events in ranks for kind, data in events if kind == "lost"]
+            self.dead[size] = "\n".join([*reasons, job.describe_end("before this test began")])
+            return
+        keys, further = job.plan()
+        own = {key_of(item): item for item in self.waiting[size]}
+        if further and self.is_worker():
+            names = ", ".join(case.name for case in further)
+            self.dead[size] = f"Only the ranks have collected {names}, which pytest-xdist cannot add: run it without -n"
+            return
+        files = {str(item.path): item.getparent(pytest.File) for item in own.values()}
+        new = {}
+        for case in further:
+            file: Any = files[case.function[0]]
+            nodeid = "::".join([file.nodeid, *case.function[1:-1], case.name])
+            new[case.function, case.name] = StandIn.from_parent(file, nodeid=nodeid, case=case)
+            self.known[size][case.function].add(case.name)
+        gone = [own[key] for key in own.keys() - {*keys}]
+        if without_successor := [item for item in gone if function_of(item) not in {key[0] for key in new}]:
+            self.config.hook.pytest_deselected(items=without_successor)
+        if new or gone:
+            self.replaced.update(gone)
+            self.waiting[size] = [own.get(key) or new[key] for key in keys]
+            session.testscollected += len(new) - len(gone)
+            # The tests of one size take the place of the first, for they have the ranks' order now.
+            place, old = session.items.index(current) + 1, {*own.values()}
+            rest = [item for item in session.items[place:] if item not in old]
+            session.items[place:] = [item for item in self.waiting[size] if item is not current] + rest
+
+    def next_test(self, item: pytest.Item) -> list[Event] | None:
+        """Wait for a test, and return its merged events. Return None if its job has stopped before it."""
+        size = ranks_of(item)
+        job, waiting = self.jobs[size], self.waiting[size]
+        if size in self.dead:
+            del waiting[0]
+            return merge([], self.dead[size])
+        ranks, is_complete = job.next_step(partial(replay, item.session, item))
+        begins = [data for events in ranks for kind, data in events if kind == "begin"]
+        if begins and begins[0]["nodeid"] is None:
+            replay(item.session, self.last[size], merge(ranks))
+            job.wait()
+            waiting.clear()
+            return None
+        del waiting[0]
+        self.last[size], problem = item, ""
+        if not is_complete:
+            problem = job.describe_end("while this test ran" if begins else "before this test began")
+            waiting.clear()
+        elif not waiting and job.wait() != 0 and not job.has_failure:  # a failure may explain a bad exit
+            problem = job.describe_end("after this test, their last")
+        return merge(ranks, problem)
+
+    def run_ahead(self, current: pytest.Item) -> None:
+        """Start the jobs of later tests, the smallest first, as many as may run at once."""
+        running = 0
+        for size in (size for size in self.sizes if size >= ranks_of(current)):
+            if size not in self.jobs:
+                items = current.session.items
+                if not (rest := [item for item in items[items.index(current) :] if ranks_of(item) == size]):
+                    continue
+                self.start(rest)
+            running += self.jobs[size].job.process.poll() is None
+            if running == self.most_jobs:
+                return
 
     @pytest.hookimpl(wrapper=True, trylast=True)
     def pytest_runtest_teardown(self, item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, None, None]:
-        """If the next test runs in separate MPI processes, tear down all fixtures here, even session-scoped ones.
-
-        pytest would keep those that the next test shares. But the ranks set up their own instances, which could
-        conflict with this process's over a file or a port. `ranks_of` is 0 for an ordinary test.
-        """
+        """Before a test on ranks, tear down all fixtures here: the ranks' own might need the same file or port."""
         try:
             return (yield)
         finally:
             if nextitem and ranks_of(nextitem):
                 item.session._setupstate.teardown_exact(None)
 
-    def is_worker(self) -> bool:
-        """Return whether this process is a worker of pytest-xdist."""
-        return hasattr(self.config, "workerinput")
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_timeout_set_timer(self, item: pytest.Item) -> bool | None:
+        """Keep pytest-timeout from a test on ranks, which enforce the limit themselves."""
+        return True if ranks_of(item) else None
 
-    def run_ahead(self, current: pytest.Item) -> None:
-        """Launch mpiexec early for upcoming tests, so that they run while pytest is still at the test `current`.
-
-        Tests that need the same number of ranks share one mpiexec job, which `self.rank_jobs` stores under that number.
-        Jobs start in ascending order of it, until the user's limit on concurrent jobs, `self.jobs`, is reached.
-        """
-        items = current.session.items
-        running = 0
-        for size in (size for size in self.sizes if size >= ranks_of(current)):
-            if size not in self.rank_jobs:
-                self.rank_jobs[size] = RankJob(self.config, [item for item in items if ranks_of(item) == size])
-            running += self.rank_jobs[size].job.process.poll() is None
-            if running == self.jobs:
-                return
+    # The end
 
     def end(self, size: int) -> None:
-        """End all jobs with up to `size` ranks."""
-        for each in [each for each in self.rank_jobs if each <= size]:
-            self.rank_jobs.pop(each).end()
+        """End all jobs with up to `size` ranks. Those that have begun their tests finish their teardown first."""
+        sizes = [each for each in self.jobs if each <= size]
+        for each in sizes:
+            self.jobs[each].ask_to_stop(at_once=self.is_interrupted)
+        for each in sizes:
+            job, last = self.jobs[each], self.last.pop(each, None)
+            is_complete = job.has_begun_a_test
+            while is_complete:
+                ranks, is_complete = job.next_step(list)
+                if last and ranks[0] and ranks[0][0][0] == "begin" and ranks[0][0][1]["nodeid"] is None:
+                    replay(last.session, last, merge(ranks))
+            self.jobs.pop(each).end()
+            self.waiting.pop(each), self.dead.pop(each, None)
 
+    def pytest_keyboard_interrupt(self, excinfo: pytest.ExceptionInfo[BaseException]) -> None:
+        """Note Ctrl-C, which does not reach the ranks by itself."""
+        self.is_interrupted = excinfo.type is KeyboardInterrupt
+
+    @pytest.hookimpl(tryfirst=True)
     def pytest_sessionfinish(self) -> None:
         """End the jobs that are still running."""
-        self.end(max(self.rank_jobs, default=0))
-
-
-class RankJob:
-    """One mpiexec that runs the given tests in order, and the results that it has reported so far."""
-
-    def __init__(self, config: pytest.Config, items: list[pytest.Item]) -> None:
-        """Start one mpiexec that runs pytest on these tests, all of which need the same number of ranks.
-
-        The tests and options go to the ranks, and their results come back, through files in a new folder.
-        """
-        self.config = config
-        self.waiting = [item.nodeid for item in items]
-        self.started: set[str] = set()
-        self.verdicts: dict[str, list[pytest.TestReport]] = {}
-        self.events_offset = 0
-        self.needs_restart = False  # the job has died, and the remaining tests need a new one
-
-        # In pytest's cache folder, since ranks on other hosts see the project but not this host's /tmp.
-        parent = config.cache.mkdir("ranks") if hasattr(config, "cache") else None
-        self.folder = Path(tempfile.mkdtemp(dir=parent, prefix="start-"))
-        (self.folder / "cases").write_bytes(pickle.dumps(describe(items)))
-        write_options(config, self.folder)
-        self.output = open(self.folder / "output", "wb")
-        is_uncaptured = config.option.capture == "no"
-        self.job = Job(
-            ranks_of(items[0]),
-            *coverage_arguments(config),
-            *("-m", "pytest", *command_line(config)),
-            *dict.fromkeys(str(item.path) for item in items),
-            # Users may set MPI4PY_RC_INITIALIZE=0 to keep a login node from starting MPI. The ranks must start it.
-            env={FOLDER: str(self.folder), "PYTEST_ADDOPTS": "", "MPI4PY_RC_INITIALIZE": "1"},
-            cwd=config.invocation_params.dir,
-            stdout=None if is_uncaptured else self.output,
-            stderr=None if is_uncaptured else self.output,
-        )
-
-    def covers(self, item: pytest.Item) -> bool:
-        """Return whether this job will run the test."""
-        return not self.needs_restart and item.nodeid in self.waiting
-
-    def reports(self, item: pytest.Item) -> list[pytest.TestReport]:
-        """Wait for the ranks' verdict on a test, and return its reports. If the job has died, they are a failure."""
-        # First wait for the job to begin any test, so that its start-up does not count against this test's limit.
-        self.wait(lambda: bool(self.started), START_LIMIT_S)
-        self.wait(lambda: item.nodeid in self.verdicts, item.stash[LIMIT_S] + START_LIMIT_S)
-        self.waiting.remove(item.nodeid)
-        if item.nodeid not in self.verdicts:
-            return self.failure_reports(item, self.describe_crash(item))
-        # The job's last test also fails if the ranks then exit badly.
-        if not self.waiting and (problem := self.check_exit()):
-            return self.failure_reports(item, problem)
-        return self.verdicts[item.nodeid]
-
-    def failure_reports(self, item: pytest.Item, text: str) -> list[pytest.TestReport]:
-        """Return the reports of a test whose call has failed with this text."""
-        outcomes: dict[Any, Any] = {"setup": "passed", "call": "failed", "teardown": "passed"}
-        return [
-            pytest.TestReport(item.nodeid, item.location, {}, outcome, text if when == "call" else None, when)
-            for when, outcome in outcomes.items()
-        ]
-
-    def wait(self, condition: Callable[[], bool], limit_s: float) -> None:
-        """Read rank 0's progress reports until the condition holds or the job has ended. Kill it after `limit_s`."""
-        deadline = time.monotonic() + limit_s
-        while True:
-            ended = self.job.process.poll() is not None  # checked first, so that its last events are read
-            self.read_events()
-            if condition() or ended:
-                return
-            if time.monotonic() > deadline:
-                self.job.end()
-            time.sleep(0.05)  # the ranks may need this core
-
-    def read_events(self) -> None:
-        """Read the new complete lines of the events file. It is reopened each time, for network file systems.
-
-        Rank 0 appends a line of JSON when a test begins ("case") and one with its reports when it ends ("verdict").
-        """
-        with suppress(FileNotFoundError), open(self.folder / "events", "rb") as file:
-            file.seek(self.events_offset)
-            for line in file:
-                if not line.endswith(b"\n"):
-                    break
-                self.events_offset += len(line)
-                event = json.loads(line)
-                if "case" in event:
-                    self.started.add(event["case"])
-                    continue
-                unpack = self.config.hook.pytest_report_from_serializable
-                reports = self.verdicts[event["verdict"]] = [
-                    unpack(config=self.config, data=data | {"nodeid": event["verdict"]}) for data in event["reports"]
-                ]
-                for report in reports:
-                    if isinstance(report.longrepr, list):  # JSON has turned a skip's tuple into a list
-                        report.longrepr = tuple(report.longrepr)
-
-    def describe_crash(self, item: pytest.Item) -> str:
-        """Describe how the job ended without a verdict on this test, and decide whether later tests get a new job."""
-        status = self.job.process.wait()
-        began = "while this test ran" if item.nodeid in self.started else "before this test began"
-        # If no test began, a new job would die too, so all tests of this job fail with the same text.
-        self.needs_restart = bool(self.started)
-        return f"The {ranks_of(item)} ranks ended {began}, with status {status}.\n\n{self.diagnostics()}"
-
-    def check_exit(self) -> str | None:
-        """Wait for the job to exit after its last test. Return the text of an error if it exits badly, else None.
-
-        A bad exit is ignored if a test has failed, which may explain it.
-        """
         try:
-            status: int | str = self.job.process.wait(START_LIMIT_S)
-        except subprocess.TimeoutExpired:
-            status = "none, and had to be killed"
-        if status == 0 or any(report.failed for reports in self.verdicts.values() for report in reports):
-            return None
-        return f"All tests had their verdict, but the ranks ended with status {status}.\n\n{self.diagnostics()}"
-
-    def diagnostics(self) -> str:
-        """Return the failures, stacks and output that the ranks have written before they died."""
-        failures = "".join(file.read_text() for file in sorted(self.folder.glob("failed-*")))
-        output = (self.folder / "output").read_text(errors="replace")[-OUTPUT_TAIL:]
-        return f"{failures}{all_stacks(self.folder)}Output of the ranks:\n{output}"
-
-    def end(self) -> None:
-        """Kill the ranks that are still running, and remove the job's folder."""
-        self.job.end()
-        self.output.close()
-        shutil.rmtree(self.folder, ignore_errors=True)
+            self.end(max(self.jobs, default=0))
+        finally:
+            for job in self.jobs.values():
+                job.end()
 
 
 def concurrent_jobs(config: pytest.Config) -> int:
@@ -279,24 +310,3 @@ def concurrent_jobs(config: pytest.Config) -> int:
     if int(text) > 1 and not config.getini("ranks_ahead"):
         raise pytest.UsageError(f"ranks_jobs = {text} requires ranks_ahead = true")
     return int(text)
-
-
-def coverage_arguments(config: pytest.Config) -> list[str]:
-    """Return the arguments for python that make coverage measure the ranks too, if it measures this process."""
-    module = sys.modules.get("coverage")
-    measuring = module.Coverage.current() if module else None
-    if measuring is None:
-        return []
-    settings = {name: measuring.get_option(f"run:{name}") for name in ("source", "omit", "include", "data_file")}
-    words = ["-m", "coverage", "run", "--parallel-mode"]
-    if measuring.get_option("run:branch"):
-        words.append("--branch")
-    if measuring.config.config_file:
-        words.append(f"--rcfile={os.path.abspath(measuring.config.config_file)}")
-    for name, value in settings.items():
-        if value:
-            words.append(f"--{name.replace('_', '-')}={value if isinstance(value, str) else ','.join(value)}")
-    return words
-
-
-LIMIT_S = pytest.StashKey[float]()

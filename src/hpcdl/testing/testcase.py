@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -13,15 +13,20 @@ from _pytest.unittest import TestCaseFunction
 from hpcdl_pytest_marks import RANKS_PARAMETER
 
 
-def on_ranks(item: TestCaseFunction, count: int) -> TestCaseOnRanks:
-    """Return an item that runs the same method on `count` ranks, named like a parametrized test: `test_x[np2]`."""
+def callspec_of(count: int, ids: Sequence[str]) -> Any:
+    """Return pytest's record of a case whose only parameter is its number of ranks."""
     names = vars(_pytest.python)
-    callspec = (names.get("CallSpec") or names["CallSpec2"])(  # renamed in pytest 9
+    return (names.get("CallSpec") or names["CallSpec2"])(  # renamed in pytest 9
         params={RANKS_PARAMETER: count},
         indices={RANKS_PARAMETER: 0},
         _arg2scope={RANKS_PARAMETER: Scope.Function},
-        _idlist=[f"np{count}"],
+        _idlist=[*ids],
     )
+
+
+def on_ranks(item: TestCaseFunction, count: int) -> TestCaseOnRanks:
+    """Return an item that runs the same method on `count` ranks, named like a parametrized test: `test_x[np2]`."""
+    callspec = callspec_of(count, [f"np{count}"])
     name = f"{item.name}[{callspec.id}]"
     return TestCaseOnRanks.from_parent(
         item.parent, name=name, originalname=item.name, callspec=callspec, keywords={callspec.id: True}

@@ -1,0 +1,97 @@
+"""Turn pytest's reports, warnings, logs and exits into events, and pass merged events to the plugins that report."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import traceback
+import warnings
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+from _pytest.junitxml import xml_key
+
+from hpcdl.testing.merge import Event, Report
+
+ENDINGS = {
+    kind.__name__: kind
+    for kind in (pytest.exit.Exception, pytest.UsageError, pytest.Session.Failed, KeyboardInterrupt, SystemExit)
+}
+"""The exceptions that the reporting process raises as a rank has. Any other is an internal error."""
+
+
+def pack_report(config: pytest.Config, report: Any, rank: int) -> Report:
+    """Serialize the report of a test, a subtest or a collector."""
+    data: Report = config.hook.pytest_report_to_serializable(config=config, report=report) | {"rank": rank}
+    if not report.passed:
+        data["text"] = "{}:{}: {}".format(*report.longrepr) if type(report.longrepr) is tuple else report.longreprtext
+    if hasattr(report, "context") and type(report) is not pytest.TestReport:
+        data["subtest"] = report.head_line
+    return data
+
+
+def unpack_report(config: pytest.Config, data: Report) -> Any:
+    """Return the report, with the tuples that JSON has turned into lists."""
+    data = data | {name: [*map(tuple, data.get(name, ()))] for name in ("sections", "user_properties")}
+    if isinstance(data["longrepr"], list):
+        data["longrepr"] = tuple(data["longrepr"])
+    report = config.hook.pytest_report_from_serializable(config=config, data=data)
+    if context := data.get("_subtest.context"):  # pytest has quoted the values a second time
+        report.context.kwargs.update(context["kwargs"])
+    return report
+
+
+def pack_warning(message: warnings.WarningMessage) -> list[Any]:
+    """Serialize a warning."""
+    kind = message.category
+    return [str(message.message), kind.__module__, kind.__name__, message.filename, message.lineno]
+
+
+def pack_record(handler: Any, record: logging.LogRecord) -> dict[str, Any]:
+    """Serialize a log record, with the phase of the test by which live logs are headed."""
+    handler.format(record)  # fills in exc_text
+    fields = {"msg": record.getMessage(), "args": None, "exc_info": None, "phase": getattr(handler, "_when", None)}
+    return vars(record) | fields
+
+
+def pack_exit(error: BaseException, rank: int) -> dict[str, Any]:
+    """Serialize an exception that ends the run."""
+    if isinstance(error, pytest.exit.Exception):
+        return {"rank": rank, "type": "Exit", "args": [error.msg, error.returncode]}
+    if type(error) in ENDINGS.values():
+        return {"rank": rank, "type": type(error).__name__, "args": error.args}
+    return {"rank": rank, "type": "", "args": [f"on rank {rank}:\n{''.join(traceback.format_exception(error))}"]}
+
+
+def replay(session: pytest.Session, item: pytest.Item | None, events: Iterable[Event]) -> BaseException | None:
+    """Report merged events, of a test or of the collection. Return the exception that is to end the run, if any."""
+    config, hook = session.config, item.ihook if item else session.ihook
+    for kind, data in events:
+        if kind == "report" and data.get("$report_type") == "CollectReport":
+            hook.pytest_collectreport(report=unpack_report(config, data))
+        elif kind == "report" and item:
+            names = {"nodeid": item.nodeid, "location": item.location}
+            hook.pytest_runtest_logreport(report=unpack_report(config, data | names))
+        elif kind == "warning":
+            text, module, name, file, line = data
+            category = getattr(sys.modules.get(module), name, None) or type(name, (Warning,), {"__module__": module})
+            message = warnings.WarningMessage(text, category, file, line)
+            where = {"when": "runtest" if item else "collect", "nodeid": item.nodeid if item else "", "location": None}
+            hook.pytest_warning_recorded.call_historic(kwargs={"warning_message": message, **where})
+        elif kind == "log":
+            handler = getattr(config.pluginmanager.getplugin("logging-plugin"), data[0])
+            if data[1]["phase"] and data[1]["phase"] != getattr(handler, "_when", data[1]["phase"]):
+                handler.set_when(data[1]["phase"])
+            handler.handle(logging.makeLogRecord(data[1]))
+        elif kind == "text" and config.pluginmanager.hasplugin("terminalreporter"):
+            config.get_terminal_writer().write(data, flush=True)
+        elif kind == "property" and xml_key in config.stash:
+            if tuple(data) not in config.stash[xml_key].global_properties:
+                config.stash[xml_key].add_global_property(*data)
+        elif kind == "stop":
+            setattr(session, *data)
+        elif kind == "exit":
+            error: BaseException = ENDINGS.get(data["type"], RuntimeError)(*data["args"])
+            return error
+    return None

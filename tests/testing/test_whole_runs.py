@@ -1,0 +1,147 @@
+"""The ranks' own list of tests, suites that start MPI, and options whose effect is on files or on the end of a run."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+from limits import HANG_S
+from testing.projects import run, write
+
+pytestmark = pytest.mark.thorough
+LAUNCHES = pytest.mark.parametrize("ranks", [0, 2], ids=["started", "mpiexec"])
+ROOTS = """
+import random, pytest
+from mpi4py import MPI
+pytestmark, size = pytest.mark.ranks(2), MPI.COMM_WORLD.size
+@pytest.mark.parametrize("root", range(size))
+def test_root(root): assert root == 0
+class TestClass:
+    @pytest.mark.parametrize("peer", range(1, size))
+    def test_peer(self, peer): assert peer == 1
+@pytest.mark.parametrize("grid", [(size, 1)])
+def test_grid(grid): assert grid == (2, 1)
+@pytest.mark.parametrize("root", range(size))
+@pytest.mark.parametrize("x", [[random.random()]])
+def test_random(x, root): assert MPI.COMM_WORLD.allgather(x) == [x, x]
+if size > 1:
+    def test_further(): pass
+"""
+SKIPS_ALONE = """
+import pytest
+from mpi4py import MPI
+if MPI.COMM_WORLD.size < 2:
+    pytest.skip("needs two", allow_module_level=True)
+def test_ordinary(): pass
+class TestInside:
+    def test_two(self, comm): assert comm.size == 2
+"""
+PASSING = "root[0-np2] grid[grid0-np2] random[x0-0-np2] random[x0-1-np2] further[np2]"
+VERDICTS = {f"test_{name}": "passed" for name in PASSING.split()}
+VERDICTS |= {"test_root[1-np2]": "failed", "TestClass::test_peer[1-np2]": "passed"}
+
+
+def test_the_cases_on_which_the_ranks_agree_are_those_that_run_and_can_be_selected(tmp_path):
+    write(tmp_path, test_roots=ROOTS, test_skips=SKIPS_ALONE)
+    done = run(tmp_path)
+    expected = VERDICTS | {"test_ordinary": "skipped", "TestInside::test_two[np2]": "passed"}
+    assert (done.status, done.verdicts) == (1, expected), done.output
+    assert "1 failed, 7 passed, 1 skipped in" in done.output and "[100%]" in done.output
+    again = run(tmp_path, "--lf", "test_roots.py")
+    assert (again.status, again.verdicts) == (1, {"test_root[1-np2]": "failed"}), again.output
+
+
+@pytest.mark.exhaustive(but="function")
+@pytest.mark.parametrize(
+    ("words", "names"),
+    [
+        (["test_roots.py::test_root"], ["test_root[0-np2]", "test_root[1-np2]"]),
+        (["test_roots.py::test_root[1-np2]"], ["test_root[1-np2]"]),
+        (["test_roots.py::TestClass::test_peer[1-np2]"], ["TestClass::test_peer[1-np2]"]),
+        (["-k", "further or test_root[1"], ["test_root[1-np2]", "test_further[np2]"]),
+    ],
+    ids=["function", "case", "method", "keyword"],
+)
+def test_arguments_select_among_the_ranks_cases(tmp_path, words, names):
+    write(tmp_path, test_roots=ROOTS)
+    done = run(tmp_path, *words)
+    assert done.verdicts == {name: VERDICTS[name] for name in names}, done.output
+
+
+OWN_MPI = """
+import logging, pathlib, time, warnings, mpi4py, pytest
+mpi4py.rc.initialize = False
+from mpi4py import MPI
+@pytest.fixture(scope="module")
+def mpi():
+    assert not MPI.Is_initialized()
+    MPI.Init()
+    rank = MPI.COMM_WORLD.rank
+    yield
+    time.sleep(0.5 * rank)
+    MPI.Finalize()
+    pathlib.Path(f"torn-down-{rank}").touch()
+    assert rank == 0, "last " + "words"
+@pytest.mark.ranks(2)
+class TestAll:
+    def test_folder_and_log(self, mpi, comm, tmp_path, record_testsuite_property):
+        comm.rank and comm.recv(source=0)
+        (tmp_path / "file").touch()
+        comm.rank or comm.send(None, 1)
+        logging.warning("from rank %d", comm.rank)
+        record_testsuite_property("rank", comm.rank)
+        assert "scratch" in tmp_path.parts and all((each / "file").exists() for each in comm.allgather(tmp_path))
+    def test_flag(self, mpi):
+        warnings.warn("by the interpreter's flag", FutureWarning)
+    def test_never_begins(self, mpi):
+        pathlib.Path("begun").touch()
+"""
+
+
+@LAUNCHES
+def test_a_suite_starts_and_finalizes_mpi_and_x_lets_it_tear_down(tmp_path, ranks):
+    write(tmp_path, test_own=OWN_MPI)
+    start = "-W", "error::FutureWarning", "-m", "pytest"
+    done = run(tmp_path, "-x", "--basetemp=scratch", "--log-file=run.log", start=start, ranks=ranks)
+    expected = {"TestAll::test_folder_and_log[np2]": "passed", "TestAll::test_flag[np2]": "failed failed"}
+    assert (done.status, done.verdicts) == (1, expected), done.output
+    assert "AssertionError: last words" in done.output and "1 failed, 1 passed, 1 error" in done.output
+    assert sorted(file.name for file in tmp_path.glob("torn-down-*")) == ["torn-down-0", "torn-down-1"]
+    assert not (tmp_path / "begun").exists()
+    assert sorted(re.findall(r"from rank (\d)", (tmp_path / "run.log").read_text())) == ["0", "1"]
+    assert re.findall(r'name="rank" value="(\d)"', next(tmp_path.glob("report-*.xml")).read_text()) == ["0", "1"]
+
+
+def test_under_mpiexec_a_conftest_may_finalize_mpi_and_all_ranks_get_the_status(tmp_path):
+    conftest = "def pytest_sessionfinish():\n    from mpi4py import MPI\n    MPI.COMM_WORLD.Barrier(), MPI.Finalize()"
+    write(tmp_path, conftest=conftest, test_it="def test_it(comm): assert comm.rank == 0")
+    main = "import os, sys, pytest; os.write(1, b'status=%d;' % pytest.main(sys.argv[1:]))"
+    done = run(tmp_path, start=("-c", main), ranks=2)
+    assert re.findall(r"status=(\d+);", done.output) == ["1", "1"] and "1 failed" in done.output, done.output
+
+
+def test_ctrl_c_reaches_the_ranks_which_tear_down(tmp_path):
+    tests = """
+import pathlib, time, pytest
+@pytest.fixture
+def server(comm):
+    yield
+    pathlib.Path(f"torn-down-{comm.rank}").touch()
+def test_it(comm, server):
+    pathlib.Path(f"running-{comm.rank}").touch()
+    time.sleep(1e6)
+"""
+    write(tmp_path, test_it=tests)
+    main = (
+        "import signal, sys, pytest; signal.signal(signal.SIGINT, signal.default_int_handler); sys.exit(pytest.main())"
+    )
+    command = [sys.executable, "-c", main, "-p", "no:hypothesispytest", "-o", f"ranks_timeout={HANG_S}"]
+    with subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"PYTEST_ADDOPTS": ""}) as process:
+        while len([*tmp_path.glob("running-*")]) < 2 and process.poll() is None:
+            time.sleep(0.05)
+        process.send_signal(signal.SIGINT)
+        assert process.wait(HANG_S) == pytest.ExitCode.INTERRUPTED
+    assert len([*tmp_path.glob("torn-down-*")]) == 2
