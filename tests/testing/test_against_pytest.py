@@ -1,0 +1,70 @@
+"""Tests on ranks have the status, outcomes, messages and output that plain pytest gives the same tests."""
+
+import re
+from importlib.metadata import entry_points
+
+import pytest
+from testing.table import ACTIONS, ENDING, MODES, ONE, OPTIONS, PHASES, actors, oracle, run, source
+
+pytestmark = pytest.mark.thorough
+TESTS = [*PHASES][1:]
+ROWS = [
+    pytest.param(action, phases, who, mode, id=f"{action}-{phases[0] if len(phases) == 1 else 'tests'}-{who}-{mode}")
+    for action in ACTIONS
+    for phases in (
+        [["collection"], ["setup_module"], ["call"], ["teardown_session"]]
+        if action in ENDING
+        else [["collection"], TESTS]
+    )
+    for who in actors(action)
+    for mode in MODES
+]
+ROWS_IN_CI = [
+    *("fail-collection-1-starter", "error-collection-1-mpiexec", "warn-collection-1-starter"),
+    *("sys_exit-collection-1-mpiexec", "pytest_exit-call-1-mpiexec", "pytest_exit-setup_module-0-starter"),
+]
+OPTIONS_IN_CI = "x-starter sw-mpiexec setup_show-starter live_log-starter W-starter timeout-mpiexec pdb-starter".split()  # noqa: SIM905
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_all_pairs_of_an_action_a_phase_and_a_rank_in_one_run(mode):
+    """Without what would disturb the next test, as SystemExit in a teardown does in plain pytest, too."""
+    files = {}
+    for row, action in enumerate(each for each in ACTIONS if each not in (*ENDING, "sys_exit")):
+        for column, phase in enumerate(TESTS[:-1]):
+            who = actors(action)[(row + column) % len(actors(action))]
+            files[f"{action}_{phase}_{who}"] = source(action, who, PHASES[phase])
+    output, cells = run(mode, files, "-rA")
+    expected = oracle(tuple(files.items()), "-rA", "")
+    assert not {name: (cell, expected[name]) for name, cell in cells.items() if cell != expected[name]}, output[-3000:]
+
+
+@pytest.mark.exhaustive(but=ROWS_IN_CI)
+@pytest.mark.parametrize(("action", "phases", "who", "mode"), ROWS)
+def test_an_action_in_a_run_of_its_own(action, phases, who, mode):
+    def project(who):
+        later = {} if "teardown_session" in phases else {"then": source(body=ONE("", "pass"))}
+        return {phase: source(action, who, PHASES[phase]) for phase in phases} | later
+
+    output, cells = run(mode, project(who), "-rA")
+    if action == "crash":  # plain pytest just dies
+        assert cells[phases[0]]["status"] != 0, output
+    else:
+        assert cells == oracle(tuple(project("all").items()), "-rA", ""), output
+
+
+@pytest.mark.exhaustive(but=OPTIONS_IN_CI)
+@pytest.mark.parametrize(("name", "mode"), [(a, b) for a in OPTIONS for b in MODES if (a, b) != ("xdist", "mpiexec")])
+def test_an_option_holds_or_is_refused_by_name(name, mode):
+    options, tests, pattern = OPTIONS[name]
+    if absent := {*re.findall(r"-p (\S+)", options)} - {each.name for each in entry_points(group="pytest11")}:
+        pytest.skip(f"the plugin {absent.pop()} is not installed")
+    files = {"it": source(body=tests)}
+    output, cells = run(mode, files, options, pattern)
+    if name == "pdb":
+        assert cells["it"]["status"] == pytest.ExitCode.USAGE_ERROR and "--pdb cannot debug" in output, output
+        return
+    expected = oracle(tuple(files.items()), options, pattern)
+    if (name, mode) == ("benchmark", "starter"):  # its table stays in the ranks
+        expected = {"it": expected["it"] | {"shown": False}}
+    assert cells == expected, output
