@@ -19,7 +19,7 @@ def start() -> MPI.Intracomm:
     """
     if not MPI.Is_initialized():
         MPI.Init_thread(MPI.THREAD_MULTIPLE)
-        atexit.register(lambda: MPI.Is_finalized() or MPI.Finalize())
+        atexit.register(lambda: None if MPI.Is_finalized() else MPI.Finalize())
     elif not mpi4py.rc.initialize:
         return MPI.COMM_WORLD
     _patched.update({name: getattr(MPI, name) for name in ("Init", "Init_thread", "Is_initialized")})
