@@ -310,5 +310,7 @@ def test_unittest_and_hypothesis_run_on_ranks(tmp_path, ranks):
     assert "AssertionError: other examples" not in done.output
     assert "".join(done.texts.values()).count("not all ranks finished") == (not ranks)
     assert "n=100," in done.texts["test_shrinks[np2]"]
-    assert int(re.search(r"--hypothesis-seed=(\d+)", done.texts["test_shrinks[np2]"])[1]) > 100  # of 2**32
-    assert "hypothesis-seed" not in done.texts["test_without_examples[np2]"]
+    parts = re.split(r"(?m)^_+ (\S+) _+$", done.output.partition("short test summary")[0])
+    shown = dict(zip(parts[1::2], parts[2::2], strict=True))
+    assert int(re.search(r"--hypothesis-seed=(\d+)", shown["test_shrinks[np2]"])[1]) > 100  # of 2**32
+    assert "hypothesis-seed" not in shown["test_without_examples[np2]"]
