@@ -42,7 +42,7 @@ from .algorithms.stream import stream, stream_cost
 from .algorithms.tree import tree, tree_cost, tree_owners, tree_stages
 from .entry import Auto, Entry, Pattern, Writer
 from .own import busiest, checked
-from .schedule import Function, Gather, Nodes, Owners, Rounds, ScheduleError, Span, block_owners, drain
+from .schedule import Function, Nodes, Owners, ReduceScatter, Rounds, ScheduleError, Span, block_owners, drain
 from .timing.cost import Cost, CostOf, StagesOf
 
 
@@ -50,7 +50,8 @@ from .timing.cost import Cost, CostOf, StagesOf
 class Algorithm(Entry):
     """An algorithm's reducing phase, from which all collectives are derived, with its cost and restrictions."""
 
-    gather: Gather
+    gather: ReduceScatter
+    """The released name of `reduce_scatter`, under which it is stored and passed to the constructor."""
     cost: CostOf
     any_size: bool = True
     in_order: bool = False
@@ -67,6 +68,11 @@ class Algorithm(Entry):
     """Computes the traffic pattern for the network model. A built-in algorithm without it is modelled as all-to-all."""
     ordered: bool = False
     """Whether a round adds all its terms, including the receiver's, from left to right in rank order."""
+
+    @property
+    def reduce_scatter(self) -> ReduceScatter:
+        """The function that yields a rank's reducing rounds, such as `ring`. `FLAT` below has the built-in ones."""
+        return self.gather
 
     def __str__(self) -> str:
         return self.name
@@ -213,8 +219,8 @@ def _bound(outer: str, flat: str, nodes: Nodes | None, shares: tuple[int, ...] |
     run, parts = HIERARCHICAL[outer]
     between = FLAT[flat] if shares is None else with_shares(FLAT[flat], shares)
 
-    def gather(group: Sequence[int], me: int, span: Span) -> Rounds:
-        return run(group, me, span, nodes or (group,), between.gather)
+    def reduce_scatter(group: Sequence[int], me: int, span: Span) -> Rounds:
+        return run(group, me, span, nodes or (group,), between.reduce_scatter)
 
     def cost(size: int, n: float) -> Cost:
         sizes = [len(node) for node in nodes] if nodes else [size]
@@ -229,7 +235,7 @@ def _bound(outer: str, flat: str, nodes: Nodes | None, shares: tuple[int, ...] |
     known = owners if between.owners else None
     return Algorithm(
         f"{outer}:{flat}",
-        gather,
+        reduce_scatter,
         cost,
         whole=between.whole,
         owners=known,
@@ -255,8 +261,8 @@ def with_shares(algorithm: Algorithm, shares: tuple[int, ...], nodes: Nodes | No
     outer, flat = resolve(algorithm.name)
     if outer:
         return _bound(outer, flat, nodes, shares)
-    gather, cost = partial(stream, shares=shares), partial(stream_cost, shares=shares)
-    return replace(algorithm, gather=gather, cost=cost, in_order=False, owners=None)
+    reduce_scatter, cost = partial(stream, shares=shares), partial(stream_cost, shares=shares)
+    return replace(algorithm, gather=reduce_scatter, cost=cost, in_order=False, owners=None)
 
 
 ALGORITHMS = FLAT | {outer: _bound(outer, BETWEEN_NODES.name, None) for outer in HIERARCHICAL}
@@ -268,15 +274,15 @@ def _user_algorithm(function: Function) -> Algorithm:
     name: str = getattr(function.func if isinstance(function, partial) else function, "__name__", str(function))
     # A copy of our ring is likely to be called ring, too.
     name += " (own)" if name in ALGORITHMS else ""
-    gather = checked(function, name)
-    return Algorithm(name, gather, busiest(gather), own=True)
+    reduce_scatter = checked(function, name)
+    return Algorithm(name, reduce_scatter, busiest(reduce_scatter), own=True)
 
 
 @lru_cache(maxsize=256)
 def _check_owners(algorithm: Algorithm, size: int, collective: str) -> None:
     """ScheduleError unless each element ends with one owner, from which it can be dealt to whoever wants it."""
     whole = Span(0, 2 * size + 1)
-    owned = [drain(algorithm.gather(range(size), place, whole))[1] for place in range(size)]
+    owned = [drain(algorithm.reduce_scatter(range(size), place, whole))[1] for place in range(size)]
     found = sorted(element for span in owned for element in range(*span))
     if found != [*range(*whole)]:
         raise ScheduleError(

@@ -29,10 +29,10 @@ def reordered(algorithm: Algorithm, order: tuple[int, ...] | None, collective: s
     if order is None or collective in SCANS or algorithm.own or FLAT[resolve(algorithm.name)[1]].stages is None:
         return algorithm
 
-    def gather(group: Sequence[int], me: int, span: Span) -> Rounds:
+    def reduce_scatter(group: Sequence[int], me: int, span: Span) -> Rounds:
         """Return the reduce-scatter rounds of the rank at index `me` of the group, at its position in the new order."""
         ranks = starting_at(order, group[0])
-        return algorithm.gather(ranks, ranks.index(group[me]), span)
+        return algorithm.reduce_scatter(ranks, ranks.index(group[me]), span)
 
     def owners(group: Sequence[int], span: Span, part: Span) -> Iterator[tuple[int, Span]]:
         """Return who ends with each piece of `part`, as (index in the original group, piece) pairs."""
@@ -41,5 +41,5 @@ def reordered(algorithm: Algorithm, order: tuple[int, ...] | None, collective: s
         places = {rank: place for place, rank in enumerate(group)}
         return ((places[ranks[place]], piece) for place, piece in algorithm.owners(ranks, span, part))
 
-    # `gather` is an algorithm's reduce-scatter phase, not MPI_Gather. Block r no longer ends on rank r.
-    return replace(algorithm, gather=gather, owners=owners if algorithm.owners else None, in_order=False)
+    # Block r no longer ends on rank r.
+    return replace(algorithm, gather=reduce_scatter, owners=owners if algorithm.owners else None, in_order=False)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from inspect import isgenerator
 from numbers import Integral
 
-from .schedule import Copy, Function, Gather, Reduce, Rounds, ScheduleError, Send, Span, as_round, mirror
+from .schedule import Copy, Function, Reduce, ReduceScatter, Rounds, ScheduleError, Send, Span, as_round, mirror
 from .timing.cost import Cost, CostOf, counted
 
 STEPS = (Send, Reduce, Copy)
@@ -14,10 +14,10 @@ MOST_ROUNDS = 1_000_000
 """A function that yields more is taken to be in an endless loop."""
 
 
-def checked(function: Function, name: str) -> Gather:
+def checked(function: Function, name: str) -> ReduceScatter:
     """The function's rounds, each looked at; ScheduleError for what cannot be played."""
 
-    def gather(group: Sequence[int], me: int, span: Span) -> Rounds:
+    def reduce_scatter(group: Sequence[int], me: int, span: Span) -> Rounds:
         number = 0
 
         def wrong(what: str) -> ScheduleError:
@@ -46,7 +46,7 @@ def checked(function: Function, name: str) -> Gather:
             raise wrong(f"it returns {held!r}, not a Span: return the reduced part of {span}, or Span(0, 0) for none")
         return held
 
-    return gather
+    return reduce_scatter
 
 
 def _problem(step: object, group: Sequence[int], me: int, span: Span) -> str:
@@ -67,11 +67,11 @@ def _outside(span: Span, whole: Span) -> bool:
     return not (isinstance(lo, Integral) and isinstance(hi, Integral) and (lo == hi or whole.lo <= lo < hi <= whole.hi))
 
 
-def busiest(gather: Gather) -> CostOf:
+def busiest(reduce_scatter: ReduceScatter) -> CostOf:
     """The cost of an all-reduce whose formula nobody has told: what is counted of the ranks that do the most."""
 
     def cost(size: int, n: float) -> Cost:
-        halves = [list(gather(range(size), place, Span(0, size))) for place in range(size)]
+        halves = [list(reduce_scatter(range(size), place, Span(0, size))) for place in range(size)]
         messages, sent, added = map(max, zip(*(counted([*half, *mirror(half)]) for half in halves), strict=True))
         return Cost(int(messages), sent * n / size, added * n / size)
 

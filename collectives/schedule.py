@@ -56,10 +56,10 @@ Step: TypeAlias = Send | Reduce | Copy
 Round: TypeAlias = tuple[Step, ...]
 Rounds: TypeAlias = Generator[Round, None, Span]
 """A generator that yields one rank's rounds, and returns the span that the rank has fully reduced."""
-Gather: TypeAlias = Callable[[Sequence[int], int, Span], Rounds]
-"""The reducing phase of an algorithm, called as `gather(group, me, span)`."""
+ReduceScatter: TypeAlias = Callable[[Sequence[int], int, Span], Rounds]
+"""The reducing phase of an algorithm, called as `reduce_scatter(group, me, span)`."""
 Function: TypeAlias = Callable[[Sequence[int], int, Span], Generator[Step | Iterable[Step], None, Span]]
-"""A user-defined algorithm: like `Gather`, but it may also yield a single step or a list of steps as a round."""
+"""A user-defined algorithm: like `ReduceScatter`, but it may also yield a single step or a list of steps as a round."""
 Owners: TypeAlias = Callable[[Sequence[int], Span, Span], Iterable[tuple[int, Span]]]
 """`owners(group, span, part)` gives (place, elements) for each rank that ends up holding elements of `part`."""
 Nodes: TypeAlias = tuple[tuple[int, ...], ...]

@@ -1,4 +1,4 @@
-"""Whole collectives out of gathering halves: what each rank does, from its first round to its last.
+"""Whole collectives out of reduce-scatters: what each rank does, from its first round to its last.
 
 Only the half that reduces is written in the algorithms. What follows it is made here:
 
@@ -92,9 +92,7 @@ def program(
         group = (*group[root:], *group[:root])
         me = (me - root) % size
 
-    # `algorithm.gather` is not MPI_Gather: each rank collects and adds the terms of its part, which is a
-    # reduce-scatter. `drain` lists its rounds, and returns the span that this rank has then fully reduced.
-    reducing, finished = drain(algorithm.gather(group, me, span))
+    reducing, finished = drain(algorithm.reduce_scatter(group, me, span))
     if collective == "allreduce":
         return RankSchedule(reducing, finished, mirror(reducing))
     receivers = 1 if rooted else size
@@ -107,11 +105,12 @@ def program(
 
 def _scan(algorithm: Algorithm, group: Sequence[int], me: int, span: Span, *, exclusive: bool) -> RankSchedule:
     if not exclusive:
-        return RankSchedule(*drain(algorithm.gather(group, me, span)), [])
+        return RankSchedule(*drain(algorithm.reduce_scatter(group, me, span)), [])
     receives = [Copy(group[me - 1], span)] if me else []
     if me == len(group) - 1:
         return RankSchedule([], Span(span.lo, span.lo), [(*receives,)] if receives else [])
-    return RankSchedule(*drain(algorithm.gather(group[:-1], me, span)), [(Send(group[me + 1], span), *receives)])
+    reducing, finished = drain(algorithm.reduce_scatter(group[:-1], me, span))
+    return RankSchedule(reducing, finished, [(Send(group[me + 1], span), *receives)])
 
 
 def _redistribution_round(
@@ -140,7 +139,7 @@ def _owned(algorithm: Algorithm, group: tuple[int, ...], span: Span) -> list[Spa
     """What each place holds reduced at the end."""
     if algorithm.in_order:
         return cut(span, len(group))
-    return [drain(algorithm.gather(group, place, span))[1] for place in range(len(group))]
+    return [drain(algorithm.reduce_scatter(group, place, span))[1] for place in range(len(group))]
 
 
 @dataclass(frozen=True)

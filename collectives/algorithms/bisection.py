@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from math import isqrt
 
-from ..schedule import Gather, Reduce, Rounds, Send, Span, Step, block, overlap
+from ..schedule import Reduce, ReduceScatter, Rounds, Send, Span, Step, block, overlap
 from ..timing.cost import Cost, Stage
 from .direct import direct
 
@@ -51,7 +51,7 @@ def two_way_ring(group: Sequence[int], me: int, span: Span) -> Rounds:
     return block(span, size, me)
 
 
-def _bisect(group: Sequence[int], me: int, span: Span, leaf: Gather, most: int) -> Rounds:
+def _bisect(group: Sequence[int], me: int, span: Span, leaf: ReduceScatter, most: int) -> Rounds:
     size, half = len(group), (len(group) + 1) // 2
     if size <= most:
         for steps in leaf(group, me, Span(0, size)):  # in which element k stands for piece k

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import accumulate, pairwise
 
-from ..schedule import Gather, Nodes, Owners, Rounds, Span, block, block_owners
+from ..schedule import Nodes, Owners, ReduceScatter, Rounds, Span, block, block_owners
 from ..timing.cost import Cost, CostOf
 from .direct import direct, direct_cost
 from .ring import ring
@@ -29,7 +29,9 @@ def numbered(sizes: tuple[int, ...]) -> Nodes:
     return packed(sizes, range(sum(sizes)))
 
 
-def by_node(group: Sequence[int], me: int, span: Span, nodes: Sequence[Sequence[int]], between: Gather) -> Rounds:
+def by_node(
+    group: Sequence[int], me: int, span: Span, nodes: Sequence[Sequence[int]], between: ReduceScatter
+) -> Rounds:
     """Yield the rounds of a hierarchical reduction: first within each node, then between nodes by `between`.
 
     The vector is split into one lane per rank of the smallest node. Within a node, each rank sends every lane to its
@@ -40,7 +42,7 @@ def by_node(group: Sequence[int], me: int, span: Span, nodes: Sequence[Sequence[
 
 
 def by_master(
-    group: Sequence[int], me: int, span: Span, nodes: Sequence[Sequence[int]], between: Gather = ring
+    group: Sequence[int], me: int, span: Span, nodes: Sequence[Sequence[int]], between: ReduceScatter = ring
 ) -> Rounds:
     """Yield the rounds of a tree reduction to each node's first rank, and then of `between` among those ranks."""
     return (yield from _in_two_steps(group, me, span, nodes, 1, tree, between))
@@ -52,8 +54,8 @@ def _in_two_steps(
     span: Span,
     nodes: Sequence[Sequence[int]],
     lanes: int,
-    inside: Gather,
-    between: Gather,
+    inside: ReduceScatter,
+    between: ReduceScatter,
 ) -> Rounds:
     """`inside` leaves parts of the span with the first `lanes` members of each node, the same part with each k-th."""
     ordered = places_by_node(tuple(group), tuple(map(tuple, nodes)))
