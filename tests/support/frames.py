@@ -18,7 +18,12 @@ def listed(title):
     table = page.partition(f"\n| {title} |")[2].partition("\n\n")[0]
     frames = [(file, name) for file, names in ROW.findall(table) for name in re.findall(r"`([\w.]+)`", names)]
     assert frames, f"the page has no table {title!r}"
-    return [(file, name if sys.version_info >= (3, 11) else name.rpartition(".")[2]) for file, name in frames]
+    return [named(*frame) for frame in frames]
+
+
+def named(file, function):
+    """Return a frame as `traced` gives it: before Python 3.11, without the function's class."""
+    return file, function if sys.version_info >= (3, 11) else function.rpartition(".")[2]
 
 
 def traced(action, innermost):
