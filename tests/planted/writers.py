@@ -183,7 +183,7 @@ PLANTED = {
         None,
     ),
     "a short call's terms in the wrong order": (
-        radix.Loader,
+        radix.CargoBuilder,
         "_receive",
         "sorted(at)",
         "sorted(at, reverse=True)",
@@ -234,7 +234,7 @@ PLANTED = {
     "sums as maxima in shared memory": (Node, "__init__", "kernel_op(op)", "'max'", SHARED, "by max, not sum"),
     "floats as integers": (link, "_listing", "script.dtype", "'int32'", RING, "int32, not float32"),
     "a first round that always adds": (
-        first_round._Loader,
+        first_round._CargoBuilder,
         "_routine",
         "kernel_op(self.script.op)",
         "'sum'",

@@ -24,9 +24,9 @@ from hpcdl.comm.memory import lent_ranges
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import address, overlap
 from hpcdl.runtime.compile.relay import Relayed
-from hpcdl.runtime.compile.signature import rows_of_each, writer_named
+from hpcdl.runtime.compile.signature import rows_per_rank, writer_named
 from hpcdl.runtime.compiled import Compiled, compiled_for, compiled_for_kind
-from hpcdl.runtime.counts.parts import Parts, as_user_array, staged
+from hpcdl.runtime.counts.parts import Parts, as_user_array, via_temporary
 from hpcdl.runtime.device import ipc, routes
 from hpcdl.runtime.device.nccl_setup import Connection
 from hpcdl.runtime.device.turn import Turn
@@ -67,26 +67,26 @@ def bind(
             dtype = NUMPY_NAMES[source.dtype]
             x_buffer = source
         elif isinstance(source, _NUMPY_TYPES):
-            dtype, x_buffer = _plain_input(source, is_written=target is None and has_result)
+            dtype, x_buffer = _input_buffer(source, is_written=target is None and has_result)
         else:
-            dtype, x_buffer = _plain_tensor(source)
+            dtype, x_buffer = _tensor_buffer(source)
         if target is None:
             out_buffer = x_buffer
-            shape = None
+            out_shape = None
             result = source if has_result else None
         else:
             if type(target) is ndarray and target.flags.carray:
                 out_dtype = NUMPY_NAMES[target.dtype]
                 out_buffer = target
             else:
-                out_dtype, out_buffer = _plain_tensor(target)
+                out_dtype, out_buffer = _tensor_buffer(target)
             if out_dtype != dtype or overlap(x_buffer, out_buffer):
                 raise ValueError
-            shape = target.shape
+            out_shape = target.shape
             result = target
         if op is not None and type(op) is not str:
             op = op_name(op)
-        signature = collective, dtype, source.shape, shape, op, algorithm, root, counts, "private"
+        signature = collective, dtype, source.shape, out_shape, op, algorithm, root, counts, "private"
         compiled = channel.cache.get(signature)
     except (KeyError, TypeError, ValueError):  # another kind of array, or an argument that bind_any will refuse
         signature = None
@@ -106,14 +106,14 @@ def bind(
     return compiled, (x_buffer, out_buffer), PRIVATE, result, None
 
 
-def _plain_input(x: Array, *, is_written: bool) -> tuple[str, Any]:
+def _input_buffer(x: Array, *, is_written: bool) -> tuple[str, Any]:
     """Return the type name and a buffer of any contiguous NumPy array or scalar that is only read; else TypeError."""
     if is_written or not x.flags.c_contiguous or hasattr(x, "mask"):
         raise TypeError
     return NUMPY_NAMES[x.dtype], np.asarray(x)
 
 
-def _plain_tensor(x: Array) -> tuple[str, Any]:
+def _tensor_buffer(x: Array) -> tuple[str, Any]:
     """Return the type name and a borrowed buffer of a contiguous CPU tensor. Raise TypeError for anything else.
 
     The buffer is a view that does not keep the tensor alive. PLAIN_TENSORS are the tensor classes whose memory is all
@@ -191,10 +191,10 @@ def _bind_arrays(
     arrays.algorithm = algorithm
     # Find out if this rank can use CUDA IPC, unless MPI's or NCCL's own collective was requested, and NCCL.
     if writer_named(algorithm) not in (Writer.NATIVE, Writer.NCCL):
-        arrays.peers = ipc.offer(channel, device)
+        arrays.ipc_peers = ipc.offer(channel, device)
     arrays.nccl = routes.offer(channel, device, algorithm)
     # A transport is used only if all ranks can use it, so add these flags to the compared code, from base OFFERING.
-    offers = (OFFERS_IPC if arrays.peers else 0) | (OFFERS_NCCL if arrays.nccl else 0)
+    offers = (OFFERS_IPC if arrays.ipc_peers else 0) | (OFFERS_NCCL if arrays.nccl else 0)
     location = OFFERING + offers if offers else DEVICE
     return compiled, (None, None), location, None, arrays
 
@@ -207,14 +207,14 @@ def checked_root(root: Any) -> int:
         raise ValueError(f"root must be the number of a rank, got {root!r}") from None
 
 
-def checked_counts(given: Any, size: int, name: str = "counts") -> tuple[int, ...]:
+def checked_counts(values: Any, size: int, name: str = "counts") -> tuple[int, ...]:
     """Return `given` as a tuple of `size` non-negative integers, or raise ValueError."""
     try:
-        counts = tuple(map(index, given.tolist() if hasattr(given, "tolist") else given))
+        counts = tuple(map(index, values.tolist() if hasattr(values, "tolist") else values))
     except TypeError:
         counts = ()
     if len(counts) != size or min(counts) < 0 or max(counts) >> 62:
-        raise ValueError(f"{name} must be {size} non-negative integers, one for each rank, got {given!r}")
+        raise ValueError(f"{name} must be {size} non-negative integers, one for each rank, got {values!r}")
     return counts
 
 
@@ -246,7 +246,7 @@ def _arrays_for_role(channel: Channel, collective: str, x: Array, out: Array, ro
             shape = shape_of(x)
             if channel.rank == root and shape and shape[0] % channel.size and not prod(shape) % channel.size:
                 shape = (prod(shape),)  # MPI's in-place scatter: the other ranks' out takes elements, not rows
-            out = new_like(x, (rows_of_each(shape, channel.size), *shape[1:]))
+            out = new_like(x, (rows_per_rank(shape, channel.size), *shape[1:]))
         return (x, out, True) if channel.rank == root else (out, None, True)
     if collective in ("reduce", "gather", "gatherv") and channel.rank != root:
         return x, None, False
@@ -255,21 +255,21 @@ def _arrays_for_role(channel: Channel, collective: str, x: Array, out: Array, ro
     if collective == "exscan" and channel.rank == 0:
         return x, None, False
     if out is None and collective in ("gather", "alltoall"):
-        rows, *others = shape_of(x) or (1,)
-        out = new_like(x, (rows * channel.size, *others) if collective == "gather" else shape_of(x))
+        rows, *row_shape = shape_of(x) or (1,)
+        out = new_like(x, (rows * channel.size, *row_shape) if collective == "gather" else shape_of(x))
     return x, out, True
 
 
 def _bind_in_place(channel: Channel, compiled: Compiled, x: Any, result: Any, arrays: Arrays | None) -> Bound:
     """Bind an in-place all-reduce: to all ranks' arrays if x lies in node-shared memory, and else to x alone."""
     nbytes = compiled.about.nbytes
-    place = channel.find(address(x), nbytes)
-    if place is None:
+    allocation = channel.find(address(x), nbytes)
+    if allocation is None:
         return compiled, (x, x), PRIVATE, result, arrays
-    memory, offset = place
-    parts = [memoryview(memory.file(rank))[memory.places[rank] + offset :] for rank in memory.ranks]
+    memory, offset = allocation
+    node_arrays = [memoryview(memory.file(rank))[memory.places[rank] + offset :] for rank in memory.ranks]
     location = IN_NODE + (memory.token + offset) % (OFFERING - IN_NODE)
-    return compiled_for_kind(channel, compiled, "shared"), (x, x, None, *parts), location, result, arrays
+    return compiled_for_kind(channel, compiled, "shared"), (x, x, None, *node_arrays), location, result, arrays
 
 
 def _must_not_be_written(x: UserArray) -> bool:
@@ -282,7 +282,7 @@ class Arrays:
 
     turn: Turn | None = None
     """The call's turn on the communication stream; None for host arrays."""
-    peers: ipc.Peers | None = None
+    ipc_peers: ipc.Peers | None = None
     nccl: Connection | None = None
     """The IPC links and the connection by NCCL that this rank offers for them."""
     algorithm: Any = None
@@ -302,22 +302,22 @@ class Arrays:
             self._result = x if out is None else out
             if type(out) is Parts:  # several output arrays, packed into one: return them as the user gave them
                 self._result = out.given
-        reduced = collective in _REDUCING
-        broadcasts = collective == "broadcast" and channel.rank == root
+        is_reduction = collective in _REDUCING
+        is_broadcast_root = collective == "broadcast" and channel.rank == root
         # x must be writable only if the result goes into it.
-        x_gets_result = out is None and has_result and not broadcasts
-        self.x = self.target = as_user_array(x, is_read=True, writable=x_gets_result, reduced=reduced)
+        x_gets_result = out is None and has_result and not is_broadcast_root
+        self.x = self.target = as_user_array(x, is_read=True, writable=x_gets_result, reduced=is_reduction)
         # Most broadcast algorithms also write to the root's array. If it may be read-only, give them a temporary one.
-        if broadcasts and out is None and _must_not_be_written(self.x):
+        if is_broadcast_root and out is None and _must_not_be_written(self.x):
             out = new_like(x, self.x.layout.shape)
         self._share: slice | None = None  # this rank's shard of an in-place reduce-scatter, set by `compile`
         if out is not None:
-            self.target = as_user_array(out, is_read=False, reduced=reduced)
+            self.target = as_user_array(out, is_read=False, reduced=is_reduction)
             # As in MPI's in-place forms, the root's piece may be part of the whole array: then use a (`staged`) copy.
             if collective in ("gather", "gatherv") and shares_memory(self.x, self.target):
-                self.x = as_user_array(staged(x), is_read=True)
+                self.x = as_user_array(via_temporary(x), is_read=True)
             elif collective in ("scatter", "scatterv") and shares_memory(self.x, self.target):
-                self.target = as_user_array(staged(out), is_read=False)
+                self.target = as_user_array(via_temporary(out), is_read=False)
             self._check_out(collective)
         if self.x.device is not None:
             device = device_of(self.x.flat)
@@ -326,7 +326,7 @@ class Arrays:
             if self.target is not self.x and device_of(self.target.flat) is not device:
                 # Compute into a temporary array on the GPU of x; `deliver` copies it to out.
                 self._out_on_other_gpu = self.target, Turn(device_of(self.target.flat))
-                self.target = UserArray(new_like(self.x.flat, self.target.layout.shape), reduced=reduced)
+                self.target = UserArray(new_like(self.x.flat, self.target.layout.shape), reduced=is_reduction)
             self.turn = Turn(device)  # records a CUDA event, so that the collective follows the caller's kernels
 
     def compile(
@@ -375,7 +375,7 @@ class Arrays:
             result = whole.reshape(-1)[self._share]
         return result
 
-    def quickest_result(self) -> Callable[[], Any]:
+    def result_getter(self) -> Callable[[], Any]:
         """Return `result`, or a faster equivalent for host arrays that need no copy or view."""
         result = self._result
         if self.target.packed or self._share is not None:
@@ -384,7 +384,7 @@ class Arrays:
             return lambda: mark_modified(result)
         return (lambda: result) if result is None or type(result) is ndarray else self.result
 
-    def deliver(self, turn: Turn) -> None:
+    def store_device_result(self, turn: Turn) -> None:
         """Copy a GPU collective's output from its working buffer, `target`, to the user's array, if the two differ.
 
         They differ if the user's array is not contiguous, or is on another GPU than x. Also set `_device_result`, what
@@ -399,11 +399,11 @@ class Arrays:
                 self._device_result = self.x.array.reshape(-1)[self._share]
             else:  # reshape would allocate, and could fail on this rank alone
                 self._device_result = self.x.flat[self._share]
-                turn.device.protect(self._device_result, turn.caller)  # as torch's record_stream
+                turn.device.protect(self._device_result, turn.caller_stream)  # as torch's record_stream
         if self._out_on_other_gpu is not None:  # `target` is a temporary on the GPU of x: copy it to the user's out
             out, out_turn = self._out_on_other_gpu
             turn.device.synchronize()
-            with out_turn.device.on(out_turn.caller):
+            with out_turn.device.on(out_turn.caller_stream):
                 out.family.copy_between_devices(out.flat, self.target.flat)
                 out.unpack()
                 out_turn.device.synchronize()

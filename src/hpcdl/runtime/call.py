@@ -47,7 +47,7 @@ def steps_of(
     channel: Channel,
     operation: Operation,
     bind_and_compile: Callable[[], Bound],
-    move: Callable[[], Steps] | None = None,
+    move_to_shared: Callable[[], Steps] | None = None,
     keep_alive: object = None,
     form: str = BLOCKING,
     patience_ns: int = NO_WAIT_NS,
@@ -74,7 +74,7 @@ def steps_of(
     if not compiled.has_room:  # /dev/shm is full: this rank only takes part in the check, and all fall back to messages
         location, program = NO_ROOM, None
     if location != PRIVATE:  # only an array in ordinary host memory can be moved
-        move = None
+        move_to_shared = None
     if form == BLOCKING:
         operation[ABOUT] = compiled.about  # the call's description, for reports
         call_hash = compiled.call_hash
@@ -86,16 +86,22 @@ def steps_of(
         # Check. For host arrays the C extension then runs the compiled instructions (`program`) too. The low
         # bits of the compared value give the input's kind of memory. Blocking calls share one MPI tag (PLAIN); a
         # non-blocking call gets one from its sequence number, since several may be in flight.
-        check_value = call_hash | (MOVABLE if move else location)
+        check_value = call_hash | (MOVABLE if move_to_shared else location)
         tag = PLAIN if form == BLOCKING else BY_NUMBER
         check = start_check(channel, operation, check_value, program, buffers, tag, patience_ns)
-        is_all = arrays is None and execution is None and move is None and location != NO_ROOM and not compiled.contest
-        if check.state == DONE and is_all:
+        is_kernel_only = (
+            arrays is None
+            and execution is None
+            and move_to_shared is None
+            and location != NO_ROOM
+            and not compiled.contest
+        )
+        if check.state == DONE and is_kernel_only:
             operation[CHECKED] = check.met_ns  # when the handshake ended
             return mark_modified(result)
 
         # Run what is left: for GPU arrays, everything.
-        return (yield from run_after_check(channel, operation, form, bound, check, execution, move))
+        return (yield from run_after_check(channel, operation, form, bound, check, execution, move_to_shared))
     except BaseException as error:
         # Unless all ranks raise, mark the communicator unusable, and keep alive what MPI may still write to.
         channel.interrupt(error, keep_alive, bind_and_compile, bound, execution, check)
@@ -124,7 +130,7 @@ def run_after_check(
     bound: Bound,
     check: Started,
     execution: Execution | None = None,
-    move: Callable[[], Steps] | None = None,
+    move_to_shared: Callable[[], Steps] | None = None,
 ) -> Steps:
     """Wait until the ranks have compared their calls, run the `execution` if there is one, and return the result.
 
@@ -155,13 +161,13 @@ def run_after_check(
             yield from contest.after_call(channel, operation[NUMBER], (now() - check.met_ns) / link_bytes)
         if execution is not None:
             if execution.native and queues_for_mpi:
-                execution.native.ticket = check  # it starts when this entry is first in `channel.natives`
+                execution.native.queue_entry = check  # it starts when this entry is first in `channel.natives`
             yield from execution.prepare(operation)
             # The argument is the MPI tag: a fixed one for blocking calls, and else one from the sequence number.
             yield from execution.run(PLAIN if form == BLOCKING else (yield from channel.tag(operation[NUMBER])))
         result = mark_modified(result) if arrays is None else arrays.result()
-        if move and lowest == highest:
-            yield from move()
+        if move_to_shared and lowest == highest:
+            yield from move_to_shared()
         return result
     except BaseException as error:
         channel.interrupt(error, bound, execution, check)
@@ -268,11 +274,11 @@ def start_bound(channel: Channel, capture: Callable[[], Callable[[], Bound]], ke
     try:
         bind_and_compile = capture()
     except Exception as error:
-        return start_refusing(channel, error)
+        return start_failing(channel, error)
     return when_open(channel, partial(start_nonblocking, channel, bind_and_compile, keep_alive, depth=None))
 
 
-def start_refusing(channel: Channel, error: Exception) -> Work:
+def start_failing(channel: Channel, error: Exception) -> Work:
     """Start a non-blocking call that only reports this rank's error. Return a `Work` that raises on all ranks."""
 
     def start() -> Work:
@@ -299,9 +305,9 @@ class CallRequest(NamedTuple):
 
 def steps(channel: Channel, operation: Operation, request: CallRequest) -> Steps:
     """Return the steps of a blocking call. Only one blocking call of a communicator may run at a time."""
-    *arguments, move = request
+    *arguments, move_to_shared = request
     keep_alive = storage_of(request.x), storage_of(request.out)
-    return steps_of(channel, operation, partial(bind, channel, *arguments), move, keep_alive)
+    return steps_of(channel, operation, partial(bind, channel, *arguments), move_to_shared, keep_alive)
 
 
 def run_barrier(channel: Channel) -> None:

@@ -19,8 +19,8 @@ class Chain:
     def __init__(self, plans: Iterator[Plan]) -> None:
         """Register the chain as in flight. Starting a plan already sends, so even the first is left to `drive`."""
         self._plans, self._lock = plans, TryLock()
-        self._next: Plan | None = next(plans)
-        ground = self._next.ground
+        self._plan: Plan | None = next(plans)
+        ground = self._plan.ground
         try:
             in_flight[self] = ground
             engine.wake() if engine.is_polled() else engine.alert()
@@ -36,23 +36,23 @@ class Chain:
     def _advance(self) -> bool:
         moved = False
         try:
-            while self._next is not None:
-                work = self._work = self._work or self._next.start(aside=True)
+            while self._plan is not None:
+                work = self._work = self._work or self._plan.start(aside=True)
                 moved |= work.drive()
                 if not work.has_ended:
                     break
                 work.go_on(bool)  # which raises its error
-                self._work, self._next, moved = None, next(self._plans, None), True
+                self._work, self._plan, moved = None, next(self._plans, None), True
         except Exception as error:
-            self._work, self._next, self._error = None, None, error
+            self._work, self._plan, self._error = None, None, error
         except BaseException as interrupt:  # it may have ended the iterator, which would then pass for complete
-            plan, self._work, self._next = self._next, None, None
+            plan, self._work, self._plan = self._plan, None, None
             self._error = HpcdlError(f"these collectives were interrupted half-way by {interrupt!r}")
             if plan is not None:
                 plan.ground.interrupt(interrupt, plan)
             raise
         finally:
-            if self._next is None:
+            if self._plan is None:
                 in_flight.pop(self, None)
         return moved
 

@@ -70,7 +70,7 @@ class Compiled:
         """
         position = channel.position
         self._channel = channel
-        self._in_node: list[InNode] = []
+        self._routine_lines: list[InNode] = []
         """The steps of `program` in the node's shared memory."""
         self._code = code = compile_call(signature, position)
         self.signature = signature
@@ -84,7 +84,7 @@ class Compiled:
         self.lines = code.script.length  # the number of instructions, by which the cache of plans is bounded
         if code.routine is not None:  # the whole call runs in one node's shared memory
             self.routine = code.routine.load()
-            self._in_node = [InNode(code.routine, INWARD)]
+            self._routine_lines = [InNode(code.routine, INWARD)]
         elif code.ballot is not None:  # an all-reduce whose ranks vote to give slow nodes less of the summing
             self._balanced = Balanced(channel, code)
         elif self.piggybacks:
@@ -151,11 +151,11 @@ class Compiled:
         It is `program`, unless this is a blocking call between two nodes and it is the turn of long segments.
         """
         if self.contest is not None and form == BLOCKING and self.contest.is_long(self._channel.begun + 1):
-            return self._in_long_segments
+            return self._long_segment_variant
         return self.program, self.scratch_bytes
 
     @cached_property
-    def _in_long_segments(self) -> tuple[Program, int]:
+    def _long_segment_variant(self) -> tuple[Program, int]:
         listing = with_check(compile_call(self.signature, self._code.position, long_segments=True))
         self._long_program = listing.load()
         return self._long_program, listing.scratch_bytes
@@ -165,10 +165,10 @@ class Compiled:
         """Whether this rank's slots in shared memory are long enough for the call. They grow here if they must."""
         if self._balanced is not None or self.contest is not None:  # a long call, with several programs
             return not self.in_memory or self._channel.reserve_slots(0, sys.maxsize)
-        needed = [0, 0]
-        for step in self._in_node if self.program else ():
-            needed[step.queue] = max(needed[step.queue], step.routine.written_bytes() if step.routine else 0)
-        return not any(needed) or self._channel.reserve_slots(*needed)
+        slot_bytes = [0, 0]
+        for line in self._routine_lines if self.program else ():
+            slot_bytes[line.queue] = max(slot_bytes[line.queue], line.routine.written_bytes() if line.routine else 0)
+        return not any(slot_bytes) or self._channel.reserve_slots(*slot_bytes)
 
     def for_plan(self, *, persistent: bool) -> Program:
         """Return a new kernel program of the script, without the check. A `persistent` one keeps its MPI requests."""
@@ -193,7 +193,7 @@ class Compiled:
         """Load the listing into the kernel as this plan's program, and return its number of lines."""
         self._loaded = listing.load()
         if self._code.position.has_queues:
-            self._in_node = [line for line in listing.lines if type(line) is InNode]
+            self._routine_lines = [line for line in listing.lines if type(line) is InNode]
         self.scratch_bytes = listing.scratch_bytes
         return len(listing.lines)
 
@@ -231,7 +231,7 @@ class Compiled:
         # The fast path returns a whole array, not a slice of it.
         if returns_a_view or not self.runs_in_kernel or not self.has_room:
             return None
-        writes = (
+        has_result = (
             rank == call.root if call.collective in ("reduce", "gather") else (call.collective, rank) != ("exscan", 0)
         )
         # `lent_ranges` are the node-shared allocations of `hpcdl.empty`. Arrays there go back to Python, which picks a
@@ -239,10 +239,18 @@ class Compiled:
         shared_ranges = lent_ranges if self.may_be_shared else {}
         program, next_trial = self.program, None
         if self.contest is not None:
-            program = self._in_long_segments[0] if self.contest.long_wins else program
+            program = self._long_segment_variant[0] if self.contest.long_wins else program
             next_trial = self.contest.next_trial
         blocking = program, self.about, self.call_hash | PRIVATE
-        return writes, shared_ranges, next_trial, *blocking, self.program, nonblocking_about, nonblocking_hash | PRIVATE
+        return (
+            has_result,
+            shared_ranges,
+            next_trial,
+            *blocking,
+            self.program,
+            nonblocking_about,
+            nonblocking_hash | PRIVATE,
+        )
 
 
 def _can_sum_in_place(code: Code) -> bool:
@@ -266,18 +274,18 @@ def compiled_for(channel: Channel, signature: tuple[Any, ...]) -> Compiled:
     and kind of memory. The communicator's cache is bounded both in plans and in their instructions (`lines`).
     """
     cache = channel.cache
-    found: Compiled | None = cache.get(signature)
-    if found is None:
-        found = Compiled(channel, Signature._make(signature))
+    compiled: Compiled | None = cache.get(signature)
+    if compiled is None:
+        compiled = Compiled(channel, Signature._make(signature))
         with channel.lock:
             # Evict the oldest: tracking use would cost every call more than the rare recompilation.
-            while cache and (len(cache) >= CACHED_PLANS or channel.cached_lines + found.lines > CACHED_LINES):
+            while cache and (len(cache) >= CACHED_PLANS or channel.cached_lines + compiled.lines > CACHED_LINES):
                 oldest = cache.popitem(last=False)[1]
                 channel.cached_lines -= oldest.lines
                 oldest.free()
-            cache[signature] = found
-            channel.cached_lines += found.lines
-    return found
+            cache[signature] = compiled
+            channel.cached_lines += compiled.lines
+    return compiled
 
 
 def compiled_for_kind(channel: Channel, compiled: Compiled, kind: str) -> Compiled:

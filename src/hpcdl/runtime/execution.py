@@ -71,7 +71,7 @@ class Execution:
         steps = programs.run(
             programs.program_of(self._script), self._channel.port, self.buffers, tag, self._channel.waiting
         )
-        return steps if self.native is None else self.native.after(steps)
+        return steps if self.native is None else self.native.run_after(steps)
 
     @property
     def is_program(self) -> bool:

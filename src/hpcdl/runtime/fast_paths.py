@@ -147,7 +147,7 @@ class QueuedWork(Work):
     """A non-blocking call started by the C shortcut. It gets steps only if it takes long or the check fails."""
 
     _has_steps = False
-    _deliver: Callable[[Any], Any] = staticmethod(mark_modified)
+    _make_result: Callable[[Any], Any] = staticmethod(mark_modified)
 
     def __init__(self, channel: Channel, pending: PendingCall, result: Any, keep_alive: object) -> None:
         """Register a call that the kernel has started as in flight. `keep_alive` references its arrays' memory."""
@@ -155,14 +155,14 @@ class QueuedWork(Work):
         _, _, self._operation, _ = pending
         self._operation[WAITS] = NOT_YET
         self._operation.append(NOT_YET)  # the field NEEDED
-        self._call = [(pending, result, keep_alive)]  # one thread gets to pop it, which is cheaper than a lock
+        self._unclaimed = [(pending, result, keep_alive)]  # one thread gets to pop it, which is cheaper than a lock
         in_flight[self] = channel
         if engine.idle:
             engine.wake()
 
     def is_neglected(self, before_ns: int) -> bool:
         """Return whether the call began before that time and no thread is waiting for it."""
-        return (bool(self._call) or self._has_steps) and super().is_neglected(before_ns)  # else `wait` has it
+        return (bool(self._unclaimed) or self._has_steps) and super().is_neglected(before_ns)  # else `wait` has it
 
     def wait(self) -> None:
         """Block until the call is complete, in the kernel if that is quick. Raise its error if it failed."""
@@ -172,7 +172,7 @@ class QueuedWork(Work):
 
     def _advance(self, is_done: Any) -> None:
         """Poll the kernel on the first call; from then on advance the steps, as `Work._advance` does."""
-        if self._call:
+        if self._unclaimed:
             self._try_in_kernel(NO_WAIT_NS)
         if self._has_steps:
             super()._advance(is_done)
@@ -183,10 +183,10 @@ class QueuedWork(Work):
         If it did not, create the steps that finish the call. Only the first attempt does anything.
         """
         channel = self._channel
-        references = self._call[:]  # keeps the arrays alive after an interrupt
+        references = self._unclaimed[:]  # keeps the arrays alive after an interrupt
         try:
             try:
-                pending, result, keep_alive = self._call.pop()
+                pending, result, keep_alive = self._unclaimed.pop()
             except IndexError:
                 return False
             _, _, operation, started = pending
@@ -196,12 +196,12 @@ class QueuedWork(Work):
             if started.state == DONE:
                 operation[CHECKED] = started.met_ns
                 operation[ENDED] = now()
-                self._value = result if type(result) is ndarray else self._deliver(result)
+                self._value = result if type(result) is ndarray else self._make_result(result)
                 self._done = True
                 del in_flight[self]
                 return True
             self._lock = TryLock()
-            self._steps = self._remaining(pending, result, keep_alive)
+            self._steps = self._remaining_steps(pending, result, keep_alive)
             self._has_steps = True
         except BaseException as error:
             self._fail(error, references)
@@ -209,7 +209,7 @@ class QueuedWork(Work):
                 raise  # the user's Ctrl-C
         return False
 
-    def _remaining(self, pending: PendingCall, result: Any, keep_alive: object) -> Steps:
+    def _remaining_steps(self, pending: PendingCall, result: Any, keep_alive: object) -> Steps:
         """Return the steps that finish the call."""
         compiled, buffers, operation, check = pending
         bound = compiled, buffers, PRIVATE, result, None

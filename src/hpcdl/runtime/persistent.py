@@ -74,9 +74,9 @@ def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound]) -> Plan:
         if lowest != highest or (compiled.in_memory and queues is None):
             compiled, execution = finish(fall_back_to_messages(channel, operation, PERSISTENT, bound, lowest, highest))
         tag = PLAIN if execution is None else finish(_unused_tag(channel))  # a routine sends no messages
-        made = make(channel, operation[NUMBER], tag, compiled, buffers, arrays, execution, queues)
-        channel.tags.hold(tag, made._scripts[0])  # which a closed plan drops, unless MPI may still be at work on it
-        return made
+        new_plan = _make_plan(channel, operation[NUMBER], tag, compiled, buffers, arrays, execution, queues)
+        channel.tags.hold(tag, new_plan._scripts[0])  # which a closed plan drops, unless MPI may still be at work on it
+        return new_plan
     except BaseException as error:
         channel.interrupt(error, check)
         raise
@@ -106,13 +106,13 @@ def _slot_bytes(channel: Channel, compiled: Compiled) -> tuple[int, int]:
     nbytes = channel.slot_bytes if compiled.signature.collective == "alltoallv" else whole_lines(compiled.about.nbytes)
     if compiled.piggybacks:
         collective = compiled.signature.collective
-        from_each = collective in ("gather", "scatter", "scan", "exscan")
-        nbytes *= channel.size if from_each else len(channel.node) if collective == "alltoall" else 1
+        has_piece_per_rank = collective in ("gather", "scatter", "scan", "exscan")
+        nbytes *= channel.size if has_piece_per_rank else len(channel.node) if collective == "alltoall" else 1
         return (min(nbytes, short.slot_bytes(len(channel.nodes))),) * 2
     return 0, 0 if compiled.signature.kind == "shared" else min(channel.slot_bytes, len(channel.node) * nbytes)
 
 
-def make(
+def _make_plan(
     channel: Channel,
     number: int,
     tag: int,
@@ -143,7 +143,7 @@ def make(
 
         plan = Plan(channel, [steps], arrays.result, about=about, number=number)
         if execution.native:
-            execution.native.persist()
+            execution.native.init_persistent()
             plan.requests = execution.native.persistent
     plan.scratch_bytes = (execution.device or script).scratch_bytes
     return plan
@@ -159,17 +159,17 @@ class _KernelPlan(Plan):
     ) -> None:
         """Give the plan a port on its `queues`. `call` holds the routine or program, its buffers and its tag."""
         port = new_port(channel.wire, queues, None, channel.coder)
-        work, buffers, tag = call
+        executable, buffers, tag = call
 
         def steps() -> Steps:
             arrays.x.pack()
-            started = port.start(None, work, buffers, tag, NO_WAIT_NS)
+            started = port.start(None, executable, buffers, tag, NO_WAIT_NS)
             if started.state != DONE:
                 yield channel.waiting(port, started)
 
-        super().__init__(channel, [steps], arrays.quickest_result(), about=about, number=number)
+        super().__init__(channel, [steps], arrays.result_getter(), about=about, number=number)
         self._channel = channel
-        self._kernel: Any = None if arrays.x.packed else (port, *call)
+        self._shortcut_args: Any = None if arrays.x.packed else (port, *call)
 
     def __call__(self) -> Any:
         """Run the persistent collective once, block until it ends, and return the result.
@@ -180,7 +180,7 @@ class _KernelPlan(Plan):
         """
         if self.state != "idle":
             self._refuse()  # raises: it is closed, interrupted or already running
-        if self._kernel is None:  # x is not contiguous, so take the general path
+        if self._shortcut_args is None:  # x is not contiguous, so take the general path
             operation = self.enter(depth=1)
             try:
                 return finish(self.steps())
@@ -190,7 +190,9 @@ class _KernelPlan(Plan):
         self.state = "in flight"
         try:
             started = (
-                None if in_flight else shortcut_plan(self._kernel, self.about, self.number, self.runs, KERNEL_WAIT_NS)
+                None
+                if in_flight
+                else shortcut_plan(self._shortcut_args, self.about, self.number, self.runs, KERNEL_WAIT_NS)
             )
             if started is not COMPLETED:
                 self._finish(started)  # wait for the rest of the run, or with None do all of it
@@ -201,13 +203,15 @@ class _KernelPlan(Plan):
             self._channel.interrupt(error, self)  # mark the communicator unusable, and keep the buffers alive
             raise
 
-    def _finish(self, begun: tuple[Any, ...] | None) -> None:
+    def _finish(self, pending: tuple[Any, ...] | None) -> None:
         """Wait for a run that the C shortcut has `begun`, or else do all of it."""
-        operation = begun[2] if begun else begin(self.about, self.number, self.runs, depth=2)
+        operation = pending[2] if pending else begin(self.about, self.number, self.runs, depth=2)
         try:
-            port, work, buffers, tag = begun[0] if begun else self._kernel
+            port, executable, buffers, tag = pending[0] if pending else self._shortcut_args
             started = (
-                begun[3] if begun else port.start(None, work, buffers, tag, NO_WAIT_NS if in_flight else KERNEL_WAIT_NS)
+                pending[3]
+                if pending
+                else port.start(None, executable, buffers, tag, NO_WAIT_NS if in_flight else KERNEL_WAIT_NS)
             )
             if started.state != DONE:
                 wait(self._channel.waiting(port, started))
@@ -216,4 +220,4 @@ class _KernelPlan(Plan):
 
     def close(self) -> None:
         super().close()
-        self._kernel = None
+        self._shortcut_args = None

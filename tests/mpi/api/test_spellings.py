@@ -13,7 +13,7 @@ from pretended import on_nodes
 import hpcdl
 from hpcdl import kernel
 from hpcdl.comm.channel import channel
-from hpcdl.runtime.native import OURS
+from hpcdl.runtime.native import MPI_OPS
 
 pytestmark = pytest.mark.ranks(2)
 needs_kernel = pytest.mark.skipif(not kernel.NATIVE, reason="only the C kernel has a shortcut")
@@ -104,7 +104,7 @@ def test_other_spellings_of_operations_inputs_and_counts_reach_it_too(comm, node
     inputs = [np.int64(comm.rank + 2), read_only(np.array([comm.rank + 2])), np.array([comm.rank + 2]).view(Subclass)]
     with on_nodes(comm, nodes) as on:
         plainest, y = python_calls(on, partial(hpcdl.allreduce, np.ones(1), on)), np.zeros(1, int)
-        for name, op in OURS.items():
+        for name, op in MPI_OPS.items():
             assert python_calls(on, partial(hpcdl.allreduce, inputs[2], on, op=op, out=y)) == plainest, name
             assert y[0] == comm.allreduce(comm.rank + 2, op), name
         for x in inputs:

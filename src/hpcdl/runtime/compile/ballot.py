@@ -36,55 +36,57 @@ class Ballot:
         `group` has one rank of each node. `spared` are the indices of those that get no part of the vector to add, with
         the reasons. `polled` is set for a persistent plan, which may be advanced only now and then.
         """
-        self.group, self.spared, self.polled, self._me = group, spared, polled, group.index(rank)
+        self.group, self.spared, self.polled, self._my_place = group, spared, polled, group.index(rank)
         self.shares = tuple(int(place not in spared) for place in range(len(group))) if spared else None
-        self.goes_ahead = "late" in spared.values() and self.owns(rank)
+        self.starts_early = "late" in spared.values() and self.is_owner(rank)
         """Whether this rank exchanges terms with the other owners before a late node has entered the call."""
-        self._times_check = self._has_voted = False
-        self._vote = Struct(f"<??6xQ{len(group)}I{-len(group) % 4 * 4}x")  # whole elements of any type
-        self._head = whole_lines(TIMES.size + self._vote.size)
+        self._is_check_timed = self._has_voted = False
+        self._vote_format = Struct(f"<??6xQ{len(group)}I{-len(group) % 4 * 4}x")  # whole elements of any type
+        self._header_bytes = whole_lines(TIMES.size + self._vote_format.size)
 
     @staticmethod
-    def pays(nodes: int, nbytes: int) -> bool:
+    def is_worthwhile(nodes: int, nbytes: int) -> bool:
         """Return whether an all-reduce of `nbytes` on this many nodes is suited to moving work away from slow ones."""
         return nodes in NODES and nbytes >= LEAST_BYTES * nodes
 
-    def owns(self, rank: int) -> bool:
+    def is_owner(self, rank: int) -> bool:
         """Return whether a rank adds up a part of the vector, that is, its node is not left out as slow or late."""
         return self.group.index(rank) not in self.spared
 
-    def prepare(self, script: Script, segment: int, count: int, depth: int) -> None:
+    def reserve_scratch(self, script: Script, segment: int, count: int, depth: int) -> None:
         """Reserve scratch for each node's arrival times, timing report and last sum, and choose the segments to time.
 
         A rank's part of the vector has `count` segments of up to `segment` elements, of which `depth` are in flight.
         """
-        self._origin, self._stride = script.scratch_bytes, self._head + whole_lines(segment * script.itemsize)
+        self._origin, self._stride = script.scratch_bytes, self._header_bytes + whole_lines(segment * script.itemsize)
         script.scratch_bytes += len(self.group) * self._stride
-        self._few_in_flight, self._windows = depth < SAMPLES, count / depth
-        if count < SAMPLES or self.goes_ahead:
-            self._timed = [0]
+        self._few_in_flight, self._window_count = depth < SAMPLES, count / depth
+        if count < SAMPLES or self.starts_early:
+            self._timed_segments = [0]
         elif self._few_in_flight:  # the first window shows lateness, not a rate
-            self._timed = [0, *range(depth, count, -(-(count - depth) // SAMPLES))]
+            self._timed_segments = [0, *range(depth, count, -(-(count - depth) // SAMPLES))]
         else:
-            self._timed = [0, min(count, depth) - 1]
+            self._timed_segments = [0, min(count, depth) - 1]
 
-    def watch(self, script: Script, message: int, peer: int, number: int) -> None:
+    def time_receive(self, script: Script, message: int, peer: int, segment: int) -> None:
         """Have the receive `message` timed, if segment `number` is among those sampled to detect slow peers.
 
         When it was awaited and when it arrived are then stored in 16 bytes of the peer's timestamps in the scratch.
         """
-        if number in self._timed:
-            script.watched[message] = self._times_at(self.group.index(peer)) + 16 * (1 + self._timed.index(number))
+        if segment in self._timed_segments:
+            script.watched[message] = self._timestamps_offset(self.group.index(peer)) + 16 * (
+                1 + self._timed_segments.index(segment)
+            )
 
-    def watch_check(self, peer: int) -> int:
+    def time_check_message(self, peer: int) -> int:
         """Return the scratch offset at which to record when a peer's first message, that of the call check, arrives.
 
         From now on that time counts as the peer's entry into the call.
         """
-        self._times_check = True
-        return self._times_at(self.group.index(peer))
+        self._is_check_timed = True
+        return self._timestamps_offset(self.group.index(peer))
 
-    def exchange(
+    def exchange_last_sums(
         self,
         script: Script,
         final: Region,
@@ -100,36 +102,39 @@ class Ballot:
 
         def post(kind: type[Post], peer: int, owner: int, piece: Span) -> int:
             """Append the Isend or Irecv of node `owner`'s timing report and sum. Only the sum counts as sent data."""
-            place = SCRATCH, self._last_sum(owner)[1] - self._vote.size, NOT_WIDENED
-            script.sent_bytes -= self._vote.size * (kind is Isend)
-            return post_segment(kind, place, piece.size + self._vote.size // script.itemsize, peer)
+            place = SCRATCH, self._last_sum_operand(owner)[1] - self._vote_format.size, NOT_WIDENED
+            script.sent_bytes -= self._vote_format.size * (kind is Isend)
+            return post_segment(kind, place, piece.size + self._vote_format.size // script.itemsize, peer)
 
         if sent and not self._has_voted:
             self._has_voted, piece = True, sent[0][1]
             script.lines.append(Callback(self._cast_vote))
-            script.move(self._last_sum(self._me), (final.at(piece.lo),), piece.size)
+            script.move(self._last_sum_operand(self._my_place), (final.at(piece.lo),), piece.size)
         script.begin_round()
         posted = [post(Irecv, peer, self.group.index(peer), piece) for peer, piece in received]
-        script.wait(posted + [post(Isend, peer, self._me, piece) for peer, piece in sent])
+        script.wait(posted + [post(Isend, peer, self._my_place, piece) for peer, piece in sent])
         for peer, piece in received:
-            script.move(final.at(piece.lo), (self._last_sum(self.group.index(peer)),), piece.size)
+            script.move(final.at(piece.lo), (self._last_sum_operand(self.group.index(peer)),), piece.size)
 
     def votes(self, scratch: Any) -> dict[int, Vote]:
         """Return each adding node's report on slow and late peers, by its index, from a finished call's scratch."""
         owners = (place for place in range(len(self.group)) if place not in self.spared)
-        found = {place: self._vote.unpack_from(scratch, self._last_sum(place)[1] - self._vote.size) for place in owners}
-        return {place: Vote(veto, narrow, late, took_us) for place, (veto, narrow, late, *took_us) in found.items()}
+        fields = {
+            place: self._vote_format.unpack_from(scratch, self._last_sum_operand(place)[1] - self._vote_format.size)
+            for place in owners
+        }
+        return {place: Vote(veto, narrow, late, took_us) for place, (veto, narrow, late, *took_us) in fields.items()}
 
-    def _times_at(self, place: int) -> int:
+    def _timestamps_offset(self, place: int) -> int:
         """Return the scratch offset of the timestamps recorded for the messages from node number `place`."""
         return self._origin + place * self._stride
 
-    def _last_sum(self, place: int) -> Operand:
+    def _last_sum_operand(self, place: int) -> Operand:
         """Return the scratch location of the last reduced segment of node number `place`.
 
         It directly follows that node's report on slow peers, so that both travel as one message.
         """
-        return SCRATCH, self._times_at(place) + self._head, NOT_WIDENED
+        return SCRATCH, self._timestamps_offset(place) + self._header_bytes, NOT_WIDENED
 
     def _cast_vote(self, _: Transfer, buffers: tuple[Any, ...]) -> bool:
         """Write a report to the scratch: which peers entered the all-reduce late, and how long each one's data took.
@@ -139,24 +144,24 @@ class Ballot:
         scratch, size, entered_ns = buffers[SCRATCH], len(self.group), {}
         took_us = [0] * size
         for place in range(size):
-            if place != self._me:
-                times = TIMES.unpack_from(scratch, self._times_at(place))
-                entered_ns[place] = times[1 if self._times_check else 3]
-                took_us[place] = min(max(0, int(self._took_ns(place, times)) // 1000), 2**32 - 1)
-        mine = not settings.REBALANCE, self._few_in_flight, late_places(entered_ns, now(), self.spared), *took_us
-        self._vote.pack_into(scratch, self._last_sum(self._me)[1] - self._vote.size, *mine)
+            if place != self._my_place:
+                times = TIMES.unpack_from(scratch, self._timestamps_offset(place))
+                entered_ns[place] = times[1 if self._is_check_timed else 3]
+                took_us[place] = min(max(0, int(self._delivery_ns(place, times)) // 1000), 2**32 - 1)
+        vote = not settings.REBALANCE, self._few_in_flight, late_places(entered_ns, now(), self.spared), *took_us
+        self._vote_format.pack_into(scratch, self._last_sum_operand(self._my_place)[1] - self._vote_format.size, *vote)
         return True
 
-    def _took_ns(self, place: int, times: Sequence[int]) -> float:
+    def _delivery_ns(self, place: int, times: Sequence[int]) -> float:
         """Estimate how long node number `place` took to deliver its data, from pairs of (awaited, arrived) `times`.
 
         With few segments in flight, scale up the mean wait for one. Else take the time from the first to the last
         arrival of the receives that were posted together at the start. Return 0 without samples.
         """
-        samples = times[4 : 2 + 2 * len(self._timed)]
+        samples = times[4 : 2 + 2 * len(self._timed_segments)]
         if not samples:
             return 0
         if self._few_in_flight:
-            return (sum(samples[1::2]) - sum(samples[::2])) / (len(samples) / 2) * self._windows
+            return (sum(samples[1::2]) - sum(samples[::2])) / (len(samples) / 2) * self._window_count
         owners = len(self.group) - len(self.spared)
         return (samples[1] - times[3]) * owners / (owners - (place not in self.spared))  # its receivers share its link

@@ -40,21 +40,21 @@ def write(
     where all ranks get the whole result, each node's ranks exchange their slices.
     """
     size, whole, target = sum(map(len, nodes)), Span(0, vectors.n), vectors.target
-    between, ranks = _between_nodes(algorithm, nodes, call.root, rank, order, pacing)
-    every = cut(whole, min(map(len, nodes)))
-    members = sorted(range(len(ranks)), key=ranks.__getitem__)
-    lanes = [every[member] if member < len(every) else Span(0, 0) for member in members]
-    mine, in_place = lanes[node.me], call.kind == "shared"
+    inter_node, ranks = _inter_node_stage(algorithm, nodes, call.root, rank, order, pacing)
+    slices = cut(whole, min(map(len, nodes)))
+    lane_indices = sorted(range(len(ranks)), key=ranks.__getitem__)
+    lanes = [slices[index] if index < len(slices) else Span(0, 0) for index in lane_indices]
+    my_lane, in_place = lanes[node.me], call.kind == "shared"
     if call.op is not None:
-        source, total = vectors.source, _node_sum_region(script, vectors, mine)
-        vectors = vectors._replace(source=total, summed=True)
+        source, node_sum = vectors.source, _node_sum_region(script, vectors, my_lane)
+        vectors = vectors._replace(source=node_sum, summed=True)
         script.in_node(
-            node.in_place(mine, total, copy=False) if in_place else node.reduce_scatter(lanes, source, total)
+            node.in_place(my_lane, node_sum, copy=False) if in_place else node.reduce_scatter(lanes, source, node_sum)
         )
-    schedule = collectives.program(call.collective, between, range(size), rank, whole, call.root, call.edges)
-    messages.write(script, schedule, between, vectors, rank, size, size if call.op == "mean" else 1, pacing)
+    schedule = collectives.program(call.collective, inter_node, range(size), rank, whole, call.root, call.edges)
+    messages.write(script, schedule, inter_node, vectors, rank, size, size if call.op == "mean" else 1, pacing)
     if call.collective not in ("reduce", "reduce_scatter"):
-        script.in_node(node.in_place(mine, target, add=False) if in_place else node.allgather(lanes, target, target))
+        script.in_node(node.in_place(my_lane, target, add=False) if in_place else node.allgather(lanes, target, target))
 
 
 def is_streamed_by_node(algorithm: Algorithm) -> bool:
@@ -78,19 +78,19 @@ def write_streamed(
     an all-reduce each node passes the result back to all its ranks.
     """
     size, whole = sum(map(len, nodes)), Span(0, vectors.n)
-    between, ranks = _between_nodes(algorithm, nodes, call.root, rank, None, pacing)
-    lanes, by_lanes = _lanes(algorithm, nodes), algorithm.all_lanes
-    inside = replace(FLAT["stream"], gather=partial(direct, owners=lanes)) if by_lanes else FLAT["tree"]
-    rounds, mine = drain(inside.gather(ranks, ranks.index(rank), whole))
-    total, pacing_in_node = _node_sum_region(script, vectors, mine), pacing._replace(mirrored=False, ballot=None)
-    adding = vectors._replace(target=total, held=mine)
-    messages.write(script, RankSchedule(rounds, mine, []), inside, adding, rank, size, 1, pacing_in_node)
-    schedule = collectives.program(call.collective, between, range(size), rank, whole, call.root, call.edges)
-    summed = vectors._replace(source=total, summed=True)
-    messages.write(script, schedule, between, summed, rank, size, divisor, pacing)
+    inter_node, ranks = _inter_node_stage(algorithm, nodes, call.root, rank, None, pacing)
+    lanes, uses_all_lanes = _lane_count(algorithm, nodes), algorithm.all_lanes
+    intra_node = replace(FLAT["stream"], gather=partial(direct, owners=lanes)) if uses_all_lanes else FLAT["tree"]
+    rounds, my_lane = drain(intra_node.reduce_scatter(ranks, ranks.index(rank), whole))
+    node_sum, pacing_in_node = _node_sum_region(script, vectors, my_lane), pacing._replace(mirrored=False, ballot=None)
+    node_vectors = vectors._replace(target=node_sum, held=my_lane)
+    messages.write(script, RankSchedule(rounds, my_lane, []), intra_node, node_vectors, rank, size, 1, pacing_in_node)
+    schedule = collectives.program(call.collective, inter_node, range(size), rank, whole, call.root, call.edges)
+    summed = vectors._replace(source=node_sum, summed=True)
+    messages.write(script, schedule, inter_node, summed, rank, size, divisor, pacing)
     if call.collective == "allreduce":
         messages.write(
-            script, RankSchedule([], Span(0, 0), mirror(rounds)), inside, vectors, rank, size, 1, pacing_in_node
+            script, RankSchedule([], Span(0, 0), mirror(rounds)), intra_node, vectors, rank, size, 1, pacing_in_node
         )
 
 
@@ -99,30 +99,30 @@ def lane_of(algorithm: Algorithm, nodes: Nodes, rank: int, n: int) -> tuple[list
 
     Both are empty if this rank does no work between the nodes.
     """
-    ordered, lanes = places_by_node(tuple(range(sum(map(len, nodes)))), nodes), _lanes(algorithm, nodes)
-    member = next(places.index(rank) for places in ordered if rank in places)
-    if member >= lanes:
+    node_ranks, lanes = places_by_node(tuple(range(sum(map(len, nodes)))), nodes), _lane_count(algorithm, nodes)
+    local_rank = next(places.index(rank) for places in node_ranks if rank in places)
+    if local_rank >= lanes:
         return [], Span(0, 0)
-    return [places[member] for places in ordered], block(Span(0, n), lanes, member)
+    return [places[local_rank] for places in node_ranks], block(Span(0, n), lanes, local_rank)
 
 
-def _lanes(algorithm: Algorithm, nodes: Nodes) -> int:
+def _lane_count(algorithm: Algorithm, nodes: Nodes) -> int:
     """Return how many ranks of each node communicate between the nodes, each for one slice (lane) of the vector."""
     return min(map(len, nodes)) if algorithm.all_lanes else 1
 
 
-def _node_sum_region(script: Script, vectors: Vectors, mine: Span) -> Region:
+def _node_sum_region(script: Script, vectors: Vectors, lane: Span) -> Region:
     """Return where to keep the node's partial sum of the span `mine`: in the result, or else in new scratch.
 
     Scratch is needed for float32 sums of 16-bit floats, and if the result has no room for the whole vector.
     """
     wide = widens(script.dtype, script.op)
     if wide or vectors.held.size != vectors.n:
-        return script.reserve(mine.size, first=mine.lo, wide=wide)
+        return script.reserve(lane.size, first=lane.lo, wide=wide)
     return vectors.target
 
 
-def _between_nodes(
+def _inter_node_stage(
     algorithm: Algorithm, nodes: Nodes, root: int, rank: int, order: tuple[int, ...] | None, pacing: Pacing
 ) -> tuple[Algorithm, list[int]]:
     """Return the inter-node stage of a two-level algorithm, and this node's ranks in the order of their slices.
@@ -130,23 +130,25 @@ def _between_nodes(
     The vector is cut into slices, each reduced across the nodes by one rank per node; nodes found slow or late do none
     of the adding. Ranks are counted from the root, in `order` if that is given.
     """
-    size, lanes, flat = sum(map(len, nodes)), _lanes(algorithm, nodes), FLAT[algorithm.flat.name]
+    size, lanes, flat = sum(map(len, nodes)), _lane_count(algorithm, nodes), FLAT[algorithm.flat.name]
     if pacing.ballot and pacing.ballot.shares:
         flat = with_shares(flat, pacing.ballot.shares)
     ranks = starting_at(order if order and flat.stages else tuple(range(size)), root)
-    ordered = places_by_node(ranks, nodes)
+    node_places = places_by_node(ranks, nodes)
 
-    def find(wanted: int) -> tuple[int, int]:
+    def locate(rank_to_find: int) -> tuple[int, int]:
         """Return the number of a rank's node, and the rank's index within that node."""
-        place = ranks.index(wanted)
-        return next((number, places.index(place)) for number, places in enumerate(ordered) if place in places)
+        place = ranks.index(rank_to_find)
+        return next(
+            (node_index, places.index(place)) for node_index, places in enumerate(node_places) if place in places
+        )
 
-    def gather(group: Sequence[int], me: int, span: Span) -> Rounds:
+    def reduce_scatter(group: Sequence[int], me: int, span: Span) -> Rounds:
         """Yield the rounds that reduce a rank's slice of the vector across the nodes; none if it has no slice."""
-        number, member = find(group[me])
-        if member >= lanes:
+        node_index, local_rank = locate(group[me])
+        if local_rank >= lanes:
             return Span(span.lo, span.lo)
-        owners = [ranks[places[member]] for places in ordered]
-        return (yield from flat.gather(owners, number, block(span, lanes, member)))
+        owners = [ranks[places[local_rank]] for places in node_places]
+        return (yield from flat.reduce_scatter(owners, node_index, block(span, lanes, local_rank)))
 
-    return replace(algorithm, gather=gather), [ranks[place] for place in ordered[find(rank)[0]]]
+    return replace(algorithm, gather=reduce_scatter), [ranks[place] for place in node_places[locate(rank)[0]]]

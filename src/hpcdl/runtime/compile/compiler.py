@@ -25,9 +25,9 @@ from hpcdl.runtime.compile.ballot import Ballot
 from hpcdl.runtime.compile.messages import segment_between_nodes
 from hpcdl.runtime.compile.one_node import node_writer, routine_of
 from hpcdl.runtime.compile.pacing import Pacing
-from hpcdl.runtime.compile.places import as_radix, by_peer, divisor_of, vectors_of
+from hpcdl.runtime.compile.places import as_radix, divisor_of, pieces_by_peer, vectors_of
 from hpcdl.runtime.compile.script import Script, Vectors, whole_lines
-from hpcdl.runtime.compile.selection import can_piggyback, chosen, requested, shares_memory
+from hpcdl.runtime.compile.selection import can_piggyback, choose_algorithm, requested_algorithm, shares_memory
 from hpcdl.runtime.compile.signature import AUTO, Signature
 from hpcdl.tuning import segments
 from hpcdl.tuning.coding import CODED_TYPES
@@ -88,10 +88,10 @@ def compile_call(
     call = signature.in_bytes(position.size)  # a type that is only copied, such as a record, is treated as bytes
     n = sum(call.counts.sent) if call.collective == "alltoallv" else prod(call.common_shape)
     # The algorithm that the user asked for (None for auto), and its name for that verification.
-    named_algorithm, compared_name = requested(call, position)
+    named_algorithm, compared_name = requested_algorithm(call, position)
     # Only `radix`, the algorithm for short arrays, can carry its data in those messages.
     is_short = (named_algorithm is None or named_algorithm.writer is Writer.RADIX) and can_piggyback(call, position, n)
-    algorithm = chosen(named_algorithm, call, position, n * ITEMSIZES[call.dtype], is_short=is_short)
+    algorithm = choose_algorithm(named_algorithm, call, position, n * ITEMSIZES[call.dtype], is_short=is_short)
     code = Code(
         call, position, n, compared_name, algorithm, is_short, persistent, spared or {}, Script(call.dtype, call.op)
     )
@@ -112,7 +112,7 @@ def may_take_long_segments(code: Code) -> bool:
     if len(position.nodes) != 2 or not position.over_tcp or call.kind not in HOST or code.ballot is not None:
         return False
     has_segments = isinstance(code.algorithm, Algorithm) and not isinstance(call.algorithm, relay.Relayed)
-    return has_segments and call.collective in messages.BOTH_WAYS and _bytes_of_lane(code) >= segments.LEAST_BYTES
+    return has_segments and call.collective in messages.BOTH_WAYS and _lane_bytes(code) >= segments.LEAST_BYTES
 
 
 def write_messages(code: Code) -> None:
@@ -125,9 +125,9 @@ def write_messages(code: Code) -> None:
         return
     vectors = _copy_input_to_result(code)
     has_copy = bool(code.script.lines)
-    if not _write_for_gpus(code, vectors):
+    if not _try_write_for_gpus(code, vectors):
         _write_rounds(code, vectors)
-    if has_copy and code.call.kind in HOST and not _schedule_of(code).own:  # `own`: user-defined
+    if has_copy and code.call.kind in HOST and not _reordered_algorithm(code).own:  # `own`: user-defined
         messages.send_before_copying(code.script)
 
 
@@ -137,7 +137,7 @@ def write_stream(code: Code) -> None:
     With one rank per node, a long all-reduce also times its peers, so that later calls can relieve slow nodes.
     """
     if code.position.size == len(code.position.nodes):
-        _open_ballot(code, [*range(code.position.size)], code.n)
+        _enable_rebalancing(code, [*range(code.position.size)], code.n)
     write_messages(code)
 
 
@@ -148,7 +148,7 @@ def write_hierarchy(code: Code) -> None:
     """
     call = code.call
     position = code.position
-    algorithm = _schedule_of(code)
+    algorithm = _reordered_algorithm(code)
     code.in_memory = algorithm.all_lanes and shares_memory(call, position)
     if code.in_memory and len(position.nodes) == 1:
         write_shared(code)
@@ -156,12 +156,12 @@ def write_hierarchy(code: Code) -> None:
     is_streamed = by_node.is_streamed_by_node(algorithm)
     if is_streamed and call.collective == "allreduce":
         group, lane = by_node.lane_of(algorithm, position.nodes, position.rank, code.n)
-        _open_ballot(code, group, lane.size)
+        _enable_rebalancing(code, group, lane.size)
     script = code.script
     vectors = _copy_input_to_result(code)
     nodes = position.nodes
     rank = position.rank
-    if _write_for_gpus(code, vectors):
+    if _try_write_for_gpus(code, vectors):
         return
     if code.in_memory:
         node = node_writer(call, position)
@@ -189,23 +189,25 @@ def write_radix(code: Code) -> None:
     position = code.position
     script = code.script
     is_short = code.is_short
-    rides = is_short and not code.persistent
+    piggybacks = is_short and not code.persistent
     check = position.check
     code.in_memory = is_short and shares_memory(call, position)
     nodes = check.nodes if is_short else tuple(zip(range(position.size)))
     schedule, placement = as_radix(call, code.n, position.rank, nodes)
-    if _goes_unpacked(code):
-        radix.Loader(script, schedule, position.rank, placement, None).write_unpacked()
+    if _sends_unpacked(code):
+        radix.CargoBuilder(script, schedule, position.rank, placement, None).write_unpacked()
         return
-    script.scratch_bytes = check.scratch_bytes if rides else 0
-    cargo = radix.Loader(script, schedule, position.rank, placement, check.inboxes if rides else None).cargo()
-    if rides:
+    script.scratch_bytes = check.scratch_bytes if piggybacks else 0
+    cargo = radix.CargoBuilder(
+        script, schedule, position.rank, placement, check.inboxes if piggybacks else None
+    ).cargo()
+    if piggybacks:
         code.cargo = cargo
     else:
         radix.write(script, cargo)
 
 
-def _goes_unpacked(code: Code) -> bool:
+def _sends_unpacked(code: Code) -> bool:
     """Return whether a short call's messages go straight from array to array, which changes no bit.
 
     They can if each has one piece. A plan has no check to ride on, and on a fabric a round costs less than long copies.
@@ -246,7 +248,7 @@ WRITERS: dict[Writer, Callable[[Code], None]] = {
 }
 
 
-def _schedule_of(code: Code) -> Algorithm:
+def _reordered_algorithm(code: Code) -> Algorithm:
     """Return the call's algorithm, with its ranks reordered so that those on one network switch are adjacent."""
     assert isinstance(code.algorithm, Algorithm)
     return reordered(code.algorithm, code.position.switch_order, code.call.collective)
@@ -259,7 +261,7 @@ def _rank_schedule(code: Code) -> RankSchedule:
     """
     call = code.call
     position = code.position
-    algorithm = _schedule_of(code)  # the algorithm for all ranks, reordered to suit the network's switches
+    algorithm = _reordered_algorithm(code)  # the algorithm for all ranks, reordered to suit the network's switches
     # In earlier calls the ranks may have voted that some nodes are slow or late. Those have a share of 0 and the others
     # of 1, so that only the others get a part of the vector to add.
     if code.ballot and code.ballot.shares:
@@ -279,10 +281,12 @@ def _write_rounds(code: Code, vectors: Vectors) -> None:
     rank = code.position.rank
     size = code.position.size
     divisor = divisor_of(code.call, rank, size)
-    messages.write(code.script, _rank_schedule(code), _schedule_of(code), vectors, rank, size, divisor, _pacing(code))
+    messages.write(
+        code.script, _rank_schedule(code), _reordered_algorithm(code), vectors, rank, size, divisor, _pacing(code)
+    )
 
 
-def _write_for_gpus(code: Code, vectors: Vectors) -> bool:
+def _try_write_for_gpus(code: Code, vectors: Vectors) -> bool:
     """Append instructions to `code.script` that start all messages of a round at once, if that suits this GPU call.
 
     Return whether it did; if not, the caller generates the usual ones, which receive and add a few segments at a time.
@@ -293,7 +297,7 @@ def _write_for_gpus(code: Code, vectors: Vectors) -> bool:
     call = code.call
     rank = code.position.rank
     size = code.position.size
-    algorithm = _schedule_of(code)
+    algorithm = _reordered_algorithm(code)
     adds_in_rank_order = algorithm.ordered and call.op is not None and len(code.position.nodes) == 1
     by_mpi = call.kind == "device" and 2 < size <= messages.PEERS
     if call.kind != "nccl" and not (by_mpi and (adds_in_rank_order or widens(call.dtype, call.op))):
@@ -310,7 +314,7 @@ def _write_pairwise(code: Code) -> None:
     rank = code.position.rank
     size = code.position.size
     write = rounds.write_pairwise if code.call.kind == "nccl" else messages.write_pairwise
-    write(code.script, *by_peer(code.call, code.n, rank, size), rank, size)
+    write(code.script, *pieces_by_peer(code.call, code.n, rank, size), rank, size)
 
 
 def _copy_input_to_result(code: Code) -> Vectors:
@@ -329,7 +333,7 @@ def _copy_input_to_result(code: Code) -> Vectors:
     return vectors
 
 
-def _open_ballot(code: Code, group: list[int], length: int) -> None:
+def _enable_rebalancing(code: Code, group: list[int], length: int) -> None:
     """Enable load balancing between nodes (`code.ballot`) if the call is a long enough all-reduce in host memory.
 
     The ranks of `group`, which reduce `length` elements together, then time each other's messages, so that later calls
@@ -337,12 +341,16 @@ def _open_ballot(code: Code, group: list[int], length: int) -> None:
     """
     call = code.call
     position = code.position
-    if call.collective == "allreduce" and call.kind in HOST and Ballot.pays(len(group), length * code.script.itemsize):
+    if (
+        call.collective == "allreduce"
+        and call.kind in HOST
+        and Ballot.is_worthwhile(len(group), length * code.script.itemsize)
+    ):
         code.ballot = Ballot(group, position.rank, code.spared, polled=code.persistent)
         code.script.scratch_bytes = whole_lines(position.check.scratch_bytes)  # terms may arrive during the check
 
 
-def _bytes_of_lane(code: Code) -> int:
+def _lane_bytes(code: Code) -> int:
     """Return the bytes of the vector, or of the slice that each rank of a node exchanges in a two-level algorithm."""
     lanes = min(code.position.shape.sizes) if code.algorithm.all_lanes else 1
     return code.n * code.script.itemsize // lanes
@@ -361,7 +369,7 @@ def _pacing(code: Code) -> Pacing:
     segment_bytes = None
     coded_peers = set[int]()
     if len(position.nodes) > 1 and call.kind in HOST:
-        nodes, nbytes = len(position.nodes), _bytes_of_lane(code)
+        nodes, nbytes = len(position.nodes), _lane_bytes(code)
         segment_bytes = segment_between_nodes(call.collective, code.algorithm, nodes, nbytes, tcp=position.over_tcp)
         if code.is_sent_in_halves:
             segment_bytes = TCP_EAGER_BYTES

@@ -56,41 +56,41 @@ def opening_of(code: Code) -> Opening:
         return {}
     if not isinstance(algorithm, Algorithm) or algorithm.writer is not Writer.MESSAGES or position.size > MOST_RANKS:
         return {}
-    nodes, slot = check.nodes, slot_bytes(len(check.nodes))
+    nodes, slot_size = check.nodes, slot_bytes(len(check.nodes))
     # The vector must be too short to be reduced in stripes, and a node's inputs must fit its slots.
-    longest = message_writer.SEGMENT_BYTES
+    max_bytes = message_writer.SEGMENT_BYTES
     if position.has_queues:
-        longest = min(longest, slot) if position.memory else 0
-    if len(nodes) == 1 or code.n * code.script.itemsize > longest:
+        max_bytes = min(max_bytes, slot_size) if position.memory else 0
+    if len(nodes) == 1 or code.n * code.script.itemsize > max_bytes:
         return {}
     room = min(check.room, TCP_EAGER_BYTES if code.is_sent_in_halves else EAGER_BYTES)
-    gather, ranks = reordered(algorithm, position.switch_order).gather, range(position.size)
-    first_of, itemsize = {rank: node[0] for node in nodes for rank in node}, _itemsize(code)
-    opening, between, arriving = defaultdict(list), Counter[tuple[int, int]](), Counter[int]()
-    for node, targets in zip(nodes, _targets(nodes), strict=True):
-        for message in _leaving(node, lambda rank: gather(ranks, rank, Span(0, code.n))):
-            pair, nbytes = (node[0], target := first_of[message.receiver]), message.span.size * itemsize
+    reduce_scatter, ranks = reordered(algorithm, position.switch_order).reduce_scatter, range(position.size)
+    leader_of, itemsize = {rank: node[0] for node in nodes for rank in node}, _itemsize(code)
+    opening, pair_bytes, forwarded_bytes = defaultdict(list), Counter[tuple[int, int]](), Counter[int]()
+    for node, targets in zip(nodes, _targets_in_check(nodes), strict=True):
+        for message in _messages_leaving_node(node, lambda rank: reduce_scatter(ranks, rank, Span(0, code.n))):
+            pair, nbytes = (node[0], target := leader_of[message.receiver]), message.span.size * itemsize
             opening[pair].append(message)
-            between[pair] += nbytes
-            arriving[target] += nbytes * (message.receiver != target)
-            if target not in targets or between[pair] > room or arriving[target] > slot:
+            pair_bytes[pair] += nbytes
+            forwarded_bytes[target] += nbytes * (message.receiver != target)
+            if target not in targets or pair_bytes[pair] > room or forwarded_bytes[target] > slot_size:
                 return {}
     return opening
 
 
 def with_opening(code: Code, opening: Opening) -> tuple[list[Line], int]:
     """Return a call's lines and the size of their scratch: the check with the opening, then the rest of the script."""
-    check, rank, loader = code.position.check, code.position.rank, _Loader(code, opening)
-    cargo, start = loader.cargo(), loader.script.scratch_bytes
-    riders = defaultdict[tuple[type, int], deque[Operand | None]](deque)
+    check, rank, builder = code.position.check, code.position.rank, _CargoBuilder(code, opening)
+    cargo, scratch_offset = builder.cargo(), builder.script.scratch_bytes
+    piggybacked = defaultdict[tuple[type, int], deque[Operand | None]](deque)
     for message in (message for messages in opening.values() for message in messages if message.sender == rank):
-        riders[Isend, message.receiver].append(None)
-    for sender, place in loader.arrived:
-        riders[Irecv, sender].append(place)
-    rest = _without(riders, pipelined(code.script), check.messages, _itemsize(code), start)
+        piggybacked[Isend, message.receiver].append(None)
+    for sender, place in builder.arrived:
+        piggybacked[Irecv, sender].append(place)
+    rest = _without_piggybacked(piggybacked, pipelined(code.script), check.messages, _itemsize(code), scratch_offset)
     if code.is_sent_in_halves and code.algorithm.name == "ring":
         rest = _adding_from_inbox(rest)
-    return [*check.lines(cargo), *rest], start + code.script.scratch_bytes
+    return [*check.lines(cargo), *rest], scratch_offset + code.script.scratch_bytes
 
 
 def _adding_from_inbox(lines: Iterable[Line]) -> Iterator[Line]:
@@ -105,13 +105,13 @@ def _adding_from_inbox(lines: Iterable[Line]) -> Iterator[Line]:
             yield line._replace(sources=tuple(copied.get(source, source) for source in line.sources))
 
 
-def _targets(nodes: Nodes) -> Iterator[set[int]]:
+def _targets_in_check(nodes: Nodes) -> Iterator[set[int]]:
     """Yield for each node the ranks to which it sends in the check."""
-    for number in range(len(nodes)):
-        yield {nodes[target][0] for each in exchanges(len(nodes), number) for target in each.targets}
+    for node_index in range(len(nodes)):
+        yield {nodes[target][0] for exchange in exchanges(len(nodes), node_index) for target in exchange.targets}
 
 
-def _leaving(node: Sequence[int], rounds_of: Callable[[int], Rounds]) -> list[ScheduledSend]:
+def _messages_leaving_node(node: Sequence[int], rounds_of: Callable[[int], Rounds]) -> list[ScheduledSend]:
     """Play a node's ranks until each waits for another node. Return the messages that have left the node by then."""
     sent, unread = list[ScheduledSend](), defaultdict[tuple[int, int], deque[ScheduledSend]](deque)
 
@@ -149,7 +149,7 @@ def _itemsize(code: Code) -> int:
     return 4 if _sends_float32(code) else code.script.itemsize
 
 
-class _Loader:
+class _CargoBuilder:
     """Builds one rank's `Cargo` for an opening. `script` counts the scratch, which begins with the check's."""
 
     def __init__(self, code: Code, opening: Opening) -> None:
@@ -164,13 +164,13 @@ class _Loader:
     def cargo(self) -> Cargo:
         """Return what the rank does in the check. The other ranks of a node reach its first through their slots."""
         packing, sent = self._pack() if self._rank == self._node[0] else ([], {})
-        handing, later = self._hand_on(), [Leg((), sent, {})] * self._check.rounds
+        distributing, later_legs = self._distribute(), [Leg((), sent, {})] * self._check.rounds
         if len(self._node) == 1:
-            return Cargo(legs=[Leg(packing, sent, {}), *later[1:]])
+            return Cargo(legs=[Leg(packing, sent, {}), *later_legs[1:]])
         if self._rank == self._node[0]:
-            return Cargo(self._routine([BARRIER, *packing]), later, self._routine([*handing, BARRIER]))
-        giving = Move(self._input(self._rank).at(0), ((X, 0, NOT_WIDENED),), self._n)
-        return Cargo(self._routine([giving, BARRIER]), (), self._routine([BARRIER, *handing]))
+            return Cargo(self._routine([BARRIER, *packing]), later_legs, self._routine([*distributing, BARRIER]))
+        copy_to_slot = Move(self._input_region(self._rank).at(0), ((X, 0, NOT_WIDENED),), self._n)
+        return Cargo(self._routine([copy_to_slot, BARRIER]), (), self._routine([BARRIER, *distributing]))
 
     def _pack(self) -> tuple[list[Move], dict[int, Span]]:
         """Return the moves that form this node's messages, and their bytes in the scratch by the receiving node."""
@@ -178,45 +178,47 @@ class _Loader:
         for (source, target), messages in self._opening.items():
             if source == self._rank:
                 self.script.scratch_bytes += MARGIN_BYTES
-                lo = at = self.script.reserve(sum(each.span.size for each in messages), wide=self._wide).origin
+                lo = offset = self.script.reserve(
+                    sum(message.span.size for message in messages), wide=self._wide
+                ).origin
                 for message in messages:
-                    place = Region(SCRATCH, at - message.span.lo * self._itemsize, self._itemsize, self._wide)
-                    moves += self._sum(message, message.span, place)
-                    at += message.span.size * self._itemsize
-                sent[target] = Span(lo, at)
+                    place = Region(SCRATCH, offset - message.span.lo * self._itemsize, self._itemsize, self._wide)
+                    moves += self._sum_moves(message, message.span, place)
+                    offset += message.span.size * self._itemsize
+                sent[target] = Span(lo, offset)
         return moves, sent
 
-    def _sum(self, message: ScheduledSend, span: Span, target: Region) -> Iterator[Move]:
+    def _sum_moves(self, message: ScheduledSend, span: Span, target: Region) -> Iterator[Move]:
         """Yield the moves that write a part of a message, with its sender's order of terms: the lower rank's first."""
-        yield Move(target.at(span.lo), (self._input(message.sender).at(span.lo),), span.size)
+        yield Move(target.at(span.lo), (self._input_region(message.sender).at(span.lo),), span.size)
         for term in message.terms:
             if (part := overlap(term.span, span)).size:
-                other = self._input(term.sender)
+                term_region = self._input_region(term.sender)
                 if term.terms:
-                    other = self.script.reserve(part.size, first=part.lo, wide=self._wide)
-                    yield from self._sum(term, part, other)
-                mine, theirs = target.at(part.lo), other.at(part.lo)
-                yield Move(mine, (theirs, mine) if term.sender < message.sender else (mine, theirs), part.size)
+                    term_region = self.script.reserve(part.size, first=part.lo, wide=self._wide)
+                    yield from self._sum_moves(term, part, term_region)
+                local, remote = target.at(part.lo), term_region.at(part.lo)
+                yield Move(local, (remote, local) if term.sender < message.sender else (local, remote), part.size)
 
-    def _hand_on(self) -> list[Move]:
+    def _distribute(self) -> list[Move]:
         """Note what arrives for this rank. Return its copies to or from slot 0, by which the other ranks get theirs."""
-        moves, first, in_slot = list[Move](), self._node[0], 0
+        moves, leader, slot_offset = list[Move](), self._node[0], 0
         for (source, target), messages in self._opening.items():
-            in_inbox = self._check.inboxes.get(source, 0)
-            for sender, receiver, span, _ in messages if target == first else ():
-                inbox, slot = (SCRATCH, in_inbox, self._wide), (~0, in_slot, self._wide)
-                if receiver == self._rank == first:
+            inbox_offset = self._check.inboxes.get(source, 0)
+            for sender, receiver, span, _ in messages if target == leader else ():
+                inbox, slot = (SCRATCH, inbox_offset, self._wide), (~0, slot_offset, self._wide)
+                if receiver == self._rank == leader:
                     self.arrived.append((sender, inbox))
-                elif self._rank == first:
+                elif self._rank == leader:
                     moves.append(Move(slot, (inbox,), span.size))
                 elif receiver == self._rank:
                     self.arrived.append((sender, kept := self.script.reserve(span.size, wide=self._wide).at(0)))
                     moves.append(Move(kept, (slot,), span.size))
-                in_inbox += span.size * self._itemsize
-                in_slot += span.size * self._itemsize * (receiver != first)
+                inbox_offset += span.size * self._itemsize
+                slot_offset += span.size * self._itemsize * (receiver != leader)
         return moves
 
-    def _input(self, rank: int) -> Region:
+    def _input_region(self, rank: int) -> Region:
         """Return where the node's first rank finds a rank's input: in its own array, or in that rank's slot."""
         return Region(X if rank == self._node[0] else ~self._node.index(rank), 0, self.script.itemsize)
 
@@ -224,12 +226,12 @@ class _Loader:
         return NodeRoutine(instructions, self.script.dtype, kernel_op(self.script.op), self._n, 1)
 
 
-def _without(
-    riders: Mapping[tuple[type, int], deque[Operand | None]],
+def _without_piggybacked(
+    piggybacked: Mapping[tuple[type, int], deque[Operand | None]],
     lines: Iterable[Line],
-    first: int,
+    first_number: int,
     itemsize: int,
-    start: int,
+    scratch_offset: int,
 ) -> Iterator[Line]:
     """Yield `lines` without the first sends to and receives from each peer, which have travelled in the check.
 
@@ -237,20 +239,20 @@ def _without(
     the wait. The other messages are renumbered from `first`, and all offsets into the scratch are raised by `start`.
     """
 
-    def moved(operand: Operand) -> Operand:
+    def shifted(operand: Operand) -> Operand:
         """Return the operand with its offset raised by `start` if it lies in the scratch."""
         buffer, lo, wide = operand
-        return buffer, lo + start * (buffer == SCRATCH), wide
+        return buffer, lo + scratch_offset * (buffer == SCRATCH), wide
 
     numbers, copies, posted = dict[int, int](), dict[int, Move](), 0
     for line in lines:
         if isinstance(line, Post):
-            if not (places := riders.get((type(line), line.peer))):
-                numbers[posted], shift = first + len(numbers), start * (line.buffer == SCRATCH)
+            if not (places := piggybacked.get((type(line), line.peer))):
+                numbers[posted], shift = first_number + len(numbers), scratch_offset * (line.buffer == SCRATCH)
                 yield replace(line, lo=line.lo + shift, hi=line.hi + shift)
             elif place := places.popleft():
                 copies[posted] = Move(
-                    moved((line.buffer, line.lo, place[2])), (place,), (line.hi - line.lo) // itemsize
+                    shifted((line.buffer, line.lo, place[2])), (place,), (line.hi - line.lo) // itemsize
                 )
             posted += 1
         elif isinstance(line, Wait):
@@ -261,4 +263,4 @@ def _without(
                     yield copies[message]
         else:
             assert isinstance(line, Move)
-            yield line._replace(target=moved(line.target), sources=tuple(map(moved, line.sources)))
+            yield line._replace(target=shifted(line.target), sources=tuple(map(shifted, line.sources)))

@@ -57,41 +57,41 @@ class NodeWriter:
         self._chunk = min(slot_bytes, chunk_bytes * (1 if size == 2 else size)) // itemsize
         """The elements of a chunk where a slot holds only one."""
         slots = [(~rank, 0, NOT_WIDENED) for rank in range(size)]
-        self._before, self._slot, self._after = slots[:me], slots[me], slots[me + 1 :]
+        self._lower_slots, self._slot, self._higher_slots = slots[:me], slots[me], slots[me + 1 :]
 
     def allreduce(self, n: int, source: Region, target: Region, divisor: int) -> NodeRoutine:
         """Return this rank's shared-memory instructions for an all-reduce of n elements.
 
         If the vector is short, or there are two ranks, each rank usually adds up all of it, which saves a barrier.
         """
-        if self._shares_work(n):
-            return self._by_owners(n, source, target, divisor)
+        if self._should_split(n):
+            return self._split_reduction(n, source, target, divisor)
         mine = source.at(0)
-        terms = (*self._before, mine, *self._after)
+        terms = (*self._lower_slots, mine, *self._higher_slots)
         moves = Move(self._slot, (mine,), n), BARRIER, Move(target.at(0), terms, n, divisor)
         return self._routine(moves, self._chunk, n)
 
     def reduce(self, n: int, root: int, source: Region, target: Region, divisor: int) -> NodeRoutine:
         """Return the shared-memory instructions after which the root has the sum of all ranks' n elements."""
-        if self._shares_work(n):
-            return self._by_owners(n, source, target if self.me == root else None, divisor)
+        if self._should_split(n):
+            return self._split_reduction(n, source, target if self.me == root else None, divisor)
         return self.reduce_scatter(self.all_at(root, n), source, target, divisor)
 
     def reduce_scatter(self, spans: Sequence[Span], source: Region, target: Region, divisor: int = 1) -> NodeRoutine:
         """Return the shared-memory instructions after which each rank r has the sum of `spans[r]` over all ranks."""
-        moves = self._to_owners(spans, source, target.at(spans[self.me].lo), divisor)
+        moves = self._reduce_scatter_moves(spans, source, target.at(spans[self.me].lo), divisor)
         return self._routine(moves, self._peer_chunk, max([hi - lo for lo, hi in spans]))
 
-    def scan(self, n: int, ranks: int, source: Region, target: Region, divisor: int) -> NodeRoutine:
+    def scan(self, n: int, term_count: int, source: Region, target: Region, divisor: int) -> NodeRoutine:
         """Return the shared-memory instructions of a prefix reduction (scan) of n elements.
 
         Each rank publishes its input for the later ranks. After a barrier, this one reduces the inputs of the first
         `ranks` ranks into `target`, divided by `divisor`.
         """
         mine = source.at(0)
-        moves: list[Instruction] = [Move(self._slot, (mine,), n if self._after else 0), BARRIER]
-        if ranks:
-            moves.append(Move(target.at(0), (*self._before, mine)[:ranks], n, divisor))
+        moves: list[Instruction] = [Move(self._slot, (mine,), n if self._higher_slots else 0), BARRIER]
+        if term_count:
+            moves.append(Move(target.at(0), (*self._lower_slots, mine)[:term_count], n, divisor))
         return self._routine(moves, self._chunk, n)
 
     def allgather(self, spans: Sequence[Span], source: Region, target: Region) -> NodeRoutine:
@@ -102,12 +102,12 @@ class NodeWriter:
         """
         (lo, hi), lengths = spans[self.me], [hi - lo for lo, hi in spans]
         longest, mine = max(lengths), source.at(lo)
-        how, direct = self._copy_mode(longest), None
-        local = [Move(target.at(lo), (mine,), hi - lo, 1, how)] if source != target else []
-        moves: list[Instruction] = [Move((~self.me, 0, NOT_WIDENED), (mine,), hi - lo, 1, how), BARRIER, *local]
-        for rank in self._others():
+        copy_mode, direct = self._copy_mode(longest), None
+        local = [Move(target.at(lo), (mine,), hi - lo, 1, copy_mode)] if source != target else []
+        moves: list[Instruction] = [Move((~self.me, 0, NOT_WIDENED), (mine,), hi - lo, 1, copy_mode), BARRIER, *local]
+        for rank in self._peers():
             if lengths[rank]:
-                moves.append(Move(target.at(spans[rank].lo), ((~rank, 0, NOT_WIDENED),), lengths[rank], 1, how))
+                moves.append(Move(target.at(spans[rank].lo), ((~rank, 0, NOT_WIDENED),), lengths[rank], 1, copy_mode))
         if (
             self.size == 2
             and longest * self._itemsize >= DIRECT_BYTES
@@ -116,7 +116,7 @@ class NodeWriter:
             theirs = spans[1 - self.me]
             pushed = (longest - min(lengths)) // 2  # of the longer span, so that both ranks copy as much
             pushes = (pushed, 0) if hi - lo == longest else (0, pushed)
-            direct = self._direct((mine, hi - lo), (target.at(theirs.lo), theirs.size), *pushes, local, longest)
+            direct = self._direct_copy((mine, hi - lo), (target.at(theirs.lo), theirs.size), *pushes, local, longest)
         return self._routine(moves, self._chunk, longest, direct)
 
     def pairwise(
@@ -128,37 +128,40 @@ class NodeWriter:
         pieces also get a variant that copies straight between their arrays: by the sender if `push`, else by the
         receiver.
         """
-        me, cell_bytes, how, direct = self.me, self._cell_bytes(longest), self._copy_mode(longest), None
-        local = Move(received[me][0], sent[me][:1], sent[me][1], 1, how)
+        me, cell_bytes, copy_mode, direct = self.me, self._cell_bytes(longest), self._copy_mode(longest), None
+        local = Move(received[me][0], sent[me][:1], sent[me][1], 1, copy_mode)
         moves: list[Instruction] = [
-            *(Move((~me, to * cell_bytes, NOT_WIDENED), sent[to][:1], sent[to][1], 1, how) for to in self._others()),
+            *(
+                Move((~me, peer * cell_bytes, NOT_WIDENED), sent[peer][:1], sent[peer][1], 1, copy_mode)
+                for peer in self._peers()
+            ),
             BARRIER,
             local,
             *(
-                Move(received[at][0], ((~at, me * cell_bytes, NOT_WIDENED),), received[at][1], 1, how)
-                for at in self._others()
+                Move(received[peer][0], ((~peer, me * cell_bytes, NOT_WIDENED),), received[peer][1], 1, copy_mode)
+                for peer in self._peers()
             ),
         ]
         if self.size == 2 and longest * self._itemsize >= DIRECT_BYTES:
-            leaving, coming = sent[1 - me], received[1 - me]
-            direct = self._direct(leaving, coming, push * leaving[1], push * coming[1], [local], longest)
+            outgoing, incoming = sent[1 - me], received[1 - me]
+            direct = self._direct_copy(outgoing, incoming, push * outgoing[1], push * incoming[1], [local], longest)
         return self._routine(moves, self._peer_chunk, longest, direct)
 
     def in_place(
-        self, mine: Span, total: Region, divisor: int = 1, *, add: bool = True, copy: bool = True
+        self, span: Span, total: Region, divisor: int = 1, *, add: bool = True, copy: bool = True
     ) -> NodeRoutine:
         """Return instructions that work directly on the arrays of all ranks, which lie in shared memory.
 
         With `add` they sum the span `mine` of all arrays into `total`; with `copy` they copy that to the other arrays.
         Rank r's array is the buffer `MORE + r`.
         """
-        parts = tuple((MORE + rank, mine.lo * self._itemsize, NOT_WIDENED) for rank in range(self.size))
-        tile, place = TILE_BYTES * (1 if self._native else 32) // self._itemsize, total.at(mine.lo)
-        moves: list[Instruction] = [Barrier(0), Move(place, parts, mine.size, divisor)] if add else []
+        arrays = tuple((MORE + rank, span.lo * self._itemsize, NOT_WIDENED) for rank in range(self.size))
+        tile, place = TILE_BYTES * (1 if self._native else 32) // self._itemsize, total.at(span.lo)
+        moves: list[Instruction] = [Barrier(0), Move(place, arrays, span.size, divisor)] if add else []
         if copy:
-            moves += [Move(parts[rank], (place,), mine.size) for rank in self._others()]
-            moves.append(Barrier(max(0, mine.size - 1) // tile))
-        return self._routine(moves, tile, mine.size)
+            moves += [Move(arrays[rank], (place,), span.size) for rank in self._peers()]
+            moves.append(Barrier(max(0, span.size - 1) // tile))
+        return self._routine(moves, tile, span.size)
 
     def all_at(self, root: int, n: int) -> list[Span]:
         """Return a span for each rank: all n elements for the root, and an empty one for the others."""
@@ -166,37 +169,45 @@ class NodeWriter:
         spans[root] = Span(0, n)
         return spans
 
-    def _shares_work(self, n: int) -> bool:
+    def _should_split(self, n: int) -> bool:
         """Return whether splitting a reduction of n elements among the ranks is faster than adding it up whole."""
         return n * self._itemsize > WHOLE_BYTES and (self.size > 2 or (not self._native and self._dtype in HALVES))
 
-    def _by_owners(self, n: int, source: Region, target: Region | None, divisor: int) -> NodeRoutine:
+    def _split_reduction(self, n: int, source: Region, target: Region | None, divisor: int) -> NodeRoutine:
         """Return a reduction in which each rank adds up one part of the vector in its shared slot (buffer `~rank`).
 
         After a barrier, ranks with a `target` copy all parts to it.
         """
         spans = cut(Span(0, n), self.size)
-        moves = [*self._to_owners(spans, source, (~self.me, 0, NOT_WIDENED), divisor), BARRIER]
+        moves = [*self._reduce_scatter_moves(spans, source, (~self.me, 0, NOT_WIDENED), divisor), BARRIER]
         if target is not None:
-            for rank in (self.me, *self._others()):
+            for rank in (self.me, *self._peers()):
                 moves.append(Move(target.at(spans[rank].lo), ((~rank, 0, NOT_WIDENED),), spans[rank].size))
         return self._routine(moves, self._peer_chunk, spans[0].size)
 
-    def _to_owners(self, spans: Sequence[Span], source: Region, total: Operand, divisor: int) -> list[Instruction]:
+    def _reduce_scatter_moves(
+        self, spans: Sequence[Span], source: Region, total: Operand, divisor: int
+    ) -> list[Instruction]:
         """Return the instructions of a reduce-scatter in shared memory, which leave this rank's sum at `total`.
 
         Each rank copies the others' spans to its slot (buffer `~rank`), and after a barrier adds up its own span.
         """
         me, cell_bytes = self.me, self._cell_bytes(max([hi - lo for lo, hi in spans]))
         moves = [
-            Move((~me, to * cell_bytes, NOT_WIDENED), (source.at(spans[to].lo),), spans[to].size)
-            for to in self._others()
+            Move((~me, peer * cell_bytes, NOT_WIDENED), (source.at(spans[peer].lo),), spans[peer].size)
+            for peer in self._peers()
         ]
-        terms = self._terms(source.at(spans[me].lo), me * cell_bytes)
+        terms = self._ordered_terms(source.at(spans[me].lo), me * cell_bytes)
         return [*moves, BARRIER, Move(total, terms, spans[me].size, divisor)]
 
-    def _direct(
-        self, sent: Piece, received: Piece, push: int, pushed: int, local: list[Move], longest: int
+    def _direct_copy(
+        self,
+        sent: Piece,
+        received: Piece,
+        push_length: int,
+        peer_push_length: int,
+        local_moves: list[Move],
+        longest: int,
     ) -> NodeRoutine:
         """Return the instructions by which two processes copy straight between their arrays, with no staging buffer.
 
@@ -204,15 +215,15 @@ class NodeWriter:
         into its peer, and reads all of `received` but the first `pushed`, which the peer writes. The `local` copies run
         before that.
         """
-        mine, theirs = ~self.me, ~(1 - self.me)
+        my_slot, peer_slot = ~self.me, ~(1 - self.me)
         source, target = (Region(*place[:2], self._itemsize) for place, _ in (sent, received))
         moves: list[Instruction] = [
-            Move((mine, 0, NOT_WIDENED), (source.at(push),), sent[1] - push, 1, EXPOSE),
-            Move((mine, LINE_BYTES, NOT_WIDENED), (target.at(0),), pushed, 1, EXPOSE),
+            Move((my_slot, 0, NOT_WIDENED), (source.at(push_length),), sent[1] - push_length, 1, EXPOSE),
+            Move((my_slot, LINE_BYTES, NOT_WIDENED), (target.at(0),), peer_push_length, 1, EXPOSE),
             BARRIER,
-            *local,
-            Move(target.at(pushed), ((theirs, 0, NOT_WIDENED),), received[1] - pushed, 1, PULL),
-            Move((theirs, LINE_BYTES, NOT_WIDENED), (source.at(0),), push, 1, PUSH),
+            *local_moves,
+            Move(target.at(peer_push_length), ((peer_slot, 0, NOT_WIDENED),), received[1] - peer_push_length, 1, PULL),
+            Move((peer_slot, LINE_BYTES, NOT_WIDENED), (source.at(0),), push_length, 1, PUSH),
             BARRIER,
         ]
         return self._routine(moves, longest, longest)
@@ -225,13 +236,13 @@ class NodeWriter:
         """Return how a piece of this length is copied: long ones with prefetching."""
         return PREFETCH if length * self._itemsize >= PREFETCH_BYTES else PLAIN
 
-    def _terms(self, mine: Operand, offset: int) -> tuple[Operand, ...]:
+    def _ordered_terms(self, mine: Operand, offset: int) -> tuple[Operand, ...]:
         """Return a sum's operands in rank order: `mine`, and what is at `offset` in each other rank's shared buffer."""
         terms = [(~rank, offset, NOT_WIDENED) for rank in range(self.size)]
         terms[self.me] = mine
         return tuple(terms)
 
-    def _others(self) -> list[int]:
+    def _peers(self) -> list[int]:
         """Return the node's other ranks, starting after this one, so that not all ranks turn to the same one first."""
         return [*range(self.me + 1, self.size), *range(self.me)]
 

@@ -24,12 +24,12 @@ def may_skip_check(code: Code) -> bool:
     return is_short and not code.position.checks_in_memory and call.kind in HOST and call.counts is None
 
 
-def without_check(script: Script, first: Sequence[Line] = ()) -> Listing:
+def without_check(script: Script, prologue: Sequence[Line] = ()) -> Listing:
     """Return an executable program that does not verify that all ranks make the same call.
 
     It runs the instructions `first`, then the script's, with each message started as early as it can.
     """
-    return _listing(script, [*first, *pipelined(script)], script.scratch_bytes, 0)
+    return _listing(script, [*prologue, *pipelined(script)], script.scratch_bytes, 0)
 
 
 def with_check(code: Code, *, compare: bool = True, switch: Sequence[Line] = ()) -> Listing:
@@ -54,9 +54,9 @@ def with_check(code: Code, *, compare: bool = True, switch: Sequence[Line] = ())
         lines = [*check.lines(holds_node=holds_node), *switch, *pipelined(script, check.messages)]
         return _listing(script, lines, scratch_bytes, check.messages)
     # Owners that have seen each other's codes exchange terms while they wait for the code of a spared rank.
-    owners = set(filter(ballot.owns, ballot.group))
+    owners = set(filter(ballot.is_owner, ballot.group))
     start, receives, from_owners, rest = check.in_parts(owners)
-    watches = [Watch(message, ballot.watch_check(peer)) for peer, message in receives.items()]
+    watches = [Watch(message, ballot.time_check_message(peer)) for peer, message in receives.items()]
     rest = pipelined(script, check.messages, rest)
     return _listing(script, [*start, *switch, *watches, *from_owners, *rest], scratch_bytes, check.messages)
 
@@ -68,6 +68,6 @@ def on_a_fast_link(code: Code) -> Code:
     return replace(code, script=script)
 
 
-def _listing(script: Script, lines: list[Line], scratch_bytes: int, checks: int) -> Listing:
+def _listing(script: Script, lines: list[Line], scratch_bytes: int, check_messages: int) -> Listing:
     """Return a kernel program with the script's type and reduction. Its first `checks` messages compare the calls."""
-    return Listing(lines, script.dtype, kernel_op(script.op), script.sent_bytes, scratch_bytes, checks)
+    return Listing(lines, script.dtype, kernel_op(script.op), script.sent_bytes, scratch_bytes, check_messages)

@@ -106,8 +106,8 @@ def write(
         # Do not pipeline batches: each fills the link anyway, and planning it would double a root's compile time.
         with script.in_lockstep() if len(batches) > 1 else nullcontext():
             for steps in batches:
-                sends = [s for s in steps if isinstance(s, Send)]
-                copies = [s for s in steps if not isinstance(s, Send)]
+                sends = [step for step in steps if isinstance(step, Send)]
+                copies = [step for step in steps if not isinstance(step, Send)]
                 sent = ((peer, (sums_region.at(lo), hi - lo)) for peer, (lo, hi) in sends)
                 received = ((peer, (vectors.target.at(lo), hi - lo)) for peer, (lo, hi) in copies)
                 script.wait(post_round(script, sent, received, max_message_bytes))
@@ -166,14 +166,14 @@ def write_pairwise(
     # Sends count the distance upwards and receives downwards, so both ends of a message see the same.
     upwards = [*range(rank + 1, size), *range(rank)]
     targets, sources = [rank, *upwards], [rank, *reversed(upwards)]
-    for first in range(0, size, PEERS):
-        batch = slice(max(1, first), first + PEERS)
+    for first_distance in range(0, size, PEERS):
+        batch = slice(max(1, first_distance), first_distance + PEERS)
         sends = [(peer, sent[peer]) for peer in targets[batch] if peer in sent]
         receives = [(peer, received[peer]) for peer in sources[batch] if peer in received]
-        if first and not (sends or receives):
+        if first_distance and not (sends or receives):
             continue
         posted = post_round(script, sends, receives)
-        if first == 0 and rank in sent:
+        if first_distance == 0 and rank in sent:
             script.move(received[rank][0], (sent[rank][0],), sent[rank][1], how=PREFETCH)
         script.wait(posted)
 
@@ -197,8 +197,8 @@ def post_round(
 def post_bytes(script: Script, sent: Mapping[int, Span], received: Mapping[int, Span]) -> range:
     """Append a round that sends and receives these byte ranges of the scratch, by peer. Return the message numbers."""
 
-    def pieces(spans: Mapping[int, Span]) -> list[tuple[int, Piece]]:
+    def as_pieces(spans: Mapping[int, Span]) -> list[tuple[int, Piece]]:
         """Convert each peer's byte range of the scratch to an operand and a length in elements."""
         return [(peer, ((SCRATCH, span.lo, NOT_WIDENED), span.size // script.itemsize)) for peer, span in spans.items()]
 
-    return post_round(script, pieces(sent), pieces(received))
+    return post_round(script, as_pieces(sent), as_pieces(received))

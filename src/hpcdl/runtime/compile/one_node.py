@@ -7,7 +7,7 @@ from hpcdl.collectives.catalogue import PAIRWISE, SCANS
 from hpcdl.comm.position import Position
 from hpcdl.kernel.lines import NodeRoutine
 from hpcdl.runtime.compile.in_memory import NodeWriter
-from hpcdl.runtime.compile.places import divisor_of, pieces_of, regions_of, terms_of
+from hpcdl.runtime.compile.places import divisor_of, pieces_of, regions_of, scan_term_count
 from hpcdl.runtime.compile.script import OUT, Region, X
 from hpcdl.runtime.compile.signature import Signature, share
 
@@ -32,7 +32,7 @@ def routine_of(call: Signature, position: Position, n: int) -> NodeRoutine:
         return node.pairwise(*pieces_of(call, n, rank, size), push=collective in ("gather", "gatherv"))
     source, target = regions_of(call, n, rank, size)
     if collective in SCANS:
-        ranks = terms_of(call, rank)
+        ranks = scan_term_count(call, rank)
         return node.scan(n, ranks, source, target, ranks if call.op == "mean" else 1)
     divisor = divisor_of(call, rank, size)
     if call.kind == "shared":

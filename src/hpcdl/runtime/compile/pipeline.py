@@ -21,25 +21,25 @@ TEST_BYTES, TESTS = 8 << 10, 16
 """One test of a request may move only 8 KiB. So a poll tests a message once more for each, up to 16 times."""
 
 
-class _Uses:
+class _LastUses:
     """For each byte of a buffer, the number of lines that must have run before its last use is over."""
 
     def __init__(self) -> None:
         """Track after which instruction each byte range of a buffer is free, to tell how early a message may start."""
-        self._edges, self._after = [0], [0]
+        self._edges, self._free_after = [0], [0]
 
-    def note(self, lo: int, hi: int, after: int) -> None:
+    def record(self, lo: int, hi: int, after: int) -> None:
         """Record that bytes `lo` to `hi` are in use until `after` instructions have run, later than any use so far."""
         first, last = bisect_left(self._edges, lo), bisect_right(self._edges, hi)
-        self._after[first:last] = after, self._after[last - 1]
+        self._free_after[first:last] = after, self._free_after[last - 1]
         self._edges[first:last] = lo, hi
 
     def latest(self, lo: int, hi: int) -> int:
         """Return how many instructions must have run before bytes `lo` to `hi` of the buffer are no longer in use."""
-        return max(self._after[bisect_right(self._edges, lo) - 1 : bisect_left(self._edges, hi)])
+        return max(self._free_after[bisect_right(self._edges, lo) - 1 : bisect_left(self._edges, hi)])
 
 
-def pipelined(script: Script, first: int = 0, check: Sequence[Line] = ()) -> list[Line]:
+def pipelined(script: Script, check_messages: int = 0, check: Sequence[Line] = ()) -> list[Line]:
     """Return `check`, then the script's instructions, reordered so that each message starts as early as it can.
 
     `check` is the handshake, of `first` messages, that verifies that all ranks make the same call; only messages in
@@ -47,45 +47,49 @@ def pipelined(script: Script, first: int = 0, check: Sequence[Line] = ()) -> lis
     `script.lockstep`.
     """
     if not script.ahead:
-        return [*check, *_renumbered(script.lines, first)]
+        return [*check, *_renumbered(script.lines, check_messages)]
     lines = list[Line]()
-    for number, ((lo, before), (hi, _)) in enumerate(pairwise([(0, 0), *script.lockstep, (len(script.lines), 0)])):
+    for number, ((lo, earlier_messages), (hi, _)) in enumerate(
+        pairwise([(0, 0), *script.lockstep, (len(script.lines), 0)])
+    ):
         if number % 2:
-            lines += _renumbered(script.lines[lo:hi], first)
+            lines += _renumbered(script.lines[lo:hi], check_messages)
         else:
-            lines += _pipeline_section(script, script.lines[lo:hi], before, first, () if number else check)
+            lines += _pipeline_section(
+                script, script.lines[lo:hi], earlier_messages, check_messages, () if number else check
+            )
     return lines
 
 
-def _renumbered(lines: list[Line], first: int) -> list[Line]:
+def _renumbered(lines: list[Line], offset: int) -> list[Line]:
     """Return the instructions with `first` added to the message numbers in their waits."""
-    if not first:
+    if not offset:
         return lines
 
-    def later(messages: Sequence[int]) -> Sequence[int]:
+    def shifted(messages: Sequence[int]) -> Sequence[int]:
         """Return the numbers plus `first`. The range of a wide round stays a range."""
         if isinstance(messages, range):
-            return range(first + messages.start, first + messages.stop)
-        return [first + message for message in messages]
+            return range(offset + messages.start, offset + messages.stop)
+        return [offset + message for message in messages]
 
-    return [Wait(later(line.messages)) if type(line) is Wait else line for line in lines]
+    return [Wait(shifted(line.messages)) if type(line) is Wait else line for line in lines]
 
 
 def _pipeline_section(
-    script: Script, section: list[Line], before: int, first: int, check: Sequence[Line]
+    script: Script, section: list[Line], earlier_messages: int, check_messages: int, check: Sequence[Line]
 ) -> list[Line]:
     """Return the instructions of `section` with each send and receive moved up to where its bytes are ready.
 
     The instructions `check` come first, preceded only by messages in `script.early` that depend on nothing. Messages
     are renumbered from `first + before`: the number in `check` plus that in earlier sections.
     """
-    fixed, starts = _earliest_starts(script, section, before)
+    fixed_lines, starts = _earliest_starts(script, section, earlier_messages)
     lines, waits = list[Line](), dict[int, Line]()
 
     def start(messages: Iterable[tuple[int, Post]]) -> None:
         """Append these sends and receives, numbered in their new order, and prepare their waits and arrival timers."""
         for message, post in messages:
-            number = first + before + len(waits)
+            number = check_messages + earlier_messages + len(waits)
             waits[message] = Wait((number,), min(TESTS, (post.hi - post.lo) // TEST_BYTES))
             lines.append(post)
             if message in script.watched:
@@ -94,7 +98,7 @@ def _pipeline_section(
     start([(message, post) for message, post in starts[0] if message in script.early])
     lines += check
     start([(message, post) for message, post in starts[0] if message not in script.early])
-    for position, line in enumerate(fixed, 1):
+    for position, line in enumerate(fixed_lines, 1):
         lines.append(waits[line] if isinstance(line, int) else line)
         if position in starts:
             start(starts[position])
@@ -102,44 +106,44 @@ def _pipeline_section(
 
 
 def _earliest_starts(
-    script: Script, section: list[Line], earlier: int
+    script: Script, section: list[Line], earlier_messages: int
 ) -> tuple[list[Line | int], dict[int, list[tuple[int, Post]]]]:
     """Find how early each send and receive of `section` can start without racing with another use of its bytes.
 
     Return the other instructions in order, an int standing for the wait for that message; and a map from a position
     among them to the messages that can start there. Message numbers begin at `earlier`.
     """
-    fixed, starts, posts = list[Line | int](), defaultdict[int, list[tuple[int, Post]]](list), list[Post]()
-    writes, uses = defaultdict[int, _Uses](_Uses), defaultdict[int, _Uses](_Uses)
-    rounds, ended, previous, floor = list[int](), dict[int, int](), dict[tuple[type, int], int](), 0
+    fixed_lines, starts, posts = list[Line | int](), defaultdict[int, list[tuple[int, Post]]](list), list[Post]()
+    writes, uses = defaultdict[int, _LastUses](_LastUses), defaultdict[int, _LastUses](_LastUses)
+    round_starts, ends, previous_starts, floor = list[int](), dict[int, int](), dict[tuple[type, int], int](), 0
     for line in section:
         if isinstance(line, Post):
-            message, direction = earlier + len(posts), (type(line), line.peer)
+            message, direction = earlier_messages + len(posts), (type(line), line.peer)
             if message in script.rounds:
-                rounds.append(len(fixed))
-                floor = max(floor, rounds[-script.ahead - 1]) if len(rounds) > script.ahead else floor
+                round_starts.append(len(fixed_lines))
+                floor = max(floor, round_starts[-script.ahead - 1]) if len(round_starts) > script.ahead else floor
             if len(posts) >= REQUESTS:
-                floor = max(floor, ended.get(message - REQUESTS, len(fixed)))
+                floor = max(floor, ends.get(message - REQUESTS, len(fixed_lines)))
             ready = (uses if type(line) is Irecv else writes)[line.buffer].latest(line.lo, line.hi)
-            previous[direction] = position = max(floor, ready, previous.get(direction, 0))
+            previous_starts[direction] = position = max(floor, ready, previous_starts.get(direction, 0))
             starts[position].append((message, line))
             posts.append(line)
         elif isinstance(line, Wait):
             for message in line.messages:
-                fixed.append(message)
-                ended[message] = position = len(fixed)
-                post = posts[message - earlier]
-                uses[post.buffer].note(post.lo, post.hi, position)
+                fixed_lines.append(message)
+                ends[message] = position = len(fixed_lines)
+                post = posts[message - earlier_messages]
+                uses[post.buffer].record(post.lo, post.hi, position)
                 if type(post) is Irecv:
-                    writes[post.buffer].note(post.lo, post.hi, position)
+                    writes[post.buffer].record(post.lo, post.hi, position)
         elif isinstance(line, Move):
-            fixed.append(line)
+            fixed_lines.append(line)
             for buffer, lo, wide in (*line.sources, line.target):
                 hi = lo + line.length * (4 if wide else script.itemsize)
-                uses[buffer].note(lo, hi, len(fixed))
-            writes[buffer].note(lo, hi, len(fixed))
+                uses[buffer].record(lo, hi, len(fixed_lines))
+            writes[buffer].record(lo, hi, len(fixed_lines))
         else:
-            fixed.append(line)
+            fixed_lines.append(line)
             if not isinstance(line, Callback):
-                floor = len(fixed)  # what the node's other ranks read and write is not in the script
-    return fixed, starts
+                floor = len(fixed_lines)  # what the node's other ranks read and write is not in the script
+    return fixed_lines, starts

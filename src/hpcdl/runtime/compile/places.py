@@ -48,7 +48,7 @@ def vectors_of(call: Signature, n: int, rank: int, size: int) -> Vectors:
     return Vectors(n, *regions_of(call, n, rank, size), held)
 
 
-def terms_of(call: Signature, rank: int) -> int:
+def scan_term_count(call: Signature, rank: int) -> int:
     """Return how many ranks, from the first, contribute to this rank's result of a scan."""
     return rank + (call.collective == "scan")
 
@@ -63,7 +63,7 @@ def divisor_of(call: Signature, rank: int, size: int) -> int:
     return rank + 1 if call.collective in SCANS else size
 
 
-def by_peer(call: Signature, n: int, rank: int, size: int) -> tuple[dict[int, Piece], dict[int, Piece]]:
+def pieces_by_peer(call: Signature, n: int, rank: int, size: int) -> tuple[dict[int, Piece], dict[int, Piece]]:
     """Return, by peer, the pieces that this rank sends and those it receives in a gather, scatter or all-to-all."""
     if call.collective in _ROOTED and rank != call.root:
         length = n if call.counts is None else call.counts[rank]
@@ -113,7 +113,7 @@ def pieces_of(call: Signature, n: int, rank: int, size: int) -> tuple[list[Piece
     return consecutive(X, sent), consecutive(OUT, received), longest
 
 
-def _as_vector(call: Signature, n: int, size: int) -> tuple[str, int, int]:
+def _as_global_vector(call: Signature, n: int, size: int) -> tuple[str, int, int]:
     """Express a call as a collective on one global vector that spans all ranks' data.
 
     Return that collective's name, the vector's length, and the length of the largest part of one rank. Unequal pieces
@@ -131,10 +131,12 @@ def _as_vector(call: Signature, n: int, size: int) -> tuple[str, int, int]:
     )
 
 
-def is_short(call: Signature, n: int, sizes: tuple[int, ...]) -> bool:
+def is_short(call: Signature, n: int, node_sizes: tuple[int, ...]) -> bool:
     """Return whether the data fits into the messages that compare the ranks' calls, on nodes of these sizes."""
-    (collective, whole, part), itemsize = _as_vector(call, n, sum(sizes)), ITEMSIZES[call.dtype]
-    return short.is_short(collective, sizes, whole * itemsize, part * itemsize, halves=call.dtype in HALVES)
+    (collective, length, part_length), itemsize = _as_global_vector(call, n, sum(node_sizes)), ITEMSIZES[call.dtype]
+    return short.is_short(
+        collective, node_sizes, length * itemsize, part_length * itemsize, halves=call.dtype in HALVES
+    )
 
 
 def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSchedule, Placement]:
@@ -144,10 +146,10 @@ def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSch
     all-to-all has a row of that vector for each rank, and a scan becomes an all-gather followed by a local sum.
     """
     size, itemsize = sum(map(len, nodes)), ITEMSIZES[call.dtype]
-    collective, whole, part = _as_vector(call, n, size)
+    collective, length, part_length = _as_global_vector(call, n, size)
     if collective in SCANS:
-        collective, whole = "allgather", size * n
-    schedule = RadixSchedule(collective, RADIX, range(size), whole, call.root, nodes, call.edges)
+        collective, length = "allgather", size * n
+    schedule = RadixSchedule(collective, RADIX, range(size), length, call.root, nodes, call.edges)
 
     def place(piece: Piece, lo: int) -> tuple[Span, Region]:
         """Return the span that a piece has in the vector, from element `lo` on, and the region that holds it."""
@@ -156,13 +158,13 @@ def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSch
 
     if collective == "alltoall":
         sent, received, longest = pieces_of(call, n, rank, size)
-        given = [place(piece, rank * part + peer * longest) for peer, piece in enumerate(sent)]
-        wanted = [place(piece, peer * part + rank * longest) for peer, piece in enumerate(received)]
+        given = [place(piece, rank * part_length + peer * longest) for peer, piece in enumerate(sent)]
+        wanted = [place(piece, peer * part_length + rank * longest) for peer, piece in enumerate(received)]
         return schedule, Placement(
             [place(((X, 0, NOT_WIDENED), n), rank * n)] if call.collective == "alltoall" else given, wanted
         )
     if call.collective in SCANS:
-        prefix = Prefix(terms_of(call, rank), n, regions_of(call, n, rank, size)[1])
+        prefix = Prefix(scan_term_count(call, rank), n, regions_of(call, n, rank, size)[1])
         return schedule, Placement([place(((X, 0, NOT_WIDENED), n), rank * n)], [], prefix)
     given_spans, wanted_spans = schedule.given([rank]), schedule.wanted([rank])
     if call.collective in (*_ROOTED, "allgatherv"):

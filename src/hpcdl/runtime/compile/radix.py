@@ -59,7 +59,7 @@ def write(script: Script, cargo: Cargo) -> None:
     script.lines += cargo.unpacking
 
 
-class Loader:
+class CargoBuilder:
     """Builds one rank's `Cargo` from a radix schedule. Messages arrive in `inboxes`, or else in new scratch."""
 
     def __init__(
@@ -78,11 +78,15 @@ class Loader:
         assert schedule.nodes is not None
         self._script, self._schedule, self._rank, self._inboxes = script, schedule, rank, inboxes
         self._node = next(node for node in schedule.nodes if rank in node)
-        self._reduces, self._wanted, self._prefix = schedule.collective in REDUCING, placement.wanted, placement.prefix
-        self._sends_float32 = (
-            self._reduces and widens(script.dtype, script.op) and not sends_raw(tuple(map(len, schedule.nodes)))
+        self._is_reduction, self._wanted, self._prefix = (
+            schedule.collective in REDUCING,
+            placement.wanted,
+            placement.prefix,
         )
-        self._divisor = schedule.size if self._reduces and script.op == "mean" else 1
+        self._sends_float32 = (
+            self._is_reduction and widens(script.dtype, script.op) and not sends_raw(tuple(map(len, schedule.nodes)))
+        )
+        self._divisor = schedule.size if self._is_reduction and script.op == "mean" else 1
         self._contents = [Terms(span, (region,)) for span, region in placement.given if span.size]
         self._message_offsets: set[int] = set()
         """The places in the scratch that have room for a header before them."""
@@ -93,11 +97,11 @@ class Loader:
         A node's first rank collects its node's data in shared memory, exchanges messages with the other nodes, and
         distributes the result within its node.
         """
-        inward = self._inward() if len(self._node) > 1 else None
-        legs = [self._leg(steps) for steps in self._schedule.between(self._rank)]
+        inward = self._inward_routine() if len(self._node) > 1 else None
+        legs = [self._compile_leg(steps) for steps in self._schedule.between(self._rank)]
         if len(self._node) > 1:
-            return Cargo(inward, legs, self._outward())
-        return Cargo(None, legs, None, self._results(self._divisor))
+            return Cargo(inward, legs, self._outward_routine())
+        return Cargo(None, legs, None, self._result_moves(self._divisor))
 
     def write_unpacked(self) -> None:
         """Append a schedule of one round between single ranks, whose messages go from array to array.
@@ -109,101 +113,104 @@ class Loader:
         for step in steps:
             peer, span = step
             if isinstance(step, Send):
-                (entry,) = self._within(span)
+                (entry,) = self._contents_within(span)
                 sent.append((peer, (entry.terms[0].at(span.lo), span.size)))
-            elif self._reduces:
+            elif self._is_reduction:
                 arrivals[peer] = [(span, script.reserve(span.size, first=span.lo))]
             else:
-                arrivals[peer] = [(span, region) for each, region in self._wanted if overlap(each, span).size]
+                arrivals[peer] = [(span, region) for wanted, region in self._wanted if overlap(wanted, span).size]
         received = [(peer, (region.at(span.lo), span.size)) for peer, ((span, region),) in arrivals.items()]
         script.begin_round()
         script.post_all(Isend, sent, MESSAGE_BYTES)  # first, so that the rest is done while they travel
         script.post_all(Irecv, received, MESSAGE_BYTES)
-        self._receive(arrivals)
-        moves = self._results(self._divisor)
-        script.lines += [] if self._reduces else moves  # the rank's own piece is copied meanwhile
+        self._record_arrivals(arrivals)
+        moves = self._result_moves(self._divisor)
+        script.lines += [] if self._is_reduction else moves  # the rank's own piece is copied meanwhile
         script.wait(range(script.messages))
-        script.lines += moves if self._reduces else []
+        script.lines += moves if self._is_reduction else []
 
-    def _inward(self) -> NodeRoutine:
+    def _inward_routine(self) -> NodeRoutine:
         """Return the instructions by which a node's ranks pass their data to its first rank, in shared memory.
 
         The others copy to their slots (buffer `~rank`). After a barrier the first copies or adds that into its scratch.
         """
         steps = self._schedule.inward(self._rank)
         if self._rank != self._node[0]:
-            places = self._packed([step.span for step in steps], ~self._node.index(self._rank), 0, wide=False)
-            return self._routine([*self._copies(places), BARRIER])
+            places = self._pack_layout([step.span for step in steps], ~self._node.index(self._rank), 0, wide=False)
+            return self._routine([*self._moves_into(places), BARRIER])
         slots = {
-            peer: self._packed(spans, ~self._node.index(peer), 0, wide=False) for peer, spans in _by_peer(steps).items()
+            peer: self._pack_layout(spans, ~self._node.index(peer), 0, wide=False)
+            for peer, spans in _spans_by_peer(steps).items()
         }
         # The slots can be read only until the next barrier.
-        mine, self._contents = self._contents, self._contents if self._reduces else []
-        self._receive(slots)
+        local_contents, self._contents = self._contents, self._contents if self._is_reduction else []
+        self._record_arrivals(slots)
         moves = self._sum_into_scratch(merged(entry.span for entry in self._contents))
-        if not self._reduces:
-            self._contents = sorted(self._contents + mine)
+        if not self._is_reduction:
+            self._contents = sorted(self._contents + local_contents)
         return self._routine([BARRIER, *moves])
 
-    def _leg(self, steps: Round) -> Leg:
+    def _compile_leg(self, steps: Round) -> Leg:
         """Compile one round between nodes: return the copies that pack its messages, and each peer's scratch ranges.
 
         All data for one peer forms one message, and peers that get the same data share one send buffer.
         """
         moves: list[Move] = []
         # A device adds term by term into the target, which must then not be a later term.
-        apart = self._reduces and self._inboxes is None and self._schedule.size > 2
-        if apart or any(len(entry.terms) > 1 for entry in self._contents):
+        needs_separate_target = self._is_reduction and self._inboxes is None and self._schedule.size > 2
+        if needs_separate_target or any(len(entry.terms) > 1 for entry in self._contents):
             moves += self._sum_into_scratch([entry.span for entry in self._contents])
         messages: dict[tuple[Span, ...], Span] = {}
         sent, received, arrivals = {}, {}, {}
-        for peer, spans in _by_peer(step for step in steps if isinstance(step, Send)).items():
+        for peer, spans in _spans_by_peer(step for step in steps if isinstance(step, Send)).items():
             if (key := tuple(spans)) not in messages:
                 if (lo := self._sendable_offset(spans)) is None:
-                    lo = self._reserve(spans)
-                    moves += self._copies(self._packed(spans, SCRATCH, lo, wide=self._sends_float32))
-                messages[key] = Span(lo, lo + self._bytes(spans))
+                    lo = self._reserve_message(spans)
+                    moves += self._moves_into(self._pack_layout(spans, SCRATCH, lo, wide=self._sends_float32))
+                messages[key] = Span(lo, lo + self._message_bytes(spans))
             sent[peer] = messages[key]
-        for peer, spans in _by_peer(step for step in steps if not isinstance(step, Send)).items():
-            lo = self._reserve(spans) if self._inboxes is None else self._inboxes[peer]
-            received[peer] = Span(lo, lo + self._bytes(spans))
-            arrivals[peer] = self._packed(spans, SCRATCH, lo, wide=self._sends_float32)
-        self._receive(arrivals)
+        for peer, spans in _spans_by_peer(step for step in steps if not isinstance(step, Send)).items():
+            lo = self._reserve_message(spans) if self._inboxes is None else self._inboxes[peer]
+            received[peer] = Span(lo, lo + self._message_bytes(spans))
+            arrivals[peer] = self._pack_layout(spans, SCRATCH, lo, wide=self._sends_float32)
+        self._record_arrivals(arrivals)
         return Leg(moves, sent, received)
 
-    def _outward(self) -> NodeRoutine:
+    def _outward_routine(self) -> NodeRoutine:
         """Return the instructions by which a node's first rank hands out the result through its shared slot, `~0`.
 
         After a barrier, each rank copies its part to the caller's array.
         """
-        places = self._packed(self._schedule.wanted(self._node[1:]), ~0, 0, wide=False)
-        leads, divisor = self._rank == self._node[0], self._divisor
-        before = self._copies(places, divisor) if leads else []
-        if not leads or [span for span, _ in places] == [span for span, _ in self._wanted]:
+        places = self._pack_layout(self._schedule.wanted(self._node[1:]), ~0, 0, wide=False)
+        is_leader, divisor = self._rank == self._node[0], self._divisor
+        publishing = self._moves_into(places, divisor) if is_leader else []
+        if not is_leader or [span for span, _ in places] == [span for span, _ in self._wanted]:
             self._contents, divisor = [Terms(span, (region,)) for span, region in places], 1
-        return self._routine([*before, BARRIER, *self._results(divisor)])
+        return self._routine([*publishing, BARRIER, *self._result_moves(divisor)])
 
-    def _results(self, divisor: int) -> list[Move]:
+    def _result_moves(self, divisor: int) -> list[Move]:
         """Return the last copies and sums, which write the caller's output array, divided by `divisor`.
 
         For a scan they instead add up the gathered inputs of the ranks that contribute to this rank's prefix.
         """
         if self._prefix is None:
-            return self._copies(self._wanted, divisor)
-        ranks, n, target = self._prefix
-        if not ranks * n:
+            return self._moves_into(self._wanted, divisor)
+        term_count, n, target = self._prefix
+        if not term_count * n:
             return []
         # A device adds term by term into the target, which must then not be a later term.
-        moves = self._sum_into_scratch([Span(0, ranks * n)]) if self._inboxes is None and len(self._node) == 1 else []
-        spans = (Span(lo, lo + n) for lo in range(0, ranks * n, n))
-        terms = tuple(entry.terms[0].at(span.lo) for span in spans for entry in self._within(span))
-        return [*moves, Move(target.at(0), terms, n, ranks if self._script.op == "mean" else 1)]
+        moves = (
+            self._sum_into_scratch([Span(0, term_count * n)]) if self._inboxes is None and len(self._node) == 1 else []
+        )
+        spans = (Span(lo, lo + n) for lo in range(0, term_count * n, n))
+        terms = tuple(entry.terms[0].at(span.lo) for span in spans for entry in self._contents_within(span))
+        return [*moves, Move(target.at(0), terms, n, term_count if self._script.op == "mean" else 1)]
 
-    def _receive(self, arrivals: Mapping[int, list[tuple[Span, Region]]]) -> None:
+    def _record_arrivals(self, arrivals: Mapping[int, list[tuple[Span, Region]]]) -> None:
         """Record where the peers' data has arrived: as new ranges or, in a reduction, as operands yet to be added."""
-        if not self._reduces:
+        if not self._is_reduction:
             self._contents = sorted(
-                self._contents + [Terms(span, (at,)) for each in arrivals.values() for span, at in each]
+                self._contents + [Terms(span, (region,)) for arrived in arrivals.values() for span, region in arrived]
             )
             return
         terms: dict[Span, dict[int, Region]] = defaultdict(dict)
@@ -211,44 +218,46 @@ class Loader:
             for span, region in places:
                 terms[span][peer] = region
         for span, regions in terms.items():
-            ((_, (regions[self._rank],)),) = self._within(span)
-        self._contents = [Terms(span, tuple(at[rank] for rank in sorted(at))) for span, at in terms.items()]
+            ((_, (regions[self._rank],)),) = self._contents_within(span)
+        self._contents = [
+            Terms(span, tuple(by_rank[rank] for rank in sorted(by_rank))) for span, by_rank in terms.items()
+        ]
 
     def _sum_into_scratch(self, spans: Sequence[Span]) -> list[Move]:
         """Return instructions that pack this rank's data for `spans` into new scratch, adding up any pending operands.
 
         From then on that scratch is recorded as the only data that the rank holds.
         """
-        places = self._packed(spans, SCRATCH, self._reserve(spans), wide=self._sends_float32)
-        moves = self._copies(places)
+        places = self._pack_layout(spans, SCRATCH, self._reserve_message(spans), wide=self._sends_float32)
+        moves = self._moves_into(places)
         self._contents = [Terms(span, (region,)) for span, region in places]
         return moves
 
     def _sendable_offset(self, spans: Sequence[Span]) -> int | None:
         """Return the scratch offset at which these spans already lie as one message, or None if they must be copied."""
-        found = [*self._within(spans[0])] if len(spans) == 1 else []
-        if len(found) != 1 or found[0].span != spans[0]:
+        entries = [*self._contents_within(spans[0])] if len(spans) == 1 else []
+        if len(entries) != 1 or entries[0].span != spans[0]:
             return None
-        buffer, lo, _ = found[0].terms[0].at(spans[0].lo)
+        buffer, lo, _ = entries[0].terms[0].at(spans[0].lo)
         return lo if buffer == SCRATCH and lo in self._message_offsets else None
 
-    def _copies(self, places: Iterable[tuple[Span, Region]], divisor: int = 1) -> list[Move]:
+    def _moves_into(self, places: Iterable[tuple[Span, Region]], divisor: int = 1) -> list[Move]:
         """Return the moves that write this rank's data for each span to its region, adding up pending terms."""
         moves = [
             Move(region.at(piece.lo), tuple(term.at(piece.lo) for term in terms), piece.size, divisor, PREFETCH)
             for span, region in places
-            for piece, terms in self._within(span)
+            for piece, terms in self._contents_within(span)
         ]
         return [move for move in moves if move.sources != (move.target,) or divisor != 1]
 
-    def _within(self, span: Span) -> Iterator[Terms]:
+    def _contents_within(self, span: Span) -> Iterator[Terms]:
         """Yield the parts of a span for which this rank has data, each with the regions whose sum is its value."""
-        for at in range(bisect_right(self._contents, span.lo, key=lambda entry: entry.span.hi), len(self._contents)):
-            if not (piece := overlap(self._contents[at].span, span)).size:
+        for index in range(bisect_right(self._contents, span.lo, key=lambda entry: entry.span.hi), len(self._contents)):
+            if not (piece := overlap(self._contents[index].span, span)).size:
                 return
-            yield Terms(piece, self._contents[at].terms)
+            yield Terms(piece, self._contents[index].terms)
 
-    def _packed(self, spans: Iterable[Span], buffer: int, lo: int, *, wide: bool) -> list[tuple[Span, Region]]:
+    def _pack_layout(self, spans: Iterable[Span], buffer: int, lo: int, *, wide: bool) -> list[tuple[Span, Region]]:
         """Lay the spans out one after the other from byte `lo` of a buffer, and return each with its region.
 
         With `wide` the elements are float32 partial sums of 16-bit floats.
@@ -259,11 +268,11 @@ class Loader:
             lo += span.size * itemsize
         return places
 
-    def _bytes(self, spans: Iterable[Span]) -> int:
+    def _message_bytes(self, spans: Iterable[Span]) -> int:
         """Return the bytes of a message with these spans. Partial sums of 16-bit floats may travel as float32."""
         return sum(span.size for span in spans) * (4 if self._sends_float32 else self._script.itemsize)
 
-    def _reserve(self, spans: Sequence[Span]) -> int:
+    def _reserve_message(self, spans: Sequence[Span]) -> int:
         """Take scratch for a message with these spans and its header, and return the first byte of its data."""
         self._script.scratch_bytes += MARGIN_BYTES
         lo = self._script.reserve(sum(span.size for span in spans), wide=self._sends_float32).origin
@@ -272,11 +281,11 @@ class Loader:
 
     def _routine(self, instructions: Sequence[Instruction]) -> NodeRoutine:
         """Wrap shared-memory instructions as a routine that runs them once, without cutting the data into chunks."""
-        longest = max((each.length for each in instructions if type(each) is Move), default=1)
+        longest = max((instruction.length for instruction in instructions if type(instruction) is Move), default=1)
         return NodeRoutine(instructions, self._script.dtype, kernel_op(self._script.op), longest, 1)
 
 
-def _by_peer(steps: Iterable[tuple[int, Span]]) -> dict[int, list[Span]]:
+def _spans_by_peer(steps: Iterable[tuple[int, Span]]) -> dict[int, list[Span]]:
     """Group the spans of a round's steps by their peer."""
     spans = defaultdict(list)
     for peer, span in steps:

@@ -17,7 +17,7 @@ from hpcdl.collectives import Round, Span, Step, overlap
 from hpcdl.kernel.instructions import Operand
 from hpcdl.runtime.compile.script import Region, Script
 
-Where = TypeVar("Where")
+Storage = TypeVar("Storage")
 """How a subclass names the place of a value."""
 CutRound: TypeAlias = Sequence[tuple[Step, list[Span]]]
 """The steps of a round, each with the pieces in which it travels."""
@@ -44,16 +44,16 @@ class Stripe(NamedTuple):
         return [piece for lo in starts for piece in segments(overlap(span, Span(lo, lo + self.block)), self.longest)]
 
 
-class ReductionWriter(ABC, Generic[Where]):
+class ReductionWriter(ABC, Generic[Storage]):
     """Appends a rank's reducing rounds to a script. Its terms are at `source`, and its finished sums go to `final`."""
 
-    def __init__(self, script: Script, source: Where, final: Region, rank: int, divisor: int) -> None:
+    def __init__(self, script: Script, source: Storage, final: Region, rank: int, divisor: int) -> None:
         """Set up the translation of one rank's reduction schedule into sends, receives and additions in `script`.
 
         They read the rank's input at `source`, and leave the finished sums, divided by `divisor`, in `final`.
         """
         self._script = script
-        self._source_location = source
+        self._source_storage = source
         self._final = final
         self._rank = rank
         self._divisor = divisor
@@ -71,20 +71,22 @@ class ReductionWriter(ABC, Generic[Where]):
         results = stripe.cut(finished)
         self._edges = sorted({edge for piece in (*pieces, *results) for edge in piece})
         self._edge_index = {edge: number for number, edge in enumerate(self._edges)}
-        self._where: list[Where | None] = [self._source_location] * len(self._edges)
+        self._storage: list[Storage | None] = [self._source_storage] * len(self._edges)
         """Where each interval's newest value is; None once it is final, or is not needed any more."""
         # Count the sends and receives that touch each interval; writing the rounds counts them down.
-        self._uses = [0] * len(self._edges)
+        self._uses_left = [0] * len(self._edges)
         for piece in pieces:
-            for interval in self._intervals(piece):
-                self._uses[interval] += 1
+            for interval in self._interval_indices(piece):
+                self._uses_left[interval] += 1
         self._is_result = [finished.lo <= edge < finished.hi for edge in self._edges]
         for steps in rounds:
             self._write_round(steps)
         for piece in results:
-            for run, where, _ in self._runs(piece):
-                if where is not None:
-                    self._script.move(self._final.at(run.lo), (self._place(where, run.lo),), run.size, self._divisor)
+            for run, storage, _ in self._uniform_runs(piece):
+                if storage is not None:
+                    self._script.move(
+                        self._final.at(run.lo), (self._operand(storage, run.lo),), run.size, self._divisor
+                    )
 
     @abstractmethod
     def _write_round(self, steps: CutRound) -> None:
@@ -95,13 +97,13 @@ class ReductionWriter(ABC, Generic[Where]):
         """
 
     @abstractmethod
-    def _place(self, where: Where, element: int) -> Operand:
+    def _operand(self, storage: Storage, element: int) -> Operand:
         """Return the buffer and byte offset of the vector's element with this index, in the storage `where`.
 
         Each subclass has its own way to name the storage that holds a value: the input, partial sums or the result.
         """
 
-    def _intervals(self, piece: Span) -> range:
+    def _interval_indices(self, piece: Span) -> range:
         """Return the indices of the intervals that make up `piece`, an index range of the vector being reduced.
 
         The vector is cut into intervals at `_edges`, the ends of all messages, so that each interval's state is
@@ -109,7 +111,7 @@ class ReductionWriter(ABC, Generic[Where]):
         """
         return range(self._edge_index[piece.lo], self._edge_index[piece.hi])
 
-    def _runs(self, piece: Span, uses: int = -1) -> list[tuple[Span, Where | None, bool]]:
+    def _uniform_runs(self, piece: Span, uses: int = -1) -> list[tuple[Span, Storage | None, bool]]:
         """Split an index range of the vector into stretches whose current values lie in one buffer.
 
         Return (stretch, buffer, is_last) for each. A caller that is about to add k received messages passes `uses=k`.
@@ -120,24 +122,24 @@ class ReductionWriter(ABC, Generic[Where]):
         first = self._edge_index[piece.lo]
         end = self._edge_index[piece.hi]
         edges = self._edges
-        where = self._where
-        uses_left = self._uses
+        storage = self._storage
+        uses_left = self._uses_left
         is_result = self._is_result
         if end == first + 1:  # the usual case
-            return [(piece, where[first], uses_left[first] == uses and is_result[first])]
+            return [(piece, storage[first], uses_left[first] == uses and is_result[first])]
         states = groupby(
-            range(first, end), lambda interval: (where[interval], uses_left[interval] == uses and is_result[interval])
+            range(first, end), lambda interval: (storage[interval], uses_left[interval] == uses and is_result[interval])
         )
         runs = [([*intervals], state) for state, intervals in states]
         return [(Span(edges[intervals[0]], edges[intervals[-1] + 1]), *state) for intervals, state in runs]
 
-    def _note_use(self, piece: Span, where: Where | None, uses: int = 1) -> None:
+    def _record_use(self, piece: Span, storage: Storage | None, uses: int = 1) -> None:
         """Record that `uses` messages have sent or added to an index range, and that its newest value is at `where`.
 
         This is compile-time bookkeeping of a reduction: `_uses` counts the messages still to come for each interval of
         the vector. The location is dropped for elements that no later message needs and that are not part of the
         result.
         """
-        for interval in self._intervals(piece):
-            self._uses[interval] -= uses
-            self._where[interval] = where if self._uses[interval] or self._is_result[interval] else None
+        for interval in self._interval_indices(piece):
+            self._uses_left[interval] -= uses
+            self._storage[interval] = storage if self._uses_left[interval] or self._is_result[interval] else None

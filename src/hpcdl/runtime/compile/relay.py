@@ -45,20 +45,20 @@ def write(script: Script, call: Signature, algorithm: Algorithm, n: int, rank: i
     """
     if call.collective in ("allreduce", "reduce_scatter"):
         assert call.op == "sum" and call.out is None
-        _add(script, call.collective, algorithm, n, rank, size)
+        _write_reduction(script, call.collective, algorithm, n, rank, size)
     else:
         assert n % size == 0 and (call.collective, call.out is None) in (("allgather", True), ("alltoall", False))
-        _forward(script, algorithm, n // size, rank, size, to_all=call.collective == "allgather")
+        _write_forwarding(script, algorithm, n // size, rank, size, to_all=call.collective == "allgather")
 
 
-def _add(script: Script, collective: str, algorithm: Algorithm, n: int, rank: int, size: int) -> None:
+def _write_reduction(script: Script, collective: str, algorithm: Algorithm, n: int, rank: int, size: int) -> None:
     """Append a reduction in place whose partial sums stay in 16 bits: each round's terms are added and rounded once."""
-    reducing, _, handing = collectives.program(collective, algorithm, range(size), rank, Span(0, n))
+    reducing, _, distributing = collectives.program(collective, algorithm, range(size), rank, Span(0, n))
     x = Region(X, 0, script.itemsize)
     arriving = [[step for step in steps if not isinstance(step, Send)] for steps in reducing]
     inbox = script.reserve(max((sum(step.span.size for step in steps) for steps in arriving), default=0))
 
-    def in_place(steps: Sequence[collectives.Step], kind: type) -> list[tuple[int, Piece]]:
+    def pieces_of_x(steps: Sequence[collectives.Step], kind: type) -> list[tuple[int, Piece]]:
         """Return the peer and the piece of x for each step of this kind."""
         return [(step.peer, (x.at(step.span.lo), step.span.size)) for step in steps if isinstance(step, kind)]
 
@@ -67,42 +67,42 @@ def _add(script: Script, collective: str, algorithm: Algorithm, n: int, rank: in
         for step in receives:
             received.append((step.peer, (inbox.at(used), step.span.size)))
             used += step.span.size
-        script.wait(post_round(script, in_place(steps, Send), received))
+        script.wait(post_round(script, pieces_of_x(steps, Send), received))
         # The terms of one span are added in one move, and so rounded once.
-        both = zip(receives, (place for _, (place, _) in received), strict=True)
-        for (kind, span), same in groupby(both, lambda each: (type(each[0]), each[0].span)):
-            mine, theirs = x.at(span.lo), [place for _, place in same]
-            script.move(mine, (theirs[-1],) if kind is Copy else (mine, *theirs), span.size)
-    for steps in handing:
-        script.wait(post_round(script, in_place(steps, Send), in_place(steps, Copy)))
+        arrivals = zip(receives, (place for _, (place, _) in received), strict=True)
+        for (kind, span), group in groupby(arrivals, lambda arrival: (type(arrival[0]), arrival[0].span)):
+            local, remote = x.at(span.lo), [place for _, place in group]
+            script.move(local, (remote[-1],) if kind is Copy else (local, *remote), span.size)
+    for steps in distributing:
+        script.wait(post_round(script, pieces_of_x(steps, Send), pieces_of_x(steps, Copy)))
 
 
-def _forward(script: Script, algorithm: Algorithm, length: int, rank: int, size: int, *, to_all: bool) -> None:
+def _write_forwarding(script: Script, algorithm: Algorithm, length: int, rank: int, size: int, *, to_all: bool) -> None:
     """Append an all-gather (`to_all`) or all-to-all whose pieces are forwarded along an all-reduce's messages.
 
     A parcel is one rank's piece of `length` elements. Those of one message are copied to scratch unless adjacent.
     """
     nbytes = length * script.itemsize
-    given, result = Region(X, 0, nbytes), Region(X if to_all else OUT, 0, nbytes)
-    where = {Parcel(rank, target): given.at(target) for target in ([rank] if to_all else range(size))}
+    source_region, result = Region(X, 0, nbytes), Region(X if to_all else OUT, 0, nbytes)
+    current = {Parcel(rank, target): source_region.at(target) for target in ([rank] if to_all else range(size))}
     final = {Parcel(source, source if to_all else rank): result.at(source) for source in range(size)}
 
-    def side_by_side(first: Operand, count: int) -> list[Operand]:
+    def consecutive(first: Operand, count: int) -> list[Operand]:
         """Return the places of `count` parcels that lie one after the other from `first` on."""
         return [(first[0], first[1] + number * nbytes, NOT_WIDENED) for number in range(count)]
 
     for hops in route(algorithm, size, rank, to_all=to_all):
         sent, received = list[tuple[int, Piece]](), list[tuple[int, Piece]]()
         for sends, peer, parcels in hops:
-            places = [*map((where if sends else final).get, parcels)]
-            if (first := places[0]) is None or places != side_by_side(first, len(parcels)):
+            places = [*map((current if sends else final).get, parcels)]
+            if (first := places[0]) is None or places != consecutive(first, len(parcels)):
                 first = script.reserve(len(parcels) * length).at(0)
-            for parcel, place in zip(parcels, side_by_side(first, len(parcels)), strict=True):
+            for parcel, place in zip(parcels, consecutive(first, len(parcels)), strict=True):
                 if sends:
-                    script.move(place, (where[parcel],), length)
+                    script.move(place, (current[parcel],), length)
                 else:
-                    where[parcel] = place
+                    current[parcel] = place
             (sent if sends else received).append((peer, (first, len(parcels) * length)))
         script.wait(post_round(script, sent, received))
     for parcel, place in final.items():
-        script.move(place, (where[parcel],), length)
+        script.move(place, (current[parcel],), length)

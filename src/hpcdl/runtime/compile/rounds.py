@@ -84,12 +84,14 @@ def write(
             for step in steps
             if isinstance(step, Send) == (kind is Isend)
             for piece in segments(step.span, max(1, longest // script.itemsize))
-            for message in _post(script, kind, region, piece, step.peer, alignment)
+            for message in _post_aligned(script, kind, region, piece, step.peer, alignment)
         ]
         script.wait(posted)
 
 
-def _post(script: Script, kind: type[Post], region: Region, piece: Span, peer: int, alignment: int) -> list[int]:
+def _post_aligned(
+    script: Script, kind: type[Post], region: Region, piece: Span, peer: int, alignment: int
+) -> list[int]:
     """Start the messages of a piece, and return their numbers.
 
     The few elements before the first aligned one travel separately. Both ranks cut there, as it depends only on the
@@ -111,7 +113,7 @@ def write_pairwise(
     posted = [
         script.post(kind, place, length, peer)
         for kind, pieces in ((Irecv, received), (Isend, sent))
-        for peer, (place, length) in sorted(pieces.items(), key=lambda each: (each[0] - rank) % size)
+        for peer, (place, length) in sorted(pieces.items(), key=lambda item: (item[0] - rank) % size)
         if length and peer != rank
     ]
     script.wait(posted)
@@ -151,17 +153,17 @@ class WholeRoundWriter(ReductionWriter[Region]):
             vectors.target if vectors.held.size == vectors.n and not self._adds_in_float32 else None
         )
         """Where partial sums can stay without any scratch."""
-        self._taken: dict[Region, Span] = {}
+        self._allocated: dict[Region, Span] = {}
         self._free: list[Span] = []
         """Bytes of the scratch."""
 
     def release_all(self) -> None:
         """Mark all scratch as free, for reuse by the next part of the vector."""
-        self._release([*self._taken])
+        self._release([*self._allocated])
 
-    def _place(self, where: Region, element: int) -> Operand:
+    def _operand(self, storage: Region, element: int) -> Operand:
         """Return the buffer and the byte of an element in a region."""
-        return where.at(element)
+        return storage.at(element)
 
     def _write_round(self, steps: CutRound) -> None:
         """Post all receives and sends, add the terms of each piece when they are there, and free unused scratch."""
@@ -174,42 +176,44 @@ class WholeRoundWriter(ReductionWriter[Region]):
         ]
         leaving = [(step.peer, piece) for step, pieces in steps if isinstance(step, Send) for piece in pieces]
         sends = [message for peer, piece in leaving for message in self._send(peer, piece)]
-        read = {interval for _, piece in leaving for interval in self._intervals(piece)}
-        if any(not read.isdisjoint(self._intervals(piece)) for _, pieces, _ in arriving for piece in pieces):
+        being_sent = {interval for _, piece in leaving for interval in self._interval_indices(piece)}
+        if any(
+            not being_sent.isdisjoint(self._interval_indices(piece)) for _, pieces, _ in arriving for piece in pieces
+        ):
             script.wait(sends)
             sends = []
-        for (kind, _), run in groupby(arriving, lambda each: (type(each[0]), each[0].span)):
-            same = [*run]
-            for piece, *terms in zip(same[0][1], *(terms for _, _, terms in same), strict=True):
+        for (kind, _), run in groupby(arriving, lambda arrival: (type(arrival[0]), arrival[0].span)):
+            same_span = [*run]
+            for piece, *terms in zip(same_span[0][1], *(terms for _, _, terms in same_span), strict=True):
                 script.wait([message for term in terms for message in term.messages])
                 if kind is Reduce:
                     self._add(piece, terms)
                 else:
                     assert kind is Copy
-                    self._note_use(piece, terms[-1].region, len(terms))
+                    self._record_use(piece, terms[-1].region, len(terms))
         script.wait(sends)
-        needed = set(self._where)
-        self._release([region for region in self._taken if region not in needed])
+        needed = set(self._storage)
+        self._release([region for region in self._allocated if region not in needed])
 
     def _receive(self, peer: int, piece: Span) -> _Term:
         """Append the receive of a peer's piece into scratch; as float32 if it is a partial sum of 16-bit floats."""
-        region = self._take(piece, wide=self._adds_in_float32 and peer not in self._input_only_peers)
-        return _Term(peer, _post(self._script, Irecv, region, piece, peer, self._alignment), region)
+        region = self._allocate(piece, wide=self._adds_in_float32 and peer not in self._input_only_peers)
+        return _Term(peer, _post_aligned(self._script, Irecv, region, piece, peer, self._alignment), region)
 
     def _send(self, peer: int, piece: Span) -> list[int]:
         """Append the send of a piece, and return the message numbers.
 
         It is first copied if it is scattered over several regions, or must be converted to float32 to travel.
         """
-        runs, wide = self._runs(piece), self._adds_in_float32 and peer not in self._input_only_peers
+        runs, wide = self._uniform_runs(piece), self._adds_in_float32 and peer not in self._input_only_peers
         place = runs[0][1]
         if place is None or place.wide != wide or any(region != place for _, region, _ in runs):
-            place = self._result_as_scratch or self._take(piece, wide=wide)
+            place = self._result_as_scratch or self._allocate(piece, wide=wide)
             for run, region, _ in runs:
                 assert region is not None and region.wide <= wide
                 self._script.move(place.at(run.lo), (region.at(run.lo),), run.size)
-        self._note_use(piece, place, 1)
-        return _post(self._script, Isend, place, piece, peer, self._alignment)
+        self._record_use(piece, place, 1)
+        return _post_aligned(self._script, Isend, place, piece, peer, self._alignment)
 
     def _add(self, piece: Span, terms: Sequence[_Term]) -> None:
         """Append the additions of the peers' data for a piece to this rank's.
@@ -218,55 +222,59 @@ class WholeRoundWriter(ReductionWriter[Region]):
         move has two operands, and a partial sum stays in the result array or in scratch, as float32 for 16-bit floats.
         """
         script, ordered = self._script, self._ordered
-        for run, mine, finishes in self._runs(piece, len(terms)):
-            assert mine is not None
-            chain = [(self._rank, mine), *((term.peer, term.region) for term in terms)]
+        for run, local, is_final in self._uniform_runs(piece, len(terms)):
+            assert local is not None
+            ranked_terms = [(self._rank, local), *((term.peer, term.region) for term in terms)]
             if ordered:
-                chain.sort(key=lambda each: each[0])
-            if ordered and finishes and len(chain) <= PIECES:
-                operands = tuple(region.at(run.lo) for _, region in chain)
+                ranked_terms.sort(key=lambda pair: pair[0])
+            if ordered and is_final and len(ranked_terms) <= PIECES:
+                operands = tuple(region.at(run.lo) for _, region in ranked_terms)
                 script.move(self._final.at(run.lo), operands, run.size, self._divisor)
-                self._note_use(run, None, len(terms))
+                self._record_use(run, None, len(terms))
                 continue
-            (_, total), *others = chain
-            taken = []
+            (_, total), *others = ranked_terms
+            allocated = []
             for number, (peer, term) in enumerate(others, 1):
                 is_last = number == len(others)
                 first, second = (term, total) if peer < self._rank and not ordered else (total, term)
                 # A partial sum overwrites one of its terms, if that is scratch of its type.
-                usable = (each for each in (total, term) if each in self._taken and each.wide == self._adds_in_float32)
-                if is_last and not self._adds_in_float32 and (finishes or self._result_as_scratch):
-                    total = self._final if finishes else self._result_as_scratch or total
+                usable = (
+                    scratch
+                    for scratch in (total, term)
+                    if scratch in self._allocated and scratch.wide == self._adds_in_float32
+                )
+                if is_last and not self._adds_in_float32 and (is_final or self._result_as_scratch):
+                    total = self._final if is_final else self._result_as_scratch or total
                 elif (total := next(usable, self._source)) is self._source:
-                    taken.append(total := self._take(run, wide=self._adds_in_float32))
-                divisor = self._divisor if is_last and finishes else 1
+                    allocated.append(total := self._allocate(run, wide=self._adds_in_float32))
+                divisor = self._divisor if is_last and is_final else 1
                 script.move(total.at(run.lo), (first.at(run.lo), second.at(run.lo)), run.size, divisor)
-            if finishes:
+            if is_final:
                 script.move(self._final.at(run.lo), (total.at(run.lo),), run.size)
-                self._release(taken)
-            self._note_use(run, None if finishes else total, len(terms))
+                self._release(allocated)
+            self._record_use(run, None if is_final else total, len(terms))
 
-    def _take(self, piece: Span, *, wide: bool) -> Region:
+    def _allocate(self, piece: Span, *, wide: bool) -> Region:
         """Return scratch for a piece, as float32 if `wide`: the shortest free range that fits, or a new one."""
         script, itemsize = self._script, 4 if wide else self._script.itemsize
         offset = piece.lo * itemsize % self._alignment  # an element is aligned here if it is in the vector
         fitting = [span for span in self._free if span.size >= offset + piece.size * itemsize]
         if fitting:
-            self._free.remove(span := min(fitting, key=lambda each: each.size))
+            self._free.remove(span := min(fitting, key=lambda free: free.size))
         else:  # with room for one more element, by which the blocks of a vector differ
             lo = -(-script.scratch_bytes // ALIGNMENT) * ALIGNMENT
             span = Span(lo, lo + (piece.size + 1) * itemsize + self._alignment - 1)
             script.scratch_bytes = span.hi
-        region = _Slot(SCRATCH, span.lo + offset - piece.lo * itemsize, itemsize, wide)
-        self._taken[region] = span
+        region = _ScratchRegion(SCRATCH, span.lo + offset - piece.lo * itemsize, itemsize, wide)
+        self._allocated[region] = span
         return region
 
     def _release(self, regions: Iterable[Region]) -> None:
         """Make the scratch of these regions available again."""
-        self._free += [self._taken.pop(region) for region in regions]
+        self._free += [self._allocated.pop(region) for region in regions]
 
 
-class _Slot(Region):
+class _ScratchRegion(Region):
     """A region of scratch. Two with the same origin hold different elements, so they are compared by identity."""
 
     __hash__ = object.__hash__

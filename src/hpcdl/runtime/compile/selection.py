@@ -19,7 +19,7 @@ from hpcdl.tuning.choice import choose_for
 from hpcdl.tuning.model import HOST
 
 
-def requested(call: Signature, position: Position) -> tuple[Entry | None, str]:
+def requested_algorithm(call: Signature, position: Position) -> tuple[Entry | None, str]:
     """Return the algorithm that the caller has named, None for `auto`, and the name by which the ranks compare it.
 
     Raises ValueError or UnsupportedArrayError if it cannot serve the call. `Relayed` wraps an all-reduce algorithm
@@ -31,7 +31,9 @@ def requested(call: Signature, position: Position) -> tuple[Entry | None, str]:
     if name == AUTO:
         return None, AUTO
     if isinstance(name, Relayed):
-        entry, compared_name = requested(call._replace(collective="allreduce", algorithm=name.algorithm), position)
+        entry, compared_name = requested_algorithm(
+            call._replace(collective="allreduce", algorithm=name.algorithm), position
+        )
         return entry, f"{compared_name}, relayed"
     # UNSCHEDULED are the algorithms that are not defined by rounds of messages, such as shared, native and nccl.
     # PAIRWISE are the gathers, scatters and all-to-alls, which only a few algorithms support.
@@ -42,14 +44,14 @@ def requested(call: Signature, position: Position) -> tuple[Entry | None, str]:
         if check := _CHECKS.get(entry.writer):
             check(call, position)
         return entry, entry.name
-    found = collectives.find(name, size, call.collective, nodes)
-    if not found.own:
-        return found, found.name
+    algorithm = collectives.find(name, size, call.collective, nodes)
+    if not algorithm.own:
+        return algorithm, algorithm.name
     # A user's function (`own`) is verified here. Its digest distinguishes it from another of the same name.
-    return found, f"{found.name} ({collectives.proved(found, size, call.collective, nodes)})"
+    return algorithm, f"{algorithm.name} ({collectives.proved(algorithm, size, call.collective, nodes)})"
 
 
-def chosen(named: Entry | None, call: Signature, position: Position, nbytes: int, *, is_short: bool) -> Entry:
+def choose_algorithm(named: Entry | None, call: Signature, position: Position, nbytes: int, *, is_short: bool) -> Entry:
     """Return the algorithm to run: the one that the caller `named`, or else the best for this size and topology.
 
     A request for the shared-memory algorithm (`Writer.SHARED`) is overridden if shared memory cannot be used.

@@ -47,12 +47,12 @@ def writer_named(algorithm: Any) -> Writer | None:
     return entry.writer if entry else None
 
 
-def preferred(name: str, asked: Any) -> str:
+def preferred(name: str, requested: Any) -> str:
     """Return the algorithm `name` for an internal collective, tagged `Preferred` if the user `asked` for auto or nccl.
 
     The tag allows NCCL to carry its GPU messages, as for auto; by default a name that the user gave does not.
     """
-    return Preferred(name) if asked == AUTO or writer_named(asked) is Writer.NCCL else name
+    return Preferred(name) if requested == AUTO or writer_named(requested) is Writer.NCCL else name
 
 
 class Signature(NamedTuple):
@@ -131,7 +131,7 @@ class Signature(NamedTuple):
             counts = Counts(scaled(counts.sent), scaled(counts.received), counts.longest * itemsize)
         elif self.collective in ("gatherv", "scatterv"):
             counts = scaled(counts)
-        shape, out = (None if each is None else (*(each or (1,)), itemsize) for each in (self.shape, self.out))
+        shape, out = (None if dims is None else (*(dims or (1,)), itemsize) for dims in (self.shape, self.out))
         return Signature(
             self.collective, "uint8", shape or (), out, self.op, self.algorithm, self.root, counts, self.kind
         )
@@ -194,7 +194,7 @@ class Signature(NamedTuple):
         elif collective not in ("allgatherv", "alltoallv") and out_size != x_size:
             raise ValueError(f"out has the shape {tuple(self.out)}, x {tuple(self.shape)}: their sizes must be equal")
         if collective == "alltoall":
-            rows_of_each(self.shape, size)
+            rows_per_rank(self.shape, size)
 
 
 def check_root(root: int, size: int) -> int:
@@ -204,7 +204,7 @@ def check_root(root: int, size: int) -> int:
     return root
 
 
-def rows_of_each(shape: tuple[int, ...], size: int) -> int:
+def rows_per_rank(shape: tuple[int, ...], size: int) -> int:
     """Return how many rows each of `size` ranks gets. Raise ValueError if they cannot be split evenly."""
     if not shape or shape[0] % size:
         raise ValueError(
@@ -216,6 +216,6 @@ def rows_of_each(shape: tuple[int, ...], size: int) -> int:
 
 def share(n: int, rank: int, size: int) -> Span:
     """Return the range of a rank's part when n elements are split evenly; the first ranks get the remainder."""
-    each, longer = divmod(n, size)
-    lo = rank * each + min(rank, longer)
-    return Span(lo, lo + each + (rank < longer))
+    quotient, remainder = divmod(n, size)
+    lo = rank * quotient + min(rank, remainder)
+    return Span(lo, lo + quotient + (rank < remainder))

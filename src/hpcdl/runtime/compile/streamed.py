@@ -42,19 +42,19 @@ WAITING_BYTES = 24 << 20
 """While a node is late, the owners exchange this much of the vector before it enters the call."""
 
 
-def _for_link(parties: int, nbytes: int, pacing: Pacing) -> tuple[int, int]:
+def _segment_and_window_bytes(rank_count: int, nbytes: int, pacing: Pacing) -> tuple[int, int]:
     """Return the segment length for `nbytes` among this many ranks, and how many bytes to keep in flight at least."""
-    share = max(SHORTEST_BYTES, -(-nbytes // (parties * SEGMENTS)))
+    share = max(SHORTEST_BYTES, -(-nbytes // (rank_count * SEGMENTS)))
     if pacing.long_segments:
         return LONG_SEGMENT_BYTES, 0
     if pacing.on_fabric:
-        least = FABRIC_SEGMENT_BYTES if parties == 2 else LONGEST_BYTES
+        least = FABRIC_SEGMENT_BYTES if rank_count == 2 else LONGEST_BYTES
         return min(FABRIC_SEGMENT_BYTES, max(least, share)), FABRIC_WINDOW_BYTES
     # Between two ranks one connection has the link to itself, and nobody waits for a third rank's terms.
-    eager, most = (EAGER_BYTES, MOST_EAGER_OF_PAIR) if parties == 2 else (min(EAGER_BYTES, share), MOST_EAGER)
-    segment = eager if nbytes <= max(parties * MOST_SEGMENTS, most) * eager else LONGEST_BYTES
+    eager, most = (EAGER_BYTES, MOST_EAGER_OF_PAIR) if rank_count == 2 else (min(EAGER_BYTES, share), MOST_EAGER)
+    segment = eager if nbytes <= max(rank_count * MOST_SEGMENTS, most) * eager else LONGEST_BYTES
     scatters = pacing.segment_bytes is not None and not pacing.mirrored
-    return segment, POLLED_BYTES if parties == 2 or scatters or (pacing.ballot and pacing.ballot.polled) else 0
+    return segment, POLLED_BYTES if rank_count == 2 or scatters or (pacing.ballot and pacing.ballot.polled) else 0
 
 
 class StreamWriter:
@@ -68,7 +68,9 @@ class StreamWriter:
         self._script, self._source, self._final, self._rank = script, source, final, rank
         self._divisor, self._pacing, self._ballot = divisor, pacing, pacing.ballot
 
-    def write(self, reducing: Sequence[Round], mine: Span, handing: Sequence[Round], longest_bytes: int) -> None:
+    def write(
+        self, reducing: Sequence[Round], my_share: Span, distributing: Sequence[Round], longest_bytes: int
+    ) -> None:
         """Append a pipelined reduction: for each segment, exchange the inputs, add up `mine`, and exchange the sums.
 
         `reducing` and `handing` are the batches of messages for inputs and for sums; `handing` may be empty. Sums
@@ -76,32 +78,32 @@ class StreamWriter:
         node.
         """
         script, ballot = self._script, self._ballot
-        spans = [mine, *(step.span for steps in reducing for step in steps if isinstance(step, Send))]
-        parts = [span.size for span in spans if span.size]
-        if not any(reducing) or not parts:
-            script.move(self._final.at(mine.lo), (self._source.at(mine.lo),), mine.size, self._divisor)
+        spans = [my_share, *(step.span for steps in reducing for step in steps if isinstance(step, Send))]
+        share_lengths = [span.size for span in spans if span.size]
+        if not any(reducing) or not share_lengths:
+            script.move(self._final.at(my_share.lo), (self._source.at(my_share.lo),), my_share.size, self._divisor)
             return
         senders = sorted(step.peer for steps in reducing for step in steps if not isinstance(step, Send))
         self._senders = {peer: place for place, peer in enumerate(senders)}
-        window, widest = self._prepare(parts, longest_bytes)
-        following = [(window, steps) for steps in handing]
-        if ballot and widest > window:
-            (steps,) = handing
-            sides = (tuple(step for step in steps if ballot.owns(step.peer) == owns) for owns in (False, True))
-            following = [*zip((window, widest), sides, strict=True)]
-        script.ahead = widest * (len(reducing) + len(following)) * (self._count > 1)
-        if not (ballot or self._pacing.on_fabric) and WINDOW < widest < self._count:
-            script.ahead_if_fast = script.ahead // widest * FAST_WINDOW
-        for number in range(self._count + min(widest, self._count) * bool(handing)):
-            if number < self._count:
+        window, early_window = self._choose_segments(share_lengths, longest_bytes)
+        lagged_rounds = [(window, steps) for steps in distributing]
+        if ballot and early_window > window:
+            (steps,) = distributing
+            sides = (tuple(step for step in steps if ballot.is_owner(step.peer) == owns) for owns in (False, True))
+            lagged_rounds = [*zip((window, early_window), sides, strict=True)]
+        script.ahead = early_window * (len(reducing) + len(lagged_rounds)) * (self._segment_count > 1)
+        if not (ballot or self._pacing.on_fabric) and WINDOW < early_window < self._segment_count:
+            script.ahead_if_fast = script.ahead // early_window * FAST_WINDOW
+        for segment in range(self._segment_count + min(early_window, self._segment_count) * bool(distributing)):
+            if segment < self._segment_count:
                 for steps in reducing:
-                    self._exchange_terms(steps, number)
-                self._add(block(mine, self._count, number), number)
-            for lag, steps in following:
-                if 0 <= (earlier := number - min(lag, self._count)) < self._count:
+                    self._exchange_terms(steps, segment)
+                self._add(block(my_share, self._segment_count, segment), segment)
+            for lag, steps in lagged_rounds:
+                if 0 <= (earlier := segment - min(lag, self._segment_count)) < self._segment_count:
                     self._exchange_sums(steps, earlier)
 
-    def _prepare(self, parts: Sequence[int], longest_bytes: int) -> tuple[int, int]:
+    def _choose_segments(self, share_lengths: Sequence[int], longest_bytes: int) -> tuple[int, int]:
         """Choose the segment length of a pipelined reduction, and reserve a ring buffer for arriving segments.
 
         `parts` are the lengths that the ranks add up. Return how many segments after its inputs a sum is sent:
@@ -109,33 +111,36 @@ class StreamWriter:
         scratch has the same size whichever nodes are relieved of adding.
         """
         script, ballot, itemsize, devices = self._script, self._ballot, self._source.itemsize, self._pacing.devices
-        parties, nbytes = len(ballot.group) if ballot else len(parts), sum(parts) * itemsize
-        wanted, in_flight_bytes = _for_link(parties, nbytes, self._pacing)
-        segment = -(-(longest_bytes if devices else min(wanted, longest_bytes)) // itemsize)
-        segment = segment if ballot else min(segment, max(parts))
-        self._count, self._slot_bytes = -(-max(parts) // segment), whole_lines(segment * itemsize)
-        window = widest = 0 if devices else max(WINDOW, in_flight_bytes // self._slot_bytes // parties - 1)
-        slots = min(self._count, window + 1) * len(self._senders)
+        rank_count, nbytes = len(ballot.group) if ballot else len(share_lengths), sum(share_lengths) * itemsize
+        segment_bytes, in_flight_bytes = _segment_and_window_bytes(rank_count, nbytes, self._pacing)
+        segment = -(-(longest_bytes if devices else min(segment_bytes, longest_bytes)) // itemsize)
+        segment = segment if ballot else min(segment, max(share_lengths))
+        self._segment_count, self._slot_bytes = -(-max(share_lengths) // segment), whole_lines(segment * itemsize)
+        window = early_window = 0 if devices else max(WINDOW, in_flight_bytes // self._slot_bytes // rank_count - 1)
+        slots = min(self._segment_count, window + 1) * len(self._senders)
         if ballot:  # the same scratch for every set of spared nodes
-            slots = max(parties * (WINDOW + 1), min(2 * nbytes, WAITING_BYTES) // self._slot_bytes)
-            window = min(window, slots // parties - 1)
-            widest = slots // parties - 1 if ballot.goes_ahead else window
-            ballot.prepare(script, segment, self._count, widest + 1)
-        self._depth, self._slots = widest + 1, script.reserve(slots * self._slot_bytes // script.itemsize).origin
+            slots = max(rank_count * (WINDOW + 1), min(2 * nbytes, WAITING_BYTES) // self._slot_bytes)
+            window = min(window, slots // rank_count - 1)
+            early_window = slots // rank_count - 1 if ballot.starts_early else window
+            ballot.reserve_scratch(script, segment, self._segment_count, early_window + 1)
+        self._depth, self._slots_offset = (
+            early_window + 1,
+            script.reserve(slots * self._slot_bytes // script.itemsize).origin,
+        )
         wide = widens(script.dtype, script.op)
         self._lower_ranks_sum = script.reserve(segment if ballot or len(self._senders) > 1 else 0, wide=wide).at(0)
-        return window, widest
+        return window, early_window
 
-    def _slot(self, peer: int, number: int) -> Operand:
+    def _slot(self, peer: int, segment: int) -> Operand:
         """Return the scratch, in a ring of buffers, in which a peer's input for segment `number` arrives."""
-        place = number % self._depth * len(self._senders) + self._senders[peer]
-        return SCRATCH, self._slots + place * self._slot_bytes, self._source.wide
+        place = segment % self._depth * len(self._senders) + self._senders[peer]
+        return SCRATCH, self._slots_offset + place * self._slot_bytes, self._source.wide
 
     def _post(self, kind: type[Post], place: Operand, length: int, peer: int) -> int:
         """Append the Isend or Irecv of a segment, and return its number. Between nodes it may travel coded."""
         return self._script.post(kind, place, length, peer, codable=peer in self._pacing.coded_peers)
 
-    def _exchange_terms(self, steps: Round, number: int) -> None:
+    def _exchange_terms(self, steps: Round, segment: int) -> None:
         """Append the round that sends each peer segment `number` of the input it adds up, and receives this rank's.
 
         With load balancing (`_ballot`), some arrivals are timed. If a node is known to be late, messages between the
@@ -144,44 +149,44 @@ class StreamWriter:
         script, posted = self._script, []
         script.begin_round()
         for step in sorted(steps, key=lambda step: isinstance(step, Send)):
-            lo, hi = block(step.span, self._count, number)
+            lo, hi = block(step.span, self._segment_count, segment)
             # Only terms: no sum is sent if the calls differ, and its receive would never end.
-            if lo < hi and self._ballot and self._ballot.goes_ahead and self._ballot.owns(step.peer):
+            if lo < hi and self._ballot and self._ballot.starts_early and self._ballot.is_owner(step.peer):
                 script.early.add(script.messages)
             if isinstance(step, Send) and lo < hi:
                 posted.append(self._post(Isend, self._source.at(lo), hi - lo, step.peer))
             elif lo < hi:
-                posted.append(self._post(Irecv, self._slot(step.peer, number), hi - lo, step.peer))
+                posted.append(self._post(Irecv, self._slot(step.peer, segment), hi - lo, step.peer))
                 if self._ballot:
-                    self._ballot.watch(script, posted[-1], step.peer, number)
+                    self._ballot.time_receive(script, posted[-1], step.peer, segment)
         script.wait(posted)
 
-    def _add(self, piece: Span, number: int) -> None:
+    def _add(self, piece: Span, segment: int) -> None:
         """Append the additions of all ranks' inputs for segment `number`, in rank order, into `piece` of the result.
 
         The target may alias this rank's input, so the lower ranks are first summed in scratch, which spares torch an
         accumulator on a GPU. So are operands beyond the `PIECES` that one instruction takes.
         """
-        before = [self._slot(peer, number) for peer in self._senders if peer < self._rank]
-        after = [self._slot(peer, number) for peer in self._senders if peer > self._rank]
-        terms, head = [*before, self._source.at(piece.lo), *after], len(before)
-        while head > 1 or len(terms) > PIECES:
-            count = min(PIECES, head) if head > 1 else PIECES
+        before = [self._slot(peer, segment) for peer in self._senders if peer < self._rank]
+        after = [self._slot(peer, segment) for peer in self._senders if peer > self._rank]
+        terms, lower_count = [*before, self._source.at(piece.lo), *after], len(before)
+        while lower_count > 1 or len(terms) > PIECES:
+            count = min(PIECES, lower_count) if lower_count > 1 else PIECES
             self._script.move(self._lower_ranks_sum, tuple(terms[:count]), piece.size)
-            terms[:count], head = [self._lower_ranks_sum], head - count + 1
+            terms[:count], lower_count = [self._lower_ranks_sum], lower_count - count + 1
         self._script.move(self._final.at(piece.lo), tuple(terms), piece.size, self._divisor)
 
-    def _exchange_sums(self, steps: Round, number: int) -> None:
+    def _exchange_sums(self, steps: Round, segment: int) -> None:
         """Append the round in which the ranks hand out their finished sums of segment `number`.
 
         With rebalancing (`_ballot`), the last segment also carries each rank's report on slow and late nodes.
         """
-        pieces = [(step, block(step.span, self._count, number)) for step in steps]
+        pieces = [(step, block(step.span, self._segment_count, segment)) for step in steps]
         sent = [(step.peer, piece) for step, piece in pieces if piece.size and isinstance(step, Send)]
         received = [(step.peer, piece) for step, piece in pieces if piece.size and not isinstance(step, Send)]
         script, final = self._script, self._final
-        if self._ballot and number == self._count - 1:
-            self._ballot.exchange(script, final, sent, received, self._post)
+        if self._ballot and segment == self._segment_count - 1:
+            self._ballot.exchange_last_sums(script, final, sent, received, self._post)
             return
         script.begin_round()
         posted = [self._post(Irecv, final.at(piece.lo), piece.size, peer) for peer, piece in received]

@@ -58,13 +58,13 @@ class WindowedWriter(ReductionWriter[int]):
         self._window = WINDOW * min(16, max(1, segment_bytes // longest_bytes))
         self._block = max(1, vectors.n)
         self._stripes = 1
-        self._partial: Region | None = None
+        self._partial_sums: Region | None = None
         # Keep partial sums in the input if it is our own intermediate sum, or in the output if that has their type and
         # holds the whole vector. Otherwise `_partial` stays None, and they go to scratch.
         if vectors.summed:
-            self._partial = vectors.source
+            self._partial_sums = vectors.source
         elif not self._adds_in_float32 and vectors.held.size == vectors.n:
-            self._partial = vectors.target
+            self._partial_sums = vectors.target
         elif self._adds_in_float32 and not is_two_ranks:
             # Bound the float32 scratch to about one block per rank, a block being what one peer has in flight: reduce a
             # longer vector in k passes (stripes), of which pass i takes the blocks i, i+k, i+2k, ...
@@ -97,25 +97,27 @@ class WindowedWriter(ReductionWriter[int]):
         """
         script = self._script
         sends = [(step.peer, piece) for step, pieces in steps if isinstance(step, Send) for piece in pieces]
-        being_sent = {interval for _, piece in sends for interval in self._intervals(piece)}
+        being_sent = {interval for _, piece in sends for interval in self._interval_indices(piece)}
         # A sum may be stored as soon as its term is there, unless the old values are still being sent: then it is
         # late. The additions after it are late too, to keep their order.
         receives = []
-        late = False
+        is_deferred = False
         for step, pieces in steps:
             if not isinstance(step, Send):
-                late = late or any(not being_sent.isdisjoint(self._intervals(piece)) for piece in pieces)
-                receives += [(step, piece, late) for piece in pieces]
+                is_deferred = is_deferred or any(
+                    not being_sent.isdisjoint(self._interval_indices(piece)) for piece in pieces
+                )
+                receives += [(step, piece, is_deferred) for piece in pieces]
         # Holding receives back blocks the sender meanwhile. That cannot deadlock the built-in algorithms, but could a
         # user's with several peers, so all its receives are posted at once (`unwindowed`). So are those from a peer
         # with a deferred addition, whose slot is not freed, or with a `Copy`, as MPI matches receives in posting order.
         peers = {step.peer for step, _, _ in receives}
-        unwindowed = {step.peer for step, _, late in receives if late or isinstance(step, Copy)}
+        unwindowed = {step.peer for step, _, is_deferred in receives if is_deferred or isinstance(step, Copy)}
         unwindowed = peers if self._is_user_defined and len(peers) > 1 else unwindowed
         posted: dict[int, deque[tuple[int, Operand]]] = {peer: deque() for peer in peers}
         unposted: dict[int, deque[Span]] = {peer: deque() for peer in peers}
-        others = []
-        slots = self._slots()
+        other_messages = []
+        slots = self._free_slots()
 
         def receive(peer: int, piece: Span, slot: Operand) -> None:
             """Append the Irecv of a peer's segment into a slot, and queue it for its addition."""
@@ -126,30 +128,32 @@ class WindowedWriter(ReductionWriter[int]):
         script.begin_round()
         for step, piece, _ in receives:
             if isinstance(step, Copy):
-                others.append(script.post(Irecv, self._place(PARTIAL, piece.lo), piece.size, step.peer))
-                self._note_use(piece, PARTIAL)  # record where this range's newest values now lie
+                other_messages.append(script.post(Irecv, self._operand(PARTIAL, piece.lo), piece.size, step.peer))
+                self._record_use(piece, PARTIAL)  # record where this range's newest values now lie
             elif step.peer in unwindowed or len(posted[step.peer]) < self._window:
                 receive(step.peer, piece, next(slots))
             else:
                 unposted[step.peer].append(piece)
-        others += [script.post(Isend, self._gather_for_send(piece), piece.size, peer) for peer, piece in sends]
+        other_messages += [
+            script.post(Isend, self._contiguous_source(piece), piece.size, peer) for peer, piece in sends
+        ]
         deferred = []
         # Windowed segments are added first: only they can keep a peer waiting.
-        for step, piece, late in receives:
+        for step, piece, is_deferred in receives:
             if isinstance(step, Reduce):
                 message, slot = posted[step.peer].popleft()
                 script.wait((message,))
-                if late:
+                if is_deferred:
                     deferred.append((step.peer, piece, slot))
                     continue
                 self._add(step.peer, piece, slot)
                 if unposted[step.peer]:
                     receive(step.peer, unposted[step.peer].popleft(), slot)
-        script.wait(others)
+        script.wait(other_messages)
         for peer, piece, slot in deferred:
             self._add(peer, piece, slot)
 
-    def _gather_for_send(self, piece: Span) -> Operand:
+    def _contiguous_source(self, piece: Span) -> Operand:
         """Return the buffer and offset from which a range of the vector can be sent as one message.
 
         An element's current value is in the input (SOURCE) until something is added to it, and then in the buffer of
@@ -157,14 +161,14 @@ class WindowedWriter(ReductionWriter[int]):
         unchanged and needs no conversion to float32 (`wide` says that it is float32 already). Otherwise append copies
         that complete the range in PARTIAL, and send from there.
         """
-        runs = self._runs(piece)
-        sends_source = self._source.wide == self._sends_float32 and all(where == SOURCE for _, where, _ in runs)
+        runs = self._uniform_runs(piece)
+        sends_source = self._source.wide == self._sends_float32 and all(storage == SOURCE for _, storage, _ in runs)
         destination = SOURCE if sends_source else PARTIAL
-        for (lo, hi), where, _ in runs:
-            if where != destination:
-                self._script.move(self._place(destination, lo), (self._place(where, lo),), hi - lo)
-        self._note_use(piece, destination)  # count this send, and record where the values now lie
-        return self._place(destination, piece.lo)
+        for (lo, hi), storage, _ in runs:
+            if storage != destination:
+                self._script.move(self._operand(destination, lo), (self._operand(storage, lo),), hi - lo)
+        self._record_use(piece, destination)  # count this send, and record where the values now lie
+        return self._operand(destination, piece.lo)
 
     def _add(self, peer: int, piece: Span, slot: Operand) -> None:
         """Append the addition of a peer's message, in the receive buffer `slot`, to this rank's index range `piece`.
@@ -175,28 +179,28 @@ class WindowedWriter(ReductionWriter[int]):
         """
         buffer, offset, wide = slot
         # Take each subrange whose values lie in one buffer. `is_last`: this one message is all that its sum lacks.
-        for run, where, is_last in self._runs(piece, uses=1):
-            local = self._place(where, run.lo)
+        for run, storage, is_last in self._uniform_runs(piece, uses=1):
+            local = self._operand(storage, run.lo)
             destination = None if is_last else PARTIAL
             received = buffer, offset + (run.lo - piece.lo) * (4 if wide else self._script.itemsize), wide
             terms = (received, local) if peer < self._rank else (local, received)
-            self._script.move(self._place(destination, run.lo), terms, run.size, self._divisor if is_last else 1)
-            self._note_use(run, destination)
+            self._script.move(self._operand(destination, run.lo), terms, run.size, self._divisor if is_last else 1)
+            self._record_use(run, destination)
 
-    def _place(self, where: int | None, element: int) -> Operand:
+    def _operand(self, storage: int | None, element: int) -> Operand:
         """Return where an element lies: in the SOURCE, among the PARTIAL sums or, for None, in the result.
 
         Scratch for partial sums is reserved at first use, for one stripe (every k-th block) of the vector.
         """
-        if where != PARTIAL:
-            return (self._source if where == SOURCE else self._final).at(element)
+        if storage != PARTIAL:
+            return (self._source if storage == SOURCE else self._final).at(element)
         period = self._block * self._stripes
-        if self._partial is None:
-            self._partial = self._script.reserve(-(-self._n // period) * self._block, wide=self._adds_in_float32)
+        if self._partial_sums is None:
+            self._partial_sums = self._script.reserve(-(-self._n // period) * self._block, wide=self._adds_in_float32)
         # A stripe's blocks are `period` elements apart in the vector, and adjacent in the scratch.
-        return self._partial.at(element // period * self._block + element % self._block)
+        return self._partial_sums.at(element // period * self._block + element % self._block)
 
-    def _slots(self) -> Iterator[Operand]:
+    def _free_slots(self) -> Iterator[Operand]:
         """Yield scratch buffers without end, each for one received message: first existing ones, then new ones.
 
         Those of earlier rounds are free, since a round adds all that it has received before it ends. Each is given by

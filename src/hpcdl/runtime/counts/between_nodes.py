@@ -53,10 +53,10 @@ def carrying_check(position: Position, node: tuple[int, ...]) -> tuple[Listing, 
     check, legs, receivers = position.check, [], [flags(node[1:])] * position.size
     rounds = exchanges(len(check.nodes), check.nodes.index(node)) if position.rank == node[0] else []
     end = check.scratch_bytes + check.room + (len(node) - 1) * short.slot_bytes(len(check.nodes))
-    for each in rounds:
+    for exchange in rounds:
         outboxes = {}
-        for target in (check.nodes[number] for number in each.targets):
-            receivers[target[0]] = flags(target if each is rounds[-1] else range(position.size))
+        for target in (check.nodes[node_index] for node_index in exchange.targets):
+            receivers[target[0]] = flags(target if exchange is rounds[-1] else range(position.size))
             outboxes[target[0]] = Span(end + MARGIN_BYTES, end + MARGIN_BYTES + check.room)
             end += MARGIN_BYTES + check.room
         legs.append(Leg((), outboxes, {}))

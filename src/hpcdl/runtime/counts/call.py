@@ -47,17 +47,17 @@ def run(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Any:
         channel = channel_of(comm)
     route = route_of(channel) if channel.route is ... else channel.route
     try:
-        found = start_exchange(channel.port, route, "", arguments, 0 if in_flight else KERNEL_WAIT_NS)
+        started = start_exchange(channel.port, route, "", arguments, 0 if in_flight else KERNEL_WAIT_NS)
     except BaseException as error:
         channel.interrupt(error, arguments)
         raise
-    if found is ...:
-        operation, given = begin(NAMELESS, number=0, run=0, depth=2), Arguments._make(arguments)
-        steps = exchanged.steps(channel, operation, KINDS[given.collective], given)
-    elif type(found) is Exchange:
-        operation, steps = found.begun[2], _steps_after_start(channel, "", found)
+    if started is ...:
+        operation, named = begin(NAMELESS, number=0, run=0, depth=2), Arguments._make(arguments)
+        steps = exchanged.steps(channel, operation, KINDS[named.collective], named)
+    elif type(started) is Exchange:
+        operation, steps = started.begun[2], _steps_after_start(channel, "", started)
     else:
-        return found
+        return started
     try:
         return finish(steps)
     finally:
@@ -74,10 +74,10 @@ def start(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Work:
     if channel.opening is None and (out_counts is None or collective != "allgatherv"):
         route = route_of(channel) if channel.route is ... else channel.route
         try:
-            if (found := start_exchange(channel.port, route, "i", arguments, 0)) is not ...:
+            if (started := start_exchange(channel.port, route, "i", arguments, 0)) is not ...:
                 arrays = (*x, *out) if collective == "alltoallw" else (x, out)
                 keep_alive = arrays if type(x) is ndarray and collective != "scatterv" else [*map(storage_of, arrays)]
-                return _ExchangeWork(channel, found.begun, found, keep_alive)
+                return _ExchangeWork(channel, started.begun, started, keep_alive)
         except BaseException as error:
             channel.interrupt(error, arguments)
             raise
@@ -92,13 +92,13 @@ def plan(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Plan:
         pieces, counts = finish(exchanged.exchange_lengths(channel, operation, "plan_", KINDS[given.collective], given))
     finally:
         operation[ENDED] = now()
-    made = plan_bound(channel, partial(pieces.bind, bind_any, counts))
-    result = made.result
-    made.result = lambda: pieces.returned(result())
-    return made
+    new_plan = plan_bound(channel, partial(pieces.bind, bind_any, counts))
+    result = new_plan.result
+    new_plan.result = lambda: pieces.user_result(result())
+    return new_plan
 
 
-def _result(exchange: Any) -> Any:
+def _exchange_result(exchange: Any) -> Any:
     """Return the result of an exchange that is done. A trace gets its bytes."""
     if readers:
         operation = exchange.begun[2]
@@ -109,9 +109,9 @@ def _result(exchange: Any) -> Any:
 class _ExchangeWork(QueuedWork):
     """A non-blocking call that the kernel has started."""
 
-    _deliver = staticmethod(_result)
+    _make_result = staticmethod(_exchange_result)
 
-    def _remaining(self, pending: tuple[Any, ...], result: Any, keep_alive: object) -> Steps:
+    def _remaining_steps(self, pending: tuple[Any, ...], result: Any, keep_alive: object) -> Steps:
         return _steps_after_start(self._channel, "i", result, keep_alive)
 
 
@@ -126,13 +126,13 @@ def _steps_after_start(channel: Channel, form: str, exchange: Any, keep_alive: o
             yield channel.waiting(channel.port, check)
         operation[CHECKED] = check.met_ns
         if check.state == DONE:
-            return _result(exchange)
-        given = Arguments._make(exchange.given)
+            return _exchange_result(exchange)
+        arguments = Arguments._make(exchange.given)
         if exchange.is_too_long:
-            counted = given._replace(out_counts=exchange.counts) if given.out_counts is None else given
+            counted = arguments._replace(out_counts=exchange.counts) if arguments.out_counts is None else arguments
             return (yield from exchanged.transfer(operation, Allgatherv(channel, form, counted)))
-        result = yield from exchanged.resume(operation, KINDS[given.collective](channel, form, given), check)
-        return exchange.out if given.collective == "alltoallw" else result  # the caller's list, not its copy
+        result = yield from exchanged.resume(operation, KINDS[arguments.collective](channel, form, arguments), check)
+        return exchange.out if arguments.collective == "alltoallw" else result  # the caller's list, not its copy
     except BaseException as error:
         channel.interrupt(error, exchange, keep_alive)
         raise

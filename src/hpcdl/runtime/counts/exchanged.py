@@ -20,7 +20,7 @@ from hpcdl.comm.channel import Channel
 from hpcdl.comm.meeting import Started
 from hpcdl.diagnostics.record import ABOUT, NUMBER, Operation, begin
 from hpcdl.runtime.arguments import Arrays, Bound, bind, bind_later, storage_of
-from hpcdl.runtime.call import rejoin, start_bound, start_refusing, steps_of
+from hpcdl.runtime.call import rejoin, start_bound, start_failing, steps_of
 from hpcdl.runtime.compile.signature import writer_named
 from hpcdl.runtime.counts.shortcut import exchange_name
 from hpcdl.runtime.deferred import when_open
@@ -71,7 +71,7 @@ class Pieces(ABC):
         if self.form == "i" and writer_named(self.algorithm) is Writer.SHARED and self.needs_exchange:
             raise ValueError(f"i{name} sends messages, so it cannot use shared; {name} and its plan can")
 
-    def name(self, collective: str, like: Array, row: tuple[int, ...], has_counts: bool = False) -> str:
+    def exchange_description(self, collective: str, like: Array, row: tuple[int, ...], has_counts: bool = False) -> str:
         """Return the name of the exchange of lengths, for elements of the type of `like` in rows of this shape."""
         # A function's text differs between the ranks. The second call, if there is one, compares its schedule.
         algorithm = "a function" if callable(self.algorithm) and self.form != "i" else self.algorithm
@@ -79,17 +79,17 @@ class Pieces(ABC):
         return f"plan_{name}" if self.form == "plan_" else name
 
     @abstractmethod
-    def exchange(self) -> Bound:
+    def bind_length_exchange(self) -> Bound:
         """Return, ready to run but not yet started, the small collective that exchanges the lengths."""
 
     @abstractmethod
-    def agreed(self) -> Any:
+    def agreed_counts(self) -> Any:
         """Return how much data each rank sends or receives, as the `counts` of the collective that moves it.
 
         It is called after the ranks have exchanged their lengths, and must raise on all ranks or on none.
         """
 
-    def check(self) -> None:  # noqa: B027
+    def validate(self) -> None:  # noqa: B027
         """Raise ValueError if this rank's arguments do not fit what the others send."""
 
     @abstractmethod
@@ -108,15 +108,15 @@ class Pieces(ABC):
 
         `binder` looks up the compiled collective and its buffers, now or through a function that it returns.
         """
-        self.check()
+        self.validate()
         x, out = self.arrays()
         return binder(self.channel, self.collective, x, None, self.algorithm, out, self.root, counts)
 
-    def returned(self, result: Array) -> Any:
+    def user_result(self, result: Array) -> Any:
         """Return the result for the user: the array, paired with the received counts if the collective has them."""
         return result if self.received is None else (result, [*self.received])
 
-    def take_arrays(self) -> Callable[[], Arrays]:
+    def arrays_getter(self) -> Callable[[], Arrays]:
         """Return a function that gives the input and result arrays once the ranks have exchanged their lengths.
 
         Arrays that are already known are captured now, on the caller's stream. Otherwise that function allocates the
@@ -143,7 +143,7 @@ class Pieces(ABC):
         with turn.device.on(turn.device.communication_stream()):
             arrays = self.capture()
         arrays.turn = turn
-        turn.device.protect(arrays.target.flat, turn.caller)
+        turn.device.protect(arrays.target.flat, turn.caller_stream)
         return arrays
 
 
@@ -162,8 +162,8 @@ def exchange_lengths(channel: Channel, operation: Operation, form: str, kind: Ki
         yield from agree(channel, "", error, operation)
         raise
     if pieces.needs_exchange:
-        yield from steps_of(channel, operation, pieces.exchange)
-    return pieces, pieces.agreed()
+        yield from steps_of(channel, operation, pieces.bind_length_exchange)
+    return pieces, pieces.agreed_counts()
 
 
 def steps(channel: Channel, operation: Operation, kind: Kind, arguments: Arguments) -> Steps:
@@ -177,7 +177,7 @@ def steps(channel: Channel, operation: Operation, kind: Kind, arguments: Argumen
 
 def resume(operation: Operation, pieces: Pieces, check: Started) -> Steps:
     """Take both steps after the `check` of a shortcut that has moved nothing, and return the result."""
-    yield from rejoin(pieces.channel, operation, pieces.form, pieces.exchange(), check)
+    yield from rejoin(pieces.channel, operation, pieces.form, pieces.bind_length_exchange(), check)
     return (yield from transfer(operation, pieces))
 
 
@@ -185,12 +185,12 @@ def transfer(operation: Operation, pieces: Pieces) -> Steps:
     """Take the second step of a call on host arrays whose lengths are known, and return the result."""
     if pieces.form == "i":
         return (yield from _nonblocking_transfer(pieces.channel, operation, pieces, pieces.capture))
-    return (yield from _blocking_transfer(operation, pieces, pieces.agreed()))
+    return (yield from _blocking_transfer(operation, pieces, pieces.agreed_counts()))
 
 
 def _blocking_transfer(operation: Operation, pieces: Pieces, counts: Any) -> Steps:
     """Move the data in a second call, and return the result."""
-    return pieces.returned((yield from steps_of(pieces.channel, operation, partial(pieces.bind, bind, counts))))
+    return pieces.user_result((yield from steps_of(pieces.channel, operation, partial(pieces.bind, bind, counts))))
 
 
 def start(channel: Channel, kind: Kind, arguments: Arguments) -> Work:
@@ -201,37 +201,41 @@ def start(channel: Channel, kind: Kind, arguments: Arguments) -> Work:
     """
     try:
         pieces = kind(channel, "i", arguments)
-        arrays = pieces.take_arrays() if pieces.needs_exchange else None
+        get_arrays = pieces.arrays_getter() if pieces.needs_exchange else None
     except Exception as error:
-        return start_refusing(channel, error)
-    if arrays is None:
-        return start_bound(channel, lambda: pieces.bind(bind_later, pieces.agreed()), pieces)
+        return start_failing(channel, error)
+    if get_arrays is None:
+        return start_bound(channel, lambda: pieces.bind(bind_later, pieces.agreed_counts()), pieces)
 
     def start_when_open() -> Work:
         """Record the operation and start it, now that the communicator is set up."""
         operation = begin(NAMELESS, 0, 0, None)
-        return Work(_nonblocking_steps(channel, operation, pieces, arrays), operation, ground=channel)
+        return Work(_nonblocking_steps(channel, operation, pieces, get_arrays), operation, ground=channel)
 
     return when_open(channel, start_when_open)
 
 
-def _nonblocking_steps(channel: Channel, operation: Operation, pieces: Pieces, taken: Callable[[], Arrays]) -> Steps:
+def _nonblocking_steps(
+    channel: Channel, operation: Operation, pieces: Pieces, get_arrays: Callable[[], Arrays]
+) -> Steps:
     """Exchange the lengths, move the data, and return the result; yield each request to wait for."""
-    yield from steps_of(channel, operation, pieces.exchange, form="i")
-    return (yield from _nonblocking_transfer(channel, operation, pieces, taken))
+    yield from steps_of(channel, operation, pieces.bind_length_exchange, form="i")
+    return (yield from _nonblocking_transfer(channel, operation, pieces, get_arrays))
 
 
-def _nonblocking_transfer(channel: Channel, operation: Operation, pieces: Pieces, taken: Callable[[], Arrays]) -> Steps:
+def _nonblocking_transfer(
+    channel: Channel, operation: Operation, pieces: Pieces, get_arrays: Callable[[], Arrays]
+) -> Steps:
     """Move the data under the tag of the exchange of lengths, and return the result.
 
     `taken` gives the arrays. The data goes by NCCL only if all ranks can use that.
     """
-    counts, number = pieces.agreed(), operation[NUMBER]
+    counts, number = pieces.agreed_counts(), operation[NUMBER]
 
     def prepare() -> tuple[Arrays, Execution]:
         """Check the arguments against the exchanged lengths, and set up the transfer, by NCCL if this rank can."""
-        pieces.check()
-        arrays = taken()
+        pieces.validate()
+        arrays = get_arrays()
         if arrays.turn is not None:
             arrays.algorithm, arrays.nccl = (
                 pieces.algorithm,
@@ -253,7 +257,7 @@ def _nonblocking_transfer(channel: Channel, operation: Operation, pieces: Pieces
         if pieces.turn is not None:
             yield from pieces.turn.wait_for_turn(channel.check_errors)
         (arrays, execution), same_route = yield from call_and_compare(
-            channel, number, prepare, lambda made: bool(made[0].nccl)
+            channel, number, prepare, lambda prepared: bool(prepared[0].nccl)
         )
         if not same_route:
             arrays, execution = yield from call_on_all_ranks(
@@ -261,9 +265,9 @@ def _nonblocking_transfer(channel: Channel, operation: Operation, pieces: Pieces
             )
         yield from execution.prepare(operation)
         yield from execution.run((yield from channel.tag(number)))
-        return pieces.returned(arrays.result())
+        return pieces.user_result(arrays.result())
     except BaseException as error:
-        channel.interrupt(error, taken, execution)
+        channel.interrupt(error, get_arrays, execution)
         raise
     finally:
         if pieces.turn is not None:

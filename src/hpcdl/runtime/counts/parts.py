@@ -61,28 +61,28 @@ def as_user_array(x: Array, *, is_read: bool, writable: bool = True, reduced: bo
     return UserParts(x, is_read=is_read) if type(x) is Parts else UserArray(x, writable=writable, reduced=reduced)
 
 
-def staged(x: Array) -> Parts:
+def via_temporary(x: Array) -> Parts:
     """Pair x with a temporary array that the call uses in its place, for when input and output overlap."""
     array = family(x)[1]
     copy = new_like(array, array.shape)
     return Parts(x, copy, [(array, copy)])
 
 
-def displaced(name: str, x: Array, row: Sequence[int], counts: Sequence[int], displs: Sequence[int]) -> Parts:
+def displaced_parts(name: str, x: Array, row: Sequence[int], counts: Sequence[int], displs: Sequence[int]) -> Parts:
     """Return the pieces of `counts` rows at the rows `displs` of an array, paired with places in a contiguous buffer.
 
     `name` is "x" or "out", and `row` is the shape of a row. Raise ValueError if the array cannot be viewed as such
     rows, if a piece ends outside it, or if pieces of out overlap.
     """
-    array, size = _checked_array(x, writable=name == "out"), prod(row)
+    array, row_size = _checked_array(x, writable=name == "out"), prod(row)
     if tuple(array.shape[1:]) != tuple(row) or not array.shape:
         if not (array.is_contiguous() if hasattr(array, "is_contiguous") else array.flags.c_contiguous):
             raise ValueError(
                 f"with displacements {name} must have rows of the shape {tuple(row)} or be contiguous, got the shape "
                 f"{tuple(array.shape)}"
             )
-        rows = prod(array.shape) // size if size else max(displs) + max(counts)
-        array = array.reshape(-1)[: rows * size].reshape(rows, *row)
+        rows = prod(array.shape) // row_size if row_size else max(displs) + max(counts)
+        array = array.reshape(-1)[: rows * row_size].reshape(rows, *row)
     pieces = sorted((displs[rank], displs[rank] + count, rank) for rank, count in enumerate(counts) if count)
     for _, end, rank in pieces:
         if end > len(array):
@@ -94,7 +94,7 @@ def displaced(name: str, x: Array, row: Sequence[int], counts: Sequence[int], di
     return Parts(x, packed, [(array[start:end], packed[edges[rank] : edges[rank + 1]]) for start, end, rank in pieces])
 
 
-class Listed:
+class ArrayList:
     """An array or None for each rank, of any shapes and types, to be packed as bytes."""
 
     def __init__(self, name: str, arrays: Any, ranks: int) -> None:
@@ -103,16 +103,16 @@ class Listed:
             got = f"{len(arrays)}" if isinstance(arrays, list | tuple) else f"a {type(arrays).__name__}"
             raise ValueError(f"{name} must be a list of {ranks} arrays, one or None for each rank, got {got}")
         self._given = arrays
-        self.arrays = [None if each is None else _checked_array(each, writable=name == "out") for each in arrays]
-        self.nbytes = [0 if each is None else prod(each.shape) * each.dtype.itemsize for each in self.arrays]
-        self.types = [str(element_of(each)) if n else "" for each, n in zip(self.arrays, self.nbytes, strict=True)]
-        self.lengths = tuple(-(-each // ALIGNMENT) * ALIGNMENT for each in self.nbytes)
+        self.arrays = [None if array is None else _checked_array(array, writable=name == "out") for array in arrays]
+        self.nbytes = [0 if array is None else prod(array.shape) * array.dtype.itemsize for array in self.arrays]
+        self.types = [str(element_of(array)) if n else "" for array, n in zip(self.arrays, self.nbytes, strict=True)]
+        self.lengths = tuple(-(-nbytes // ALIGNMENT) * ALIGNMENT for nbytes in self.nbytes)
         """The bytes that each array takes in the packed one, with padding."""
 
     @property
     def checksums(self) -> list[int]:
         """A CRC of each array's type name, by which sender and receiver compare types."""
-        return [crc32(each.encode()) for each in self.types]
+        return [crc32(name.encode()) for name in self.types]
 
     def parts(self, like: Array) -> Parts:
         """Allocate one byte buffer for all the arrays, on the device of `like`, and pair each with its view of it."""

@@ -15,7 +15,7 @@ from hpcdl.errors import MismatchError, in_step, shown
 from hpcdl.runtime.arguments import Bound, bind, checked_counts, checked_root
 from hpcdl.runtime.compile.signature import check_root
 from hpcdl.runtime.counts.exchanged import Arguments, Pieces
-from hpcdl.runtime.counts.parts import displaced
+from hpcdl.runtime.counts.parts import displaced_parts
 from hpcdl.runtime.counts.uneven import checked_displs
 
 UNKNOWN = np.iinfo(np.int64).min
@@ -26,19 +26,21 @@ ROW_SIZE, ROW_SHAPE = -2, -1
 class Rooted(Pieces):
     """The arguments of `hpcdl.gatherv` or `hpcdl.scatterv`, and the lengths that this rank knows."""
 
-    def __init__(self, channel: Channel, form: str, given: Arguments) -> None:
+    def __init__(self, channel: Channel, form: str, arguments: Arguments) -> None:
         """Validate the arguments of gatherv or scatterv, and note the lengths that this rank knows for comparison."""
-        collective, x, out = given.collective, given.x, given.out
-        super().__init__(channel, form, collective, x, given.algorithm)
-        self._out, self.root = out, check_root(checked_root(given.root), channel.size)
+        collective, x, out = arguments.collective, arguments.x, arguments.out
+        super().__init__(channel, form, collective, x, arguments.algorithm)
+        self._out, self.root = out, check_root(checked_root(arguments.root), channel.size)
         self.refuse_shared(collective)
         gathers, is_root = collective == "gatherv", channel.rank == self.root
-        counts, displs = (given.out_counts, given.out_displs) if gathers else (given.counts, given.displs)
+        counts, displs = (
+            (arguments.out_counts, arguments.out_displs) if gathers else (arguments.counts, arguments.displs)
+        )
         if not gathers and is_root and (x is None or counts is None):
             raise ValueError("scatterv needs x and counts on the root")
         if not gathers and x is None and out is None:
             raise ValueError("scatterv needs out, or an x of the root's type and shape of rows, on every rank")
-        self._receives = is_root or not gathers
+        self._has_result = is_root or not gathers
         reads_x = gathers or is_root or out is None
         rows, *self._row = (shape_of(x) or (1,)) if reads_x else (0,)
         self._rows = checked_counts(counts, channel.size) if is_root and counts is not None else None
@@ -49,18 +51,18 @@ class Rooted(Pieces):
         # Each value and its negative: one all-reduce by max then gives the highest and the lowest over the ranks.
         self._known_lengths = np.full((2, channel.size + 2), UNKNOWN)
         if gathers:
-            self._report(channel.rank, rows)
+            self._record_length(channel.rank, rows)
         if self._rows is not None:
             self._check_counts(self._rows, rows)
-            self._report(slice(channel.size), self._rows)
+            self._record_length(slice(channel.size), self._rows)
         if reads_x:
-            self._report(ROW_SIZE, prod(self._row))
-            self._report(ROW_SHAPE, crc32(repr(self._row).encode()))
-        self._name = self.name(collective, x if reads_x else out, tuple(self._row))
+            self._record_length(ROW_SIZE, prod(self._row))
+            self._record_length(ROW_SHAPE, crc32(repr(self._row).encode()))
+        self._name = self.exchange_description(collective, x if reads_x else out, tuple(self._row))
 
-    def _report(self, where: int | slice, value: Any) -> None:
+    def _record_length(self, column: int | slice, value: Any) -> None:
         """Enter a known length and its negative into the table whose all-reduce gives its maximum and minimum."""
-        self._known_lengths[0, where], self._known_lengths[1, where] = value, np.negative(value)
+        self._known_lengths[0, column], self._known_lengths[1, column] = value, np.negative(value)
 
     def _check_counts(self, counts: tuple[int, ...], rows: int) -> None:
         """Raise ValueError if the root's counts do not match the `rows` of its x."""
@@ -70,11 +72,11 @@ class Rooted(Pieces):
         if self.collective == "scatterv" and sum(counts) != rows and self._displs is None:
             raise ValueError(f"counts must add up to the {rows} rows of the root's x, got {list(counts)}{hint}")
 
-    def exchange(self) -> Bound:
+    def bind_length_exchange(self) -> Bound:
         """Return, ready to run, the all-reduce by which the ranks learn all lengths and detect conflicting ones."""
         return bind(self.channel, "allreduce", self._known_lengths, "max", "auto", None, 0, self._name)
 
-    def agreed(self) -> tuple[int, ...]:
+    def agreed_counts(self) -> tuple[int, ...]:
         """Return how many elements each rank sends to or gets from the root, once the ranks have pooled their lengths.
 
         Raise MismatchError if two ranks gave different values for the same length or for the shape of a row.
@@ -90,17 +92,17 @@ class Rooted(Pieces):
 
     def knows_arrays(self) -> bool:
         """Return whether the result's shape is known before the lengths are exchanged, or this rank has no result."""
-        return not self._receives or self._out is not None or self._rows is not None
+        return not self._has_result or self._out is not None or self._rows is not None
 
     def arrays(self) -> tuple[Array, Array]:
         """Return x and out, allocating out if needed. With displacements, the root's array is split into its pieces."""
         x, out, gathers = self.x, self._out, self.collective == "gatherv"
         if self._rows is None:
             return x, out
-        if out is None and self._receives:
+        if out is None and self._has_result:
             out = new_like(x, (sum(self._rows) if gathers else self._rows[self.channel.rank], *self._row))
         if self._displs is None:
             return x, out
         if gathers:
-            return x, displaced("out", out, self._row, self._rows, self._displs)
-        return displaced("x", x, self._row, self._rows, self._displs), out
+            return x, displaced_parts("out", out, self._row, self._rows, self._displs)
+        return displaced_parts("x", x, self._row, self._rows, self._displs), out

@@ -89,16 +89,16 @@ def _new_route(channel: Channel) -> Route | None:
     describe = lru_cache(maxsize=1024)(partial(_describe, channel.key, position))
     # The lengths are known only as the call runs, so the slots grow to their full size now.
     has_room = channel.reserve_slots(sys.maxsize, sys.maxsize)
-    common = describe, channel.rank, channel.size if has_room else 0, channel.slot_bytes
+    common_fields = describe, channel.rank, channel.size if has_room else 0, channel.slot_bytes
     if channel.board is not None:
-        return Route(*common)
+        return Route(*common_fields)
     if channel.size > PEERS or short_bytes("alltoallv", position) < 0:
         return None
     node = position.node if position.has_queues else (channel.rank,)
     listing, receivers = carrying_check(position, node)
     scratch = partial(take_scratch, channel.spare, listing.scratch_bytes)
     store = position.check.scratch_bytes
-    return Route(*common, listing.load(), node.index(channel.rank), len(node), receivers, store, scratch)
+    return Route(*common_fields, listing.load(), node.index(channel.rank), len(node), receivers, store, scratch)
 
 
 def _limits(collective: str, position: Position) -> tuple[int, int]:
@@ -137,8 +137,8 @@ def _describe(
     has_counts: bool,
 ) -> Description | None:
     """Return the description of a call on arrays of NumPy's or torch's `dtype`; None if the kernel cannot take it."""
-    taken = "shared" if position.checks_in_memory else "direct"
-    if algorithm not in ((AUTO, taken) if position.checks_in_memory and not form else (AUTO,)):
+    algorithm_name = "shared" if position.checks_in_memory else "direct"
+    if algorithm not in ((AUTO, algorithm_name) if position.checks_in_memory and not form else (AUTO,)):
         return None
     element: object = str(dtype).removeprefix("torch.")
     if isinstance(dtype, np.dtype):
@@ -149,7 +149,9 @@ def _describe(
         return None
     call = form + exchange_name(collective, element, row, root, algorithm, has_counts)
     kind = crc32(f"{element} {row}".encode()) + 1
-    return Description(About(call, key, 0, taken), code_of(call) | IN_NODE, kind, *_limits(collective, position))
+    return Description(
+        About(call, key, 0, algorithm_name), code_of(call) | IN_NODE, kind, *_limits(collective, position)
+    )
 
 
 def _load() -> tuple[Callable[..., Any], Any]:

@@ -20,7 +20,7 @@ from hpcdl.runtime.call import rejoin, steps_of
 from hpcdl.runtime.compile.signature import AUTO, Counts
 from hpcdl.runtime.compiled import compiled_for
 from hpcdl.runtime.counts.exchanged import Arguments, Pieces
-from hpcdl.runtime.counts.parts import Listed, displaced
+from hpcdl.runtime.counts.parts import ArrayList, displaced_parts
 from hpcdl.runtime.counts.shortcut import route_of
 from hpcdl.runtime.plan import Steps
 
@@ -28,32 +28,36 @@ from hpcdl.runtime.plan import Steps
 class Allgatherv(Pieces):
     """The arguments of `hpcdl.allgatherv`."""
 
-    def __init__(self, channel: Channel, form: str, given: Arguments) -> None:
+    def __init__(self, channel: Channel, form: str, arguments: Arguments) -> None:
         """Validate the arguments of allgatherv. Without `counts`, the ranks must first exchange their row counts."""
-        x, out, counts = given.x, given.out, given.out_counts
-        super().__init__(channel, form, "allgatherv", x, given.algorithm)
+        x, out, counts = arguments.x, arguments.out, arguments.out_counts
+        super().__init__(channel, form, "allgatherv", x, arguments.algorithm)
         rows, *self._row = shape_of(x) or (1,)
-        self._out, self._mine, self._heard = out, np.array([rows], np.int64), np.empty(channel.size, np.int64)
-        self._rows = self._heard if counts is None else np.array(checked_counts(counts, channel.size))
+        self._out, self._send_buffer, self._gathered_rows = (
+            out,
+            np.array([rows], np.int64),
+            np.empty(channel.size, np.int64),
+        )
+        self._rows = self._gathered_rows if counts is None else np.array(checked_counts(counts, channel.size))
         # Ranks that take the shortcut begin with the check of that exchange, whatever they know.
-        self.needs_exchange = counts is None or (not form and _others_may_shortcut(channel, given))
-        self._displs = checked_displs("displs", given.out_displs, counts, out, channel.size)
+        self.needs_exchange = counts is None or (not form and _others_may_shortcut(channel, arguments))
+        self._displs = checked_displs("displs", arguments.out_displs, counts, out, channel.size)
         self.refuse_shared("allgatherv")
         if counts is not None and self._rows[channel.rank] != rows:
             raise ValueError(
                 f"counts[{channel.rank}] must be the {rows} rows of this rank's x, got {self._rows[channel.rank]}"
             )
 
-    def exchange(self) -> Bound:
+    def bind_length_exchange(self) -> Bound:
         """Return the compiled all-gather, with its arrays, by which the ranks learn each other's number of rows."""
-        name = self.name("allgatherv", self.x, tuple(self._row), self._rows is not self._heard)
-        return bind(self.channel, "allgather", self._mine, None, "auto", self._heard, 0, name)
+        name = self.exchange_description("allgatherv", self.x, tuple(self._row), self._rows is not self._gathered_rows)
+        return bind(self.channel, "allgather", self._send_buffer, None, "auto", self._gathered_rows, 0, name)
 
-    def agreed(self) -> tuple[int, ...]:
+    def agreed_counts(self) -> tuple[int, ...]:
         """Return how many rows each rank contributes, from the caller's counts or from the ranks' exchange of them."""
         return tuple(self._rows.tolist())
 
-    def check(self) -> None:
+    def validate(self) -> None:
         """Raise ValueError if out is too long or too short."""
         if self._displs is None:
             _check_out(self._out, (int(self._rows.sum()), *self._row))
@@ -65,46 +69,48 @@ class Allgatherv(Pieces):
     def arrays(self) -> tuple[Array, Array]:
         """Return x, and out or a new array. With displacements, out is split into its pieces for each rank."""
         if self._displs is not None:
-            return self.x, displaced("out", self._out, self._row, self.agreed(), self._displs)
+            return self.x, displaced_parts("out", self._out, self._row, self.agreed_counts(), self._displs)
         return self.x, new_like(self.x, (int(self._rows.sum()), *self._row)) if self._out is None else self._out
 
 
-def _others_may_shortcut(channel: Channel, given: Arguments) -> bool:
+def _others_may_shortcut(channel: Channel, arguments: Arguments) -> bool:
     """Return whether a rank with plain arrays would take a fast path for this all-gather, on one node or on several."""
-    return route_of(channel) is not None and (channel.board is not None or given.algorithm == AUTO)
+    return route_of(channel) is not None and (channel.board is not None or arguments.algorithm == AUTO)
 
 
 class Alltoallv(Pieces):
     """The arguments of `hpcdl.alltoallv`."""
 
-    def __init__(self, channel: Channel, form: str, given: Arguments) -> None:
+    def __init__(self, channel: Channel, form: str, arguments: Arguments) -> None:
         """Validate the arrays, counts and displacements of alltoallv, and prepare the exchange of the counts."""
-        super().__init__(channel, form, "alltoallv", given.x, given.algorithm)
+        super().__init__(channel, form, "alltoallv", arguments.x, arguments.algorithm)
         self.refuse_shared("alltoallv")
-        size, shape = channel.size, shape_of(given.x)
-        self._sent, self._row, self._out = checked_counts(given.counts, size), shape[1:], given.out
-        self._expected = None if given.out_counts is None else checked_counts(given.out_counts, size, "out_counts")
-        self._displs = checked_displs("displs", given.displs, given.counts, given.x, size)
-        self._out_displs = checked_displs("out_displs", given.out_displs, given.out_counts, given.out, size)
+        size, shape = channel.size, shape_of(arguments.x)
+        self._sent, self._row, self._out = checked_counts(arguments.counts, size), shape[1:], arguments.out
+        self._out_counts = (
+            None if arguments.out_counts is None else checked_counts(arguments.out_counts, size, "out_counts")
+        )
+        self._displs = checked_displs("displs", arguments.displs, arguments.counts, arguments.x, size)
+        self._out_displs = checked_displs("out_displs", arguments.out_displs, arguments.out_counts, arguments.out, size)
         if self._displs is None and shape[:1] != (sum(self._sent),):
             raise ValueError(f"counts must add up to the rows of x, which has the shape {shape}, got {[*self._sent]}")
-        self._lengths = _Lengths(channel, self._sent)
+        self._lengths = _LengthExchange(channel, self._sent)
 
-    def exchange(self) -> Bound:
+    def bind_length_exchange(self) -> Bound:
         """Return, ready to run, the all-to-all that tells each rank how many rows it receives from each other."""
-        return self._lengths.bind(self.name("alltoallv", self.x, self._row))
+        return self._lengths.bind(self.exchange_description("alltoallv", self.x, self._row))
 
-    def agreed(self) -> Counts:
+    def agreed_counts(self) -> Counts:
         """Return how many elements this rank sends to and receives from each rank, after the exchange."""
         rows, size = self._lengths.counts(), prod(self._row)
         self.received = [*rows.received]
-        sent, received = (tuple(count * size for count in each) for each in (rows.sent, rows.received))
+        sent, received = (tuple(count * size for count in counts) for counts in (rows.sent, rows.received))
         return Counts(sent, received, rows.longest * size)
 
-    def check(self) -> None:
+    def validate(self) -> None:
         """Raise ValueError if out or out_counts does not match what the other ranks send."""
         assert self.received is not None
-        for rank, (expected, rows) in enumerate(zip(self._expected or self.received, self.received, strict=True)):
+        for rank, (expected, rows) in enumerate(zip(self._out_counts or self.received, self.received, strict=True)):
             if expected != rows:
                 raise ValueError(f"out_counts[{rank}] is {expected}, but rank {rank} sends {rows} rows")
         if self._out_displs is None:
@@ -112,41 +118,41 @@ class Alltoallv(Pieces):
 
     def knows_arrays(self) -> bool:
         """Return whether the result's size is known before the exchange, from out or out_counts."""
-        return self._out is not None or self._expected is not None
+        return self._out is not None or self._out_counts is not None
 
     def arrays(self) -> tuple[Array, Array]:
         """Return x, and out or a new array. One with displacements is split into its pieces for each rank."""
-        x, out, rows = self.x, self._out, self._expected or self.received or ()
+        x, out, rows = self.x, self._out, self._out_counts or self.received or ()
         if out is None:
             out = new_like(x, (sum(rows), *self._row))
         elif self._out_displs is not None:
-            out = displaced("out", out, self._row, rows, self._out_displs)
-        return x if self._displs is None else displaced("x", x, self._row, self._sent, self._displs), out
+            out = displaced_parts("out", out, self._row, rows, self._out_displs)
+        return x if self._displs is None else displaced_parts("x", x, self._row, self._sent, self._displs), out
 
 
 class Alltoallw(Pieces):
     """The arguments of `hpcdl.alltoallw`: an alltoallv of bytes."""
 
-    def __init__(self, channel: Channel, form: str, given: Arguments) -> None:
+    def __init__(self, channel: Channel, form: str, arguments: Arguments) -> None:
         """Validate alltoallw's lists of arrays, and prepare the exchange of their sizes and type checksums."""
-        self._sent, self._out = Listed("x", given.x, channel.size), Listed("out", given.out, channel.size)
-        arrays = (each for each in (*self._sent.arrays, *self._out.arrays) if each is not None)
-        super().__init__(channel, form, "alltoallv", next(arrays, np.empty(0)), given.algorithm)
+        self._sent, self._out = ArrayList("x", arguments.x, channel.size), ArrayList("out", arguments.out, channel.size)
+        arrays = (array for array in (*self._sent.arrays, *self._out.arrays) if array is not None)
+        super().__init__(channel, form, "alltoallv", next(arrays, np.empty(0)), arguments.algorithm)
         self.refuse_shared("alltoallw")
-        self._lengths = _Lengths(channel, self._sent.lengths, self._sent.nbytes, self._sent.checksums)
+        self._lengths = _LengthExchange(channel, self._sent.lengths, self._sent.nbytes, self._sent.checksums)
 
-    def exchange(self) -> Bound:
+    def bind_length_exchange(self) -> Bound:
         """Return, ready to run, the all-to-all that tells each rank the size and type of each array it receives."""
-        return self._lengths.bind(self.name("alltoallw", self.x, ()))
+        return self._lengths.bind(self.exchange_description("alltoallw", self.x, ()))
 
-    def agreed(self) -> Counts:
+    def agreed_counts(self) -> Counts:
         """Return the bytes, padding included, that this rank sends to and receives from each rank."""
         return self._lengths.counts()
 
-    def check(self) -> None:
+    def validate(self) -> None:
         """Raise ValueError if an array of out differs in length or type from the one that is sent for it."""
         out = self._out
-        for rank, (checksum, (nbytes, sent)) in enumerate(zip(out.checksums, self._lengths.more(), strict=True)):
+        for rank, (checksum, (nbytes, sent)) in enumerate(zip(out.checksums, self._lengths.extras(), strict=True)):
             if nbytes != out.nbytes[rank]:
                 raise ValueError(f"out[{rank}] has {out.nbytes[rank]} bytes, but rank {rank} sends {nbytes}")
             if sent != checksum:
@@ -187,7 +193,7 @@ def exchange(
         signature = "alltoallv", "uint8", (), None, None, "auto", 0, counts_in_bytes._replace(listed=True), "private"
         return compiled_for(channel, signature), (b"", b"", None, *sent, *received), PRIVATE, None, None
 
-    lengths = _Lengths(channel, tuple(map(len, sent)))
+    lengths = _LengthExchange(channel, tuple(map(len, sent)))
     if check is None:
         yield from steps_of(channel, operation, partial(lengths.bind, call))
     else:
@@ -197,40 +203,40 @@ def exchange(
     operation[ABOUT] = replace(operation[ABOUT], call=call)
 
 
-class _Lengths:
+class _LengthExchange:
     """The all-to-all in which each rank learns how much it is sent. `more` are further numbers, one for each peer."""
 
-    def __init__(self, channel: Channel, sent: tuple[int, ...], *more: Sequence[int]) -> None:
+    def __init__(self, channel: Channel, sent: tuple[int, ...], *extras: Sequence[int]) -> None:
         """Fill the buffer of an all-to-all that tells each peer how much it is sent, and this rank's longest piece.
 
         Each of `more` adds one further number for each peer, such as a checksum.
         """
         self._channel, self._sent = channel, sent
-        self._mine = np.array([sent, [max(sent)] * len(sent), *more], np.int64).T.copy()
-        self._theirs = np.empty_like(self._mine)
+        self._send_buffer = np.array([sent, [max(sent)] * len(sent), *extras], np.int64).T.copy()
+        self._receive_buffer = np.empty_like(self._send_buffer)
 
     def bind(self, call: str) -> Bound:
         """Return, ready to run, the all-to-all that exchanges the lengths. All ranks must give the same name `call`."""
-        return bind(self._channel, "alltoall", self._mine, None, "auto", self._theirs, 0, call)
+        return bind(self._channel, "alltoall", self._send_buffer, None, "auto", self._receive_buffer, 0, call)
 
     def counts(self) -> Counts:
         """Return the lengths sent and received, and the longest between any two ranks, after the exchange."""
-        received, longest = self._theirs[:, :2].T.tolist()
+        received, longest = self._receive_buffer[:, :2].T.tolist()
         return Counts(self._sent, tuple(received), max(longest))
 
-    def more(self) -> list[list[int]]:
+    def extras(self) -> list[list[int]]:
         """Return the extra numbers, such as a byte count and a checksum, that each rank has sent with its length."""
-        numbers: list[list[int]] = self._theirs[:, 2:].tolist()
+        numbers: list[list[int]] = self._receive_buffer[:, 2:].tolist()
         return numbers
 
 
-def checked_displs(name: str, given: Any, counts: Any, array: Array, size: int) -> tuple[int, ...] | None:
+def checked_displs(name: str, displs: Any, counts: Any, array: Array, size: int) -> tuple[int, ...] | None:
     """Return a displacement for each rank, or None. Raise ValueError if invalid, or without counts or an array."""
-    if given is None:
+    if displs is None:
         return None
     if counts is None or array is None:
         raise ValueError(f"{name} needs {name.replace('displs', 'counts')} and out")
-    return checked_counts(given, size, name)
+    return checked_counts(displs, size, name)
 
 
 def _check_out(out: Array, shape: tuple[int, ...]) -> None:

@@ -22,7 +22,15 @@ from hpcdl.runtime.device import on_host
 from hpcdl.runtime.device.ipc import Peers
 from hpcdl.runtime.device.ipc_lane import IpcLane, IpcLink
 from hpcdl.runtime.device.kernels import Kernels
-from hpcdl.runtime.device.lanes import PIECES, DeviceMessage, Lane, LatestEvent, Pointers, StagedReceives, StagedSends
+from hpcdl.runtime.device.lanes import (
+    PIECES,
+    DeviceMessage,
+    Lane,
+    LatestEvent,
+    PointerLane,
+    StagedReceives,
+    StagedSends,
+)
 from hpcdl.runtime.plan import Steps
 
 
@@ -30,7 +38,7 @@ class MpiTransfer:
     """A script bound to GPU arrays and scratch, whose messages MPI or CUDA IPC carries."""
 
     def __init__(
-        self, script: Script, channel: Channel, device: Device, x: Vector, out: Vector, peers: Peers | None
+        self, script: Script, channel: Channel, device: Device, x: Vector, out: Vector, ipc_peers: Peers | None
     ) -> None:
         """Prepare to run a rank's sends, receives and reductions (`script`) on GPU arrays, by MPI or CUDA IPC.
 
@@ -39,15 +47,15 @@ class MpiTransfer:
         self._script = script
         self._channel = channel
         self._device = device
-        self._peers = peers
-        self._links: dict[int, IpcLink] = {}
+        self._ipc_peers = ipc_peers
+        self._ipc_links: dict[int, IpcLink] = {}
         self.is_cuda_aware = mpi_reads_devices(device.is_rocm)
         self._x = x
         self._out = out
         # Short arrays that must pass through host memory anyway need no GPU kernels or GPU scratch.
         self._is_short = bool(script.messages) and max(x.nbytes, out.nbytes) <= on_host.SHORT_BYTES
         self.scratch_bytes = script.scratch_bytes
-        if not self._is_short or self.is_cuda_aware or peers is not None:  # else `run` adds on the CPU
+        if not self._is_short or self.is_cuda_aware or ipc_peers is not None:  # else `run` adds on the CPU
             self._kernels = Kernels(script, device, x, out, script.scratch_bytes, self._allocate)
             self.scratch_bytes = self._kernels.scratch_bytes
 
@@ -64,10 +72,10 @@ class MpiTransfer:
         `_peers` is the communicator's set of such connections, or None if this call cannot use IPC. The first call
         opens them, and this generator yields requests to wait for until that has ended; later calls reuse them.
         """
-        if self._peers is not None:
-            yield from self._peers.connected()
-            self._links = self._peers.links
-        return bool(self._links)
+        if self._ipc_peers is not None:
+            yield from self._ipc_peers.connected()
+            self._ipc_links = self._ipc_peers.links
+        return bool(self._ipc_links)
 
     def run(self, tag: int) -> Steps:
         """Run this rank's messages and GPU kernels of a collective with this MPI tag, yielding when it must wait.
@@ -78,15 +86,15 @@ class MpiTransfer:
         script = self._script
         channel = self._channel
         device = self._device
-        links = self._links
+        ipc_links = self._ipc_links
         is_cuda_aware = self.is_cuda_aware
-        if self._is_short and not (is_cuda_aware or links):
+        if self._is_short and not (is_cuda_aware or ipc_links):
             yield from on_host.run(script, channel, device, self._x, self._out, tag)
             return
         if not is_cuda_aware:
-            channel.pinned.reserve(device, _staged_bytes(script, links))
+            channel.pinned.reserve(device, _staged_bytes(script, ipc_links))
         # Queues of messages, per peer. `links` are the peers that CUDA IPC reaches.
-        lanes = _Lanes(channel, device, tag, links, is_cuda_aware=is_cuda_aware)
+        lanes = _Lanes(channel, device, tag, ipc_links, is_cuda_aware=is_cuda_aware)
         messages = list[DeviceMessage]()
         traffic.sent_bytes += script.sent_bytes
         try:
@@ -115,7 +123,7 @@ class _Lanes:
     """The message queues of one run. All advance while one is awaited, since its peer may be waiting for another."""
 
     def __init__(
-        self, channel: Channel, device: Device, tag: int, links: dict[int, IpcLink], *, is_cuda_aware: bool
+        self, channel: Channel, device: Device, tag: int, ipc_links: dict[int, IpcLink], *, is_cuda_aware: bool
     ) -> None:
         """Set up one run's queues of GPU messages (lanes), which are made for each peer at first use.
 
@@ -124,20 +132,20 @@ class _Lanes:
         self._channel = channel
         self._device = device
         self._tag = tag
-        self._links = links
+        self._ipc_links = ipc_links
         self._is_cuda_aware = is_cuda_aware
         self._lanes: dict[tuple[int, bool | None], Lane] = {}
-        self._busy: dict[Lane, None] = {}
+        self._active: dict[Lane, None] = {}
         self.latest_event = LatestEvent(device)
 
     def post(self, message: DeviceMessage, peer: int) -> None:
         """Add a message to the queue for its peer and direction, which is made at first use."""
-        direction = None if peer in self._links else message.sends  # a CUDA IPC lane serves both
+        direction = None if peer in self._ipc_links else message.sends  # a CUDA IPC lane serves both
         lane = self._lanes.get((peer, direction))
         if lane is None:
             lane = self._lanes[peer, direction] = self._new_lane(peer, sends=message.sends)
         lane.post(message)
-        self._busy[lane] = None
+        self._active[lane] = None
 
     def _new_lane(self, peer: int, *, sends: bool) -> Lane:
         """Return a message queue for the peer: by CUDA IPC, else by CUDA-aware MPI, else through host memory.
@@ -146,21 +154,21 @@ class _Lanes:
         buffers. `latest_event` lets a message wait for the kernels that precede it.
         """
         channel = self._channel
-        if peer in self._links:
-            return IpcLane(self._links[peer], channel.wire, peer, self._tag)
+        if peer in self._ipc_links:
+            return IpcLane(self._ipc_links[peer], channel.wire, peer, self._tag)
         if self._is_cuda_aware:
-            return Pointers(self._device, channel.wire, peer, self._tag, self.latest_event)
+            return PointerLane(self._device, channel.wire, peer, self._tag, self.latest_event)
         staged_lane = StagedSends if sends else StagedReceives
         return staged_lane(self._device, channel.wire, peer, self._tag, self.latest_event, channel.pinned)
 
     def advance(self) -> bool:
         """Advance all message queues without blocking. Return whether all messages are complete."""
-        if self._busy:
+        if self._active:
             with self._device.on(self._device.communication_stream()):
-                for lane in [*self._busy]:
+                for lane in [*self._active]:
                     if lane.advance():
-                        del self._busy[lane]
-        return not self._busy
+                        del self._active[lane]
+        return not self._active
 
     def is_done(self, message: DeviceMessage) -> bool:
         """Advance all message queues, and return whether this message is complete."""
@@ -170,7 +178,7 @@ class _Lanes:
         return message.done
 
 
-def _staged_bytes(script: Script, links: dict[int, IpcLink]) -> int:
+def _staged_bytes(script: Script, ipc_links: dict[int, IpcLink]) -> int:
     """Return the bytes of pinned host memory that a collective's largest round of GPU messages needs at once.
 
     At most PIECES messages per peer and direction hold a buffer. Peers in `links` use CUDA IPC, and need none.
@@ -182,6 +190,6 @@ def _staged_bytes(script: Script, links: dict[int, IpcLink]) -> int:
             bytes_by_round.append(0)
             counts.clear()
         counts[type(post), post.peer] += 1
-        if post.peer not in links and counts[type(post), post.peer] <= PIECES:
+        if post.peer not in ipc_links and counts[type(post), post.peer] <= PIECES:
             bytes_by_round[-1] += post.hi - post.lo
     return max(bytes_by_round)

@@ -40,9 +40,9 @@ class DeviceCall:
     """How the data travels, as one of the names in routes.py. `prepare` sets it."""
     scratch_bytes = 0
     """The scratch that this route needs. `prepare` sets it."""
-    _by_mpi: MpiTransfer | None = None
-    _by_nccl: Launches | None = None
-    _communicator: WatchedCommunicator | None = None
+    _mpi_transfer: MpiTransfer | None = None
+    _nccl_launches: Launches | None = None
+    _nccl_comm: WatchedCommunicator | None = None
     _host_copy: Any = None
     """A copy of the result in host memory, for MPI_Allreduce where that cannot work on GPU memory."""
 
@@ -71,21 +71,21 @@ class DeviceCall:
         is_fallback = compiled.signature.kind != "device"
         if is_fallback and arrays.nccl and settings.NCCL_REQUIRED:
             raise ValueError("HPCDL_NCCL=require, but not all ranks have their array on the GPU that uses NCCL")
-        self._connection = None if is_fallback else arrays.nccl
-        ipc_peers = None if is_fallback else arrays.peers
-        if self._connection is None:
+        self._nccl_connection = None if is_fallback else arrays.nccl
+        ipc_peers = None if is_fallback else arrays.ipc_peers
+        if self._nccl_connection is None:
             may_use_nccl = False
             may_use_mpi = True
-        elif self._connection.outcome is None:  # NCCL's set-up has not ended
+        elif self._nccl_connection.outcome is None:  # NCCL's set-up has not ended
             may_use_nccl = True
             may_use_mpi = not requires_nccl
         else:
             may_use_nccl = not self._why_not_nccl()
             may_use_mpi = not (may_use_nccl or requires_nccl)
         if may_use_nccl:
-            self._by_nccl = _bind_launches(channel, compiled_for_kind(channel, compiled, "nccl"), arrays, turn)
+            self._nccl_launches = _bind_launches(channel, compiled_for_kind(channel, compiled, "nccl"), arrays, turn)
         if may_use_mpi:
-            self._by_mpi = MpiTransfer(compiled.script, channel, device, arrays.x, target, ipc_peers)
+            self._mpi_transfer = MpiTransfer(compiled.script, channel, device, arrays.x, target, ipc_peers)
         if compiled.writer is Writer.NATIVE:  # the algorithm is the MPI library's own MPI_Allreduce
             self.native = self._native_reduction(compiled.script, compiled.n)
         if persistent and (arrays.x.packed or target.packed):
@@ -100,7 +100,7 @@ class DeviceCall:
     def _native_reduction(self, script: Script, length: int) -> NativeReduction:
         """Return MPI's own all-reduce of the result array, or of a host copy if MPI cannot reduce it on the GPU."""
         target = self._arrays.target
-        if not mpi_reads_devices(self._turn.device.is_rocm) or native.differs(script.op, script.dtype):
+        if not mpi_reads_devices(self._turn.device.is_rocm) or native.mpi_differs_from_numpy(script.op, script.dtype):
             self._host_copy = np.empty(target.nbytes, np.uint8)
         vector = target if self._host_copy is None else None
         reduction = native.Reduction(self._channel, self._host_copy, vector, length, script.dtype, str(script.op))
@@ -116,29 +116,29 @@ class DeviceCall:
         """
         channel = self._channel
         algorithm = self._arrays.algorithm
-        if self._connection is not None:
-            outcome = yield from self._connection.connected()
+        if self._nccl_connection is not None:
+            outcome = yield from self._nccl_connection.connected()
             problem = self._why_not_nccl()
             if not problem:
-                assert self._by_nccl is not None
-                self._communicator = outcome.communicator
-                self._by_mpi = None
+                assert self._nccl_launches is not None
+                self._nccl_comm = outcome.communicator
+                self._mpi_transfer = None
                 self.route = routes.NCCL
-                self.scratch_bytes = self._by_nccl.scratch_bytes
+                self.scratch_bytes = self._nccl_launches.scratch_bytes
                 return
             if writer_named(algorithm) is Writer.NCCL:
                 raise in_step(ValueError(f"the algorithm nccl cannot be used: {routes.remedy(problem)}"))
-            if self._connection.is_required:
+            if self._nccl_connection.is_required:
                 raise in_step(ValueError(f"HPCDL_NCCL=require, but NCCL cannot be used: {routes.remedy(problem)}"))
-        assert self._by_mpi is not None
-        self._by_nccl = None
-        by_ipc = yield from self._by_mpi.connect()
-        self.scratch_bytes = self._by_mpi.scratch_bytes
+        assert self._mpi_transfer is not None
+        self._nccl_launches = None
+        by_ipc = yield from self._mpi_transfer.connect()
+        self.scratch_bytes = self._mpi_transfer.scratch_bytes
         if channel.size == 1:
             self.route = ""
         elif by_ipc:
             self.route = routes.IPC
-        elif self._by_mpi.is_cuda_aware and self._host_copy is None:
+        elif self._mpi_transfer.is_cuda_aware and self._host_copy is None:
             self.route = routes.POINTERS
         else:
             self.route = routes.STAGED
@@ -147,8 +147,8 @@ class DeviceCall:
 
     def _why_not_nccl(self) -> str:
         """Return why this collective cannot use NCCL, or "" if it can. The set-up of NCCL must have ended."""
-        assert self._connection is not None and self._connection.outcome is not None
-        return self._connection.outcome.why_unused(forced=self._is_forced or self._connection.is_forced)
+        assert self._nccl_connection is not None and self._nccl_connection.outcome is not None
+        return self._nccl_connection.outcome.why_unused(forced=self._is_forced or self._nccl_connection.is_forced)
 
     def run(self, tag: int) -> Steps:
         """Return a generator that runs the collective once, by NCCL or MPI, after the caller's earlier kernels.
@@ -157,9 +157,9 @@ class DeviceCall:
         run. `_communicator` is NCCL's, or None if MPI or CUDA IPC carries the data.
         """
         turn = Turn(self._turn.device) if self._persistent else self._turn
-        if self._communicator is None:
+        if self._nccl_comm is None:
             return turn.run(self._transfer_steps(tag, turn), self._channel.check_errors)
-        return self._run_by_nccl(self._communicator, tag, turn)
+        return self._run_by_nccl(self._nccl_comm, tag, turn)
 
     def _run_by_nccl(self, communicator: WatchedCommunicator, tag: int, turn: Turn) -> Steps:
         """Run the collective by NCCL, and abort NCCL on an exception, lest its kernels block the stream for ever.
@@ -190,39 +190,43 @@ class DeviceCall:
         # Refresh the contiguous copy of a non-contiguous input. A one-off call has only just made that copy.
         if self._persistent:
             self._arrays.x.pack()
-        if self._communicator is not None:
+        if self._nccl_comm is not None:
             # By NCCL, whose calls must be launched in the same order on all ranks. The `Ticket` waits for this call's
             # place in that order, tells all ranks whether NCCL has failed on any, and calls `_launch`.
-            failed = self._communicator.has_failed()
+            failed = self._nccl_comm.has_failed()
             yield from Ticket(self._channel, tag, turn.device, partial(self._launch, turn), failed=failed).launched()
         else:
-            assert self._by_mpi is not None
-            steps = self._by_mpi.run(tag)  # the whole collective, or with `native` only the copy of x to the result
+            assert self._mpi_transfer is not None
+            steps = self._mpi_transfer.run(
+                tag
+            )  # the whole collective, or with `native` only the copy of x to the result
             if self.native is None:
                 yield from steps
             elif self._host_copy is None:
-                yield from self.native.after(steps)
+                yield from self.native.run_after(steps)
             else:
                 # Copy the GPU array to the host, all-reduce it there, and copy it back.
                 memory: Any = self._arrays.target.device
-                yield from self.native.after(self._then_download(steps, memory))
+                yield from self.native.run_after(self._then_download(steps, memory))
                 memory.upload(0, len(self._host_copy), self._host_copy)
                 yield from self._wait_for_stream()  # before the pageable memory is freed
-        self._arrays.deliver(turn)  # copy the result into the user's array, if it was computed in a temporary one
+        self._arrays.store_device_result(
+            turn
+        )  # copy the result into the user's array, if it was computed in a temporary one
 
     def _launch(self, turn: Turn, any_failed: bool) -> None:
         """Launch the collective by NCCL. Raise HpcdlError if NCCL has failed here or, by `any_failed`, on any rank.
 
         If the caller will not wait for the kernels, a background thread watches them for errors.
         """
-        communicator = self._communicator
-        where = self._description
-        assert communicator is not None and self._by_nccl is not None
+        communicator = self._nccl_comm
+        description = self._description
+        assert communicator is not None and self._nccl_launches is not None
         if any_failed:
-            communicator.check(where)
-            raise HpcdlError(f"{nccl.failure(where, 'another rank has had an error')}; {nccl.AFTER_FAILURE}")
-        with communicator.unattended(where, turn.device) if turn.is_stream_ordered else nullcontext():
-            self._by_nccl.launch(communicator, where)
+            communicator.check(description)
+            raise HpcdlError(f"{nccl.failure(description, 'another rank has had an error')}; {nccl.AFTER_FAILURE}")
+        with communicator.unattended(description, turn.device) if turn.is_stream_ordered else nullcontext():
+            self._nccl_launches.launch(communicator, description)
 
     def _then_download(self, steps: Steps, memory: Any) -> Steps:
         """Run the steps, then copy the result from the GPU's `memory` to the host copy, and wait for that."""

@@ -30,8 +30,8 @@ PATTERN_BYTES = 1024
 
 def measured_faster(channel: Channel) -> bool:
     """Return whether the tuning table found CUDA IPC faster than MPI for this communicator's node sizes."""
-    found = channel.table.ipc.get(channel.shape.sizes) if channel.table else None
-    return found is not None and found.verdict == "faster"
+    measurement = channel.table.ipc.get(channel.shape.sizes) if channel.table else None
+    return measurement is not None and measurement.verdict == "faster"
 
 
 @contextmanager
@@ -105,17 +105,17 @@ class Peers:
         A rank that fails still sends all its messages, so that no other is left waiting.
         """
         channel, stream = self._channel, self.device.communication_stream()
-        others = [rank for rank in channel.node if rank != channel.rank]
+        peers = [rank for rank in channel.node if rank != channel.rank]
         problems: list[str] = []
         with _collecting_errors(problems):
-            for peer in others:
+            for peer in peers:
                 self._outboxes[peer] = Outbox.take()
-        mine = {peer: bytes(HANDLES_BYTES) if problems else self._outboxes[peer].handles for peer in others}
-        theirs = yield from self._exchange_handles(mine)
+        my_handles = {peer: bytes(HANDLES_BYTES) if problems else self._outboxes[peer].handles for peer in peers}
+        peer_handles = yield from self._exchange_handles(my_handles)
         if not (yield from on_any_rank(channel, SETUP_TAG, bool(problems))):
             with _collecting_errors(problems):
-                for peer in others:
-                    self.links[peer] = IpcLink(self._outboxes[peer], Inbox(theirs[peer]), stream)
+                for peer in peers:
+                    self.links[peer] = IpcLink(self._outboxes[peer], Inbox(peer_handles[peer]), stream)
                     for slot in range(SLOTS):
                         sent = _to_gpu(_pattern(channel.rank, peer, slot))
                         self.links[peer].fill(slot, sent.data.ptr, PATTERN_BYTES)
@@ -129,13 +129,13 @@ class Peers:
         if problems:
             warn(f"CUDA IPC does not work on rank {channel.rank}, so all ranks use messages ({problems[0]})")
 
-    def _exchange_handles(self, mine: dict[int, bytes]) -> Generator[Any, None, dict[int, bytes]]:
+    def _exchange_handles(self, my_handles: dict[int, bytes]) -> Generator[Any, None, dict[int, bytes]]:
         """Send each peer its IPC handles from `mine`, and return the handles that the peers have sent."""
-        wire, theirs = self._channel.wire, {peer: bytearray(HANDLES_BYTES) for peer in mine}
-        requests = [wire.Irecv(theirs[peer], peer, SETUP_TAG) for peer in mine]
-        requests += [wire.Isend(mine[peer], peer, SETUP_TAG) for peer in mine]
+        wire, peer_handles = self._channel.wire, {peer: bytearray(HANDLES_BYTES) for peer in my_handles}
+        requests = [wire.Irecv(peer_handles[peer], peer, SETUP_TAG) for peer in my_handles]
+        requests += [wire.Isend(my_handles[peer], peer, SETUP_TAG) for peer in my_handles]
         yield from [Message(request, self._channel.check_errors) for request in requests]
-        return {peer: bytes(handles) for peer, handles in theirs.items()}
+        return {peer: bytes(handles) for peer, handles in peer_handles.items()}
 
     def _check_patterns(self) -> None:
         """Read every slot of every peer, and raise RuntimeError unless it holds the test pattern."""

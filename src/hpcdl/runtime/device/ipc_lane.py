@@ -31,7 +31,7 @@ class IpcLink:
         Each has SLOTS slots, for one message each. Copies run on `stream`.
         """
         self.outbox, self.inbox, self.stream = outbox, inbox, stream
-        self.free = deque(range(SLOTS))
+        self.free_slots = deque(range(SLOTS))
         self.lock = threading.Lock()
         self.lanes: dict[IpcLane, None] = {}
         """The lanes with unfinished messages."""
@@ -57,7 +57,7 @@ class IpcLink:
     def reclaim(self, slot: int) -> None:
         """Free a slot of this rank's CUDA IPC send buffer, and make the stream wait until the peer has read it."""
         runtime().streamWaitEvent(self.stream.ptr, self.inbox.drained[slot])
-        self.free.append(slot)
+        self.free_slots.append(slot)
 
 
 class IpcLane:
@@ -71,8 +71,8 @@ class IpcLane:
         self._link, self._wire, self._peer, self._tag = link, wire, peer, tag
         self._sends: deque[DeviceMessage] = deque()
         self._receives: deque[DeviceMessage] = deque()
-        self._in_slot: dict[int, DeviceMessage] = {}
-        self._ready = 0
+        self._sends_by_slot: dict[int, DeviceMessage] = {}
+        self._peer_receives = 0
         """How many receives the peer has posted that no send has been matched with."""
         self._note, self._note_request = bytearray(1), MPI.REQUEST_NULL
         self._sent_notes: deque[MPI.Request] = deque()
@@ -101,10 +101,10 @@ class IpcLane:
         Return whether all sends and receives are complete. The link's lock must be held.
         """
         link = self._link
-        while self._sends or self._receives or self._in_slot:
-            while self._sends and self._ready and link.free:
-                slot, self._ready = link.free.popleft(), self._ready - 1
-                sent = self._in_slot[slot] = self._sends.popleft()
+        while self._sends or self._receives or self._sends_by_slot:
+            while self._sends and self._peer_receives and link.free_slots:
+                slot, self._peer_receives = link.free_slots.popleft(), self._peer_receives - 1
+                sent = self._sends_by_slot[slot] = self._sends.popleft()
                 link.fill(slot, sent.memory.address + sent.lo, sent.hi - sent.lo)
                 self._send_note(FILLED + slot)
             # Every transfer ends with a note, so this receive cannot take one that is meant for the next call.
@@ -123,10 +123,10 @@ class IpcLane:
         has written a slot of its own (which is then copied out, and acknowledged).
         """
         if note == READY:
-            self._ready += 1
+            self._peer_receives += 1
         elif note >= DRAINED:
             self._link.reclaim(note - DRAINED)
-            self._in_slot.pop(note - DRAINED).done = True
+            self._sends_by_slot.pop(note - DRAINED).done = True
         else:
             received = self._receives.popleft()
             self._link.drain(note - FILLED, received.memory.address + received.lo, received.hi - received.lo)

@@ -128,15 +128,15 @@ class Kernels:
         terms = [view(source) for source in move.sources]
         if _is_copy(move):
             return [family.copier(target, terms[0])]
-        total, most = target, family.fused_terms
-        if len(terms) > most and _needs_accumulator(move, script):
+        total, max_terms = target, family.fused_terms
+        if len(terms) > max_terms and _needs_accumulator(move, script):
             total = view((SCRATCH, self._accumulator_offset, widens(script.dtype, script.op)))
-        if not most:
+        if not max_terms:
             return self._bind_pairwise(move, target, terms, total)
         launches = []
-        while len(terms) > most:
-            launches.append(family.reducer(str(script.op), script.dtype, total, terms[:most], 1))
-            terms[:most] = [total]
+        while len(terms) > max_terms:
+            launches.append(family.reducer(str(script.op), script.dtype, total, terms[:max_terms], 1))
+            terms[:max_terms] = [total]
         return [*launches, family.reducer(str(script.op), script.dtype, target, terms, move.divisor)]
 
     def _bind_pairwise(self, move: Move, target: Array, terms: list[Array], total: Array) -> list[Action]:
@@ -174,8 +174,8 @@ def _needs_of(script: Script, family: AnyFamily) -> _Needs:
         pass
     # A `Move` is a local copy or reduction. Its divisor is 1 unless it ends a mean, so the maximum finds the mean's.
     moves = [line for line in script.lines if isinstance(line, Move)]
-    pairwise = [move for move in moves if len(move.sources) > family.fused_terms]
-    longest = max((move.length for move in pairwise if _needs_accumulator(move, script)), default=0)
+    unfused = [move for move in moves if len(move.sources) > family.fused_terms]
+    longest = max((move.length for move in unfused if _needs_accumulator(move, script)), default=0)
     divisor = max((move.divisor for move in moves), default=1)
     samples = dict.fromkeys(map(_sample_of, moves if family.compiles_kernels else ()))
     needs = _Needs(longest * ITEMSIZES[_sum_type(script)], divisor, samples, set())

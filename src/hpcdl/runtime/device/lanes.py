@@ -24,7 +24,7 @@ class DeviceMessage:
 
     done = False
     event: Event
-    piece: Piece
+    pinned: Piece
     request: MPI.Request
 
     def __init__(self, memory: DeviceMemory, lo: int, hi: int, *, sends: bool) -> None:
@@ -76,7 +76,7 @@ class MpiLane:
         self._in_flight.append(message)
 
 
-class Pointers(MpiLane):
+class PointerLane(MpiLane):
     """A lane that passes device pointers to a CUDA-aware MPI, which knows nothing of streams."""
 
     def advance(self) -> bool:
@@ -113,7 +113,7 @@ class LatestEvent:
         self._event = None
 
 
-class Staged(MpiLane):
+class StagedLane(MpiLane):
     """The base of the lanes that copy each message through pinned host memory."""
 
     def __init__(self, device: Device, wire: Any, peer: int, tag: int, latest_event: LatestEvent, pool: Pool) -> None:
@@ -123,13 +123,13 @@ class Staged(MpiLane):
         self._buffers_held = 0
         self._copying: deque[DeviceMessage] = deque()
 
-    def _copy(self, message: DeviceMessage) -> None:
+    def _launch_copy(self, message: DeviceMessage) -> None:
         """Launch the copy between a message's GPU memory and its pinned buffer. `message.event` then marks its end."""
         stream = self._device.stream("downloads" if message.sends else "uploads")
         copy = message.memory.download if message.sends else message.memory.upload
         with self._device.on(stream):
             message.event.wait(stream)  # for the kernels that were launched before the message was queued
-            copy(message.lo, message.hi, message.piece.host)
+            copy(message.lo, message.hi, message.pinned.host)
         message.event = self._device.record(stream)
 
     def _next_with_buffer(self) -> DeviceMessage | None:
@@ -141,21 +141,21 @@ class Staged(MpiLane):
         if not self._waiting or self._buffers_held == PIECES:
             return None
         message = self._waiting[0]
-        piece = self._pool.take(message.hi - message.lo, urgent=not self._buffers_held)
-        if piece is None:
+        pinned = self._pool.take(message.hi - message.lo, urgent=not self._buffers_held)
+        if pinned is None:
             return None
-        message.piece = piece
+        message.pinned = pinned
         self._buffers_held = self._buffers_held + 1
         return self._waiting.popleft()
 
-    def _end(self, message: DeviceMessage, piece_free: Event | None = None) -> None:
+    def _complete(self, message: DeviceMessage, free_after: Event | None = None) -> None:
         """Mark a message as done, and return its pinned buffer to the pool, for reuse after the event `piece_free`."""
-        self._pool.give(message.piece, piece_free)
+        self._pool.give(message.pinned, free_after)
         message.done = True
         self._buffers_held = self._buffers_held - 1
 
 
-class StagedSends(Staged):
+class StagedSends(StagedLane):
     """A lane that copies each message to pinned host memory, and then sends it."""
 
     def advance(self) -> bool:
@@ -164,17 +164,17 @@ class StagedSends(Staged):
         It never blocks, and returns whether all messages are complete.
         """
         while self._in_flight and self._in_flight[0].request.Test():
-            self._end(self._in_flight.popleft())
+            self._complete(self._in_flight.popleft())
         while message := self._next_with_buffer():
-            self._copy(message)
+            self._launch_copy(message)
             self._copying.append(message)
         while self._copying and self._copying[0].event.query():
             message = self._copying.popleft()
-            self._start(message, message.piece.host)
+            self._start(message, message.pinned.host)
         return not (self._waiting or self._buffers_held)
 
 
-class StagedReceives(Staged):
+class StagedReceives(StagedLane):
     """A lane that receives each message in pinned host memory, and then copies it to the GPU."""
 
     def advance(self) -> bool:
@@ -184,9 +184,9 @@ class StagedReceives(Staged):
         """
         while self._in_flight and self._in_flight[0].request.Test():
             arrived = self._in_flight.popleft()
-            self._copy(arrived)
+            self._launch_copy(arrived)
             arrived.event.wait(self._device.communication_stream())  # later kernels wait for the copy
-            self._end(arrived, arrived.event)
+            self._complete(arrived, arrived.event)
         while message := self._next_with_buffer():
-            self._start(message, message.piece.host)
+            self._start(message, message.pinned.host)
         return not (self._waiting or self._buffers_held)

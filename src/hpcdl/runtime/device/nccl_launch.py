@@ -92,7 +92,7 @@ class Launches:
         device = self._device
         stream = self._device.communication_stream()
         functions = vars(api)
-        last = (communicator.handle, device.handle(stream))
+        trailing_args = (communicator.handle, device.handle(stream))
         bases = [memory.address for memory in self._kernels.memories]  # a tensor's storage may have been replaced
         traffic.sent_bytes += self._program.script.sent_bytes
         with device.on(stream):
@@ -107,7 +107,7 @@ class Launches:
                         addresses: Any = ()
                         for buffer, offset in places:
                             addresses += (bases[buffer] + offset,)
-                        functions[function](*addresses, *numbers, *last)
+                        functions[function](*addresses, *numbers, *trailing_args)
                 finally:
                     api.group_end()
 
@@ -124,37 +124,37 @@ def builtin_collective(call: Signature, n: int, rank: int, size: int) -> list[Nc
     An all-gather or reduce-scatter with unequal parts becomes one broadcast or reduce for each rank.
     """
     source, target = regions_of(call, n, rank, size)
-    kind = BYTE
+    datatype = BYTE
     op = list[int]()
-    items = ITEMSIZES[call.dtype]
+    items_per_element = ITEMSIZES[call.dtype]
     if call.op is not None:
-        kind = TYPES[COMPLEX_PARTS.get(call.dtype, call.dtype)]
+        datatype = TYPES[COMPLEX_PARTS.get(call.dtype, call.dtype)]
         op = [OPS[call.op]]
-        items = 1 + (call.dtype in COMPLEX_PARTS)
+        items_per_element = 1 + (call.dtype in COMPLEX_PARTS)
 
-    def operation(function: str, first: int, into: int, length: int, *root: int) -> list[NcclCall]:
+    def operation(function: str, source_index: int, target_index: int, length: int, *root: int) -> list[NcclCall]:
         """Return the call on `length` elements, from index `first` of x to index `into` of the result, if any."""
-        places = source.at(first)[:2], target.at(into)[:2]
-        return [NcclCall(function, places, (length * items, kind, *op, *root))] if length else []
+        places = source.at(source_index)[:2], target.at(target_index)[:2]
+        return [NcclCall(function, places, (length * items_per_element, datatype, *op, *root))] if length else []
 
     if call.collective == "allreduce":
         return operation("all_reduce", 0, 0, n)
     if call.collective in ("reduce", "broadcast"):
         return operation(call.collective, 0, 0, n, call.root)
     shares = call.shares(n, size)
-    gathers = call.collective == "allgather"
-    mine = shares[rank]
-    if all(share.size == mine.size for share in shares):
-        if gathers:
-            return operation("all_gather", mine.lo, 0, mine.size)
-        return operation("reduce_scatter", 0, mine.lo, mine.size)
+    is_allgather = call.collective == "allgather"
+    my_share = shares[rank]
+    if all(share.size == my_share.size for share in shares):
+        if is_allgather:
+            return operation("all_gather", my_share.lo, 0, my_share.size)
+        return operation("reduce_scatter", 0, my_share.lo, my_share.size)
     # Only the root's source of a broadcast is used, and only its target of a reduce.
     return [
-        each
+        nccl_call
         for root, share in enumerate(shares)
-        for each in (
-            operation("broadcast", mine.lo, share.lo, share.size, root)
-            if gathers
-            else operation("reduce", share.lo, mine.lo, share.size, root)
+        for nccl_call in (
+            operation("broadcast", my_share.lo, share.lo, share.size, root)
+            if is_allgather
+            else operation("reduce", share.lo, my_share.lo, share.size, root)
         )
     ]

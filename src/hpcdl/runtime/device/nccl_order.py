@@ -31,9 +31,9 @@ class _Order:
         """Start this process's record of the order of NCCL's launches: no waiting calls, and the logical clock at 0."""
         self.lock = threading.Lock()
         self.clock = 0
-        self.places: dict[object, tuple[int, str, int]] = {}
+        self.pending: dict[object, tuple[int, str, int]] = {}
         """The sort key of each call that has a proposed or final stamp, and has not been launched."""
-        self.last: tuple[Device, Event] | None = None
+        self.last_launch: tuple[Device, Event] | None = None
         """The device of the latest launch, and the event at its end."""
 
 
@@ -77,29 +77,29 @@ class Ticket:
         (any_failed,) = yield from max_over_ranks(channel, tag, [failed])
         with order.lock:
             order.clock += 1
-            proposal = [order.clock, bool(order.places)]
-            order.places[self] = order.clock, channel.key, tag
+            proposal = [order.clock, bool(order.pending)]
+            order.pending[self] = order.clock, channel.key, tag
         try:
             stamp, contended = yield from max_over_ranks(channel, tag, proposal)
             with order.lock:
                 order.clock = max(order.clock, stamp)
                 if contended:
-                    order.places[self] = stamp, channel.key, tag
+                    order.pending[self] = stamp, channel.key, tag
             if contended:
                 yield from until(self._is_next, channel.check_errors)
                 yield from max_over_ranks(channel, tag, [False])  # as a barrier
-            if order.last is not None and order.last[0] is not device:  # CuPy and torch share no events
-                yield from until(order.last[1].query, channel.check_errors)
+            if order.last_launch is not None and order.last_launch[0] is not device:  # CuPy and torch share no events
+                yield from until(order.last_launch[1].query, channel.check_errors)
             yield from launch(bool(any_failed)) or ()
-            order.last = (device, device.record(device.communication_stream())) if device else None
+            order.last_launch = (device, device.record(device.communication_stream())) if device else None
         finally:
             with order.lock:
-                del order.places[self]
+                del order.pending[self]
 
     def _is_next(self) -> bool:
         """Return whether this call has the lowest logical timestamp of those that wait to launch in this process."""
         with self._order.lock:
-            return self._order.places[self] == min(self._order.places.values())
+            return self._order.pending[self] == min(self._order.pending.values())
 
     def drive(self) -> bool:
         """Advance the ranks' agreement on NCCL's launch order without blocking, and launch this call if it is next.

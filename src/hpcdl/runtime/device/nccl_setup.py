@@ -92,24 +92,24 @@ class Connection:
         of its identifying token. Otherwise NCCL is connected, tested and timed.
         """
         channel, key = self._channel, (self._channel.members, self.device.index)
-        known = outcomes.get(key)
-        token = known.token if known and not (known.communicator and known.communicator.has_failed()) else 0
+        outcome = outcomes.get(key)
+        token = outcome.token if outcome and not (outcome.communicator and outcome.communicator.has_failed()) else 0
         values = [token, -token, bool(settings.NCCL), settings.NCCL_REQUIRED]
-        most, least, forced, required = yield from max_over_ranks(channel, SETUP_TAG, values)
+        max_token, negated_min_token, forced, required = yield from max_over_ranks(channel, SETUP_TAG, values)
         self.is_forced, self.is_required = bool(forced), bool(required)
-        if known is None or not most or most != -least:
-            known = yield from self._set_up()
-            known = outcomes[key] = yield from self._with_speeds(known)
-            self._warn(known)
-        self.outcome = known
+        if outcome is None or not max_token or max_token != -negated_min_token:
+            outcome = yield from self._set_up()
+            outcome = outcomes[key] = yield from self._check_speed(outcome)
+            self._warn(outcome)
+        self.outcome = outcome
 
     def _warn(self, outcome: Outcome) -> None:
         """Warn on rank 0 that NCCL fails or is slow, unless this process has already done so."""
         if outcome.slowness:
-            then = (
+            consequence = (
                 "GPU arrays travel by MPI instead" if outcome.why_unused(forced=self.is_forced) else "It is used anyway"
             )
-            cause, text = SLOW, f"{outcome.slowness}. {then}"
+            cause, text = SLOW, f"{outcome.slowness}. {consequence}"
         elif outcome.problem and not self.is_required and (settings.NCCL or outcome.problem != nccl.NOT_INSTALLED):
             cause = outcome.problem
             text = f"GPU arrays travel by MPI, which can be many times slower than NCCL: {cause}"
@@ -126,7 +126,7 @@ class Connection:
         each group. So a non-blocking one, which can be aborted, is tried first, and a blocking one is kept.
         """
         channel, trial, outcome = self._channel, None, Outcome(None)
-        problem = next((each.problem for each in outcomes.values() if each.problem.startswith(SILENT)), "")
+        problem = next((earlier.problem for earlier in outcomes.values() if earlier.problem.startswith(SILENT)), "")
         for blocking in (False, True):
             unique_id = bytes(ID_BYTES)
             try:
@@ -176,7 +176,7 @@ class Connection:
         finally:
             trial.has_verdict.set()
 
-    def _with_speeds(self, outcome: Outcome) -> Generator[Any, None, Outcome]:
+    def _check_speed(self, outcome: Outcome) -> Generator[Any, None, Outcome]:
         """Time NCCL against MPI between nodes, and return the result of NCCL's set-up, amended if NCCL is much slower.
 
         The amendment is a warning's text, and whether MPI is also faster with the messages inside a node included.
@@ -228,7 +228,7 @@ class _Trial:
         """
         self.problem = f"{SILENT} within {settings.NCCL_S:g} s (HPCDL_NCCL_SECONDS; NCCL_DEBUG=INFO shows why)"
         self._deadline = time.monotonic() + (settings.NCCL_S or float("inf"))
-        self._tried, self.has_verdict = threading.Event(), threading.Event()
+        self._finished, self.has_verdict = threading.Event(), threading.Event()
         make = partial(WatchedCommunicator, device=device) if blocking else partial(Communicator, blocking=False)
         connect = partial(make, channel.size, channel.rank, unique_id)
         run = partial(self._run, connect, device, channel.rank, _neighbours(channel), previous)
@@ -237,7 +237,7 @@ class _Trial:
 
     def is_over(self) -> bool:
         """Return whether the test connection of NCCL has ended or timed out, after a short sleep if it has not."""
-        return self._tried.wait(NAP_S) or time.monotonic() > self._deadline
+        return self._finished.wait(NAP_S) or time.monotonic() > self._deadline
 
     def _run(
         self, connect: Callable[[], Communicator], device: Device, rank: int, peers: list[int], previous: _Trial | None
@@ -255,7 +255,7 @@ class _Trial:
                 self.problem = self._exchange(self.communicator, device, rank, peers)
         except Exception as error:
             self.problem = _diagnosis((self.communicator and self.communicator.error) or nccl.explained(error))
-        self._tried.set()
+        self._finished.set()
         self.has_verdict.wait()
         if self.communicator is not None and self.kept is None:
             self.communicator.free()
@@ -279,7 +279,7 @@ class _Trial:
         api, nbytes, stream = communicator.api, len(peers) * PATTERN_BYTES, device.current_stream()
         sent: Any = Vector(device.empty(nbytes), "uint8").device
         received: Any = Vector(device.empty(nbytes), "uint8").device
-        self._held = sent, received, (patterns := _patterns([(rank, peer) for peer in peers]))
+        self._keep_alive = sent, received, (patterns := _patterns([(rank, peer) for peer in peers]))
         sent.upload(0, nbytes, patterns)
         with communicator.launching:
             communicator.check()
@@ -293,17 +293,19 @@ class _Trial:
                 api.group_end()
         if not (self._wait(communicator) and self._wait(communicator, device.record(stream).query)):
             return self.problem
-        received.download(0, nbytes, found := np.empty(nbytes, np.uint8))
+        received.download(0, nbytes, downloaded := np.empty(nbytes, np.uint8))
         device.synchronize()
-        right = np.array_equal(found, _patterns([(peer, rank) for peer in peers]))
-        return "" if right else "a test pattern arrived changed through NCCL"
+        is_intact = np.array_equal(downloaded, _patterns([(peer, rank) for peer in peers]))
+        return "" if is_intact else "a test pattern arrived changed through NCCL"
 
 
 def _neighbours(channel: Channel) -> list[int]:
     """Return the node's other ranks, and the ranks with this local rank on the previous and the next node."""
-    number, place = channel.nodes.index(channel.node), channel.node.index(channel.rank)
-    beside = (channel.nodes[(number + step) % len(channel.nodes)] for step in (-1, 1))
-    return sorted({*channel.node, *(node[place] for node in beside if place < len(node))} - {channel.rank})
+    node_index, local_rank = channel.nodes.index(channel.node), channel.node.index(channel.rank)
+    adjacent_nodes = (channel.nodes[(node_index + step) % len(channel.nodes)] for step in (-1, 1))
+    return sorted(
+        {*channel.node, *(node[local_rank] for node in adjacent_nodes if local_rank < len(node))} - {channel.rank}
+    )
 
 
 def _patterns(pairs: list[tuple[int, int]]) -> npt.NDArray[np.uint8]:

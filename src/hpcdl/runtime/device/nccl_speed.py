@@ -67,23 +67,25 @@ def speeds_if_slower(
         channel.check_errors()
         communicator.check()
 
-    def nanoseconds(exchange: Callable[[], Steps]) -> Generator[Any, None, int]:
+    def time_exchange(exchange: Callable[[], Steps]) -> Generator[Any, None, int]:
         """Run one exchange to its end on the GPU, and return the slowest rank's time."""
-        began = now()
+        start_ns = now()
         yield from on_communication_stream(exchange(), device)
         yield from until(device.record(stream).query, check_errors)
-        return (yield from max_over_ranks(channel, tag, [now() - began]))[0]  # which also starts the next one together
+        return (yield from max_over_ranks(channel, tag, [now() - start_ns]))[
+            0
+        ]  # which also starts the next one together
 
     times: tuple[list[int], list[int]] = [], []
     while True:
         for samples, exchange in zip(times, routes, strict=True):
-            samples.append((yield from nanoseconds(exchange)))
-        by_nccl, by_mpi = map(min, times)
+            samples.append((yield from time_exchange(exchange)))
+        nccl_ns, mpi_ns = map(min, times)
         if len(times[0]) >= LEAST_SAMPLES:
-            if by_nccl <= factor * by_mpi:
+            if nccl_ns <= factor * mpi_ns:
                 return None
             if sum(times[0][1:] + times[1][1:]) > SAMPLING_NS:  # the first ones may include connecting
-                return Speeds(1e9 * TIMED_BYTES / by_nccl, 1e9 * TIMED_BYTES / by_mpi)
+                return Speeds(1e9 * TIMED_BYTES / nccl_ns, 1e9 * TIMED_BYTES / mpi_ns)
 
 
 def _exchanges(

@@ -112,7 +112,11 @@ class WatchedCommunicator(nccl.Communicator):
         ):
             latest.is_reported = True
             if not latest.has_ended() and (launch := self._oldest_running()):
-                then = "the job is ended (HPCDL_STALL_ABORT=1)" if settings.STALL_ABORT else "the rank keeps waiting"
-                report(f"hpcdl: NCCL's kernels {launch.where} have not ended after {settings.STALL_S:g} s; {then}\n")
+                consequence = (
+                    "the job is ended (HPCDL_STALL_ABORT=1)" if settings.STALL_ABORT else "the rank keeps waiting"
+                )
+                report(
+                    f"hpcdl: NCCL's kernels {launch.where} have not ended after {settings.STALL_S:g} s; {consequence}\n"
+                )
                 if settings.STALL_ABORT:
                     watch.end_job()

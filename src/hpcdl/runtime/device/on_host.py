@@ -38,21 +38,21 @@ def run(script: Script, channel: Channel, device: Device, x: Vector, out: Vector
         _copies[script] = copies_of(script, in_place=out is x)
     (downloads, uploads) = _copies[script]
     stream = device.communication_stream()
-    start = 0 if out is x else whole_lines(x.nbytes)
+    out_offset = 0 if out is x else whole_lines(x.nbytes)
     channel.pinned.reserve(device, SHORT_BYTES)
-    while (piece := channel.pinned.take(start + out.nbytes, urgent=True)) is None:
+    while (pinned := channel.pinned.take(out_offset + out.nbytes, urgent=True)) is None:
         yield from until(channel.pinned.is_idle, channel.check_errors)
-    copies = piece.host[: x.nbytes], piece.host[start:]
+    host_copies = pinned.host[: x.nbytes], pinned.host[out_offset:]
     memories: list[Any] = [x.device, out.device]
     for buffer, (lo, hi) in downloads:
-        memories[buffer].download(lo, hi, copies[buffer][lo:hi])
+        memories[buffer].download(lo, hi, host_copies[buffer][lo:hi])
     if downloads:
         yield from until(device.record(stream).query, channel.check_errors)
     scratch = programs.take_scratch(channel.spare, script.scratch_bytes)
-    yield from programs.run(programs.program_of(script), channel.port, (*copies, scratch), tag, channel.waiting)
+    yield from programs.run(programs.program_of(script), channel.port, (*host_copies, scratch), tag, channel.waiting)
     for buffer, (lo, hi) in uploads:
-        memories[buffer].upload(lo, hi, copies[buffer][lo:hi])
-    channel.pinned.give(piece, device.record(stream))
+        memories[buffer].upload(lo, hi, host_copies[buffer][lo:hi])
+    channel.pinned.give(pinned, device.record(stream))
 
 
 def copies_of(script: Script, *, in_place: bool) -> tuple[Copies, Copies]:

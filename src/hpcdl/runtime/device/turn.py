@@ -20,8 +20,8 @@ class Turn:
         since another thread may run the collective.
         """
         self.device = device
-        self.caller = device.current_stream()
-        self._ready = device.ready(self.caller)
+        self.caller_stream = device.current_stream()
+        self._ready = device.ready(self.caller_stream)
         self.is_stream_ordered = is_stream_ordered()
         self.claim = Claim(device, [self._ready])  # its place in the queue for the stream that collectives share
 
@@ -39,7 +39,7 @@ class Turn:
         on a failure. The caller must leave the queue by `claim.leave`.
         """
         # `self.caller` is the stream on which the call was made. If that is the shared one, no wait is added to it.
-        if self.caller != self.device.communication_stream():
+        if self.caller_stream != self.device.communication_stream():
             self.claim.enter()
             yield from until(self.claim.is_due, check_errors)
 
@@ -53,12 +53,12 @@ class Turn:
         stream = self.device.communication_stream()
         try:
             yield from self.wait_for_turn(check_errors)
-            if self.caller != stream:
+            if self.caller_stream != stream:
                 self.begin()
             yield from on_communication_stream(steps, device)
             # Before leaving the queue: afterwards, another thread's call may make the stream wait for later kernels.
             if self.is_stream_ordered:
-                device.order(stream, self.caller)
+                device.order(stream, self.caller_stream)
                 return
             ended = device.record(stream)
         finally:

@@ -36,8 +36,8 @@ class TimedContest(Contest):
         self._times[self.is_long(number)].append(NEVER if is_unfit else int(PICOSECONDS * link_ns))
         if not self.count(number):
             return
-        mine, self._times = [median_low(each or [NEVER]) for each in self._times], ([], [])
-        short, long = yield from max_over_ranks(channel, PLAIN, mine)
+        medians, self._times = [median_low(times or [NEVER]) for times in self._times], ([], [])
+        short, long = yield from max_over_ranks(channel, PLAIN, medians)
         self.decide(short / PICOSECONDS, long / PICOSECONDS)
         for compiled in copied(channel.cache.values()):
             if compiled.contest is self:

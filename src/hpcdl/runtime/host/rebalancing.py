@@ -90,13 +90,15 @@ class Balance:
         earlier: list[_Call] = []
         for call in [*self._calls.values()]:
             if call.spared is None:
-                due = sorted((each for each in earlier if each.due <= call.transfer.number), key=lambda each: each.due)
-                if any(each.transfer.state == PENDING for each in due):
+                due = sorted(
+                    (other for other in earlier if other.due <= call.transfer.number), key=lambda other: other.due
+                )
+                if any(other.transfer.state == PENDING for other in due):
                     return
-                for each in due:
-                    earlier.remove(self._calls.pop(each.transfer))
-                    if each.votes is not None:  # else the ranks' calls differed, and others may not know of this one
-                        self._count(each.votes)
+                for other in due:
+                    earlier.remove(self._calls.pop(other.transfer))
+                    if other.votes is not None:  # else the ranks' calls differed, and others may not know of this one
+                        self._count(other.votes)
                 call.spared = dict(self._tally.spared)
             earlier.append(call)
 

@@ -27,7 +27,7 @@ from hpcdl import kernel
 from hpcdl.arrays.host import NUMPY_NAMES
 from hpcdl.arrays.torch import PLAIN_TENSORS
 from hpcdl.diagnostics import record
-from hpcdl.runtime.native import OURS as MPI_OPS
+from hpcdl.runtime.native import MPI_OPS
 
 COMPLETED = True
 PendingCall: TypeAlias = tuple[Any, ...]

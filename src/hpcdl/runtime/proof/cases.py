@@ -43,9 +43,9 @@ def prove_algorithm(algorithm: Any, collective: str, nodes: Nodes, n: int | None
         calls += [(LONG, PLAIN, False, ""), (LONG, WIDENED, True, "")]
         # Longer vectors are reduced in stripes. The two writers begin that at different lengths.
         calls += [(size * SEGMENT_BYTES + 1, WIDENED, False, "mixed"), (STRIPE_BYTES // 2 + 1, WIDENED, False, "nccl")]
-    for length, (dtype, op), has_out, only in calls:
-        for kind, options in _settings(nodes, may_be_shared=collective == "allreduce" and not has_out):
-            if only and (only != kind or collective not in REDUCING or "device" in refused):
+    for length, (dtype, op), has_out, only_kind in calls:
+        for kind, options in _configurations(nodes, may_be_shared=collective == "allreduce" and not has_out):
+            if only_kind and (only_kind != kind or collective not in REDUCING or "device" in refused):
                 continue
             template = Signature(collective, dtype, (length,), None, op, algorithm, root, None, kind)
             positions = [Position(rank, nodes, **options) for rank in range(size)]
@@ -61,20 +61,20 @@ def prove_algorithm(algorithm: Any, collective: str, nodes: Nodes, n: int | None
     return played
 
 
-def _settings(nodes: Nodes, *, may_be_shared: bool) -> list[tuple[str, dict[str, Any]]]:
+def _configurations(nodes: Nodes, *, may_be_shared: bool) -> list[tuple[str, dict[str, Any]]]:
     """Return the configurations to verify, as (where the arrays lie, the options of each `Position`).
 
     Arrays are "private" to a process or, if `may_be_shared`, "shared" in a node. The GPU cases come last: "mixed" (the
     ranks' arrays lie in different kinds of memory), "device", and "nccl" (NCCL carries the messages).
     """
-    found: list[tuple[str, dict[str, Any]]] = [("private", {})]
+    configurations: list[tuple[str, dict[str, Any]]] = [("private", {})]
     if max(map(len, nodes)) > 1:
-        found += [("private", {"memory": False, "queues": False}), ("private", {"native": False})]
-        found += [("shared", {}), ("shared", {"native": False})] * may_be_shared
+        configurations += [("private", {"memory": False, "queues": False}), ("private", {"native": False})]
+        configurations += [("shared", {}), ("shared", {"native": False})] * may_be_shared
     if len(nodes) > 1:
         order = tuple(rank for node in (*nodes[1::2], *nodes[::2]) for rank in node)  # two switches, cabled in turn
-        found += [("private", {"over_tcp": False}), ("private", {"switch_order": order})]
-    return [*found, ("mixed", {}), ("device", {}), ("nccl", {})]
+        configurations += [("private", {"over_tcp": False}), ("private", {"switch_order": order})]
+    return [*configurations, ("mixed", {}), ("device", {}), ("nccl", {})]
 
 
 def _as_list(call: Signature) -> Signature:
@@ -89,13 +89,13 @@ def signatures_of(template: Signature, size: int, *, has_out: bool) -> list[Sign
     unequal lengths.
     """
     collective, root, (n,) = template.collective, template.root, template.shape
-    each = -(-n // size)
-    counts = [tuple(each * ((rank + 2 * peer + 1) % 4) // 2 for peer in range(size)) for rank in range(size)]
+    per_rank = -(-n // size)
+    counts = [tuple(per_rank * ((rank + 2 * peer + 1) % 4) // 2 for peer in range(size)) for rank in range(size)]
     template = template._replace(op=template.op if collective in (*REDUCING, *SCANS) else None)
     signatures = []
     for rank in range(size):
         x, out = n, n if has_out else None
-        given: Any = None
+        call_counts: Any = None
         if collective == "reduce_scatter" and has_out:
             out = share(n, rank, size).size
         elif collective == "allgather" and has_out:
@@ -103,20 +103,24 @@ def signatures_of(template: Signature, size: int, *, has_out: bool) -> list[Sign
         elif (collective == "reduce" and rank != root) or (collective, rank) == ("exscan", 0):
             out = None
         elif collective == "alltoall":
-            x = out = each * size
+            x = out = per_rank * size
         elif collective == "alltoallv":
             received = tuple(row[rank] for row in counts)
-            x, out, given = sum(counts[rank]), sum(received), Counts(counts[rank], received, max(map(max, counts)))
+            x, out, call_counts = (
+                sum(counts[rank]),
+                sum(received),
+                Counts(counts[rank], received, max(map(max, counts))),
+            )
         elif collective in ("gather", "scatter"):
-            x, out = _rooted(collective, [each] * size, rank, root)
+            x, out = _rooted_lengths(collective, [per_rank] * size, rank, root)
         elif collective in ("gatherv", "scatterv", "allgatherv"):
-            given = tuple(row[0] for row in counts)
-            x, out = _rooted(collective, given, rank, rank if collective == "allgatherv" else root)
-        signatures.append(template._replace(shape=(x,), out=None if out is None else (out,), counts=given))
+            call_counts = tuple(row[0] for row in counts)
+            x, out = _rooted_lengths(collective, call_counts, rank, rank if collective == "allgatherv" else root)
+        signatures.append(template._replace(shape=(x,), out=None if out is None else (out,), counts=call_counts))
     return signatures
 
 
-def _rooted(collective: str, lengths: Sequence[int], rank: int, root: int) -> tuple[int, int | None]:
+def _rooted_lengths(collective: str, lengths: Sequence[int], rank: int, root: int) -> tuple[int, int | None]:
     """Return the lengths of a rank's x and out in a gather or a scatter. Only the root has both arrays."""
     if rank != root:
         return lengths[rank], None

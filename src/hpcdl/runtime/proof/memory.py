@@ -48,7 +48,7 @@ class JobMemory:
         """Whether ranks can reach each other's arrays."""
         self._accesses = defaultdict[tuple[Buffer, int], list[Access]](list)
 
-    def note(self, buffer: Buffer, barriers: int, access: Access) -> None:
+    def record_access(self, buffer: Buffer, barriers: int, access: Access) -> None:
         """Record an access to a shared array for the race check, by a rank that has passed this many barriers."""
         if self.is_shared and buffer in self.arrays:
             self._accesses[buffer, barriers].append(access)
@@ -82,18 +82,18 @@ class RankMemory:
 
     def read(self, buffer: Buffer, lo: int, hi: int) -> list[Extent]:
         """Return the symbolic contents of the bytes `lo` to `hi`. Raise ProofError if a message is arriving there."""
-        return self._use(buffer, lo, hi, writes=False)
+        return self._access(buffer, lo, hi, writes=False)
 
-    def write(self, buffer: Buffer, extents: Iterable[Extent], by: int = 0) -> None:
+    def write(self, buffer: Buffer, extents: Iterable[Extent], shift: int = 0) -> None:
         """Store consecutive ranges of symbolic values in a buffer, at their offsets plus `by` bytes.
 
         Raises ProofError if a message is arriving there, or if a caller's array would change before the ranks have
         compared their calls.
         """
-        moved = shifted(extents, by, next(self._memory.clock))
+        moved = shifted(extents, shift, next(self._memory.clock))
         if buffer in self._memory.arrays and not self.may_write_arrays:
             raise ProofError(f"it changes {buffer.name} before the ranks have compared their calls")
-        self._use(buffer, moved[0].lo, moved[-1].hi, writes=True)
+        self._access(buffer, moved[0].lo, moved[-1].hi, writes=True)
         buffer.write(moved)
 
     def move(self, target: Location, sources: Sequence[Location], length: int, divisor: int = 1) -> None:
@@ -107,7 +107,7 @@ class RankMemory:
         if len(sources) == 1 == divisor and sources[0].itemsize == target.itemsize:
             self.write(target.buffer, read[0], target.lo - sources[0].lo)
         else:
-            terms = [_elements(source, extents) for source, extents in zip(sources, read, strict=True)]
+            terms = [_element_runs(source, extents) for source, extents in zip(sources, read, strict=True)]
             self.write(target.buffer, self._reduced(target, terms, length, divisor))
 
     def _reduced(
@@ -132,7 +132,7 @@ class RankMemory:
             total = algebra.round(total) if self._memory.rounds and size == 2 else total
             yield Extent(target.lo + lo * size, target.lo + hi * size, total, target.lo - first * size, size)
 
-    def _use(self, buffer: Buffer, lo: int, hi: int, *, writes: bool) -> list[Extent]:
+    def _access(self, buffer: Buffer, lo: int, hi: int, *, writes: bool) -> list[Extent]:
         """Record an access and return the bytes' contents. Raise ProofError if a message is arriving in them."""
         extents = buffer.read(lo, hi)
         for extent in extents:
@@ -141,11 +141,11 @@ class RankMemory:
                     f"it {'writes' if writes else 'reads'} byte {extent.lo} of {buffer.name} while message "
                     f"{extent.value.message} is arriving there"
                 )
-        self._memory.note(buffer, self.barriers, Access(lo, hi, self._rank, writes))
+        self._memory.record_access(buffer, self.barriers, Access(lo, hi, self._rank, writes))
         return extents
 
 
-def _elements(source: Location, extents: list[Extent]) -> dict[int, tuple[Expression, int]]:
+def _element_runs(source: Location, extents: list[Extent]) -> dict[int, tuple[Expression, int]]:
     """Convert an operand's symbolic byte ranges to {index of the range's first element: (expression, offset)}.
 
     The operand's element i was computed from element i + offset of the ranks' inputs. Raises ProofError unless the
@@ -157,4 +157,4 @@ def _elements(source: Location, extents: list[Extent]) -> dict[int, tuple[Expres
             raise ProofError(f"it computes with byte {lo} of {buffer.name}, which holds no number")
         if itemsize != size or (lo - start) % size or (start - origin) % size:
             raise ProofError(f"it reads byte {lo} of {buffer.name} as another type, or from the middle of an element")
-    return {(each.lo - start) // size: (each.value, (start - each.origin) // size) for each in extents}
+    return {(extent.lo - start) // size: (extent.value, (start - extent.origin) // size) for extent in extents}

@@ -140,21 +140,21 @@ class Player:
         self._in_flight: dict[int, Posted] = {}
         self._routines: list[tuple[InNode, int]] = []
         """Those that have been started, each with the ranks whose codes were known then."""
-        self._runs, self._messages, self._number = Counter[int](), 0, 0
+        self._runs, self._messages, self._line_index = Counter[int](), 0, 0
         self._gates, self._in_gate = 0, False
 
     def where(self) -> str:
         """Describe the rank and the instruction that it has reached, for an error message."""
         lines = self._listing.lines
-        if self._number == len(lines):
+        if self._line_index == len(lines):
             return f"rank {self._position.rank}, at its end"
-        line = lines[self._number]
+        line = lines[self._line_index]
         text = f"{line}" if isinstance(line, Post | Wait | Move) else type(line).__name__
-        return f"rank {self._position.rank}, line {self._number + 1}, {text[:200]}"
+        return f"rank {self._position.rank}, line {self._line_index + 1}, {text[:200]}"
 
     def run(self) -> Iterator[None]:
         """Simulate the rank's instructions in order, and yield whenever it has to wait for another rank."""
-        self._use_arrays()
+        self._record_user_access()
         for line in self._listing.lines:
             if isinstance(line, Wait):
                 for message in line.messages:
@@ -163,20 +163,22 @@ class Player:
                 yield from self._join()
             else:
                 self._execute(line)
-            self._number += 1
+            self._line_index += 1
         if self._in_flight or self._routines:
             raise ProofError(
                 f"it has not waited for {f'the messages {[*self._in_flight]}' if self._in_flight else 'a routine'}"
             )
-        self._use_arrays()
+        self._record_user_access()
 
-    def _use_arrays(self) -> None:
+    def _record_user_access(self) -> None:
         """Record a write to all of this rank's input and result, as the user's code may do before and after the call.
 
         The race check then catches a peer that accesses those arrays too early or too late.
         """
         for array in self._buffers[:SCRATCH]:
-            self._job.memory.note(array, self._memory.barriers, Access(0, array.nbytes, self._position.rank, True))
+            self._job.memory.record_access(
+                array, self._memory.barriers, Access(0, array.nbytes, self._position.rank, True)
+            )
 
     def _execute(self, line: Line) -> None:
         """Simulate one non-blocking instruction: start a message or shared-memory routine, copy, add, or compare calls.
@@ -187,7 +189,7 @@ class Player:
         scratch = self._buffers[SCRATCH]
         if self._routines and isinstance(line, Move | Stamp | Merge | Verdict):
             raise ProofError("a routine may still be running")
-        self._follow_gates(line)
+        self._check_gates(line)
         if isinstance(line, Post):
             self._post(line)
         elif isinstance(line, Move):
@@ -208,7 +210,7 @@ class Player:
                 raise ProofError(f"the check has not heard of the ranks {members(missing)}")
             self._memory.may_write_arrays = True
 
-    def _follow_gates(self, line: Line) -> None:
+    def _check_gates(self, line: Line) -> None:
         """Raise ProofError unless the check sends inside its gates, which keep overlapping calls in order."""
         if isinstance(line, Enter):
             if line.gate != self._gates:
@@ -294,7 +296,7 @@ class Player:
         The kernel may run them concurrently, so raise ProofError if the copies or sums of two could overlap in time.
         """
         routines, self._routines = self._routines, []
-        for number, (line, known) in enumerate(routines):
+        for number, (line, compared_ranks) in enumerate(routines):
             instructions = line.routine.instructions if line.routine else [Barrier()]
             overlaps = (
                 number and isinstance(instructions[0], Move),
@@ -302,9 +304,9 @@ class Player:
             )
             if any(overlaps):
                 raise ProofError("the moves of two routines may run at the same time")
-            yield from self._run_routine(line, known)
+            yield from self._run_routine(line, compared_ranks)
 
-    def _run_routine(self, line: InNode, known: int) -> Iterator[None]:
+    def _run_routine(self, line: InNode, compared_ranks: int) -> Iterator[None]:
         """Simulate a shared-memory routine chunk by chunk, yielding at each barrier until the whole node is there.
 
         What a rank writes to its slot (its shared buffer) can be read between the next two barriers. `known` is the bit
@@ -326,7 +328,10 @@ class Player:
                     self._move_chunk(instruction, chunk * routine.chunk, routine.chunk, slot, readable)
                 elif instruction.chunk in (-1, chunk):
                     meeting = self._job.meetings[position.node[0], queue, self._runs[queue], stage, routine is None]
-                    meeting.slots[position.node.index(position.rank)], meeting.known = slot, meeting.known | known
+                    meeting.slots[position.node.index(position.rank)], meeting.known = (
+                        slot,
+                        meeting.known | compared_ranks,
+                    )
                     self._job.progress += 1
                     while len(meeting.slots) < len(position.node):
                         yield
@@ -361,16 +366,18 @@ class Player:
         if move.how == EXPOSE:
             self._memory.write(slot, [Extent(target.lo, target.lo + EXPOSED_BYTES, Exposed(sources[0], length))])
             return
-        target = _exposed(target, length) if move.how == PUSH else target
-        self._memory.move(target, [_exposed(sources[0], length)] if move.how == PULL else sources, length, move.divisor)
+        target = _follow_exposed(target, length) if move.how == PUSH else target
+        self._memory.move(
+            target, [_follow_exposed(sources[0], length)] if move.how == PULL else sources, length, move.divisor
+        )
 
 
-def _exposed(place: Location, length: int) -> Location:
+def _follow_exposed(place: Location, length: int) -> Location:
     """Follow the pointer that a peer has published at `place` in shared memory, for a direct copy of its array.
 
     Return the location in that array. Raise ProofError unless the peer has published exactly `length` elements.
     """
-    found = place.buffer.read(place.lo, place.lo + EXPOSED_BYTES)[0].value
-    if not isinstance(found, Exposed) or found.length != length:
+    exposed = place.buffer.read(place.lo, place.lo + EXPOSED_BYTES)[0].value
+    if not isinstance(exposed, Exposed) or exposed.length != length:
         raise ProofError(f"it copies {length} elements directly, which the other rank has not exposed")
-    return found.location
+    return exposed.location

@@ -30,11 +30,11 @@ def promises(codes: Sequence[Code], algebra: Algebra) -> list[list[Promised] | N
     """Return the symbolic values that each rank's result must hold, range by range; None where there is no result."""
     calls = [code.call for code in codes]
     if calls[0].op is None:
-        return [_copies(calls, rank, algebra) for rank in range(len(calls))]
-    sums, size, found = _sums(codes[0], algebra), len(calls), list[list[Promised] | None]()
+        return [_expected_copies(calls, rank, algebra) for rank in range(len(calls))]
+    sums, size, by_rank = _expected_sums(codes[0], algebra), len(calls), list[list[Promised] | None]()
     for rank, call in enumerate(calls):
         if (call.collective == "reduce" and rank != call.root) or (call.collective, rank) == ("exscan", 0):
-            found.append(None)
+            by_rank.append(None)
             continue
         wanted = call.share(codes[0].n, rank, size) if call.collective == "reduce_scatter" else Span(0, codes[0].n)
         start, promised = 0 if call.out is None else wanted.lo, []
@@ -43,11 +43,11 @@ def promises(codes: Sequence[Code], algebra: Algebra) -> list[list[Promised] | N
                 value = algebra.divide(total, total.ranks.bit_count()) if call.op == "mean" else total
                 value = algebra.round(value) if widens(call.dtype, call.op) else value
                 promised.append(Promised(Span(part.lo - start, part.hi - start), value, part.lo))
-        found.append(promised)
-    return found
+        by_rank.append(promised)
+    return by_rank
 
 
-def _copies(calls: Sequence[Signature], rank: int, algebra: Algebra) -> list[Promised] | None:
+def _expected_copies(calls: Sequence[Signature], rank: int, algebra: Algebra) -> list[Promised] | None:
     """Return the expected contents of a rank's result in a collective that only moves data; None if it gets none."""
     call, size = calls[rank], len(calls)
     # The result is made of pieces, each given as its source rank, its first element there, and its length.
@@ -59,12 +59,14 @@ def _copies(calls: Sequence[Signature], rank: int, algebra: Algebra) -> list[Pro
     elif call.collective in ("gather", "gatherv", "allgatherv"):
         if call.out is None:
             return None
-        pieces = [(peer, 0, theirs.shape[0]) for peer, theirs in enumerate(calls)]
+        pieces = [(peer, 0, peer_call.shape[0]) for peer, peer_call in enumerate(calls)]
     elif call.collective in ("scatter", "scatterv"):
-        lengths = [(theirs.out or theirs.shape)[0] for theirs in calls]
+        lengths = [(peer_call.out or peer_call.shape)[0] for peer_call in calls]
         pieces = [(call.root, sum(lengths[:rank]), lengths[rank])]
     else:
-        sent = [theirs.counts.sent if theirs.counts else [theirs.shape[0] // size] * size for theirs in calls]
+        sent = [
+            peer_call.counts.sent if peer_call.counts else [peer_call.shape[0] // size] * size for peer_call in calls
+        ]
         pieces = [(peer, sum(lengths[:rank]), lengths[rank]) for peer, lengths in enumerate(sent)]
     edges = pairwise(accumulate((length for _, _, length in pieces), initial=0))
     return [
@@ -74,7 +76,7 @@ def _copies(calls: Sequence[Signature], rank: int, algebra: Algebra) -> list[Pro
     ]
 
 
-def _sums(code: Code, algebra: Algebra) -> list[list[tuple[Span, Expression]]]:
+def _expected_sums(code: Code, algebra: Algebra) -> list[list[tuple[Span, Expression]]]:
     """Return the symbolic sums that each rank of a reduction must end up with, for each range of the vector.
 
     The order of the additions matters, as it decides the rounding. It is that of the algorithm's messages, except that
@@ -97,13 +99,13 @@ def _sums(code: Code, algebra: Algebra) -> list[list[tuple[Span, Expression]]]:
         total = algebra.add(left, right)
         return algebra.in_order(members(total.ranks)) if total.ranks in in_memory else total
 
-    spans, short = _by_intervals(schedule)
-    played = play(short, {rank: [algebra.input(rank)] * len(spans) for rank in range(size)}, add)
+    spans, reduced = _by_intervals(schedule)
+    played = play(reduced, {rank: [algebra.input(rank)] * len(spans) for rank in range(size)}, add)
     return [[*zip(spans, played[rank], strict=True)] for rank in range(size)]
 
 
 @dataclass(frozen=True)
-class _Listed(Schedule):
+class _StoredSchedule(Schedule):
     """A schedule whose ranks' rounds are given."""
 
     parts: Sequence[RankSchedule] = ()
@@ -113,7 +115,7 @@ class _Listed(Schedule):
         return self.parts[rank]
 
 
-class _ListedInOrder(_Listed):
+class _StoredOrderedSchedule(_StoredSchedule):
     """A `_Listed` schedule whose rounds add their terms in rank order."""
 
     ordered = True
@@ -136,6 +138,6 @@ def _by_intervals(schedule: Schedule) -> tuple[list[Span], Schedule]:
             yield tuple(type(step)(step.peer, Span(numbers[step.span.lo], numbers[step.span.hi])) for step in kept)
 
     parts = [RankSchedule([*renumbered(part.reducing)], Span(0, 0), [*renumbered(part.handing)]) for part in parts]
-    kind = _ListedInOrder if schedule.ordered else _Listed
-    short = kind(schedule.collective, schedule.algorithm, schedule.group, len(edges) - 1, schedule.root, parts=parts)
-    return [Span(*pair) for pair in pairwise(edges)], short
+    kind = _StoredOrderedSchedule if schedule.ordered else _StoredSchedule
+    reduced = kind(schedule.collective, schedule.algorithm, schedule.group, len(edges) - 1, schedule.root, parts=parts)
+    return [Span(*pair) for pair in pairwise(edges)], reduced

@@ -75,9 +75,9 @@ def forms_of(codes: Sequence[Code]) -> Iterator[Form]:
     """
     kind = codes[0].call.kind
     if routines := [code.routine for code in codes if code.routine]:
-        yield Form("a routine in shared memory", [*map(_routine_alone, routines)], checked=True)
+        yield Form("a routine in shared memory", [*map(_routine_listing, routines)], checked=True)
         if directs := [routine.direct for routine in routines if routine.direct]:
-            yield Form("direct copies", [*map(_routine_alone, directs)], checked=True, direct=True)
+            yield Form("direct copies", [*map(_routine_listing, directs)], checked=True, direct=True)
     elif kind in HOST:
         yield from _host_forms(codes)
     elif kind == "nccl":
@@ -114,7 +114,7 @@ def _host_forms(codes: Sequence[Code]) -> Iterator[Form]:
             yield Form("a plan with a spared node", [without_check(plan.script) for plan in plans])
 
 
-def _routine_alone(routine: NodeRoutine) -> Listing:
+def _routine_listing(routine: NodeRoutine) -> Listing:
     """Return a program that starts one shared-memory routine and waits for its end."""
     return Listing([InNode(routine, INWARD), Join()], routine.dtype)
 
@@ -144,9 +144,9 @@ def _play(form: Form, codes: Sequence[Code], algebra: Algebra, promised: Sequenc
     """
     call, itemsize = codes[0].call, codes[0].script.itemsize
     job = Job(JobMemory(algebra, rounds=widens(call.dtype, call.op)), call.dtype, call.op)
-    arrays = [_arrays(code, algebra) for code in codes]
+    arrays = [_symbolic_arrays(code, algebra) for code in codes]
     listed = [_listed_pieces(code, algebra) for code in codes]
-    job.memory.arrays = {array for some in (*arrays, *listed) for array in some}
+    job.memory.arrays = {array for buffers_of_rank in (*arrays, *listed) for array in buffers_of_rank}
     job.memory.is_shared = form.direct or call.kind == "shared"
     players = []
     for code, listing, (x, out) in zip(codes, form.listings, arrays, strict=True):
@@ -156,14 +156,14 @@ def _play(form: Form, codes: Sequence[Code], algebra: Algebra, promised: Sequenc
     job.play(players)
     for rank, ((x, out), pieces) in enumerate(zip(arrays, promised, strict=True)):
         inputs = listed[rank][: len(codes)] or [x] * (pieces is None or out is not x)
-        if any(extent.time for each in inputs if each.nbytes for extent in each.read(0, each.nbytes)):
+        if any(extent.time for buffer in inputs if buffer.nbytes for extent in buffer.read(0, buffer.nbytes)):
             raise ProofError(f"rank {rank} has written to its input")
-        results = [each for each in listed[rank][len(codes) :] if each.nbytes]
+        results = [buffer for buffer in listed[rank][len(codes) :] if buffer.nbytes]
         for number, piece in enumerate(pieces or ()):
             if results:
-                _compare(results[number], piece._replace(span=Span(0, piece.span.size)), itemsize)
+                _check_result(results[number], piece._replace(span=Span(0, piece.span.size)), itemsize)
             else:
-                _compare(out, piece, itemsize)
+                _check_result(out, piece, itemsize)
 
 
 def _listed_pieces(code: Code, algebra: Algebra) -> list[Buffer]:
@@ -171,14 +171,16 @@ def _listed_pieces(code: Code, algebra: Algebra) -> list[Buffer]:
     counts, rank = code.call.counts, code.position.rank
     if not (isinstance(counts, Counts) and counts.listed):
         return []
-    pieces = [Buffer(f"rank {rank}'s piece {at}", nbytes) for at, nbytes in enumerate(counts.sent + counts.received)]
+    pieces = [
+        Buffer(f"rank {rank}'s piece {index}", nbytes) for index, nbytes in enumerate(counts.sent + counts.received)
+    ]
     for piece, end in zip(pieces, accumulate(counts.sent), strict=False):
         if piece.nbytes:
             piece.write([Extent(0, piece.nbytes, algebra.input(rank), piece.nbytes - end, 1)])
     return pieces
 
 
-def _arrays(code: Code, algebra: Algebra) -> tuple[Buffer, Buffer]:
+def _symbolic_arrays(code: Code, algebra: Algebra) -> tuple[Buffer, Buffer]:
     """Return symbolic buffers for a rank's x, filled with its input, and its result. In place they are the same."""
     call, rank, itemsize = code.call, code.position.rank, code.script.itemsize
     x = Buffer(f"rank {rank}'s x", prod(call.shape) * itemsize)
@@ -187,19 +189,21 @@ def _arrays(code: Code, algebra: Algebra) -> tuple[Buffer, Buffer]:
     return x, x if call.out is None else Buffer(f"rank {rank}'s out", prod(call.out) * itemsize)
 
 
-def _compare(result: Buffer, piece: Promised, itemsize: int) -> None:
+def _check_result(result: Buffer, piece: Promised, itemsize: int) -> None:
     """Raise ProofError, saying how they differ, unless a range of a simulated result holds its expected value."""
-    (lo, hi), right, first = piece
+    (lo, hi), expected, first = piece
     for start, _, value, origin, size, _ in result.read(lo * itemsize, hi * itemsize):
         if not isinstance(value, Expression):
-            what = "holds no number"
-        elif value.ranks != right.ranks:
-            lacking, foreign = members(right.ranks & ~value.ranks), members(value.ranks & ~right.ranks)
-            what = f"lacks the ranks {lacking}, and has the foreign ranks {foreign}"
+            problem = "holds no number"
+        elif value.ranks != expected.ranks:
+            lacking, foreign = members(expected.ranks & ~value.ranks), members(value.ranks & ~expected.ranks)
+            problem = f"lacks the ranks {lacking}, and has the foreign ranks {foreign}"
         elif (origin, size) != ((lo - first) * itemsize, itemsize):
-            what = f"is made of the inputs' element {(start - origin) / size:g}, not {start // itemsize - lo + first}"
-        elif value is not right:
-            what = f"is {value.text}, not {right.text}: the bits may differ"
+            problem = (
+                f"is made of the inputs' element {(start - origin) / size:g}, not {start // itemsize - lo + first}"
+            )
+        elif value is not expected:
+            problem = f"is {value.text}, not {expected.text}: the bits may differ"
         else:
             continue
-        raise ProofError(f"element {start // itemsize} of {result.name} {what}")
+        raise ProofError(f"element {start // itemsize} of {result.name} {problem}")

@@ -29,18 +29,18 @@ class Algebra:
 
     def __init__(self) -> None:
         """Create a factory of symbolic sums of the ranks' inputs. It makes each once, so equal ones are identical."""
-        self._made: dict[tuple[Any, ...], Expression] = {}
+        self._cache: dict[tuple[Any, ...], Expression] = {}
 
     def input(self, rank: int) -> Expression:
         """Return the symbol that stands for an element of a rank's input."""
-        return self._made.get((rank,)) or self._make((rank,), 1 << rank, str(rank), is_rounded=True)
+        return self._cache.get((rank,)) or self._make((rank,), 1 << rank, str(rank), is_rounded=True)
 
     def add(self, left: Expression, right: Expression) -> Expression:
         """Return the sum. Raise ProofError if it would count a rank twice."""
         if twice := left.ranks & right.ranks:
             raise ProofError(f"it counts the ranks {members(twice)} twice, by adding {left.text} and {right.text}")
         key = left, "+", right
-        return self._made.get(key) or self._make(key, left.ranks | right.ranks, f"({left.text}+{right.text})")
+        return self._cache.get(key) or self._make(key, left.ranks | right.ranks, f"({left.text}+{right.text})")
 
     def in_order(self, ranks: Iterable[int]) -> Expression:
         """Return the sum of these ranks' inputs, from left to right."""
@@ -52,20 +52,22 @@ class Algebra:
     def divide(self, value: Expression, divisor: int) -> Expression:
         """Return the quotient; by 1 that is the value itself."""
         key = value, "/", divisor
-        return value if divisor == 1 else self._made.get(key) or self._make(key, value.ranks, f"{value.text}/{divisor}")
+        return (
+            value if divisor == 1 else self._cache.get(key) or self._make(key, value.ranks, f"{value.text}/{divisor}")
+        )
 
     def round(self, value: Expression) -> Expression:
         """Return the symbolic expression for `value` rounded to a 16-bit float; `value` itself if that is exact."""
         if value.is_rounded:
             return value
-        return self._made.get((value,)) or self._make((value,), value.ranks, f"round({value.text})", is_rounded=True)
+        return self._cache.get((value,)) or self._make((value,), value.ranks, f"round({value.text})", is_rounded=True)
 
     def _make(self, key: tuple[Any, ...], ranks: int, text: str, *, is_rounded: bool = False) -> Expression:
         """Create and cache a symbolic expression over the inputs of `ranks`, a bit mask. A long `text` is shortened."""
-        self._made[key] = made = Expression(
+        self._cache[key] = expression = Expression(
             ranks, text if len(text) < 99 else f"{text[:45]}...{text[-45:]}", is_rounded
         )
-        return made
+        return expression
 
 
 def members(ranks: int) -> list[int]:
@@ -102,12 +104,12 @@ class Buffer:
         """
         if not 0 <= lo < hi <= self.nbytes:
             raise ProofError(f"it uses the bytes {lo} to {hi} of {self.name}, which has {self.nbytes}")
-        found = self._extents[bisect_right(self._starts, lo) - 1 : bisect_left(self._starts, hi)]
-        if found[0].lo < lo:
-            found[0] = Extent(lo, *found[0][1:])
-        if found[-1].hi > hi:
-            found[-1] = Extent(found[-1].lo, hi, *found[-1][2:])
-        return found
+        extents = self._extents[bisect_right(self._starts, lo) - 1 : bisect_left(self._starts, hi)]
+        if extents[0].lo < lo:
+            extents[0] = Extent(lo, *extents[0][1:])
+        if extents[-1].hi > hi:
+            extents[-1] = Extent(extents[-1].lo, hi, *extents[-1][2:])
+        return extents
 
     def write(self, extents: list[Extent]) -> None:
         """Replace the contents of some consecutive byte ranges, trimming the stored ranges that they overlap."""

@@ -93,7 +93,7 @@ def _gathered(group: NamedGroup, operation: Operation, call: str, mine: Tensor) 
         return begun.result()  # type: ignore[no-any-return]
 
     class Named(Allgatherv):
-        def name(self, *_: Any, **__: Any) -> str:
+        def exchange_description(self, *_: Any, **__: Any) -> str:
             return call
 
     given = exchanged.Arguments("allgatherv", mine, None, None, None, None, None, 0, "auto")
