@@ -36,7 +36,10 @@ class Ballot:
         `group` has one rank of each node. `spared` are the indices of those that get no part of the vector to add, with
         the reasons. `polled` is set for a persistent plan, which may be advanced only now and then.
         """
-        self.group, self.spared, self.polled, self._my_place = group, spared, polled, group.index(rank)
+        self.group = group
+        self.spared = spared
+        self.polled = polled
+        self._my_place = group.index(rank)
         self.shares = tuple(int(place not in spared) for place in range(len(group))) if spared else None
         self.starts_early = "late" in spared.values() and self.is_owner(rank)
         """Whether this rank exchanges terms with the other owners before a late node has entered the call."""
@@ -58,9 +61,11 @@ class Ballot:
 
         A rank's part of the vector has `count` segments of up to `segment` elements, of which `depth` are in flight.
         """
-        self._origin, self._stride = script.scratch_bytes, self._header_bytes + whole_lines(segment * script.itemsize)
+        self._origin = script.scratch_bytes
+        self._stride = self._header_bytes + whole_lines(segment * script.itemsize)
         script.scratch_bytes += len(self.group) * self._stride
-        self._few_in_flight, self._window_count = depth < SAMPLES, count / depth
+        self._few_in_flight = depth < SAMPLES
+        self._window_count = count / depth
         if count < SAMPLES or self.starts_early:
             self._timed_segments = [0]
         elif self._few_in_flight:  # the first window shows lateness, not a rate
@@ -103,7 +108,8 @@ class Ballot:
         def post(kind: type[Post], peer: int, owner: int, piece: Span) -> int:
             """Append the Isend or Irecv of node `owner`'s timing report and sum. Only the sum counts as sent data."""
             place = SCRATCH, self._last_sum_operand(owner)[1] - self._vote_format.size, NOT_WIDENED
-            script.sent_bytes -= self._vote_format.size * (kind is Isend)
+            if kind is Isend:
+                script.sent_bytes -= self._vote_format.size
             return post_segment(kind, place, piece.size + self._vote_format.size // script.itemsize, peer)
 
         if sent and not self._has_voted:
@@ -141,14 +147,17 @@ class Ballot:
 
         Later calls use it to move work away from those peers. This callback returns True to let the transfer continue.
         """
-        scratch, size, entered_ns = buffers[SCRATCH], len(self.group), {}
+        scratch = buffers[SCRATCH]
+        size = len(self.group)
+        entered_ns = {}
         took_us = [0] * size
         for place in range(size):
             if place != self._my_place:
                 times = TIMES.unpack_from(scratch, self._timestamps_offset(place))
                 entered_ns[place] = times[1 if self._is_check_timed else 3]
                 took_us[place] = min(max(0, int(self._delivery_ns(place, times)) // 1000), 2**32 - 1)
-        vote = not settings.REBALANCE, self._few_in_flight, late_places(entered_ns, now(), self.spared), *took_us
+        veto = not settings.REBALANCE
+        vote = veto, self._few_in_flight, late_places(entered_ns, now(), self.spared), *took_us
         self._vote_format.pack_into(scratch, self._last_sum_operand(self._my_place)[1] - self._vote_format.size, *vote)
         return True
 
@@ -164,4 +173,6 @@ class Ballot:
         if self._few_in_flight:
             return (sum(samples[1::2]) - sum(samples[::2])) / (len(samples) / 2) * self._window_count
         owners = len(self.group) - len(self.spared)
-        return (samples[1] - times[3]) * owners / (owners - (place not in self.spared))  # its receivers share its link
+        first_arrival_ns = times[3]
+        receivers = owners - (place not in self.spared)  # they share the node's link
+        return (samples[1] - first_arrival_ns) * owners / receivers

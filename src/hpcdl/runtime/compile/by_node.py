@@ -39,14 +39,17 @@ def write(
     its slice within its node. The ranks with the same slice then run the schedule between the nodes, by messages. Last,
     where all ranks get the whole result, each node's ranks exchange their slices.
     """
-    size, whole, target = sum(map(len, nodes)), Span(0, vectors.n), vectors.target
+    size = sum(map(len, nodes))
+    whole = Span(0, vectors.n)
+    target = vectors.target
     inter_node, ranks = _inter_node_stage(algorithm, nodes, call.root, rank, order, pacing)
     slices = cut(whole, min(map(len, nodes)))
     lane_indices = sorted(range(len(ranks)), key=ranks.__getitem__)
     lanes = [slices[index] if index < len(slices) else Span(0, 0) for index in lane_indices]
     my_lane, in_place = lanes[node.me], call.kind == "shared"
     if call.op is not None:
-        source, node_sum = vectors.source, _node_sum_region(script, vectors, my_lane)
+        source = vectors.source
+        node_sum = _node_sum_region(script, vectors, my_lane)
         vectors = vectors._replace(source=node_sum, summed=True)
         script.in_node(
             node.in_place(my_lane, node_sum, copy=False) if in_place else node.reduce_scatter(lanes, source, node_sum)
@@ -79,10 +82,12 @@ def write_streamed(
     """
     size, whole = sum(map(len, nodes)), Span(0, vectors.n)
     inter_node, ranks = _inter_node_stage(algorithm, nodes, call.root, rank, None, pacing)
-    lanes, uses_all_lanes = _lane_count(algorithm, nodes), algorithm.all_lanes
+    lanes = _lane_count(algorithm, nodes)
+    uses_all_lanes = algorithm.all_lanes
     intra_node = replace(FLAT["stream"], gather=partial(direct, owners=lanes)) if uses_all_lanes else FLAT["tree"]
     rounds, my_lane = drain(intra_node.reduce_scatter(ranks, ranks.index(rank), whole))
-    node_sum, pacing_in_node = _node_sum_region(script, vectors, my_lane), pacing._replace(mirrored=False, ballot=None)
+    node_sum = _node_sum_region(script, vectors, my_lane)
+    pacing_in_node = pacing._replace(mirrored=False, ballot=None)
     node_vectors = vectors._replace(target=node_sum, held=my_lane)
     messages.write(script, RankSchedule(rounds, my_lane, []), intra_node, node_vectors, rank, size, 1, pacing_in_node)
     schedule = collectives.program(call.collective, inter_node, range(size), rank, whole, call.root, call.edges)
@@ -99,7 +104,8 @@ def lane_of(algorithm: Algorithm, nodes: Nodes, rank: int, n: int) -> tuple[list
 
     Both are empty if this rank does no work between the nodes.
     """
-    node_ranks, lanes = places_by_node(tuple(range(sum(map(len, nodes)))), nodes), _lane_count(algorithm, nodes)
+    node_ranks = places_by_node(tuple(range(sum(map(len, nodes)))), nodes)
+    lanes = _lane_count(algorithm, nodes)
     local_rank = next(places.index(rank) for places in node_ranks if rank in places)
     if local_rank >= lanes:
         return [], Span(0, 0)
@@ -130,7 +136,9 @@ def _inter_node_stage(
     The vector is cut into slices, each reduced across the nodes by one rank per node; nodes found slow or late do none
     of the adding. Ranks are counted from the root, in `order` if that is given.
     """
-    size, lanes, flat = sum(map(len, nodes)), _lane_count(algorithm, nodes), FLAT[algorithm.flat.name]
+    size = sum(map(len, nodes))
+    lanes = _lane_count(algorithm, nodes)
+    flat = FLAT[algorithm.flat.name]
     if pacing.ballot and pacing.ballot.shares:
         flat = with_shares(flat, pacing.ballot.shares)
     ranks = starting_at(order if order and flat.stages else tuple(range(size)), root)

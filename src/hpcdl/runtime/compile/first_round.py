@@ -64,15 +64,21 @@ def opening_of(code: Code) -> Opening:
     if len(nodes) == 1 or code.n * code.script.itemsize > max_bytes:
         return {}
     room = min(check.room, TCP_EAGER_BYTES if code.is_sent_in_halves else EAGER_BYTES)
-    reduce_scatter, ranks = reordered(algorithm, position.switch_order).reduce_scatter, range(position.size)
-    leader_of, itemsize = {rank: node[0] for node in nodes for rank in node}, _itemsize(code)
-    opening, pair_bytes, forwarded_bytes = defaultdict(list), Counter[tuple[int, int]](), Counter[int]()
+    reduce_scatter = reordered(algorithm, position.switch_order).reduce_scatter
+    ranks = range(position.size)
+    leader_of = {rank: node[0] for node in nodes for rank in node}
+    itemsize = _itemsize(code)
+    opening = defaultdict(list)
+    pair_bytes = Counter[tuple[int, int]]()
+    forwarded_bytes = Counter[int]()
     for node, targets in zip(nodes, _targets_in_check(nodes), strict=True):
         for message in _messages_leaving_node(node, lambda rank: reduce_scatter(ranks, rank, Span(0, code.n))):
-            pair, nbytes = (node[0], target := leader_of[message.receiver]), message.span.size * itemsize
+            pair = (node[0], target := leader_of[message.receiver])
+            nbytes = message.span.size * itemsize
             opening[pair].append(message)
             pair_bytes[pair] += nbytes
-            forwarded_bytes[target] += nbytes * (message.receiver != target)
+            if message.receiver != target:
+                forwarded_bytes[target] += nbytes
             if target not in targets or pair_bytes[pair] > room or forwarded_bytes[target] > slot_size:
                 return {}
     return opening
@@ -80,7 +86,9 @@ def opening_of(code: Code) -> Opening:
 
 def with_opening(code: Code, opening: Opening) -> tuple[list[Line], int]:
     """Return a call's lines and the size of their scratch: the check with the opening, then the rest of the script."""
-    check, rank, builder = code.position.check, code.position.rank, _CargoBuilder(code, opening)
+    check = code.position.check
+    rank = code.position.rank
+    builder = _CargoBuilder(code, opening)
     cargo, scratch_offset = builder.cargo(), builder.script.scratch_bytes
     piggybacked = defaultdict[tuple[type, int], deque[Operand | None]](deque)
     for message in (message for messages in opening.values() for message in messages if message.sender == rank):
@@ -113,7 +121,8 @@ def _targets_in_check(nodes: Nodes) -> Iterator[set[int]]:
 
 def _messages_leaving_node(node: Sequence[int], rounds_of: Callable[[int], Rounds]) -> list[ScheduledSend]:
     """Play a node's ranks until each waits for another node. Return the messages that have left the node by then."""
-    sent, unread = list[ScheduledSend](), defaultdict[tuple[int, int], deque[ScheduledSend]](deque)
+    sent = list[ScheduledSend]()
+    unread = defaultdict[tuple[int, int], deque[ScheduledSend]](deque)
 
     def play(rank: int) -> Iterator[None]:
         terms: tuple[ScheduledSend, ...] = ()
@@ -155,7 +164,8 @@ class _CargoBuilder:
     def __init__(self, code: Code, opening: Opening) -> None:
         self._check, self._rank, self._n, self._opening = code.position.check, code.position.rank, code.n, opening
         self._node = next(node for node in self._check.nodes if self._rank in node)
-        self.script, self._wide = Script(code.script.dtype, code.script.op), _sends_float32(code)
+        self.script = Script(code.script.dtype, code.script.op)
+        self._wide = _sends_float32(code)
         self.script.scratch_bytes = whole_lines(self._check.scratch_bytes)
         self._itemsize = _itemsize(code)
         self.arrived: list[tuple[int, Operand]] = []
@@ -164,7 +174,8 @@ class _CargoBuilder:
     def cargo(self) -> Cargo:
         """Return what the rank does in the check. The other ranks of a node reach its first through their slots."""
         packing, sent = self._pack() if self._rank == self._node[0] else ([], {})
-        distributing, later_legs = self._distribute(), [Leg((), sent, {})] * self._check.rounds
+        distributing = self._distribute()
+        later_legs = [Leg((), sent, {})] * self._check.rounds
         if len(self._node) == 1:
             return Cargo(legs=[Leg(packing, sent, {}), *later_legs[1:]])
         if self._rank == self._node[0]:
@@ -202,11 +213,14 @@ class _CargoBuilder:
 
     def _distribute(self) -> list[Move]:
         """Note what arrives for this rank. Return its copies to or from slot 0, by which the other ranks get theirs."""
-        moves, leader, slot_offset = list[Move](), self._node[0], 0
+        moves = list[Move]()
+        leader = self._node[0]
+        slot_offset = 0
         for (source, target), messages in self._opening.items():
             inbox_offset = self._check.inboxes.get(source, 0)
             for sender, receiver, span, _ in messages if target == leader else ():
-                inbox, slot = (SCRATCH, inbox_offset, self._wide), (~0, slot_offset, self._wide)
+                inbox = (SCRATCH, inbox_offset, self._wide)
+                slot = (~0, slot_offset, self._wide)
                 if receiver == self._rank == leader:
                     self.arrived.append((sender, inbox))
                 elif self._rank == leader:
@@ -215,7 +229,8 @@ class _CargoBuilder:
                     self.arrived.append((sender, kept := self.script.reserve(span.size, wide=self._wide).at(0)))
                     moves.append(Move(kept, (slot,), span.size))
                 inbox_offset += span.size * self._itemsize
-                slot_offset += span.size * self._itemsize * (receiver != leader)
+                if receiver != leader:
+                    slot_offset += span.size * self._itemsize
         return moves
 
     def _input_region(self, rank: int) -> Region:
@@ -242,9 +257,11 @@ def _without_piggybacked(
     def shifted(operand: Operand) -> Operand:
         """Return the operand with its offset raised by `start` if it lies in the scratch."""
         buffer, lo, wide = operand
-        return buffer, lo + scratch_offset * (buffer == SCRATCH), wide
+        return (buffer, lo + scratch_offset, wide) if buffer == SCRATCH else operand
 
-    numbers, copies, posted = dict[int, int](), dict[int, Move](), 0
+    numbers = dict[int, int]()
+    copies = dict[int, Move]()
+    posted = 0
     for line in lines:
         if isinstance(line, Post):
             if not (places := piggybacked.get((type(line), line.peer))):

@@ -27,7 +27,9 @@ def groups_of(script: Script) -> list[Group]:
 
     A group ends at the first wait for any of its messages.
     """
-    groups, posted, grouped = [Group([], [])], 0, 0
+    groups = [Group([], [])]
+    posted = 0
+    grouped = 0
     for line in script.lines:
         if isinstance(line, Move):  # it touches nothing that is in flight, so it may go ahead of the open group
             groups[-1].moves.append(line)
@@ -46,16 +48,22 @@ def with_aligned_messages(groups: list[Group], script: Script, addresses: Sequen
     `addresses` are those of x and out. The writer aligns a schedule's messages within the vector, so this is for arrays
     that start at an odd address, and for the pieces of gathers, scatters and all-to-alls. The peers need not know.
     """
-    aligned, scratch_bytes, arrived = list[Group](), script.scratch_bytes, list[Move]()
+    aligned = list[Group]()
+    scratch_bytes = script.scratch_bytes
+    arrived = list[Move]()
     for moves, messages in groups:
         group, arrived = Group([*arrived, *moves], []), []
-        end, copies = whole_lines(script.scratch_bytes), dict[tuple[type, int, int, int], int]()
+        end = whole_lines(script.scratch_bytes)
+        copies = dict[tuple[type, int, int, int], int]()
         for post in messages:
-            buffer, lo, nbytes = post.buffer, post.lo, post.hi - post.lo
+            buffer = post.buffer
+            lo = post.lo
+            nbytes = post.hi - post.lo
             if buffer != SCRATCH and nbytes >= LEAST_ALIGNED_BYTES and (addresses[buffer] + lo) % MESSAGE_ALIGNMENT:
                 if (key := (type(post), buffer, lo, nbytes)) not in copies:  # one copy serves all peers
                     copies[key], end = end, end + whole_lines(nbytes)
-                    array, copy = (buffer, lo, NOT_WIDENED), (SCRATCH, copies[key], NOT_WIDENED)
+                    array = (buffer, lo, NOT_WIDENED)
+                    copy = (SCRATCH, copies[key], NOT_WIDENED)
                     length = nbytes // script.itemsize
                     if isinstance(post, Isend):
                         group.moves.append(Move(copy, (array,), length))
@@ -65,4 +73,6 @@ def with_aligned_messages(groups: list[Group], script: Script, addresses: Sequen
                 post = type(post)(SCRATCH, copies[key], copies[key] + nbytes, post.peer)
             group.messages.append(post)
         aligned.append(group)
-    return aligned + [Group(arrived, [])] * bool(arrived), scratch_bytes
+    if arrived:
+        aligned.append(Group(arrived, []))
+    return aligned, scratch_bytes

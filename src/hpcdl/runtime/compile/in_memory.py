@@ -49,15 +49,21 @@ class NodeWriter:
         Data passes in chunks through each rank's slot, a shared buffer of `slot_bytes`. Chunks are longer without the
         `native` C kernel, where each instruction costs more.
         """
-        self._native, chunk_bytes = native, CHUNK_BYTES * (1 if native else 8)
-        self.me, self.size, self._dtype, self._op = me, size, dtype, kernel_op(op)
+        self._native = native
+        chunk_bytes = CHUNK_BYTES * (1 if native else 8)
+        self.me = me
+        self.size = size
+        self._dtype = dtype
+        self._op = kernel_op(op)
         self._itemsize = itemsize = ITEMSIZES[dtype]
         self._peer_chunk = min(chunk_bytes, slot_bytes // size // LINE_BYTES * LINE_BYTES) // itemsize
         """The elements of a chunk where a slot holds one for each rank."""
         self._chunk = min(slot_bytes, chunk_bytes * (1 if size == 2 else size)) // itemsize
         """The elements of a chunk where a slot holds only one."""
         slots = [(~rank, 0, NOT_WIDENED) for rank in range(size)]
-        self._lower_slots, self._slot, self._higher_slots = slots[:me], slots[me], slots[me + 1 :]
+        self._lower_slots = slots[:me]
+        self._slot = slots[me]
+        self._higher_slots = slots[me + 1 :]
 
     def allreduce(self, n: int, source: Region, target: Region, divisor: int) -> NodeRoutine:
         """Return this rank's shared-memory instructions for an all-reduce of n elements.
@@ -128,7 +134,10 @@ class NodeWriter:
         pieces also get a variant that copies straight between their arrays: by the sender if `push`, else by the
         receiver.
         """
-        me, cell_bytes, copy_mode, direct = self.me, self._cell_bytes(longest), self._copy_mode(longest), None
+        me = self.me
+        cell_bytes = self._cell_bytes(longest)
+        copy_mode = self._copy_mode(longest)
+        direct = None
         local = Move(received[me][0], sent[me][:1], sent[me][1], 1, copy_mode)
         moves: list[Instruction] = [
             *(
@@ -156,7 +165,8 @@ class NodeWriter:
         Rank r's array is the buffer `MORE + r`.
         """
         arrays = tuple((MORE + rank, span.lo * self._itemsize, NOT_WIDENED) for rank in range(self.size))
-        tile, place = TILE_BYTES * (1 if self._native else 32) // self._itemsize, total.at(span.lo)
+        tile = TILE_BYTES * (1 if self._native else 32) // self._itemsize
+        place = total.at(span.lo)
         moves: list[Instruction] = [Barrier(0), Move(place, arrays, span.size, divisor)] if add else []
         if copy:
             moves += [Move(arrays[rank], (place,), span.size) for rank in self._peers()]
@@ -192,7 +202,8 @@ class NodeWriter:
 
         Each rank copies the others' spans to its slot (buffer `~rank`), and after a barrier adds up its own span.
         """
-        me, cell_bytes = self.me, self._cell_bytes(max([hi - lo for lo, hi in spans]))
+        me = self.me
+        cell_bytes = self._cell_bytes(max([hi - lo for lo, hi in spans]))
         moves = [
             Move((~me, peer * cell_bytes, NOT_WIDENED), (source.at(spans[peer].lo),), spans[peer].size)
             for peer in self._peers()

@@ -20,7 +20,8 @@ def may_skip_check(code: Code) -> bool:
     It may for short host arrays without per-rank counts, where the handshake would cost messages. Other calls need it
     to learn in what kind of memory the other ranks' arrays lie.
     """
-    call, is_short = code.call, code.n * code.script.itemsize <= WHOLE_BYTES
+    call = code.call
+    is_short = code.n * code.script.itemsize <= WHOLE_BYTES
     return is_short and not code.position.checks_in_memory and call.kind in HOST and call.counts is None
 
 

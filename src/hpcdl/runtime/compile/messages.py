@@ -91,8 +91,7 @@ def write(
         segment_bytes = MESSAGE_BYTES if pacing.devices else SEGMENT_BYTES
         if is_streamed:
             stream = StreamWriter(script, vectors.source, sums_region, rank, divisor, pacing)
-            # Multiplying by the bool passes the distributing rounds only if they overlap the reduction.
-            stream.write(schedule.reducing, finished, schedule.handing * mirrored, segment_bytes)
+            stream.write(schedule.reducing, finished, schedule.handing if mirrored else [], segment_bytes)
         else:
             windowed = WindowedWriter(
                 script, algorithm, vectors, sums_region, rank, size, divisor, segment_bytes, max_message_bytes
@@ -124,7 +123,9 @@ def send_before_copying(script: Script) -> None:
     end = start + copy.length * script.itemsize
     for line in lines:
         if type(line) is Isend and line.buffer == result and start <= line.lo and line.hi <= end:
-            line.buffer, line.lo, line.hi = source, line.lo - start + origin, line.hi - start + origin
+            line.buffer = source
+            line.lo = line.lo - start + origin
+            line.hi = line.hi - start + origin
     posts = [*takewhile(lambda line: isinstance(line, Post), islice(lines, 1, None))]
     if not script.lockstep and not any(_touches(post, result, Span(start, end)) for post in posts):
         lines[: len(posts) + 1] = *posts, copy

@@ -24,7 +24,10 @@ def node_writer(call: Signature, position: Position) -> NodeWriter:
 
 def routine_of(call: Signature, position: Position, n: int) -> NodeRoutine:
     """Return this rank's shared-memory instructions for a call on n elements, where all ranks are on one node."""
-    collective, rank, size, node = call.collective, position.rank, position.size, node_writer(call, position)
+    collective = call.collective
+    rank = position.rank
+    size = position.size
+    node = node_writer(call, position)
     if collective == "allgatherv":
         spans, itemsize = call.shares(n, size), ITEMSIZES[call.dtype]
         return node.allgather(spans, Region(X, -spans[rank].lo * itemsize, itemsize), Region(OUT, 0, itemsize))

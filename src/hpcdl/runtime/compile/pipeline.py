@@ -30,7 +30,8 @@ class _LastUses:
 
     def record(self, lo: int, hi: int, after: int) -> None:
         """Record that bytes `lo` to `hi` are in use until `after` instructions have run, later than any use so far."""
-        first, last = bisect_left(self._edges, lo), bisect_right(self._edges, hi)
+        first = bisect_left(self._edges, lo)
+        last = bisect_right(self._edges, hi)
         self._free_after[first:last] = after, self._free_after[last - 1]
         self._edges[first:last] = lo, hi
 
@@ -113,12 +114,19 @@ def _earliest_starts(
     Return the other instructions in order, an int standing for the wait for that message; and a map from a position
     among them to the messages that can start there. Message numbers begin at `earlier`.
     """
-    fixed_lines, starts, posts = list[Line | int](), defaultdict[int, list[tuple[int, Post]]](list), list[Post]()
-    writes, uses = defaultdict[int, _LastUses](_LastUses), defaultdict[int, _LastUses](_LastUses)
-    round_starts, ends, previous_starts, floor = list[int](), dict[int, int](), dict[tuple[type, int], int](), 0
+    fixed_lines = list[Line | int]()
+    starts = defaultdict[int, list[tuple[int, Post]]](list)
+    posts = list[Post]()
+    writes = defaultdict[int, _LastUses](_LastUses)
+    uses = defaultdict[int, _LastUses](_LastUses)
+    round_starts = list[int]()
+    ends = dict[int, int]()
+    previous_starts = dict[tuple[type, int], int]()
+    floor = 0
     for line in section:
         if isinstance(line, Post):
-            message, direction = earlier_messages + len(posts), (type(line), line.peer)
+            message = earlier_messages + len(posts)
+            direction = (type(line), line.peer)
             if message in script.rounds:
                 round_starts.append(len(fixed_lines))
                 floor = max(floor, round_starts[-script.ahead - 1]) if len(round_starts) > script.ahead else floor

@@ -73,11 +73,9 @@ def pieces_by_peer(call: Signature, n: int, rank: int, size: int) -> tuple[dict[
     sent, received, _ = pieces_of(call, n, rank, size)
     if call.collective in _ROOTED:  # in one direction the root has only its own piece
         gathers = call.collective.startswith("gather")
-        return (
-            ({rank: sent[rank]}, dict(enumerate(received)))
-            if gathers
-            else (dict(enumerate(sent)), {rank: received[rank]})
-        )
+        if gathers:
+            return {rank: sent[rank]}, dict(enumerate(received))
+        return dict(enumerate(sent)), {rank: received[rank]}
     return dict(enumerate(sent)), dict(enumerate(received))
 
 
@@ -107,7 +105,8 @@ def pieces_of(call: Signature, n: int, rank: int, size: int) -> tuple[list[Piece
         sent = received = [longest] * size
     else:
         lengths = call.counts or [n] * size
-        longest, with_root = max(lengths), [lengths[rank] * (peer == call.root) for peer in range(size)]
+        longest = max(lengths)
+        with_root = [lengths[rank] * (peer == call.root) for peer in range(size)]
         as_root = lengths if rank == call.root else [0] * size
         sent, received = (with_root, as_root) if call.collective.startswith("gather") else (as_root, with_root)
     return consecutive(X, sent), consecutive(OUT, received), longest
@@ -124,16 +123,15 @@ def _as_global_vector(call: Signature, n: int, size: int) -> tuple[str, int, int
         return "alltoall", size * row, row
     if edges := call.edges:
         return call.collective.removesuffix("v"), n, max([hi - lo for lo, hi in pairwise(edges)])
-    return (
-        (call.collective, size * n, n)
-        if call.collective in ("gather", "scatter")
-        else (call.collective, n, -(-n // size))
-    )
+    if call.collective in ("gather", "scatter"):
+        return call.collective, size * n, n
+    return call.collective, n, -(-n // size)
 
 
 def is_short(call: Signature, n: int, node_sizes: tuple[int, ...]) -> bool:
     """Return whether the data fits into the messages that compare the ranks' calls, on nodes of these sizes."""
-    (collective, length, part_length), itemsize = _as_global_vector(call, n, sum(node_sizes)), ITEMSIZES[call.dtype]
+    (collective, length, part_length) = _as_global_vector(call, n, sum(node_sizes))
+    itemsize = ITEMSIZES[call.dtype]
     return short.is_short(
         collective, node_sizes, length * itemsize, part_length * itemsize, halves=call.dtype in HALVES
     )
@@ -160,13 +158,14 @@ def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSch
         sent, received, longest = pieces_of(call, n, rank, size)
         given = [place(piece, rank * part_length + peer * longest) for peer, piece in enumerate(sent)]
         wanted = [place(piece, peer * part_length + rank * longest) for peer, piece in enumerate(received)]
-        return schedule, Placement(
-            [place(((X, 0, NOT_WIDENED), n), rank * n)] if call.collective == "alltoall" else given, wanted
-        )
+        if call.collective == "alltoall":  # its pieces are adjacent
+            given = [place(((X, 0, NOT_WIDENED), n), rank * n)]
+        return schedule, Placement(given, wanted)
     if call.collective in SCANS:
         prefix = Prefix(scan_term_count(call, rank), n, regions_of(call, n, rank, size)[1])
         return schedule, Placement([place(((X, 0, NOT_WIDENED), n), rank * n)], [], prefix)
-    given_spans, wanted_spans = schedule.given([rank]), schedule.wanted([rank])
+    given_spans = schedule.given([rank])
+    wanted_spans = schedule.wanted([rank])
     if call.collective in (*_ROOTED, "allgatherv"):
         given = [place(((X, 0, NOT_WIDENED), span.size), span.lo) for span in given_spans]
         return schedule, Placement(given, [place(((OUT, 0, NOT_WIDENED), span.size), span.lo) for span in wanted_spans])

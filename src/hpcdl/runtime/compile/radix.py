@@ -78,11 +78,9 @@ class CargoBuilder:
         assert schedule.nodes is not None
         self._script, self._schedule, self._rank, self._inboxes = script, schedule, rank, inboxes
         self._node = next(node for node in schedule.nodes if rank in node)
-        self._is_reduction, self._wanted, self._prefix = (
-            schedule.collective in REDUCING,
-            placement.wanted,
-            placement.prefix,
-        )
+        self._is_reduction = schedule.collective in REDUCING
+        self._wanted = placement.wanted
+        self._prefix = placement.prefix
         self._sends_float32 = (
             self._is_reduction and widens(script.dtype, script.op) and not sends_raw(tuple(map(len, schedule.nodes)))
         )
@@ -125,9 +123,11 @@ class CargoBuilder:
         script.post_all(Irecv, received, MESSAGE_BYTES)
         self._record_arrivals(arrivals)
         moves = self._result_moves(self._divisor)
-        script.lines += [] if self._is_reduction else moves  # the rank's own piece is copied meanwhile
+        if not self._is_reduction:  # the rank's own piece is copied meanwhile
+            script.lines += moves
         script.wait(range(script.messages))
-        script.lines += moves if self._is_reduction else []
+        if self._is_reduction:
+            script.lines += moves
 
     def _inward_routine(self) -> NodeRoutine:
         """Return the instructions by which a node's ranks pass their data to its first rank, in shared memory.
@@ -143,7 +143,9 @@ class CargoBuilder:
             for peer, spans in _spans_by_peer(steps).items()
         }
         # The slots can be read only until the next barrier.
-        local_contents, self._contents = self._contents, self._contents if self._is_reduction else []
+        local_contents = self._contents
+        if not self._is_reduction:
+            self._contents = []
         self._record_arrivals(slots)
         moves = self._sum_into_scratch(merged(entry.span for entry in self._contents))
         if not self._is_reduction:
@@ -161,7 +163,9 @@ class CargoBuilder:
         if needs_separate_target or any(len(entry.terms) > 1 for entry in self._contents):
             moves += self._sum_into_scratch([entry.span for entry in self._contents])
         messages: dict[tuple[Span, ...], Span] = {}
-        sent, received, arrivals = {}, {}, {}
+        sent = {}
+        received = {}
+        arrivals = {}
         for peer, spans in _spans_by_peer(step for step in steps if isinstance(step, Send)).items():
             if (key := tuple(spans)) not in messages:
                 if (lo := self._sendable_offset(spans)) is None:
@@ -185,7 +189,8 @@ class CargoBuilder:
         is_leader, divisor = self._rank == self._node[0], self._divisor
         publishing = self._moves_into(places, divisor) if is_leader else []
         if not is_leader or [span for span, _ in places] == [span for span, _ in self._wanted]:
-            self._contents, divisor = [Terms(span, (region,)) for span, region in places], 1
+            self._contents = [Terms(span, (region,)) for span, region in places]
+            divisor = 1
         return self._routine([*publishing, BARRIER, *self._result_moves(divisor)])
 
     def _result_moves(self, divisor: int) -> list[Move]:
@@ -218,7 +223,8 @@ class CargoBuilder:
             for span, region in places:
                 terms[span][peer] = region
         for span, regions in terms.items():
-            ((_, (regions[self._rank],)),) = self._contents_within(span)
+            (entry,) = self._contents_within(span)
+            (regions[self._rank],) = entry.terms
         self._contents = [
             Terms(span, tuple(by_rank[rank] for rank in sorted(by_rank))) for span, by_rank in terms.items()
         ]

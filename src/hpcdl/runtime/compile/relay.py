@@ -83,7 +83,8 @@ def _write_forwarding(script: Script, algorithm: Algorithm, length: int, rank: i
     A parcel is one rank's piece of `length` elements. Those of one message are copied to scratch unless adjacent.
     """
     nbytes = length * script.itemsize
-    source_region, result = Region(X, 0, nbytes), Region(X if to_all else OUT, 0, nbytes)
+    source_region = Region(X, 0, nbytes)
+    result = Region(X if to_all else OUT, 0, nbytes)
     current = {Parcel(rank, target): source_region.at(target) for target in ([rank] if to_all else range(size))}
     final = {Parcel(source, source if to_all else rank): result.at(source) for source in range(size)}
 

@@ -148,7 +148,8 @@ class WholeRoundWriter(ReductionWriter[Region]):
         """
         super().__init__(script, vectors.source, final, rank, divisor)
         self._source, self._input_only_peers, self._ordered = vectors.source, input_only_peers, ordered
-        self.itemsize, self._alignment = 4 if self._adds_in_float32 else script.itemsize, alignment
+        self.itemsize = 4 if self._adds_in_float32 else script.itemsize
+        self._alignment = alignment
         self._result_as_scratch = (
             vectors.target if vectors.held.size == vectors.n and not self._adds_in_float32 else None
         )
@@ -205,7 +206,8 @@ class WholeRoundWriter(ReductionWriter[Region]):
 
         It is first copied if it is scattered over several regions, or must be converted to float32 to travel.
         """
-        runs, wide = self._uniform_runs(piece), self._adds_in_float32 and peer not in self._input_only_peers
+        runs = self._uniform_runs(piece)
+        wide = self._adds_in_float32 and peer not in self._input_only_peers
         place = runs[0][1]
         if place is None or place.wide != wide or any(region != place for _, region, _ in runs):
             place = self._result_as_scratch or self._allocate(piece, wide=wide)

@@ -54,7 +54,8 @@ def _segment_and_window_bytes(rank_count: int, nbytes: int, pacing: Pacing) -> t
     eager, most = (EAGER_BYTES, MOST_EAGER_OF_PAIR) if rank_count == 2 else (min(EAGER_BYTES, share), MOST_EAGER)
     segment = eager if nbytes <= max(rank_count * MOST_SEGMENTS, most) * eager else LONGEST_BYTES
     scatters = pacing.segment_bytes is not None and not pacing.mirrored
-    return segment, POLLED_BYTES if rank_count == 2 or scatters or (pacing.ballot and pacing.ballot.polled) else 0
+    is_polled = rank_count == 2 or scatters or (pacing.ballot and pacing.ballot.polled)
+    return segment, POLLED_BYTES if is_polled else 0
 
 
 class StreamWriter:
@@ -91,10 +92,12 @@ class StreamWriter:
             (steps,) = distributing
             sides = (tuple(step for step in steps if ballot.is_owner(step.peer) == owns) for owns in (False, True))
             lagged_rounds = [*zip((window, early_window), sides, strict=True)]
-        script.ahead = early_window * (len(reducing) + len(lagged_rounds)) * (self._segment_count > 1)
+        rounds_per_step = len(reducing) + len(lagged_rounds)
+        script.ahead = early_window * rounds_per_step if self._segment_count > 1 else 0
         if not (ballot or self._pacing.on_fabric) and WINDOW < early_window < self._segment_count:
             script.ahead_if_fast = script.ahead // early_window * FAST_WINDOW
-        for segment in range(self._segment_count + min(early_window, self._segment_count) * bool(distributing)):
+        trailing_steps = min(early_window, self._segment_count) if distributing else 0
+        for segment in range(self._segment_count + trailing_steps):
             if segment < self._segment_count:
                 for steps in reducing:
                     self._exchange_terms(steps, segment)
@@ -111,11 +114,13 @@ class StreamWriter:
         scratch has the same size whichever nodes are relieved of adding.
         """
         script, ballot, itemsize, devices = self._script, self._ballot, self._source.itemsize, self._pacing.devices
-        rank_count, nbytes = len(ballot.group) if ballot else len(share_lengths), sum(share_lengths) * itemsize
+        rank_count = len(ballot.group) if ballot else len(share_lengths)
+        nbytes = sum(share_lengths) * itemsize
         segment_bytes, in_flight_bytes = _segment_and_window_bytes(rank_count, nbytes, self._pacing)
         segment = -(-(longest_bytes if devices else min(segment_bytes, longest_bytes)) // itemsize)
         segment = segment if ballot else min(segment, max(share_lengths))
-        self._segment_count, self._slot_bytes = -(-max(share_lengths) // segment), whole_lines(segment * itemsize)
+        self._segment_count = -(-max(share_lengths) // segment)
+        self._slot_bytes = whole_lines(segment * itemsize)
         window = early_window = 0 if devices else max(WINDOW, in_flight_bytes // self._slot_bytes // rank_count - 1)
         slots = min(self._segment_count, window + 1) * len(self._senders)
         if ballot:  # the same scratch for every set of spared nodes
@@ -123,10 +128,8 @@ class StreamWriter:
             window = min(window, slots // rank_count - 1)
             early_window = slots // rank_count - 1 if ballot.starts_early else window
             ballot.reserve_scratch(script, segment, self._segment_count, early_window + 1)
-        self._depth, self._slots_offset = (
-            early_window + 1,
-            script.reserve(slots * self._slot_bytes // script.itemsize).origin,
-        )
+        self._depth = early_window + 1
+        self._slots_offset = script.reserve(slots * self._slot_bytes // script.itemsize).origin
         wide = widens(script.dtype, script.op)
         self._lower_ranks_sum = script.reserve(segment if ballot or len(self._senders) > 1 else 0, wide=wide).at(0)
         return window, early_window
@@ -169,7 +172,8 @@ class StreamWriter:
         """
         before = [self._slot(peer, segment) for peer in self._senders if peer < self._rank]
         after = [self._slot(peer, segment) for peer in self._senders if peer > self._rank]
-        terms, lower_count = [*before, self._source.at(piece.lo), *after], len(before)
+        terms = [*before, self._source.at(piece.lo), *after]
+        lower_count = len(before)
         while lower_count > 1 or len(terms) > PIECES:
             count = min(PIECES, lower_count) if lower_count > 1 else PIECES
             self._script.move(self._lower_ranks_sum, tuple(terms[:count]), piece.size)

@@ -50,7 +50,9 @@ def carrying_check(position: Position, node: tuple[int, ...]) -> tuple[Listing, 
     def flags(ranks: Container[int]) -> bytes:
         return bytes(rank in ranks for rank in range(position.size))
 
-    check, legs, receivers = position.check, [], [flags(node[1:])] * position.size
+    check = position.check
+    legs = []
+    receivers = [flags(node[1:])] * position.size
     rounds = exchanges(len(check.nodes), check.nodes.index(node)) if position.rank == node[0] else []
     end = check.scratch_bytes + check.room + (len(node) - 1) * short.slot_bytes(len(check.nodes))
     for exchange in rounds:

@@ -237,10 +237,8 @@ def _nonblocking_transfer(
         pieces.validate()
         arrays = get_arrays()
         if arrays.turn is not None:
-            arrays.algorithm, arrays.nccl = (
-                pieces.algorithm,
-                routes.offer(channel, arrays.turn.device, pieces.algorithm),
-            )
+            arrays.algorithm = pieces.algorithm
+            arrays.nccl = routes.offer(channel, arrays.turn.device, pieces.algorithm)
         return compile_transfer(arrays, "device" if arrays.nccl else "mixed")
 
     def compile_transfer(arrays: Arrays, kind: str) -> tuple[Arrays, Execution]:

@@ -74,7 +74,8 @@ def displaced_parts(name: str, x: Array, row: Sequence[int], counts: Sequence[in
     `name` is "x" or "out", and `row` is the shape of a row. Raise ValueError if the array cannot be viewed as such
     rows, if a piece ends outside it, or if pieces of out overlap.
     """
-    array, row_size = _checked_array(x, writable=name == "out"), prod(row)
+    array = _checked_array(x, writable=name == "out")
+    row_size = prod(row)
     if tuple(array.shape[1:]) != tuple(row) or not array.shape:
         if not (array.is_contiguous() if hasattr(array, "is_contiguous") else array.flags.c_contiguous):
             raise ValueError(
@@ -90,7 +91,8 @@ def displaced_parts(name: str, x: Array, row: Sequence[int], counts: Sequence[in
     for (_, end, one), (start, _, other) in pairwise(pieces if name == "out" else ()):
         if start < end:
             raise ValueError(f"the pieces of ranks {one} and {other} overlap in out, at row {start}")
-    packed, edges = new_like(array, (sum(counts), *row)), [*accumulate(counts, initial=0)]
+    packed = new_like(array, (sum(counts), *row))
+    edges = [*accumulate(counts, initial=0)]
     return Parts(x, packed, [(array[start:end], packed[edges[rank] : edges[rank + 1]]) for start, end, rank in pieces])
 
 

@@ -30,7 +30,8 @@ class Rooted(Pieces):
         """Validate the arguments of gatherv or scatterv, and note the lengths that this rank knows for comparison."""
         collective, x, out = arguments.collective, arguments.x, arguments.out
         super().__init__(channel, form, collective, x, arguments.algorithm)
-        self._out, self.root = out, check_root(checked_root(arguments.root), channel.size)
+        self._out = out
+        self.root = check_root(checked_root(arguments.root), channel.size)
         self.refuse_shared(collective)
         gathers, is_root = collective == "gatherv", channel.rank == self.root
         counts, displs = (
@@ -66,7 +67,8 @@ class Rooted(Pieces):
 
     def _check_counts(self, counts: tuple[int, ...], rows: int) -> None:
         """Raise ValueError if the root's counts do not match the `rows` of its x."""
-        rank, hint = self.channel.rank, "; to count elements, pass x.reshape(-1)" if self._row else ""
+        rank = self.channel.rank
+        hint = "; to count elements, pass x.reshape(-1)" if self._row else ""
         if self.collective == "gatherv" and counts[rank] != rows:
             raise ValueError(f"counts[{rank}] must be the {rows} rows of this rank's x, got {counts[rank]}{hint}")
         if self.collective == "scatterv" and sum(counts) != rows and self._displs is None:
@@ -81,7 +83,8 @@ class Rooted(Pieces):
 
         Raise MismatchError if two ranks gave different values for the same length or for the shape of a row.
         """
-        highest, lowest = self._known_lengths[0].tolist(), (-self._known_lengths[1]).tolist()
+        highest = self._known_lengths[0].tolist()
+        lowest = (-self._known_lengths[1]).tolist()
         if highest != lowest:
             ranges = zip(lowest[:ROW_SIZE], highest[:ROW_SIZE], strict=True)
             table = [f"{high} rows" if low == high else f"{low} rows or {high}" for low, high in ranges]
@@ -96,7 +99,9 @@ class Rooted(Pieces):
 
     def arrays(self) -> tuple[Array, Array]:
         """Return x and out, allocating out if needed. With displacements, the root's array is split into its pieces."""
-        x, out, gathers = self.x, self._out, self.collective == "gatherv"
+        x = self.x
+        out = self._out
+        gathers = self.collective == "gatherv"
         if self._rows is None:
             return x, out
         if out is None and self._has_result:

@@ -121,7 +121,9 @@ def exchange_name(
         return f"alltoallw by {algorithm}"
     if collective == "allgatherv" and has_counts:  # all ranks pass them, or none; the rest is compared with them
         return f"allgatherv with counts by {algorithm}"
-    name = f"{collective} of {element} by {algorithm}" + f", root {root}" * (collective in ("gatherv", "scatterv"))
+    name = f"{collective} of {element} by {algorithm}"
+    if collective in ("gatherv", "scatterv"):
+        name += f", root {root}"
     return name if collective == "scatterv" else f"{name}, in rows of shape {row}"  # which only its root must know
 
 

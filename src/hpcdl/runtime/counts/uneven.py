@@ -33,11 +33,9 @@ class Allgatherv(Pieces):
         x, out, counts = arguments.x, arguments.out, arguments.out_counts
         super().__init__(channel, form, "allgatherv", x, arguments.algorithm)
         rows, *self._row = shape_of(x) or (1,)
-        self._out, self._send_buffer, self._gathered_rows = (
-            out,
-            np.array([rows], np.int64),
-            np.empty(channel.size, np.int64),
-        )
+        self._out = out
+        self._send_buffer = np.array([rows], np.int64)
+        self._gathered_rows = np.empty(channel.size, np.int64)
         self._rows = self._gathered_rows if counts is None else np.array(checked_counts(counts, channel.size))
         # Ranks that take the shortcut begin with the check of that exchange, whatever they know.
         self.needs_exchange = counts is None or (not form and _others_may_shortcut(channel, arguments))
@@ -86,7 +84,9 @@ class Alltoallv(Pieces):
         super().__init__(channel, form, "alltoallv", arguments.x, arguments.algorithm)
         self.refuse_shared("alltoallv")
         size, shape = channel.size, shape_of(arguments.x)
-        self._sent, self._row, self._out = checked_counts(arguments.counts, size), shape[1:], arguments.out
+        self._sent = checked_counts(arguments.counts, size)
+        self._row = shape[1:]
+        self._out = arguments.out
         self._out_counts = (
             None if arguments.out_counts is None else checked_counts(arguments.out_counts, size, "out_counts")
         )
@@ -122,12 +122,16 @@ class Alltoallv(Pieces):
 
     def arrays(self) -> tuple[Array, Array]:
         """Return x, and out or a new array. One with displacements is split into its pieces for each rank."""
-        x, out, rows = self.x, self._out, self._out_counts or self.received or ()
+        x = self.x
+        out = self._out
+        rows = self._out_counts or self.received or ()
         if out is None:
             out = new_like(x, (sum(rows), *self._row))
         elif self._out_displs is not None:
             out = displaced_parts("out", out, self._row, rows, self._out_displs)
-        return x if self._displs is None else displaced_parts("x", x, self._row, self._sent, self._displs), out
+        if self._displs is not None:
+            x = displaced_parts("x", x, self._row, self._sent, self._displs)
+        return x, out
 
 
 class Alltoallw(Pieces):
@@ -135,7 +139,8 @@ class Alltoallw(Pieces):
 
     def __init__(self, channel: Channel, form: str, arguments: Arguments) -> None:
         """Validate alltoallw's lists of arrays, and prepare the exchange of their sizes and type checksums."""
-        self._sent, self._out = ArrayList("x", arguments.x, channel.size), ArrayList("out", arguments.out, channel.size)
+        self._sent = ArrayList("x", arguments.x, channel.size)
+        self._out = ArrayList("out", arguments.out, channel.size)
         arrays = (array for array in (*self._sent.arrays, *self._out.arrays) if array is not None)
         super().__init__(channel, form, "alltoallv", next(arrays, np.empty(0)), arguments.algorithm)
         self.refuse_shared("alltoallw")

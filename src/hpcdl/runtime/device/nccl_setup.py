@@ -70,7 +70,9 @@ class Connection:
 
     def __init__(self, channel: Channel, device: Device) -> None:
         """Prepare a communicator's NCCL connection on this GPU. It is not set up before `connected` is called."""
-        self._channel, self.device, self._lock = channel, device, threading.Lock()
+        self._channel = channel
+        self.device = device
+        self._lock = threading.Lock()
 
     def connected(self) -> Generator[Any, None, Outcome]:
         """Set up NCCL at first use, yielding until that ends, and return its communicator or why it failed.
@@ -91,7 +93,8 @@ class Connection:
         One for the same processes and GPU is reused if all ranks hold it intact: they compare the maximum and minimum
         of its identifying token. Otherwise NCCL is connected, tested and timed.
         """
-        channel, key = self._channel, (self._channel.members, self.device.index)
+        channel = self._channel
+        key = (self._channel.members, self.device.index)
         outcome = outcomes.get(key)
         token = outcome.token if outcome and not (outcome.communicator and outcome.communicator.has_failed()) else 0
         values = [token, -token, bool(settings.NCCL), settings.NCCL_REQUIRED]
@@ -125,7 +128,9 @@ class Connection:
         A blocking set-up whose peer has failed spins for ever, and a non-blocking communicator starts a thread for
         each group. So a non-blocking one, which can be aborted, is tried first, and a blocking one is kept.
         """
-        channel, trial, outcome = self._channel, None, Outcome(None)
+        channel = self._channel
+        trial = None
+        outcome = Outcome(None)
         problem = next((earlier.problem for earlier in outcomes.values() if earlier.problem.startswith(SILENT)), "")
         for blocking in (False, True):
             unique_id = bytes(ID_BYTES)
@@ -210,7 +215,8 @@ def _diagnosis(error: str) -> str:
     """Return the problem that an error of NCCL's stands for, with the remedy if it is a known one."""
     if "duplicate gpu" in error.lower() or "same gpu" in error.lower():
         return SHARED_GPU
-    return nccl.failure("", error) + f". {HIDDEN_GPUS}" * ("invalid device ordinal" in error)
+    hint = f". {HIDDEN_GPUS}" if "invalid device ordinal" in error else ""
+    return nccl.failure("", error) + hint
 
 
 class _Trial:
@@ -228,7 +234,8 @@ class _Trial:
         """
         self.problem = f"{SILENT} within {settings.NCCL_S:g} s (HPCDL_NCCL_SECONDS; NCCL_DEBUG=INFO shows why)"
         self._deadline = time.monotonic() + (settings.NCCL_S or float("inf"))
-        self._finished, self.has_verdict = threading.Event(), threading.Event()
+        self._finished = threading.Event()
+        self.has_verdict = threading.Event()
         make = partial(WatchedCommunicator, device=device) if blocking else partial(Communicator, blocking=False)
         connect = partial(make, channel.size, channel.rank, unique_id)
         run = partial(self._run, connect, device, channel.rank, _neighbours(channel), previous)
@@ -276,7 +283,9 @@ class _Trial:
         """Exchange a test pattern with each peer. Return what is wrong, or ""."""
         if not self._wait(communicator):
             return self.problem
-        api, nbytes, stream = communicator.api, len(peers) * PATTERN_BYTES, device.current_stream()
+        api = communicator.api
+        nbytes = len(peers) * PATTERN_BYTES
+        stream = device.current_stream()
         sent: Any = Vector(device.empty(nbytes), "uint8").device
         received: Any = Vector(device.empty(nbytes), "uint8").device
         self._keep_alive = sent, received, (patterns := _patterns([(rank, peer) for peer in peers]))
@@ -301,7 +310,8 @@ class _Trial:
 
 def _neighbours(channel: Channel) -> list[int]:
     """Return the node's other ranks, and the ranks with this local rank on the previous and the next node."""
-    node_index, local_rank = channel.nodes.index(channel.node), channel.node.index(channel.rank)
+    node_index = channel.nodes.index(channel.node)
+    local_rank = channel.node.index(channel.rank)
     adjacent_nodes = (channel.nodes[(node_index + step) % len(channel.nodes)] for step in (-1, 1))
     return sorted(
         {*channel.node, *(node[local_rank] for node in adjacent_nodes if local_rank < len(node))} - {channel.rank}

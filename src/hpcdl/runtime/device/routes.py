@@ -104,7 +104,8 @@ def describe(comm: MPI.Comm | None, device: Device | None = None, algorithm: Any
     channel = None if comm is None else channel_of(comm)
     problem = nccl_problem(channel, device, algorithm)
     if not problem:
-        return f"by NCCL {nccl.version()}{' if its check at first use passes' * (problem is None)}"
+        caveat = " if its check at first use passes" if problem is None else ""
+        return f"by NCCL {nccl.version()}{caveat}"
     by_mpi = "by MPI on device pointers" if awareness(bool(device and device.is_rocm)).aware else ""
     by_mpi = by_mpi or "staged through host memory"
     if (

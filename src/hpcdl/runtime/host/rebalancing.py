@@ -148,7 +148,8 @@ class _Programs:
     def __init__(self, balance: Balance, code: Code) -> None:
         """Set up a cache of an all-reduce's programs, one for each set of slow or late nodes that `balance` reports."""
         self._call, self._position, self._is_plan = code.call, code.position, code.persistent
-        self._balance, self._variant = balance, lru_cache(VARIANTS)(self._compile_variant)
+        self._balance = balance
+        self._variant = lru_cache(VARIANTS)(self._compile_variant)
 
     def program(self, code: Code, *, keeps_requests: bool = False) -> Program:
         """Load an all-reduce into the kernel, with three callbacks that move work away from slow or late nodes.
@@ -179,7 +180,9 @@ class _Programs:
         True keeps the current program, as there are no such nodes. False means to ask again, as that is undecided.
         """
         places = self._balance.spared(transfer)
-        return self._variant(frozenset(places.items())) if places else places is not None
+        if places is None:
+            return False
+        return self._variant(frozenset(places.items())) if places else True
 
     def _leave(self, ballot: Ballot, transfer: Transfer, buffers: tuple[Any, ...]) -> bool:
         """Read a finished call's timing reports from its scratch, and store them. True lets the kernel continue."""

@@ -37,7 +37,9 @@ def prove_algorithm(algorithm: Any, collective: str, nodes: Nodes, n: int | None
     Return how many calls were simulated in each execution mode, such as "a persistent plan". Raises ProofError if the
     compiled code is wrong, and ValueError if the algorithm cannot serve the collective on these nodes.
     """
-    size, played, refused = sum(map(len, nodes)), Counter[str](), set[str]()
+    size = sum(map(len, nodes))
+    played = Counter[str]()
+    refused = set[str]()
     calls = [*product([2 * size + 1, MEDIUM] if n is None else [n], (PLAIN, WIDENED, NO_SUM), (False, True), [""])]
     if n is None:
         calls += [(LONG, PLAIN, False, ""), (LONG, WIDENED, True, "")]
@@ -106,11 +108,9 @@ def signatures_of(template: Signature, size: int, *, has_out: bool) -> list[Sign
             x = out = per_rank * size
         elif collective == "alltoallv":
             received = tuple(row[rank] for row in counts)
-            x, out, call_counts = (
-                sum(counts[rank]),
-                sum(received),
-                Counts(counts[rank], received, max(map(max, counts))),
-            )
+            x = sum(counts[rank])
+            out = sum(received)
+            call_counts = Counts(counts[rank], received, max(map(max, counts)))
         elif collective in ("gather", "scatter"):
             x, out = _rooted_lengths(collective, [per_rank] * size, rank, root)
         elif collective in ("gatherv", "scatterv", "allgatherv"):

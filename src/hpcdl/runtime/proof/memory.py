@@ -41,7 +41,9 @@ class JobMemory:
 
     def __init__(self, algebra: Algebra, *, rounds: bool) -> None:
         """Start the state that all simulated ranks share. With `rounds`, results stored in 16 bits are rounded."""
-        self.algebra, self.rounds, self.clock = algebra, rounds, count(1)
+        self.algebra = algebra
+        self.rounds = rounds
+        self.clock = count(1)
         self.arrays: set[Buffer] = set()
         """The callers' arrays."""
         self.is_shared = False

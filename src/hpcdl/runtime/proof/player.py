@@ -132,15 +132,16 @@ class Player:
         If the call is `checked`, the rank must not change an array until all ranks have compared their calls.
         """
         self._job, self._position, self._listing, self._buffers = job, position, listing, buffers
-        self._memory, self._all_ranks = RankMemory(job.memory, position.rank), (1 << position.size) - 1
-        self._compared_ranks, self._memory.may_write_arrays = (
-            1 << position.rank if checked else self._all_ranks,
-            not checked,
-        )
+        self._memory = RankMemory(job.memory, position.rank)
+        self._all_ranks = (1 << position.size) - 1
+        self._compared_ranks = 1 << position.rank if checked else self._all_ranks
+        self._memory.may_write_arrays = not checked
         self._in_flight: dict[int, Posted] = {}
         self._routines: list[tuple[InNode, int]] = []
         """Those that have been started, each with the ranks whose codes were known then."""
-        self._runs, self._messages, self._line_index = Counter[int](), 0, 0
+        self._runs = Counter[int]()
+        self._messages = 0
+        self._line_index = 0
         self._gates, self._in_gate = 0, False
 
     def where(self) -> str:
@@ -225,7 +226,9 @@ class Player:
 
     def _post(self, line: Post) -> None:
         """Simulate the start of a send or receive, and match it with the peer's oldest unmatched counterpart."""
-        rank, buffer, receives = self._position.rank, self._buffers[line.buffer], isinstance(line, Irecv)
+        rank = self._position.rank
+        buffer = self._buffers[line.buffer]
+        receives = isinstance(line, Irecv)
         if line.peer == rank or not 0 <= line.peer < self._position.size:
             raise ProofError("there is no such peer")
         if receives:
@@ -260,7 +263,9 @@ class Player:
             raise ProofError(
                 f"message {message} starts before the verdict and its peer's after it, or never if calls differ"
             )
-        line, sent, buffer = posted.line, posted.partner.line, self._buffers[posted.line.buffer]
+        line = posted.line
+        sent = posted.partner.line
+        buffer = self._buffers[posted.line.buffer]
         if not isinstance(line, Irecv):
             if changed := [extent.lo for extent in buffer.read(line.lo, line.hi) if extent.time > posted.time]:
                 raise ProofError(
@@ -298,11 +303,9 @@ class Player:
         routines, self._routines = self._routines, []
         for number, (line, compared_ranks) in enumerate(routines):
             instructions = line.routine.instructions if line.routine else [Barrier()]
-            overlaps = (
-                number and isinstance(instructions[0], Move),
-                line is not routines[-1][0] and isinstance(instructions[-1], Move),
-            )
-            if any(overlaps):
+            overlaps_previous = number > 0 and isinstance(instructions[0], Move)
+            overlaps_next = line is not routines[-1][0] and isinstance(instructions[-1], Move)
+            if overlaps_previous or overlaps_next:
                 raise ProofError("the moves of two routines may run at the same time")
             yield from self._run_routine(line, compared_ranks)
 
@@ -319,7 +322,9 @@ class Player:
             short.slot_bytes(len(position.nodes)) if queue == INWARD and not on_one_node else position.slot_bytes
         )
         self._runs[queue] += 1
-        slot, readable, stage = Buffer("its slot", slot_bytes), dict[int, Buffer](), 0
+        slot = Buffer("its slot", slot_bytes)
+        readable = dict[int, Buffer]()
+        stage = 0
         for chunk in range(routine.chunks if routine else 1):
             for instruction in routine.instructions if routine else [Barrier()]:
                 if isinstance(instruction, Move):
@@ -335,7 +340,9 @@ class Player:
                     self._job.progress += 1
                     while len(meeting.slots) < len(position.node):
                         yield
-                    slot, readable, stage = Buffer("its slot", slot_bytes), meeting.slots, stage + 1
+                    slot = Buffer("its slot", slot_bytes)
+                    readable = meeting.slots
+                    stage = stage + 1
                     self._compared_ranks |= meeting.known
                     self._memory.barriers += 1
                     # The kernel passes a routine's first barrier only if all codes known to the node are equal.
@@ -348,7 +355,8 @@ class Player:
         It may write this rank's shared buffer, `slot`, and read the `readable` ones. EXPOSE publishes the address of an
         array there, from which the peer reads directly by PULL, or to which it writes by PUSH.
         """
-        length, me = min(chunk, move.length - first), self._position.node.index(self._position.rank)
+        length = min(chunk, move.length - first)
+        me = self._position.node.index(self._position.rank)
         if length <= 0:
             return
 

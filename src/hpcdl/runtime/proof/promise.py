@@ -31,7 +31,9 @@ def promises(codes: Sequence[Code], algebra: Algebra) -> list[list[Promised] | N
     calls = [code.call for code in codes]
     if calls[0].op is None:
         return [_expected_copies(calls, rank, algebra) for rank in range(len(calls))]
-    sums, size, by_rank = _expected_sums(codes[0], algebra), len(calls), list[list[Promised] | None]()
+    sums = _expected_sums(codes[0], algebra)
+    size = len(calls)
+    by_rank = list[list[Promised] | None]()
     for rank, call in enumerate(calls):
         if (call.collective == "reduce" and rank != call.root) or (call.collective, rank) == ("exscan", 0):
             by_rank.append(None)

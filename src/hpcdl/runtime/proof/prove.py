@@ -155,7 +155,8 @@ def _play(form: Form, codes: Sequence[Code], algebra: Algebra, promised: Sequenc
         players.append(Player(job, code.position, listing, buffers, checked=form.checked))
     job.play(players)
     for rank, ((x, out), pieces) in enumerate(zip(arrays, promised, strict=True)):
-        inputs = listed[rank][: len(codes)] or [x] * (pieces is None or out is not x)
+        keeps_x = pieces is None or out is not x
+        inputs = listed[rank][: len(codes)] or ([x] if keeps_x else [])
         if any(extent.time for buffer in inputs if buffer.nbytes for extent in buffer.read(0, buffer.nbytes)):
             raise ProofError(f"rank {rank} has written to its input")
         results = [buffer for buffer in listed[rank][len(codes) :] if buffer.nbytes]
@@ -196,7 +197,8 @@ def _check_result(result: Buffer, piece: Promised, itemsize: int) -> None:
         if not isinstance(value, Expression):
             problem = "holds no number"
         elif value.ranks != expected.ranks:
-            lacking, foreign = members(expected.ranks & ~value.ranks), members(value.ranks & ~expected.ranks)
+            lacking = members(expected.ranks & ~value.ranks)
+            foreign = members(value.ranks & ~expected.ranks)
             problem = f"lacks the ranks {lacking}, and has the foreign ranks {foreign}"
         elif (origin, size) != ((lo - first) * itemsize, itemsize):
             problem = (

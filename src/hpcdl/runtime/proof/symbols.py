@@ -52,9 +52,9 @@ class Algebra:
     def divide(self, value: Expression, divisor: int) -> Expression:
         """Return the quotient; by 1 that is the value itself."""
         key = value, "/", divisor
-        return (
-            value if divisor == 1 else self._cache.get(key) or self._make(key, value.ranks, f"{value.text}/{divisor}")
-        )
+        if divisor == 1:
+            return value
+        return self._cache.get(key) or self._make(key, value.ranks, f"{value.text}/{divisor}")
 
     def round(self, value: Expression) -> Expression:
         """Return the symbolic expression for `value` rounded to a 16-bit float; `value` itself if that is exact."""
@@ -114,7 +114,8 @@ class Buffer:
     def write(self, extents: list[Extent]) -> None:
         """Replace the contents of some consecutive byte ranges, trimming the stored ranges that they overlap."""
         lo, hi = extents[0].lo, extents[-1].hi
-        first, end = bisect_right(self._starts, lo) - 1, bisect_left(self._starts, hi)
+        first = bisect_right(self._starts, lo) - 1
+        end = bisect_left(self._starts, hi)
         before, after = self._extents[first], self._extents[end - 1]
         head = [Extent(before.lo, lo, *before[2:])] if before.lo < lo else []
         tail = [Extent(hi, *after[1:])] if after.hi > hi else []
