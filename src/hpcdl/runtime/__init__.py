@@ -2,7 +2,7 @@
 
 reference.py    a schedule straight to Isend and Irecv: what everything else here does faster
 call.py         the general path of a call: bind, compile, check, run
-fast_paths.py   where the public functions enter; the C kernel's shortcut for cached plans on host arrays
+fast_paths.py   where the public functions enter; the kernel's shortcut for cached plans on host arrays
 persistent.py   plans, which are bound, compiled and checked once
 compile/        a signature becomes a script or a routine; pure functions, without MPI
 proof/          plays what all ranks have compiled, symbolically

@@ -33,11 +33,8 @@ from hpcdl.runtime.device.turn import Turn
 from hpcdl.runtime.native import op_name
 
 Bound: TypeAlias = "tuple[Compiled, tuple[Any, ...], int, Any, Arrays | None]"
-"""A call bound to its arrays: (compiled, buffers, location, result, arrays).
-
-`buffers` are x and out as host buffers. `location` is the kind of memory that they are in, which the ranks compare.
-`result` is what the call returns, unless `arrays` is given: that wraps non-contiguous and GPU arrays, and provides the
-result. It is a plain tuple, as a short call takes only as long as making six named ones."""
+"""A call bound to its arrays: (plan, host buffers of x and out, code of their kind of memory, result, `Arrays`). The
+last wraps non-contiguous and GPU arrays, and then provides the result. A named tuple would be too slow to make."""
 
 _WITH_ROLES = frozenset(("reduce", "gather", "scatter", "alltoall", "exscan", "gatherv", "scatterv"))
 """The collectives in which ranks have different roles, or out may have to be made."""
@@ -49,12 +46,9 @@ _buffer_at = MPI.buffer.fromaddress
 def bind(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Bound:
-    """Bind a collective call to its arrays: return (compiled plan, buffers, kind of memory, result, wrapped arrays).
+    """Bind a call to its arrays and its plan. Raise ValueError or TypeError if this rank's arguments are invalid.
 
-    The plan lists the sends, receives and additions that this rank executes. It is cached in `channel`, the library's
-    state for the communicator. Contiguous NumPy arrays and CPU tensors are handled here, and need no wrapper. All other
-    arrays go to `bind_any`, which also raises ValueError or TypeError if this rank's arguments are invalid. "Private"
-    memory is ordinary host memory, as opposed to GPU memory or memory that a node's ranks share.
+    Contiguous NumPy arrays and CPU tensors are handled here, without a wrapper. All others go to `bind_any`.
     """
     root = root if type(root) is int else checked_root(root)
     source = x
@@ -99,8 +93,7 @@ def bind(
     if target is None and collective == "reduce_scatter":
         _, array = family(source)
         result = array.reshape(-1)[compiled.share]
-    # `lent_ranges` is the node-shared memory that hpcdl.empty has allocated. If x lies there, the ranks can add each
-    # other's arrays without copies. `may_be_shared` holds only for an in-place all-reduce, so there is no out.
+    # If x lies in memory from hpcdl.empty, the ranks can add each other's arrays without copies.
     if compiled.may_be_shared and lent_ranges:
         return _bind_in_place(channel, compiled, x_buffer, result, None)
     return compiled, (x_buffer, out_buffer), PRIVATE, result, None
@@ -114,10 +107,9 @@ def _input_buffer(x: Array, *, is_written: bool) -> tuple[str, Any]:
 
 
 def _tensor_buffer(x: Array) -> tuple[str, Any]:
-    """Return the type name and a borrowed buffer of a contiguous CPU tensor. Raise TypeError for anything else.
+    """Return the type name and a buffer of a contiguous CPU tensor. Raise TypeError for anything else.
 
-    The buffer is a view that does not keep the tensor alive. PLAIN_TENSORS are the tensor classes whose memory is all
-    that they hold; `is_neg` marks a lazily negated view, whose memory has the wrong signs.
+    The buffer does not keep the tensor alive. A lazily negated view is refused, as its memory has the wrong signs.
     """
     try:
         if type(x) in PLAIN_TENSORS and x.is_cpu and x.is_contiguous() and not x.is_neg():
@@ -146,22 +138,16 @@ def storage_of(x: Array) -> Any:
 def bind_any(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Bound:
-    """Validate a collective call on arrays of any library, layout and device, and prepare it to run.
-
-    Return (plan, buffers, kind of memory, None, wrapped arrays). The plan lists the sends, receives and additions that
-    this rank executes on the buffers, and the wrapped arrays later provide the result. `bind_later` validates, and
-    returns a function that compiles the plan, which is called at once here.
-    """
+    """Validate a call on arrays of any library, layout and device, and bind it to its plan."""
     return bind_later(channel, collective, x, op, algorithm, out, root, counts)()
 
 
 def bind_later(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any = None
 ) -> Callable[[], Bound]:
-    """Validate a collective's options and wrap its arrays now, on the caller's thread and CUDA stream.
+    """Validate a call and wrap its arrays now, on the caller's thread and stream. Return a function that binds it.
 
-    Return a function that compiles this rank's messages and additions, and finds the buffers for them. It may run later
-    and on another thread, since compiling needs the communicator's set-up, which may still be in progress.
+    That may run later and on another thread, since compiling needs the communicator's set-up to have ended.
     """
     op = _check_options(collective, op, algorithm)
     if type(root) is not int:
@@ -173,27 +159,21 @@ def bind_later(
 def _bind_arrays(
     channel: Channel, collective: str, arrays: Arrays, op: str | None, algorithm: Any, root: int, counts: Any
 ) -> Bound:
-    """Compile a collective on wrapped arrays, unless cached. Return (plan, buffers, location, None, arrays).
-
-    The None stands where unwrapped arrays have their result; here `arrays` provides it after the run. The location is a
-    code for the kind of memory, which the ranks compare before they move data; PRIVATE is ordinary host memory. GPU
-    arrays get no host buffers.
-    """
+    """Bind a call on wrapped arrays to its plan. For GPU arrays, also find the transports that this rank can offer."""
     source = arrays.x
     kind = "device" if source.device else "private"
     compiled = arrays.compile(channel, collective, op, algorithm, root, counts, kind)
-    # If x itself, not a contiguous (packed) copy, is in node-shared memory, the ranks can add it where it lies.
+    # A packed copy cannot be in node-shared memory.
     if compiled.may_be_shared and not source.packed:
         return _bind_in_place(channel, compiled, source.host, result=None, arrays=arrays)
-    if arrays.turn is None:  # host arrays: only GPU arrays have this record of their device and CUDA stream
+    if arrays.turn is None:  # host arrays
         return compiled, (source.host, arrays.target.host), PRIVATE, None, arrays
     device = arrays.turn.device
     arrays.algorithm = algorithm
-    # Find out if this rank can use CUDA IPC, unless MPI's or NCCL's own collective was requested, and NCCL.
     if writer_named(algorithm) not in (Writer.NATIVE, Writer.NCCL):
         arrays.ipc_peers = ipc.offer(channel, device)
     arrays.nccl = routes.offer(channel, device, algorithm)
-    # A transport is used only if all ranks can use it, so add these flags to the compared code, from base OFFERING.
+    # A transport is used only if all ranks offer it, so the offers join the code of the check.
     offers = (OFFERS_IPC if arrays.ipc_peers else 0) | (OFFERS_NCCL if arrays.nccl else 0)
     location = OFFERING + offers if offers else DEVICE
     return compiled, (None, None), location, None, arrays
@@ -225,10 +205,7 @@ def with_counts(binder: Callable[..., Any], channel: Channel, *arguments: Any) -
 
 
 def _check_options(collective: str, op: Any, algorithm: Any) -> str | None:
-    """Return the name of the reduction, or None without one. Raise ValueError for an invalid op or algorithm type.
-
-    An algorithm is a name, a user's function, or `Relayed`, which wraps one whose messages carry compressed data.
-    """
+    """Return the name of the reduction, or None without one. Raise ValueError for an invalid op or algorithm type."""
     if not isinstance(algorithm, (str, Relayed)) and not callable(algorithm):
         raise ValueError(f"no algorithm is called {algorithm!r}: pass a name from hpcdl.algorithms(), or a function")
     return op_name(op) if collective in _REDUCING else None
@@ -291,11 +268,7 @@ class Arrays:
     """The caller's out and a turn on its GPU, if that is not the GPU of x. It gets a copy of the result."""
 
     def __init__(self, channel: Channel, collective: str, x: Array, out: Array, root: int) -> None:
-        """Wrap a collective's input x and output `out` as flat vectors. Raise ValueError or TypeError if unusable.
-
-        Which arrays this rank reads and writes depends on the collective and the root. The algorithm reads `self.x` and
-        writes `self.target`, which are the same without `out`. `_result` is the object that the user gets back.
-        """
+        """Wrap the arrays that this rank uses in the collective. Raise ValueError or TypeError if they are unusable."""
         x, out, has_result = _arrays_for_role(channel, collective, x, out, root)
         self._result = None
         if has_result:
@@ -313,7 +286,7 @@ class Arrays:
         self._share: slice | None = None  # this rank's shard of an in-place reduce-scatter, set by `compile`
         if out is not None:
             self.target = as_user_array(out, is_read=False, reduced=is_reduction)
-            # As in MPI's in-place forms, the root's piece may be part of the whole array: then use a (`staged`) copy.
+            # As in MPI's in-place forms, the root's piece may be part of the whole array.
             if collective in ("gather", "gatherv") and shares_memory(self.x, self.target):
                 self.x = as_user_array(via_temporary(x), is_read=True)
             elif collective in ("scatter", "scatterv") and shares_memory(self.x, self.target):
@@ -324,7 +297,7 @@ class Arrays:
             if self.target.packed and has_result and type(self.target) is UserArray:
                 self.target.load_unpacking()  # before the check, and before the turn orders the call after it
             if self.target is not self.x and device_of(self.target.flat) is not device:
-                # Compute into a temporary array on the GPU of x; `deliver` copies it to out.
+                # Compute into a temporary array on the GPU of x, and copy it to out afterwards.
                 self._out_on_other_gpu = self.target, Turn(device_of(self.target.flat))
                 self.target = UserArray(new_like(self.x.flat, self.target.layout.shape), reduced=is_reduction)
             self.turn = Turn(device)  # records a CUDA event, so that the collective follows the caller's kernels
@@ -332,11 +305,7 @@ class Arrays:
     def compile(
         self, channel: Channel, collective: str, op: str | None, algorithm: Any, root: int, counts: Any, kind: str
     ) -> Compiled:
-        """Return this rank's messages and additions for a collective on these arrays, compiled unless cached.
-
-        `kind` is "device" for GPU memory, or "private" for ordinary host memory. For an in-place reduce-scatter it also
-        notes which slice of x is this rank's shard, for `result` to return.
-        """
+        """Return the plan of a collective on these arrays, and note this rank's share of an in-place reduce-scatter."""
         out_shape = None if self.target is self.x else self.target.layout.shape
         signature = collective, self.x.element, self.x.layout.shape, out_shape, op, algorithm, root, counts, kind
         compiled = compiled_for(channel, signature)
@@ -359,10 +328,7 @@ class Arrays:
             raise ValueError("out overlaps x: pass an array that does not, or no out")
 
     def result(self) -> Any:
-        """Return the collective's result, after copying it into the caller's array if that is not contiguous.
-
-        An in-place reduce-scatter returns only this rank's shard. For GPU arrays `deliver` has already done both.
-        """
+        """Return the collective's result, after unpacking it into the caller's array if that is not contiguous."""
         result = self._result
         if self.turn is not None:  # the arrays are on a GPU
             return self._device_result
@@ -376,7 +342,7 @@ class Arrays:
         return result
 
     def result_getter(self) -> Callable[[], Any]:
-        """Return `result`, or a faster equivalent for host arrays that need no copy or view."""
+        """Return the method `result`, or a faster equivalent for host arrays that need no copy or view."""
         result = self._result
         if self.target.packed or self._share is not None:
             return self.result
@@ -385,22 +351,17 @@ class Arrays:
         return (lambda: result) if result is None or type(result) is ndarray else self.result
 
     def store_device_result(self, turn: Turn) -> None:
-        """Copy a GPU collective's output from its working buffer, `target`, to the user's array, if the two differ.
-
-        They differ if the user's array is not contiguous, or is on another GPU than x. Also set `_device_result`, what
-        the call will return: the user's array (`_result`), or after an in-place reduce-scatter this rank's slice
-        (`_share`) of it. `turn` holds the GPU of x and the caller's CUDA stream.
-        """
+        """Copy a GPU call's output to the user's array, unless it was computed there, and set what `result` returns."""
         self._device_result = self._result
         if self._result is not None:
-            self.target.unpack()  # if it is a contiguous copy, write it back to the original
+            self.target.unpack()
         if self._share is not None:
             if self.x.layout.contiguous or self.x.layout.has_flat_view():
                 self._device_result = self.x.array.reshape(-1)[self._share]
             else:  # reshape would allocate, and could fail on this rank alone
                 self._device_result = self.x.flat[self._share]
                 turn.device.protect(self._device_result, turn.caller_stream)  # as torch's record_stream
-        if self._out_on_other_gpu is not None:  # `target` is a temporary on the GPU of x: copy it to the user's out
+        if self._out_on_other_gpu is not None:
             out, out_turn = self._out_on_other_gpu
             turn.device.synchronize()
             with out_turn.device.on(out_turn.caller_stream):

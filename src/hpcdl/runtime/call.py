@@ -54,16 +54,11 @@ def steps_of(
 ) -> Steps:
     """Bind, compile, check and run a collective. Yield each request to wait for, and return the result.
 
-    `bind_and_compile` returns this rank's compiled sends, receives and additions, and their buffers. The check is a
-    handshake in which the ranks compare a hash of their calls. `channel` is the library's state for the communicator,
-    `operation` the call's entry in the flight recorder, and `form` blocking or non-blocking. `keep_alive` references
-    the arrays' memory. The C extension may block for `patience_ns` before this yields.
-
-    `move` relocates the input, a DDP bucket, to node-shared memory, so that later all-reduces of it need no copies. It
-    runs last, and only if the check shows that all ranks can do it (MOVABLE).
+    `bind_and_compile` calls `bind` in arguments.py, or a relative. The kernel may block for `patience_ns` before this
+    yields. `move_to_shared` relocates the input, a DDP bucket, so that later calls need no copies. It runs last, and
+    only if the check shows that all ranks can do it.
     """
-    # Bind the user's arrays to flat buffers, and compile the call unless it is cached.
-    # `execution` is any part that Python must drive, such as a GPU transfer, or None.
+    # Bind and compile.
     try:
         bound = bind_and_compile()
         program, buffers, execution = _allocate(channel, form, bound)
@@ -83,9 +78,8 @@ def steps_of(
 
     check = None
     try:
-        # Check. For host arrays the C extension then runs the compiled instructions (`program`) too. The low
-        # bits of the compared value give the input's kind of memory. Blocking calls share one MPI tag (PLAIN); a
-        # non-blocking call gets one from its sequence number, since several may be in flight.
+        # Check. For host arrays the kernel then runs the program too. Several non-blocking calls may be in flight, so
+        # each needs a tag of its own.
         check_value = call_hash | (MOVABLE if move_to_shared else location)
         tag = PLAIN if form == BLOCKING else BY_NUMBER
         check = start_check(channel, operation, check_value, program, buffers, tag, patience_ns)
@@ -97,7 +91,7 @@ def steps_of(
             and not compiled.contest
         )
         if check.state == DONE and is_kernel_only:
-            operation[CHECKED] = check.met_ns  # when the handshake ended
+            operation[CHECKED] = check.met_ns
             return mark_modified(result)
 
         # Run what is left: for GPU arrays, everything.
@@ -109,10 +103,9 @@ def steps_of(
 
 
 def _allocate(channel: Channel, form: str, bound: Bound) -> tuple[Any, tuple[Any, ...], Execution | None]:
-    """Allocate a collective's scratch before the ranks compare their calls, so that a failure is raised on all.
+    """Allocate a call's memory before the check, so that a failure is raised on all ranks.
 
-    Return the kernel's program, its buffers (x, out, scratch, and any others), and an `Execution` if Python must drive
-    the transfer, as for GPU arrays and MPI's own all-reduce. The kernel's scratch comes from the communicator's pool.
+    Return the kernel's program, its buffers, and an `Execution` if Python must drive the transfer.
     """
     compiled, buffers, _, _, arrays = bound
     execution = None if compiled.runs_in_kernel else Execution(channel, form, compiled, buffers, arrays)
@@ -132,13 +125,10 @@ def run_after_check(
     execution: Execution | None = None,
     move_to_shared: Callable[[], Steps] | None = None,
 ) -> Steps:
-    """Wait until the ranks have compared their calls, run the `execution` if there is one, and return the result.
+    """Wait for a started check, run the `execution` if there is one, and return the call's result.
 
-    `check` is that comparison, already started in the C extension, which usually goes on to transfer host data itself.
-    `execution` is what Python must drive instead: a transfer of GPU arrays, or MPI's own (`native`) all-reduce. `form`
-    is blocking or non-blocking. If the ranks' arrays are in different kinds of memory, the call falls back to
-    point-to-point messages. Otherwise `move` finally relocates the input to node-shared memory, which saves copies in
-    later all-reduces of the same array.
+    Without one, the kernel goes on from the check to move the data itself. If the ranks' arrays are in different kinds
+    of memory, the call falls back to messages.
     """
     compiled, _, _, result, arrays = bound
     # MPI matches its own non-blocking all-reduces by their order, but checks end in any order; so these calls queue.
@@ -163,7 +153,6 @@ def run_after_check(
             if execution.native and queues_for_mpi:
                 execution.native.queue_entry = check  # it starts when this entry is first in `channel.natives`
             yield from execution.prepare(operation)
-            # The argument is the MPI tag: a fixed one for blocking calls, and else one from the sequence number.
             yield from execution.run(PLAIN if form == BLOCKING else (yield from channel.tag(operation[NUMBER])))
         result = mark_modified(result) if arrays is None else arrays.result()
         if move_to_shared and lowest == highest:
@@ -183,10 +172,9 @@ def run_after_check(
 def rejoin(
     channel: Channel, operation: Operation, form: str, bound: Bound, check: Started, keep_alive: object = None
 ) -> Steps:
-    """Finish a call that a fast path has started in the C kernel, and return its result.
+    """Finish a call that a shortcut has started in the kernel, and return its result.
 
-    It waits for the call, raises if the ranks' calls differ, or falls back to messages. `keep_alive` references the
-    arrays' memory, also after an exception, as MPI may still write to it.
+    After an exception the channel holds on to `keep_alive`, as MPI may still write to the arrays.
     """
     try:
         return (yield from run_after_check(channel, operation, form, bound, check))
@@ -235,15 +223,10 @@ USER_FRAME_DEPTH = 3
 def run_blocking(
     channel: Channel, collective: str, x: Array, op: Any, algorithm: Any, out: Array, root: int, counts: Any
 ) -> Any:
-    """Run a blocking collective, and return its result. If any rank's arguments are invalid, all ranks raise.
-
-    This is the general path, for any arrays. The generator `steps_of` does the work: it validates the arguments and
-    compiles this rank's messages (by `binder`), verifies that all ranks make the same call, and transfers the data.
-    `finish` runs it to its end, waiting for each request that it yields.
-    """
+    """Run a blocking collective on any arrays, and return its result. If one rank's arguments are bad, all raise."""
     binder = bind if counts is None else partial(with_counts, bind)
     bind_and_compile = partial(binder, channel, collective, x, op, algorithm, out, root, counts)
-    # How long the C extension may block: not at all if other calls are in flight, since only Python advances those.
+    # The kernel must not block while other calls are in flight, since only Python advances those.
     patience_ns = NO_WAIT_NS if in_flight else KERNEL_WAIT_NS
     # Log the call and the user's source line for hang reports. Its description and number are filled in later.
     operation = begin(NAMELESS, number=0, run=0, depth=USER_FRAME_DEPTH)
@@ -258,8 +241,7 @@ def start_nonblocking(
 ) -> Work:
     """Start a non-blocking collective on an open channel, and return its `Work`.
 
-    `keep_alive` references the arrays' memory. The flight recorder notes the stack frame at `depth`, or with None the
-    first frame of the user's code.
+    The flight recorder notes the stack frame at `depth`, or with None the first frame of the user's code.
     """
     operation = begin(NAMELESS, number=0, run=0, depth=depth)
     steps = steps_of(channel, operation, bind_and_compile, keep_alive=keep_alive, form=NONBLOCKING)
@@ -282,7 +264,6 @@ def start_failing(channel: Channel, error: Exception) -> Work:
     """Start a non-blocking call that only reports this rank's error. Return a `Work` that raises on all ranks."""
 
     def start() -> Work:
-        """Join the ranks' comparison of their calls with the error in place of a call."""
         operation = begin(NAMELESS, number=0, run=0, depth=None)
         return Work(agree(channel, "", error, operation), operation, ground=channel)
 
@@ -311,7 +292,7 @@ def steps(channel: Channel, operation: Operation, request: CallRequest) -> Steps
 
 
 def run_barrier(channel: Channel) -> None:
-    """Block until all ranks have called it. A barrier is a consistency check without data."""
+    """Block until all ranks have called it. A barrier is a check without data."""
     operation = begin(channel.barrier.about, number=0, run=0, depth=USER_FRAME_DEPTH)
     try:
         finish(agree(channel, "barrier", operation=operation))

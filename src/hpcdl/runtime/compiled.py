@@ -62,30 +62,25 @@ class Compiled:
 
     @_gc_paused()
     def __init__(self, channel: Channel, signature: Signature) -> None:
-        """Compile this rank's part of a collective call, for reuse. Raise ValueError or TypeError if it is invalid.
+        """Compile this rank's part of a call. Raise ValueError or TypeError if it is invalid.
 
-        Every call starts with the check, in which the ranks compare `call_hash`, a hash of the call's description, to
-        detect mismatched arguments. The result of compiling, `code`, is loaded into the kernel:
-        here in two special cases, and otherwise by `program` at first use.
+        Routines and piggybacked calls are loaded into the kernel here, and the others by `program` at first use.
         """
         position = channel.position
         self._channel = channel
         self._routine_lines: list[InNode] = []
-        """The steps of `program` in the node's shared memory."""
         self._code = code = compile_call(signature, position)
         self.signature = signature
         self.n = code.n
-        # The family of the algorithm, such as hand-written messages, NCCL's or MPI's own (NATIVE).
         self.writer = code.algorithm.writer
         call = code.call
         self.in_memory = code.in_memory
-        # Short data (`cargo`) travels inside the handshake's messages, and needs none of its own.
         self.piggybacks = code.cargo is not None
-        self.lines = code.script.length  # the number of instructions, by which the cache of plans is bounded
+        self.lines = code.script.length  # by which the cache of plans is bounded
         if code.routine is not None:  # the whole call runs in one node's shared memory
             self.routine = code.routine.load()
             self._routine_lines = [InNode(code.routine, INWARD)]
-        elif code.ballot is not None:  # an all-reduce whose ranks vote to give slow nodes less of the summing
+        elif code.ballot is not None:
             self._balanced = Balanced(channel, code)
         elif self.piggybacks:
             self.lines = self._load(with_check(code))
@@ -95,9 +90,9 @@ class Compiled:
         self.about = About(description, channel.key, nbytes, code.algorithm.name)
         self.call_hash = UNCHECKED if self._unchecked else code_of(self.about.call)
         self.runs_in_kernel = call.kind in HOST and self.writer is not Writer.NATIVE
-        """Whether the C kernel runs the whole call. If not, Python drives the transfer, by an `Execution`."""
+        """If not, Python drives the transfer, by an `Execution`."""
         self.nccl_programs: dict[tuple[int, int], Any] = {}
-        """A cache of the instructions translated into NCCL calls, for each alignment of the input and output arrays."""
+        """The script as NCCL's calls, for each alignment of x and out."""
         self.contest = contest_of(channel, code)
         """Chooses between short and long segments for blocking calls; None if their length is fixed."""
         self.may_be_shared = nbytes > WHOLE_BYTES and _can_sum_in_place(code)
@@ -105,13 +100,8 @@ class Compiled:
 
     @cached_property
     def script(self) -> Script | None:
-        """This rank's sends, receives and additions as a list of instructions, for callers that run them separately.
-
-        GPU calls and persistent collectives need them without the handshake in which the ranks compare their arguments.
-        It is None if the call sends no messages, but is a `routine` in one node's shared memory.
-        """
-        # Short data travels inside that handshake, so there are no instructions to return. Compile them for the same
-        # rank and topology (`position`) as for a persistent collective, which has no handshake in its runs.
+        """The script without the check, for GPU calls and persistent plans; None if the call is a routine."""
+        # A piggybacked call has no script. Compile it as for a persistent plan, whose runs have no check.
         if self.piggybacks:
             return compile_call(self.signature, self._code.position, persistent=True).script
         return None if self.routine else self._code.script
@@ -125,30 +115,26 @@ class Compiled:
     @cached_property
     @_gc_paused()
     def program(self) -> Routine | Program | None:
-        """The executable for the C extension: a handshake that compares the ranks' arguments, then the collective.
+        """What the kernel runs for a call: the check, then the collective.
 
-        As a cached property, this body runs once, at first use. It turns the instructions into that executable
-        (`_load`), unless `__init__` has: for a shared-memory `routine`, and for short data that `piggybacks` on the
-        handshake. If Python moves the data (GPU arrays, MPI's own all-reduce), it is None or only skips the handshake.
+        If Python moves the data, it is None, or a program that only skips the check.
         """
-        if self._balanced is not None:  # an all-reduce that gives slow nodes less of the summing
+        if self._balanced is not None:
             self.scratch_bytes = self._code.script.scratch_bytes
             self._loaded = self._balanced.for_calls()
         elif self.routine is None and not self.piggybacks:
             if self.runs_in_kernel and self._code.script.ahead_if_fast:
-                # This collective has a second variant for fast networks, with fewer messages in flight. Each call picks
-                # one by the measured speed of the network.
                 self._load(programs.following_the_link(self._code))
             elif self.runs_in_kernel:
                 self._load(with_check(self._code, compare=not self._unchecked))
-            elif self._unchecked:  # HPCDL_CHECK=0: a program that sends nothing, in place of the handshake
+            elif self._unchecked:  # HPCDL_CHECK=0
                 self._load(Listing(self._code.position.check.skipped()))
         return self.routine or self._loaded
 
     def executable(self, form: str) -> tuple[Routine | Program | None, int]:
         """Return what the kernel runs for a blocking or a non-blocking call, and the scratch that this needs.
 
-        It is `program`, unless this is a blocking call between two nodes and it is the turn of long segments.
+        It is `program`, unless this is a blocking call between two nodes whose `contest` now asks for long segments.
         """
         if self.contest is not None and form == BLOCKING and self.contest.is_long(self._channel.begun + 1):
             return self._long_segment_variant
@@ -178,7 +164,7 @@ class Compiled:
         return without_check(self.script).load(persistent=persistent)
 
     def free(self) -> None:
-        """Free the MPI requests that this plan's program has kept, and clear the C shortcut's cache."""
+        """Free the MPI requests that this plan's programs have kept, and clear the shortcut's cache."""
         forget_shortcuts()
         for program in (self._loaded, self._long_program):
             if program is not None:
@@ -198,44 +184,36 @@ class Compiled:
         return len(listing.lines)
 
     def header(self, form: str) -> tuple[About, int]:
-        """Return the call's flight recorder description, and a hash that the ranks compare to detect mismatched calls.
+        """Return the call's description for the flight recorder, and its hash for the check.
 
-        `form` is the prefix of the collective's name: "" for blocking, "i" for non-blocking, or "plan_" for persistent.
-        It is part of the hashed text, so ranks that use different forms do not match.
+        Both include the `form`, so a blocking call does not match a non-blocking or persistent one.
         """
         about = About(form + self.about.call, self.about.comm, self.about.nbytes, self.about.algorithm)
         return about, code_of(about.call)
 
     @cached_property
     def nonblocking_header(self) -> tuple[About, int]:
-        """The non-blocking call's flight recorder description, and a hash that ranks compare to detect a mismatch.
-
-        The constant UNCHECKED replaces the hash if this call skips that comparison, as HPCDL_CHECK=0 allows.
-        """
+        """The `header` of the non-blocking call, with UNCHECKED for the hash if the call skips the check."""
         about, call_hash = self.header(NONBLOCKING)
         return about, UNCHECKED if self._unchecked else call_hash
 
     @cached_property
     def shortcut(self) -> tuple[Any, ...] | None:
-        """What the C fast path (kernel/shortcut.c) needs to run this cached collective; None if it needs Python.
+        """The tuple that kernel/shortcut.c needs to run this plan; None if the call needs Python.
 
-        The tuple holds whether this rank writes a result, the address ranges in which the fast path must decline an
-        array, the number from which it must decline blocking calls (or None), and the executable,
-        description and hash of the blocking and of the non-blocking call. The ranks
-        compare the hash to detect mismatched calls; the flag PRIVATE adds that the array is not in shared memory.
+        The shortcut declines arrays in `shared_ranges`, and blocking calls from the number `next_trial` on.
         """
         call = self.signature
         rank = self._code.position.rank
         nonblocking_about, nonblocking_hash = self.nonblocking_header
         returns_a_view = call.collective == "reduce_scatter" and call.out is None
-        # The fast path returns a whole array, not a slice of it.
+        # The shortcut returns a whole array, not a slice of it.
         if returns_a_view or not self.runs_in_kernel or not self.has_room:
             return None
         has_result = (
             rank == call.root if call.collective in ("reduce", "gather") else (call.collective, rank) != ("exscan", 0)
         )
-        # `lent_ranges` are the node-shared allocations of `hpcdl.empty`. Arrays there go back to Python, which picks a
-        # different executable that sums them without copying.
+        # Arrays from hpcdl.empty go back to Python, which picks a plan that sums them without copies.
         shared_ranges = lent_ranges if self.may_be_shared else {}
         program, next_trial = self.program, None
         if self.contest is not None:
@@ -254,25 +232,16 @@ class Compiled:
 
 
 def _can_sum_in_place(code: Code) -> bool:
-    """Return whether a compiled call, `code`, could sum its array without copying if that were in node-shared memory.
-
-    The ranks of a node can read each other's arrays from `hpcdl.empty` directly. Only an in-place all-reduce makes use
-    of that, and not by the algorithm for short arrays (RADIX).
-    """
+    """Return whether the call could sum its array without copies, if that lay in node-shared memory."""
     call = code.call
     if call.collective != "allreduce" or call.out is not None or code.algorithm.writer is Writer.RADIX:
         return False
-    # Shared memory must be available at this rank's place in the topology. And the algorithm must already work in it,
-    # or the caller must have left the choice open (AUTO), so that one that does can be chosen.
+    # The algorithm must work in shared memory, or the caller must have left the choice open.
     return shares_memory(call, code.position) and (code.in_memory or code.requested == AUTO)
 
 
 def compiled_for(channel: Channel, signature: tuple[Any, ...]) -> Compiled:
-    """Return a signature's plan, compiling and caching it if needed. Raise ValueError or TypeError if it is invalid.
-
-    The signature is all that this rank's instructions depend on: collective, type, shapes, op, algorithm, root, counts
-    and kind of memory. The communicator's cache is bounded both in plans and in their instructions (`lines`).
-    """
+    """Return a signature's plan, compiling and caching it if needed. Raise ValueError or TypeError if it is invalid."""
     cache = channel.cache
     compiled: Compiled | None = cache.get(signature)
     if compiled is None:

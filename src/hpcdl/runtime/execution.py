@@ -17,11 +17,10 @@ from hpcdl.runtime.plan import PERSISTENT, Steps
 
 
 class Execution:
-    """The part of a collective that runs after the ranks have compared their calls, with the memory that it needs.
+    """The part of a call that Python drives after the check, with the memory that it needs.
 
-    It exists for GPU arrays, for MPI's own all-reduce (`native`), for the fallback to messages, and in a `Plan`.
-    It is made before the check, so that one rank's lack of memory is an error on all. That of the fallback is made
-    after the check, which shows the need for it.
+    It serves GPU arrays, MPI's own all-reduce, persistent plans and the fallback to messages. All but the last make it
+    before the check, so that one rank's lack of memory is an error on all.
     """
 
     device: DeviceCall | None = None
@@ -30,25 +29,19 @@ class Execution:
     def __init__(
         self, channel: Channel, form: str, compiled: Compiled, buffers: tuple[Any, ...], arrays: Arrays | None
     ) -> None:
-        """Allocate what a collective needs for its data transfer, which follows the ranks' comparison of their calls.
-
-        GPU arrays are left to a `DeviceCall`. Host arrays get a scratch buffer from the communicator's pool (`spare`),
-        or a new one if the collective is persistent, since that keeps it.
-        """
+        """Allocate the scratch: from the channel's pool, or anew for a persistent plan, which keeps it."""
         script = compiled.script
         assert script is not None
         self._channel = channel
         self._script = script
         scratch = None
-        if arrays is not None and arrays.turn is not None:  # only GPU arrays have a turn on a CUDA stream
+        if arrays is not None and arrays.turn is not None:  # GPU arrays
             self.device = DeviceCall(channel, compiled, arrays, arrays.turn, persistent=form == PERSISTENT)
             self.native = self.device.native
         else:
             scratch = programs.take_scratch([] if form == PERSISTENT else channel.spare, script.scratch_bytes)
-            if compiled.writer is Writer.NATIVE:  # the algorithm is the MPI library's own all-reduce
+            if compiled.writer is Writer.NATIVE:
                 self.native = native.Reduction(channel, buffers[OUT], None, compiled.n, script.dtype, str(script.op))
-        # The instructions address buffers by their index here: the input, the output, the scratch, and from MORE on any
-        # extra ones, such as the pieces of an all-to-all.
         self.buffers = buffers[X], buffers[OUT], scratch, *buffers[MORE:]
 
     def prepare(self, operation: Operation) -> Steps:
@@ -59,11 +52,9 @@ class Execution:
             operation[ABOUT] = About(old.call, old.comm, old.nbytes, old.algorithm, old.bucket, self.device.route)
 
     def run(self, tag: int) -> Steps:
-        """Return a generator that runs the collective once with this MPI tag, and yields the requests to wait for.
+        """Return the steps that run the collective once with this MPI tag.
 
-        For host arrays, the C extension executes this rank's sends, receives and additions (`_script`); `port` is its
-        handle for the communicator. If the algorithm is MPI's own all-reduce (`native`), the script only copies the
-        input to the result array, and that all-reduce follows in place.
+        For MPI's own all-reduce the script only copies x to the result, which is then reduced in place.
         """
         if self.device is not None:
             return self.device.run(tag)

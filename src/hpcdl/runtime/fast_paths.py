@@ -1,4 +1,4 @@
-"""Where the public collectives enter the runtime. Each tries the C kernel's shortcut, and else goes on to call.py.
+"""Where the public collectives enter the runtime. Each tries the kernel's shortcut, and else goes on to call.py.
 
 The shortcut binds, checks and runs a call without any Python code, if its plan is cached and its arrays are contiguous
 host memory. A helper's call would noticeably slow a short collective, so these functions repeat a few lines.
@@ -45,11 +45,9 @@ def run(
     root: int = 0,
     counts: Any = None,
 ) -> Any:
-    """Run a blocking collective, and return its result: by the C kernel's shortcut if possible, else in general.
+    """Run a blocking collective, and return its result: by the shortcut if possible, else by the general path.
 
-    The shortcut does the whole call in C if it has been compiled before and the arrays are contiguous host memory. It
-    returns COMPLETED, a call that is still pending after KERNEL_WAIT_NS, or None if it does not apply. `channel` is the
-    library's state for `comm`, and `port` is its handle in the C kernel.
+    The shortcut returns COMPLETED, a call that is still pending after KERNEL_WAIT_NS, or None if it does not apply.
     """
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
@@ -75,7 +73,7 @@ def run(
 
 
 def _wait_for_shortcut(channel: Channel, pending: PendingCall, result: Any) -> Any:
-    """Wait for a blocking call that the C kernel's shortcut has started but not completed, and return its result."""
+    """Wait for a blocking call that the shortcut has started but not completed, and return its result."""
     compiled, buffers, operation, check = pending
     try:
         return finish(rejoin(channel, operation, BLOCKING, (compiled, buffers, PRIVATE, result, None), check))
@@ -93,7 +91,7 @@ def start(
     root: int = 0,
     counts: Any = None,
 ) -> Work:
-    """Start a non-blocking collective, and return its `Work`: by the C kernel's shortcut if possible."""
+    """Start a non-blocking collective, by the shortcut if possible, and return its `Work`."""
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
         channel = channel_of(comm, waits=False)
@@ -122,7 +120,7 @@ def start(
 
 
 def barrier(comm: MPI.Comm | None) -> None:
-    """Block until all ranks have called it: by the C kernel's shortcut if possible."""
+    """Block until all ranks have called it: by the shortcut if possible."""
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
         channel = channel_of(comm)
@@ -144,13 +142,13 @@ def barrier(comm: MPI.Comm | None) -> None:
 
 
 class QueuedWork(Work):
-    """A non-blocking call started by the C shortcut. It gets steps only if it takes long or the check fails."""
+    """A non-blocking call started by the shortcut. It gets steps only if it takes long or the check fails."""
 
     _has_steps = False
     _make_result: Callable[[Any], Any] = staticmethod(mark_modified)
 
     def __init__(self, channel: Channel, pending: PendingCall, result: Any, keep_alive: object) -> None:
-        """Register a call that the kernel has started as in flight. `keep_alive` references its arrays' memory."""
+        """Register a call that the kernel has started as in flight."""
         self._channel = channel
         _, _, self._operation, _ = pending
         self._operation[WAITS] = NOT_YET
@@ -171,7 +169,7 @@ class QueuedWork(Work):
             super().wait()
 
     def _advance(self, is_done: Any) -> None:
-        """Poll the kernel on the first call; from then on advance the steps, as `Work._advance` does."""
+        """Poll the kernel the first time; from then on advance the steps, as `Work._advance` does."""
         if self._unclaimed:
             self._try_in_kernel(NO_WAIT_NS)
         if self._has_steps:

@@ -1,6 +1,6 @@
 """Persistent plans: a compiled plan that stays bound to its arrays, with queues and scratch of its own.
 
-The ranks compared the call when they made the plan, so its runs may come in any order among other calls.
+The check ran when the plan was made, so its runs may come in any order among other calls.
 """
 
 from __future__ import annotations
@@ -172,11 +172,9 @@ class _KernelPlan(Plan):
         self._shortcut_args: Any = None if arrays.x.packed else (port, *call)
 
     def __call__(self) -> Any:
-        """Run the persistent collective once, block until it ends, and return the result.
+        """Run the collective once, by the shortcut if possible, and return the result.
 
-        The fast path, `shortcut_plan`, is one C call that makes the flight recorder entry, starts the run and waits
-        briefly. It returns COMPLETED, a handle of the unfinished run, or None if it has started nothing. It is skipped
-        while other collectives are in flight, since its wait would not advance them.
+        The shortcut is skipped while other calls are in flight, since its wait would not advance them.
         """
         if self.state != "idle":
             self._refuse()  # raises: it is closed, interrupted or already running
@@ -195,7 +193,7 @@ class _KernelPlan(Plan):
                 else shortcut_plan(self._shortcut_args, self.about, self.number, self.runs, KERNEL_WAIT_NS)
             )
             if started is not COMPLETED:
-                self._finish(started)  # wait for the rest of the run, or with None do all of it
+                self._finish(started)
             if self.state == "in flight":
                 self.state = "idle"
             return self.result()
@@ -204,7 +202,7 @@ class _KernelPlan(Plan):
             raise
 
     def _finish(self, pending: tuple[Any, ...] | None) -> None:
-        """Wait for a run that the C shortcut has `begun`, or else do all of it."""
+        """Wait for a run that the shortcut has started, or with None do all of it."""
         operation = pending[2] if pending else begin(self.about, self.number, self.runs, depth=2)
         try:
             port, executable, buffers, tag = pending[0] if pending else self._shortcut_args

@@ -54,7 +54,7 @@ OTHER_DRIVER_NAP_S = 1e-4
 """How long to sleep while another thread advances the work that this one waits for."""
 
 NO_WAIT_NS = 0
-"""As the C kernel's `patience_ns`: return as soon as there is nothing to do."""
+"""As the kernel's `patience_ns`: return as soon as there is nothing to do."""
 
 
 class Plan(OldPlanMembers):
@@ -263,7 +263,7 @@ class Work:
         return self._done
 
     def _advance(self, is_done: Callable[[Awaited], bool]) -> None:
-        """Run the steps while `passed(request)` finds each request done, and store their result or error at the end."""
+        """Run the steps while `is_done(request)` holds, and store their result or error at the end."""
         self._lock.attempt(self._resume, is_done)  # unless another thread drives it, or this one in an outer frame
 
     def _resume(self, is_done: Callable[[Awaited], bool]) -> None:

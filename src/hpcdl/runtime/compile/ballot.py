@@ -1,4 +1,8 @@
-"""The votes of a streamed all-reduce. Each owner's travels in front of its last sum, which goes to all ranks anyway."""
+"""The votes of a streamed all-reduce: each owner's report of which nodes were slow or late.
+
+An owner is a node that is not spared, and so adds up a share. Its vote travels in front of its last sum, which goes to
+all ranks anyway. A place is a node's index in the ballot's group.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +29,12 @@ the samples."""
 
 
 class Ballot:
-    """Writes the timing and voting of a streamed all-reduce into its script, and reads the votes from the scratch.
-
-    A place is an index into `group`, which has one rank of each node. `spared` gives the reason for each spared place.
-    """
+    """Writes the timing and voting of a streamed all-reduce into its script, and reads the votes from the scratch."""
 
     def __init__(self, group: Sequence[int], rank: int, spared: Mapping[int, str], *, polled: bool) -> None:
-        """Set up the reports (votes) by which the ranks of an all-reduce tell which nodes are slow or late.
+        """`group` has one rank of each node, and `spared` the reason for each spared place.
 
-        `group` has one rank of each node. `spared` are the indices of those that get no part of the vector to add, with
-        the reasons. `polled` is set for a persistent plan, which may be advanced only now and then.
+        `polled` is for a persistent plan, which may be advanced only now and then.
         """
         self.group = group
         self.spared = spared
@@ -49,17 +49,17 @@ class Ballot:
 
     @staticmethod
     def is_worthwhile(nodes: int, nbytes: int) -> bool:
-        """Return whether an all-reduce of `nbytes` on this many nodes is suited to moving work away from slow ones."""
+        """Return whether an all-reduce of `nbytes` on this many nodes can gain by sparing slow ones."""
         return nodes in NODES and nbytes >= LEAST_BYTES * nodes
 
     def is_owner(self, rank: int) -> bool:
-        """Return whether a rank adds up a part of the vector, that is, its node is not left out as slow or late."""
+        """Return whether this rank's node adds up a share, and is not spared."""
         return self.group.index(rank) not in self.spared
 
     def reserve_scratch(self, script: Script, segment: int, count: int, depth: int) -> None:
-        """Reserve scratch for each node's arrival times, timing report and last sum, and choose the segments to time.
+        """Reserve scratch for each node's timestamps, vote and last sum, and choose the segments to time.
 
-        A rank's part of the vector has `count` segments of up to `segment` elements, of which `depth` are in flight.
+        A share has `count` segments of up to `segment` elements, of which `depth` are in flight.
         """
         self._origin = script.scratch_bytes
         self._stride = self._header_bytes + whole_lines(segment * script.itemsize)
@@ -74,20 +74,14 @@ class Ballot:
             self._timed_segments = [0, min(count, depth) - 1]
 
     def time_receive(self, script: Script, message: int, peer: int, segment: int) -> None:
-        """Have the receive `message` timed, if segment `number` is among those sampled to detect slow peers.
-
-        When it was awaited and when it arrived are then stored in 16 bytes of the peer's timestamps in the scratch.
-        """
+        """Have the kernel record when a receive was awaited and when it arrived, if its segment is sampled."""
         if segment in self._timed_segments:
             script.watched[message] = self._timestamps_offset(self.group.index(peer)) + 16 * (
                 1 + self._timed_segments.index(segment)
             )
 
     def time_check_message(self, peer: int) -> int:
-        """Return the scratch offset at which to record when a peer's first message, that of the call check, arrives.
-
-        From now on that time counts as the peer's entry into the call.
-        """
+        """Count a peer's message in the check as its entry into the call. Return the scratch offset of its times."""
         self._is_check_timed = True
         return self._timestamps_offset(self.group.index(peer))
 
@@ -99,14 +93,10 @@ class Ballot:
         received: Sequence[tuple[int, Span]],
         post_segment: Callable[[type[Post], Operand, int, int], int],
     ) -> None:
-        """Append the round that hands out the last segment's sums, each after its sender's report on slow nodes.
-
-        Report (vote) and sum travel as one message through the scratch. The received sums are copied to `final`.
-        `post_segment` appends a message, as `Script.post` does.
-        """
+        """Append the round that distributes the last segment's sums to `final`, each in one message with a vote."""
 
         def post(kind: type[Post], peer: int, owner: int, piece: Span) -> int:
-            """Append the Isend or Irecv of node `owner`'s timing report and sum. Only the sum counts as sent data."""
+            """Append the Isend or Irecv of an owner's vote and sum. Only the sum counts as sent data."""
             place = SCRATCH, self._last_sum_operand(owner)[1] - self._vote_format.size, NOT_WIDENED
             if kind is Isend:
                 script.sent_bytes -= self._vote_format.size
@@ -123,7 +113,7 @@ class Ballot:
             script.move(final.at(piece.lo), (self._last_sum_operand(self.group.index(peer)),), piece.size)
 
     def votes(self, scratch: Any) -> dict[int, Vote]:
-        """Return each adding node's report on slow and late peers, by its index, from a finished call's scratch."""
+        """Return each owner's vote, by its place, from a finished call's scratch."""
         owners = (place for place in range(len(self.group)) if place not in self.spared)
         fields = {
             place: self._vote_format.unpack_from(scratch, self._last_sum_operand(place)[1] - self._vote_format.size)
@@ -132,20 +122,17 @@ class Ballot:
         return {place: Vote(veto, narrow, late, took_us) for place, (veto, narrow, late, *took_us) in fields.items()}
 
     def _timestamps_offset(self, place: int) -> int:
-        """Return the scratch offset of the timestamps recorded for the messages from node number `place`."""
+        """Return the scratch offset of the timestamps of a node's messages."""
         return self._origin + place * self._stride
 
     def _last_sum_operand(self, place: int) -> Operand:
-        """Return the scratch location of the last reduced segment of node number `place`.
-
-        It directly follows that node's report on slow peers, so that both travel as one message.
-        """
+        """Return where a node's last sum lies in the scratch, directly after its vote."""
         return SCRATCH, self._timestamps_offset(place) + self._header_bytes, NOT_WIDENED
 
     def _cast_vote(self, _: Transfer, buffers: tuple[Any, ...]) -> bool:
-        """Write a report to the scratch: which peers entered the all-reduce late, and how long each one's data took.
+        """Write this rank's vote to the scratch: which peers entered late, and how long each one's data took.
 
-        Later calls use it to move work away from those peers. This callback returns True to let the transfer continue.
+        As a callback of the kernel, it returns True to let the transfer continue.
         """
         scratch = buffers[SCRATCH]
         size = len(self.group)
@@ -162,10 +149,10 @@ class Ballot:
         return True
 
     def _delivery_ns(self, place: int, times: Sequence[int]) -> float:
-        """Estimate how long node number `place` took to deliver its data, from pairs of (awaited, arrived) `times`.
+        """Estimate how long a node took to deliver its data, from pairs of (awaited, arrived) times; 0 without samples.
 
         With few segments in flight, scale up the mean wait for one. Else take the time from the first to the last
-        arrival of the receives that were posted together at the start. Return 0 without samples.
+        arrival of the receives that were posted together at the start.
         """
         samples = times[4 : 2 + 2 * len(self._timed_segments)]
         if not samples:

@@ -33,11 +33,11 @@ def write(
     order: tuple[int, ...] | None,
     pacing: Pacing,
 ) -> None:
-    """Append this rank's part of the hierarchical algorithm `by_node`, with shared memory inside each node.
+    """Append this rank's part of `by_node`, with shared memory inside each node.
 
-    The vector is cut into lanes: one slice for each rank of the smallest node. In a reduction each rank first adds up
-    its slice within its node. The ranks with the same slice then run the schedule between the nodes, by messages. Last,
-    where all ranks get the whole result, each node's ranks exchange their slices.
+    The vector has one lane for each rank of the smallest node. In a reduction each rank first adds up its lane within
+    its node. The ranks with the same lane then run the schedule between the nodes. Last, where all ranks get the whole
+    result, each node's ranks exchange their lanes.
     """
     size = sum(map(len, nodes))
     whole = Span(0, vectors.n)
@@ -61,7 +61,7 @@ def write(
 
 
 def is_streamed_by_node(algorithm: Algorithm) -> bool:
-    """Return whether the algorithm has two levels, and reduces between the nodes in pipelined segments (`stream`)."""
+    """Return whether the algorithm has two levels, with `stream` between the nodes."""
     return algorithm.between is not None and algorithm.between.writer is Writer.STREAM
 
 
@@ -75,11 +75,7 @@ def write_streamed(
     divisor: int,
     pacing: Pacing,
 ) -> None:
-    """Append a two-level reduction that uses only messages, no shared memory.
-
-    Each node first sums its ranks' inputs. These sums are then reduced between the nodes in pipelined segments, and in
-    an all-reduce each node passes the result back to all its ranks.
-    """
+    """Append a two-level reduction by messages only: within each node, streamed between the nodes, and back."""
     size, whole = sum(map(len, nodes)), Span(0, vectors.n)
     inter_node, ranks = _inter_node_stage(algorithm, nodes, call.root, rank, None, pacing)
     lanes = _lane_count(algorithm, nodes)
@@ -100,10 +96,7 @@ def write_streamed(
 
 
 def lane_of(algorithm: Algorithm, nodes: Nodes, rank: int, n: int) -> tuple[list[int], Span]:
-    """Return the ranks, one on each node, that own the same part of the vector as this rank, and that part.
-
-    Both are empty if this rank does no work between the nodes.
-    """
+    """Return the ranks, one on each node, that share this rank's lane, and its span. Both are empty if it has none."""
     node_ranks = places_by_node(tuple(range(sum(map(len, nodes)))), nodes)
     lanes = _lane_count(algorithm, nodes)
     local_rank = next(places.index(rank) for places in node_ranks if rank in places)
@@ -113,15 +106,12 @@ def lane_of(algorithm: Algorithm, nodes: Nodes, rank: int, n: int) -> tuple[list
 
 
 def _lane_count(algorithm: Algorithm, nodes: Nodes) -> int:
-    """Return how many ranks of each node communicate between the nodes, each for one slice (lane) of the vector."""
+    """Return how many ranks of each node communicate between the nodes."""
     return min(map(len, nodes)) if algorithm.all_lanes else 1
 
 
 def _node_sum_region(script: Script, vectors: Vectors, lane: Span) -> Region:
-    """Return where to keep the node's partial sum of the span `mine`: in the result, or else in new scratch.
-
-    Scratch is needed for float32 sums of 16-bit floats, and if the result has no room for the whole vector.
-    """
+    """Return where to keep the node's sum of a lane: in the result if that has the room and type, else in scratch."""
     wide = widens(script.dtype, script.op)
     if wide or vectors.held.size != vectors.n:
         return script.reserve(lane.size, first=lane.lo, wide=wide)
@@ -131,10 +121,9 @@ def _node_sum_region(script: Script, vectors: Vectors, lane: Span) -> Region:
 def _inter_node_stage(
     algorithm: Algorithm, nodes: Nodes, root: int, rank: int, order: tuple[int, ...] | None, pacing: Pacing
 ) -> tuple[Algorithm, list[int]]:
-    """Return the inter-node stage of a two-level algorithm, and this node's ranks in the order of their slices.
+    """Return the inter-node stage of a two-level algorithm, and this node's ranks in the order of their lanes.
 
-    The vector is cut into slices, each reduced across the nodes by one rank per node; nodes found slow or late do none
-    of the adding. Ranks are counted from the root, in `order` if that is given.
+    Ranks are counted from the root, in `order` if that is given. Spared nodes get no share.
     """
     size = sum(map(len, nodes))
     lanes = _lane_count(algorithm, nodes)
@@ -145,14 +134,14 @@ def _inter_node_stage(
     node_places = places_by_node(ranks, nodes)
 
     def locate(rank_to_find: int) -> tuple[int, int]:
-        """Return the number of a rank's node, and the rank's index within that node."""
+        """Return the index of a rank's node, and the rank's index within that node."""
         place = ranks.index(rank_to_find)
         return next(
             (node_index, places.index(place)) for node_index, places in enumerate(node_places) if place in places
         )
 
     def reduce_scatter(group: Sequence[int], me: int, span: Span) -> Rounds:
-        """Yield the rounds that reduce a rank's slice of the vector across the nodes; none if it has no slice."""
+        """Yield the rounds that reduce a rank's lane across the nodes; none if it has no lane."""
         node_index, local_rank = locate(group[me])
         if local_rank >= lanes:
             return Span(span.lo, span.lo)

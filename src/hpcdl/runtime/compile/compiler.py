@@ -77,27 +77,23 @@ def compile_call(
     spared: Mapping[int, str] | None = None,
     long_segments: bool = False,
 ) -> Code:
-    """Choose a collective's algorithm, and return the instructions for the rank at `position` in the topology.
+    """Choose a call's algorithm, and compile it for the rank at `position`. Raise ValueError or TypeError if invalid.
 
-    Raises ValueError or TypeError for an invalid call. Before a call the ranks exchange messages to verify that they
-    all make the same one. Short data may travel inside those, except in a `persistent` collective, which verifies only
-    once. `spared` is for load balancing in the pipelined all-reduce: it lists the nodes that are to do none of the
-    additions, each with its reason, "slow" or "late". `long_segments` is for a call that `may_take_long_segments`.
+    A `persistent` plan has no check to carry short data. `spared` gives each spared node's reason, "slow" or "late".
+    `long_segments` is for a call that `may_take_long_segments`.
     """
     signature.check(position.rank, position.size)
     call = signature.in_bytes(position.size)  # a type that is only copied, such as a record, is treated as bytes
     n = sum(call.counts.sent) if call.collective == "alltoallv" else prod(call.common_shape)
-    # The algorithm that the user asked for (None for auto), and its name for that verification.
     named_algorithm, compared_name = requested_algorithm(call, position)
-    # Only `radix`, the algorithm for short arrays, can carry its data in those messages.
+    # Only `radix` can carry its data in the check.
     is_short = (named_algorithm is None or named_algorithm.writer is Writer.RADIX) and can_piggyback(call, position, n)
     algorithm = choose_algorithm(named_algorithm, call, position, n * ITEMSIZES[call.dtype], is_short=is_short)
     code = Code(
         call, position, n, compared_name, algorithm, is_short, persistent, spared or {}, Script(call.dtype, call.op)
     )
     code.long_segments = long_segments
-    # Generate the instructions. `Relayed` wraps an algorithm whose messages carry compressed data, and has its own code
-    # generator.
+    # For `ring` and most other schedules the writer is `write_messages`.
     if isinstance(call.algorithm, relay.Relayed):
         assert isinstance(algorithm, Algorithm)
         relay.write(code.script, call, algorithm, n, position.rank, position.size)
@@ -116,7 +112,7 @@ def may_take_long_segments(code: Code) -> bool:
 
 
 def write_messages(code: Code) -> None:
-    """Append a collective's point-to-point messages and additions to `code.script`, by its algorithm's schedule.
+    """Write a collective's messages and additions to `code.script`, by its algorithm's schedule.
 
     On the host, a built-in algorithm starts its sends before the local copy of the input, so that the two overlap.
     """
@@ -132,10 +128,7 @@ def write_messages(code: Code) -> None:
 
 
 def write_stream(code: Code) -> None:
-    """Compile `stream`, the algorithm that exchanges and adds the vector in pipelined segments, into MPI messages.
-
-    With one rank per node, a long all-reduce also times its peers, so that later calls can relieve slow nodes.
-    """
+    """Write `stream`, which reduces the vector in pipelined segments. With one rank per node it can spare slow ones."""
     if code.position.size == len(code.position.nodes):
         _enable_rebalancing(code, [*range(code.position.size)], code.n)
     write_messages(code)
@@ -174,16 +167,16 @@ def write_hierarchy(code: Code) -> None:
 
 
 def write_shared(code: Code) -> None:
-    """Compile a collective whose ranks are all on one node into shared-memory instructions, in `code.routine`."""
+    """Write a collective whose ranks are all on one node as a routine."""
     code.routine = routine_of(code.call, code.position, code.n)
     code.in_memory = True
 
 
 def write_radix(code: Code) -> None:
-    """Compile `radix`, the algorithm for short arrays that sends one combined message per peer and round.
+    """Write `radix`, the algorithm for short arrays, which sends one combined message per peer and round.
 
-    Data that fits is piggybacked (`code.cargo`) on the messages that verify that all ranks make the same call.
-    Persistent and longer calls send separate messages, and longer ones use no shared memory.
+    Data that fits becomes the check's cargo. Persistent and longer calls send separate messages, and longer ones use no
+    shared memory.
     """
     call = code.call
     position = code.position
@@ -228,7 +221,7 @@ def write_native(code: Code) -> None:
 
 
 def write_nccl(code: Code) -> None:
-    """Compile a call for which NCCL was requested; this emits nothing where NCCL's own collective does the work.
+    """Write a call for which NCCL was requested: nothing, where NCCL's own collective does the work.
 
     Gathers, scatters, all-to-alls and calls on a single rank instead become direct sends, receives and copies.
     """
@@ -255,15 +248,10 @@ def _reordered_algorithm(code: Code) -> Algorithm:
 
 
 def _rank_schedule(code: Code) -> RankSchedule:
-    """Return this rank's part of the call's algorithm: the index ranges that it sends and receives in each round.
-
-    `call.edges` are the boundaries of the ranks' parts of the vector, if these are uneven.
-    """
+    """Return this rank's rounds of the call's algorithm, with no share for spared nodes."""
     call = code.call
     position = code.position
-    algorithm = _reordered_algorithm(code)  # the algorithm for all ranks, reordered to suit the network's switches
-    # In earlier calls the ranks may have voted that some nodes are slow or late. Those have a share of 0 and the others
-    # of 1, so that only the others get a part of the vector to add.
+    algorithm = _reordered_algorithm(code)
     if code.ballot and code.ballot.shares:
         algorithm = with_shares(algorithm, code.ballot.shares)
     ranks = range(position.size)
@@ -272,12 +260,7 @@ def _rank_schedule(code: Code) -> RankSchedule:
 
 
 def _write_rounds(code: Code, vectors: Vectors) -> None:
-    """Translate this rank's part of the algorithm into Isend, Irecv, wait and add instructions, to be run later.
-
-    They are appended to the list `code.script`. `_rank_schedule` gives the index ranges that this rank exchanges in
-    each round, `_schedule_of` the algorithm itself, for its properties, and `_pacing` the length of messages. `vectors`
-    says where the input and the result lie. The divisor turns sums into means.
-    """
+    """Translate this rank's rounds into the script's sends, receives, waits and additions."""
     rank = code.position.rank
     size = code.position.size
     divisor = divisor_of(code.call, rank, size)
@@ -287,12 +270,10 @@ def _write_rounds(code: Code, vectors: Vectors) -> None:
 
 
 def _try_write_for_gpus(code: Code, vectors: Vectors) -> bool:
-    """Append instructions to `code.script` that start all messages of a round at once, if that suits this GPU call.
+    """Write rounds that start all their messages at once, if that suits this GPU call. Return whether it did.
 
-    Return whether it did; if not, the caller generates the usual ones, which receive and add a few segments at a time.
-    It always suits NCCL. Over MPI, with 3 to `PEERS` ranks (the limit on simultaneous peers), it suits two cases. Sums
-    in rank order (`ordered`) on one node can then add all of a round's terms in one kernel. And 16-bit floats that are
-    added in float32 (`widens`) would otherwise take many small passes, each of which drains the GPU's pipeline.
+    It always suits NCCL. Over MPI, with 3 to PEERS ranks, it suits sums in rank order on one node, which then take one
+    GPU kernel per round, and 16-bit floats, whose many small passes would each drain the GPU's pipeline.
     """
     call = code.call
     rank = code.position.rank
@@ -334,11 +315,7 @@ def _copy_input_to_result(code: Code) -> Vectors:
 
 
 def _enable_rebalancing(code: Code, group: list[int], length: int) -> None:
-    """Enable load balancing between nodes (`code.ballot`) if the call is a long enough all-reduce in host memory.
-
-    The ranks of `group`, which reduce `length` elements together, then time each other's messages, so that later calls
-    can give slow or late ones nothing to add.
-    """
+    """Give a long host all-reduce a ballot among the ranks of `group`, so that later calls can spare slow nodes."""
     call = code.call
     position = code.position
     if (
@@ -351,19 +328,13 @@ def _enable_rebalancing(code: Code, group: list[int], length: int) -> None:
 
 
 def _lane_bytes(code: Code) -> int:
-    """Return the bytes of the vector, or of the slice that each rank of a node exchanges in a two-level algorithm."""
+    """Return the bytes of the vector, or of one lane in a two-level algorithm."""
     lanes = min(code.position.shape.sizes) if code.algorithm.all_lanes else 1
     return code.n * code.script.itemsize // lanes
 
 
 def _pacing(code: Code) -> Pacing:
-    """Return the options for cutting the call's data into messages and pipelining them.
-
-    They are: whether the arrays are on a GPU; the segment length, set only for host arrays on several nodes; whether
-    finished sums may be sent back while terms still arrive; the state of load balancing between nodes (`ballot`); the
-    peers whose messages may be compressed losslessly; and whether the network is RDMA. `position` is this rank's place
-    in the topology.
-    """
+    """Return the options for cutting the call's data into messages and pipelining them."""
     call = code.call
     position = code.position
     segment_bytes = None
@@ -375,7 +346,7 @@ def _pacing(code: Code) -> Pacing:
             segment_bytes = TCP_EAGER_BYTES
         elif code.long_segments:
             segment_bytes = segments.LONG_SEGMENT_BYTES
-        # Only `stream`, as the algorithm between nodes (`flat`), compresses, and only for peers on other nodes.
+        # Only `stream` compresses, and only for peers on other nodes.
         elif code.algorithm.flat.writer is Writer.STREAM and call.dtype in CODED_TYPES:
             coded_peers = {*range(position.size)} - {*position.node}
     mirrored = call.collective == "allreduce"  # the sums return along the paths by which their terms came

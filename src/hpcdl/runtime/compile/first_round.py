@@ -1,7 +1,7 @@
 """A short all-reduce by a named algorithm sends its first round between nodes in the check, which so costs no round.
 
 That round is the *opening*: all that leaves a node before anything has reached it. Only a node's first rank takes part
-in the check, so it forms those messages from its node's inputs, with the schedule's sums, and hands on those that
+in the check, so it forms those messages from its node's inputs, with the schedule's sums, and passes on those that
 arrive. They wait in scratch until the verdict. Then each rank runs its script without them.
 """
 
@@ -250,12 +250,11 @@ def _without_piggybacked(
 ) -> Iterator[Line]:
     """Yield `lines` without the first sends to and receives from each peer, which have travelled in the check.
 
-    `riders` has an entry for each of those: for a receive the place of its data, from which it is copied in place of
-    the wait. The other messages are renumbered from `first`, and all offsets into the scratch are raised by `start`.
+    For each such receive, `piggybacked` has the place of its data, and a copy from there replaces the wait. The other
+    messages are renumbered from `first_number`, and the scratch is shifted by `scratch_offset`.
     """
 
     def shifted(operand: Operand) -> Operand:
-        """Return the operand with its offset raised by `start` if it lies in the scratch."""
         buffer, lo, wide = operand
         return (buffer, lo + scratch_offset, wide) if buffer == SCRATCH else operand
 

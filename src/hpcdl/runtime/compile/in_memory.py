@@ -2,6 +2,7 @@
 
 Private arrays pass chunk by chunk through the ranks' slots, which stay in the cache. Arrays that lie in node-shared
 memory are summed in place. Either way numbers are added in the order of the ranks, so all ranks get the same bits.
+Rank r's slot is the buffer `~r`.
 No routine writes to a caller's array before its first barrier, which it passes only if all ranks make the same call.
 """
 
@@ -44,11 +45,7 @@ class NodeWriter:
     """Writes the routines of rank `me` among the `size` ranks of a node, for elements of one type."""
 
     def __init__(self, me: int, size: int, slot_bytes: int, dtype: str, op: str | None, *, native: bool = True) -> None:
-        """Prepare to write the shared-memory collectives of rank `me` among a node's `size` ranks.
-
-        Data passes in chunks through each rank's slot, a shared buffer of `slot_bytes`. Chunks are longer without the
-        `native` C kernel, where each instruction costs more.
-        """
+        """Choose the chunk lengths. They are longer for the kernel's Python twin, where each instruction costs more."""
         self._native = native
         chunk_bytes = CHUNK_BYTES * (1 if native else 8)
         self.me = me
@@ -66,7 +63,7 @@ class NodeWriter:
         self._higher_slots = slots[me + 1 :]
 
     def allreduce(self, n: int, source: Region, target: Region, divisor: int) -> NodeRoutine:
-        """Return this rank's shared-memory instructions for an all-reduce of n elements.
+        """Return the routine of an all-reduce of n elements.
 
         If the vector is short, or there are two ranks, each rank usually adds up all of it, which saves a barrier.
         """
@@ -78,22 +75,18 @@ class NodeWriter:
         return self._routine(moves, self._chunk, n)
 
     def reduce(self, n: int, root: int, source: Region, target: Region, divisor: int) -> NodeRoutine:
-        """Return the shared-memory instructions after which the root has the sum of all ranks' n elements."""
+        """Return the routine after which the root has the sum of all ranks' n elements."""
         if self._should_split(n):
             return self._split_reduction(n, source, target if self.me == root else None, divisor)
         return self.reduce_scatter(self.all_at(root, n), source, target, divisor)
 
     def reduce_scatter(self, spans: Sequence[Span], source: Region, target: Region, divisor: int = 1) -> NodeRoutine:
-        """Return the shared-memory instructions after which each rank r has the sum of `spans[r]` over all ranks."""
+        """Return the routine after which each rank r has the sum of `spans[r]` over all ranks."""
         moves = self._reduce_scatter_moves(spans, source, target.at(spans[self.me].lo), divisor)
         return self._routine(moves, self._peer_chunk, max([hi - lo for lo, hi in spans]))
 
     def scan(self, n: int, term_count: int, source: Region, target: Region, divisor: int) -> NodeRoutine:
-        """Return the shared-memory instructions of a prefix reduction (scan) of n elements.
-
-        Each rank publishes its input for the later ranks. After a barrier, this one reduces the inputs of the first
-        `ranks` ranks into `target`, divided by `divisor`.
-        """
+        """Return the routine of a scan, in which this rank reduces the inputs of the first `term_count` ranks."""
         mine = source.at(0)
         moves: list[Instruction] = [Move(self._slot, (mine,), n if self._higher_slots else 0), BARRIER]
         if term_count:
@@ -101,10 +94,9 @@ class NodeWriter:
         return self._routine(moves, self._chunk, n)
 
     def allgather(self, spans: Sequence[Span], source: Region, target: Region) -> NodeRoutine:
-        """Return the shared-memory instructions after which each rank has every rank's span.
+        """Return the routine after which each rank has every rank's span.
 
-        Each copies its span to its slot (buffer `~rank`), and the others' from theirs. Two ranks with long spans also
-        get a variant that copies straight between their arrays.
+        Two ranks with long spans also get a variant that copies straight between their arrays.
         """
         (lo, hi), lengths = spans[self.me], [hi - lo for lo, hi in spans]
         longest, mine = max(lengths), source.at(lo)
@@ -128,11 +120,10 @@ class NodeWriter:
     def pairwise(
         self, sent: Sequence[Piece], received: Sequence[Piece], longest: int, *, push: bool = False
     ) -> NodeRoutine:
-        """Return the shared-memory instructions that send `sent[r]` to each rank r, and receive `received[r]` from it.
+        """Return the routine that sends `sent[r]` to each rank r, and receives `received[r]` from it.
 
-        Pieces, of at most `longest` elements, pass through the sender's slot (buffer `~rank`). Two ranks with long
-        pieces also get a variant that copies straight between their arrays: by the sender if `push`, else by the
-        receiver.
+        Pieces of at most `longest` elements pass through the sender's slot. Two ranks with long pieces also get a
+        variant that copies straight between their arrays: by the sender if `push`, else by the receiver.
         """
         me = self.me
         cell_bytes = self._cell_bytes(longest)
@@ -159,10 +150,9 @@ class NodeWriter:
     def in_place(
         self, span: Span, total: Region, divisor: int = 1, *, add: bool = True, copy: bool = True
     ) -> NodeRoutine:
-        """Return instructions that work directly on the arrays of all ranks, which lie in shared memory.
+        """Return a routine that works directly on all ranks' arrays in shared memory, the buffers from MORE on.
 
-        With `add` they sum the span `mine` of all arrays into `total`; with `copy` they copy that to the other arrays.
-        Rank r's array is the buffer `MORE + r`.
+        With `add` it sums their `span` into `total`; with `copy` it copies that to the other arrays.
         """
         arrays = tuple((MORE + rank, span.lo * self._itemsize, NOT_WIDENED) for rank in range(self.size))
         tile = TILE_BYTES * (1 if self._native else 32) // self._itemsize
@@ -184,10 +174,7 @@ class NodeWriter:
         return n * self._itemsize > WHOLE_BYTES and (self.size > 2 or (not self._native and self._dtype in HALVES))
 
     def _split_reduction(self, n: int, source: Region, target: Region | None, divisor: int) -> NodeRoutine:
-        """Return a reduction in which each rank adds up one part of the vector in its shared slot (buffer `~rank`).
-
-        After a barrier, ranks with a `target` copy all parts to it.
-        """
+        """Return a reduction in which each rank adds up one share in its slot, and those with a `target` copy all."""
         spans = cut(Span(0, n), self.size)
         moves = [*self._reduce_scatter_moves(spans, source, (~self.me, 0, NOT_WIDENED), divisor), BARRIER]
         if target is not None:
@@ -198,10 +185,7 @@ class NodeWriter:
     def _reduce_scatter_moves(
         self, spans: Sequence[Span], source: Region, total: Operand, divisor: int
     ) -> list[Instruction]:
-        """Return the instructions of a reduce-scatter in shared memory, which leave this rank's sum at `total`.
-
-        Each rank copies the others' spans to its slot (buffer `~rank`), and after a barrier adds up its own span.
-        """
+        """Return instructions that copy the peers' spans to this rank's slot, and then sum its own into `total`."""
         me = self.me
         cell_bytes = self._cell_bytes(max([hi - lo for lo, hi in spans]))
         moves = [
@@ -220,11 +204,10 @@ class NodeWriter:
         local_moves: list[Move],
         longest: int,
     ) -> NodeRoutine:
-        """Return the instructions by which two processes copy straight between their arrays, with no staging buffer.
+        """Return the routine by which two processes publish their arrays' addresses, and copy straight between them.
 
-        Each publishes its arrays' addresses in shared memory. This rank then writes the first `push` elements of `sent`
-        into its peer, and reads all of `received` but the first `pushed`, which the peer writes. The `local` copies run
-        before that.
+        This rank writes the first `push_length` elements of `sent` into its peer. It reads all of `received` but the
+        first `peer_push_length`, which the peer writes.
         """
         my_slot, peer_slot = ~self.me, ~(1 - self.me)
         source, target = (Region(*place[:2], self._itemsize) for place, _ in (sent, received))
@@ -240,7 +223,7 @@ class NodeWriter:
         return self._routine(moves, longest, longest)
 
     def _cell_bytes(self, longest: int) -> int:
-        """Return the bytes of a shared buffer to set aside for each peer, for pieces of up to `longest` elements."""
+        """Return the bytes of a slot to set aside for each peer, for pieces of up to `longest` elements."""
         return whole_lines(min(self._peer_chunk, longest) * self._itemsize)
 
     def _copy_mode(self, length: int) -> int:
@@ -248,7 +231,7 @@ class NodeWriter:
         return PREFETCH if length * self._itemsize >= PREFETCH_BYTES else PLAIN
 
     def _ordered_terms(self, mine: Operand, offset: int) -> tuple[Operand, ...]:
-        """Return a sum's operands in rank order: `mine`, and what is at `offset` in each other rank's shared buffer."""
+        """Return a sum's operands in rank order: `mine`, and what is at `offset` in each other rank's slot."""
         terms = [(~rank, offset, NOT_WIDENED) for rank in range(self.size)]
         terms[self.me] = mine
         return tuple(terms)

@@ -1,4 +1,4 @@
-"""Join a rank's compiled code with the consistency check, into the lines of one program for the kernel."""
+"""Join a rank's compiled code with the check, into the lines of one program for the kernel."""
 
 from __future__ import annotations
 
@@ -15,10 +15,9 @@ from hpcdl.tuning.model import HOST, WHOLE_BYTES
 
 
 def may_skip_check(code: Code) -> bool:
-    """Return whether HPCDL_CHECK=0 may omit the handshake that verifies that all ranks make the same call.
+    """Return whether HPCDL_CHECK=0 may omit the check: for short host arrays without counts, where it costs messages.
 
-    It may for short host arrays without per-rank counts, where the handshake would cost messages. Other calls need it
-    to learn in what kind of memory the other ranks' arrays lie.
+    Other calls need it to learn in what kind of memory the other ranks' arrays lie.
     """
     call = code.call
     is_short = code.n * code.script.itemsize <= WHOLE_BYTES
@@ -26,19 +25,15 @@ def may_skip_check(code: Code) -> bool:
 
 
 def without_check(script: Script, prologue: Sequence[Line] = ()) -> Listing:
-    """Return an executable program that does not verify that all ranks make the same call.
-
-    It runs the instructions `first`, then the script's, with each message started as early as it can.
-    """
+    """Return a program without the check: the `prologue`, then the pipelined script."""
     return _listing(script, [*prologue, *pipelined(script)], script.scratch_bytes, 0)
 
 
 def with_check(code: Code, *, compare: bool = True, switch: Sequence[Line] = ()) -> Listing:
-    """Return a call's executable program: a handshake that verifies that all ranks make the same call, then its work.
+    """Return a call's program: the check, which may carry short data or the first round, then the script.
 
-    Short data, or the first round, is piggybacked on the handshake. Without `compare` the handshake sends nothing, and
-    only keeps overlapping calls in order. A load-balanced all-reduce (`ballot`) also runs `switch`: instructions that
-    may jump to a variant of the program in which slow or late nodes add nothing.
+    Without `compare` the check sends nothing, and only keeps overlapping calls in order. In a call with a ballot, the
+    lines `switch` may jump to a variant of the program with spared nodes.
     """
     script, check, ballot, holds_node = code.script, code.position.check, code.ballot, code.in_memory
     # The check has ended before the script begins, or else the script has left it room. So they share the scratch.
@@ -70,5 +65,5 @@ def on_a_fast_link(code: Code) -> Code:
 
 
 def _listing(script: Script, lines: list[Line], scratch_bytes: int, check_messages: int) -> Listing:
-    """Return a kernel program with the script's type and reduction. Its first `checks` messages compare the calls."""
+    """Return a program with the script's type and reduction, whose first `check_messages` belong to the check."""
     return Listing(lines, script.dtype, kernel_op(script.op), script.sent_bytes, scratch_bytes, check_messages)

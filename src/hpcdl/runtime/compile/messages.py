@@ -66,21 +66,19 @@ def write(
     divisor: int = 1,
     pacing: Pacing = Pacing(),  # noqa: B008
 ) -> None:
-    """Append a rank's sends, receives and additions: the rounds that reduce, then those that distribute the result.
+    """Append a rank's schedule to its script: the rounds that reduce, then those that distribute the result.
 
-    They go to `script`, the rank's list of instructions. The `schedule` has the `reducing` rounds, the index range
-    whose sums this rank then holds (`finished`), and the distributing rounds (`handing`). `vectors` locates the input
-    and the result. Finished sums are divided by `divisor`, and `pacing` sets the segment length. In a pipelined
-    all-reduce (`mirrored`) the two phases overlap: finished segments are sent back while later ones still arrive.
+    Finished sums are divided by `divisor`. In a streamed all-reduce the two phases overlap: finished segments are sent
+    back while later ones still arrive.
     """
     finished = schedule.finished
     sums_region = vectors.target
-    is_streamed = algorithm.flat.writer is Writer.STREAM  # it, or its inter-node level, is the pipelined `stream`
+    is_streamed = algorithm.flat.writer is Writer.STREAM  # itself, or its inter-node level
     mirrored = is_streamed and pacing.mirrored
     max_message_bytes = min(MESSAGE_BYTES, pacing.segment_bytes or MESSAGE_BYTES)
     if vectors.n * script.itemsize > (pacing.segment_bytes or inf):
         script.ahead = script.ahead or AHEAD  # pipeline the segments: post a message up to this many rounds early
-    # Split rounds with very many peers into batches, to bound the open requests; but not a user's (`own`) algorithm.
+    # Batches bound the open requests. A user's algorithm keeps its rounds.
     if not algorithm.own:
         distributing = _in_batches(schedule.handing, rank, size) if mirrored else schedule.handing
         schedule = RankSchedule(_in_batches(schedule.reducing, rank, size), finished, distributing)
@@ -138,10 +136,9 @@ def _touches(line: Line, buffer: int, span: Span) -> bool:
 def _in_batches(rounds: Iterable[Round], rank: int, size: int) -> list[Round]:
     """Split each round of more than 2 * PEERS steps into batches, by the distance from sender to receiver.
 
-    The batches bound the MPI requests and the scratch in use at once: at most PEERS peers in each direction. Both ends
-    of a message see the same distance, and take the short ones first, so there is no deadlock. Nor does the result
-    change: in such rounds the built-in algorithms already add the received data in order of distance, and no addition
-    modifies data that a later batch sends.
+    Both ends of a message see the same distance, and take the short ones first, so there is no deadlock. Nor does the
+    result change: the built-in algorithms already add in order of distance, and no addition modifies data that a later
+    batch sends.
     """
     batched: list[Round] = []
     for steps in rounds:
@@ -184,8 +181,7 @@ def post_round(
 ) -> range:
     """Append a round's Irecvs, then its Isends, for these (peer, piece) pairs. Return the messages' numbers.
 
-    A piece is a place in a buffer and a length in elements. Long ones are cut into messages of `longest_bytes`, by
-    default MESSAGE_BYTES. Nothing is sent now: `script` is a list of instructions, and the numbers are for its `wait`.
+    Long pieces are cut into messages of `longest_bytes`, by default MESSAGE_BYTES.
     """
     script.begin_round()
     longest = max(1, (longest_bytes or MESSAGE_BYTES) // script.itemsize)
@@ -199,7 +195,6 @@ def post_bytes(script: Script, sent: Mapping[int, Span], received: Mapping[int, 
     """Append a round that sends and receives these byte ranges of the scratch, by peer. Return the message numbers."""
 
     def as_pieces(spans: Mapping[int, Span]) -> list[tuple[int, Piece]]:
-        """Convert each peer's byte range of the scratch to an operand and a length in elements."""
         return [(peer, ((SCRATCH, span.lo, NOT_WIDENED), span.size // script.itemsize)) for peer, span in spans.items()]
 
     return post_round(script, as_pieces(sent), as_pieces(received))

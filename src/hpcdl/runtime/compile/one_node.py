@@ -23,7 +23,7 @@ def node_writer(call: Signature, position: Position) -> NodeWriter:
 
 
 def routine_of(call: Signature, position: Position, n: int) -> NodeRoutine:
-    """Return this rank's shared-memory instructions for a call on n elements, where all ranks are on one node."""
+    """Return this rank's routine for a call on n elements, where all ranks are on one node."""
     collective = call.collective
     rank = position.rank
     size = position.size

@@ -25,26 +25,24 @@ class _LastUses:
     """For each byte of a buffer, the number of lines that must have run before its last use is over."""
 
     def __init__(self) -> None:
-        """Track after which instruction each byte range of a buffer is free, to tell how early a message may start."""
         self._edges, self._free_after = [0], [0]
 
     def record(self, lo: int, hi: int, after: int) -> None:
-        """Record that bytes `lo` to `hi` are in use until `after` instructions have run, later than any use so far."""
+        """Record that bytes `lo` to `hi` are in use until `after` lines have run, later than any use so far."""
         first = bisect_left(self._edges, lo)
         last = bisect_right(self._edges, hi)
         self._free_after[first:last] = after, self._free_after[last - 1]
         self._edges[first:last] = lo, hi
 
     def latest(self, lo: int, hi: int) -> int:
-        """Return how many instructions must have run before bytes `lo` to `hi` of the buffer are no longer in use."""
+        """Return how many lines must have run before bytes `lo` to `hi` are no longer in use."""
         return max(self._free_after[bisect_right(self._edges, lo) - 1 : bisect_left(self._edges, hi)])
 
 
 def pipelined(script: Script, check_messages: int = 0, check: Sequence[Line] = ()) -> list[Line]:
-    """Return `check`, then the script's instructions, reordered so that each message starts as early as it can.
+    """Return the lines of the `check`, then the script's, reordered so that each message starts as early as it can.
 
-    `check` is the handshake, of `first` messages, that verifies that all ranks make the same call; only messages in
-    `script.early` may precede it. Nothing moves if the look-ahead `script.ahead` is 0, nor within the ranges in
+    Only messages in `script.early` may precede the check. Nothing moves if `script.ahead` is 0, nor within
     `script.lockstep`.
     """
     if not script.ahead:
@@ -63,12 +61,12 @@ def pipelined(script: Script, check_messages: int = 0, check: Sequence[Line] = (
 
 
 def _renumbered(lines: list[Line], offset: int) -> list[Line]:
-    """Return the instructions with `first` added to the message numbers in their waits."""
+    """Return the lines with `offset` added to the message numbers in their waits."""
     if not offset:
         return lines
 
     def shifted(messages: Sequence[int]) -> Sequence[int]:
-        """Return the numbers plus `first`. The range of a wide round stays a range."""
+        """Return the numbers plus `offset`. The range of a wide round stays a range."""
         if isinstance(messages, range):
             return range(offset + messages.start, offset + messages.stop)
         return [offset + message for message in messages]
@@ -79,10 +77,9 @@ def _renumbered(lines: list[Line], offset: int) -> list[Line]:
 def _pipeline_section(
     script: Script, section: list[Line], earlier_messages: int, check_messages: int, check: Sequence[Line]
 ) -> list[Line]:
-    """Return the instructions of `section` with each send and receive moved up to where its bytes are ready.
+    """Return the lines of `check` and `section`, with each send and receive moved up to where its bytes are ready.
 
-    The instructions `check` come first, preceded only by messages in `script.early` that depend on nothing. Messages
-    are renumbered from `first + before`: the number in `check` plus that in earlier sections.
+    The messages are renumbered after those of the check and of earlier sections.
     """
     fixed_lines, starts = _earliest_starts(script, section, earlier_messages)
     lines, waits = list[Line](), dict[int, Line]()
@@ -111,8 +108,8 @@ def _earliest_starts(
 ) -> tuple[list[Line | int], dict[int, list[tuple[int, Post]]]]:
     """Find how early each send and receive of `section` can start without racing with another use of its bytes.
 
-    Return the other instructions in order, an int standing for the wait for that message; and a map from a position
-    among them to the messages that can start there. Message numbers begin at `earlier`.
+    Return the other lines in order, an int standing for the wait for that message; and for each position among them,
+    the messages that can start there.
     """
     fixed_lines = list[Line | int]()
     starts = defaultdict[int, list[tuple[int, Post]]](list)

@@ -19,10 +19,9 @@ _WHOLE_X = {itemsize: Region(X, 0, itemsize) for itemsize in ITEMSIZES.values()}
 
 
 def regions_of(call: Signature, n: int, rank: int, size: int) -> tuple[Region, Region]:
-    """Return the input's and the output's `Region`, which maps an index of the whole vector to a byte of a buffer.
+    """Return the regions of this rank's input and output, for a vector of n elements. In place they are the same.
 
-    The vector has `n` elements. An all-gather's input and a reduce-scatter's output hold only this rank's share, so
-    their origin is shifted. An in-place call has one region for both.
+    An all-gather's input and a reduce-scatter's output hold only this rank's share, so their origin is shifted.
     """
     itemsize = ITEMSIZES[call.dtype]
     source = _WHOLE_X[itemsize]
@@ -35,11 +34,7 @@ def regions_of(call: Signature, n: int, rank: int, size: int) -> tuple[Region, R
 
 
 def vectors_of(call: Signature, n: int, rank: int, size: int) -> Vectors:
-    """Return the buffers and offsets of a rank's input and output, in a collective on a vector of `n` elements.
-
-    The last field, `held`, is the index range in which sums that this rank computes may be stored in its output. It is
-    empty on a non-root of a reduce, and only the rank's shard for a reduce-scatter into a separate `out`.
-    """
+    """Return the regions of this rank's input and output, and the span of sums that the output has room for."""
     # In an exclusive scan rank r computes the sum over ranks 0 to r for rank r+1, and receives its own result from r-1.
     keeps_result = call.collective != "exscan" and (call.collective != "reduce" or rank == call.root)
     held = Span(0, n if keeps_result else 0)
@@ -80,11 +75,7 @@ def pieces_by_peer(call: Signature, n: int, rank: int, size: int) -> tuple[dict[
 
 
 def pieces_of(call: Signature, n: int, rank: int, size: int) -> tuple[list[Piece], list[Piece], int]:
-    """Return what this rank sends to each rank, what it receives from each, and the longest piece between any two.
-
-    A piece is a location and a length. Pieces lie one after the other in x and out, unless the counts are `listed`:
-    then each is a separate buffer.
-    """
+    """Return the pieces that this rank sends to each rank, those it receives, and the longest between any two ranks."""
     itemsize = ITEMSIZES[call.dtype]
 
     def consecutive(buffer: int, lengths: Sequence[int]) -> list[Piece]:
@@ -129,7 +120,7 @@ def _as_global_vector(call: Signature, n: int, size: int) -> tuple[str, int, int
 
 
 def is_short(call: Signature, n: int, node_sizes: tuple[int, ...]) -> bool:
-    """Return whether the data fits into the messages that compare the ranks' calls, on nodes of these sizes."""
+    """Return whether the call's data fits into the messages of the check."""
     (collective, length, part_length) = _as_global_vector(call, n, sum(node_sizes))
     itemsize = ITEMSIZES[call.dtype]
     return short.is_short(
@@ -138,10 +129,9 @@ def is_short(call: Signature, n: int, node_sizes: tuple[int, ...]) -> bool:
 
 
 def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSchedule, Placement]:
-    """Return the call's schedule with one combined message per peer and round (`radix`), and this rank's data layout.
+    """Return the call's `radix` schedule, and where the spans of its global vector lie in this rank's arrays.
 
-    The schedule addresses one global vector; the layout maps its ranges to this rank's input and output arrays. An
-    all-to-all has a row of that vector for each rank, and a scan becomes an all-gather followed by a local sum.
+    An all-to-all has a row of that vector for each rank, and a scan becomes an all-gather and a local sum.
     """
     size, itemsize = sum(map(len, nodes)), ITEMSIZES[call.dtype]
     collective, length, part_length = _as_global_vector(call, n, size)

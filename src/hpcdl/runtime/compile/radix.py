@@ -1,5 +1,6 @@
 """Compile a `RadixSchedule`: its rounds inside a node become routines, and a round's spans for a peer one message.
 
+A node's first rank, its leader, talks to the other nodes. Rank r's slot is the buffer `~r`.
 Nothing is copied before it has to be. A rank keeps a list of where its elements are, as terms that are yet to be added.
 """
 
@@ -45,10 +46,7 @@ class Placement(NamedTuple):
 
 
 def write(script: Script, cargo: Cargo) -> None:
-    """Append a compiled `radix` collective to the script: collect in the node, exchange between nodes, hand out.
-
-    This is for a call whose data (`cargo`) does not travel in the messages that compare the ranks' calls.
-    """
+    """Append a `radix` collective as separate messages, for a call whose cargo does not travel in the check."""
     if cargo.inward:
         script.in_node(cargo.inward, INWARD)
     for packing, sent, received in cargo.legs:
@@ -60,7 +58,7 @@ def write(script: Script, cargo: Cargo) -> None:
 
 
 class CargoBuilder:
-    """Builds one rank's `Cargo` from a radix schedule. Messages arrive in `inboxes`, or else in new scratch."""
+    """Builds one rank's `Cargo`. A peer's message arrives at its offset in `inboxes`, or else in new scratch."""
 
     def __init__(
         self,
@@ -70,11 +68,6 @@ class CargoBuilder:
         placement: Placement,
         inboxes: Mapping[int, int] | None,
     ) -> None:
-        """Set up the compiler of one rank's part of a collective that sends one combined message per peer and round.
-
-        It tracks where each range of the data lies, starting from the caller's arrays (`placement`), to copy only when
-        needed. A peer's message arrives at its scratch offset in `inboxes`, or in new scratch if that is None.
-        """
         assert schedule.nodes is not None
         self._script, self._schedule, self._rank, self._inboxes = script, schedule, rank, inboxes
         self._node = next(node for node in schedule.nodes if rank in node)
@@ -90,11 +83,7 @@ class CargoBuilder:
         """The places in the scratch that have room for a header before them."""
 
     def cargo(self) -> Cargo:
-        """Compile and return this rank's instructions for the three phases of a collective.
-
-        A node's first rank collects its node's data in shared memory, exchanges messages with the other nodes, and
-        distributes the result within its node.
-        """
+        """Compile the three phases: collect at the node's leader, exchange between the nodes, and distribute."""
         inward = self._inward_routine() if len(self._node) > 1 else None
         legs = [self._compile_leg(steps) for steps in self._schedule.between(self._rank)]
         if len(self._node) > 1:
@@ -130,10 +119,7 @@ class CargoBuilder:
             script.lines += moves
 
     def _inward_routine(self) -> NodeRoutine:
-        """Return the instructions by which a node's ranks pass their data to its first rank, in shared memory.
-
-        The others copy to their slots (buffer `~rank`). After a barrier the first copies or adds that into its scratch.
-        """
+        """Return the routine by which a node's ranks pass their data through their slots into the leader's scratch."""
         steps = self._schedule.inward(self._rank)
         if self._rank != self._node[0]:
             places = self._pack_layout([step.span for step in steps], ~self._node.index(self._rank), 0, wide=False)
@@ -181,10 +167,7 @@ class CargoBuilder:
         return Leg(moves, sent, received)
 
     def _outward_routine(self) -> NodeRoutine:
-        """Return the instructions by which a node's first rank hands out the result through its shared slot, `~0`.
-
-        After a barrier, each rank copies its part to the caller's array.
-        """
+        """Return the routine by which the leader's result reaches the arrays of its node's ranks, through its slot."""
         places = self._pack_layout(self._schedule.wanted(self._node[1:]), ~0, 0, wide=False)
         is_leader, divisor = self._rank == self._node[0], self._divisor
         publishing = self._moves_into(places, divisor) if is_leader else []
@@ -194,10 +177,7 @@ class CargoBuilder:
         return self._routine([*publishing, BARRIER, *self._result_moves(divisor)])
 
     def _result_moves(self, divisor: int) -> list[Move]:
-        """Return the last copies and sums, which write the caller's output array, divided by `divisor`.
-
-        For a scan they instead add up the gathered inputs of the ranks that contribute to this rank's prefix.
-        """
+        """Return the moves that write the caller's output, divided by `divisor`; for a scan, the sum of its prefix."""
         if self._prefix is None:
             return self._moves_into(self._wanted, divisor)
         term_count, n, target = self._prefix
@@ -212,7 +192,7 @@ class CargoBuilder:
         return [*moves, Move(target.at(0), terms, n, term_count if self._script.op == "mean" else 1)]
 
     def _record_arrivals(self, arrivals: Mapping[int, list[tuple[Span, Region]]]) -> None:
-        """Record where the peers' data has arrived: as new ranges or, in a reduction, as operands yet to be added."""
+        """Record where the peers' data has arrived: as new spans or, in a reduction, as terms yet to be added."""
         if not self._is_reduction:
             self._contents = sorted(
                 self._contents + [Terms(span, (region,)) for arrived in arrivals.values() for span, region in arrived]
@@ -230,10 +210,7 @@ class CargoBuilder:
         ]
 
     def _sum_into_scratch(self, spans: Sequence[Span]) -> list[Move]:
-        """Return instructions that pack this rank's data for `spans` into new scratch, adding up any pending operands.
-
-        From then on that scratch is recorded as the only data that the rank holds.
-        """
+        """Return moves that pack the spans into new scratch, adding pending terms. The rank then holds only those."""
         places = self._pack_layout(spans, SCRATCH, self._reserve_message(spans), wide=self._sends_float32)
         moves = self._moves_into(places)
         self._contents = [Terms(span, (region,)) for span, region in places]
@@ -264,10 +241,7 @@ class CargoBuilder:
             yield Terms(piece, self._contents[index].terms)
 
     def _pack_layout(self, spans: Iterable[Span], buffer: int, lo: int, *, wide: bool) -> list[tuple[Span, Region]]:
-        """Lay the spans out one after the other from byte `lo` of a buffer, and return each with its region.
-
-        With `wide` the elements are float32 partial sums of 16-bit floats.
-        """
+        """Lay the spans out one after the other from byte `lo` of a buffer, and return each with its region."""
         itemsize, places = 4 if wide else self._script.itemsize, []
         for span in spans:
             places.append((span, Region(buffer, lo - span.lo * itemsize, itemsize, wide)))
@@ -286,13 +260,12 @@ class CargoBuilder:
         return lo
 
     def _routine(self, instructions: Sequence[Instruction]) -> NodeRoutine:
-        """Wrap shared-memory instructions as a routine that runs them once, without cutting the data into chunks."""
+        """Wrap instructions as a routine that runs them once, without cutting the data into chunks."""
         longest = max((instruction.length for instruction in instructions if type(instruction) is Move), default=1)
         return NodeRoutine(instructions, self._script.dtype, kernel_op(self._script.op), longest, 1)
 
 
 def _spans_by_peer(steps: Iterable[tuple[int, Span]]) -> dict[int, list[Span]]:
-    """Group the spans of a round's steps by their peer."""
     spans = defaultdict(list)
     for peer, span in steps:
         spans[peer].append(span)

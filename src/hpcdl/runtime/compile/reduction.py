@@ -2,7 +2,7 @@
 
 Nothing is copied in advance. The first addition to an element reads the source, and the last one divides, rounds and
 writes the result. For that the writer cuts the vector into intervals at the ends of all messages, and notes for each
-where its newest value is and how many more messages will use it.
+the storage of its newest value and how many more messages will use it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from hpcdl.kernel.instructions import Operand
 from hpcdl.runtime.compile.script import Region, Script
 
 Storage = TypeVar("Storage")
-"""How a subclass names the place of a value."""
+"""How a subclass names what holds a value: the input, partial sums or the result."""
 CutRound: TypeAlias = Sequence[tuple[Step, list[Span]]]
 """The steps of a round, each with the pieces in which it travels."""
 
@@ -33,10 +33,7 @@ class Stripe(NamedTuple):
     """The most elements of a message."""
 
     def cut(self, span: Span) -> list[Span]:
-        """Return the part of a span that lies in this stripe, in pieces of at most `longest` elements.
-
-        The vector's blocks are dealt out in turn to `stripes` stripes, of which this is the one with `number`.
-        """
+        """Return the part of a span that lies in this stripe, in pieces of at most `longest` elements."""
         if self.stripes == 1:
             return [span] if 0 < span.size <= self.longest else [*segments(span, self.longest)]
         period = self.block * self.stripes
@@ -48,10 +45,6 @@ class ReductionWriter(ABC, Generic[Storage]):
     """Appends a rank's reducing rounds to a script. Its terms are at `source`, and its finished sums go to `final`."""
 
     def __init__(self, script: Script, source: Storage, final: Region, rank: int, divisor: int) -> None:
-        """Set up the translation of one rank's reduction schedule into sends, receives and additions in `script`.
-
-        They read the rank's input at `source`, and leave the finished sums, divided by `divisor`, in `final`.
-        """
         self._script = script
         self._source_storage = source
         self._final = final
@@ -60,12 +53,7 @@ class ReductionWriter(ABC, Generic[Storage]):
         self._adds_in_float32 = widens(script.dtype, script.op)
 
     def write_stripe(self, reducing: Iterable[Round], finished: Span, stripe: Stripe) -> None:
-        """Append the sends, receives and additions that reduce one stripe (every k-th block) of the vector.
-
-        The stripe is cut into intervals at the ends of all messages. For each interval the writer tracks where its
-        newest value lies and how many messages still use it, so that the last addition can write straight into the
-        result. Whatever of this rank's span `finished` is not there by the end is copied there.
-        """
+        """Append the rounds that reduce one stripe of the vector, and leave its part of `finished` in the result."""
         rounds = [[(step, stripe.cut(step.span)) for step in steps] for steps in reducing]
         pieces = [piece for steps in rounds for _, pieces in steps for piece in pieces]
         results = stripe.cut(finished)
@@ -90,34 +78,21 @@ class ReductionWriter(ABC, Generic[Storage]):
 
     @abstractmethod
     def _write_round(self, steps: CutRound) -> None:
-        """Append the sends, receives, waits and additions of one round of a reduction.
-
-        `steps` pairs each transfer with the index ranges of its messages. An implementation must wait for all of them,
-        and record with `_note_use` where each range's newest value lies.
-        """
+        """Append one round's sends, receives and additions. Wait for all its messages, and `_record_use` of each."""
 
     @abstractmethod
     def _operand(self, storage: Storage, element: int) -> Operand:
-        """Return the buffer and byte offset of the vector's element with this index, in the storage `where`.
-
-        Each subclass has its own way to name the storage that holds a value: the input, partial sums or the result.
-        """
+        """Return where the vector's element with this index lies in a storage."""
 
     def _interval_indices(self, piece: Span) -> range:
-        """Return the indices of the intervals that make up `piece`, an index range of the vector being reduced.
-
-        The vector is cut into intervals at `_edges`, the ends of all messages, so that each interval's state is
-        uniform.
-        """
+        """Return the indices of the intervals that make up a piece of the vector."""
         return range(self._edge_index[piece.lo], self._edge_index[piece.hi])
 
     def _uniform_runs(self, piece: Span, uses: int = -1) -> list[tuple[Span, Storage | None, bool]]:
-        """Split an index range of the vector into stretches whose current values lie in one buffer.
+        """Split a piece into runs of intervals in the same state, and return (span, storage, is_last) for each.
 
-        Return (stretch, buffer, is_last) for each. A caller that is about to add k received messages passes `uses=k`.
-        Then is_last says that no other message touches the stretch afterwards and that it is part of this rank's
-        result, so the sum can go straight to the output. Other callers leave -1, which matches no count. The state is
-        kept per interval: the elements between two consecutive message boundaries (`edges`).
+        A caller that is about to add k messages passes `uses=k`. Then is_last says that no other message touches the
+        run afterwards and that it is part of this rank's result, so the sum can go straight to the output.
         """
         first = self._edge_index[piece.lo]
         end = self._edge_index[piece.hi]
@@ -134,11 +109,9 @@ class ReductionWriter(ABC, Generic[Storage]):
         return [(Span(edges[intervals[0]], edges[intervals[-1] + 1]), *state) for intervals, state in runs]
 
     def _record_use(self, piece: Span, storage: Storage | None, uses: int = 1) -> None:
-        """Record that `uses` messages have sent or added to an index range, and that its newest value is at `where`.
+        """Record that `uses` messages have sent or added to a piece, and which storage has its newest value.
 
-        This is compile-time bookkeeping of a reduction: `_uses` counts the messages still to come for each interval of
-        the vector. The location is dropped for elements that no later message needs and that are not part of the
-        result.
+        The storage is forgotten for intervals that neither a later message nor the result needs.
         """
         for interval in self._interval_indices(piece):
             self._uses_left[interval] -= uses

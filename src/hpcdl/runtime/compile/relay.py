@@ -31,18 +31,12 @@ class Relayed:
 
 
 def relayed(algorithm: str | Callable[..., Any]) -> Any:
-    """Wrap an algorithm to request that compressed data follow its message pattern without conversion to float32.
-
-    Names that have no fixed message pattern, such as "auto" and "native", are returned unchanged.
-    """
+    """Wrap an algorithm as `Relayed`. Names without a schedule, such as "auto" and "native", are returned unchanged."""
     return algorithm if algorithm in UNSCHEDULED else Relayed(algorithm)
 
 
 def write(script: Script, call: Signature, algorithm: Algorithm, n: int, rank: int, size: int) -> None:
-    """Append a rank's part in a collective of compressed data, which is never converted to float32 for sending.
-
-    Its n elements follow the messages of an all-reduce schedule.
-    """
+    """Append a rank's part in a collective of n compressed elements, along the messages of an all-reduce schedule."""
     if call.collective in ("allreduce", "reduce_scatter"):
         assert call.op == "sum" and call.out is None
         _write_reduction(script, call.collective, algorithm, n, rank, size)

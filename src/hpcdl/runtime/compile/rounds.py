@@ -40,11 +40,10 @@ def write(
     node: Collection[int],
     message_bytes: int | None = None,
 ) -> None:
-    """Append a rank's schedule for a GPU: the rounds that reduce, then those that spread the result.
+    """Append a rank's schedule for a GPU: the rounds that reduce, then those that distribute the result.
 
     `node` holds the ranks of its node. MPI's messages are cut at `message_bytes`. Without it they are NCCL's: whole,
-    and aligned as far as possible. A long vector is reduced in stripes (every k-th block at a time) to bound the
-    scratch.
+    and aligned as far as possible.
     """
     finished, final = schedule.finished, vectors.target
     longest = message_bytes or max(1, 4 * script.itemsize * vectors.n)
@@ -141,11 +140,7 @@ class WholeRoundWriter(ReductionWriter[Region]):
         ordered: bool,
         alignment: int,
     ) -> None:
-        """Prepare to write reducing rounds for a GPU, each of which starts all its messages at once.
-
-        Partial sums of 16-bit floats travel as float32, except with the `input_only_peers`, which exchange no sums.
-        With `ordered`, operands are added in rank order.
-        """
+        """With `ordered`, terms are added in rank order."""
         super().__init__(script, vectors.source, final, rank, divisor)
         self._source, self._input_only_peers, self._ordered = vectors.source, input_only_peers, ordered
         self.itemsize = 4 if self._adds_in_float32 else script.itemsize
@@ -163,7 +158,6 @@ class WholeRoundWriter(ReductionWriter[Region]):
         self._release([*self._allocated])
 
     def _operand(self, storage: Region, element: int) -> Operand:
-        """Return the buffer and the byte of an element in a region."""
         return storage.at(element)
 
     def _write_round(self, steps: CutRound) -> None:
@@ -282,9 +276,7 @@ class _ScratchRegion(Region):
     __hash__ = object.__hash__
 
     def __eq__(self, other: object) -> bool:
-        """Compare by identity, as two scratch regions with equal fields may hold different elements."""
         return self is other
 
     def __ne__(self, other: object) -> bool:
-        """Compare by identity: two scratch regions differ even if their fields are equal."""
         return self is not other

@@ -31,10 +31,7 @@ class Region(NamedTuple):
     """Whether it holds float32 sums of 16-bit floats."""
 
     def at(self, element: int) -> Operand:
-        """Return the operand for an element of the vector: its buffer, its byte offset, and whether it is float32.
-
-        The flag `wide` is set only for partial sums of 16-bit floats, which are kept in float32.
-        """
+        """Return the operand for an element of the vector: (buffer, byte offset, wide)."""
         return self.buffer, self.origin + element * self.itemsize, self.wide
 
 
@@ -58,11 +55,10 @@ class Script:
     """The lines that a rank executes in order. Writers append to it, and it counts their scratch and messages."""
 
     def __init__(self, dtype: str, op: str | None) -> None:
-        """Start an empty list of one rank's sends, receives, waits and sums, for this element type and reduction."""
         self.dtype = dtype
         self.op = op
         self.itemsize = ITEMSIZES[dtype]
-        self.lines: list[Line] = []  # the instructions, in order
+        self.lines: list[Line] = []
         self.rounds: set[int] = set()
         """The numbers of the messages with which a round begins."""
         self.ahead = 0
@@ -72,36 +68,28 @@ class Script:
         self.lockstep: list[tuple[int, int]] = []
         """The start and the end, alternately, of each section that is not pipelined: (line index, message number)."""
         self.early: set[int] = set()
-        """The messages that may be posted before the ranks have verified that they make the same call. The sender and
-        the receiver must both list such a message."""
+        """The messages that may be posted before the check has ended. The sender and the receiver must both list
+        one."""
         self.watched: dict[int, int] = {}
         """The messages whose arrival is timed to find slow nodes, each with the scratch offset for its time."""
         self.messages = self.scratch_bytes = self.sent_bytes = self._waits = 0
 
     @property
     def length(self) -> int:
-        """The number of instructions in the executable program, where a wait for k messages becomes k instructions.
-
-        Each message is waited for exactly once, so the `_waits` entries of `lines` become `messages` instructions.
-        """
+        """The number of lines once loaded into the kernel, where a wait for k messages becomes k lines."""
         return len(self.lines) - self._waits + self.messages
 
     def reserve(self, length: int, *, first: int = 0, wide: bool = False) -> Region:
-        """Reserve a scratch region for `length` elements of the vector, from index `first` on, and return it.
-
-        With `wide` they are float32 partial sums of 16-bit floats, of 4 bytes each.
-        """
+        """Reserve a scratch region for `length` elements of the vector, from index `first` on, and return it."""
         itemsize = 4 if wide else self.itemsize
         start = self.scratch_bytes
         self.scratch_bytes += whole_lines(length * itemsize)
         return Region(SCRATCH, start - first * itemsize, itemsize, wide)
 
     def begin_round(self) -> None:
-        """Mark in this list of instructions that the next message begins a new round of the algorithm.
+        """Mark that the next message begins a round. All earlier messages must have been waited for.
 
-        All earlier messages must have been waited for. Two later passes read the marks. One moves each Isend and Irecv
-        up the list, by a limited number of rounds, so that rounds overlap. The other sizes the pinned memory of GPU
-        transfers by the largest round.
+        The marks limit how early pipeline.py starts a message, and size the pinned memory of GPU transfers.
         """
         self.rounds.add(self.messages)
 
@@ -113,11 +101,7 @@ class Script:
         self.lockstep.append((len(self.lines), self.messages))
 
     def post(self, kind: type[Post], place: Operand, length: int, peer: int, *, codable: bool = False) -> int:
-        """Append an Isend or Irecv of `length` elements at `place`, and return the message's number.
-
-        An element has 4 bytes if `place` holds float32 partial sums of 16-bit floats. If the message is `codable`, the
-        sender may compress it losslessly.
-        """
+        """Append an Isend or Irecv, and return its number. The sender may compress a `codable` one losslessly."""
         buffer, lo, wide = place
         nbytes = length * (4 if wide else self.itemsize)
         coded_as = ("float32" if wide else self.dtype) if codable else ""
@@ -127,11 +111,7 @@ class Script:
         return self.messages - 1
 
     def post_all(self, kind: type[Post], pieces: Iterable[tuple[int, Piece]], longest: int) -> None:
-        """Append an Isend or Irecv of each peer's piece, cut into messages of at most `longest` elements.
-
-        A piece is ((buffer, byte offset, _), length in elements). Its elements must have the collective's type, and not
-        be the float32 partial sums of 16-bit floats. The counts of messages and of sent bytes are updated too.
-        """
+        """Append an Isend or Irecv of each peer's piece, in messages of up to `longest` elements. None may be wide."""
         lines = self.lines
         lines_before = len(self.lines)
         itemsize = self.itemsize
@@ -157,18 +137,17 @@ class Script:
     def move(
         self, target: Operand, sources: tuple[Operand, ...], length: int, divisor: int = 1, how: int = PLAIN
     ) -> None:
-        """Append an instruction that copies one source, or reduces several, into `target`, and divides by `divisor`.
+        """Append a copy of one source, or a reduction of several, into `target`, unless it would change nothing.
 
-        Each is a place in a buffer, and has `length` elements. `how` selects the C kernel's way of copying, such as
-        with prefetching. Nothing is appended if it would change nothing.
+        The result is divided by `divisor`. `how` selects the kernel's way of copying, such as with prefetching.
         """
         if length and (sources != (target,) or divisor != 1):
             self.lines.append(Move(target, sources, length, divisor, how))
 
     def in_node(self, routine: NodeRoutine, queue: int = OUTWARD) -> None:
-        """Append instructions that start `routine`, a shared-memory step among the node's ranks, and wait for its end.
+        """Append lines that start a routine and wait for its end.
 
-        `queue` tells whether it is ordered with the steps before (INWARD) or after (OUTWARD) the inter-node messages.
+        `queue` orders it with the routines before (INWARD) or after (OUTWARD) the messages between nodes.
         """
         self.lines += [InNode(routine, queue), Join()]
 

@@ -20,10 +20,9 @@ from hpcdl.tuning.model import HOST
 
 
 def requested_algorithm(call: Signature, position: Position) -> tuple[Entry | None, str]:
-    """Return the algorithm that the caller has named, None for `auto`, and the name by which the ranks compare it.
+    """Return the algorithm that the caller has named, None for `auto`, and its name in the check.
 
-    Raises ValueError or UnsupportedArrayError if it cannot serve the call. `Relayed` wraps an all-reduce algorithm
-    whose messages carry compressed data.
+    Raise ValueError or UnsupportedArrayError if it cannot serve the call.
     """
     name = call.algorithm
     size = position.size
@@ -35,8 +34,6 @@ def requested_algorithm(call: Signature, position: Position) -> tuple[Entry | No
             call._replace(collective="allreduce", algorithm=name.algorithm), position
         )
         return entry, f"{compared_name}, relayed"
-    # UNSCHEDULED are the algorithms that are not defined by rounds of messages, such as shared, native and nccl.
-    # PAIRWISE are the gathers, scatters and all-to-alls, which only a few algorithms support.
     entry = UNSCHEDULED.get(name) or (FLAT.get(name) if call.collective in PAIRWISE else None)
     if call.collective in PAIRWISE and not (entry and entry.pairwise):
         raise ValueError(f"the algorithm of {call.collective} must be auto, shared, radix or direct, got {name!r}")
@@ -47,24 +44,20 @@ def requested_algorithm(call: Signature, position: Position) -> tuple[Entry | No
     algorithm = collectives.find(name, size, call.collective, nodes)
     if not algorithm.own:
         return algorithm, algorithm.name
-    # A user's function (`own`) is verified here. Its digest distinguishes it from another of the same name.
+    # A user's function is verified here. Its digest distinguishes it from another of the same name.
     return algorithm, f"{algorithm.name} ({collectives.proved(algorithm, size, call.collective, nodes)})"
 
 
 def choose_algorithm(named: Entry | None, call: Signature, position: Position, nbytes: int, *, is_short: bool) -> Entry:
     """Return the algorithm to run: the one that the caller `named`, or else the best for this size and topology.
 
-    A request for the shared-memory algorithm (`Writer.SHARED`) is overridden if shared memory cannot be used.
-    `is_short` says that the data fits into the messages by which the ranks verify that they make the same call. FLAT
-    and UNSCHEDULED are tables of algorithms by name: those defined as rounds of messages that ignore node boundaries,
-    and those with an implementation of their own.
+    A request for `shared` is overridden if shared memory cannot be used. `is_short` data fits into the check.
     """
     in_memory = shares_memory(call, position)
     is_pairwise = call.collective in PAIRWISE  # a gather, scatter or all-to-all
     if named is not None and (in_memory or named.writer is not Writer.SHARED):
         return named
-    # On one node use shared memory. But if the cluster has been benchmarked (`table`), let the timings decide below;
-    # they do not cover gathers, scatters and all-to-alls.
+    # On one node use shared memory, unless a tuning table decides. It does not cover the pairwise collectives.
     if in_memory and len(position.nodes) == 1 and (position.table is None or is_pairwise):
         return UNSCHEDULED["shared"]
     if is_pairwise:
@@ -76,17 +69,15 @@ def choose_algorithm(named: Entry | None, call: Signature, position: Position, n
 
 
 def shares_memory(call: Signature, position: Position) -> bool:
-    """Return whether the call's data can pass through the shared memory of each node.
+    """Return whether the call's data can pass through each node's shared memory.
 
-    `position` describes the communicator's layout. Some node must have several ranks with shared memory set up between
-    them (`has_queues`). Its use for data must not have been turned off, by HPCDL_SHARED=0 or because it ran out
-    (`memory`). And the arrays must be in host memory.
+    Some node must have several ranks with queues, and HPCDL_SHARED=0 or a full /dev/shm must not rule it out.
     """
     return position.has_queues and position.memory and call.kind in HOST
 
 
 def can_piggyback(call: Signature, position: Position, n: int) -> bool:
-    """Return whether the call's n elements can travel inside the messages by which the ranks compare their calls."""
+    """Return whether the call's n elements can travel in the messages of the check."""
     if position.checks_in_memory or call.kind not in HOST or (position.has_queues and not position.memory):
         return False
     return fits_the_check(call, n, position.check.sizes)

@@ -39,18 +39,15 @@ class Preferred(str):
 
 @lru_cache(maxsize=64)
 def writer_named(algorithm: Any) -> Writer | None:
-    """Return the kind of code generator for "native", "nccl" and the other built-in names with no message schedule.
-
-    Return None for any other algorithm.
-    """
+    """Return the writer of a built-in algorithm without a schedule, such as "native" or "nccl"; else None."""
     entry = UNSCHEDULED.get(algorithm) if isinstance(algorithm, str) else None
     return entry.writer if entry else None
 
 
 def preferred(name: str, requested: Any) -> str:
-    """Return the algorithm `name` for an internal collective, tagged `Preferred` if the user `asked` for auto or nccl.
+    """Return `name` for an internal collective, as `Preferred` if the user has requested auto or nccl.
 
-    The tag allows NCCL to carry its GPU messages, as for auto; by default a name that the user gave does not.
+    NCCL may then carry its GPU messages, which by default it does not for a name that the user gave.
     """
     return Preferred(name) if requested == AUTO or writer_named(requested) is Writer.NCCL else name
 
@@ -122,7 +119,6 @@ class Signature(NamedTuple):
         counts = self.counts
 
         def scaled(lengths: Sequence[int]) -> tuple[int, ...]:
-            """Convert lengths in elements to bytes."""
             return tuple(length * itemsize for length in lengths)
 
         if self.collective == "allgather":  # a rank's share is of whole elements

@@ -62,21 +62,15 @@ class StreamWriter:
     """Writes one rank's part of `stream`. Its terms are read from `source`, and its sums are written to `final`."""
 
     def __init__(self, script: Script, source: Region, final: Region, rank: int, divisor: int, pacing: Pacing) -> None:
-        """Prepare to write a rank's part of `stream`, a segmented reduction from `source` to `final`.
-
-        Sums are divided by `divisor`. The ballot in `pacing` times the peers, so that later calls can avoid slow ones.
-        """
         self._script, self._source, self._final, self._rank = script, source, final, rank
         self._divisor, self._pacing, self._ballot = divisor, pacing, pacing.ballot
 
     def write(
         self, reducing: Sequence[Round], my_share: Span, distributing: Sequence[Round], longest_bytes: int
     ) -> None:
-        """Append a pipelined reduction: for each segment, exchange the inputs, add up `mine`, and exchange the sums.
+        """Append a pipelined reduction: for each segment, exchange the terms, add them, and exchange the sums.
 
-        `reducing` and `handing` are the batches of messages for inputs and for sums; `handing` may be empty. Sums
-        follow a few segments after the inputs, and later still between the adding ranks while they wait for a late
-        node.
+        `reducing` and `distributing` are the batches of messages for terms and for sums; the second may be empty.
         """
         script, ballot = self._script, self._ballot
         spans = [my_share, *(step.span for steps in reducing for step in steps if isinstance(step, Send))]
@@ -107,11 +101,9 @@ class StreamWriter:
                     self._exchange_sums(steps, earlier)
 
     def _choose_segments(self, share_lengths: Sequence[int], longest_bytes: int) -> tuple[int, int]:
-        """Choose the segment length of a pipelined reduction, and reserve a ring buffer for arriving segments.
+        """Choose the segment length, and reserve a ring of slots for arriving segments.
 
-        `parts` are the lengths that the ranks add up. Return how many segments after its inputs a sum is sent:
-        normally, and between the adding ranks while they run ahead of a late node. With load balancing (`ballot`), the
-        scratch has the same size whichever nodes are relieved of adding.
+        Return by how many segments a sum follows its terms: normally, and between owners that start before a late node.
         """
         script, ballot, itemsize, devices = self._script, self._ballot, self._source.itemsize, self._pacing.devices
         rank_count = len(ballot.group) if ballot else len(share_lengths)
@@ -135,7 +127,7 @@ class StreamWriter:
         return window, early_window
 
     def _slot(self, peer: int, segment: int) -> Operand:
-        """Return the scratch, in a ring of buffers, in which a peer's input for segment `number` arrives."""
+        """Return the slot of the scratch in which a peer's term for this segment arrives."""
         place = segment % self._depth * len(self._senders) + self._senders[peer]
         return SCRATCH, self._slots_offset + place * self._slot_bytes, self._source.wide
 
@@ -144,10 +136,9 @@ class StreamWriter:
         return self._script.post(kind, place, length, peer, codable=peer in self._pacing.coded_peers)
 
     def _exchange_terms(self, steps: Round, segment: int) -> None:
-        """Append the round that sends each peer segment `number` of the input it adds up, and receives this rank's.
+        """Append the round that sends each owner this segment of its terms, and receives this rank's.
 
-        With load balancing (`_ballot`), some arrivals are timed. If a node is known to be late, messages between the
-        others may start before all ranks have confirmed that they make the same call.
+        With a ballot, some arrivals are timed. If a node is late, the others' messages may start before the check ends.
         """
         script, posted = self._script, []
         script.begin_round()
@@ -165,10 +156,10 @@ class StreamWriter:
         script.wait(posted)
 
     def _add(self, piece: Span, segment: int) -> None:
-        """Append the additions of all ranks' inputs for segment `number`, in rank order, into `piece` of the result.
+        """Append the additions of all ranks' terms for a segment, in rank order, into `piece` of the result.
 
-        The target may alias this rank's input, so the lower ranks are first summed in scratch, which spares torch an
-        accumulator on a GPU. So are operands beyond the `PIECES` that one instruction takes.
+        The target may alias this rank's input, so the lower ranks are first summed in scratch, which saves torch an
+        accumulator on a GPU. So are terms beyond the PIECES that one move takes.
         """
         before = [self._slot(peer, segment) for peer in self._senders if peer < self._rank]
         after = [self._slot(peer, segment) for peer in self._senders if peer > self._rank]
@@ -181,10 +172,7 @@ class StreamWriter:
         self._script.move(self._final.at(piece.lo), tuple(terms), piece.size, self._divisor)
 
     def _exchange_sums(self, steps: Round, segment: int) -> None:
-        """Append the round in which the ranks hand out their finished sums of segment `number`.
-
-        With rebalancing (`_ballot`), the last segment also carries each rank's report on slow and late nodes.
-        """
+        """Append the round that distributes a segment's finished sums. With a ballot, the last carries the votes."""
         pieces = [(step, block(step.span, self._segment_count, segment)) for step in steps]
         sent = [(step.peer, piece) for step, piece in pieces if piece.size and isinstance(step, Send)]
         received = [(step.peer, piece) for step, piece in pieces if piece.size and not isinstance(step, Send)]

@@ -38,19 +38,14 @@ class WindowedWriter(ReductionWriter[int]):
         segment_bytes: int,
         longest_bytes: int,
     ) -> None:
-        """Set up the generation of a reduction's instructions: choose the message length and where partial sums go.
-
-        `script` gets the instructions, `vectors` locates the input and the output, and `final` is for the finished
-        sums. Data travels in messages (segments) of preferably `segment_bytes`, and at most `longest_bytes`. To save
-        scratch memory, only a few receives per peer, normally WINDOW, are posted at a time.
-        """
+        """Choose the segment length, the window, the stripes, and where partial sums are kept."""
         super().__init__(script, SOURCE, final, rank, divisor)
         self._source = vectors.source
         self._n = vectors.n
         self._is_user_defined = algorithm.own
         is_two_ranks = size == 2 and not algorithm.own  # one addition, so there are no partial sums
-        # Partial sums of 16-bit floats travel as float32. A `raw` algorithm sends only the original inputs, unless
-        # these are already sums over a node (`summed`).
+        # Partial sums of 16-bit floats travel as float32. A `raw` algorithm sends none, unless its inputs are already
+        # sums over a node.
         self._sends_float32 = self._adds_in_float32 and (vectors.summed or not (algorithm.raw or is_two_ranks))
         sent_itemsize = 4 if self._sends_float32 else script.itemsize
         self._segment = max(1, min(segment_bytes, longest_bytes) // sent_itemsize)
@@ -59,15 +54,14 @@ class WindowedWriter(ReductionWriter[int]):
         self._block = max(1, vectors.n)
         self._stripes = 1
         self._partial_sums: Region | None = None
-        # Keep partial sums in the input if it is our own intermediate sum, or in the output if that has their type and
-        # holds the whole vector. Otherwise `_partial` stays None, and they go to scratch.
+        # Keep partial sums in the input if it is an intermediate sum, or in the output if that has their type and holds
+        # the whole vector. Otherwise they go to scratch.
         if vectors.summed:
             self._partial_sums = vectors.source
         elif not self._adds_in_float32 and vectors.held.size == vectors.n:
             self._partial_sums = vectors.target
         elif self._adds_in_float32 and not is_two_ranks:
-            # Bound the float32 scratch to about one block per rank, a block being what one peer has in flight: reduce a
-            # longer vector in k passes (stripes), of which pass i takes the blocks i, i+k, i+2k, ...
+            # Bound the float32 scratch to about one block per rank, a block being what one peer has in flight.
             block = WINDOW * max(1, segment_bytes // 4)
             if vectors.n > size * block:
                 self._block = block
@@ -76,11 +70,7 @@ class WindowedWriter(ReductionWriter[int]):
         """Slots of scratch, for one segment each."""
 
     def write(self, schedule: RankSchedule) -> None:
-        """Append the reduction phase of `schedule` to the rank's instructions; it leaves the rank with its final sums.
-
-        To bound the scratch for float32 partial sums, the phase is repeated k = `_stripes` times, usually once. Pass i
-        reduces only the vector's blocks i, i+k, i+2k, ..., which are called a stripe.
-        """
+        """Append the reducing rounds of the schedule, once for each stripe."""
         received_lengths = [step.span.size for steps in schedule.reducing for step in steps if isinstance(step, Reduce)]
         self._slot_length = min(self._segment, max(received_lengths, default=0))  # elements per receive buffer
         for number in range(self._stripes):
@@ -88,18 +78,14 @@ class WindowedWriter(ReductionWriter[int]):
             self.write_stripe(schedule.reducing, schedule.finished, stripe)
 
     def _write_round(self, steps: CutRound) -> None:
-        """Append one round of a reduction: the first few receives from each peer, all sends, then waits and additions.
+        """Append one round: a window of receives from each peer, all sends, then the waits and additions.
 
-        `steps` pairs each transfer with the index ranges of its messages (segments). A `Reduce` step receives into a
-        scratch buffer (slot) and adds; a `Copy` step receives straight into the partial sums (PARTIAL). To bound the
-        scratch, only `_window` receives per peer are posted at first, and each addition frees a slot for the next.
-        Additions that would overwrite data still being sent are deferred to the end.
+        Each addition frees a slot for the next receive. Those that would overwrite data being sent are deferred.
         """
         script = self._script
         sends = [(step.peer, piece) for step, pieces in steps if isinstance(step, Send) for piece in pieces]
         being_sent = {interval for _, piece in sends for interval in self._interval_indices(piece)}
-        # A sum may be stored as soon as its term is there, unless the old values are still being sent: then it is
-        # late. The additions after it are late too, to keep their order.
+        # The additions after a deferred one are deferred too, to keep their order.
         receives = []
         is_deferred = False
         for step, pieces in steps:
@@ -129,7 +115,7 @@ class WindowedWriter(ReductionWriter[int]):
         for step, piece, _ in receives:
             if isinstance(step, Copy):
                 other_messages.append(script.post(Irecv, self._operand(PARTIAL, piece.lo), piece.size, step.peer))
-                self._record_use(piece, PARTIAL)  # record where this range's newest values now lie
+                self._record_use(piece, PARTIAL)
             elif step.peer in unwindowed or len(posted[step.peer]) < self._window:
                 receive(step.peer, piece, next(slots))
             else:
@@ -154,12 +140,10 @@ class WindowedWriter(ReductionWriter[int]):
             self._add(peer, piece, slot)
 
     def _contiguous_source(self, piece: Span) -> Operand:
-        """Return the buffer and offset from which a range of the vector can be sent as one message.
+        """Return the operand from which a piece can be sent as one message.
 
-        An element's current value is in the input (SOURCE) until something is added to it, and then in the buffer of
-        partial sums (PARTIAL); `_runs` splits the range accordingly. Send from the input if the whole range is
-        unchanged and needs no conversion to float32 (`wide` says that it is float32 already). Otherwise append copies
-        that complete the range in PARTIAL, and send from there.
+        That is the input if the whole piece is unchanged and needs no widening. Otherwise append copies that complete
+        the piece among the partial sums.
         """
         runs = self._uniform_runs(piece)
         sends_source = self._source.wide == self._sends_float32 and all(storage == SOURCE for _, storage, _ in runs)
@@ -167,18 +151,16 @@ class WindowedWriter(ReductionWriter[int]):
         for (lo, hi), storage, _ in runs:
             if storage != destination:
                 self._script.move(self._operand(destination, lo), (self._operand(storage, lo),), hi - lo)
-        self._record_use(piece, destination)  # count this send, and record where the values now lie
+        self._record_use(piece, destination)
         return self._operand(destination, piece.lo)
 
     def _add(self, peer: int, piece: Span, slot: Operand) -> None:
-        """Append the addition of a peer's message, in the receive buffer `slot`, to this rank's index range `piece`.
+        """Append the addition of a peer's message, in `slot`, to a piece of the vector.
 
-        The lower rank's term comes first, so that both ranks get the same bits. Sums go to the buffer of partial sums,
-        but an element's last one goes to the output (destination None), and for a mean is divided by the number of
-        terms. `wide` marks float32 sums of 16-bit floats.
+        The lower rank's term comes first, so that both ranks get the same bits. An element's last sum is divided and
+        goes to the result.
         """
         buffer, offset, wide = slot
-        # Take each subrange whose values lie in one buffer. `is_last`: this one message is all that its sum lacks.
         for run, storage, is_last in self._uniform_runs(piece, uses=1):
             local = self._operand(storage, run.lo)
             destination = None if is_last else PARTIAL
@@ -188,9 +170,9 @@ class WindowedWriter(ReductionWriter[int]):
             self._record_use(run, destination)
 
     def _operand(self, storage: int | None, element: int) -> Operand:
-        """Return where an element lies: in the SOURCE, among the PARTIAL sums or, for None, in the result.
+        """Return where an element lies: in the SOURCE, in the result (None), or among the PARTIAL sums.
 
-        Scratch for partial sums is reserved at first use, for one stripe (every k-th block) of the vector.
+        Scratch for one stripe of partial sums is reserved at first use.
         """
         if storage != PARTIAL:
             return (self._source if storage == SOURCE else self._final).at(element)
@@ -201,11 +183,7 @@ class WindowedWriter(ReductionWriter[int]):
         return self._partial_sums.at(element // period * self._block + element % self._block)
 
     def _free_slots(self) -> Iterator[Operand]:
-        """Yield scratch buffers without end, each for one received message: first existing ones, then new ones.
-
-        Those of earlier rounds are free, since a round adds all that it has received before it ends. Each is given by
-        the position of its element 0, and holds float32 (`wide`) if 16-bit floats travel as such.
-        """
+        """Yield slots without end: first those of earlier rounds, which have added all they received, then new ones."""
         yield from [*self._receive_slots]
         while True:
             slot = self._script.reserve(self._slot_length, wide=self._sends_float32).at(0)

@@ -43,7 +43,7 @@ def short_bytes(collective: str, position: Position) -> int:
 def carrying_check(position: Position, node: tuple[int, ...]) -> tuple[Listing, tuple[bytes, ...]]:
     """Return the check with an outbox for each message; and for each peer, whose pieces are sent by way of it.
 
-    That is a byte for each rank. The entry of this rank itself is for what it hands out in its `node`. The scratch has
+    That is a byte for each rank. The entry of this rank itself is for what it passes on in its `node`. The scratch has
     the inboxes, then a store for the node's announcements, then the outboxes.
     """
 

@@ -1,6 +1,6 @@
 """The three forms of gatherv, scatterv, allgatherv, alltoallv and alltoallw. Importing this starts MPI.
 
-The C kernel does a whole call on plain host arrays, on one node or on several, and nothing is compiled (shortcut.py).
+The kernel does a whole call on plain host arrays, on one node or on several, and nothing is compiled (shortcut.py).
 All other calls take the two steps of exchanged.py. Both paths begin with the same check, so a rank need not know which
 the others take. If any takes the two steps, or if the arguments do not fit together, the kernel moves nothing and all
 take them.

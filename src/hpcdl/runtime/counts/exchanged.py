@@ -59,10 +59,6 @@ class Pieces(ABC):
     """Counts that the call returns beside its array."""
 
     def __init__(self, channel: Channel, form: str, collective: str, x: Array, algorithm: str) -> None:
-        """Hold one rank's arguments of a collective whose ranks send unequal lengths, such as allgatherv.
-
-        `form` is "" for a blocking call, "i" for a non-blocking one, and "plan_" for a persistent plan.
-        """
         self.channel, self.form, self.collective, self.algorithm = channel, form, collective, algorithm
         self.x = storage_of(x)
 
@@ -80,14 +76,11 @@ class Pieces(ABC):
 
     @abstractmethod
     def bind_length_exchange(self) -> Bound:
-        """Return, ready to run but not yet started, the small collective that exchanges the lengths."""
+        """Bind the small collective that exchanges the lengths."""
 
     @abstractmethod
     def agreed_counts(self) -> Any:
-        """Return how much data each rank sends or receives, as the `counts` of the collective that moves it.
-
-        It is called after the ranks have exchanged their lengths, and must raise on all ranks or on none.
-        """
+        """Return the `counts` of the data transfer, after the exchange. It must raise on all ranks or on none."""
 
     def validate(self) -> None:  # noqa: B027
         """Raise ValueError if this rank's arguments do not fit what the others send."""
@@ -98,16 +91,10 @@ class Pieces(ABC):
 
     @abstractmethod
     def arrays(self) -> tuple[Array, Array]:
-        """Return the input and the result array of the data transfer, allocating the result if the caller gave none.
-
-        An array with displacements comes as views of each rank's rows, paired with a contiguous buffer for them.
-        """
+        """Return the x and out of the data transfer, allocating out if needed. One with displacements is `Parts`."""
 
     def bind(self, binder: Callable[..., Any], counts: Any) -> Any:
-        """Check this rank's arguments against the other ranks' lengths, and prepare the transfer without starting it.
-
-        `binder` looks up the compiled collective and its buffers, now or through a function that it returns.
-        """
+        """Validate this rank's arguments against the exchanged lengths, and bind the data transfer by `binder`."""
         self.validate()
         x, out = self.arrays()
         return binder(self.channel, self.collective, x, None, self.algorithm, out, self.root, counts)
@@ -135,10 +122,7 @@ class Pieces(ABC):
         return Arrays(self.channel, self.collective, *self.arrays(), self.root)
 
     def _capture_on_device(self, turn: Turn) -> Arrays:
-        """Return x and a result allocated on the communication stream, after the caller's earlier kernels (`turn`).
-
-        The result's memory is also marked as used by the caller's stream.
-        """
+        """Capture the arrays on the communication stream, in this turn, and mark out as used by the caller's stream."""
         turn.begin()
         with turn.device.on(turn.device.communication_stream()):
             arrays = self.capture()
@@ -151,10 +135,9 @@ Kind = Callable[[Channel, str, Arguments], Pieces]
 
 
 def exchange_lengths(channel: Channel, operation: Operation, form: str, kind: Kind, arguments: Arguments) -> Steps:
-    """Validate a collective's arguments, and let the ranks tell each other their lengths if any does not know them.
+    """Validate the arguments by `kind`, and exchange the lengths if a rank lacks them. Return (pieces, counts).
 
-    Return the validated arguments, which the class `kind` holds, and the ranks' counts. If any rank's arguments are
-    invalid, all ranks raise. `form` is "" for a blocking call and "plan_" for a persistent plan.
+    If any rank's arguments are invalid, all ranks raise.
     """
     try:
         pieces = kind(channel, form, arguments)
@@ -167,10 +150,7 @@ def exchange_lengths(channel: Channel, operation: Operation, form: str, kind: Ki
 
 
 def steps(channel: Channel, operation: Operation, kind: Kind, arguments: Arguments) -> Steps:
-    """Run a blocking collective with unequal lengths: exchange the lengths, move the data, and return the result.
-
-    It yields each request that it must wait for. `kind` is the collective's class, which validates the `arguments`.
-    """
+    """Run a blocking collective with unequal lengths: exchange the lengths, move the data, and return the result."""
     pieces, counts = yield from exchange_lengths(channel, operation, "", kind, arguments)
     return (yield from _blocking_transfer(operation, pieces, counts))
 
@@ -208,7 +188,6 @@ def start(channel: Channel, kind: Kind, arguments: Arguments) -> Work:
         return start_bound(channel, lambda: pieces.bind(bind_later, pieces.agreed_counts()), pieces)
 
     def start_when_open() -> Work:
-        """Record the operation and start it, now that the communicator is set up."""
         operation = begin(NAMELESS, 0, 0, None)
         return Work(_nonblocking_steps(channel, operation, pieces, get_arrays), operation, ground=channel)
 
@@ -226,10 +205,7 @@ def _nonblocking_steps(
 def _nonblocking_transfer(
     channel: Channel, operation: Operation, pieces: Pieces, get_arrays: Callable[[], Arrays]
 ) -> Steps:
-    """Move the data under the tag of the exchange of lengths, and return the result.
-
-    `taken` gives the arrays. The data goes by NCCL only if all ranks can use that.
-    """
+    """Move the data under the tag of the exchange of lengths, by NCCL if all ranks can use it. Return the result."""
     counts, number = pieces.agreed_counts(), operation[NUMBER]
 
     def prepare() -> tuple[Arrays, Execution]:
@@ -242,10 +218,7 @@ def _nonblocking_transfer(
         return compile_transfer(arrays, "device" if arrays.nccl else "mixed")
 
     def compile_transfer(arrays: Arrays, kind: str) -> tuple[Arrays, Execution]:
-        """Compile the data transfer, and return the arrays with the object that executes it.
-
-        `kind` is "device" if all ranks' arrays are on GPUs, or "mixed" for plain messages, which suit any memory.
-        """
+        """Compile the transfer for this kind of memory: "device", or "mixed" for plain messages, which suit any."""
         compiled = arrays.compile(channel, pieces.collective, None, pieces.algorithm, pieces.root, counts, kind)
         operation[ABOUT], _ = compiled.nonblocking_header
         return arrays, Execution(channel, "i", compiled, (arrays.x.host, arrays.target.host), arrays)

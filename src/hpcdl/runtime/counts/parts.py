@@ -32,7 +32,6 @@ class UserParts(UserArray):
     """`Parts` as one flat vector. With `is_read`, as for the x of a call, they are packed at once."""
 
     def __init__(self, parts: Parts, *, is_read: bool) -> None:
-        """Present several arrays as one contiguous vector. An input (`is_read`) is copied into it at once."""
         super().__init__(parts.packed, reduced=False)
         self._pairs = parts.pairs
         self.packed, self._is_copied = True, self.packed  # records with gaps are copied once more
@@ -57,7 +56,7 @@ class UserParts(UserArray):
 
 
 def as_user_array(x: Array, *, is_read: bool, writable: bool = True, reduced: bool = True) -> UserArray:
-    """Wrap an array, or several to be copied into one (`Parts`), as a flat vector. `is_read` marks an input."""
+    """Wrap an array, or `Parts`, as a flat vector. `is_read` marks an input."""
     return UserParts(x, is_read=is_read) if type(x) is Parts else UserArray(x, writable=writable, reduced=reduced)
 
 

@@ -27,7 +27,7 @@ class Rooted(Pieces):
     """The arguments of `hpcdl.gatherv` or `hpcdl.scatterv`, and the lengths that this rank knows."""
 
     def __init__(self, channel: Channel, form: str, arguments: Arguments) -> None:
-        """Validate the arguments of gatherv or scatterv, and note the lengths that this rank knows for comparison."""
+        """Validate the arguments of gatherv or scatterv, and record the lengths that this rank knows."""
         collective, x, out = arguments.collective, arguments.x, arguments.out
         super().__init__(channel, form, collective, x, arguments.algorithm)
         self._out = out
@@ -75,11 +75,11 @@ class Rooted(Pieces):
             raise ValueError(f"counts must add up to the {rows} rows of the root's x, got {list(counts)}{hint}")
 
     def bind_length_exchange(self) -> Bound:
-        """Return, ready to run, the all-reduce by which the ranks learn all lengths and detect conflicting ones."""
+        """Bind the all-reduce by which the ranks learn all lengths and detect conflicting ones."""
         return bind(self.channel, "allreduce", self._known_lengths, "max", "auto", None, 0, self._name)
 
     def agreed_counts(self) -> tuple[int, ...]:
-        """Return how many elements each rank sends to or gets from the root, once the ranks have pooled their lengths.
+        """Return how many elements each rank sends to or gets from the root.
 
         Raise MismatchError if two ranks gave different values for the same length or for the shape of a row.
         """

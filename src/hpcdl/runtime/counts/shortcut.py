@@ -1,4 +1,4 @@
-"""The C kernel's part in the calls with counts: kernel/counts.c reads their arguments, and exchange.c moves the pieces.
+"""The kernel's part in the calls with counts: kernel/counts.c reads their arguments, and exchange.c moves the pieces.
 
     start_exchange(port, route, form, arguments, patience_ns)
 

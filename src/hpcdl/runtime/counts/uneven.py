@@ -47,7 +47,7 @@ class Allgatherv(Pieces):
             )
 
     def bind_length_exchange(self) -> Bound:
-        """Return the compiled all-gather, with its arrays, by which the ranks learn each other's number of rows."""
+        """Bind the all-gather of the ranks' numbers of rows."""
         name = self.exchange_description("allgatherv", self.x, tuple(self._row), self._rows is not self._gathered_rows)
         return bind(self.channel, "allgather", self._send_buffer, None, "auto", self._gathered_rows, 0, name)
 
@@ -72,7 +72,7 @@ class Allgatherv(Pieces):
 
 
 def _others_may_shortcut(channel: Channel, arguments: Arguments) -> bool:
-    """Return whether a rank with plain arrays would take a fast path for this all-gather, on one node or on several."""
+    """Return whether a rank with plain arrays would take the shortcut for this all-gather."""
     return route_of(channel) is not None and (channel.board is not None or arguments.algorithm == AUTO)
 
 
@@ -97,7 +97,7 @@ class Alltoallv(Pieces):
         self._lengths = _LengthExchange(channel, self._sent)
 
     def bind_length_exchange(self) -> Bound:
-        """Return, ready to run, the all-to-all that tells each rank how many rows it receives from each other."""
+        """Bind the all-to-all that tells each rank how many rows it receives from each other."""
         return self._lengths.bind(self.exchange_description("alltoallv", self.x, self._row))
 
     def agreed_counts(self) -> Counts:
@@ -147,7 +147,7 @@ class Alltoallw(Pieces):
         self._lengths = _LengthExchange(channel, self._sent.lengths, self._sent.nbytes, self._sent.checksums)
 
     def bind_length_exchange(self) -> Bound:
-        """Return, ready to run, the all-to-all that tells each rank the size and type of each array it receives."""
+        """Bind the all-to-all that tells each rank the size and type of each array that it receives."""
         return self._lengths.bind(self.exchange_description("alltoallw", self.x, ()))
 
     def agreed_counts(self) -> Counts:
@@ -189,7 +189,7 @@ def exchange(
     """
 
     def bind_transfer() -> Bound:
-        """Check the receive buffers' lengths, and return the compiled all-to-all of the bytes, with its buffers."""
+        """Validate the receive buffers' lengths, and bind the all-to-all of the bytes."""
         for rank, (buffer, nbytes) in enumerate(zip(received, counts_in_bytes.received, strict=True)):
             if len(buffer) != nbytes:
                 raise ValueError(f"{call}: rank {rank} sends {nbytes} bytes, and the output for it has {len(buffer)}")
@@ -209,19 +209,16 @@ def exchange(
 
 
 class _LengthExchange:
-    """The all-to-all in which each rank learns how much it is sent. `more` are further numbers, one for each peer."""
+    """The all-to-all in which each rank learns how much it is sent, and each sender's longest piece."""
 
     def __init__(self, channel: Channel, sent: tuple[int, ...], *extras: Sequence[int]) -> None:
-        """Fill the buffer of an all-to-all that tells each peer how much it is sent, and this rank's longest piece.
-
-        Each of `more` adds one further number for each peer, such as a checksum.
-        """
+        """Fill the send buffer. Each of `extras` adds one number for each peer, such as a checksum."""
         self._channel, self._sent = channel, sent
         self._send_buffer = np.array([sent, [max(sent)] * len(sent), *extras], np.int64).T.copy()
         self._receive_buffer = np.empty_like(self._send_buffer)
 
     def bind(self, call: str) -> Bound:
-        """Return, ready to run, the all-to-all that exchanges the lengths. All ranks must give the same name `call`."""
+        """Bind the all-to-all. All ranks must give the same name `call`."""
         return bind(self._channel, "alltoall", self._send_buffer, None, "auto", self._receive_buffer, 0, call)
 
     def counts(self) -> Counts:

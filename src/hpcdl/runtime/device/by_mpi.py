@@ -40,10 +40,7 @@ class MpiTransfer:
     def __init__(
         self, script: Script, channel: Channel, device: Device, x: Vector, out: Vector, ipc_peers: Peers | None
     ) -> None:
-        """Prepare to run a rank's sends, receives and reductions (`script`) on GPU arrays, by MPI or CUDA IPC.
-
-        It allocates the scratch buffer. `peers` holds the CUDA IPC links if all ranks can use them, and is else None.
-        """
+        """Allocate the GPU scratch. `ipc_peers` is None unless all ranks can use CUDA IPC."""
         self._script = script
         self._channel = channel
         self._device = device
@@ -67,21 +64,16 @@ class MpiTransfer:
         return self._x.family.device(self._device.scratch(nbytes))
 
     def connect(self) -> Generator[Any, None, bool]:
-        """Open CUDA IPC connections to the node's other ranks, if it is usable. Return whether any is open.
-
-        `_peers` is the communicator's set of such connections, or None if this call cannot use IPC. The first call
-        opens them, and this generator yields requests to wait for until that has ended; later calls reuse them.
-        """
+        """Connect the node's other ranks by CUDA IPC at first use, if it is usable. Return whether any link is open."""
         if self._ipc_peers is not None:
             yield from self._ipc_peers.connected()
             self._ipc_links = self._ipc_peers.links
         return bool(self._ipc_links)
 
     def run(self, tag: int) -> Steps:
-        """Run this rank's messages and GPU kernels of a collective with this MPI tag, yielding when it must wait.
+        """Run the script line by line with this MPI tag. The communication stream must be current at each resumption.
 
-        Short arrays whose messages would pass through host memory anyway are reduced there instead. The communication
-        stream must be current whenever the generator is resumed.
+        Short arrays whose messages would pass through host memory anyway are reduced there instead.
         """
         script = self._script
         channel = self._channel
@@ -93,12 +85,10 @@ class MpiTransfer:
             return
         if not is_cuda_aware:
             channel.pinned.reserve(device, _staged_bytes(script, ipc_links))
-        # Queues of messages, per peer. `links` are the peers that CUDA IPC reaches.
         lanes = _Lanes(channel, device, tag, ipc_links, is_cuda_aware=is_cuda_aware)
         messages = list[DeviceMessage]()
         traffic.sent_bytes += script.sent_bytes
         try:
-            # Each instruction is an Isend or Irecv (`Post`), a copy or reduction (`Move`), or a `Wait`.
             for line in script.lines:
                 if isinstance(line, Post):
                     memory = self._kernels.memories[line.buffer]
@@ -120,15 +110,11 @@ class MpiTransfer:
 
 
 class _Lanes:
-    """The message queues of one run. All advance while one is awaited, since its peer may be waiting for another."""
+    """The lanes of one run. All advance while one is awaited, since its peer may be waiting for another."""
 
     def __init__(
         self, channel: Channel, device: Device, tag: int, ipc_links: dict[int, IpcLink], *, is_cuda_aware: bool
     ) -> None:
-        """Set up one run's queues of GPU messages (lanes), which are made for each peer at first use.
-
-        `links` are the peers that CUDA IPC reaches, and `is_cuda_aware` says whether MPI accepts device pointers.
-        """
         self._channel = channel
         self._device = device
         self._tag = tag
@@ -139,7 +125,7 @@ class _Lanes:
         self.latest_event = LatestEvent(device)
 
     def post(self, message: DeviceMessage, peer: int) -> None:
-        """Add a message to the queue for its peer and direction, which is made at first use."""
+        """Add a message to the lane for its peer and direction, which `_new_lane` makes at first use."""
         direction = None if peer in self._ipc_links else message.sends  # a CUDA IPC lane serves both
         lane = self._lanes.get((peer, direction))
         if lane is None:
@@ -148,11 +134,7 @@ class _Lanes:
         self._active[lane] = None
 
     def _new_lane(self, peer: int, *, sends: bool) -> Lane:
-        """Return a message queue for the peer: by CUDA IPC, else by CUDA-aware MPI, else through host memory.
-
-        `channel.wire` is the private duplicate of the communicator, and `channel.pinned` its pool of pinned host
-        buffers. `latest_event` lets a message wait for the kernels that precede it.
-        """
+        """Return a lane for the peer: by CUDA IPC, else by CUDA-aware MPI, else through pinned host memory."""
         channel = self._channel
         if peer in self._ipc_links:
             return IpcLane(self._ipc_links[peer], channel.wire, peer, self._tag)
@@ -162,7 +144,7 @@ class _Lanes:
         return staged_lane(self._device, channel.wire, peer, self._tag, self.latest_event, channel.pinned)
 
     def advance(self) -> bool:
-        """Advance all message queues without blocking. Return whether all messages are complete."""
+        """Advance all lanes without blocking. Return whether all messages are complete."""
         if self._active:
             with self._device.on(self._device.communication_stream()):
                 for lane in [*self._active]:
@@ -171,7 +153,7 @@ class _Lanes:
         return not self._active
 
     def is_done(self, message: DeviceMessage) -> bool:
-        """Advance all message queues, and return whether this message is complete."""
+        """Advance all lanes, and return whether this message is complete."""
         self.advance()
         if not message.done:
             os.sched_yield()  # polling is slow, and a peer may need this core
@@ -179,10 +161,7 @@ class _Lanes:
 
 
 def _staged_bytes(script: Script, ipc_links: dict[int, IpcLink]) -> int:
-    """Return the bytes of pinned host memory that a collective's largest round of GPU messages needs at once.
-
-    At most PIECES messages per peer and direction hold a buffer. Peers in `links` use CUDA IPC, and need none.
-    """
+    """Return the pinned memory that the script's largest round needs. A staged lane holds at most PIECES buffers."""
     bytes_by_round = [0]
     counts = Counter[tuple[type, int]]()
     for number, post in enumerate(line for line in script.lines if isinstance(line, Post)):

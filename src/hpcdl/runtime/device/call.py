@@ -47,12 +47,7 @@ class DeviceCall:
     """A copy of the result in host memory, for MPI_Allreduce where that cannot work on GPU memory."""
 
     def __init__(self, channel: Channel, compiled: Compiled, arrays: Arrays, turn: Turn, *, persistent: bool) -> None:
-        """Prepare a collective on GPU arrays, and allocate buffers for each transport it may use: NCCL, MPI or both.
-
-        Allocating now raises a lack of memory before the ranks check that their arguments match. `compiled` has this
-        rank's instructions and the call's description (`about`). `turn` holds a CUDA event on the caller's stream,
-        after which the collective must run. A `persistent` collective can be run repeatedly.
-        """
+        """Allocate buffers for NCCL, MPI or both: before the check, so that a lack of memory is raised on all ranks."""
         assert compiled.script is not None
         device = turn.device
         target = arrays.target
@@ -86,12 +81,12 @@ class DeviceCall:
             self._nccl_launches = _bind_launches(channel, compiled_for_kind(channel, compiled, "nccl"), arrays, turn)
         if may_use_mpi:
             self._mpi_transfer = MpiTransfer(compiled.script, channel, device, arrays.x, target, ipc_peers)
-        if compiled.writer is Writer.NATIVE:  # the algorithm is the MPI library's own MPI_Allreduce
+        if compiled.writer is Writer.NATIVE:
             self.native = self._native_reduction(compiled.script, compiled.n)
         if persistent and (arrays.x.packed or target.packed):
-            # Non-contiguous arrays have contiguous (packed) copies, made on the caller's stream. Later runs may start
-            # from other streams, so make the communication stream wait for that work now (`begin`), and `protect` the
-            # copies from early reuse, as torch's record_stream does.
+            # The packed copies were made on the caller's stream, and later runs may start from other streams. So make
+            # the communication stream wait for them now, and protect them from early reuse, as torch's record_stream
+            # does.
             turn.begin()
             for array in (arrays.x, target):
                 if array.packed:
@@ -108,11 +103,10 @@ class DeviceCall:
         return reduction
 
     def prepare(self) -> Steps:
-        """Choose the transport: NCCL if usable, else CUDA IPC, CUDA-aware MPI, or MPI through host memory.
+        """Choose the `route`: NCCL if usable, else CUDA IPC, CUDA-aware MPI, or MPI through host memory.
 
-        NCCL and IPC are connected at first use. Raise ValueError if NCCL is required but cannot be used. All ranks
-        raise it, so `in_step` marks it as leaving the communicator usable. Otherwise set `route` to the transport's
-        name, release the other one's scratch, and warn if a long array must pass through host memory.
+        Connect it at first use, and release the other transport's scratch. All ranks raise ValueError if NCCL is
+        required but unusable. Warn if a long array must be staged.
         """
         channel = self._channel
         algorithm = self._arrays.algorithm
@@ -151,11 +145,7 @@ class DeviceCall:
         return self._nccl_connection.outcome.why_unused(forced=self._is_forced or self._nccl_connection.is_forced)
 
     def run(self, tag: int) -> Steps:
-        """Return a generator that runs the collective once, by NCCL or MPI, after the caller's earlier kernels.
-
-        A `Turn` records that point on the caller's CUDA stream, so a persistent collective needs a new one for each
-        run. `_communicator` is NCCL's, or None if MPI or CUDA IPC carries the data.
-        """
+        """Return the steps that run the collective once, in its turn. A persistent plan takes a new turn each run."""
         turn = Turn(self._turn.device) if self._persistent else self._turn
         if self._nccl_comm is None:
             return turn.run(self._transfer_steps(tag, turn), self._channel.check_errors)
@@ -182,17 +172,12 @@ class DeviceCall:
             raise
 
     def _transfer_steps(self, tag: int, turn: Turn) -> Steps:
-        """Run the collective's transfers and additions by NCCL or MPI, yielding the requests to wait for.
-
-        `self.native` is set if the algorithm is MPI's own all-reduce. Its `after(steps)` first runs `steps`, and then
-        all-reduces the result array in place, or `_host_copy` if MPI cannot do that in GPU memory.
-        """
+        """Run the transfers and additions by the route that `prepare` has chosen, and store the result."""
         # Refresh the contiguous copy of a non-contiguous input. A one-off call has only just made that copy.
         if self._persistent:
             self._arrays.x.pack()
         if self._nccl_comm is not None:
-            # By NCCL, whose calls must be launched in the same order on all ranks. The `Ticket` waits for this call's
-            # place in that order, tells all ranks whether NCCL has failed on any, and calls `_launch`.
+            # All ranks must launch NCCL's calls in the same order. The ticket waits for this call's place in it.
             failed = self._nccl_comm.has_failed()
             yield from Ticket(self._channel, tag, turn.device, partial(self._launch, turn), failed=failed).launched()
         else:
@@ -210,9 +195,7 @@ class DeviceCall:
                 yield from self.native.run_after(self._then_download(steps, memory))
                 memory.upload(0, len(self._host_copy), self._host_copy)
                 yield from self._wait_for_stream()  # before the pageable memory is freed
-        self._arrays.store_device_result(
-            turn
-        )  # copy the result into the user's array, if it was computed in a temporary one
+        self._arrays.store_device_result(turn)
 
     def _launch(self, turn: Turn, any_failed: bool) -> None:
         """Launch the collective by NCCL. Raise HpcdlError if NCCL has failed here or, by `any_failed`, on any rank.

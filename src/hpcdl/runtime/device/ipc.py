@@ -1,4 +1,4 @@
-"""Decide whether a communicator uses CUDA IPC inside its nodes, and connect and check it at first use."""
+"""Decide whether a communicator uses CUDA IPC inside its nodes, and connect and test it at first use."""
 
 from __future__ import annotations
 
@@ -46,16 +46,16 @@ def switched(comm: MPI.Comm | None, on: bool) -> Iterator[None]:
 
 
 def works(comm: MPI.Comm | None) -> bool:
-    """Return whether CUDA IPC has passed its check on this communicator. All ranks get the same answer."""
+    """Return whether CUDA IPC has passed its test on this communicator. All ranks get the same answer."""
     peers = channel_of(comm).ipc
     return peers is not None and peers.usable
 
 
 def offer(channel: Channel, device: Device) -> Peers | None:
-    """Return the communicator's CUDA IPC links if this rank would use them for an array on this device, else None.
+    """Return the communicator's CUDA IPC links, perhaps unconnected, if this rank would use them on this device.
 
-    IPC must be wanted: by a measurement in progress (`ipc_switch`), by HPCDL_CUDA_IPC, or by the tuning table. It also
-    needs CuPy, a node with several ranks, and the GPU for which the links were first made. They are connected later.
+    A measurement in progress, HPCDL_CUDA_IPC or the tuning table must ask for IPC. It also needs CuPy, a node with
+    several ranks, and the GPU for which the links were first made. Otherwise return None.
     """
     is_wanted = channel.ipc_switch
     if is_wanted is None:
@@ -77,7 +77,6 @@ class Peers:
     usable = False
 
     def __init__(self, channel: Channel, device: Device) -> None:
-        """Prepare CUDA IPC links to the node's other ranks. They are not opened before `connected` is called."""
         self._channel, self.device = channel, device
         self.links: dict[int, IpcLink] = {}
         self._outboxes: dict[int, Outbox] = {}
@@ -130,7 +129,7 @@ class Peers:
             warn(f"CUDA IPC does not work on rank {channel.rank}, so all ranks use messages ({problems[0]})")
 
     def _exchange_handles(self, my_handles: dict[int, bytes]) -> Generator[Any, None, dict[int, bytes]]:
-        """Send each peer its IPC handles from `mine`, and return the handles that the peers have sent."""
+        """Send each peer its IPC handles, and return the handles that the peers have sent."""
         wire, peer_handles = self._channel.wire, {peer: bytearray(HANDLES_BYTES) for peer in my_handles}
         requests = [wire.Irecv(peer_handles[peer], peer, SETUP_TAG) for peer in my_handles]
         requests += [wire.Isend(my_handles[peer], peer, SETUP_TAG) for peer in my_handles]

@@ -26,10 +26,7 @@ class IpcLink:
     """This rank's CUDA IPC buffers and events for one peer, shared by all calls of a communicator."""
 
     def __init__(self, outbox: Outbox, inbox: Inbox, stream: Stream) -> None:
-        """Hold the CUDA IPC buffers for one peer: this rank's `outbox`, and the peer's, mapped as `inbox`.
-
-        Each has SLOTS slots, for one message each. Copies run on `stream`.
-        """
+        """Hold this rank's `outbox`, and the peer's, mapped as `inbox`. Each has SLOTS slots of one message."""
         self.outbox, self.inbox, self.stream = outbox, inbox, stream
         self.free_slots = deque(range(SLOTS))
         self.lock = threading.Lock()
@@ -37,25 +34,19 @@ class IpcLink:
         """The lanes with unfinished messages."""
 
     def fill(self, slot: int, address: int, nbytes: int) -> None:
-        """Launch a GPU copy from `address` into a slot of the CUDA IPC buffer that the peer reads.
-
-        The event recorded after it tells the peer when the data is there.
-        """
+        """Launch a copy from `address` into a slot of the outbox, and record the event that the peer waits for."""
         assert nbytes <= SLOT_BYTES
         copy(self.outbox.address + slot * SLOT_BYTES, address, nbytes, self.stream)
         runtime().eventRecord(self.outbox.filled[slot], self.stream.ptr)
 
     def drain(self, slot: int, address: int, nbytes: int) -> None:
-        """Launch a GPU copy to `address` from a slot of the peer's CUDA IPC buffer, once the peer has written it.
-
-        The event recorded after it tells the peer when it may reuse the slot.
-        """
+        """Launch a copy to `address` from a slot of the inbox once it is filled, and record the event that frees it."""
         runtime().streamWaitEvent(self.stream.ptr, self.inbox.filled[slot])
         copy(address, self.inbox.address + slot * SLOT_BYTES, nbytes, self.stream)
         runtime().eventRecord(self.outbox.drained[slot], self.stream.ptr)
 
     def reclaim(self, slot: int) -> None:
-        """Free a slot of this rank's CUDA IPC send buffer, and make the stream wait until the peer has read it."""
+        """Free a slot of the outbox, and make the stream wait until the peer has read it."""
         runtime().streamWaitEvent(self.stream.ptr, self.inbox.drained[slot])
         self.free_slots.append(slot)
 
@@ -64,10 +55,6 @@ class IpcLane:
     """The messages of one run to and from one peer, by CUDA IPC."""
 
     def __init__(self, link: IpcLink, wire: Any, peer: int, tag: int) -> None:
-        """Start empty queues of CUDA IPC messages to and from a peer.
-
-        The one-byte notes that announce and acknowledge them travel on the MPI communicator `wire`, with this tag.
-        """
         self._link, self._wire, self._peer, self._tag = link, wire, peer, tag
         self._sends: deque[DeviceMessage] = deque()
         self._receives: deque[DeviceMessage] = deque()
@@ -96,10 +83,7 @@ class IpcLane:
             return self not in self._link.lanes
 
     def _advance_locked(self) -> bool:
-        """Copy queued sends into free slots of the CUDA IPC buffer, and handle the peer's one-byte control messages.
-
-        Return whether all sends and receives are complete. The link's lock must be held.
-        """
+        """Copy queued sends into free slots, and handle the peer's notes. Return whether all messages are complete."""
         link = self._link
         while self._sends or self._receives or self._sends_by_slot:
             while self._sends and self._peer_receives and link.free_slots:
@@ -117,11 +101,7 @@ class IpcLane:
         return not self._sent_notes
 
     def _handle_note(self, note: int) -> None:
-        """Handle a one-byte control message of a CUDA IPC transfer.
-
-        It says that the peer has posted a receive, has read a slot of this rank's buffer (which completes a send), or
-        has written a slot of its own (which is then copied out, and acknowledged).
-        """
+        """Act on the peer's note: it has posted a receive, drained a slot of this rank's, or filled one of its own."""
         if note == READY:
             self._peer_receives += 1
         elif note >= DRAINED:
@@ -134,5 +114,5 @@ class IpcLane:
             received.done = True
 
     def _send_note(self, note: int) -> None:
-        """Start sending the peer a one-byte MPI message that requests, announces or acknowledges a CUDA IPC copy."""
+        """Start sending the peer a note: READY, or FILLED or DRAINED plus a slot's number."""
         self._sent_notes.append(self._wire.Isend(bytes([note]), self._peer, self._tag))

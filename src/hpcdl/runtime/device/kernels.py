@@ -58,11 +58,7 @@ class Kernels:
         scratch_bytes: int,
         allocate: Callable[[int], DeviceMemory],
     ) -> None:
-        """Allocate the GPU memory for the local copies and reductions in `script`, a rank's part of a collective.
-
-        `x` is the input and `out` the output. One call of `allocate` gets `scratch_bytes` of scratch, followed by an
-        accumulator for partial sums if some sum has too many terms for one kernel. No array is touched yet.
-        """
+        """Allocate scratch, with an accumulator if a sum has too many terms for one kernel, and load the kernels."""
         self._script = script
         self._family = x.family  # the array library: CuPy or torch
         needs = _needs_of(script, x.family)
@@ -71,7 +67,7 @@ class Kernels:
         if needs.accumulator_bytes:
             self.scratch_bytes = self._accumulator_offset + needs.accumulator_bytes
         self.memories: list[Any] = [x.device, out.device, allocate(self.scratch_bytes)]
-        """The GPU memory (`.device`) of the input, the output and the scratch: an instruction's buffers 0, 1 and 2."""
+        """The GPU memory of the script's buffers: x, out and the scratch."""
         self._divisor = None
         # A mean divides by this constant, which torch needs in GPU memory.
         if needs.divisor != 1:
@@ -162,17 +158,11 @@ class Kernels:
 
 
 def _needs_of(script: Script, family: AnyFamily) -> _Needs:
-    """Return what to allocate for a rank's instructions (`script`): an accumulator's size, and a mean's divisor.
-
-    The array library `family` adds up to `fused_terms` arrays in one kernel. A longer sum takes several, and may
-    need an accumulator. The divisor is needed in advance because torch keeps it in GPU memory. The result is cached,
-    since every call would otherwise scan the instructions.
-    """
+    """Return the script's `_Needs` for an array library. It is cached, since every call would else scan the lines."""
     try:
         return _needs[script][family]
     except KeyError:
         pass
-    # A `Move` is a local copy or reduction. Its divisor is 1 unless it ends a mean, so the maximum finds the mean's.
     moves = [line for line in script.lines if isinstance(line, Move)]
     unfused = [move for move in moves if len(move.sources) > family.fused_terms]
     longest = max((move.length for move in unfused if _needs_accumulator(move, script)), default=0)
@@ -202,7 +192,7 @@ def _needs_accumulator(move: Move, script: Script) -> bool:
 
 
 def _is_copy(move: Move) -> bool:
-    """Return whether an instruction has one source and the divisor 1, so that it only copies or converts."""
+    """Return whether a move only copies or converts."""
     return len(move.sources) == move.divisor == 1
 
 

@@ -28,7 +28,6 @@ class DeviceMessage:
     request: MPI.Request
 
     def __init__(self, memory: DeviceMemory, lo: int, hi: int, *, sends: bool) -> None:
-        """Describe a send or receive of the bytes `lo` to `hi` of some GPU memory."""
         self.memory = memory
         self.lo = lo
         self.hi = hi
@@ -36,23 +35,26 @@ class DeviceMessage:
 
 
 class Lane(Protocol):
-    """A queue of messages to or from one peer, which complete in order."""
+    """A queue of messages to or from one peer, which complete in order.
+
+    `StagedSends`, `StagedReceives` and `PointerLane` below implement it on `MpiLane`, and `IpcLane` in ipc_lane.py.
+    `_Lanes._new_lane` in by_mpi.py chooses.
+    """
 
     def post(self, message: DeviceMessage) -> None:
-        """Queue a send or receive of GPU memory, without blocking. `advance` sets its `done` when it is complete."""
+        """Queue a message without blocking: `MpiLane.post`, or `IpcLane.post`. `advance` starts it."""
 
     def advance(self) -> bool:
-        """Start and complete queued GPU sends and receives without blocking. Return whether all are complete."""
+        """Start and complete queued messages without blocking. Return whether all are complete.
+
+        On the staged route, `StagedSends.advance` and `StagedReceives.advance` reach MPI by `MpiLane._start`.
+        """
 
 
 class MpiLane:
     """The base of the lanes whose messages MPI carries."""
 
     def __init__(self, device: Device, wire: MPI.Comm, peer: int, tag: int, latest_event: LatestEvent) -> None:
-        """Start an empty queue of GPU messages to or from a peer of the MPI communicator `wire`.
-
-        `latest_event` gives the CUDA event after the kernels so far, for which a message must wait.
-        """
         self._device = device
         self._wire = wire
         self._peer = peer
@@ -95,15 +97,10 @@ class LatestEvent:
     _event: Event | None = None
 
     def __init__(self, device: Device) -> None:
-        """Track the CUDA event that follows the kernels launched so far on this device's communication stream."""
         self._device = device
 
     def event(self) -> Event:
-        """Return a CUDA event that follows the kernels launched so far on the communication stream.
-
-        The event is cached, so that consecutive messages share it. Whoever launches more kernels clears the cache by
-        `invalidate`.
-        """
+        """Return the event, which is recorded on the communication stream at the first call after `invalidate`."""
         if self._event is None:
             self._event = self._device.record(self._device.communication_stream())
         return self._event
@@ -117,7 +114,6 @@ class StagedLane(MpiLane):
     """The base of the lanes that copy each message through pinned host memory."""
 
     def __init__(self, device: Device, wire: Any, peer: int, tag: int, latest_event: LatestEvent, pool: Pool) -> None:
-        """Start an empty queue of GPU messages for one peer, which pass through pinned host buffers from `pool`."""
         super().__init__(device, wire, peer, tag, latest_event)
         self._pool = pool
         self._buffers_held = 0
@@ -135,8 +131,8 @@ class StagedLane(MpiLane):
     def _next_with_buffer(self) -> DeviceMessage | None:
         """Give the next waiting message a pinned buffer and return it. Return None if there is no message or buffer.
 
-        A queue holds at most PIECES buffers. Its first is `urgent`, and never waits for memory that other messages
-        hold: those might be waiting for this one, by way of another rank.
+        A lane's first buffer is urgent, and never waits for memory that other messages hold: those might be waiting for
+        this one, by way of another rank.
         """
         if not self._waiting or self._buffers_held == PIECES:
             return None
@@ -149,7 +145,7 @@ class StagedLane(MpiLane):
         return self._waiting.popleft()
 
     def _complete(self, message: DeviceMessage, free_after: Event | None = None) -> None:
-        """Mark a message as done, and return its pinned buffer to the pool, for reuse after the event `piece_free`."""
+        """Mark a message as done, and return its pinned buffer to the pool, for reuse after the event `free_after`."""
         self._pool.give(message.pinned, free_after)
         message.done = True
         self._buffers_held = self._buffers_held - 1
@@ -159,10 +155,7 @@ class StagedSends(StagedLane):
     """A lane that copies each message to pinned host memory, and then sends it."""
 
     def advance(self) -> bool:
-        """Copy queued GPU messages to pinned host buffers, send those copied, and free the buffers of those sent.
-
-        It never blocks, and returns whether all messages are complete.
-        """
+        """Free the buffers of sent messages, download further ones, and send those. Return whether all are complete."""
         while self._in_flight and self._in_flight[0].request.Test():
             self._complete(self._in_flight.popleft())
         while message := self._next_with_buffer():
@@ -178,10 +171,7 @@ class StagedReceives(StagedLane):
     """A lane that receives each message in pinned host memory, and then copies it to the GPU."""
 
     def advance(self) -> bool:
-        """Copy the messages that have arrived in pinned host buffers to the GPU, and start further MPI receives.
-
-        It never blocks, and returns whether all messages are complete.
-        """
+        """Upload the messages that have arrived, and start further receives. Return whether all are complete."""
         while self._in_flight and self._in_flight[0].request.Test():
             arrived = self._in_flight.popleft()
             self._launch_copy(arrived)

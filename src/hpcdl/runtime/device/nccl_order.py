@@ -28,7 +28,6 @@ class _Order:
     """This process's state in the protocol: its logical clock, and the calls that wait for their launch."""
 
     def __init__(self) -> None:
-        """Start this process's record of the order of NCCL's launches: no waiting calls, and the logical clock at 0."""
         self.lock = threading.Lock()
         self.clock = 0
         self.pending: dict[object, tuple[int, str, int]] = {}
@@ -50,11 +49,10 @@ class Ticket:
     def __init__(
         self, channel: Channel, tag: int, device: Device | None, launch: Callable[[bool], Steps | None], *, failed: bool
     ) -> None:
-        """Start to agree with the other ranks on when a collective launches, so that all use NCCL in the same order.
+        """Start the protocol. Whichever thread ends it calls `launch`, with whether NCCL has `failed` on any rank.
 
-        Whichever thread then advances this object calls `launch`, with whether NCCL has `failed` on any rank. `launch`
-        queues its kernels on the communication stream of `device`. If `device` is None it returns a generator instead,
-        which must leave no kernel running.
+        `launch` queues its kernels on the communication stream of `device`. If `device` is None it returns steps
+        instead, which must leave no kernel running.
         """
         self._channel = channel
         self._order = _order
@@ -67,11 +65,7 @@ class Ticket:
             engine.wake()
 
     def _agree_and_launch(self, tag: int, device: Device | None, launch: Callable[[bool], Any], failed: bool) -> Steps:
-        """Agree with the other ranks on the call's place in the order, wait until it is next, and call `launch`.
-
-        Each rank proposes a timestamp from its logical clock. The highest counts, and calls launch in the order of
-        those.
-        """
+        """Agree with the other ranks on the call's place in the order, wait until it is next, and call `launch`."""
         channel = self._channel
         order = self._order
         (any_failed,) = yield from max_over_ranks(channel, tag, [failed])
@@ -97,15 +91,12 @@ class Ticket:
                 del order.pending[self]
 
     def _is_next(self) -> bool:
-        """Return whether this call has the lowest logical timestamp of those that wait to launch in this process."""
+        """Return whether this call has the lowest stamp of those that wait to launch in this process."""
         with self._order.lock:
             return self._order.pending[self] == min(self._order.pending.values())
 
     def drive(self) -> bool:
-        """Advance the ranks' agreement on NCCL's launch order without blocking, and launch this call if it is next.
-
-        Return whether there was progress. An error is stored for `Test` to raise.
-        """
+        """Advance the protocol without blocking, and return whether it moved. An error is kept for `Test` to raise."""
         if self._done or not self._lock.acquire(blocking=False):
             return False
         before = self._awaited
@@ -139,6 +130,6 @@ class Ticket:
         return self._done
 
     def launched(self) -> Steps:
-        """Yield until this collective has been launched, at its place in the NCCL launch order common to all ranks."""
+        """Yield until the call has been launched."""
         if not self.Test():
             yield Message(self, self._channel.check_errors)

@@ -1,4 +1,4 @@
-"""Connect a communicator's GPUs by NCCL at first use, and check the connection, within a time limit."""
+"""Connect a communicator's GPUs by NCCL at first use, and test the connection, within a time limit."""
 
 from __future__ import annotations
 
@@ -69,7 +69,6 @@ class Connection:
     _ticket: Ticket | None = None
 
     def __init__(self, channel: Channel, device: Device) -> None:
-        """Prepare a communicator's NCCL connection on this GPU. It is not set up before `connected` is called."""
         self._channel = channel
         self.device = device
         self._lock = threading.Lock()
@@ -88,10 +87,9 @@ class Connection:
         return self.outcome
 
     def _connect(self, _: bool) -> Steps:
-        """Set `outcome` to an NCCL communicator or to why there is none, reusing an earlier result if possible.
+        """Set `outcome`. Reuse that of the same processes and GPU if all ranks hold it intact, with equal tokens.
 
-        One for the same processes and GPU is reused if all ranks hold it intact: they compare the maximum and minimum
-        of its identifying token. Otherwise NCCL is connected, tested and timed.
+        Otherwise connect, test and time NCCL.
         """
         channel = self._channel
         key = (self._channel.members, self.device.index)
@@ -123,7 +121,7 @@ class Connection:
         reported.add(cause)
 
     def _set_up(self) -> Generator[Any, None, Outcome]:
-        """Connect and check NCCL, and return the outcome.
+        """Connect and test NCCL, and return the outcome.
 
         A blocking set-up whose peer has failed spins for ever, and a non-blocking communicator starts a thread for
         each group. So a non-blocking one, which can be aborted, is tried first, and a blocking one is kept.
@@ -182,10 +180,7 @@ class Connection:
             trial.has_verdict.set()
 
     def _check_speed(self, outcome: Outcome) -> Generator[Any, None, Outcome]:
-        """Time NCCL against MPI between nodes, and return the result of NCCL's set-up, amended if NCCL is much slower.
-
-        The amendment is a warning's text, and whether MPI is also faster with the messages inside a node included.
-        """
+        """Time NCCL against MPI between nodes, and return the outcome, with `slowness` set if NCCL is much slower."""
         channel, neighbours = self._channel, _neighbours(self._channel)
         if outcome.communicator is None or len(channel.nodes) == 1:
             return outcome

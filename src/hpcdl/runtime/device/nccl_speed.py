@@ -41,7 +41,6 @@ class Speeds(NamedTuple):
     mpi: float
 
     def __str__(self) -> str:
-        """Return the speeds as text, such as "1.2 against 8 GB/s"."""
         return f"{self.nccl / 1e9:.3g} against {self.mpi / 1e9:.3g} GB/s"
 
 

@@ -95,7 +95,7 @@ class WatchedCommunicator(nccl.Communicator):
         self.free()
 
     def _oldest_running(self) -> _WatchedLaunch | None:
-        """Return the record of the oldest NCCL collective that its caller did not wait for and still runs, or None."""
+        """Return the oldest watched launch whose kernels still run, or None."""
         return next((launch for launch in copied(self._launches) if not launch.has_ended()), None)
 
     def _report_stall(self) -> None:

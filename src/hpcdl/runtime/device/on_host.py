@@ -1,4 +1,4 @@
-"""Run a script for short device arrays on a copy in pinned memory: one download, one host wait, and no kernel.
+"""Run a script for short device arrays on a copy in pinned memory: one download, one host wait, no GPU kernel.
 
 It sends the same messages as on the GPU, so each rank can decide this alone.
 """
@@ -30,9 +30,9 @@ _copies: WeakKeyDictionary[Script, tuple[Copies, Copies]] = WeakKeyDictionary()
 
 
 def run(script: Script, channel: Channel, device: Device, x: Vector, out: Vector, tag: int) -> Steps:
-    """Run a collective on short GPU arrays on the CPU: copy them to pinned memory, communicate and reduce there.
+    """Download short GPU arrays to pinned memory, run the script there by the kernel, and upload the result.
 
-    The copy of the result back to the GPU is launched on the communication stream, and not waited for.
+    The upload is launched on the communication stream, and not waited for.
     """
     if script not in _copies:
         _copies[script] = copies_of(script, in_place=out is x)
@@ -74,7 +74,7 @@ def copies_of(script: Script, *, in_place: bool) -> tuple[Copies, Copies]:
 
 
 def _accesses(script: Script) -> Iterator[tuple[int, Span, bool]]:
-    """Yield (buffer, byte range, is a write) for each memory access of a rank's messages and reductions, in order."""
+    """Yield (buffer, byte range, is a write) for each memory access of the script, in order."""
     for line in script.lines:
         if isinstance(line, Post):
             yield line.buffer, Span(line.lo, line.hi), isinstance(line, Irecv)

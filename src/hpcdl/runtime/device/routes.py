@@ -31,8 +31,8 @@ LONG_BYTES = 4 << 20
 def why_not_nccl(channel: Channel | None, algorithm: Any) -> str:
     """Return why this rank's settings rule out NCCL for a call by this algorithm, or "" if they allow it.
 
-    By default NCCL serves only `auto` and algorithms that the library chose (`Preferred`). HPCDL_NCCL turns it on or
-    off for all, and `nccl_switch` does so for one communicator during a measurement, but cannot override HPCDL_NCCL=0.
+    By default NCCL serves only `auto` and `Preferred` names. HPCDL_NCCL turns it on or off for all, and `switched` does
+    so for one communicator, but cannot override HPCDL_NCCL=0.
     """
     switch = settings.NCCL if channel is None or channel.nccl_switch is None else channel.nccl_switch
     if settings.NCCL is False:

@@ -14,16 +14,12 @@ class Turn:
     """Orders a call's work on the communication stream after the caller's earlier kernels and before its later ones."""
 
     def __init__(self, device: Device) -> None:
-        """Record an event on the caller's CUDA stream, so that a collective runs after the kernels already queued.
-
-        It also notes whether the collective may return before its own kernels end. Call it on the caller's thread,
-        since another thread may run the collective.
-        """
+        """Record an event on the caller's stream. Call it on the caller's thread: another may run the collective."""
         self.device = device
         self.caller_stream = device.current_stream()
         self._ready = device.ready(self.caller_stream)
         self.is_stream_ordered = is_stream_ordered()
-        self.claim = Claim(device, [self._ready])  # its place in the queue for the stream that collectives share
+        self.claim = Claim(device, [self._ready])  # its place in the queue for the communication stream
 
     def begin(self) -> None:
         """Make the communication stream wait for the kernels that the caller had launched before the call."""
@@ -32,22 +28,19 @@ class Turn:
             self._ready.wait(stream)
 
     def wait_for_turn(self, check_errors: Callable[[], object]) -> Steps:
-        """Yield until this collective can use the CUDA stream that collectives share, without stalling earlier ones.
+        """Queue for the communication stream, and yield until waiting for this call's input stalls no earlier call.
 
-        It will make that stream wait for the kernels that compute its input. That is harmless (`is_due`) once no
-        earlier collective is queued, or once those kernels have ended. `check_errors` is polled meanwhile, and raises
-        on a failure. The caller must leave the queue by `claim.leave`.
+        That is so once no earlier call is queued, or the input's kernels have ended. The caller must `claim.leave`.
         """
-        # `self.caller` is the stream on which the call was made. If that is the shared one, no wait is added to it.
+        # A call made on the communication stream itself adds no wait to it.
         if self.caller_stream != self.device.communication_stream():
             self.claim.enter()
             yield from until(self.claim.is_due, check_errors)
 
     def run(self, steps: Steps, check_errors: Callable[[], object]) -> Steps:
-        """Run a collective's generator on the CUDA stream that collectives share, after the caller's earlier kernels.
+        """Run the steps on the communication stream, after the caller's earlier kernels.
 
-        Then make the caller's stream wait for its kernels if the call is stream-ordered, and otherwise wait on the
-        host. `check_errors` is polled while waiting, and raises if the call has failed.
+        Then make the caller's stream wait for their kernels if the call is stream-ordered, and else wait on the host.
         """
         device = self.device
         stream = self.device.communication_stream()
@@ -68,10 +61,7 @@ class Turn:
 
 
 def on_communication_stream(steps: Steps, device: Device) -> Steps:
-    """Advance a generator with the GPU's stream for collectives as the current one, and yield what it awaits.
-
-    The stream is set anew at each resumption, since another thread may resume it.
-    """
+    """Run the steps with the communication stream current. It is set at each resumption, on whichever thread."""
     while True:
         with device.on(device.communication_stream()):
             awaited = next(steps, None)

@@ -1,6 +1,6 @@
 """Trials of short against long segments, by which blocking calls follow the link; tuning/segments.py has the rule.
 
-Both ends of a message must cut it alike, so the ranks exchange their times at the end of a trial. Between trials the
+Both ends of a message must cut it equally, so the ranks exchange their times at the end of a trial. Between trials the
 kernel's shortcut runs the winner. Non-blocking calls and plans keep short segments, which move while ranks compute.
 """
 

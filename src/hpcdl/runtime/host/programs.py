@@ -23,10 +23,7 @@ __all__ = ["following_the_link", "new_scratch", "program_of", "run", "take_scrat
 
 
 def program_of(script: Script, *, persistent: bool = False) -> Program:
-    """Turn one rank's sends, receives and sums into an executable program, with no check that the ranks' calls match.
-
-    A `persistent` program keeps its MPI requests between runs, and the caller must free it.
-    """
+    """Load a script into the kernel, without the check. A `persistent` program keeps MPI requests until it is freed."""
     return without_check(script).load(persistent=persistent)
 
 
@@ -47,7 +44,10 @@ def following_the_link(code: Code) -> Listing:
 
 
 def run(program: Program, port: Port, buffers: tuple[Any, ...], tag: int, waiting: Callable[..., Queued]) -> Steps:
-    """Start a kernel program on these buffers. Unless it ends at once, yield the request `waiting(port, transfer)`."""
+    """Start a program on these buffers. Unless it ends at once, yield the request `waiting(port, transfer)`.
+
+    The port calls mpi4py's Isend and Irecv: in kernel/port.c, or in its Python twin, kernel/port_twin.py.
+    """
     transfer = port.start(None, program, buffers, tag, NO_WAIT_NS)
     if transfer.state == PENDING:
         yield waiting(port, transfer)

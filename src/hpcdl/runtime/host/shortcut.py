@@ -1,4 +1,4 @@
-"""The C fast path for a call whose plan is cached: what `bind`, `start_check` and `begin` do, but faster.
+"""The kernel's shortcut for a call whose plan is cached: what `bind`, `start_check` and `begin` do, but faster.
 
     shortcut(port, cache, collective, x, op, algorithm, out, root, patience_ns, counts=None)
 
@@ -35,11 +35,7 @@ PendingCall: TypeAlias = tuple[Any, ...]
 
 
 def _load_shortcuts() -> tuple[Callable[..., Any], ...]:
-    """Configure the kernel's fast path, which starts a cached collective without running Python code.
-
-    Return its functions that start a call with arrays, one without, and a persistent plan, and that drop the cached
-    plans. Without the C kernel all are stubs that return None.
-    """
+    """Configure the kernel's shortcuts, and return their four functions. The Python twin has stubs that return None."""
     if not kernel.NATIVE:
         return (lambda *_: None,) * 4
     native = import_module("hpcdl.kernel._native")

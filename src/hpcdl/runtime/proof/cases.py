@@ -64,11 +64,7 @@ def prove_algorithm(algorithm: Any, collective: str, nodes: Nodes, n: int | None
 
 
 def _configurations(nodes: Nodes, *, may_be_shared: bool) -> list[tuple[str, dict[str, Any]]]:
-    """Return the configurations to verify, as (where the arrays lie, the options of each `Position`).
-
-    Arrays are "private" to a process or, if `may_be_shared`, "shared" in a node. The GPU cases come last: "mixed" (the
-    ranks' arrays lie in different kinds of memory), "device", and "nccl" (NCCL carries the messages).
-    """
+    """Return the configurations to verify, as (kind of memory, options of each `Position`), with the GPU cases last."""
     configurations: list[tuple[str, dict[str, Any]]] = [("private", {})]
     if max(map(len, nodes)) > 1:
         configurations += [("private", {"memory": False, "queues": False}), ("private", {"native": False})]

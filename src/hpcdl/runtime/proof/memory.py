@@ -40,7 +40,6 @@ class JobMemory:
     """
 
     def __init__(self, algebra: Algebra, *, rounds: bool) -> None:
-        """Start the state that all simulated ranks share. With `rounds`, results stored in 16 bits are rounded."""
         self.algebra = algebra
         self.rounds = rounds
         self.clock = count(1)
@@ -76,10 +75,9 @@ class RankMemory:
     barriers = 0
     """How many barriers of its node the rank has passed."""
     may_write_arrays = True
-    """False until the rank knows that all ranks make the same call."""
+    """False until the check has ended."""
 
     def __init__(self, memory: JobMemory, rank: int) -> None:
-        """Create one simulated rank's view of memory, which rejects or records its unsafe reads and writes."""
         self._memory, self._rank = memory, rank
 
     def read(self, buffer: Buffer, lo: int, hi: int) -> list[Extent]:
@@ -87,10 +85,9 @@ class RankMemory:
         return self._access(buffer, lo, hi, writes=False)
 
     def write(self, buffer: Buffer, extents: Iterable[Extent], shift: int = 0) -> None:
-        """Store consecutive ranges of symbolic values in a buffer, at their offsets plus `by` bytes.
+        """Store consecutive extents in a buffer, at their offsets plus `shift` bytes.
 
-        Raises ProofError if a message is arriving there, or if a caller's array would change before the ranks have
-        compared their calls.
+        Raise ProofError if a message is arriving there, or if a caller's array would change before the check has ended.
         """
         moved = shifted(extents, shift, next(self._memory.clock))
         if buffer in self._memory.arrays and not self.may_write_arrays:

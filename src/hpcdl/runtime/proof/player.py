@@ -88,7 +88,6 @@ class Job:
     """What the players of one call share: unmatched messages, and the barriers of their nodes."""
 
     def __init__(self, memory: JobMemory, dtype: str, op: str | None) -> None:
-        """Create the state through which the simulated ranks of one collective match messages and meet at barriers."""
         self.memory = memory
         self._dtype, self._op = dtype, "sum" if op == "mean" else op  # a mean's division is the move's divisor
         self.unmatched = defaultdict[tuple[int, int, bool], deque[Posted]](deque)
@@ -127,10 +126,7 @@ class Player:
     def __init__(
         self, job: Job, position: Position, listing: Listing, buffers: Sequence[Buffer], *, checked: bool
     ) -> None:
-        """Set up the simulation of one rank, which executes the instructions of `listing` on symbolic buffers.
-
-        If the call is `checked`, the rank must not change an array until all ranks have compared their calls.
-        """
+        """If the call is `checked`, the rank must not change an array before the check has ended."""
         self._job, self._position, self._listing, self._buffers = job, position, listing, buffers
         self._memory = RankMemory(job.memory, position.rank)
         self._all_ranks = (1 << position.size) - 1
@@ -145,7 +141,7 @@ class Player:
         self._gates, self._in_gate = 0, False
 
     def where(self) -> str:
-        """Describe the rank and the instruction that it has reached, for an error message."""
+        """Describe the rank and the line that it has reached, for an error message."""
         lines = self._listing.lines
         if self._line_index == len(lines):
             return f"rank {self._position.rank}, at its end"
@@ -154,7 +150,7 @@ class Player:
         return f"rank {self._position.rank}, line {self._line_index + 1}, {text[:200]}"
 
     def run(self) -> Iterator[None]:
-        """Simulate the rank's instructions in order, and yield whenever it has to wait for another rank."""
+        """Simulate the rank's lines in order, and yield whenever it has to wait for another rank."""
         self._record_user_access()
         for line in self._listing.lines:
             if isinstance(line, Wait):
@@ -182,10 +178,9 @@ class Player:
             )
 
     def _execute(self, line: Line) -> None:
-        """Simulate one non-blocking instruction: start a message or shared-memory routine, copy, add, or compare calls.
+        """Simulate one non-blocking line: a message's or routine's start, a move, or a step of the check.
 
-        To verify that all ranks make the same call, `Stamp` writes a header of the ranks compared so far, `Merge` reads
-        a peer's, and `Verdict` requires all ranks. `Watch` writes timestamps. Other instructions change no data.
+        `Stamp` writes a header of the ranks compared so far, `Merge` reads a peer's, and `Verdict` requires all ranks.
         """
         scratch = self._buffers[SCRATCH]
         if self._routines and isinstance(line, Move | Stamp | Merge | Verdict):
@@ -248,10 +243,9 @@ class Player:
         self._job.progress += 1
 
     def _wait(self, message: int) -> Iterator[None]:
-        """Wait until the peer has started the message too. Then store what was received, or release what was sent.
+        """Yield until the peer has started the message too. Then store what was received, or release what was sent.
 
-        Raises ProofError if the lengths differ, the bytes changed during a send, or only this end started before the
-        ranks had compared their calls.
+        Raise ProofError if the lengths differ, the bytes changed during a send, or only this end preceded the verdict.
         """
         if message not in self._in_flight:
             raise ProofError(f"message {message} is not in flight")
@@ -310,10 +304,10 @@ class Player:
             yield from self._run_routine(line, compared_ranks)
 
     def _run_routine(self, line: InNode, compared_ranks: int) -> Iterator[None]:
-        """Simulate a shared-memory routine chunk by chunk, yielding at each barrier until the whole node is there.
+        """Simulate a routine chunk by chunk, yielding at each barrier until the whole node is there.
 
-        What a rank writes to its slot (its shared buffer) can be read between the next two barriers. `known` is the bit
-        set of the ranks whose calls it has compared with its own; a barrier merges the node's sets.
+        What a rank writes to its slot can be read between the next two barriers. A barrier also merges the node's bit
+        sets of `compared_ranks`.
         """
         position, routine, may_write = self._position, line.routine, self._memory.may_write_arrays
         on_one_node = len(position.nodes) == 1
@@ -350,10 +344,10 @@ class Player:
         self._memory.may_write_arrays = may_write
 
     def _move_chunk(self, move: Move, first: int, chunk: int, slot: Buffer, readable: dict[int, Buffer]) -> None:
-        """Simulate a shared-memory copy or reduction for the `chunk` elements from `first` on.
+        """Simulate a routine's move for `chunk` elements from `first` on. It may write `slot`, and read `readable`.
 
-        It may write this rank's shared buffer, `slot`, and read the `readable` ones. EXPOSE publishes the address of an
-        array there, from which the peer reads directly by PULL, or to which it writes by PUSH.
+        EXPOSE publishes an array's address in the slot, from which the peer reads by PULL, or to which it writes by
+        PUSH.
         """
         length = min(chunk, move.length - first)
         me = self._position.node.index(self._position.rank)
@@ -381,10 +375,7 @@ class Player:
 
 
 def _follow_exposed(place: Location, length: int) -> Location:
-    """Follow the pointer that a peer has published at `place` in shared memory, for a direct copy of its array.
-
-    Return the location in that array. Raise ProofError unless the peer has published exactly `length` elements.
-    """
+    """Return the array location that a peer has exposed at `place`. Raise ProofError unless it is `length` long."""
     exposed = place.buffer.read(place.lo, place.lo + EXPOSED_BYTES)[0].value
     if not isinstance(exposed, Exposed) or exposed.length != length:
         raise ProofError(f"it copies {length} elements directly, which the other rank has not exposed")

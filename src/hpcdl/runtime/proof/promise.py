@@ -113,12 +113,11 @@ class _StoredSchedule(Schedule):
     parts: Sequence[RankSchedule] = ()
 
     def program(self, rank: int) -> RankSchedule:
-        """Return the rank's stored rounds of sends and receives, instead of generating them from an algorithm."""
         return self.parts[rank]
 
 
 class _StoredOrderedSchedule(_StoredSchedule):
-    """A `_Listed` schedule whose rounds add their terms in rank order."""
+    """A stored schedule whose rounds add their terms in rank order."""
 
     ordered = True
 

@@ -31,7 +31,7 @@ class Form(NamedTuple):
     name: str
     listings: Sequence[Listing]
     checked: bool = False
-    """Whether the lines contain the consistency check."""
+    """Whether the lines contain the check."""
     direct: bool = False
     """Whether two ranks copy straight between their arrays."""
 
@@ -39,14 +39,14 @@ class Form(NamedTuple):
 def prove(signatures: Sequence[Signature], positions: Sequence[Position]) -> list[str]:
     """Verify a collective by symbolic execution, given each rank's arguments and its place among the nodes.
 
-    Return the names of the execution modes that were simulated. Raises ProofError unless in each mode
+    Return the names of the forms that were played. Raises ProofError unless in each form
 
     - every move has the call's type and operation;
     - every result has each term once, added in the stated order, and a 16-bit sum is rounded once;
-    - no array changes before all ranks are known to make the same call, and an input that is not the result never does;
+    - no array changes before the check has ended, and an input that is not the result never does;
     - no byte is touched while a message may be using it, or another rank of the node, or outside its buffer;
     - nothing deadlocks, even if no send is buffered, and every message is waited for;
-    - a message that starts before the ranks have compared their calls also ends if the calls differ.
+    - a message that starts before the check has ended also ends if the calls differ.
 
     Raises ValueError or TypeError if the call cannot be compiled, or its work is MPI's or NCCL's own.
     """
@@ -69,10 +69,7 @@ def prove(signatures: Sequence[Signature], positions: Sequence[Position]) -> lis
 
 
 def forms_of(codes: Sequence[Code]) -> Iterator[Form]:
-    """Yield each execution mode of a compiled collective that must be verified, with every rank's instructions.
-
-    The modes are shared memory within one node, messages between host arrays, between GPU arrays, and through NCCL.
-    """
+    """Yield each form in which a compiled call can run: in shared memory, on the host, on GPUs, or by NCCL."""
     kind = codes[0].call.kind
     if routines := [code.routine for code in codes if code.routine]:
         yield Form("a routine in shared memory", [*map(_routine_listing, routines)], checked=True)
@@ -90,11 +87,7 @@ def forms_of(codes: Sequence[Code]) -> Iterator[Form]:
 
 
 def _host_forms(codes: Sequence[Code]) -> Iterator[Form]:
-    """Yield all ranks' instructions for each way to run a collective on host arrays, so that each can be verified.
-
-    These are a call with and without the check that the ranks' calls match, and a persistent plan. An all-reduce that
-    adapts to slow or late nodes (`ballot`) is also yielded with one such node given no part to add.
-    """
+    """Yield the forms on host arrays: checked or not, persistent, for other links, and with a spared node."""
     yield Form("a call", [*map(with_check, codes)], checked=True)
     if any(code.script.ahead_if_fast for code in codes):
         for name, fast in (("a call on fast links", codes), ("a call with one fast link", codes[:1])):
@@ -120,15 +113,12 @@ def _routine_listing(routine: NodeRoutine) -> Listing:
 
 
 def _listing(script: Script, lines: Sequence[Line]) -> Listing:
-    """Return a program of these instructions, with the script's element type and scratch size."""
+    """Return a program of these lines, with the script's element type and scratch size."""
     return Listing(lines, script.dtype, kernel_op(script.op), scratch_bytes=script.scratch_bytes)
 
 
 def _as_groups(script: Script, address: int) -> Listing:
-    """Return one rank's instructions as NCCL runs them: in groups whose messages start together and end together.
-
-    `address` is that of the arrays. Long messages that it leaves unaligned are copied through a temporary buffer.
-    """
+    """Return a script as NCCL runs it on arrays at `address`: in groups of messages that start and end together."""
     groups, scratch_bytes = with_aligned_messages(groups_of(script), script, [address, address])
     lines, posted = list[Line](), 0
     for moves, messages in groups:
@@ -138,10 +128,7 @@ def _as_groups(script: Script, address: int) -> Listing:
 
 
 def _play(form: Form, codes: Sequence[Code], algebra: Algebra, promised: Sequence[list[Promised] | None]) -> None:
-    """Symbolically execute all ranks' instructions for one execution mode (`form`) of a collective.
-
-    Raise ProofError if a result differs from its expected values, `promised`, or if an input was overwritten.
-    """
+    """Play all ranks' lines of one form. Raise ProofError if a result is not as `promised`, or an input has changed."""
     call, itemsize = codes[0].call, codes[0].script.itemsize
     job = Job(JobMemory(algebra, rounds=widens(call.dtype, call.op)), call.dtype, call.op)
     arrays = [_symbolic_arrays(code, algebra) for code in codes]

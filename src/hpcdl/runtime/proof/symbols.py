@@ -28,7 +28,6 @@ class Algebra:
     """Makes the expressions of one proof. Two sums are equal only if their terms have the same order and brackets."""
 
     def __init__(self) -> None:
-        """Create a factory of symbolic sums of the ranks' inputs. It makes each once, so equal ones are identical."""
         self._cache: dict[tuple[Any, ...], Expression] = {}
 
     def input(self, rank: int) -> Expression:
@@ -93,15 +92,11 @@ class Buffer:
     """The symbolic contents of an array, of scratch, or of a slot in shared memory."""
 
     def __init__(self, name: str, nbytes: int) -> None:
-        """Make a symbolic buffer of `nbytes` unwritten bytes. `name` appears in error messages."""
         self.name, self.nbytes = name, nbytes
         self._starts, self._extents = [0], [Extent(0, nbytes)]
 
     def read(self, lo: int, hi: int) -> list[Extent]:
-        """Return the symbolic contents of the bytes `lo` to `hi`, as consecutive ranges that each hold one value.
-
-        Raise ProofError if the bytes are not all inside the buffer.
-        """
+        """Return the extents that hold the bytes `lo` to `hi`. Raise ProofError unless those are inside the buffer."""
         if not 0 <= lo < hi <= self.nbytes:
             raise ProofError(f"it uses the bytes {lo} to {hi} of {self.name}, which has {self.nbytes}")
         extents = self._extents[bisect_right(self._starts, lo) - 1 : bisect_left(self._starts, hi)]
@@ -112,7 +107,7 @@ class Buffer:
         return extents
 
     def write(self, extents: list[Extent]) -> None:
-        """Replace the contents of some consecutive byte ranges, trimming the stored ranges that they overlap."""
+        """Store consecutive extents, trimming the stored ones that they overlap."""
         lo, hi = extents[0].lo, extents[-1].hi
         first = bisect_right(self._starts, lo) - 1
         end = bisect_left(self._starts, hi)
@@ -124,5 +119,5 @@ class Buffer:
 
 
 def shifted(extents: Iterable[Extent], by: int, time: int) -> list[Extent]:
-    """Return the symbolic byte ranges as they are after a copy, at `time`, to offsets `by` bytes higher."""
+    """Return the extents as they are after a copy, at `time`, to offsets `by` bytes higher."""
     return [Extent(lo + by, hi + by, value, origin + by, size, time) for lo, hi, value, origin, size, _ in extents]
