@@ -55,7 +55,7 @@ class Sender:
     def divert(self) -> None:
         """From here on, what this process would report becomes events."""
         config, plugins = self.config, self.config.pluginmanager
-        plugins._inner_hookexec = self.call_hook
+        plugins._inner_hookexec = self.call_hook  # type: ignore[assignment]
         if self.reports:
             return
         if plugins.hasplugin("terminalreporter"):

@@ -202,7 +202,7 @@ class Starter:
             names = ", ".join(case.name for case in further)
             self.dead[size] = f"Only the ranks have collected {names}, which pytest-xdist cannot add: run it without -n"
             return
-        files = {str(item.path): item.getparent(pytest.File) for item in own.values()}
+        files = {str(item.path): item.getparent(pytest.File) for item in own.values()}  # type: ignore[type-abstract]
         new = {}
         for case in further:
             file: Any = files[case.function[0]]
