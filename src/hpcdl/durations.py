@@ -25,27 +25,27 @@ _SLURM_TIME = re.compile(r"(?:(\d+)-)?(\d+(?::\d+){0,2})")
 
 def in_seconds(text: str) -> float | None:
     """Parse a duration such as 90s, 1h30min or 01:30:00 into seconds. Return None for other text or a bare number."""
-    for parse in (_with_units, _as_in_slurm):
+    for parse in (_parse_with_units, _parse_slurm_time):
         if (seconds := parse(text.strip().casefold())) is not None:
             return float(seconds)
     return None
 
 
-def _with_units(text: str) -> Fraction | None:
+def _parse_with_units(text: str) -> Fraction | None:
     """Parse 90s or 1h30min into seconds, or return None. Units must descend, which catches typos like 1m30m."""
     parts = _TIME_PART.findall(text)
     if not parts or _TIME_PART.sub("", text) or any(unit not in _SECONDS for _, unit in parts):
         return None
-    units = [_SECONDS[unit] for _, unit in parts]
-    if units != sorted(set(units), reverse=True):
+    unit_seconds = [_SECONDS[unit] for _, unit in parts]
+    if unit_seconds != sorted(set(unit_seconds), reverse=True):
         return None
     return sum((Fraction(amount) * _SECONDS[unit] for amount, unit in parts), Fraction())
 
 
-def _as_in_slurm(text: str) -> int | None:
+def _parse_slurm_time(text: str) -> int | None:
     """Parse M:S, H:M:S, D-H, D-H:M or D-H:M:S, the formats of sbatch --time."""
     if text.isdecimal() or not (match := _SLURM_TIME.fullmatch(text)):
         return None
     fields = [int(field) for field in match[2].split(":")]
-    units = (60, 1) if match[1] is None and len(fields) == 2 else (3600, 60, 1)
-    return int(match[1] or 0) * 86400 + sum(field * unit for field, unit in zip(fields, units, strict=False))
+    unit_seconds = (60, 1) if match[1] is None and len(fields) == 2 else (3600, 60, 1)
+    return int(match[1] or 0) * 86400 + sum(field * unit for field, unit in zip(fields, unit_seconds, strict=False))

@@ -91,7 +91,7 @@ class Preemption:
         self._comm = comm
         self._signals = signals
         # For each signal, its earlier Python handler and C sigaction.
-        self._previous: dict[signal.Signals, tuple[Handler, ctypes.Array[ctypes.c_char]]] = {}
+        self._previous_handlers: dict[signal.Signals, tuple[Handler, ctypes.Array[ctypes.c_char]]] = {}
         self._received = 0
         """The first signal that this rank has received, or 0."""
         self._stopped_by = 0
@@ -110,7 +110,7 @@ class Preemption:
 
         if self._plan is not None:
             raise RuntimeError("this preemption is already in use: create another one for a nested block")
-        ranks = channel(self._comm)
+        comm_channel = channel(self._comm)
         self.reason = None
         self._received = self._stopped_by = 0
         install_error = None
@@ -119,11 +119,11 @@ class Preemption:
         except (TypeError, ValueError) as error:
             install_error = error
         try:
-            finish(agree(ranks, "preemption", install_error))  # raises on all ranks if any has an error
-            if signal.SIGUSR1 in self._previous:  # under hpcdl run, that has been done
-                listen(reports=ranks.rank == 0)
+            finish(agree(comm_channel, "preemption", install_error))  # raises on all ranks if any has an error
+            if signal.SIGUSR1 in self._previous_handlers:  # under hpcdl run, that has been done
+                listen(reports=comm_channel.rank == 0)
             # A communicator of its own, so that these all-reduces need no order with the program's collectives.
-            self._wire: MPI.Intracomm = ranks.wire.Dup()
+            self._wire: MPI.Intracomm = comm_channel.wire.Dup()
             self._message = np.zeros(2, np.int64)  # the encoded rank and signal; whether any rank is in its block
             self._plan = plan_allreduce(self._message, self._wire, op="max")
             assert self._plan.about is not None
@@ -192,7 +192,7 @@ class Preemption:
         all-reduce, which the ranks that have already finished must join.
         """
         self._request.wait()
-        encoded, inside = self._message.tolist()
+        encoded, any_inside = self._message.tolist()
         if encoded:
             # The maximum of (size - rank) * CODES + signal: the lowest rank that has received one.
             ranks_from_end, signal_number = divmod(encoded, CODES)
@@ -204,7 +204,7 @@ class Preemption:
             if self._wire.rank == 0:
                 logger.warning("the ranks were asked to stop: %s", self.reason)
                 report_stopping(signal_number)
-        return bool(inside)
+        return bool(any_inside)
 
     def _install(self) -> None:
         """Install the signal handlers. Raise ValueError or TypeError if the signals cannot be caught.
@@ -237,17 +237,17 @@ class Preemption:
             except OSError:
                 raise ValueError(f"{each.name} cannot be caught: use SIGTERM, SIGUSR1 or others") from None
             signal.siginterrupt(each, False)  # restart system calls, so that file I/O is not interrupted
-            self._previous.setdefault(each, (handler, action))
+            self._previous_handlers.setdefault(each, (handler, action))
             if each in _early_signals:  # it arrived before this block
                 _early_signals.remove(each)
                 self._on_signal(each, None)
 
     def _start_process(self, process: BaseProcess) -> None:
         """Start a child process with the signals blocked, so that they cannot end it even while it starts."""
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._previous)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._previous_handlers)
         try:
             resource_tracker.ensure_running()  # starting the tracker unblocks SIGTERM, so block it again
-            signal.pthread_sigmask(signal.SIG_BLOCK, self._previous)
+            signal.pthread_sigmask(signal.SIG_BLOCK, self._previous_handlers)
             self._start(process)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -259,7 +259,7 @@ class Preemption:
         """Restore the previous signal handlers, and multiprocessing's way of starting processes."""
         BaseProcess.start = self._start  # type: ignore[method-assign]
         libc = ctypes.CDLL(None)
-        for each, (handler, action) in self._previous.items():
+        for each, (handler, action) in self._previous_handlers.items():
             # At a job's limit SLURM sends SIGTERM twice. A rank killed by the second would end those that save.
             if each == self._stopped_by and handler == signal.SIG_DFL and is_listening():
                 keep_until_exit(each)
@@ -267,7 +267,7 @@ class Preemption:
             signal.signal(each, signal.SIG_DFL if handler is None else handler)
             # MPICH installs a C handler for SIGUSR1, which Python's signal module cannot restore.
             libc.sigaction(int(each), action, None)
-        self._previous.clear()
+        self._previous_handlers.clear()
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """Record the first signal that this rank receives."""

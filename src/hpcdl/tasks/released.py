@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
-from hpcdl.tasks import answers as current
+from hpcdl.tasks import answers as current_format
 from hpcdl.tasks.answers import Answered, Encoded, answer_after, require_text
 from hpcdl.tasks.messages import ROLES, Message, is_conversation, parse_cell, text_of
 from hpcdl.tasks.records import Record
@@ -20,12 +20,12 @@ from hpcdl.tasks.templates import common_prefix_length
 
 def encode(record: Record, tokenizer: Any, chat: bool) -> Encoded:
     """Return a record's tokens and loss mask as in that version, which must have accepted the record."""
-    are_messages = [*map(is_conversation, record.values)]
-    if not (chat or any(are_messages)):
-        return current.encode(record._replace(fields={}), tokenizer, chat)
+    conversation_flags = [*map(is_conversation, record.values)]
+    if not (chat or any(conversation_flags)):
+        return current_format.encode(record._replace(fields={}), tokenizer, chat)
     parts = [
-        _normalise_messages(value if is_messages else [{"role": role, "content": require_text(value, role)}])
-        for value, is_messages, role in zip(record.values, are_messages, ("user", "assistant"), strict=False)
+        _normalise_messages(value if has_messages else [{"role": role, "content": require_text(value, role)}])
+        for value, has_messages, role in zip(record.values, conversation_flags, ("user", "assistant"), strict=False)
     ]
     if len(parts) == 1:
         return Encoded(_encode_conversation(tokenizer, parts[0], record.fields), "chat", [], [])

@@ -114,7 +114,7 @@ class Learner:
             if self.clip_norm or self.measures_norm:
                 self.grad_norm = length = norm()
             if self.clip_norm:
-                _shrink(values, self.clip_norm / (length + 1e-6))
+                _scale_down(values, self.clip_norm / (length + 1e-6))
             if self.clip_value:
                 _clamp(values, self.clip_value)
 
@@ -170,21 +170,23 @@ class Learner:
         return self.gradient_view.named()
 
 
-def _clamp(values: Sequence[Tensor], limit: float) -> None:
+def _clamp(tensors: Sequence[Tensor], limit: float) -> None:
     """Clamp each element. An infinity becomes NaN, so that it is still seen as an overflow."""
-    for each in values:
-        whole = each.coalesce() if each.is_sparse else each
-        elements = torch.view_as_real(whole) if whole.is_complex() else stored_values(whole)
+    for tensor in tensors:
+        coalesced = tensor.coalesce() if tensor.is_sparse else tensor
+        elements = torch.view_as_real(coalesced) if coalesced.is_complex() else stored_values(coalesced)
         elements.nan_to_num_(math.nan, math.nan, math.nan).clamp_(-limit, limit)
-        if whole is not each:
-            each.copy_(whole)
+        if coalesced is not tensor:
+            tensor.copy_(coalesced)
 
 
-def _shrink(values: Sequence[Tensor], factor: Tensor | float) -> None:
+def _scale_down(tensors: Sequence[Tensor], factor: Tensor | float) -> None:
     """Multiply by a factor if it is below 1. One that is a tensor is not read, which would wait for a GPU."""
     if isinstance(factor, Tensor):
-        for device in {each.device for each in values}:
-            torch._foreach_mul_([each for each in values if each.device == device], factor.clamp(max=1).to(device))
+        for device in {tensor.device for tensor in tensors}:
+            torch._foreach_mul_(
+                [tensor for tensor in tensors if tensor.device == device], factor.clamp(max=1).to(device)
+            )
     elif not factor >= 1:
-        for each in values:
-            each.mul_(factor)
+        for tensor in tensors:
+            tensor.mul_(factor)

@@ -40,11 +40,11 @@ def _channel(comm: MPI.Comm | None, root: int = 0) -> Channel:
     # Importing it starts MPI, which a data loader's worker must not.
     from hpcdl.comm.channel import channel
 
-    own = channel(comm)
-    require_equal(own.wire, "root", root)
-    if not 0 <= root < own.size:
-        raise ValueError(f"root {root} is not a rank of the communicator, which has {own.size}")
-    return own
+    comm_channel = channel(comm)
+    require_equal(comm_channel.wire, "root", root)
+    if not 0 <= root < comm_channel.size:
+        raise ValueError(f"root {root} is not a rank of the communicator, which has {comm_channel.size}")
+    return comm_channel
 
 
 # ---- objects -------------------------------------------------------------------------------------------------------
@@ -57,17 +57,17 @@ def broadcast_object(obj: Any, comm: MPI.Comm | None = None, *, root: int = 0) -
     TypeError if it cannot be pickled, or cannot be unpickled on some rank. As in torch, a tensor on a GPU arrives on
     the GPU with the same index: send its `.cpu()`, or use `broadcast_parameters`.
     """
-    own = _channel(comm, root)
-    return _from_roots(own, obj, [root])[0]
+    comm_channel = _channel(comm, root)
+    return _from_roots(comm_channel, obj, [root])[0]
 
 
 def allgather_object(obj: Any, comm: MPI.Comm | None = None) -> list[Any]:
     """Return the objects of all ranks, in rank order. Objects and errors are as in `broadcast_object`."""
-    own = _channel(comm)
-    return _from_roots(own, obj, [*range(own.size)])
+    comm_channel = _channel(comm)
+    return _from_roots(comm_channel, obj, [*range(comm_channel.size)])
 
 
-def _from_roots(own: Channel, obj: Any, roots: list[int]) -> list[Any]:
+def _from_roots(comm_channel: Channel, obj: Any, roots: list[int]) -> list[Any]:
     from mpi4py.util import pkl5  # which sends more than 2 GiB too, and without a copy
 
     def pack() -> list[pickle.PickleBuffer]:
@@ -75,17 +75,21 @@ def _from_roots(own: Channel, obj: Any, roots: list[int]) -> list[Any]:
         return [pickle.PickleBuffer(pickle.dumps(obj, protocol=5, buffer_callback=buffers.append)), *buffers]
 
     def unpack(root: int, data: Any, *buffers: Any) -> Any:
-        return obj if root == own.rank else pickle.loads(data, buffers=buffers)
+        return obj if root == comm_channel.rank else pickle.loads(data, buffers=buffers)
 
-    packed = _attempt(own, "the object cannot be pickled", lambda: pack() if own.rank in roots else None)
-    with waiting(own.wire, "bcast"):
-        received = [(root, *pkl5.Intracomm(own.wire).bcast(packed, root)) for root in roots]
-    return list(_attempt(own, "the object cannot be rebuilt from its pickle", lambda: [unpack(*r) for r in received]))
+    packed = _attempt(
+        comm_channel, "the object cannot be pickled", lambda: pack() if comm_channel.rank in roots else None
+    )
+    with waiting(comm_channel.wire, "bcast"):
+        received = [(root, *pkl5.Intracomm(comm_channel.wire).bcast(packed, root)) for root in roots]
+    return list(
+        _attempt(comm_channel, "the object cannot be rebuilt from its pickle", lambda: [unpack(*r) for r in received])
+    )
 
 
-def _attempt(own: Channel, failure: str, make: Callable[[], Any]) -> Any:
+def _attempt(comm_channel: Channel, failure: str, make: Callable[[], Any]) -> Any:
     """Return what `make` does. If it raises on any rank, all raise the same TypeError."""
-    with raise_on_all_ranks(own.wire, TypeError):
+    with raise_on_all_ranks(comm_channel.wire, TypeError):
         try:
             made = make()
         except Exception as error:
@@ -106,12 +110,12 @@ def broadcast_parameters(parameters: Parameters, comm: MPI.Comm | None = None, *
     All ranks must pass the same names, shapes and dtypes in the same order. Otherwise all raise the same
     `MismatchError`, which names the first parameter that differs and the rank.
     """
-    own = _channel(comm, root)
-    named = checked(own, parameters)
-    compare_kinds(own, kinds_of(named), root)
+    comm_channel = _channel(comm, root)
+    named = checked(comm_channel, parameters)
+    compare_kinds(comm_channel, kinds_of(named), root)
     copy_from_root([local(tensor) for _, tensor in named if not layout_of(tensor)], comm, root)
     if shards := [local(tensor) for _, tensor in named if layout_of(tensor)]:
-        with same_parts(own.wire, named, root) as (peers, source):
+        with same_parts(comm_channel.wire, named, root) as (peers, source):
             copy_from_root(shards, peers, source)
 
 
@@ -125,24 +129,26 @@ def check_consistent(parameters: Parameters, comm: MPI.Comm | None = None) -> st
 
     The ranks exchange one hash each (BLAKE2b, 16 bytes), and one per parameter only if those differ.
     """
-    own = _channel(comm)
-    named = checked(own, parameters)
+    comm_channel = _channel(comm)
+    named = checked(comm_channel, parameters)
     kinds = kinds_of(named)
-    hashes = [hashlib.blake2b(lent(as_bytes(local(each)).cpu()).data, digest_size=16).digest() for _, each in named]
-    whole = hashlib.blake2b(repr((kinds, hashes)).encode(), digest_size=16).digest()
-    if len(set(own.wire.allgather(whole))) == 1:
+    hashes = [hashlib.blake2b(lent(as_bytes(local(tensor)).cpu()).data, digest_size=16).digest() for _, tensor in named]
+    combined_hash = hashlib.blake2b(repr((kinds, hashes)).encode(), digest_size=16).digest()
+    if len(set(comm_channel.wire.allgather(combined_hash))) == 1:
         return None
-    if found := _differing(own, kinds, 0):
-        return found
-    mine = [(part_of(tensor), each) for (_, tensor), each in zip(named, hashes, strict=True)]
-    everybody = own.wire.gather(mine)
-    unequal: str | None = own.wire.bcast(everybody and _first_unequal([name for name, _ in named], everybody))
-    return unequal
+    if mismatch := _describe_mismatch(comm_channel, kinds, 0):
+        return mismatch
+    local_hashes = [(part_of(tensor), digest) for (_, tensor), digest in zip(named, hashes, strict=True)]
+    all_hashes = comm_channel.wire.gather(local_hashes)
+    message: str | None = comm_channel.wire.bcast(
+        all_hashes and _describe_first_unequal([name for name, _ in named], all_hashes)
+    )
+    return message
 
 
-def _first_unequal(names: list[str], everybody: list[list[tuple[str, bytes]]]) -> str | None:
+def _describe_first_unequal(names: list[str], all_hashes: list[list[tuple[str, bytes]]]) -> str | None:
     """Compare each rank's hashes with those of the first rank that has the same part of the tensor."""
-    for name, hashes in zip(names, zip(*everybody, strict=True), strict=True):
+    for name, hashes in zip(names, zip(*all_hashes, strict=True), strict=True):
         firsts: dict[str, int] = {}
         for rank, (part, found) in enumerate(hashes):
             if found != hashes[first := firsts.setdefault(part, rank)][1]:
@@ -150,9 +156,9 @@ def _first_unequal(names: list[str], everybody: list[list[tuple[str, bytes]]]) -
     return None
 
 
-def checked(own: Channel, parameters: Parameters, error: type[TypeError] = TypeError) -> Named:
+def checked(comm_channel: Channel, parameters: Parameters, error: type[TypeError] = TypeError) -> Named:
     """The tensors with their names, once they are in order on all ranks."""
-    with raise_on_all_ranks(own.wire, error):
+    with raise_on_all_ranks(comm_channel.wire, error):
         named = list(_named(parameters))
         for name, tensor in named:
             if problem := tensor_problem(tensor):
@@ -199,18 +205,22 @@ def _kind(tensor: Tensor) -> str:
     return f"{kind}, {layout}" if (layout := layout_of(tensor)) else kind
 
 
-def compare_kinds(own: Channel, kinds: list[tuple[str, str]], root: int) -> None:
+def compare_kinds(comm_channel: Channel, kinds: list[tuple[str, str]], root: int) -> None:
     """All ranks must have the same names and kinds as the root; else all raise, with the first difference."""
-    if found := _differing(own, kinds, root):
-        raise MismatchError(found)
+    if mismatch := _describe_mismatch(comm_channel, kinds, root):
+        raise MismatchError(mismatch)
 
 
-def _differing(own: Channel, kinds: list[tuple[str, str]], root: int) -> str | None:
+def _describe_mismatch(comm_channel: Channel, kinds: list[tuple[str, str]], root: int) -> str | None:
     """The first name, shape or type that is not as on the root, as one line that all ranks get alike."""
-    theirs: list[tuple[str, str]] = own.wire.bcast(kinds, root)
-    found: list[str | None] = watched(own.wire).allgather(_first_difference(kinds, own.rank, theirs, root))
+    theirs: list[tuple[str, str]] = comm_channel.wire.bcast(kinds, root)
+    found: list[str | None] = watched(comm_channel.wire).allgather(
+        _first_difference(kinds, comm_channel.rank, theirs, root)
+    )
     first, *others = [each for each in found if each] or [""]
-    return f"{first} ({len(others) + 1} of {own.size} ranks differ from rank {root})" if others else first or None
+    return (
+        f"{first} ({len(others) + 1} of {comm_channel.size} ranks differ from rank {root})" if others else first or None
+    )
 
 
 def _first_difference(mine: list[tuple[str, str]], rank: int, theirs: list[tuple[str, str]], root: int) -> str | None:
@@ -236,11 +246,11 @@ def copy_from_root(tensors: Iterable[Tensor], comm: MPI.Comm | None, root: int) 
     """Give every rank the root's tensors, which have been compared."""
     from hpcdl.comm.channel import channel
 
-    own = channel(comm)
+    comm_channel = channel(comm)
     for batch in batches(tensors):
         flat = torch.cat([as_bytes(tensor) for tensor in batch])
         hpcdl.broadcast(flat, comm, root=root)
-        if own.rank != root:
+        if comm_channel.rank != root:
             for tensor, piece in zip(batch, torch.split(flat, [one.nbytes for one in batch]), strict=True):
                 if tensor.is_inference():  # as a cache that was made during evaluation
                     with torch.inference_mode():
@@ -283,33 +293,35 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, comm: MPI.Comm |
     The optimisers must have the same class, and parameters of the same shapes and dtypes in the same groups. Otherwise
     all ranks raise the same `MismatchError`.
     """
-    own = _channel(comm, root)
-    require_equal(own.wire, "class of optimiser", type(optimizer).__qualname__)
+    comm_channel = _channel(comm, root)
+    require_equal(comm_channel.wire, "class of optimiser", type(optimizer).__qualname__)
     named = [
         (f"group {number}, parameter {place}", one)
         for number, group in enumerate(optimizer.param_groups)
         for place, one in enumerate(group["params"])
     ]
-    compare_kinds(own, kinds_of(named), root)
+    compare_kinds(comm_channel, kinds_of(named), root)
     if any(layout_of(each) for _, each in named):
-        with raise_on_all_ranks(own.wire), same_parts(own.wire, named, root) as (peers, source):
+        with raise_on_all_ranks(comm_channel.wire), same_parts(comm_channel.wire, named, root) as (peers, source):
             _copy_state(optimizer, _channel(peers), source)
     elif not hasattr(optimizer, "sharded_state_dict"):  # its ranks hold one state between them: only options can differ
-        _copy_state(optimizer, own, root)
+        _copy_state(optimizer, comm_channel, root)
         return
     options = [{key: each for key, each in group.items() if key != "params"} for group in optimizer.param_groups]
-    for group, theirs in zip(optimizer.param_groups, _from_roots(own, downloaded(options), [root])[0], strict=True):
+    for group, theirs in zip(
+        optimizer.param_groups, _from_roots(comm_channel, downloaded(options), [root])[0], strict=True
+    ):
         group.update({key: uploaded(each, group["params"][0].device) for key, each in theirs.items()})
 
 
-def _copy_state(optimizer: torch.optim.Optimizer, own: Channel, root: int) -> None:
+def _copy_state(optimizer: torch.optim.Optimizer, comm_channel: Channel, root: int) -> None:
     """Give the root's state dict to ranks that hold the same tensors, or the same shards of them."""
-    state = optimizer.state_dict() if own.rank == root else None
+    state = optimizer.state_dict() if comm_channel.rank == root else None
     state = mapped(state, lambda each: Detached.of(each) if is_dtensor(each) else each)
-    (state,) = _from_roots(own, downloaded(state), [root])
+    (state,) = _from_roots(comm_channel, downloaded(state), [root])
     parameters = parameters_of(optimizer)
-    with raise_on_all_ranks(own.wire):
-        if own.rank != root:
+    with raise_on_all_ranks(comm_channel.wire):
+        if comm_channel.rank != root:
             state = _on_devices_of(parameters, state)
             load_state(optimizer, state, own_kernels=False)  # the ranks must round alike
             for number, parameter in enumerate(parameters):
@@ -353,11 +365,11 @@ def average_metrics(
 
     All ranks must pass the same metric names, in any order. Otherwise all raise the same `MismatchError`.
     """
-    own = _channel(comm)
-    require_equal(own.wire, "metrics", sorted(metrics))
+    comm_channel = _channel(comm)
+    require_equal(comm_channel.wire, "metrics", sorted(metrics))
     mine = []
     values = {name: each.full_tensor() if is_dtensor(each := metrics[name]) else each for name in sorted(metrics)}
-    with raise_on_all_ranks(own.wire, ValueError), torch.no_grad():
+    with raise_on_all_ranks(comm_channel.wire, ValueError), torch.no_grad():
         for name in sorted(metrics):
             weight = float(1 if weights is None else weights[name] if isinstance(weights, Mapping) else weights)
             if not 0 <= weight < math.inf:

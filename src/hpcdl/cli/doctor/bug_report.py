@@ -59,7 +59,7 @@ def write(
     """
     from hpcdl.cli.bench import routes
 
-    names = _names(comm)
+    names = _placeholders(comm)
     lines = [*_header(comm, seen, has_gpus=has_gpus), *(anonymous(line, names) for line in _details(findings))]
 
     def save(*more: str) -> None:
@@ -150,7 +150,7 @@ def _details(findings: Sequence[Finding]) -> Iterator[str]:
     yield from dict.fromkeys(f"{'' if each.level == OK else f'{each.level}: '}{each.seen}" for each in relevant)
 
 
-def _names(comm: MPI.Intracomm) -> dict[str, str]:
+def _placeholders(comm: MPI.Intracomm) -> dict[str, str]:
     """Map the local user's names and all ranks' host names to their placeholders in the report (a collective call)."""
     users = [os.environ.get(name, "") for name in ("USER", "LOGNAME", "SLURM_JOB_USER", "SLURM_JOB_ACCOUNT")]
     with suppress(KeyError, OSError):  # a container's user may have no name

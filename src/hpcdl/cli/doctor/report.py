@@ -36,7 +36,7 @@ def several(number: int, what: str) -> str:
     return f"{number} {what}{'s' if number != 1 else ''}"
 
 
-def some(names: Sequence[str]) -> str:
+def _join_first_few(names: Sequence[str]) -> str:
     """Join the first few names with commas, and append how many more there are."""
     more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
     return ", ".join(names[:MOST_NAMED]) + more
@@ -47,16 +47,21 @@ def status(findings: Iterable[Finding]) -> int:
     return int(any(finding.level == ERROR for finding in findings))
 
 
-def merged(findings: Iterable[Finding], hosts: int) -> list[Finding]:
+def merged(findings: Iterable[Finding], host_count: int) -> list[Finding]:
     """Merge findings that differ only in their host into one, which lists those hosts or says "all hosts".
 
     `hosts` is the job's number of hosts. If that is 1, no host is named.
     """
-    places: dict[Finding, dict[str, None]] = {}
+    hosts_by_finding: dict[Finding, dict[str, None]] = {}
     for finding in findings:
-        places.setdefault(finding._replace(host=""), {})[finding.host] = None
-    where = {finding: [host for host in seen_on if host and hosts > 1] for finding, seen_on in places.items()}
-    return [finding._replace(host="all hosts" if len(on) == hosts else some(on)) for finding, on in where.items()]
+        hosts_by_finding.setdefault(finding._replace(host=""), {})[finding.host] = None
+    named_hosts = {
+        finding: [host for host in seen_on if host and host_count > 1] for finding, seen_on in hosts_by_finding.items()
+    }
+    return [
+        finding._replace(host="all hosts" if len(hosts) == host_count else _join_first_few(hosts))
+        for finding, hosts in named_hosts.items()
+    ]
 
 
 def as_text(findings: Sequence[Finding], head: str) -> str:

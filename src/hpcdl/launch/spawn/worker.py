@@ -69,7 +69,7 @@ class Worker:
     ) -> None:
         """Run the job on this thread, call `report` with the exit code, and clean up as the exit of a process would."""
         discard_group()
-        channels: list[Any] = []
+        queues_and_pipes: list[Any] = []
         status, excepthook = -signal.SIGTERM.value, sys.excepthook
         if threading.current_thread() is threading.main_thread():
             signal.signal(STOP_SIGNAL, self._on_signal)
@@ -87,12 +87,12 @@ class Worker:
             try:
                 self._thread = threading.current_thread()
                 if not self.stopping:
-                    status = self._call_function(job, local_items, channels)
+                    status = self._call_function(job, local_items, queues_and_pipes)
             finally:
                 self._thread = None
         self._ended.set()
         os._exit, sys.excepthook = _exit, excepthook  # init_process_group wraps the hook
-        carry.close_channels(channels)
+        carry.close_channels(queues_and_pipes)
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError):
                 stream.flush()
@@ -106,14 +106,14 @@ class Worker:
             if is_current and (status or self._interrupted):
                 discard_group(abort=True)
 
-    def _call_function(self, job: carry.Job, local_items: Sequence[object], channels: list[Any]) -> int:
+    def _call_function(self, job: carry.Job, local_items: Sequence[object], queues_and_pipes: list[Any]) -> int:
         """Call the job's function, and return the exit code as torch would. Put its queues and pipes in `channels`."""
         try:
-            (fn, *args), channels[:] = carry.unpack(job, local_items)
-            threads = threading.enumerate()
+            (fn, *args), queues_and_pipes[:] = carry.unpack(job, local_items)
+            threads_before = threading.enumerate()
             fn(self.node.index, *args)
             if threading.current_thread() is threading.main_thread():  # else the parent may have started them
-                _join_threads(threads)
+                _join_threads(threads_before)
         except Terminated as stop:
             return int(stop.status)
         except KeyboardInterrupt:  # no failure, as in torch: the others may be saving their state

@@ -53,7 +53,7 @@ class NodeWriter:
         self._dtype = dtype
         self._op = kernel_op(op)
         self._itemsize = itemsize = ITEMSIZES[dtype]
-        self._peer_chunk = min(chunk_bytes, slot_bytes // size // LINE_BYTES * LINE_BYTES) // itemsize
+        self._per_rank_chunk = min(chunk_bytes, slot_bytes // size // LINE_BYTES * LINE_BYTES) // itemsize
         """The elements of a chunk where a slot holds one for each rank."""
         self._chunk = min(slot_bytes, chunk_bytes * (1 if size == 2 else size)) // itemsize
         """The elements of a chunk where a slot holds only one."""
@@ -83,7 +83,7 @@ class NodeWriter:
     def reduce_scatter(self, spans: Sequence[Span], source: Region, target: Region, divisor: int = 1) -> NodeRoutine:
         """Return the routine after which each rank r has the sum of `spans[r]` over all ranks."""
         moves = self._reduce_scatter_moves(spans, source, target.at(spans[self.me].lo), divisor)
-        return self._routine(moves, self._peer_chunk, max([hi - lo for lo, hi in spans]))
+        return self._routine(moves, self._per_rank_chunk, max([hi - lo for lo, hi in spans]))
 
     def scan(self, n: int, term_count: int, source: Region, target: Region, divisor: int) -> NodeRoutine:
         """Return the routine of a scan, in which this rank reduces the inputs of the first `term_count` ranks."""
@@ -145,7 +145,7 @@ class NodeWriter:
         if self.size == 2 and longest * self._itemsize >= DIRECT_BYTES:
             outgoing, incoming = sent[1 - me], received[1 - me]
             direct = self._direct_copy(outgoing, incoming, push * outgoing[1], push * incoming[1], [local], longest)
-        return self._routine(moves, self._peer_chunk, longest, direct)
+        return self._routine(moves, self._per_rank_chunk, longest, direct)
 
     def in_place(
         self, span: Span, total: Region, divisor: int = 1, *, add: bool = True, copy: bool = True
@@ -180,7 +180,7 @@ class NodeWriter:
         if target is not None:
             for rank in (self.me, *self._peers()):
                 moves.append(Move(target.at(spans[rank].lo), ((~rank, 0, NOT_WIDENED),), spans[rank].size))
-        return self._routine(moves, self._peer_chunk, spans[0].size)
+        return self._routine(moves, self._per_rank_chunk, spans[0].size)
 
     def _reduce_scatter_moves(
         self, spans: Sequence[Span], source: Region, total: Operand, divisor: int
@@ -224,7 +224,7 @@ class NodeWriter:
 
     def _cell_bytes(self, longest: int) -> int:
         """Return the bytes of a slot to set aside for each peer, for pieces of up to `longest` elements."""
-        return whole_lines(min(self._peer_chunk, longest) * self._itemsize)
+        return whole_lines(min(self._per_rank_chunk, longest) * self._itemsize)
 
     def _copy_mode(self, length: int) -> int:
         """Return how a piece of this length is copied: long ones with prefetching."""

@@ -91,16 +91,16 @@ class ProcessGroupHpcdl(NamedGroup):
     # ---- running -------------------------------------------------------------------------------------------------
 
     def _run(
-        self, name: str, start: Start, outputs: Sequence[Any], given: Any, inputs: Sequence[Any] = ()
+        self, name: str, start: Start, outputs: Sequence[Any], options: Any, inputs: Sequence[Any] = ()
     ) -> GroupWork:
         """Start a collective after the earlier ones, and wait for it unless it is asynchronous."""
         if self.health.broken or in_make_fx():
             self._refuse(name)
         operation = begin(_about(name, self.channel.key), 0, 0, None)
-        lane, steps, is_async = self.lane, together(self, operation, start), given.asyncOp
+        lane, steps, is_async = self.lane, together(self, operation, start), options.asyncOp
         try:
             steps, devices = on_devices(steps, outputs, inputs) if any_gpu_in_use() else (steps, ())
-            task = Task(lane, steps, operation, self.timeout_s, given)
+            task = Task(lane, steps, operation, self.timeout_s, options)
             work, task.devices = GroupWork(task, outputs), devices
             if is_async:
                 operation[WAITS] = 0  # nobody does yet
@@ -147,125 +147,129 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def allreduce(self, tensors: Tensors, opts: Any = None, timeout: Any = None, *, op: Any = None) -> GroupWork:
         """Combine all ranks' tensors, in place."""
-        given = options_of(dist.AllreduceOptions, opts, timeout, reduceOp=op)
+        options = options_of(dist.AllreduceOptions, opts, timeout, reduceOp=op)
         tensor = one(tensors)
         if tensor.layout != torch.strided:
-            return self._run("all_reduce", partial(sparse.all_reduce, self, tensor, given.reduceOp), [tensor], given)
-        bucket, target = called_by_ddp(), destination(tensor, given)
-        start = partial(calls.all_reduce, self, target, given.reduceOp)
-        return self._run("all_reduce", partial(start, bucket=True) if bucket else start, [tensor], given)
+            return self._run(
+                "all_reduce", partial(sparse.all_reduce, self, tensor, options.reduceOp), [tensor], options
+            )
+        bucket, target = called_by_ddp(), destination(tensor, options)
+        start = partial(calls.all_reduce, self, target, options.reduceOp)
+        return self._run("all_reduce", partial(start, bucket=True) if bucket else start, [tensor], options)
 
     def allreduce_coalesced(self, tensors: Sequence[Tensor], opts: Any = None) -> GroupWork:
         """All-reduce several tensors, in one call for each type and device."""
-        given = options_of(dist.AllreduceCoalescedOptions, opts, reduceOp=None)
+        options = options_of(dist.AllreduceCoalescedOptions, opts, reduceOp=None)
         every = list(tensors)
-        targets = destination(every, given)
-        start = partial(calls.all_reduce_together, self, targets, given.reduceOp)
-        return self._run("all_reduce_coalesced", start, every, given)
+        targets = destination(every, options)
+        start = partial(calls.all_reduce_together, self, targets, options.reduceOp)
+        return self._run("all_reduce_coalesced", start, every, options)
 
     def broadcast(self, tensors: Tensors, opts: Any = None, timeout: Any = None, *, root: Any = None) -> GroupWork:
         """Give all ranks the root's tensor."""
-        given = options_of(dist.BroadcastOptions, opts, timeout, rootRank=root)
+        options = options_of(dist.BroadcastOptions, opts, timeout, rootRank=root)
         tensor = one(tensors)
-        target = destination(tensor, given, is_read_only=given.rootRank == self.channel.rank)
-        return self._run("broadcast", lambda to: calls.broadcast(self, target, given.rootRank, to), [tensor], given)
+        target = destination(tensor, options, is_read_only=options.rootRank == self.channel.rank)
+        return self._run("broadcast", lambda to: calls.broadcast(self, target, options.rootRank, to), [tensor], options)
 
     def reduce(
         self, tensors: Tensors, opts: Any = None, op: Any = None, timeout: Any = None, *, root: Any = None
     ) -> GroupWork:
         """Combine all ranks' tensors in the root's."""
-        given = options_of(dist.ReduceOptions, opts, timeout, rootRank=root)
+        options = options_of(dist.ReduceOptions, opts, timeout, rootRank=root)
         if op is not None:
-            given.reduceOp = op
+            options.reduceOp = op
         tensor = one(tensors)
-        target = destination(tensor, given) if given.rootRank == self.channel.rank else tensor
-        start = partial(calls.reduce, self, target, given.reduceOp, given.rootRank)
-        return self._run("reduce", start, [tensor], given)
+        target = destination(tensor, options) if options.rootRank == self.channel.rank else tensor
+        start = partial(calls.reduce, self, target, options.reduceOp, options.rootRank)
+        return self._run("reduce", start, [tensor], options)
 
     def allgather(self, outputs: Lists, inputs: Tensors, opts: Any = None, timeout: Any = None) -> GroupWork:
         """Collect all ranks' tensors, in a list."""
-        given = options_of(allgather_options(), opts, timeout)
+        options = options_of(allgather_options(), opts, timeout)
         into, mine = list_of(outputs), one(inputs)
-        targets = destination(into, given)
-        return self._run("all_gather", lambda to: calls.all_gather(self, targets, mine, to), [into], given, [mine])
+        targets = destination(into, options)
+        return self._run("all_gather", lambda to: calls.all_gather(self, targets, mine, to), [into], options, [mine])
 
     def all_gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
         """Concatenate all ranks' tensors in `output`."""
-        given = options_of(allgather_options(), opts)
-        target = destination(output, given)
-        return self._run("all_gather_single", partial(calls.all_gather, self, target, mine), [output], given, [mine])
+        options = options_of(allgather_options(), opts)
+        target = destination(output, options)
+        return self._run("all_gather_single", partial(calls.all_gather, self, target, mine), [output], options, [mine])
 
     def allgather_coalesced(
         self, output_lists: Sequence[Sequence[Tensor]], inputs: Sequence[Tensor], opts: Any = None
     ) -> GroupWork:
         """Collect several tensors of all ranks, in a list for each rank."""
-        given = options_of(allgather_options(), opts)
+        options = options_of(allgather_options(), opts)
         # There is a list for each rank, in which tensor i is what the rank has passed as input i.
         outputs = [list(each) for each in zip(*output_lists, strict=True)]
-        return self._each("all_gather_coalesced", calls.all_gather, outputs, inputs, given)
+        return self._each("all_gather_coalesced", calls.all_gather, outputs, inputs, options)
 
     def all_gather_single_coalesced(
         self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None
     ) -> GroupWork:
         """Concatenate all ranks' inputs in the corresponding outputs."""
-        given = options_of(allgather_options(), opts)
-        return self._each("all_gather_single_coalesced", calls.all_gather, outputs, inputs, given)
+        options = options_of(allgather_options(), opts)
+        return self._each("all_gather_single_coalesced", calls.all_gather, outputs, inputs, options)
 
     def reduce_scatter(
         self, outputs: Tensors, inputs: Lists, opts: Any = None, timeout: Any = None, *, op: Any = None
     ) -> GroupWork:
         """Combine all ranks' lists of tensors; rank r gets tensor r."""
-        given = options_of(dist.ReduceScatterOptions, opts, timeout, reduceOp=op)
+        options = options_of(dist.ReduceScatterOptions, opts, timeout, reduceOp=op)
         output, every = one(outputs), list_of(inputs)
-        target = destination(output, given)
-        start = partial(calls.reduce_scatter, self, target, every, given.reduceOp)
-        return self._run("reduce_scatter", start, [output], given, every)
+        target = destination(output, options)
+        start = partial(calls.reduce_scatter, self, target, every, options.reduceOp)
+        return self._run("reduce_scatter", start, [output], options, every)
 
     def reduce_scatter_single(self, output: Tensor, whole: Tensor, opts: Any = None) -> GroupWork:
         """Combine all ranks' tensors; rank r gets part r."""
-        given = options_of(dist.ReduceScatterOptions, opts, reduceOp=None)
-        target = destination(output, given)
-        start = partial(calls.reduce_scatter, self, target, whole, given.reduceOp)
-        return self._run("reduce_scatter_single", start, [output], given, [whole])
+        options = options_of(dist.ReduceScatterOptions, opts, reduceOp=None)
+        target = destination(output, options)
+        start = partial(calls.reduce_scatter, self, target, whole, options.reduceOp)
+        return self._run("reduce_scatter_single", start, [output], options, [whole])
 
     def reduce_scatter_single_coalesced(
         self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None
     ) -> GroupWork:
         """Combine several tensors of all ranks each; rank r gets part r of each."""
-        given = options_of(dist.ReduceScatterOptions, opts, reduceOp=None)
+        options = options_of(dist.ReduceScatterOptions, opts, reduceOp=None)
 
         def one(group: ProcessGroupHpcdl, output: Tensor, whole: Tensor, to: Operation) -> Steps:
-            return calls.reduce_scatter(group, output, whole, given.reduceOp, to)
+            return calls.reduce_scatter(group, output, whole, options.reduceOp, to)
 
-        return self._each("reduce_scatter_single_coalesced", one, outputs, inputs, given)
+        return self._each("reduce_scatter_single_coalesced", one, outputs, inputs, options)
 
-    def _each(self, name: str, one: Callable[..., Steps], outputs: Any, inputs: Any, given: Any) -> GroupWork:
+    def _each(self, name: str, one: Callable[..., Steps], outputs: Any, inputs: Any, options: Any) -> GroupWork:
         """Run a collective on each pair of an output and an input, as one work."""
         results = list(outputs)
-        pairs = list(zip(destination(results, given), inputs, strict=True))
+        pairs = list(zip(destination(results, options), inputs, strict=True))
 
         def start(to: Operation) -> Steps:
             for output, mine in pairs:
                 yield from together(self, to, partial(one, self, output, mine))
 
-        return self._run(name, start, results, given, [mine for _, mine in pairs])
+        return self._run(name, start, results, options, [mine for _, mine in pairs])
 
     def gather(
         self, outputs: Lists, inputs: Tensors, opts: Any = None, timeout: Any = None, *, root: Any = None
     ) -> GroupWork:
         """Collect all ranks' tensors in a list on the root."""
-        given = options_of(dist.GatherOptions, opts, timeout, rootRank=root)
+        options = options_of(dist.GatherOptions, opts, timeout, rootRank=root)
         into, mine = list_of(outputs), one(inputs)
-        targets = destination(into, given)
-        return self._run("gather", partial(moves.gather, self, targets, mine, given.rootRank), [into], given, [mine])
+        targets = destination(into, options)
+        return self._run(
+            "gather", partial(moves.gather, self, targets, mine, options.rootRank), [into], options, [mine]
+        )
 
     def gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
         """Concatenate all ranks' tensors in the root's `output`. torch has this call from 2.14 on."""
-        given = options_of(dist.GatherOptions, opts, rootRank=None)
+        options = options_of(dist.GatherOptions, opts, rootRank=None)
 
         def start(to: Operation) -> Steps:
             rows, size = [], self.channel.size
-            if self.channel.rank == given.rootRank:
+            if self.channel.rank == options.rootRank:
                 try:
                     rows = [*output.detach().view(size, *mine.shape)]
                 except RuntimeError:
@@ -273,27 +277,29 @@ class ProcessGroupHpcdl(NamedGroup):
                         f"gather_single needs an output that can be viewed as {(size, *mine.shape)}, got the shape "
                         f"{tuple(output.shape)} with the strides {output.stride()}"
                     ) from None
-            return moves.gather(self, rows, mine, given.rootRank, to)
+            return moves.gather(self, rows, mine, options.rootRank, to)
 
-        return self._run("gather_single", start, [output], given, [mine])
+        return self._run("gather_single", start, [output], options, [mine])
 
     def scatter(
         self, outputs: Tensors, inputs: Lists, opts: Any = None, timeout: Any = None, *, root: Any = None
     ) -> GroupWork:
         """Send tensor r of the root's list to rank r."""
-        given = options_of(dist.ScatterOptions, opts, timeout, rootRank=root)
+        options = options_of(dist.ScatterOptions, opts, timeout, rootRank=root)
         output, every = one(outputs), list_of(inputs)
-        target = destination(output, given)
-        return self._run("scatter", partial(moves.scatter, self, target, every, given.rootRank), [output], given, every)
+        target = destination(output, options)
+        return self._run(
+            "scatter", partial(moves.scatter, self, target, every, options.rootRank), [output], options, every
+        )
 
     def alltoall(
         self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None, timeout: Any = None
     ) -> GroupWork:
         """Send tensor r of each rank's list to rank r."""
-        given = options_of(dist.AllToAllOptions, opts, timeout)
+        options = options_of(dist.AllToAllOptions, opts, timeout)
         into, every = list(outputs), list(inputs)
-        targets = destination(into, given)
-        return self._run("all_to_all", lambda to: moves.all_to_all(self, targets, every, to), into, given, every)
+        targets = destination(into, options)
+        return self._run("all_to_all", lambda to: moves.all_to_all(self, targets, every, to), into, options, every)
 
     def all_to_all_single(
         self,
@@ -305,16 +311,16 @@ class ProcessGroupHpcdl(NamedGroup):
         timeout: Any = None,
     ) -> GroupWork:
         """Send part r of each rank's tensor to rank r. Without splits the parts are equal."""
-        given = options_of(dist.AllToAllOptions, opts, timeout)
+        options = options_of(dist.AllToAllOptions, opts, timeout)
         splits = list(output_splits or ()), list(input_splits or ())
-        target = destination(output, given)
+        target = destination(output, options)
         start = partial(moves.all_to_all_single, self, target, whole, *splits)
-        return self._run("all_to_all_single", start, [output], given, [whole])
+        return self._run("all_to_all_single", start, [output], options, [whole])
 
     def barrier(self, opts: Any = None, timeout: Any = None) -> GroupWork:
         """Wait until all ranks have called it, and the group's earlier collectives have completed."""
-        given = options_of(dist.BarrierOptions, opts, timeout)
-        return self._run("barrier", lambda to: agree(self.channel, "barrier", operation=to), [], given)
+        options = options_of(dist.BarrierOptions, opts, timeout)
+        return self._run("barrier", lambda to: agree(self.channel, "barrier", operation=to), [], options)
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
         """Run a barrier that names the missing ranks at its timeout."""

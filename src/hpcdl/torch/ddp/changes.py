@@ -40,24 +40,26 @@ class Wrapped:
     def parameters(self) -> list[Tensor]:
         """Return the module's parameters except the ignored ones. A shared parameter may appear more than once."""
         if self._ignored:
-            return [each for _, each in self.named_parameters()]
+            return [parameter for _, parameter in self.named_parameters()]
         return self._tree.tensors(self.module, "_parameters")
 
     def buffers(self) -> list[Tensor]:
         """Return the module's buffers except the ignored ones, each once."""
         if self._ignored:
-            return [each for _, each in self.named_buffers()]
-        return list({id(each): each for each in self._tree.tensors(self.module, "_buffers")}.values())
+            return [buffer for _, buffer in self.named_buffers()]
+        return list({id(buffer): buffer for buffer in self._tree.tensors(self.module, "_buffers")}.values())
 
     def named_parameters(self) -> Named:
         """Return the module's initialised parameters with their names, except the ignored ones."""
         # torch.func.functional_call puts plain tensors in the parameters' places for one call.
-        named = [(name, each) for name, each in self.module.named_parameters() if each.is_leaf and not is_lazy(each)]
-        return [(name, each) for name, each in named if name not in self._ignored]
+        named = [
+            (name, tensor) for name, tensor in self.module.named_parameters() if tensor.is_leaf and not is_lazy(tensor)
+        ]
+        return [(name, tensor) for name, tensor in named if name not in self._ignored]
 
     def named_buffers(self) -> Named:
         """Return the module's buffers with their names, except the ignored ones."""
-        return [(name, each) for name, each in self.module.named_buffers() if name not in self._ignored]
+        return [(name, buffer) for name, buffer in self.module.named_buffers() if name not in self._ignored]
 
 
 def layout(parameter: Tensor) -> object:
@@ -79,8 +81,8 @@ class Changes:
     def cover(self, named: Named) -> None:
         """Take these parameters, as they are now, for the covered ones."""
         self._covered = named  # alive, so that their ids stay theirs
-        self._descriptions = {id(each): self._describe(each) for _, each in named}
-        self._are_unconverted = layout_check([each for _, each in named])
+        self._descriptions = {id(parameter): self._describe(parameter) for _, parameter in named}
+        self._are_unconverted = layout_check([parameter for _, parameter in named])
 
     def is_covered(self, parameter: Tensor) -> bool:
         """Return whether the parameter is known, and still as it was."""
@@ -90,7 +92,7 @@ class Changes:
     def may_have_new(self) -> bool:
         """Return whether the model has a trainable parameter without a bucket. Unlike `find`, ignore changed types."""
         known = self._descriptions
-        return any(each.requires_grad for each in self.source.parameters() if id(each) not in known)
+        return any(parameter.requires_grad for parameter in self.source.parameters() if id(parameter) not in known)
 
     def find(self) -> Named:
         """Return, with their names, the trainable parameters that have no bucket, or whose type or layout has changed.
@@ -102,7 +104,9 @@ class Changes:
             return []
         # That call has false alarms, so check each parameter of the model (`source`). It is covered if it has a bucket,
         # and still the type, shape, strides and device that it had then.
-        if all(self.is_covered(each) for each in self.source.parameters() if each.requires_grad):
+        if all(self.is_covered(parameter) for parameter in self.source.parameters() if parameter.requires_grad):
             return []
         named = self.source.named_parameters()
-        return [(name, each) for name, each in named if each.requires_grad and not self.is_covered(each)]
+        return [
+            (name, parameter) for name, parameter in named if parameter.requires_grad and not self.is_covered(parameter)
+        ]

@@ -51,9 +51,9 @@ class StreamedBatches(Batches):
         super().__init__(samples, loading)
         self._group, self._lockstep = group, lockstep
         self._log: Callable[..., None] = logger.info if notes else logger.debug
-        self._state = IterationState(samples.dataset)
-        self._initial = self._state.get()
-        self._epoch_start_states = [self._initial]
+        self._iteration_state = IterationState(samples.dataset)
+        self._initial_state = self._iteration_state.get()
+        self._epoch_start_states = [self._initial_state]
         """The stream's state at the start of this epoch: each rank's if it shards itself."""
         self._bookmarks: list[dict[str, Any] | None] = []
         """The position within this epoch: each rank's if sharded. Without one, a resume reads up to the position."""
@@ -122,7 +122,7 @@ class StreamedBatches(Batches):
                 )
         super().load_state_dict(state)
         has_same_ranks = len(state.get("starts", ())) == self._reader_counts["ranks"]
-        self._epoch_start_states = state["starts"] if has_same_ranks else [self._initial]
+        self._epoch_start_states = state["starts"] if has_same_ranks else [self._initial_state]
         self._bookmarks = state.get("bookmarks", [])
 
     def seek(self, epoch: int, step: int) -> None:
@@ -135,7 +135,7 @@ class StreamedBatches(Batches):
         super().rewind()
         if self._initial_bookmark:
             self.samples.dataset.load_state_dict(deepcopy(self._initial_bookmark["stream"]))
-        self._state.set(self._initial)
+        self._iteration_state.set(self._initial_state)
 
     @property
     def _reader_counts(self) -> dict[str, int]:
@@ -155,7 +155,7 @@ class StreamedBatches(Batches):
         state = stream.state_dict()
         if not _is_storable(state):
             return None
-        return {"stream": deepcopy(state), "own": self._state.get(), "random": randomness.state_dict()}
+        return {"stream": deepcopy(state), "own": self._iteration_state.get(), "random": randomness.state_dict()}
 
     def _read_stream(
         self,
@@ -173,7 +173,7 @@ class StreamedBatches(Batches):
             dataset.set_epoch(epoch)
         options = {"batch_size": batch_size, "collate_fn": collate, "drop_last": drop_last}
         if bookmark:
-            self._state.set(bookmark["own"])
+            self._iteration_state.set(bookmark["own"])
             dataset.load_state_dict(deepcopy(bookmark["stream"]))
             randomness.load_state_dict(bookmark["random"])
         with randomness.active():
@@ -230,7 +230,7 @@ class StreamedBatches(Batches):
         group, batch_size = self._group, self.loading.batch_size(epoch)
         if self.is_sharded:
             batch_size = max(1, len(share(batch_size, group.rank, group.size)))
-        self._state.set(self._epoch_start_states[group.rank if len(self._epoch_start_states) > 1 else 0])
+        self._iteration_state.set(self._epoch_start_states[group.rank if len(self._epoch_start_states) > 1 else 0])
         bookmark = self._bookmarks[group.rank * self.is_sharded] if self._bookmarks and not self.workers else None
         randomness = self._epoch_randomness(epoch)
         bookmarked_steps = skipped if bookmark else 0
@@ -242,21 +242,21 @@ class StreamedBatches(Batches):
             bookmark = self._make_bookmark(randomness) if upcoming else None
             current = upcoming or _CollatedBatch([], range(0), {})
             upcoming = next(collated, None)
-            end_state = None if upcoming else self._state.get()
+            end_state = None if upcoming else self._iteration_state.get()
             sizes, local, end_states = self._agree_on_batch(current, end_state)
             if end_states:
                 self._bookmarks = []
             else:
                 self._bookmarks = group.gather(bookmark) if self.is_sharded else [bookmark]
             if not sizes:
-                self._state.set(self._initial)
+                self._iteration_state.set(self._initial_state)
                 reason = (
                     "it is shorter than when it was saved" if skipped else "drop_last or an earlier pass has left none"
                 )
                 raise DataError(f"the stream has no batch for step {step + 1} of epoch {epoch + 1}: {reason}")
             if end_states:
                 self._epoch_start_states = end_states
-                self._state.set(self._initial)  # for whoever reads the same stream next
+                self._iteration_state.set(self._initial_state)  # for whoever reads the same stream next
             data = {number - current.own.start + local.start: micro_data for number, micro_data in current.data.items()}
             yield GlobalBatch(
                 epoch, step, bool(end_states), sizes, local, self.loading.seed, partial(self._micro_batch_data, data)

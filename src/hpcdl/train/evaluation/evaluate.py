@@ -89,10 +89,10 @@ def evaluate(
         loading = replace(loading, batch_size=lambda epoch: batch_size, rank=0, size=1)
         loading = replace(loading, drop_last=loading.drop_last and batch_size <= global_batch_size)
     failures = _Failures(group, task, is_trial=bool(trial))
-    whole_set = None
+    whole_set_metrics = None
     with failures.catching("metrics()"):
-        whole_set = WholeSetMetrics(task.metrics) if task.metrics else None
-    rows: list[tuple[tuple[int, int], dict[str, tuple[float, float]]]] = []
+        whole_set_metrics = WholeSetMetrics(task.metrics) if task.metrics else None
+    measurements: list[tuple[tuple[int, int], dict[str, tuple[float, float]]]] = []
     with _evaluation_mode(model), closing(open_batches(test, loading, group, lockstep=False, notes=False)) as batches:
         try:
             for batch in batches:
@@ -106,30 +106,32 @@ def evaluate(
                     seed_all(micro.seed)
                     output = None
                     with within():
-                        if whole_set or on_predictions:
+                        if whole_set_metrics or on_predictions:
                             with failures.catching("predict()"):
                                 output = on_host(task.predict(model, move(_shallow_copy(micro.data))))
                         with failures.catching("measure() or loss()"):
                             measured = _measure(model, task, loss, micro, move)
-                            rows += [((batch.step, micro.number), measured)] if micro.samples else []
+                            measurements += [((batch.step, micro.number), measured)] if micro.samples else []
                     outputs += [(output, micro.samples)] if micro.samples else []
                 failures.raise_on_all_ranks()
-                all_outputs = group.gather(outputs) if whole_set or on_predictions else []
+                all_outputs = group.gather(outputs) if whole_set_metrics or on_predictions else []
                 if on_predictions:
                     for prediction in chain(*all_outputs):
                         on_predictions(*prediction)
-                if whole_set:
+                if whole_set_metrics:
                     with failures.catching("metrics()"):
                         for prediction in chain(*all_outputs[: 1 if trial and not batches.is_sharded else None]):
-                            whole_set.update(*prediction)
+                            whole_set_metrics.update(*prediction)
                 if batch.ends_epoch or batch.step + 1 == trial:
                     break
         finally:
             if trial:
                 batches.rewind()
-        metrics = _weighted_means([row for _, row in sorted(chain(*group.gather(rows)), key=lambda row: row[0])])
+        metrics = _weighted_means(
+            [row for _, row in sorted(chain(*group.gather(measurements)), key=lambda row: row[0])]
+        )
         with failures.catching("metrics()"):
-            metrics |= whole_set.compute() if whole_set else {}
+            metrics |= whole_set_metrics.compute() if whole_set_metrics else {}
         failures.raise_on_all_ranks()
         return metrics
 

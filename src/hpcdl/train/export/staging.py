@@ -62,9 +62,9 @@ class Replacement:
     def __init__(self, directory: Path) -> None:
         self.directory = directory.resolve()
         self.written: list[str] = []
-        self._backups: dict[Path, Path] = {}
-        self._earlier_files: list[str] = []
-        self._earlier_folder = earlier_model_folder(self.directory)
+        self._user_file_backups: dict[Path, Path] = {}
+        self._preserved_files: list[str] = []
+        self._preserved_model_folder = earlier_model_folder(self.directory)
 
     def apply(self) -> None:
         """Replace the folder's model by the candidate's files.
@@ -74,18 +74,18 @@ class Replacement:
         """
         candidate = self.directory / CANDIDATE
         self.keep()  # of a job that was killed
-        self._earlier_files = [*_unchanged_files(self.directory), *[RECORD] * (self.directory / RECORD).is_file()]
-        _link_all(self.directory, self._earlier_files, self._earlier_folder)
+        self._preserved_files = [*_unchanged_files(self.directory), *[RECORD] * (self.directory / RECORD).is_file()]
+        _link_all(self.directory, self._preserved_files, self._preserved_model_folder)
         with staging(self.directory) as staged:
             ignore = shutil.ignore_patterns(RECORD, MARK, STAGING)
             shutil.copytree(candidate, staged, ignore=ignore, copy_function=_link_or_copy, dirs_exist_ok=True)
-            publish(staged, self.written, self._backups)
+            publish(staged, self.written, self._user_file_backups)
         (candidate / MARK).unlink()
         shutil.rmtree(candidate, ignore_errors=True)
 
     def keep(self) -> None:
         """Make the replacement final by deleting the preserved previous model."""
-        shutil.rmtree(self._earlier_folder, ignore_errors=True)
+        shutil.rmtree(self._preserved_model_folder, ignore_errors=True)
 
     def undo(self, name: str) -> None:
         """Make the new files the candidate of this name again, and restore the folder's previous files."""
@@ -96,15 +96,15 @@ class Replacement:
                 _link_all(directory, written, staged)
                 publish(staged)
             mark_candidate(directory, name)
-        for file in self._earlier_files:
+        for file in self._preserved_files:
             (directory / file).parent.mkdir(parents=True, exist_ok=True)
-            (self._earlier_folder / file).replace(directory / file)
-        for file in {*written, RECORD} - {*self._earlier_files}:
+            (self._preserved_model_folder / file).replace(directory / file)
+        for file in {*written, RECORD} - {*self._preserved_files}:
             (directory / file).unlink(missing_ok=True)
             for parent in Path(file).parents[:-1]:
                 with suppress(OSError):  # it has other files
                     (directory / parent).rmdir()
-        for path, backup in self._backups.items():
+        for path, backup in self._user_file_backups.items():
             if not os.path.lexists(path):
                 backup.rename(path)
         self.keep()

@@ -57,7 +57,7 @@ def make_scheduler(
         raise ConfigError(f"{option} requires a learning rate, but that of {type(optimizer).__name__} is None")
     scheduler: LRScheduler | None
     if task_scheduler and recipe.schedule == "constant":
-        scheduler = _task_scheduler(
+        scheduler = _adapt_task_scheduler(
             task_scheduler(optimizer, total, steps_before(1) if steps_before else None), steps_before
         )
         if warms_up and isinstance(scheduler, OnPlateau):
@@ -166,7 +166,7 @@ def _cycle_momentum_options(recipe: RecipeOptions, optimizer: Optimizer) -> dict
 # ---- the task's scheduler --------------------------------------------------------------------------------------------
 
 
-def _task_scheduler(returned: Any, steps_before: StepsBefore | None) -> LRScheduler | None:
+def _adapt_task_scheduler(returned: Any, steps_before: StepsBefore | None) -> LRScheduler | None:
     """Interpret what a task's scheduler() returned: a scheduler, None, or a dict with its interval or metric."""
     if returned is None:
         return None

@@ -294,17 +294,17 @@ def _as_tensors(dataset: Any) -> Any:
 
 
 def _schedule(
-    function: Callable[..., Any], optimizer: Any, total_steps: int | None, steps_per_epoch: int | None
+    scheduler_factory: Callable[..., Any], optimizer: Any, total_steps: int | None, steps_per_epoch: int | None
 ) -> Any:
     """Call a task's scheduler() with the step counts that it asks for."""
-    parameters, counts = signature(function).parameters, {}
+    parameters, counts = signature(scheduler_factory).parameters, {}
     for name, value in (("total_steps", total_steps), ("steps_per_epoch", steps_per_epoch)):
         if name in parameters and value is not None:
             counts[name] = value
         elif name in parameters and parameters[name].default is Parameter.empty:
             remedy = "pass --max-steps" if name == "total_steps" else "give the stream a __len__"
             raise DataError(f"scheduler() needs {name}, but the stream's length is unknown: {remedy}")
-    return function(optimizer, **counts)
+    return scheduler_factory(optimizer, **counts)
 
 
 @contextmanager

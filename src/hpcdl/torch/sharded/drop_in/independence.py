@@ -138,7 +138,7 @@ def _describe_dependence(optimizer: Optimizer, parameters: Sequence[Tensor], *, 
     trained = [parameter for parameter in parameters if parameter.requires_grad and parameter.numel()]
     if not trained:
         return None
-    run_with_all = partial(_run_trial, optimizer, parameters, parameters, masters=False, loss=1.0)
+    run_with_all = partial(_run_trial, optimizer, parameters, parameters, master_weights=False, loss=1.0)
     outcome_of_all = run_with_all()
     if problem := describe_randomness(outcome_of_all, run_with_all):
         return problem
@@ -146,7 +146,7 @@ def _describe_dependence(optimizer: Optimizer, parameters: Sequence[Tensor], *, 
         return "its step calls the closure more than once"
     halves = (trained[::2], trained[1::2]) if len(trained) > 1 else (trained,)
     for number, half in enumerate(halves):
-        outcome_of_half = _run_trial(optimizer, parameters, half, masters=master_weights, loss=2.0 + number)
+        outcome_of_half = _run_trial(optimizer, parameters, half, master_weights=master_weights, loss=2.0 + number)
         frozen = {*parameters} - {*trained}
         if problem := describe_difference(outcome_of_all, outcome_of_half, [*half, *frozen]):
             return problem
@@ -169,14 +169,14 @@ def _run_probe(probe: Probe, max_elements: int) -> str | None:
 
 
 def _run_trial(
-    optimizer: Optimizer, parameters: Sequence[Tensor], owned: Sequence[Tensor], *, masters: bool, loss: float
+    optimizer: Optimizer, parameters: Sequence[Tensor], owned: Sequence[Tensor], *, master_weights: bool, loss: float
 ) -> Outcome:
     """Step a copy of the optimiser on the `owned` parameters, cropped and with random values and gradients.
 
     With `masters`, 16-bit parameters are replaced by other tensor objects, as master weights are.
     """
     generator = torch.Generator()
-    calls = list[None]()
+    closure_calls = list[None]()
     with _Cropping(parameters):
         clone = copy_optimizer(optimizer, optimizer.state)
 
@@ -184,30 +184,32 @@ def _run_trial(
         return torch.randn(like.shape, generator=generator, device=generator.device).to(like)
 
     def closure() -> Tensor:
-        calls.append(None)
+        closure_calls.append(None)
         return torch.tensor(loss)
 
-    with isolated({parameter: cropped(parameter, MAX_LENGTH) for parameter in parameters}) as changed_generators:
+    with isolated({parameter: cropped(parameter, MAX_LENGTH) for parameter in parameters}) as get_random_states:
         for parameter in parameters:
             parameter.data = noise(parameter) / 8 if parameter.requires_grad else parameter.data
-        tensors = {
+        stepped_tensors = {
             parameter: master_stand_in(parameter, clone, parameter)
-            if masters and parameter.dtype in HALF_DTYPES
+            if master_weights and parameter.dtype in HALF_DTYPES
             else parameter
             for parameter in owned
         }
-        with wrapped.restricted_to(clone, tensors):
+        with wrapped.restricted_to(clone, stepped_tensors):
             for scale in GRADIENT_SCALES:
                 for parameter in (parameter for parameter in parameters if parameter.requires_grad):
                     gradient = noise(parameter) * scale
-                    if parameter in tensors:
-                        tensors[parameter].grad = gradient.to_sparse(1) if needs_sparse(clone, parameter) else gradient
+                    if parameter in stepped_tensors:
+                        stepped_tensors[parameter].grad = (
+                            gradient.to_sparse(1) if needs_sparse(clone, parameter) else gradient
+                        )
                 arguments = [closure] if wrapped.takes_closure(clone) else []
                 wrapped.step(clone, *arguments)
-        values = {parameter: tensors.get(parameter, parameter).data for parameter in parameters}
-        random_states = changed_generators()
-    states = {parameter: clone.state.get(tensor) for parameter, tensor in tensors.items()}
-    return Outcome(values, states, shared_state(clone) | {"closure": len(calls)}, random_states)
+        values = {parameter: stepped_tensors.get(parameter, parameter).data for parameter in parameters}
+        random_states = get_random_states()
+    states = {parameter: clone.state.get(tensor) for parameter, tensor in stepped_tensors.items()}
+    return Outcome(values, states, shared_state(clone) | {"closure": len(closure_calls)}, random_states)
 
 
 class _Cropping(TorchFunctionMode):
