@@ -30,7 +30,7 @@ BACKEND = [Fault(*row) for row in [
      "pass"),
     ("the short form of reduce ignores its op",
      "torch/backend/group.py", "mpi/torch/test_torch_backend_methods",
-     "given.reduceOp = op",
+     "options.reduceOp = op",
      "pass"),
     ("the sparse all-reduce drops the odd rank",
      "torch/backend/sparse.py", "mpi/torch/test_torch_backend_methods mpi/torch/test_torch_backend",
