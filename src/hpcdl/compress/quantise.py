@@ -199,7 +199,10 @@ class SignSGD(_Packed):
         self.sum = PackedSum(Signs(_checked_block_size("block", block), scaled=feedback), feedback=feedback)
 
     def reduce(self, pieces: Sequence[Piece], wire: Wire) -> None:
-        """Replace each piece by the majority's sign, or with feedback by a sum."""
+        """Replace each piece by the majority's sign, or with feedback by an estimate of the ranks' summed gradients.
+
+        The base class votes on matrices but sums vectors exactly, so only vectors still need their signs taken here.
+        """
         super().reduce(pieces, wire)
         for piece in pieces:
             if not self.feedback and not piece.is_matrix:

@@ -133,7 +133,11 @@ def _actions(schedule: Schedule, rank: int, gamma: float) -> Iterator[str]:
 
 
 def native_replay(nbytes: int, cluster: Cluster, late: Mapping[int, float] | None = None) -> Replay:
-    """Return the replay of SimGrid's copy of Open MPI's all-reduce. It is charged the fewest additions possible."""
+    """Return the replay of SimGrid's copy of Open MPI's all-reduce. `late` maps ranks to their delay in seconds.
+
+    The replay takes no time for additions. So each rank pauses for as long as it takes to add (size - 1) / size of the
+    array, which is the least if the ranks share the work evenly.
+    """
     _check_bytes(nbytes)
     size = sum(cluster.sizes)
     adding = nbytes * (size - 1) / size * cluster.inside.gamma

@@ -157,7 +157,7 @@ def _describe_first_unequal(names: list[str], all_hashes: list[list[tuple[str, b
 
 
 def checked(comm_channel: Channel, parameters: Parameters, error: type[TypeError] = TypeError) -> Named:
-    """The tensors with their names, once they are in order on all ranks."""
+    """Return the named tensors. Raise `error` on all ranks if any rank has one that cannot be sent."""
     with raise_on_all_ranks(comm_channel.wire, error):
         named = list(_named(parameters))
         for name, tensor in named:
@@ -196,7 +196,7 @@ def tensor_problem(tensor: Any) -> str | None:
 
 
 def kinds_of(named: Iterable[tuple[str, Tensor]]) -> list[tuple[str, str]]:
-    """The names, each with the shape and type in words."""
+    """Return each tensor's name and its kind: a description of its dtype, shape, device type and sharding."""
     return [(name, _kind(one)) for name, one in named]
 
 
@@ -212,7 +212,7 @@ def compare_kinds(comm_channel: Channel, kinds: list[tuple[str, str]], root: int
 
 
 def _describe_mismatch(comm_channel: Channel, kinds: list[tuple[str, str]], root: int) -> str | None:
-    """The first name, shape or type that is not as on the root, as one line that all ranks get alike."""
+    """Describe the first name or kind that differs from the root's, or return None. All ranks get the same answer."""
     theirs: list[tuple[str, str]] = comm_channel.wire.bcast(kinds, root)
     found: list[str | None] = watched(comm_channel.wire).allgather(
         _first_difference(kinds, comm_channel.rank, theirs, root)

@@ -50,7 +50,7 @@ def status(findings: Iterable[Finding]) -> int:
 def merged(findings: Iterable[Finding], host_count: int) -> list[Finding]:
     """Merge findings that differ only in their host into one, which lists those hosts or says "all hosts".
 
-    `hosts` is the job's number of hosts. If that is 1, no host is named.
+    If the job has only one host, it is not named.
     """
     hosts_by_finding: dict[Finding, dict[str, None]] = {}
     for finding in findings:

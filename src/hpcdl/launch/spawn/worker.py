@@ -107,7 +107,11 @@ class Worker:
                 discard_group(abort=True)
 
     def _call_function(self, job: carry.Job, local_items: Sequence[object], queues_and_pipes: list[Any]) -> int:
-        """Call the job's function, and return the exit code as torch would. Put its queues and pipes in `channels`."""
+        """Call the job's function, and return the exit code as torch would.
+
+        `local_items` is this rank's own [fn, *args], which supplies those that cannot be sent. `queues_and_pipes` is
+        filled for the caller to close.
+        """
         try:
             (fn, *args), queues_and_pipes[:] = carry.unpack(job, local_items)
             threads_before = threading.enumerate()

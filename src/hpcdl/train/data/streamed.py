@@ -48,15 +48,20 @@ class StreamedBatches(Batches):
     """
 
     def __init__(self, samples: Samples, loading: Loading, group: Group, *, lockstep: bool, notes: bool) -> None:
+        """Probe the stream. `notes` logs how it is read at level INFO rather than DEBUG.
+
+        `lockstep` means that all ranks take each batch together, so they can check that an unsharded stream ends at the
+        same step on all of them.
+        """
         super().__init__(samples, loading)
         self._group, self._lockstep = group, lockstep
         self._log: Callable[..., None] = logger.info if notes else logger.debug
         self._iteration_state = IterationState(samples.dataset)
         self._initial_state = self._iteration_state.get()
         self._epoch_start_states = [self._initial_state]
-        """The stream's state at the start of this epoch: each rank's if it shards itself."""
+        """The generators and counters that reproduce this epoch from its start: each rank's if sharded."""
         self._bookmarks: list[dict[str, Any] | None] = []
-        """The position within this epoch: each rank's if sharded. Without one, a resume reads up to the position."""
+        """Where to resume within this epoch: each rank's if sharded. Without one, the epoch is read up to the step."""
         self._collator_generators = find_generators(samples.collate)
         # The order of a stream depends on the number of workers above 1, so only the task may choose more.
         self.workers = samples.workers if samples.workers > 1 else min(1, loading.workers)

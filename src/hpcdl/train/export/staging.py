@@ -63,8 +63,11 @@ class Replacement:
         self.directory = directory.resolve()
         self.written: list[str] = []
         self._user_file_backups: dict[Path, Path] = {}
+        """For each path at which a file of the user's was in the way, the NAME.bak to which it was renamed."""
         self._preserved_files: list[str] = []
+        """The previous model's files, which hpcdl wrote and may replace, and their record."""
         self._preserved_model_folder = earlier_model_folder(self.directory)
+        """A hidden folder with links to or copies of those files, from which `undo` restores them."""
 
     def apply(self) -> None:
         """Replace the folder's model by the candidate's files.

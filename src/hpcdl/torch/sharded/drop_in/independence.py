@@ -173,7 +173,7 @@ def _run_trial(
 ) -> Outcome:
     """Step a copy of the optimiser on the `owned` parameters, cropped and with random values and gradients.
 
-    With `masters`, 16-bit parameters are replaced by other tensor objects, as master weights are.
+    With `master_weights`, 16-bit parameters are replaced by other tensor objects.
     """
     generator = torch.Generator()
     closure_calls = list[None]()
