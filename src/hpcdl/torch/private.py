@@ -420,6 +420,17 @@ def run_hooks_around_step(optimizer: torch.optim.Optimizer) -> None:
     optimizer._patch_step_function()
 
 
+def running_steps(hook: Callable[..., Any]) -> int:
+    """Return how many calls of an optimiser's `step` that have this pre-hook are on this thread's stack."""
+    code = torch.optim.Optimizer.profile_hook_step(hook).__code__
+    count = 0
+    frame = sys._getframe().f_back
+    while frame:
+        count += frame.f_code is code and hook in frame.f_locals["self"]._optimizer_step_pre_hooks.values()
+        frame = frame.f_back
+    return count
+
+
 def mark_stepped(optimizer: Any) -> None:
     """Record a step that bypassed `optimizer.step`. A scheduler of the optimiser warns otherwise."""
     optimizer._opt_called = True

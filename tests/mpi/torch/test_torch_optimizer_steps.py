@@ -3,6 +3,7 @@
 import copy
 import warnings
 from collections import OrderedDict
+from functools import partial
 
 import pytest
 
@@ -97,6 +98,77 @@ def test_an_optimiser_that_skips_the_constructor_is_reduced(comm, wrap, messages
     del hookless._optimizer_step_pre_hooks
     with pytest.raises(TypeError, match="make the optimiser inside it the DistributedOptimizer"):
         wrap(hookless)
+
+
+@pytest.fixture(params=["optimizer", "horovod"])
+def summing(request, comm):
+    """Makes an optimiser sum its gradients, so that a second reduction shows."""
+    hvd.init(comm)
+    ours = partial(DistributedOptimizer, comm=comm, op="sum")
+    yield partial(hvd.DistributedOptimizer, op=hvd.Sum) if request.param == "horovod" else ours
+    hvd.shutdown()
+
+
+def nested_optimisers(parameters):
+    """Return optimisers whose step calls another step with the same hooks."""
+
+    class Forwarding(Optimizer):
+        def __init__(self, inner):
+            self.inner = inner
+
+        def __getattr__(self, name):
+            return getattr(self.inner, name)
+
+        def step(self, closure=None):
+            return self.inner.step(closure)
+
+    class Copying(Optimizer):
+        def __init__(self, inner):
+            vars(self).update(vars(inner), inner=inner)
+
+        def step(self, closure=None):
+            if closure:
+                closure()
+            self.inner.step()
+
+    class Child(SGD):
+        def step(self, closure=None, *, backward=tuple):
+            backward()
+            return super().step(closure)
+
+    return Forwarding(SGD(parameters, 1)), Copying(SGD(parameters, 1)), Child(parameters, 1)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", range(3), ids=["forwarding", "copying", "child"])
+def test_nested_steps_reduce_once_also_after_a_step_that_raised(comm, summing, messages, kind):
+    weight = nn.Parameter(torch.zeros(1))
+    optimizer = summing(nested_optimisers([weight])[kind])
+
+    def backward():
+        (weight * (comm.rank + 1)).backward()
+
+    def assign():
+        weight.grad = torch.full((1,), comm.rank + 1.0)
+
+    def change(*calls):
+        before = weight.item()
+        optimizer.zero_grad()
+        for call in calls:
+            call()
+        return before - weight.item()
+
+    assert change(backward, optimizer.step) == 3
+    assert change(lambda: optimizer.step(backward)) == 3
+    assert change(backward if comm.rank else tuple, optimizer.step) == 2
+    with pytest.raises(ZeroDivisionError):
+        optimizer.step(lambda: 1 / 0)
+    assert change(assign, optimizer.step) == 3
+    if hasattr(optimizer, "inner"):
+        assert change(backward, optimizer.inner.step) == 3
+    else:
+        assert change(lambda: optimizer.step(backward=backward)) == 3
+    assert not messages()
 
 
 @pytest.mark.parametrize("synchronizes", [False, True])

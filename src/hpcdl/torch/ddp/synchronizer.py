@@ -25,7 +25,7 @@ from hpcdl.torch.ddp.unreduced import SYNCHRONIZE
 from hpcdl.torch.norm import warn_of_unsynchronised
 from hpcdl.torch.objects import Named, compare_kinds, kinds_of
 from hpcdl.torch.optim.culprit import places
-from hpcdl.torch.private import never_traced, run_hooks_around_step
+from hpcdl.torch.private import never_traced, run_hooks_around_step, running_steps
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -74,6 +74,8 @@ class Synchronizer:  # pickles hold this name
         self._handles: list[Any] = []
         self._depth = 0
         """How many calls of `step` are running: that of a subclass may call its parent's."""
+        self._is_prepared = False
+        """Whether the gradients have been reduced since the outermost of them began."""
         self._unreduced: tuple[Tensor, int] | None = None
         """Until a step calls its closure: a parameter that already had an unreduced gradient, and its checksum."""
 
@@ -182,10 +184,17 @@ class Synchronizer:  # pickles hold this name
 
     def before_step(self, _: Any, args: Any, kwargs: Any) -> Any:
         """Reduce now, or after each call of the closure."""
-        self._unreduced = None
+        if self._depth:  # a step that has raised is still counted, since torch then runs no post-hook
+            self._depth = max(running_steps(self.before_step) - 1, 0)
+        if not self._depth:
+            self._unreduced = None
+            self._is_prepared = False
+        has_closure = any(map(callable, args[1:2])) or callable(kwargs.get("closure"))
         if self._skips and "reducer" not in self.__dict__:  # a copy that steps alone
             result = None
-        elif any(map(callable, args[1:2])) or callable(kwargs.get("closure")):
+        elif self._depth:
+            result = with_gradients(args, kwargs, partial(self._in_nested_step, has_closure=has_closure))
+        elif has_closure:
             if not self._skips and (parameter := self.reducer.unreduced_parameter()) is not None:
                 self._unreduced = parameter, int(checksum(parameter))
             result = with_gradients(args, kwargs, self._after_closure)
@@ -194,6 +203,16 @@ class Synchronizer:  # pickles hold this name
             result = None
         self._depth += 1
         return result
+
+    def _in_nested_step(self, loss: Any, *, has_closure: bool) -> Any:
+        """Reduce only what the outer step has not. A parent class, or an optimiser inside ours, may run our hooks."""
+        if self._is_prepared and self.reducer.unreduced_parameter() is None:
+            return loss
+        if has_closure:
+            return self._after_closure(loss)
+        self._unreduced = None
+        self._prepare_gradients()
+        return loss
 
     def _prepare_gradients(self) -> None:
         """Reduce the gradients unless that is skipped, and give them the layout that the optimiser takes."""
@@ -204,6 +223,7 @@ class Synchronizer:  # pickles hold this name
             optimizer.synchronize()  # which the program may have replaced
             self._is_reduced = False
         self.reducer.sparse.convert(optimizer, if_accepted=self._keeps_sparse)
+        self._is_prepared = True
 
     def _after_closure(self, loss: Any) -> Any:
         if self._unreduced:
