@@ -171,6 +171,33 @@ def test_nested_steps_reduce_once_also_after_a_step_that_raised(comm, summing, m
     assert not messages()
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("synchronizes", [False, True])
+def test_a_closure_is_reduced_if_a_scheduler_holds_the_step_without_hooks(comm, summing, messages, synchronizes):
+    class Lookahead(Optimizer):
+        def __init__(self, inner):
+            self.inner, self.param_groups, self.state, self.defaults = inner, inner.param_groups, {}, {}
+            self._optimizer_step_pre_hooks, self._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
+
+        def step(self, closure=None):
+            return self.inner.step(closure)
+
+    def closure():
+        (weight * (comm.rank + 1)).backward()
+        if synchronizes:
+            optimizer.synchronize()
+
+    weight = nn.Parameter(torch.zeros(1))
+    optimizer = Lookahead(SGD([weight], 1))
+    torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    summing(optimizer)
+    for step in 1, 2:
+        optimizer.zero_grad()
+        optimizer.step(closure)
+        assert weight.item() == -3 * step
+    assert not messages()
+
+
 @pytest.mark.parametrize("synchronizes", [False, True])
 def test_half_steps_warn_unless_the_program_synchronizes(comm, wrap, messages, synchronizes):
     def half_steps(optimizer, reduce):

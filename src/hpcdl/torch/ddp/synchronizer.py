@@ -246,18 +246,30 @@ class Synchronizer:  # pickles hold this name
             )
 
     @staticmethod
-    def _before_inner_step(reference: weakref.ref[Synchronizer], inner: Any, *_: object) -> None:
+    def _before_inner_step(reference: weakref.ref[Synchronizer], inner: Any, args: Any, kwargs: Any) -> Any:
         """Reduce and warn if an optimiser inside ours steps outside our step, as in SAM's second half step."""
         self = reference()
         if self is None or self._depth > 0 or self._skips or hasattr(inner, "synchronize"):
-            return
+            return None
+        self._warn_if_unreduced(inner)
+        if any(map(callable, args[1:2])) or callable(kwargs.get("closure")):
+            return with_gradients(args, kwargs, partial(self._after_inner_closure, inner))
+        if not self._is_reduced:  # else the program reduces by itself. All ranks decide this in the same way.
+            self._prepare_gradients()
+        return None
+
+    def _after_inner_closure(self, inner: Any, loss: Any) -> Any:
+        if not self._is_reduced:
+            return self._after_closure(loss)
+        self._warn_if_unreduced(inner)
+        return loss
+
+    def _warn_if_unreduced(self, inner: Any) -> None:
         if self.reducer.unreduced_parameter() is not None:
             warn(
                 f"the {type(inner).__name__} inside {type(self._optimizer()).__name__} steps outside the step() of "
                 f"that DistributedOptimizer, so this rank's gradients may have been used unreduced: {SYNCHRONIZE}"
             )
-        if not self._is_reduced:  # else the program reduces by itself. All ranks decide this in the same way.
-            self._prepare_gradients()
 
     def _reduced(self, loss: Any) -> Any:
         """Return a closure's loss, reduced like the gradients. A rank whose closure returns None counts with 0."""
