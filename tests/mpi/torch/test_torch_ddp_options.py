@@ -164,6 +164,19 @@ def test_a_compiled_wrapper_follows_one_process(comm: MPI.Intracomm) -> None:
     follow(comm, torch.compile(DistributedDataParallel(network(), comm), backend="eager"), network())
 
 
+@pytest.mark.thorough
+def test_a_compiled_wrapper_is_not_compiled_again_in_later_steps(comm: MPI.Intracomm) -> None:
+    torch.compiler.reset()
+    module = nn.Linear(1, 1)
+    model = torch.compile(DistributedDataParallel(module, comm), backend="eager")
+    for step in range(12):
+        module.zero_grad()
+        with torch.compiler.set_stance("fail_on_recompile" if step >= 3 else "default"):
+            loss = model(torch.full((1, 1), comm.rank + 1.0)).sum()
+        loss.backward()
+        assert module.weight.grad == 1.5
+
+
 class Versioned(nn.Module):
     """It has a child named as the wrapper's, and notes the version that it is loaded from."""
 

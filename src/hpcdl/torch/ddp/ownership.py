@@ -10,6 +10,7 @@ from typing import Any
 
 from hpcdl.logs import warn
 from hpcdl.torch.ddp.reducer import Reducer, reducers_of
+from hpcdl.torch.private import never_traced
 
 _clock = count(1)
 """Orders the wrappers by their last use."""
@@ -19,6 +20,7 @@ class Ownership:
     """Only a wrapper and its shallow copies hold this. `nested` are the reducers of the wrappers inside its module."""
 
     def __init__(self, reducer: Reducer, nested: Collection[Reducer]) -> None:
+        never_traced(Ownership)  # else torch.compile guards on the clock, and compiles each forward pass again
         self._reducer = reducer
         self._link = Link(reducer)
         reducer.last_used = next(_clock)
