@@ -264,6 +264,25 @@ def test_a_gradient_that_is_supplied_after_some_steps_gets_the_result(comm, way,
                 step()
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("passes", [1, 2])
+def test_exact_sums_reach_supplied_gradients_if_the_module_is_called_directly(comm, passes):
+    module = nn.Linear(1, 1)
+    with reduced("same_result", module, comm) as (model, step):
+        mine = module.weight.grad, module.bias.grad = torch.zeros(1, 1), torch.zeros(1)
+        for factor in 1, 2, 3:
+            x = torch.full((1, 1), factor * (comm.rank + 1.0))
+            for each in mine:
+                each.zero_()
+            with model.no_sync():
+                for _ in range(passes - 1):
+                    module(x).sum().backward()
+            module(x).sum().backward()
+            step()
+            assert module.weight.grad is mine[0] and module.bias.grad is mine[1]
+            assert mine[0] == 1.5 * factor and mine[1] == 1
+
+
 def test_default_gradients_stay_views_when_they_are_cleared_in_place_or_wrapped_again(comm):
     module = nn.Sequential(nn.Linear(200, 200), nn.Linear(200, 1))
     for call in "wrapper", "module", "wrapper":

@@ -186,7 +186,7 @@ class ExactReducer(Reducer):
         """Begin a pass that has bypassed the wrapper. Autograd has already added to this parameter's gradient."""
         if self.is_dropped or (self.rivals and self._yields(parameter)):
             return False
-        if (first := self.index_of.get(id(parameter))) is not None:
+        if (first := self.index_of.get(id(parameter), NO_INDEX)) in self._supplied:  # set aside, so this is autograd's
             self._results[first] = parameter.grad
         self._unstepped.pop(self.index_of.get(id(parameter), NO_INDEX), None)
         for index in self._unstepped:  # so the others accumulate too: forward may be what has changed them
