@@ -331,6 +331,8 @@ class Channel(watch.Counted):
     def _free(self) -> None:
         """Free the plans and the private communicators. Keep idle queues for the next communicator of these ranks."""
         self.release()
+        if not self.key:  # the set-up has failed
+            return
         watch.retire(self)
         if self.queues and not (self.interrupted or self.no_memory or self.verdict) and self.port.is_idle():
             queues.keep([queues.Spare(f"{self.key}.{self.begun}", self.members, self.queues)])
