@@ -145,3 +145,41 @@ def test_it(comm, server):
         process.send_signal(signal.SIGINT)
         assert process.wait(HANG_S) == pytest.ExitCode.INTERRUPTED
     assert len([*tmp_path.glob("torn-down-*")]) == 2
+
+
+FIREWALL = """
+import os, socket, mpi4py
+mpi4py.rc.thread_level = os.environ["LEVEL"]
+def refuse(*_): raise ConnectionRefusedError
+if "1" in (os.environ.get("PMI_RANK"), os.environ.get("PMIX_RANK")):
+    socket.create_connection = refuse
+"""
+WITHOUT_TCP = """
+import time, pytest
+from mpi4py import MPI
+pytestmark = pytest.mark.ranks(3)
+def test_long_report(comm):
+    print("x" * 300_000)
+    assert comm.rank != 1, "rank 1 has " + "a reason"
+def test_slow(comm):
+    time.sleep(comm.rank / 2)
+    assert comm.allreduce(1) == 3
+@pytest.fixture(scope="session")
+def finalizes():
+    rank = MPI.COMM_WORLD.rank
+    yield
+    MPI.Finalize()
+    assert MPI.Is_finalized() and rank != 2, f"last words of {rank}"
+def test_last(finalizes): pass
+"""
+
+
+@pytest.mark.parametrize(("ranks", "level"), [(0, "single"), (3, "multiple")], ids=["started", "mpiexec"])
+def test_ranks_that_cannot_connect_to_rank_0_report_by_mpi(tmp_path, ranks, level):
+    write(tmp_path, conftest=FIREWALL, test_it=WITHOUT_TCP)
+    done = run(tmp_path, "--show-capture=no", ranks=ranks, LEVEL=level)
+    expected = {"test_long_report[np3]": "failed", "test_slow[np3]": "passed", "test_last[np3]": "failed"}
+    assert (done.status, done.verdicts) == (1, expected), done.output
+    assert "rank 1 has a reason" in done.output and re.findall(
+        r"Error: last words of (\d)", done.texts["test_last[np3]"]
+    ) == ["2"]

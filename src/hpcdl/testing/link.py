@@ -1,4 +1,7 @@
-"""TCP connections from all ranks to rank 0. Unlike MPI's messages they work after a failure, and after MPI_Finalize."""
+"""TCP connections from all ranks to rank 0. Unlike MPI's messages they work after a failure, and after MPI_Finalize.
+
+If a rank cannot connect, as behind a firewall, all ranks use MPI after all.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,12 @@ from mpi4py import MPI
 
 from hpcdl.diagnostics.addresses import addresses
 from hpcdl.diagnostics.listeners import bind_all, listen, port_of
+from hpcdl.errors import VariableError
+from hpcdl.testing import world
+from hpcdl.testing.mailbox import Mailbox
 
 CONNECT_S = 5
+ANSWER_S = 20  # for rank 0 to answer a connection, on a busy machine too
 PROGRESS_MS = 2  # between a waiting rank's calls of MPI
 Answer = TypeVar("Answer")
 
@@ -36,25 +43,33 @@ class Link:
         """A rank whose connection has closed."""
         self._arrived: dict[int, Any] = {}
         self._peers: dict[int, tuple[int, Connection[Any, Any]]] = {}
+        self._mailbox: Mailbox | None = None
+        local: list[str] = []
+        with suppress(OSError, VariableError):  # this node may lack the interface that HPCDL_INTERFACE names
+            local = ["127.0.0.1"] if is_one_node else addresses()
         with ExitStack() as stack:
-            own = [] if self.rank else ["127.0.0.1"] if is_one_node else addresses()
-            servers = bind_all(own)
+            servers = bind_all([] if self.rank else local)
             for server in servers.values():
                 listen(stack.enter_context(server), CONNECT_S)
             hosts, port, secret = comm.bcast(([*servers], port_of(servers), secrets.token_bytes(32)))
             if self.rank:
                 self._connect(hosts, port, secret)
-            while not self.rank and len(self._peers) < self.size - 1:
+            all_have_tried = comm.Ibarrier()
+            while not all_have_tried.Test():
                 self._accept({server.fileno(): server for server in servers.values()}, secret)
+        if not all(comm.allgather(len(self._peers) == (1 if self.rank else self.size - 1))):
+            self.close()
+            self._mailbox = Mailbox(comm)
+            world.postpone_finalize()
 
     def _connect(self, hosts: list[str], port: int, secret: bytes) -> None:
         for host in hosts:
             with suppress(OSError), socket.create_connection((host, port), CONNECT_S) as line:
                 line.sendall(secret[:16] + self.rank.to_bytes(4, "big"))
-                line.settimeout(None)
-                if secrets.compare_digest(line.recv(16, socket.MSG_WAITALL), secret[16:]):
-                    return self._add(0, line)
-        raise ConnectionError(f"rank {self.rank} cannot reach rank 0 at {hosts}: name an interface in HPCDL_INTERFACE")
+                line.settimeout(ANSWER_S)
+                if secrets.compare_digest(line.recv(16), secret[16:]):
+                    self._add(0, line)
+                    return
 
     def _accept(self, servers: dict[int, socket.socket], secret: bytes) -> None:
         for fd in self._wait(servers):
@@ -80,6 +95,8 @@ class Link:
     def _send(self, kind: str, value: object) -> None:
         """Send to rank 0, or from there to all others."""
         with self.lock:
+            if self._mailbox:
+                self._mailbox.send((kind, value))
             for _, connection in self._peers.values():
                 with suppress(OSError):  # `receive` notices that it has closed
                     connection.send((kind, value))
@@ -100,6 +117,8 @@ class Link:
     def receive(self) -> None:
         """Read all that has arrived. Any thread may call it."""
         with self.lock:
+            for rank, message in self._mailbox.receive() if self._mailbox else ():
+                self._deliver(rank, *message)
             while ready := _readable(self._peers, 0):
                 for fd in ready:
                     rank, connection = self._peers[fd]
@@ -108,12 +127,17 @@ class Link:
                     except (EOFError, OSError):
                         self.gone = self._peers.pop(fd)[0]
                         continue
-                    if kind == "event":
-                        self.events[rank].append(value)
-                    elif kind == "news":
-                        self.news.add(value)
-                    else:
-                        self._arrived[rank] = value
+                    self._deliver(rank, kind, value)
+
+    def _deliver(self, rank: int, kind: str, value: Any) -> None:
+        if kind == "event":
+            self.events[rank].append(value)
+        elif kind == "news":
+            self.news.add(value)
+        elif kind == "closed":
+            self.gone = rank
+        else:
+            self._arrived[rank] = value
 
     def take_events(self) -> list[list[str]]:
         """Return `events`, and begin them anew."""
@@ -132,18 +156,22 @@ class Link:
         self.news.clear()
         if not self.rank:
             self._send("meeting", answer)
+        while self._mailbox and self._mailbox.sends:  # a long answer moves only while this rank calls MPI
+            self.receive()
         return answer
 
     def have_others_arrived(self) -> bool:
         """Return whether the other ranks are at the next meeting, or rank 0 has answered. It may wait briefly."""
         count = 1 if self.rank else self.size - 1
-        if len(self._arrived) < count and self._wait([*self._peers]):
+        if len(self._arrived) < count and (self._wait([*self._peers]) or self._mailbox):
             self.receive()
         return len(self._arrived) == count
 
     def close(self) -> None:
         """Close the connections, which the other ranks take for this one's end."""
         with self.lock:
+            if self._mailbox:
+                self._mailbox.send(("closed", None))
             while self._peers:
                 self._peers.popitem()[1][1].close()
 

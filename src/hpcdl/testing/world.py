@@ -34,6 +34,20 @@ def end_collection() -> None:
         _claim(None)
 
 
+def postpone_finalize() -> None:
+    """Keep MPI running until Python exits. To a suite that calls MPI.Finalize, it seems to end then."""
+    finalize, is_finalized = MPI.Finalize, MPI.Is_finalized
+
+    def restore() -> None:
+        is_due = MPI.Is_finalized() and not is_finalized()
+        vars(MPI).update(Finalize=finalize, Is_finalized=is_finalized)
+        if is_due:
+            finalize()
+
+    vars(MPI).update(Finalize=lambda: vars(MPI).update(Is_finalized=lambda: True))
+    atexit.register(restore)
+
+
 def _claim(level: int | None, required: int = MPI.THREAD_MULTIPLE) -> int | None:
     vars(MPI).update(_patched)
     _patched.clear()
