@@ -183,3 +183,29 @@ def test_ranks_that_cannot_connect_to_rank_0_report_by_mpi(tmp_path, ranks, leve
     assert "rank 1 has a reason" in done.output and re.findall(
         r"Error: last words of (\d)", done.texts["test_last[np3]"]
     ) == ["2"]
+
+
+PATCHES = """
+import time, pytest
+@pytest.fixture(scope="module", params=["os.write", "json.dumps", "json.loads"])
+def patched(request):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(request.param, lambda *_, **__: "0")
+        yield
+def test_fails(comm, patched):
+    assert comm.rank == 0
+def test_passes(comm, patched): pass
+def test_all_files_exist(comm, monkeypatch):
+    monkeypatch.setattr("pathlib.Path.exists", lambda *_, **__: True)
+    time.sleep(1.5)
+"""
+
+
+@LAUNCHES
+def test_functions_that_a_test_has_replaced_do_not_change_its_verdict(tmp_path, ranks):
+    write(tmp_path, test_it=PATCHES)
+    done = run(tmp_path, ranks=ranks)
+    expected = {"test_all_files_exist[np2]": "passed"}
+    for name in ("os.write", "json.dumps", "json.loads"):
+        expected |= {f"test_fails[{name}-np2]": "failed", f"test_passes[{name}-np2]": "passed"}
+    assert (done.status, done.verdicts) == (1, expected), done.output

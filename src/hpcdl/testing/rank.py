@@ -26,7 +26,7 @@ from hpcdl.testing.link import Link
 from hpcdl.testing.probe import BusyProbe
 from hpcdl.testing.selection import Request, agree, exported, key_of, ordered
 from hpcdl.testing.sender import REPORTING, Sender
-from hpcdl.testing.watch import Watch, now
+from hpcdl.testing.watch import Watch, exists, now
 from hpcdl_pytest_marks import FOLDER, ROLE, START_LIMIT_S, UNCOLLECTED, ranks_mark, ranks_of
 
 END_LIMIT_S = 90  # for Python and MPI to finalise, on a busy machine too
@@ -102,7 +102,7 @@ class Rank:
             if examples := [each for each in values if isinstance(each, list)]:
                 return examples
             errors.append(error := self.sender.report())
-            is_asked = self.folder and has_more and (self.folder / "stop").exists()
+            is_asked = self.folder and has_more and exists(self.folder / "stop")
             stops = error or is_asked or session.shouldfail or session.shouldstop or any(each.stops for each in values)
             return Decision(any(each.has_failed for each in values), bool(stops))
 

@@ -6,6 +6,7 @@ import json
 import os
 import traceback
 from collections.abc import Sequence
+from functools import partial
 from io import StringIO
 from typing import Any
 
@@ -20,7 +21,8 @@ from hpcdl.testing.watch import TICK_S, TOGETHER, Watch, sleep
 
 REPORTING = "rank 0 is writing its summary"
 SUMMARY_S = 20  # how long the others let it
-IN_TEARDOWN = json.dumps(("teardown", None))
+dumps, loads, write = partial(json.dumps), partial(json.loads), partial(os.write)  # hidden from tests' mocks
+IN_TEARDOWN = dumps(("teardown", None))
 
 
 class Sender:
@@ -46,9 +48,9 @@ class Sender:
 
     def emit(self, kind: str, data: object = None) -> None:
         """Send an event to the process that reports. With a starter, rank 0 gets what it needs to stop in time."""
-        line = json.dumps((kind, data), default=str, skipkeys=True)
+        line = dumps((kind, data), default=str, skipkeys=True)
         if self.journal and kind != "teardown":
-            os.write(self.journal, f"{line}\n".encode())
+            write(self.journal, f"{line}\n".encode())
         if not self.journal or kind in ("teardown", "collected", "exit", "stop") or self.config.option.maxfail:
             self.link.send(line)
 
@@ -99,7 +101,7 @@ class Sender:
 
     def report(self) -> BaseException | None:
         """On rank 0, merge the events so far, and report them unless a starter does. Return what ends the run."""
-        events = merge([[*map(json.loads, lines)] for lines in self.link.take_events()])
+        events = merge([[*map(loads, lines)] for lines in self.link.take_events()])
         if not self.reports:
             self.session.testsfailed += sum(data["outcome"] == "failed" for kind, data in events if kind == "report")
             if 0 < (self.config.option.maxfail or 0) <= self.session.testsfailed:
@@ -159,7 +161,7 @@ class Sender:
 
     def write(self, text: str) -> None:
         """Write to the standard error, past pytest's capture."""
-        os.write(self.terminal, f"\n{text}".encode(errors="replace"))
+        write(self.terminal, f"\n{text}".encode(errors="replace"))
 
 
 def is_reporter(hook: Any) -> bool:

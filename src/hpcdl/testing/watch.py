@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import faulthandler
 import math
+import os
 import signal
 import threading
 import time
@@ -28,6 +29,7 @@ KILL_S = 15  # from a limit to the kernel's end of the process
 INTERRUPT = signal.SIGVTALRM
 TOGETHER = "all ranks have begun the teardown"
 now, sleep = partial(time.monotonic), partial(time.sleep)  # hidden from tests that replace the clock
+exists = partial(os.access, mode=os.F_OK)  # and from those that replace Path.exists
 
 
 class Watch:
@@ -89,7 +91,7 @@ class Watch:
         self.patience, self.has_failed = math.inf, False
 
     def _check_limit(self) -> str:
-        if self.stage == "test" and self.folder and (self.folder / "interrupt").exists() and not self.has_timed_out:
+        if self.stage == "test" and self.folder and exists(self.folder / "interrupt") and not self.has_timed_out:
             self.deadline = min(self.deadline, now())
             self.pending = KeyboardInterrupt()
         if now() < self.deadline:
