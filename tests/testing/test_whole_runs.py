@@ -209,3 +209,16 @@ def test_functions_that_a_test_has_replaced_do_not_change_its_verdict(tmp_path, 
     for name in ("os.write", "json.dumps", "json.loads"):
         expected |= {f"test_fails[{name}-np2]": "failed", f"test_passes[{name}-np2]": "passed"}
     assert (done.status, done.verdicts) == (1, expected), done.output
+
+
+@LAUNCHES
+def test_a_status_that_a_conftest_sets_on_one_rank_fails_the_run(tmp_path, ranks):
+    conftest = """
+import os
+def pytest_sessionfinish(session):
+    if "1" in (os.environ.get("PMI_RANK"), os.environ.get("PMIX_RANK")):
+        session.exitstatus = 1
+"""
+    write(tmp_path, conftest=conftest, test_it="def test_it(comm): pass")
+    done = run(tmp_path, ranks=ranks)
+    assert done.status == 1 and [*done.verdicts] == ["test_it[np2]"], done.output

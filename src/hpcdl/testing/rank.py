@@ -327,7 +327,7 @@ class Rank:
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_sessionfinish(self, session: pytest.Session) -> Generator[None, None, None]:
-        """Let rank 0 finish last, so that its files remain, and give all ranks its status."""
+        """Let rank 0 finish last, so that its files remain, and give all ranks its status, or one that a hook sets."""
         self.watch.is_running = False
         self.watch.limit(NO_LIMIT_S if self.sender.reports else END_LIMIT_S + START_LIMIT_S, "the end of the session")
         if not self.is_in_step:
@@ -340,12 +340,18 @@ class Rank:
         deadline = now() + FINISH_S
         while self.sender.reports and not self.link.have_others_arrived() and now() < deadline:
             pass
+        before = session.exitstatus
         try:
             return (yield)
         finally:
             with suppress(OSError, ValueError):  # Open MPI kills all ranks when the first exits with a failure
                 sys.stdout.flush()
-            session.exitstatus = 0 if self.folder else self.link.meet(session.exitstatus, first)
+            by_hook = session.exitstatus if session.exitstatus != before else 0
+            if self.folder:
+                session.exitstatus = 0 if self.request.only_collects else by_hook
+            else:
+                mine = by_hook if self.rank else session.exitstatus
+                session.exitstatus = self.link.meet(mine, lambda statuses: statuses[0] or max(statuses))
 
     @pytest.hookimpl(trylast=True)
     def pytest_unconfigure(self) -> None:
