@@ -216,7 +216,7 @@ def may_use_ranks(collector: pytest.Collector) -> bool:
 def needs_ranks_to_collect(file: pytest.Module, report: pytest.CollectReport) -> bool:
     """Return whether ranks must collect a file now. Usually it is enough that they do so when its tests run.
 
-    It is not if this process has found no test to start them for, or if cases are listed or selected by name.
+    It is not if this process may lack a test to start them for, or if cases are listed or selected by name.
     """
     config, option = file.config, file.config.option
     if not report.passed and re.search(r"could not import|(Import|NotFound|Syntax|Usage)Error", str(report.longrepr)):
@@ -226,9 +226,9 @@ def needs_ranks_to_collect(file: pytest.Module, report: pytest.CollectReport) ->
     named = [*map(str, config.args), *(config.cache.get("cache/lastfailed", ()) if getattr(option, "lf", 0) else ())]
     named = [each.partition("::")[2] for each in named if f"{file.path.name}::" in each and "[" in each]
     has_tests = any(ranks_of(node) or isinstance(node, pytest.Collector) for node in report.result)
-    if has_tests and not selects and not named:
-        return False
     text = file.path.read_bytes()
+    if has_tests and not selects and not named and not has_conditional_mark(text):
+        return False
     takes_comm = re.search(rb"def test\w*\([^)]*\bcomm\b", text) and not re.search(rb"def comm\(", text)
     if not any(map(ranks_of, report.result)) and not (b"mark.ranks" in text or takes_comm):
         return False
@@ -236,6 +236,13 @@ def needs_ranks_to_collect(file: pytest.Module, report: pytest.CollectReport) ->
     return (not report.passed or is_unknown or reads_size(ast.parse(text))) and (
         ROLE in config.stash or (may_use_ranks(file) and bool(find_spec("mpi4py")))
     )
+
+
+def has_conditional_mark(text: bytes) -> bool:
+    """Return whether a file has a mark `ranks` under an `if`, which may hold only for some numbers of ranks."""
+    if not re.search(rb"(?m)^[ \t]+@[\w.]*mark\.ranks\b", text):  # most files need not be parsed
+        return False
+    return any(isinstance(node, ast.If) and "mark.ranks" in ast.unparse(node) for node in ast.walk(ast.parse(text)))
 
 
 def reads_size(node: ast.AST) -> bool:

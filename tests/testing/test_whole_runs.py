@@ -222,3 +222,18 @@ def pytest_sessionfinish(session):
     write(tmp_path, conftest=conftest, test_it="def test_it(comm): pass")
     done = run(tmp_path, ranks=ranks)
     assert done.status == 1 and [*done.verdicts] == ["test_it[np2]"], done.output
+
+
+def test_a_test_that_is_defined_only_on_more_ranks_than_its_neighbours_have_runs(tmp_path):
+    tests = """
+import pytest
+from mpi4py import MPI
+@pytest.mark.ranks(1)
+def test_a(): pass
+if MPI.COMM_WORLD.size > 1:
+    @pytest.mark.ranks(2)
+    def test_b(): assert False
+"""
+    write(tmp_path, test_it=tests)
+    done = run(tmp_path)
+    assert (done.status, done.verdicts) == (1, {"test_a[np1]": "passed", "test_b[np2]": "failed"}), done.output
