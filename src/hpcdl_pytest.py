@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")
 """The variables in which launchers pass a process its rank. Not SLURM_PROCID, which a batch script has too."""
 SIZE = r"(get_)?(world_|comm_|mpi_)?size|n_?(procs|ranks)"
+OTHER_COMM = rb"def comm\(|(?<!usefixtures\()[\"'](\w+, *)*comm[\"',]|import .*\bcomm\b"
+"""A file's own `comm`: a fixture that it defines, a name that it parametrizes, or one that it imports."""
 MUTED_OUTPUT = pytest.StashKey[tuple[Any, Any, StringIO]]()
 
 
@@ -229,7 +231,7 @@ def needs_ranks_to_collect(file: pytest.Module, report: pytest.CollectReport) ->
     text = file.path.read_bytes()
     if has_tests and not selects and not named and not has_conditional_mark(text):
         return False
-    takes_comm = re.search(rb"def test\w*\([^)]*\bcomm\b", text) and not re.search(rb"def comm\(", text)
+    takes_comm = re.search(rb"def test\w*\([^)]*\bcomm\b", text) and not re.search(OTHER_COMM, text)
     if not any(map(ranks_of, report.result)) and not (b"mark.ranks" in text or takes_comm):
         return False
     is_unknown = any("::" not in each and each not in (node.name for node in report.result) for each in named)

@@ -5,7 +5,7 @@ from types import ModuleType, SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from testing.projects import collect, run_here, write
+from testing.projects import collect, run_here, use_launcher, write
 
 import hpcdl_pytest
 from hpcdl.testing.asked import counts, time_limit_s
@@ -269,3 +269,23 @@ def test_a_rank_that_needs_no_others_prints_all_its_output_in_order(tmp_path, mo
     assert output.count("session starts") == 1
     assert output.index("session starts") < output.index("running") < output.index("1 passed")
     assert "session starts" in uncollected
+
+
+SIZED = "import mmap, pytest\nmmap.mmap.size  # reads like the size of a communicator\n"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "source",
+    [
+        "@pytest.mark.parametrize('comm', [1])\ndef test_it(comm): pass",
+        "@pytest.mark.parametrize('x, comm', [(1, 1)])\ndef test_it(x, comm): pass",
+        "from fixtures import comm\ndef test_it(comm): pass",
+    ],
+    ids=["parameter", "second parameter", "imported fixture"],
+)
+def test_a_suite_with_its_own_comm_launches_no_ranks(tmp_path, monkeypatch, source):
+    write(tmp_path, test_it=SIZED + source, fixtures="import pytest\n@pytest.fixture\ndef comm(): pass")
+    use_launcher(tmp_path, monkeypatch, "touch launched")
+    done = run_here(tmp_path)
+    assert [*done.verdicts.values()] == ["passed"] and not (tmp_path / "launched").exists(), done.output
