@@ -118,6 +118,10 @@ def pytest_make_collect_report(
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
     """Parametrize the methods of a unittest.TestCase, which pytest does not, and ask ranks about a doubtful file."""
     config = collector.config
+    # With --lf a rank skips files by its own cache, which other nodes may lack. All must start MPI, or none.
+    skips_files = getattr(config.option, "lf", False) and isinstance(collector, pytest.Module)
+    if skips_files and is_rank() and may_use_ranks(collector) and find_spec("mpi4py"):
+        role(config)
     try:
         report = yield
     except SystemExit:

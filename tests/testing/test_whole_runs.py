@@ -237,3 +237,14 @@ if MPI.COMM_WORLD.size > 1:
     write(tmp_path, test_it=tests)
     done = run(tmp_path)
     assert (done.status, done.verdicts) == (1, {"test_a[np1]": "passed", "test_b[np2]": "failed"}), done.output
+
+
+def test_under_mpiexec_last_failed_needs_no_shared_cache(tmp_path):
+    write(tmp_path, test_a="def test_plain(): assert False", test_b="def test_ranked(comm): pass")
+    (tmp_path / "cache-0/v/cache").mkdir(parents=True)
+    (tmp_path / "cache-0/v/cache/lastfailed").write_text('{"test_a.py::test_plain": true}')
+    main = "import os, sys, pytest; rank = os.environ.get('PMI_RANK') or os.environ['PMIX_RANK']; "
+    main += "sys.exit(pytest.main([*sys.argv[1:], '-o', f'cache_dir=cache-{rank}']))"
+    done = run(tmp_path, "--lf", start=("-c", main), ranks=2)
+    assert (done.status, done.verdicts) == (1, {"test_plain": "failed"}), done.output
+    assert "Rank 1 failed there, too" in done.output
