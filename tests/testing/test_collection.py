@@ -289,3 +289,13 @@ def test_a_suite_with_its_own_comm_launches_no_ranks(tmp_path, monkeypatch, sour
     use_launcher(tmp_path, monkeypatch, "touch launched")
     done = run_here(tmp_path)
     assert [*done.verdicts.values()] == ["passed"] and not (tmp_path / "launched").exists(), done.output
+
+
+@pytest.mark.thorough
+def test_a_file_skips_itself_without_a_launcher_also_if_warnings_are_errors(tmp_path, monkeypatch):
+    skips = f"import pytest\npytest.skip('no MPI here', allow_module_level=True)\n{TAKES_COMM}"
+    write(tmp_path, test_it=skips, test_other="def test_plain(): pass")
+    monkeypatch.setenv("MPIEXEC", "nothere")
+    done = run_here(tmp_path, "-o", "filterwarnings=error")
+    assert done.status == 0 and "1 passed, 1 skipped, 1 warning" in done.output, done.output
+    assert "2 ranks could not collect test_it.py" in done.output

@@ -71,7 +71,10 @@ class Starter:
             try:
                 found[size] = self.probe(file, size)
             except OSError as error:  # as on a machine where MPI does not run, which may be why the file skips
-                warnings.warn(f"{size} ranks could not collect {file.nodeid}: {error}", pytest.PytestWarning, 1)
+                try:
+                    warnings.warn(f"{size} ranks could not collect {file.nodeid}: {error}", pytest.PytestWarning, 1)
+                except pytest.PytestWarning as warning:  # filterwarnings = error would make it an internal error
+                    warnings.showwarning(warning, pytest.PytestWarning, str(file.path), 0)
                 return report
             except ImportError as error:
                 return report if report.failed else pytest.CollectReport(report.nodeid, "failed", error.args[0], None)
