@@ -248,3 +248,18 @@ def test_under_mpiexec_last_failed_needs_no_shared_cache(tmp_path):
     done = run(tmp_path, "--lf", start=("-c", main), ranks=2)
     assert (done.status, done.verdicts) == (1, {"test_plain": "failed"}), done.output
     assert "Rank 1 failed there, too" in done.output
+
+
+def test_under_mpiexec_rank_0_has_no_limit_for_its_summary_but_one_for_the_others_end(tmp_path):
+    conftest = """
+import os, signal
+def pytest_sessionfinish(session):
+    link = session.config.pluginmanager.getplugin("hpcdl-ranks").link
+    def show(): link.rank or os.write(1, b"left=%d;" % signal.getitimer(signal.ITIMER_REAL)[0])
+    link.meet = lambda *arguments, meet=link.meet: show() or meet(*arguments)
+    show()
+"""
+    write(tmp_path, conftest=conftest, test_it="def test_it(comm): pass")
+    done = run(tmp_path, ranks=2)
+    summary_s, meeting_s = map(int, re.findall(r"left=(\d+);", done.output))
+    assert done.status == 0 and 0 < meeting_s < 3600 < summary_s, done.output

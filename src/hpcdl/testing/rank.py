@@ -350,6 +350,7 @@ class Rank:
             if self.folder:
                 session.exitstatus = 0 if self.request.only_collects else by_hook
             else:
+                self.watch.limit(END_LIMIT_S + START_LIMIT_S, "the end of the session")  # another rank may have died
                 mine = by_hook if self.rank else session.exitstatus
                 session.exitstatus = self.link.meet(mine, lambda statuses: statuses[0] or max(statuses))
 
