@@ -263,3 +263,21 @@ def pytest_sessionfinish(session):
     done = run(tmp_path, ranks=2)
     summary_s, meeting_s = map(int, re.findall(r"left=(\d+);", done.output))
     assert done.status == 0 and 0 < meeting_s < 3600 < summary_s, done.output
+
+
+def test_a_rank_tries_the_addresses_of_its_own_node_last(tmp_path):
+    program = """
+import socket
+from mpi4py import MPI
+from hpcdl.testing import link
+comm, tried = MPI.COMM_WORLD, []
+link.addresses = lambda: ["127.0.0.1", f"127.0.0.{2 + comm.rank}"]  # the first is on all nodes, as docker's is
+def connect(address, *rest, connect=socket.create_connection):
+    tried.append(address[0])
+    return connect(address, *rest)
+socket.create_connection = connect
+link.Link(comm, is_one_node=False)
+comm.rank and print(f"tried {tried}")
+"""
+    done = run(tmp_path, start=("-c", program), ranks=2)
+    assert done.status == 0 and "tried ['127.0.0.2']" in done.output, done.output

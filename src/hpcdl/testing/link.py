@@ -52,8 +52,8 @@ class Link:
             for server in servers.values():
                 listen(stack.enter_context(server), CONNECT_S)
             hosts, port, secret = comm.bcast(([*servers], port_of(servers), secrets.token_bytes(32)))
-            if self.rank:
-                self._connect(hosts, port, secret)
+            if self.rank:  # an address that this node has too, such as docker's, leads to rank 0 only if that is here
+                self._connect(sorted(hosts, key=local.__contains__), port, secret)
             all_have_tried = comm.Ibarrier()
             while not all_have_tried.Test():
                 self._accept({server.fileno(): server for server in servers.values()}, secret)
