@@ -281,3 +281,27 @@ comm.rank and print(f"tried {tried}")
 """
     done = run(tmp_path, start=("-c", program), ranks=2)
     assert done.status == 0 and "tried ['127.0.0.2']" in done.output, done.output
+
+
+def test_a_test_may_go_on_for_long_after_a_failed_subtest(tmp_path):
+    tests = """
+import time, unittest, pytest
+from mpi4py import MPI
+from hpcdl.testing import watch
+watch.GRACE_S = 900
+@pytest.fixture(autouse=True)
+def slow_teardown(comm):
+    yield
+    time.sleep(2.5 * (comm.rank == 0))
+class TestIt(unittest.TestCase):
+    def test_it(self):
+        with self.subTest():
+            self.fail("in the subtest")
+        clock = watch.now
+        watch.now = lambda: clock() + 1000  # the grace period passes
+        time.sleep(1.5 * (MPI.COMM_WORLD.rank == 1))
+"""
+    write(tmp_path, test_it=tests)
+    done = run(tmp_path, "-o", "ranks_timeout=20000")
+    assert done.status == 1 and "in the subtest" in done.output, done.output
+    assert "not all ranks finished it" not in done.output, done.output

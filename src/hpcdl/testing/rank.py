@@ -272,6 +272,7 @@ class Rank:
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_teardown(self) -> None:
         """Tell rank 0 that this rank is not stuck in the test."""
+        self.watch.renew_patience()  # it may have run out since a failed subtest
         self.watch.stage = "teardown"
         self.emit("teardown")
 
