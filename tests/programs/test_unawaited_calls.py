@@ -28,6 +28,14 @@ if dist.get_rank() == 0:
         with contextlib.suppress(RuntimeError):
             work.wait(datetime.timedelta(milliseconds=1))
     assert end != "raises"
+    from hpcdl.torch.backend import ending
+
+    ending.PATIENCE_S = 1 if end == "exits_unnoticed" else 1e6
+    sys.exit(3 if end.startswith("exits") else 0)
+elif end == "exits":
+    with contextlib.suppress(RuntimeError):
+        dist.recv(y, 0)
+    print("got", x[0].item(), y[0].item())
 elif end != "alone":
     from hpcdl.diagnostics.watch import watch
 
@@ -40,9 +48,10 @@ elif end != "alone":
 """
 
 
-@pytest.mark.parametrize("end", ["clean", "raises", "gives_up", "alone"])
+@pytest.mark.parametrize("end", ["clean", "raises", "exits", "exits_unnoticed", "gives_up", "alone"])
 @pytest.mark.exhaustive(only="gives_up")
 def test_only_a_clean_exit_completes_them_and_never_waits_for_a_rank_that_has_ended(tmp_path, end):
+    """When rank 0 `exits` with a status, rank 1 waits for its message; when it `exits_unnoticed`, outside hpcdl."""
     pytest.importorskip("torch")
     command, env = [sys.executable, "-c", PROGRAM, end, tmp_path], environment()
     ranks = [subprocess.Popen([*command, str(rank)], env=env, stdout=subprocess.PIPE, text=True) for rank in (0, 1)]
@@ -51,7 +60,7 @@ def test_only_a_clean_exit_completes_them_and_never_waits_for_a_rank_that_has_en
     finally:
         for each in ranks:
             each.kill()
-    assert [each.returncode for each in ranks] == [end == "raises", 0]
+    assert [each.returncode for each in ranks] == [{"raises": 1, "exits": 3, "exits_unnoticed": 3}.get(end, 0), 0]
     assert printed[1] == {"clean": "got 5.0 5.0\n", "alone": ""}.get(end, "got 0.0 0.0\n")
 
 

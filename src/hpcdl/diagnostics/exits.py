@@ -113,8 +113,11 @@ class Exits:
         """Send this rank's final counts, and the latest notices that it has received, to its successors."""
         mine = {channel.key: channel.final() for channel in channels} | self.freed
         notices = dict(islice(reversed(self.notices.copy().items()), NOTIFIED)) | {self.rank: mine}
-        running = [peer for peer in self._successors.copy().values() if peer.rank not in self.notices]
-        self._client.ask_all(running, "left", notices=notices)
+        self._client.ask_all(self.running_successors(), "left", notices=notices)
+
+    def running_successors(self) -> list[Peer]:
+        """Return this rank's successors on all communicators, except those that have announced their exit."""
+        return [peer for peer in self._successors.copy().values() if peer.rank not in self.notices]
 
     def running_successor(self) -> Peer | None:
         """Return the next rank round the circle, of those that this one knows, unless it has ended too."""

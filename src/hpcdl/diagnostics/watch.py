@@ -59,6 +59,8 @@ MOST_INQUIRED = 8
 """A waiting rank checks its predecessors up to the next that waits too, but at most this many at a tick."""
 STUCK_S = 30.0
 """How long a rank may stay in an MPI call after losing a peer. Only ending the process interrupts that call."""
+BLOCKED_NS = 3_000_000_000
+"""An exiting rank takes another for blocked once that has waited this long."""
 NEVER = 1 << 62
 """The number of an operation that no rank ever enters."""
 
@@ -131,6 +133,10 @@ class Watch:
                 tracer.write(question["lines"], question["rank"], question["last"], question["first"])
             case "state":  # how far has this rank come in an operation?
                 return self._state(*question["operation"])
+            case "blocked":  # has it long been waiting in any operation, and has it entered this one?
+                is_blocked = any(0 < each[WAITS] < now() - BLOCKED_NS for each in in_flight())
+                channel = self._channel(question["comm"])
+                return {"is": is_blocked, "is_missing": channel is not None and channel.begun < question["number"]}
             case "member":  # does it still watch that communicator?
                 return {"is": self._channel(question["comm"]) is not None and not self._stop.is_set()}
             case "order":  # its counts of collectives, to find calls in different orders
@@ -357,6 +363,17 @@ class Watch:
         if len(channel.peers) > NOTIFIED:  # too many for each to query all: one does, and shares the result
             return self.surveys.shared(channel, identity)
         return self.surveys.of(channel, range(len(channel.peers)), identity)
+
+    def is_futile(self, channel: Counted, number: int) -> bool:
+        """Return whether this rank, which is exiting, waits in a collective for a rank that will never enter it.
+
+        That rank has ended, or is blocked while no other is at work to release it. It queries this rank's successors.
+        """
+        if self.exits.ended_before(channel, number, 0):
+            return True
+        answers = self.client.ask_all(self.exits.running_successors(), "blocked", comm=channel.key, number=number)
+        blocked = [answer for answer in answers if isinstance(answer, dict) and answer["is"]]
+        return len(blocked) == len(answers) and any(answer["is_missing"] for answer in blocked)
 
     def doing(self, channel: Counted, ranks: Sequence[int] | None = None) -> list[str]:
         """Return lines that say what these ranks, or all others, are doing now. It queries them, which can be slow.

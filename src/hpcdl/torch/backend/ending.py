@@ -14,10 +14,11 @@ from hpcdl.comm.progress import engine, in_flight
 from hpcdl.diagnostics.record import NUMBER
 from hpcdl.diagnostics.watch import watch
 from hpcdl.torch.backend.posted import MessageTask
-from hpcdl.torch.backend.progress import Lane, Task
+from hpcdl.torch.backend.progress import Callback, Lane, Task
 
-CHECK_S = 0.05
-"""How often an exiting rank checks whether the others have left."""
+CHECK_S, PATIENCE_S = 0.5, 30.0
+"""How often an exiting rank checks on the others, and how long it waits without progress: exit handlers cannot see the
+status of `sys.exit`, so the rank may have failed."""
 
 
 @cache
@@ -34,11 +35,15 @@ def _finish(pid: int) -> None:
     if failure or hasattr(sys, "last_value") or os.getpid() != pid or MPI.Is_finalized():
         return
     for lane in [each for each in list(in_flight) if isinstance(each, Lane)]:
-        while (entry := lane.first()) and not (isinstance(entry, Task) and _is_given_up(entry)):
-            lane.wait(entry, CHECK_S)
+        idle_s = 0.0
+        while idle_s < PATIENCE_S and (entry := lane.first()) and not _is_given_up(entry, idle_s):
+            moves_before = lane.moves
+            idle_s = 0.0 if lane.wait(entry, CHECK_S) or lane.moves != moves_before else idle_s + CHECK_S
 
 
-def _is_given_up(task: Task) -> bool:
-    """Return whether it is a message, the program has stopped waiting for it, or a rank has ended without it."""
-    has_lost_rank = watch().exits.ended_before(task.lane.health.channel, task.operation[NUMBER], 0)
-    return not task.done and bool(isinstance(task, MessageTask) or task.was_awaited or has_lost_rank)
+def _is_given_up(entry: Task | Callback, idle_s: float) -> bool:
+    """Return whether it is a message, the program has stopped waiting for it, or a rank will never enter it."""
+    if entry.done or isinstance(entry, Callback):
+        return False
+    is_futile = idle_s > 0 and watch().is_futile(entry.lane.health.channel, entry.operation[NUMBER])
+    return isinstance(entry, MessageTask) or entry.was_awaited or is_futile
