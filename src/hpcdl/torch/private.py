@@ -233,6 +233,18 @@ dispatch_modes: Callable[[], int] = torch._C._len_torch_dispatch_stack
 """Return how many TorchDispatchModes are active in this thread."""
 
 
+def after_collect_all(hook: Callable[[list[Any], Any], object]) -> None:
+    """Have `torch.futures.collect_all` call `hook(futures, result)`, even where it was already imported by name."""
+    collect_all = torch._C._collect_all
+
+    def collect_and_call(futures: Iterable[Any]) -> Any:
+        result = collect_all(futures := list(futures))
+        hook(futures, result)
+        return result
+
+    torch._C._collect_all = collect_and_call
+
+
 def is_tracking_works() -> bool:
     """Return whether `wait_tensor` is to wait for eager calls too: `allow_inflight_collective_as_graph_input_ctx`."""
     return bool(torch._C._distributed_c10d._allow_inflight_collective_as_graph_input())

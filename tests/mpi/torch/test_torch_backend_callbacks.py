@@ -70,6 +70,30 @@ def test_a_callback_of_torchs_collect_all_runs_right_after_its_operation(world, 
     assert last.wait() and are_sums(tensors)
 
 
+@pytest.mark.thorough
+def test_a_callback_of_collect_all_may_be_attached_after_a_later_call(world, comm):
+    a, b, c, d, e = tensors = powers(5)
+    with rank_0_first(comm):
+        first, second, _ = future(a), future(b), future(c)
+        comm.rank and second.wait()
+        chained = torch.futures.collect_all([second, first]).then(lambda both: (dist.all_reduce(d), both.value())[1])
+        last = dist.all_reduce(e, async_op=True)
+    assert last.wait() and len(chained.wait()) == 2 and are_sums(tensors)
+
+
+@pytest.mark.thorough
+def test_a_work_does_not_wait_for_a_later_one_that_is_collected_with_it(world, comm):
+    a, b = tensors = powers(2)
+    if comm.rank == 0:
+        first, second = dist.all_reduce(a, async_op=True), future(b)
+        chained = torch.futures.collect_all([second, first.get_future()]).then(lambda _: None)
+    comm.Barrier()
+    dist.all_reduce(a) if comm.rank else first.wait()
+    comm.Barrier()
+    dist.all_reduce(b) if comm.rank else chained.wait()
+    assert are_sums(tensors)
+
+
 def test_a_callback_does_not_wait_for_the_calls_before_its_place(world, comm):
     a, b = tensors = powers(2)
     if comm.rank == 0:

@@ -2,7 +2,7 @@
 
 On a rank whose future is complete by then, torch runs the callback at once. So that position is the only one that all
 ranks can have, and a rank whose future is pending must learn of it. Only a future that `then` has made can fail in C++,
-and it cannot be of a subclass. Hence this module wraps two methods of torch's class. They pass other futures on.
+and it cannot be of a subclass. Hence this module wraps two methods of torch's class, and follows `collect_all`.
 """
 
 from __future__ import annotations
@@ -15,14 +15,15 @@ from weakref import WeakKeyDictionary
 
 import torch
 
+from hpcdl.diagnostics.record import BEGAN
 from hpcdl.torch.backend.progress import Callback, Task, current
-from hpcdl.torch.private import never_compiled
+from hpcdl.torch.private import after_collect_all, never_compiled
 
 Future: Any = torch.Future  # the class in C++
 _then, _add_done_callback = Future.then, Future.add_done_callback
 
-_origins: WeakKeyDictionary[Any, tuple[Task | Callback, list[Callback]]] = WeakKeyDictionary()
-"""By future: the entry of a lane that completes it, and the callbacks for which its work waits."""
+_origins: WeakKeyDictionary[Any, tuple[Task | Callback, list[Callback], int]] = WeakKeyDictionary()
+"""By future: the entry of a lane that completes it, the callbacks for which its work waits, and when that began."""
 
 
 def future_of(tasks: Sequence[Task], outputs: Sequence[Any], callbacks: list[Callback], *, is_ordered: bool) -> Any:
@@ -54,7 +55,7 @@ def future_of(tasks: Sequence[Task], outputs: Sequence[Any], callbacks: list[Cal
     if last is None:
         complete()
     if is_ordered:
-        _origins[future] = last or tasks[-1], callbacks
+        _origins[future] = last or tasks[-1], callbacks, tasks[-1].operation[BEGAN]
     return future
 
 
@@ -74,7 +75,7 @@ def _attach(method: Callable[..., Any], future: Any, function: Callable[[Any], o
     """Attach a function to a future by torch's `method`, and give it a place in the lane if the future is a task's."""
     if (origin := _origins.get(future)) is None:
         return method(future, function)
-    (entry, callbacks), lane = origin, origin[0].lane
+    (entry, callbacks, began_ns), lane = origin, origin[0].lane
     if may_block() and not future.done():
         lane.wait(entry)  # so that the function's collectives share the place of the callback that attaches it
     is_inline = future.done()
@@ -100,8 +101,15 @@ def _attach(method: Callable[..., Any], future: Any, function: Callable[[Any], o
             lane.start()
             raise
     if result is not None:
-        _origins[result] = entry, callbacks
+        _origins[result] = entry, callbacks, began_ns
     return result
+
+
+def _note_collected(futures: list[Any], collected: Any) -> None:
+    """Give the result of `collect_all` the origin of the latest call, if all its futures belong to one lane."""
+    origins = [origin for future in futures if (origin := _origins.get(future))]
+    if len(origins) == len(futures) and len({entry.lane for entry, _, _ in origins}) == 1:
+        _origins[collected] = max(origins, key=lambda origin: origin[2])
 
 
 def may_block() -> bool:
@@ -119,3 +127,4 @@ class _Wrappers:
 
 
 Future.then, Future.add_done_callback = _Wrappers.then, _Wrappers.add_done_callback
+after_collect_all(_note_collected)
