@@ -125,6 +125,22 @@ def test_a_callback_may_wait_for_any_future_of_another_group(world, comm):
     assert are_sums(tensors)
 
 
+@pytest.mark.thorough
+def test_a_callback_gets_a_future_of_another_group_without_waiting_for_it(world, comm):
+    other, (a, b), note = dist.new_group(), (tensors := powers(2)), torch.tensor([comm.rank + 7])
+
+    def callback(_):
+        pending = future(b, other)
+        dist.send(note, 1)
+        pending.wait()
+
+    if comm.rank == 0:
+        chained = future(a).then(callback)
+    comm.Barrier()
+    (dist.all_reduce(a), dist.recv(note, 0), dist.all_reduce(b, group=other)) if comm.rank else chained.wait()
+    assert are_sums(tensors) and note == 7
+
+
 def test_a_callback_in_a_callback_may_return_to_the_first_group(world, comm):
     other, (a, b, c, d) = dist.new_group(), (tensors := powers(4))
     with rank_0_first(comm):

@@ -79,7 +79,7 @@ def _attach(method: Callable[..., Any], future: Any, function: Callable[[Any], o
     if may_block() and not future.done():
         lane.wait(entry)  # so that the function's collectives share the place of the callback that attaches it
     is_inline = future.done()
-    if is_inline and (current.callback or not any(isinstance(each, Callback) for each in lane.entries.copy())):
+    if is_inline and (current.callback or not lane.has_callback()):
         result = method(future, function)
     else:
 

@@ -230,6 +230,10 @@ class Lane:
         except IndexError:
             return None
 
+    def has_callback(self) -> bool:
+        """Return whether a callback is among the entries."""
+        return any(isinstance(each, Callback) for each in self.entries.copy())
+
     def put(self, new: Task | Callback) -> None:
         """Queue an entry: last, or for a callback of this lane at that callback's place."""
         if (caller := current.callback) is None or caller.done:

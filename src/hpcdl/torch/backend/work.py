@@ -182,7 +182,8 @@ def _future_of(
         if task.done:
             continue
         is_long = task.operation[ABOUT].nbytes > QUICK_BYTES
-        if work.orders_callbacks and may_block():  # as in PowerSGD, whose callbacks wait for the future next
+        # A callback may block on the future next, as PowerSGD's do. Only `wait` overtakes a callback in its way.
+        if work.orders_callbacks and may_block() and task.lane.has_callback():
             task.lane.wait(task)
         elif len(task.lane.entries) == 1 and not (task.devices or in_backward() or is_long):
             task.lane.advance(KERNEL_WAIT_NS)
