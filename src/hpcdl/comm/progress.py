@@ -225,10 +225,10 @@ class Engine:
         """Return whether the operation was marked as urgent, and has been in flight since."""
         return operation in self._urgent
 
-    def run_blocking(self, action: Callable[[], object], *, needs_successor: bool) -> None:
+    def run_blocking(self, action: Callable[[], object], needs_successor: Callable[[], bool]) -> None:
         """Run the program's code, which may block, on the progress thread. `stop` waits for it.
 
-        Another thread takes over meanwhile: at once with `needs_successor`, else at the next `wake`.
+        Another thread takes over meanwhile: at once if `needs_successor()`, else at the next `wake`.
         """
         self._callback_threads.add(thread := threading.current_thread())
         try:
@@ -276,7 +276,7 @@ class Engine:
             # That is set anew in each pass, since a job that selects a GPU resets it.
             leave_device_unchosen()
             if self._jobs:
-                self._run_detached(self._jobs.popleft(), bool(in_flight or self._jobs))
+                self._run_detached(self._jobs.popleft(), lambda: bool(in_flight))
                 continue
             self.idle = not in_flight
             self.has_waiter = False  # a waiting thread sets it again during the nap
@@ -295,11 +295,11 @@ class Engine:
                 self._asleep = False
                 scan_s = FIRST_SCAN_S
 
-    def _run_detached(self, action: Callable[[], object], needs_successor: bool) -> None:
+    def _run_detached(self, action: Callable[[], object], needs_successor: Callable[[], bool]) -> None:
         """Run an action that may block. Meanwhile this is not the progress thread, and `wake` may start another."""
         self._thread = None
         self.idle = True
-        if needs_successor or self._jobs:
+        if needs_successor() or self._jobs:  # only now: a call that has started before this has woken no new thread
             self.wake()
         try:
             action()

@@ -2,6 +2,7 @@
 
 import signal
 import threading
+from functools import partial
 
 import pytest
 from conditions import until
@@ -13,6 +14,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 import torch.distributed as dist  # noqa: E402
 
 from hpcdl.comm.backoff import Backoff  # noqa: E402
+from hpcdl.comm.progress import engine  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -187,6 +189,27 @@ def test_a_running_callback_is_waited_for(world, comm, monkeypatch, waits):
         work.wait() if waits == "wait" else dist.destroy_process_group(group)
         is_awaited.set()
     assert are_sums(tensors)
+
+
+@pytest.mark.thorough
+def test_a_call_that_starts_just_before_a_callback_gets_a_progress_thread(world, comm, monkeypatch):
+    a, note, receives, run_detached = torch.ones(4), torch.tensor([comm.rank + 7]), [], engine._run_detached
+
+    def start_a_call_first(action, needs_successor):
+        if isinstance(action, partial):  # the program's callback, not the completion of its future
+            receives.append(dist.irecv(note, 1))
+        run_detached(action, needs_successor)
+
+    def callback(_):
+        comm.send(None, 1)
+        until(lambda: receives[0]._task.done)  # which drives nothing
+
+    if comm.rank == 0:
+        monkeypatch.setattr(engine, "_run_detached", start_a_call_first)
+        chained = future(a).then(callback)
+    comm.Barrier()
+    (dist.all_reduce(a), comm.recv(source=0), dist.send(note, 0)) if comm.rank else chained.wait()
+    assert note == 8
 
 
 def test_a_signal_handler_may_make_a_call_while_the_rank_waits(world, comm, monkeypatch):

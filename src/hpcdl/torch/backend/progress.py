@@ -190,8 +190,7 @@ class Callback:
             else:
                 if self.devices:
                     self.devices[0].use()
-                is_alone = len(in_flight) == 1 and self.lane.first() is self
-                engine.run_blocking(self._action, needs_successor=not is_alone)
+                engine.run_blocking(self._action, lambda: len(in_flight) != 1 or self.lane.first() is not self)
             self._action, self.done = tuple, True  # which releases the futures
         finally:
             current.callback = outer
