@@ -204,6 +204,16 @@ def test_a_send_keeps_its_memory_if_the_tensor_is_given_other_memory(world, comm
     assert work.wait() and x.all()
 
 
+@pytest.mark.thorough
+def test_a_message_that_ends_in_its_call_leaves_no_reference_cycle(world, comm):
+    note = torch.tensor([comm.rank + 7])
+    while comm.rank and not world.comm.Iprobe(0):
+        time.sleep(0.001)
+    work = (dist.irecv if comm.rank else dist.isend)(note, 1 - comm.rank)
+    assert work.wait() and note == 7
+    until(lambda: not work._task.lane.entries)  # the task refers to its lane
+
+
 @pytest.mark.ranks(3)
 def test_all_pieces_of_a_message_from_any_rank_come_from_one_sender(world, comm, monkeypatch):
     monkeypatch.setattr(messages, "MESSAGE_BYTES", 8)

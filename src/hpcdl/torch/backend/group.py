@@ -378,8 +378,11 @@ class ProcessGroupHpcdl(NamedGroup):
                 turn.take()
             with profiled("send" if is_send else "recv", [tensor]):
                 if not devices:  # else it first waits for kernels, and its turn keeps its place
-                    lane.advance()
-            if not task.done:
+                    with lane._lock:  # no other thread knows the lane yet
+                        task.resume()
+            if task.done:
+                lane.entries.clear()
+            else:
                 is_long = self._between_nodes and _bytes_of([tensor]) > messages.SIGNALLED_BYTES
                 lane.start(at_once=is_long or bool(devices))
         except BaseException as interrupt:  # the program gets no work, and cannot know whether the message travels

@@ -24,7 +24,7 @@ messages, and those for which the pool has no room, take pinned memory from torc
 
 
 class Mailbox:
-    """A plain tensor's own memory. The methods that return something give the steps to take at that point."""
+    """A plain tensor's own memory."""
 
     _host: Any
 
@@ -36,21 +36,6 @@ class Mailbox:
         """Return some of the bytes as MPI takes them."""
         return [self._host[piece], piece.stop - piece.start, MPI.BYTE]
 
-    def hand_back(self) -> None:
-        """Let the tensor have the bytes that were received."""
-
-    def before_send(self) -> Iterable[Any]:
-        return ()
-
-    def before_receive(self) -> Iterable[Any]:
-        return ()
-
-    def after_receive(self) -> Iterable[Any]:
-        return ()
-
-    def release(self) -> None:
-        """Neither MPI nor a device uses it any more."""
-
 
 class Packed(Mailbox):
     """The bytes of any other tensor, which may be a copy."""
@@ -58,8 +43,15 @@ class Packed(Mailbox):
     def __init__(self, flat: Flat) -> None:
         self._flat, self._host, self.nbytes = flat, flat.bytes, len(flat.data)
 
-    def hand_back(self) -> None:
-        self._flat.hand_back()
+    def prepare(self, *, is_send: bool) -> Iterable[Any]:
+        """Return the steps to take before MPI gets the bytes."""
+        return ()
+
+    def finish(self, *, is_send: bool) -> Iterable[Any]:
+        """Return the steps to take after the transfer. Then the tensor has the bytes that were received."""
+        if not is_send:
+            self._flat.hand_back()
+        return ()
 
 
 class OnDevice(Packed):
@@ -68,10 +60,7 @@ class OnDevice(Packed):
     def buffer(self, piece: slice) -> list[Any]:
         return [TORCH.device(self._flat.data).bytes(piece.start, piece.stop), piece.stop - piece.start, MPI.BYTE]
 
-    def before_send(self) -> Steps:
-        yield from caught_up(self._flat.device)  # kernels may still write it
-
-    def before_receive(self) -> Steps:
+    def prepare(self, *, is_send: bool) -> Steps:
         yield from caught_up(self._flat.device)  # kernels may still read or write it
 
 
@@ -87,17 +76,18 @@ class Staged(Packed):
             self._piece = pool.take(nbytes, urgent=False)
         self._host = flat.device.pinned(nbytes) if self._piece is None else self._piece.host
 
-    def before_send(self) -> Steps:
-        self._on_device.download(0, len(self._host), self._host)
-        yield from caught_up(self._flat.device)  # MPI would send what was there before
+    def prepare(self, *, is_send: bool) -> Steps:
+        if is_send:
+            self._on_device.download(0, len(self._host), self._host)
+            yield from caught_up(self._flat.device)  # MPI would send what was there before
 
-    def after_receive(self) -> Steps:
-        self._on_device.upload(0, len(self._host), self._host)
-        yield from caught_up(self._flat.device)  # the pinned memory goes to another message next
-
-    def release(self) -> None:
+    def finish(self, *, is_send: bool) -> Steps:
+        if not is_send:
+            self._on_device.upload(0, len(self._host), self._host)
+            yield from caught_up(self._flat.device)  # the pinned memory goes to another message next
         if self._piece is not None:
             self._pool.give(self._piece)
+        yield from super().finish(is_send=is_send)
 
 
 def mailbox_of(group: NamedGroup, tensor: Tensor, *, read: bool) -> Mailbox:

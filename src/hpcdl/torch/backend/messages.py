@@ -19,7 +19,7 @@ from hpcdl.diagnostics.record import traffic
 from hpcdl.errors import RankEndedError
 from hpcdl.kernel.instructions import NUMBERED_TAGS
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.mailbox import Mailbox, mailbox_of
+from hpcdl.torch.backend.mailbox import Mailbox, Packed, mailbox_of
 from hpcdl.torch.backend.named import NamedGroup
 
 MESSAGE_BYTES = 1 << 30
@@ -39,12 +39,8 @@ class Receive:
 
     def __init__(self, comm: MPI.Comm, buffer: list[Any], source: int, tag: int, matched: MPI.Message | None) -> None:
         self._request = comm.Irecv(buffer, source, tag) if matched is None else matched.Irecv(buffer)
-        self._source, self._wanted, self._status, self._is_matched = (
-            source,
-            buffer[1],
-            MPI.Status(),
-            matched is not None,
-        )
+        self._source, self._wanted, self._status = source, buffer[1], MPI.Status()
+        self._is_matched = matched is not None
 
     def Test(self) -> bool:
         """Return whether the message has arrived."""
@@ -115,7 +111,8 @@ def send(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: i
     """Return the steps of a send."""
     mailbox = mailbox_of(group, tensor, read=True)
     nbytes = mailbox.nbytes
-    yield from mailbox.before_send()
+    if isinstance(mailbox, Packed):
+        yield from mailbox.prepare(is_send=True)
     if turn and not turn.Test():
         yield turn
     if absent := group.absent(rank):
@@ -127,13 +124,15 @@ def send(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: i
     traffic.sent_bytes += nbytes
     yield from awaited(requests, mailbox, signal)
     group.channel.sent[rank] += 1
-    mailbox.release()
+    if isinstance(mailbox, Packed):
+        yield from mailbox.finish(is_send=True)
 
 
 def receive(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: int, source: list[int]) -> Steps:
     """Return the steps of a receive from a rank, or from MPI.ANY_SOURCE. They append the sender to `source`."""
     mailbox = mailbox_of(group, tensor, read=False)
-    yield from mailbox.before_receive()
+    if isinstance(mailbox, Packed):
+        yield from mailbox.prepare(is_send=False)
     if turn and not turn.Test():
         yield turn
     comm, matched, receives = group.comm, None, []
@@ -149,9 +148,8 @@ def receive(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag
         turn.leave()
     yield from awaited(receives, mailbox, signal)
     group.channel.received[rank] += 1
-    yield from mailbox.after_receive()
-    mailbox.release()
-    mailbox.hand_back()
+    if isinstance(mailbox, Packed):
+        yield from mailbox.finish(is_send=False)
     source.append(rank)
 
 

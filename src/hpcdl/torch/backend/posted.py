@@ -41,8 +41,8 @@ class MessageTask(Task):
         self._steps.close()
 
     def overdue(self) -> Exception | None:
-        """Return the watchdog's error if the peer has left, or that of the timeout."""
-        return (self._pending and self._pending.error) or self._timed_out()
+        """Return the watchdog's error if the peer has left, or that of the timeout. Both begin with a wait."""
+        return None if self._pending is None else self._pending.error or self._timed_out()
 
     def awaited(self, limit_s: float | None) -> None:
         """Have the watchdog check the peers. Start the group's timeout, unless the wait has a limit of its own."""

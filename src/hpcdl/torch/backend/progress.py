@@ -314,7 +314,8 @@ class Lane:
                 moves_before = self.moves
                 # Block briefly in the kernel, as a turn of this loop takes as long as a short collective.
                 self._waiting, patience_ns = 1, 0 if backoff and backoff.is_long else KERNEL_WAIT_NS
-                self._advance(patience_ns) if self._lock.is_mine() else self.advance(patience_ns)  # in a signal handler
+                # The lock is this thread's already if a signal handler waits.
+                self._advance(patience_ns) if self._lock.is_mine() else self._lock.attempt(self._advance, patience_ns)
                 if self.due:
                     self._waiting = 0  # a callback may block
                     self.call_back()
