@@ -7,6 +7,7 @@ from typing import Any, TypeAlias
 
 from torch import Tensor
 
+TensorList: TypeAlias = Sequence[Tensor]
 Tensors: TypeAlias = Tensor | Sequence[Tensor]
 Lists: TypeAlias = Sequence[Tensor] | Sequence[Sequence[Tensor]]
 

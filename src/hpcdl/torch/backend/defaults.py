@@ -48,9 +48,8 @@ def complete(url: str, rank: int, size: int, timeout: timedelta) -> tuple[int, i
         return rank, size
     if alone := singleton_error(world.size, vendor=MPI.get_vendor()[0]):
         raise HpcdlError(alone)
-    true_rank, true_size = (
-        ours if theirs is None else theirs for theirs, ours in zip(numbers, (world.rank, world.size), strict=True)
-    )
+    true_rank = world.rank if numbers[0] is None else numbers[0]
+    true_size = world.size if numbers[1] is None else numbers[1]
     check_numbers(true_rank, range(true_size), True)
     if no_master:
         _meet(timeout.total_seconds())

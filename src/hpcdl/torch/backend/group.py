@@ -28,7 +28,7 @@ from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.record import ENDED, NEEDED, WAITS, About, Operation, begin, now
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import calls, messages, monitored, moves, sparse
-from hpcdl.torch.backend.arguments import Lists, Tensors, list_of, one, options_of
+from hpcdl.torch.backend.arguments import Lists, TensorList, Tensors, list_of, one, options_of
 from hpcdl.torch.backend.named import NamedGroup
 from hpcdl.torch.backend.outputs import destination
 from hpcdl.torch.backend.posted import MessageTask, MessageWork
@@ -53,12 +53,11 @@ SHORT_BYTES = 60 << 10
 LINGER_S = 1.0
 """How long a group that is destroyed waits for its pending messages: the peer may be about to post its side."""
 
-
-def _bytes_of(tensors: Sequence[Tensor]) -> int:
-    return sum([each.numel() * each.element_size() for each in tensors])
-
-
 _about = lru_cache(maxsize=256)(About)
+
+
+def _bytes_of(tensors: TensorList) -> int:
+    return sum([each.numel() * each.element_size() for each in tensors])
 
 
 @lru_cache(maxsize=256)
@@ -150,14 +149,13 @@ class ProcessGroupHpcdl(NamedGroup):
         options = options_of(dist.AllreduceOptions, opts, timeout, reduceOp=op)
         tensor = one(tensors)
         if tensor.layout != torch.strided:
-            return self._run(
-                "all_reduce", partial(sparse.all_reduce, self, tensor, options.reduceOp), [tensor], options
-            )
+            sparse_start = partial(sparse.all_reduce, self, tensor, options.reduceOp)
+            return self._run("all_reduce", sparse_start, [tensor], options)
         bucket, target = called_by_ddp(), destination(tensor, options)
         start = partial(calls.all_reduce, self, target, options.reduceOp)
         return self._run("all_reduce", partial(start, bucket=True) if bucket else start, [tensor], options)
 
-    def allreduce_coalesced(self, tensors: Sequence[Tensor], opts: Any = None) -> GroupWork:
+    def allreduce_coalesced(self, tensors: TensorList, opts: Any = None) -> GroupWork:
         """All-reduce several tensors, in one call for each type and device."""
         options = options_of(dist.AllreduceCoalescedOptions, opts, reduceOp=None)
         every = list(tensors)
@@ -198,7 +196,7 @@ class ProcessGroupHpcdl(NamedGroup):
         return self._run("all_gather_single", partial(calls.all_gather, self, target, mine), [output], options, [mine])
 
     def allgather_coalesced(
-        self, output_lists: Sequence[Sequence[Tensor]], inputs: Sequence[Tensor], opts: Any = None
+        self, output_lists: Sequence[TensorList], inputs: TensorList, opts: Any = None
     ) -> GroupWork:
         """Collect several tensors of all ranks, in a list for each rank."""
         options = options_of(allgather_options(), opts)
@@ -206,9 +204,7 @@ class ProcessGroupHpcdl(NamedGroup):
         outputs = [list(each) for each in zip(*output_lists, strict=True)]
         return self._each("all_gather_coalesced", calls.all_gather, outputs, inputs, options)
 
-    def all_gather_single_coalesced(
-        self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None
-    ) -> GroupWork:
+    def all_gather_single_coalesced(self, outputs: TensorList, inputs: TensorList, opts: Any = None) -> GroupWork:
         """Concatenate all ranks' inputs in the corresponding outputs."""
         options = options_of(allgather_options(), opts)
         return self._each("all_gather_single_coalesced", calls.all_gather, outputs, inputs, options)
@@ -230,9 +226,7 @@ class ProcessGroupHpcdl(NamedGroup):
         start = partial(calls.reduce_scatter, self, target, whole, options.reduceOp)
         return self._run("reduce_scatter_single", start, [output], options, [whole])
 
-    def reduce_scatter_single_coalesced(
-        self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None
-    ) -> GroupWork:
+    def reduce_scatter_single_coalesced(self, outputs: TensorList, inputs: TensorList, opts: Any = None) -> GroupWork:
         """Combine several tensors of all ranks each; rank r gets part r of each."""
         options = options_of(dist.ReduceScatterOptions, opts, reduceOp=None)
 
@@ -259,9 +253,8 @@ class ProcessGroupHpcdl(NamedGroup):
         options = options_of(dist.GatherOptions, opts, timeout, rootRank=root)
         into, mine = list_of(outputs), one(inputs)
         targets = destination(into, options)
-        return self._run(
-            "gather", partial(moves.gather, self, targets, mine, options.rootRank), [into], options, [mine]
-        )
+        start = partial(moves.gather, self, targets, mine, options.rootRank)
+        return self._run("gather", start, [into], options, [mine])
 
     def gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
         """Concatenate all ranks' tensors in the root's `output`. torch has this call from 2.14 on."""
@@ -288,13 +281,10 @@ class ProcessGroupHpcdl(NamedGroup):
         options = options_of(dist.ScatterOptions, opts, timeout, rootRank=root)
         output, every = one(outputs), list_of(inputs)
         target = destination(output, options)
-        return self._run(
-            "scatter", partial(moves.scatter, self, target, every, options.rootRank), [output], options, every
-        )
+        start = partial(moves.scatter, self, target, every, options.rootRank)
+        return self._run("scatter", start, [output], options, every)
 
-    def alltoall(
-        self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None, timeout: Any = None
-    ) -> GroupWork:
+    def alltoall(self, outputs: TensorList, inputs: TensorList, opts: Any = None, timeout: Any = None) -> GroupWork:
         """Send tensor r of each rank's list to rank r."""
         options = options_of(dist.AllToAllOptions, opts, timeout)
         into, every = list(outputs), list(inputs)

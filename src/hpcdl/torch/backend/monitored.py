@@ -44,8 +44,7 @@ def barrier(given: Any, timeout: timedelta | None, wait_all_ranks: bool) -> None
         raise dist.DistBackendError(group.broken)
     group.monitored += 1
     group.kept = [each for each in group.kept if not MPI.Request.Testall(each[1])]
-    first = group.channel.rank == 0
-    verdict = _collect(group, timeout_s, wait_all_ranks) if first else _report(group, timeout_s)
+    verdict = _collect(group, timeout_s, wait_all_ranks) if group.channel.rank == 0 else _report(group, timeout_s)
     if verdict:
         group.health.has_stray_messages = True
         raise dist.DistBackendError(verdict)

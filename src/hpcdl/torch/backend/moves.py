@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
@@ -22,10 +22,10 @@ from hpcdl.torch.backend import direct
 from hpcdl.torch.backend.flat import Flat, adjoining, put
 from hpcdl.torch.backend.named import NamedGroup
 
+ByRank: TypeAlias = dict[int, Tensor]
 
-def exchange(
-    group: NamedGroup, operation: Operation, call: str, sends: dict[int, Tensor], receives: dict[int, Tensor]
-) -> Steps:
+
+def exchange(group: NamedGroup, operation: Operation, call: str, sends: ByRank, receives: ByRank) -> Steps:
     """Send a tensor to each of some ranks, and receive one from each of some."""
     ranks = range(group.channel.size)
     x, out = [*map(sends.get, ranks)], [*map(receives.get, ranks)]
@@ -34,14 +34,7 @@ def exchange(
         yield from _as_bytes(group, operation, call, sends, receives, direct.check_of(begun))
 
 
-def _as_bytes(
-    group: NamedGroup,
-    operation: Operation,
-    call: str,
-    inputs: dict[int, Tensor],
-    outputs: dict[int, Tensor],
-    check: Any,
-) -> Steps:
+def _as_bytes(group: NamedGroup, operation: Operation, call: str, inputs: ByRank, outputs: ByRank, check: Any) -> Steps:
     """Exchange tensors of any layout and device: first their lengths, then their bytes.
 
     `check` is that of the kernel's exchange, if this rank has begun one.
@@ -160,9 +153,8 @@ def all_to_all_single(
     pieces = cut(given.detach(), input_splits, size, "input")
     places = cut(result.detach(), output_splits, size, "output")
     check_equal(places[me], pieces[me])
-    yield from _as_bytes(
-        group, operation, call, dict(enumerate(pieces)), dict(enumerate(places)), direct.check_of(begun)
-    )
+    sends, receives = dict(enumerate(pieces)), dict(enumerate(places))
+    yield from _as_bytes(group, operation, call, sends, receives, direct.check_of(begun))
     if result is not output:
         put(output, result)
 

@@ -28,10 +28,6 @@ else:
     Base = dist.ProcessGroup
 
 
-OTHERS = ("reduce", "broadcast", "allgather", "reduce_scatter")
-"""The collectives besides all-reduce that algorithms serve."""
-
-
 @never_compiled
 class NamedGroup(Base):
     """A process group of this backend that has no operations yet."""
@@ -66,7 +62,8 @@ class NamedGroup(Base):
 
     def set_algorithm(self, algorithm: str) -> None:
         """Run later collectives by this algorithm. Raise ValueError if it cannot serve the group's ranks."""
-        self._algorithms = {name: self._find(algorithm, name) for name in ("allreduce", *OTHERS)}
+        served = "allreduce", "reduce", "broadcast", "allgather", "reduce_scatter"
+        self._algorithms = {name: self._find(algorithm, name) for name in served}
 
     def algorithm(self, collective: str) -> str:
         """Return the algorithm that this group uses for a collective."""
