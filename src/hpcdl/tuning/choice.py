@@ -226,6 +226,7 @@ def explained(
     question = f"{collective} of {show_bytes(nbytes)} of {dtype} {_PLACES[kind]}, {shape}"
     flat = entry_of(chosen, collective).flat
     streamed = flat.writer is Writer.STREAM or flat.pattern is Pattern.CHAIN
+    is_ring = entry_of(chosen, collective).pattern is Pattern.RING
     why = _reason(
         chosen,
         nbytes,
@@ -234,7 +235,7 @@ def explained(
         is_guessing=_is_guessing(shape, links),
         streamed=streamed,
         on_gpus=chosen == _gpu_choice(collective, shape, kind),
-        in_halves=chosen == "ring" and kind in HOST and is_sent_in_halves(collective, shape.sizes, nbytes),
+        in_halves=is_ring and kind in HOST and is_sent_in_halves(collective, shape.sizes, nbytes),
     )
     if _counts_launches(shape, kind) and not (tuned and tuned.algorithm(nbytes) == chosen):
         why = f"{why}. Those that would be slow by NCCL, which launches a group for each round, are left out"

@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeAlias
 
 from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Algorithm, Nodes, Reduce, Send, Span, overlap
-from hpcdl.collectives.entry import Writer
+from hpcdl.collectives.entry import Pattern, Writer
 from hpcdl.collectives.order import reordered
 from hpcdl.collectives.radix import exchanges
 from hpcdl.collectives.schedule import Rounds, as_round
@@ -96,7 +96,7 @@ def with_opening(code: Code, opening: Opening) -> tuple[list[Line], int]:
     for sender, place in builder.arrived:
         piggybacked[Irecv, sender].append(place)
     rest = _without_piggybacked(piggybacked, pipelined(code.script), check.messages, _itemsize(code), scratch_offset)
-    if code.is_sent_in_halves and code.algorithm.name == "ring":
+    if code.is_sent_in_halves and code.algorithm.pattern is Pattern.RING:
         rest = _adding_from_inbox(rest)
     return [*check.lines(cargo), *rest], scratch_offset + code.script.scratch_bytes
 
