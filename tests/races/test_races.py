@@ -1,6 +1,7 @@
 """The explorer and the fuzzer: a fixed, seeded sample of each in CI, and all of their cases in `make test-all`."""
 
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -33,20 +34,27 @@ def explore(names, *options, nodes=""):
     return found
 
 
-@pytest.mark.parametrize(("kind", "runs"), [("held", 15), ("interrupted", 30)])
-def test_a_sample_of_stops_in_every_scenario_gives_no_wrong_result(kind, runs):
+def explore_a_sample(kind, runs):
+    """Try a few stops of each scenario of this kind."""
     names = [name for name in SCENARIOS if name.startswith("interrupted") == (kind == "interrupted")]
     found = explore(names, "--runs", runs, "--only", DRIVING)
     assert sum(hit for hit, _ in found.values()) > len(names)
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("nodes", ["2", "1+1"])
-@pytest.mark.parametrize("name", SCENARIOS)
-def test_no_stop_gives_a_wrong_result(name, nodes):
+def explore_whole(name, nodes):
     for part in ("0/2", "1/2"):
         hit, seen = explore([name], "--rounds", 2, "--part", part, nodes=nodes)[name]
         assert hit > seen / 2
+
+
+SAMPLES = {kind: partial(explore_a_sample, kind, runs) for kind, runs in [("held", 15), ("interrupted", 30)]}
+WHOLE = {f"{name}-{nodes}": partial(explore_whole, name, nodes) for name in SCENARIOS for nodes in ("2", "1+1")}
+
+
+@pytest.mark.exhaustive(but=[*SAMPLES])
+@pytest.mark.parametrize("case", SAMPLES | WHOLE)
+def test_no_stop_gives_a_wrong_result(case):
+    (SAMPLES | WHOLE)[case]()
 
 
 @pytest.mark.parametrize(
