@@ -41,7 +41,6 @@ refused with their equivalent.
 
 from __future__ import annotations
 
-import atexit
 import os
 import signal
 import sys
@@ -64,7 +63,7 @@ from hpcdl.launch.node import Copy, Parent, connect
 from hpcdl.launch.options import Options, UsageError, disagreement, parse
 from hpcdl.launch.patching import after_import
 from hpcdl.launch.torchrun import launcher, logs
-from hpcdl.preemption import keep_for_later
+from hpcdl.preemption import keep_until_exit
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -96,8 +95,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         sys.exit(0 if options.help else 2)
     # A job's stop request must not kill a program that has no handler, or one that is already exiting.
     if reporter.has_reporter() or "HPCDL_STOPPED" in os.environ:
-        signal.signal(signal.SIGUSR1, keep_for_later)
-        atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)
+        keep_until_exit(signal.SIGUSR1)
     if alone_message := singleton_error(world.size, vendor=MPI.get_vendor()[0]):
         _exit_with_usage_error(alone_message, 0)
     world_channel = channel(world)
