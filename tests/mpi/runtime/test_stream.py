@@ -256,6 +256,7 @@ def test_a_rank_that_finds_its_link_fast_has_fewer_messages_in_flight_and_the_sa
     monkeypatch.setattr(programs, "on_a_fast_link", lambda code: variants.append(narrowed(code)) or variants[-1])
     monkeypatch.setattr(programs.engine, "computing_ns", 0)
     monkeypatch.setattr(programs.engine, "link_ns", 1.0)
+    monkeypatch.setattr("hpcdl.tuning.segments.FAST_LINK_NS", 0)  # or two nodes may choose long segments, by timing
     expected = loop(zip(range(comm.size)), n=n)
     with apart(comm) as on:
         for fast in ((), (0,), range(comm.size)):
