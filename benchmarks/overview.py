@@ -42,6 +42,7 @@ ONE_NODE, BETWEEN_NODES = "one node", "between nodes"
 AUTO = "[collectives](benchmarks/results/speed.md) by `auto` / MPI"
 FUNNELED = "the same / MPICH at `funneled`"
 SHORT, LONG = (f"named all-reduces {side} {show_bytes(LONG_BYTES)}" for side in ("below", "from"))
+LIMITED = "the same from 4 MiB, at 1 Gbit/s"
 SCRIPTS = "[unchanged scripts](benchmarks/results/torchrun.md) / gloo"
 BACKEND = "[unchanged DDP, larger models](benchmarks/results/steps.md) / gloo"
 WRAPPER, TUNED = "hpcdl's DDP or trainer / torch's DDP", "the same / torch's, tuned"
@@ -88,6 +89,7 @@ def collectives(title: str, entries: Sequence[Entry], column: str) -> Panel:
     rows: dict[Row, list[Cell]] = {}
     short: list[Cell] = []
     long: list[Cell] = []
+    limited: dict[Row, list[Cell]] = {}
     for entry in entries:
         for each in (each for each in entry["results"] if each["row"] not in OWN):
             call = each["row"].removeprefix("rotating_").removeprefix("fresh_")
@@ -96,10 +98,14 @@ def collectives(title: str, entries: Sequence[Entry], column: str) -> Panel:
             cell = Cell(each["ratio"], case, entry["commit"])
             if call not in NAMED:
                 rows.setdefault(auto_row(entry), []).append(cell)
+            elif entry["part"] == "limited":
+                label = f"named, {len(sizes_of(entry['ranks']))} nodes at {entry['variant']}"
+                limited.setdefault(Row(label, LIMITED, column), []).append(cell)
             elif entry["part"] != "funneled":  # the rows of named all-reduces have one thread level
                 (short if each["size"] < LONG_BYTES else long).append(cell)
     named = {Row(label, f"{label} / MPI", column): cells for label, cells in ((SHORT, short), (LONG, long))}
-    return Panel(title, ", ".join(sorted({MPIS[each["mpi"]] for each in entries})), dict(sorted(rows.items())) | named)
+    peers = ", ".join(sorted({MPIS[each["mpi"]] for each in entries}))
+    return Panel(title, peers, dict(sorted(rows.items())) | named | dict(sorted(limited.items())))
 
 
 def scripts(parts: dict[str, Any]) -> Panel:
@@ -154,9 +160,10 @@ def panels() -> list[Panel]:
         json.loads((RESULTS / f"{name}.json").read_text()) for name in ("speed", "torchrun", "steps", "racks")
     )
     current = [each for each in speed.values() if each["code"] == "current"]
+    on_a_node, between_nodes = of(current, "map", "funneled", "ranks"), of(current, "hosts", "limited")
     return [
-        collectives("Collectives on one node, against MPI's own", of(current, "map", "funneled", "ranks"), ONE_NODE),
-        collectives("Collectives between emulated nodes, against MPI's own", of(current, "hosts"), BETWEEN_NODES),
+        collectives("Collectives on one node, against MPI's own", on_a_node, ONE_NODE),
+        collectives("Collectives between emulated nodes, against MPI's own", between_nodes, BETWEEN_NODES),
         scripts(programs),
         steps(trained),
         racks(simulated),

@@ -237,6 +237,18 @@ def pair(entries: Sequence[Entry]) -> Iterator[str]:
         yield table(["size", *titles], ([show_bytes(size), *map(row.get, titles)] for size, row in ratios.items()))
 
 
+def limited(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the long all-reduces that name an algorithm, on a link with a limited rate."""
+    if found := of(entries, "limited"):
+        yield f"Named all-reduces over MPI's default, between hosts of 1 rank that send {found[0]['variant']}:"
+        titles = [f"`{cell['row'].removeprefix('fresh_')}` {show_bytes(cell['size'])}" for cell in found[0]["results"]]
+        rows = (
+            [len(sizes_of(each["ranks"])), MPIS[each["mpi"]], *(show_ratio(cell["ratio"]) for cell in each["results"])]
+            for each in found
+        )
+        yield table(["hosts", "against", *titles], rows)
+
+
 def with_counts(entries: Sequence[Entry]) -> Iterator[str]:
     """Yield the summary and the rows of the calls with counts."""
     rows = []
@@ -357,6 +369,7 @@ def page(entries: Sequence[Entry]) -> str:
         *overview(entries),
         *hosts(entries),
         *pair(entries),
+        *limited(entries),
         *fabric(entries),
         *with_counts(entries),
         *over_equal(entries),

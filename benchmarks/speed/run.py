@@ -31,7 +31,7 @@ from benchmarks.standard.run import BENCHMARKS, FOLDERS, ROOT, Measurement, mach
 
 RELEASE = "b8bc976"
 PARTS = ("map", "counts", "fresh", "lengths", "memory", "fully_shard", "ranks", "once", "hosts", "counts_hosts")
-PARTS += ("fabric", "over_equal", "instructions", "funneled", "spellings", "pair")
+PARTS += ("fabric", "over_equal", "instructions", "funneled", "spellings", "pair", "limited")
 AS_FABRIC = {"HPCDL_NODES": "1+1", "HPCDL_RDMA": "1"}
 LAYOUTS = {
     ("2x1", "TCP"): "4MiB",
@@ -101,6 +101,9 @@ def jobs() -> Iterator[Job]:
     for mpi in MPIS:
         yield Job("counts_hosts", mpi, "map.py --rows counts --sizes 64,4KiB,64KiB,1MiB,4MiB", "2x1", variant="TCP")
         yield Job("pair", mpi, f"map.py --rows allreduce,ring --sizes {PAIR_SIZES} --seconds 1", "2x1", variant="TCP")
+    for ranks, mpi in product(("2x1", "4x1"), MPIS):
+        command = "map.py --rows ring,fresh_halving,binary_blocks --sizes 4MiB,25MiB --seconds 1"
+        yield Job("limited", mpi, command, ranks, variant="1 Gbit/s")
     for run, mpi in product(range(FABRIC_RUNS), ("mpich", "openmpi")):
         command = f"map.py --rows fabric --sizes {','.join(sizes)} --seconds 0.1"
         yield Job("fabric", mpi, command, variant=f"{STAND_IN}, run {run + 1}")

@@ -10,6 +10,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from benchmarks import overview
 from benchmarks.overview import BETWEEN_NODES, ONE_NODE, Cell, Panel, Row
+from benchmarks.speed import report
 
 
 def test_a_loss_is_drawn_counted_and_named():
@@ -57,6 +58,19 @@ def test_short_long_and_funneled_calls_have_lines_of_their_own():
     assert lines == [("auto", "0.25"), ("funneled", "0.75"), ("below", "2.00"), ("from", "0.50")]
 
 
+def test_a_limited_link_has_a_line_of_its_own_with_the_range_over_its_layouts():
+    def entry(part, ranks, ratio):
+        results = [{"row": "ring", "size": 4 << 20, "ratio": ratio}]
+        return {"part": part, "mpi": "mpich", "ranks": ranks, "variant": "1 Gbit/s", "commit": "a", "results": results}
+
+    entries = [entry("hosts", "2x1", 2), entry("limited", "2x1", 1), entry("limited", "4x1", 0.5)]
+    assert overview.table([overview.collectives("", entries, BETWEEN_NODES)]).splitlines()[2:] == [
+        f"| {overview.LONG} / MPI |  | 2.00 | a |",
+        f"| {overview.LIMITED} |  | 0.50 to 1.00 | same |",
+    ]
+    assert [*report.limited(entries)][-1].endswith("| 2 | MPICH | 1.00 |\n| 4 | MPICH | 0.50 |")
+
+
 def test_a_script_that_beats_gloo_is_below_one():
     times = {"ms": {"gloo": [4, 4], "hpcdl": [1, 1]}}
     parts = {"programs-hosts-1": {"commit": "abc", "found": {"zero": times}}, "calls": {}}
@@ -65,7 +79,7 @@ def test_a_script_that_beats_gloo_is_below_one():
 
 def test_every_measured_collective_is_one_dot_and_has_a_plain_name():
     speed = json.loads((overview.RESULTS / "speed.json").read_text()).values()
-    entries = overview.of([each for each in speed if each["code"] == "current"], "map", "ranks", "hosts")
+    entries = overview.of([each for each in speed if each["code"] == "current"], "map", "ranks", "hosts", "limited")
     ratios = [cell["ratio"] for each in entries for cell in each["results"] if cell["row"] not in overview.OWN]
     rows = [row for panel in overview.panels()[:2] for row in panel.rows.items()]
     cells = [cell for row, cells in rows if row.line != overview.FUNNELED for cell in cells]
