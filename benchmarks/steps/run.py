@@ -23,6 +23,12 @@ GLOO = {"MASTER_ADDR": "10.77.0.1", "MASTER_PORT": "29611", "GLOO_SOCKET_IFNAME"
 TOLERANCE = 1e-2
 """Of the distance from gloo's parameters, relative to how far those have moved. AdamW magnifies the rounding of tiny
 gradients; leaving out one rank's gradients gives more than 0.5."""
+REAL = """On 2x1 the computation is real and shares the core with TCP; the batch is chosen so that a trial forward and
+backward pass takes about twice as long as the all-reduce. The machine's speed varies: see the milliseconds."""
+PADDED = """**On 4x1 and 2x2 the computation is padded**, as there are more ranks than cores: the batch is tiny, and
+each layer sleeps in proportion to its parameters. Each layer's backward ends at a fixed time, all together after twice
+the all-reduce's; forward sleeps half as long. That absorbs the processor time of hooks and of TCP, for gloo too.
+Open MPI yields there, as by default."""
 
 
 class Job(NamedTuple):
@@ -115,6 +121,7 @@ def page(entries: dict[str, Any]) -> str:
     }
     against |= {"fully_shard backend / fully_shard gloo": "fully_shard: backend / gloo"}
     times = {"alone ms": "no communication", "allreduce ms": "all-reduce", "gloo ms": "gloo", "spread ms": "its spread"}
+    rounds = sorted({len(each["seconds"]["gloo"]) for each in entries.values()})
     return (
         (HERE / "template.md")
         .read_text()
@@ -125,6 +132,8 @@ def page(entries: dict[str, Any]) -> str:
             machine=", ".join(sorted({each["machine"] for each in entries.values()})),
             commits=", ".join(sorted({each["commit"] for each in entries.values()})),
             tolerance=TOLERANCE,
+            rounds=" to ".join(dict.fromkeys(map(str, rounds[:1] + rounds[-1:]))),
+            computation="\n\n".join(dict.fromkeys(REAL if job.layout == "2x1" else PADDED for job, _ in known)),
         )
     )
 

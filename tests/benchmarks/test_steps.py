@@ -24,6 +24,14 @@ def test_the_best_bucket_size_is_reported_only_if_several_were_timed():
     assert (found["ddp / gloo"], found["ddp / best gloo"], found["hidden ddp"]) == (0.8, 1.25, 0.5)
 
 
+def test_the_page_describes_padded_computation_only_if_a_row_has_it():
+    seconds = {"alone": [3.0], "allreduce": [2.0], "gloo": [5.0], "ddp": [4.0]}
+    entry = {"seconds": seconds, "parameters": 1, "machine": "", "commit": ""}
+    real, padded = (run.page({f"resnet18 {layout} mpich": entry}) for layout in ("2x1", "4x1"))
+    assert "is real" in real and "padded" not in real
+    assert "padded" in padded and "is real" not in padded
+
+
 def test_each_model_and_layout_times_every_way_that_the_readme_compares():
     timed = {}
     for job in run.jobs():
