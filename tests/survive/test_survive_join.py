@@ -13,7 +13,7 @@ from hpcdl.testing import run_ranks
 
 # An all-reduce of 4 ranks by binary_blocks takes 10 messages of each, the copies first: the third begins with the 20th.
 PROGRAM = """
-import os, signal, sys, threading
+import os, signal, sys, time
 import numpy as np
 from mpi4py import MPI
 from hpcdl import HpcdlError
@@ -85,8 +85,10 @@ def test_ranks_that_have_joined_are_survived_as_others_are_and_so_is_the_one_tha
 @loses_ranks
 def test_who_cannot_be_joined_stays_without(tmp_path: Path) -> None:
     """A member is lost while others are started, or what was started never joins."""
+    # Rank 1 dies in place of its Spawn: the members have agreed to grow, and nobody can join without it.
+    members = "if survivors.rank == 1: members.Members._spawn = lambda *_: (time.sleep(0.3), die())"
     # A launcher that may recover does not always end behind processes that have failed in MPI_Init.
-    dies = {"options": OPTIONS[:2], "members": "survivors.rank == 1 and threading.Timer(0.3, die).start()"}
+    dies = {"options": OPTIONS[:2], "members": members}
     cases = {"fewer": dies, "without": {"command": "'/bin/false'"}}
 
     def impatient(case: str) -> list[str]:
