@@ -91,7 +91,8 @@ def hand_over():
     number = int(os.environ.get("PMI_RANK") or os.environ.get("PMIX_RANK") or 0) % SERVERS
     line = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     line.connect(f"{os.environ[FOLDER]}/{number}")
-    program = fds, dict(os.environ), os.getcwd(), sys.orig_argv, sys.path, os.getpid(), os.getppid()
+    alarm_s = signal.alarm(0)  # one that has survived exec moves to the fork, whose program may cancel it
+    program = fds, dict(os.environ), os.getcwd(), sys.orig_argv, sys.path, os.getpid(), os.getppid(), alarm_s
     socket.send_fds(line, [marshal.dumps(program)], fds)
     for each in signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCONT:
         signal.signal(each, lambda number, _: line.send(bytes([number])))
@@ -197,7 +198,8 @@ def adopt(program, received):
     import signal
     import tempfile
 
-    fds, env, cwd, sys.orig_argv, sys.path[:], original, parent = marshal.loads(program)
+    fds, env, cwd, sys.orig_argv, sys.path[:], original, parent, alarm_s = marshal.loads(program)
+    signal.alarm(alarm_s)
     enter_host_of(original)
     copies = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(fds) + 1) for fd in received]
     for fd in received:
