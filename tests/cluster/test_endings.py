@@ -88,6 +88,7 @@ PLAIN = """#!/bin/bash
 exec srun --mpi=pmi2 --kill-on-bad-exit=1 "$PYTHON" "$@"
 """
 RELEASES = {"0.5.0": "216d903", "0.6.0": "25de798"}
+LAUNCHER = "mpiexec|prterun|srun"
 ONE_SEAT = threading.Lock()
 
 
@@ -103,15 +104,15 @@ def ancestors(pid):
         yield pid, Path(f"/proc/{pid}/comm").read_text().strip()
 
 
-def launcher_of(job):
-    """Return the ID of the job's mpiexec or srun: the highest such process of the lab that works in its folder."""
+def processes_of(job, pattern):
+    """Return the IDs of the lab's processes with such a name that work in the job's folder, the highest first."""
     found = []
-    for pid in pids([f"{NAMES}1"]):
+    for pid in pids([f"{NAMES}1", f"{NAMES}2"]):
         with suppress(OSError):
-            is_launcher = re.match("mpiexec|prterun|srun", Path(f"/proc/{pid}/comm").read_text())
-            if is_launcher and Path(f"/proc/{pid}/cwd").samefile(job.cwd):
+            is_named = re.match(pattern, Path(f"/proc/{pid}/comm").read_text())
+            if is_named and Path(f"/proc/{pid}/cwd").samefile(job.cwd):
                 found.append((len([*ancestors(pid)]), pid))
-    return min(found)[1]
+    return [pid for _, pid in sorted(found)]
 
 
 def strike(slurm, job, target, cause):
@@ -127,7 +128,7 @@ def strike(slurm, job, target, cause):
             if target == "daemon":
                 pid = next(pid for pid, name in ancestors(ranks[1]) if re.match("prted|hydra_pmi", name))
             else:
-                pid = ranks[int(target[-1])] if target.startswith("rank") else launcher_of(job)
+                pid = ranks[int(target[-1])] if target.startswith("rank") else processes_of(job, LAUNCHER)[0]
             os.kill(pid, signal.Signals[f"SIG{cause}"])
     elif cause == "file":
         (job.cwd / f"hpcdl-{number}.stop").touch()
@@ -181,6 +182,8 @@ def play(slurm, folder, name, launcher, text):
             if moment == "exiting" and wait_until_at("running"):
                 slurm.on(1, "scancel", "--signal=TERM", str(job.number))
             if wait_until_at("at"):
+                if moment == "one_node" and launcher != "srun":  # the idle step starts beside the ranks
+                    until(lambda: processes_of(job, "cat$"), job.logs, f"{name}: the idle step runs")
                 strike(slurm, job, target, cause)
                 time.sleep(4 if cause == "file" else 1)  # so that the blow tends to land at its moment
             if name != "job-limit-saving":
