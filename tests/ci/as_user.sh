@@ -18,5 +18,6 @@ git config --file "$home/.gitconfig" safe.directory "$PWD"
 status=0
 "${become[@]}" env HOME="$home" USER=nobody LOGNAME=nobody TMPDIR="$home" TEST_RECORD="$home/record" \
     HYPOTHESIS_STORAGE_DIRECTORY="$home/hypothesis" "${pytest[@]}" -o cache_dir="$home/cache" || status=$?
-cat "$home/record" >>"${TEST_RECORD:-/dev/null}"
+# In one write, as the other lane appends too.
+dd if="$home/record" bs=64M iflag=fullblock status=none >>"${TEST_RECORD:-/dev/null}"
 exit "$status"
