@@ -81,11 +81,11 @@ def pytest_runtest_setup():
 
 
 def nap(seconds):
-    """Let ten minutes pass in each of the starter's first six naps."""
-    if len(naps) < 6:
-        naps.append(seconds)
-    else:
+    """Let ten minutes pass in each of the starter's first six naps after the test has begun and sent its limit."""
+    if len(naps) == 6:
         Path("an hour later").touch()
+    elif Path("has begun").exists():
+        naps.append(seconds)
     time.sleep(seconds)
 
 

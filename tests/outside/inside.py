@@ -89,6 +89,7 @@ def test_the_plugin_adds_no_thread_that_a_test_could_count():
 
 @starter_only
 def test_results_arrive_early_and_the_starter_respects_a_long_limit():
+    Path("has begun").touch()
     while not Path("an hour later").exists():
         time.sleep(0.05)
 

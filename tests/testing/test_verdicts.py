@@ -48,12 +48,12 @@ def dying(tmp_path_factory):
     """pytest starts ranks, and new ones after each death. It waits only briefly for the exit of the first job."""
     project = copy_outside(tmp_path_factory.mktemp("dying"))
     conftest = """
-import sys
-def pytest_runtest_logstart(nodeid):
-    if "hangs_at_exit" in nodeid:
-        sys.modules["hpcdl.testing.job"].START_LIMIT_S = 0.5
-def pytest_runtest_logfinish():
-    sys.modules["hpcdl.testing.job"].START_LIMIT_S = 900
+from unittest.mock import patch
+from hpcdl.testing import job
+def wait(self, wait=job.RankJob.wait):
+    with patch.object(job, "START_LIMIT_S", 0.5 if self.size == 1 else 900):
+        return wait(self)
+job.RankJob.wait = wait
 """
     write(project, conftest=conftest)
     return run(project, "dying.py", "-o", "ranks_ahead=true")
