@@ -32,6 +32,7 @@ RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WOR
 SIZE = r"(get_)?(world_|comm_|mpi_)?size|n_?(procs|ranks)"
 OTHER_COMM = rb"def comm\(|(?<!usefixtures\()[\"'](\w+, *)*comm[\"',]|import .*\bcomm\b"
 """A file's own `comm`: a fixture that it defines, a name that it parametrizes, or one that it imports."""
+UNPARAMETRIZED = TestCaseFunction, pytest.DoctestItem
 MUTED_OUTPUT = pytest.StashKey[tuple[Any, Any, StringIO]]()
 
 
@@ -116,7 +117,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """Parametrize the methods of a unittest.TestCase, which pytest does not, and ask ranks about a doubtful file."""
+    """Parametrize unittest methods and doctests, which pytest does not, and ask ranks about a doubtful file."""
     config = collector.config
     # With --lf a rank skips files by its own cache, which other nodes may lack. All must start MPI, or none.
     skips_files = getattr(config.option, "lf", False) and isinstance(collector, pytest.Module)
@@ -136,7 +137,7 @@ def pytest_make_collect_report(
             role(config)
     collected: list[pytest.Item | pytest.Collector] = []
     for node in report.result:
-        if isinstance(node, TestCaseFunction) and (ranks_mark(node) or RANKS_PARAMETER in node.fixturenames):
+        if isinstance(node, UNPARAMETRIZED) and (ranks_mark(node) or RANKS_PARAMETER in node.fixturenames):
             counts = role(config).counts(ranks_mark(node))
             from hpcdl.testing.testcase import on_ranks
 
@@ -168,7 +169,7 @@ def pytest_runtest_call(item: pytest.Item) -> None:
         if size not in (wanted := counts(item.config, mark)):
             pytest.fail(
                 f"{item.name} cannot run on {' or '.join(map(str, wanted))} ranks: put the mark ranks on a test "
-                "function or method, its class or its module; not on a parameter or a doctest, and not from a hook",
+                "function or method, its class or its module; not on a parameter, and not from a hook",
                 pytrace=False,
             )
 

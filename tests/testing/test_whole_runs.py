@@ -71,6 +71,33 @@ def test_arguments_select_among_the_ranks_cases(tmp_path, words, names):
     assert done.verdicts == {name: VERDICTS[name] for name in names}, done.output
 
 
+DOCTESTS = """
+import pytest
+from mpi4py import MPI
+pytestmark, size = pytest.mark.ranks(2), MPI.COMM_WORLD.size
+def total():
+    ">>> getfixture('comm').allreduce(1)\\n2"
+def rank():
+    ">>> MPI.COMM_WORLD.rank\\n0"
+@pytest.mark.parametrize("root", range(size))
+def test_root(root): pass
+"""
+
+
+@pytest.mark.exhaustive(but="selected")
+@pytest.mark.parametrize(
+    ("ranks", "words"), [(0, []), (0, ["-k", "np2"]), (2, [])], ids=["started", "selected", "mpiexec"]
+)
+def test_the_doctests_of_a_marked_module_run_once_on_its_ranks(tmp_path, ranks, words):
+    write(tmp_path, test_it=DOCTESTS)
+    done = run(tmp_path, "--doctest-modules", *words, ranks=ranks)
+    passed = dict.fromkeys(["test_it.total[np2]", "test_root[0-np2]", "test_root[1-np2]"], "passed")
+    assert done.verdicts == passed | {"test_it.rank[np2]": "failed"} and "1 failed, 3 passed" in done.output, (
+        done.output
+    )
+    assert re.search(r"(?s)Got:\s+1\n.*Rank 1 of 2 failed", done.texts["test_it.rank[np2]"])
+
+
 OWN_MPI = """
 import logging, pathlib, time, warnings, mpi4py, pytest
 mpi4py.rc.initialize = False

@@ -90,7 +90,7 @@ class Starter:
     def probe(self, file: pytest.Collector, size: int) -> list[Case]:
         """Return the cases that ranks collect. Raise ImportError if a rank fails to, and OSError if their job does."""
         mpiexec()
-        job = RankJob(self.config, size, [str(file.path)], Request(only_collects=True))
+        job = RankJob(self.config, size, [str(file.path)], Request(only_collects=True), doctestmodules=False)
         try:
             ranks, is_complete = job.next_step(list)
             for kind, data in merge(ranks):

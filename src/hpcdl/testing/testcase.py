@@ -1,4 +1,4 @@
-"""Methods of a unittest.TestCase as tests on ranks. pytest cannot parametrize them, so their items are made here."""
+"""unittest methods and doctests as tests on ranks. pytest cannot parametrize them, so their items are made here."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import _pytest.python
+import pytest
 from _pytest.scope import Scope
 from _pytest.unittest import TestCaseFunction
 
@@ -24,10 +25,15 @@ def callspec_of(count: int, ids: Sequence[str]) -> Any:
     )
 
 
-def on_ranks(item: TestCaseFunction, count: int) -> TestCaseOnRanks:
-    """Return an item that runs the same method on `count` ranks, named like a parametrized test: `test_x[np2]`."""
+def on_ranks(item: TestCaseFunction | pytest.DoctestItem, count: int) -> pytest.Item:
+    """Return an item that runs the same test on `count` ranks, named like a parametrized test: `test_x[np2]`."""
     callspec = callspec_of(count, [f"np{count}"])
     name = f"{item.name}[{callspec.id}]"
+    if isinstance(item, pytest.DoctestItem):
+        parent: Any = item.parent
+        doctest = type(item).from_parent(parent, name=name, runner=item.runner, dtest=item.dtest)
+        vars(doctest).update(originalname=item.name, callspec=callspec, cls=None)
+        return doctest
     return TestCaseOnRanks.from_parent(
         item.parent, name=name, originalname=item.name, callspec=callspec, keywords={callspec.id: True}
     )
