@@ -150,6 +150,7 @@ def test_under_mpiexec_a_conftest_may_finalize_mpi_and_all_ranks_get_the_status(
     assert re.findall(r"status=(\d+);", done.output) == ["1", "1"] and "1 failed" in done.output, done.output
 
 
+@pytest.mark.real_start
 def test_ctrl_c_reaches_the_ranks_which_tear_down(tmp_path):
     tests = """
 import pathlib, time, pytest
