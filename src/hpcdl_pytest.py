@@ -137,7 +137,8 @@ def pytest_make_collect_report(
             role(config)
     collected: list[pytest.Item | pytest.Collector] = []
     for node in report.result:
-        if isinstance(node, UNPARAMETRIZED) and (ranks_mark(node) or RANKS_PARAMETER in node.fixturenames):
+        fixtures = getattr(node, "fixturenames", ())  # a doctest has none before pytest 8
+        if isinstance(node, UNPARAMETRIZED) and (ranks_mark(node) or RANKS_PARAMETER in fixtures):
             counts = role(config).counts(ranks_mark(node))
             from hpcdl.testing.testcase import on_ranks
 
