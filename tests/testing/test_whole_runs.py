@@ -98,6 +98,22 @@ def test_the_doctests_of_a_marked_module_run_once_on_its_ranks(tmp_path, ranks, 
     assert re.search(r"(?s)Got:\s+1\n.*Rank 1 of 2 failed", done.texts["test_it.rank[np2]"])
 
 
+RERUN = """
+import pytest
+pytestmark = pytest.mark.ranks(2)
+def test_passes(): pass
+def test_fails(comm): assert comm.rank == 0
+"""
+
+
+@pytest.mark.exhaustive(but="started")
+@pytest.mark.parametrize("ranks", [0, 2], ids=["started", "mpiexec"])
+def test_a_failure_that_is_not_rerun_names_the_option(tmp_path, ranks):
+    write(tmp_path, test_it=RERUN, conftest="def pytest_addoption(parser): parser.addoption('--reruns', type=int)")
+    done = run(tmp_path, "--reruns=1", "-Werror::pytest.PytestWarning", ranks=ranks)
+    assert "1 failed, 1 passed, 1 warning" in done.output and "--reruns and the mark flaky" in done.output, done.output
+
+
 OWN_MPI = """
 import logging, pathlib, time, warnings, mpi4py, pytest
 mpi4py.rc.initialize = False

@@ -12,6 +12,7 @@ from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
+from warnings import WarningMessage
 
 import pytest
 from _pytest.junitxml import xml_key
@@ -20,7 +21,7 @@ from mpi4py import MPI
 
 from hpcdl.testing import world
 from hpcdl.testing.asked import NO_LIMIT_S, counts, limits_only_the_call, refuse_debugger, time_limit_s
-from hpcdl.testing.events import pack_exit, pack_report
+from hpcdl.testing.events import pack_exit, pack_report, pack_warning
 from hpcdl.testing.examples import Outcome, in_lockstep, seed_examples, uses_hypothesis
 from hpcdl.testing.link import Link
 from hpcdl.testing.probe import BusyProbe
@@ -258,7 +259,11 @@ class Rank:
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool:
         """Run the phases. A plugin that reruns failures would do so on some ranks only."""
-        runtestprotocol(item, nextitem=nextitem)
+        reports = runtestprotocol(item, nextitem=nextitem)
+        asks_for_reruns = self.config.getoption("reruns", None) or item.get_closest_marker("flaky")
+        if asks_for_reruns and any(report.failed for report in reports):
+            text = "--reruns and the mark flaky do not apply to tests on ranks: run the failures again with --lf"
+            self.emit("warning", pack_warning(WarningMessage(text, pytest.PytestWarning, str(item.path), 0)))
         return True
 
     def tear_down(self, item: pytest.Item, nextitem: pytest.Item | None) -> None:
