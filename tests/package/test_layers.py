@@ -24,7 +24,7 @@ HEART = [
 ]
 """The first tier. Its files are in the engine's packages."""
 ENGINE = [
-    *("errors", "durations", "switches", "settings", "logs", "textfiles", "data"),
+    *("errors", "durations", "switches", "settings", "logs", "locks", "textfiles", "data"),
     *("collectives", "kernel", "arrays", "diagnostics", "tuning", "comm", "runtime"),
     *("api", "preemption", "startup", "__init__", "testing"),
 ]

@@ -93,7 +93,7 @@ BACKEND = [Fault(*row) for row in [
      "None)\n                    self._is_in_step = False\n",
      "None)\n                    self._is_in_step, self.done = False, True; self.done = now() < 0\n"),
     ("an interrupt can leave a lock held",
-     "comm/locks.py", "races/test_races",
+     "locks.py", "races/test_races",
      "try:\n            return action(*arguments) if self.acquire(False) else None",
      "is_mine = self.acquire(False)\n        try:\n            return action(*arguments) if is_mine else None"),
     ("a callback's collective runs after the calls that were made meanwhile",

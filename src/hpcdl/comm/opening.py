@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator
 from typing import Any
 
 from hpcdl.comm.backoff import Backoff
-from hpcdl.comm.locks import TryLock
+from hpcdl.locks import TryLock
 
 
 class Opening:

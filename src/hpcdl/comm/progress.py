@@ -20,12 +20,12 @@ from mpi4py import MPI
 
 from hpcdl.arrays.device import leave_device_unchosen
 from hpcdl.comm.backoff import SHORTEST_NAP_S, Backoff
-from hpcdl.comm.locks import TryLock
 from hpcdl.comm.meeting import Awaited, Message
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.pump import pump
 from hpcdl.comm.signals import signals_postponed
 from hpcdl.diagnostics.record import now
+from hpcdl.locks import TryLock
 
 Result = TypeVar("Result")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from hpcdl.comm.locks import TryLock
 from hpcdl.comm.progress import engine, in_flight
 from hpcdl.errors import HpcdlError
+from hpcdl.locks import TryLock
 from hpcdl.runtime.plan import Plan, Work
 
 

@@ -18,12 +18,12 @@ from hpcdl.arrays.torch import PLAIN_TENSORS
 from hpcdl.comm.agreement import wait_for_check
 from hpcdl.comm.channel import Channel, last_lookup
 from hpcdl.comm.channel import channel as channel_of
-from hpcdl.comm.locks import TryLock
 from hpcdl.comm.meeting import KERNEL_WAIT_NS, PRIVATE
 from hpcdl.comm.progress import engine, in_flight
 from hpcdl.diagnostics.record import CHECKED, ENDED, NEEDED, WAITS, now
 from hpcdl.kernel import Run
 from hpcdl.kernel.instructions import DONE
+from hpcdl.locks import TryLock
 from hpcdl.runtime.arguments import bind, bind_later, mark_modified, storage_of, with_counts
 from hpcdl.runtime.call import rejoin, run_barrier, run_blocking, start_bound, start_nonblocking
 from hpcdl.runtime.host.shortcut import COMPLETED, PendingCall, shortcut, shortcut_check

@@ -10,13 +10,13 @@ from typing import Any, Literal, NoReturn, Protocol, TypeAlias, TypeVar
 from mpi4py import MPI
 
 from hpcdl.comm.channel import held, raise_interrupted
-from hpcdl.comm.locks import TryLock
 from hpcdl.comm.meeting import Awaited
 from hpcdl.comm.progress import background, drive_all, engine, in_flight, wait
 from hpcdl.compat.imports import old_names
 from hpcdl.compat.runtime_plan import OldPlanMembers
 from hpcdl.diagnostics.record import BEGAN, ENDED, NEEDED, WAITS, About, Operation, begin, need, now
 from hpcdl.errors import HpcdlError, in_step
+from hpcdl.locks import TryLock
 
 __all__ = ["NAMELESS", "Owner", "Plan", "Steps", "Work", "finish", "in_flight", "on_stream", "wait"]
 

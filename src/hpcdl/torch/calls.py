@@ -14,9 +14,9 @@ from torch import Tensor
 import hpcdl
 from hpcdl.arrays.device import Device, Event, device_of
 from hpcdl.arrays.handoff import Handoff
-from hpcdl.comm.locks import TryLock
 from hpcdl.comm.signals import signals_postponed
 from hpcdl.errors import HpcdlError
+from hpcdl.locks import TryLock
 from hpcdl.torch.private import outside_modes, outside_trace
 
 if TYPE_CHECKING:
