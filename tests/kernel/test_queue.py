@@ -7,12 +7,13 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from conditions import interrupted_after_a_lock
 from native_kernel import native
 
 from hpcdl.collectives import Span, cut
 from hpcdl.errors import HpcdlError
-from hpcdl.kernel import fence, lines, twin
-from hpcdl.kernel.instructions import DIFFERENT, DONE, PENDING, REFUSED, ROOM, SLOTS
+from hpcdl.kernel import fence, lines, port_twin, twin
+from hpcdl.kernel.instructions import DIFFERENT, DONE, PENDING, REFUSED, ROOM, SEND, SLOTS, WAIT
 from hpcdl.runtime.compile import in_memory
 from hpcdl.runtime.compile.script import OUT, Region, X
 
@@ -155,3 +156,25 @@ def test_a_move_that_was_interrupted_never_counts_as_done(monkeypatch):
         queues[0].advance(runs[0][0], 0)
     queues[1].advance(runs[1][0], 0)
     assert runs[0][0].state == runs[1][0].state == PENDING
+
+
+def test_ctrl_c_leaves_no_queue_of_the_twin_locked():
+    mine, theirs = queues_of([twin, twin])
+    run = mine.start(0, None, (), 0)
+    with interrupted_after_a_lock():
+        mine.advance(run, 0)
+    theirs.start(0, None, (), 0)
+    mine.advance(run, 0)
+    assert run.state == DONE
+
+
+def test_ctrl_c_leaves_no_transfer_of_the_twin_locked():
+    wire = Mock(**{"Isend.return_value.Test.return_value": False})
+    port = port_twin.Port(wire, None, None, (None, None), None, 100)
+    program = port_twin.Program([(SEND, X, 0, 8, 1), (WAIT, 0, 0, 0, 0)], 8, 0, False)
+    transfer = port.start(None, program, (bytearray(8),), 0, 0)
+    with interrupted_after_a_lock():
+        port.advance(transfer, 0)
+    wire.Isend.return_value.Test.return_value = True
+    port.advance(transfer, 0)
+    assert transfer.state == DONE

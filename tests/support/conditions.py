@@ -1,5 +1,6 @@
 """Waiting for a state, where a sleep would only make it likely."""
 
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -42,3 +43,21 @@ def once_all_wait(comm, action, *, absent):
         yield
         future.result()
     copy.Free()
+
+
+@contextmanager
+def interrupted_after_a_lock():
+    """Raise KeyboardInterrupt in this block as soon as `acquire` has returned, as Ctrl-C can. Expect it to come out."""
+
+    def press(frame, event, function):
+        if event == "c_return" and function.__name__ == "acquire":
+            raise KeyboardInterrupt
+
+    try:
+        sys.setprofile(press)
+        yield
+    except KeyboardInterrupt:
+        return
+    finally:
+        sys.setprofile(None)
+    raise AssertionError("no KeyboardInterrupt came out")

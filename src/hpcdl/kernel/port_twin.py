@@ -37,6 +37,7 @@ from hpcdl.kernel.instructions import (
     EncodedLine,
 )
 from hpcdl.kernel.twin import SPIN_NS, Queue, Routine, Run
+from hpcdl.locks import TryLock
 
 KEPT_MESSAGES = 64
 """A longer program keeps no requests unless it is persistent: MPICH 4 has 2**18 in all."""
@@ -91,7 +92,7 @@ class Transfer:
 
     def __init__(self, port: Port, program: Program, code: int, buffers: tuple[Any, ...], tag: int) -> None:
         self.lowest = self.highest = code
-        self.port, self.patience_ns, self._lock = port, 0, threading.Lock()
+        self.port, self.patience_ns, self._lock = port, 0, TryLock()
         self.number = port.started + 1
         self._awaits_tag = tag == BY_NUMBER and self.number > port.tags
         self.tag = tag = NUMBERED_TAGS + self.number % port.tags if tag == BY_NUMBER else tag
@@ -102,13 +103,11 @@ class Transfer:
 
     def step(self, patience_ns: int) -> bool:
         """Execute lines until one has to wait, and return whether anything moved."""
-        if not self._lock.acquire(False):
-            return False
-        try:
-            self.patience_ns = patience_ns
-            return next(self._steps, self.state != PENDING)
-        finally:
-            self._lock.release()
+        return bool(self._lock.attempt(self._step, patience_ns))
+
+    def _step(self, patience_ns: int) -> bool:
+        self.patience_ns = patience_ns
+        return next(self._steps, self.state != PENDING)
 
     def _execute(self, port: Port, program: Program, buffers: tuple[Any, ...], tag: int, number: int) -> Iterator[bool]:
         self._held = buffers, (requests := list[Any]())

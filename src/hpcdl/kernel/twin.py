@@ -31,6 +31,7 @@ from hpcdl.kernel.instructions import (
     Instruction,
     Move,
 )
+from hpcdl.locks import TryLock
 
 WORD, MASK, NEGATIVE = 8, (1 << 64) - 1, 1 << 63
 FLOAT32 = np.dtype("float32")
@@ -144,7 +145,7 @@ class Queue:
         self.refused, self._words[self._mine + REFUSED // WORD] = False, 1  # from the first run on
         self.turn = self.started = self._compared_by_all = 0
         self._to_post, self._to_compare, self._to_execute = deque[Run](), deque[Run](), deque[Run]()
-        self._starting, self._advancing = threading.Lock(), threading.Lock()
+        self._starting, self._advancing = threading.Lock(), TryLock()
 
     def start(self, code: int, routine: Routine | None, buffers: tuple[Any, ...], patience_ns: int, /) -> Run:
         """Append a run, which without a routine only compares codes, and `advance` it."""
@@ -188,8 +189,9 @@ class Queue:
     def _step(self) -> bool:
         if self._broken:
             raise HpcdlError("a collective on this communicator was interrupted half-way: continue with a new one")
-        if not self._advancing.acquire(False):
-            return False  # another thread does the work
+        return bool(self._advancing.attempt(self._work))  # else another thread does the work
+
+    def _work(self) -> bool:
         try:
             moved = False
             while self._to_post and self._post(self._to_post[0]):
@@ -207,8 +209,6 @@ class Queue:
         except BaseException:
             self._broken = True  # a move may be half done: no flag must tell the other ranks that it is complete
             raise
-        finally:
-            self._advancing.release()
 
     def _post(self, run: Run) -> bool:
         words = self._words

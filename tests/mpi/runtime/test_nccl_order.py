@@ -5,6 +5,7 @@ from collections import Counter, defaultdict
 from types import SimpleNamespace
 
 import pytest
+from conditions import interrupted_after_a_lock
 
 pytestmark = pytest.mark.ranks(2)  # importing hpcdl.runtime starts MPI
 
@@ -64,3 +65,21 @@ def test_calls_of_overlapping_groups_are_launched_in_one_order(comm, monkeypatch
         for mine in launched:
             for theirs in launched:
                 assert [call for call in mine if call in theirs] == [call for call in theirs if call in mine], seed
+
+
+def test_ctrl_c_leaves_no_call_locked(comm, monkeypatch):
+    from hpcdl.runtime.device import nccl_order
+
+    def max_over_ranks(channel, tag, values):
+        yield SimpleNamespace(Test=lambda: has_peer)
+        return values
+
+    monkeypatch.setattr(nccl_order, "max_over_ranks", max_over_ranks)
+    monkeypatch.setattr(nccl_order, "in_flight", {})
+    monkeypatch.setattr(nccl_order, "engine", SimpleNamespace(idle=False))
+    has_peer, launched = False, []
+    ticket = nccl_order.Ticket(SimpleNamespace(key="", interrupted=False), 0, None, launched.append, failed=False)
+    with interrupted_after_a_lock():
+        ticket.Test()
+    has_peer = True
+    assert ticket.Test() and launched == [False] and not nccl_order.in_flight

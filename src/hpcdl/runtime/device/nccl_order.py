@@ -21,6 +21,7 @@ from hpcdl.comm.channel import Channel, raise_interrupted
 from hpcdl.comm.meeting import Awaited, Message
 from hpcdl.comm.progress import engine, in_flight, until
 from hpcdl.diagnostics.record import now
+from hpcdl.locks import TryLock
 from hpcdl.runtime.plan import Steps
 
 
@@ -56,7 +57,7 @@ class Ticket:
         """
         self._channel = channel
         self._order = _order
-        self._lock = threading.Lock()
+        self._lock = TryLock()
         self._began_ns = now()
         self._steps = self._agree_and_launch(tag, device, launch, failed)
         in_flight[self] = None
@@ -97,11 +98,15 @@ class Ticket:
 
     def drive(self) -> bool:
         """Advance the protocol without blocking, and return whether it moved. An error is kept for `Test` to raise."""
-        if self._done or not self._lock.acquire(blocking=False):
-            return False
+        moved = not self._done and bool(self._lock.attempt(self._advance))
+        if self._done:
+            in_flight.pop(self, None)
+        return moved
+
+    def _advance(self) -> bool:
         before = self._awaited
         try:
-            if self._channel.interrupted:
+            if self._channel.interrupted and not self._done:
                 raise_interrupted()
             while not self._done and (self._awaited is None or self._awaited.Test()):
                 self._awaited = next(self._steps, None)
@@ -112,10 +117,6 @@ class Ticket:
             self._steps.close()
             if not isinstance(error, Exception):
                 raise  # the user's Ctrl-C
-        finally:
-            if self._done:
-                in_flight.pop(self, None)
-            self._lock.release()
         return self._done or self._awaited is not before
 
     def is_neglected(self, before_ns: int) -> bool:
