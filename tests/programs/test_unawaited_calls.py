@@ -30,28 +30,41 @@ if dist.get_rank() == 0:
     assert end != "raises"
     from hpcdl.torch.backend import ending
 
-    ending.PATIENCE_S = 1 if end == "exits_unnoticed" else 1e6
-    sys.exit(3 if end.startswith("exits") else 0)
-elif end == "exits":
+    ending.PATIENCE_S = 1 if end == "unseen_status" else 1e6
+    if end == "clean":
+        with contextlib.suppress(SystemExit):
+            sys.exit(2)  # as argparse does
+        raise SystemExit
+    if end.startswith("unseen_status"):
+        raise SystemExit(3)
+    try:
+        sys.exit("this one is replaced")
+    finally:
+        (exit if end == "builtin_exit" else sys.exit)(3 if end in ("exits", "builtin_exit") else 0)
+elif end == "unseen_status_awaited":
     with contextlib.suppress(RuntimeError):
         dist.recv(y, 0)
     print("got", x[0].item(), y[0].item())
 elif end != "alone":
     from hpcdl.diagnostics.watch import watch
 
-    while not ((folder / "exiting").exists() if end == "clean" else watch().exits.any_absent):
+    while not ((folder / "exiting").exists() if end.startswith("clean") else watch().exits.any_absent):
         time.sleep(0.01)
-    if end == "clean":
+    if end.startswith("clean"):
         time.sleep(1.5)  # longer than a rank lingers
         dist.broadcast(x, 0), dist.broadcast(y, 0)
     print("got", x[0].item(), y[0].item())
 """
 
 
-@pytest.mark.parametrize("end", ["clean", "raises", "exits", "exits_unnoticed", "gives_up", "alone"])
-@pytest.mark.exhaustive(only="gives_up")
+STATUS = {"clean": 0, "clean_exit": 0, "gives_up": 0, "alone": 0, "raises": 1}
+STATUS |= dict.fromkeys(["exits", "builtin_exit", "unseen_status", "unseen_status_awaited"], 3)
+
+
+@pytest.mark.parametrize("end", STATUS)
+@pytest.mark.exhaustive(only=["gives_up", "builtin_exit"])
 def test_only_a_clean_exit_completes_them_and_never_waits_for_a_rank_that_has_ended(tmp_path, end):
-    """When rank 0 `exits` with a status, rank 1 waits for its message; when it `exits_unnoticed`, outside hpcdl."""
+    """Unless the exit is clean, rank 1 never enters the collectives, and runs until rank 0 has ended."""
     pytest.importorskip("torch")
     command, env = [sys.executable, "-c", PROGRAM, end, tmp_path], environment()
     ranks = [subprocess.Popen([*command, str(rank)], env=env, stdout=subprocess.PIPE, text=True) for rank in (0, 1)]
@@ -60,8 +73,8 @@ def test_only_a_clean_exit_completes_them_and_never_waits_for_a_rank_that_has_en
     finally:
         for each in ranks:
             each.kill()
-    assert [each.returncode for each in ranks] == [{"raises": 1, "exits": 3, "exits_unnoticed": 3}.get(end, 0), 0]
-    assert printed[1] == {"clean": "got 5.0 5.0\n", "alone": ""}.get(end, "got 0.0 0.0\n")
+    assert [each.returncode for each in ranks] == [STATUS[end], 0]
+    assert printed[1] == ("got 5.0 5.0\n" if end.startswith("clean") else "" if end == "alone" else "got 0.0 0.0\n")
 
 
 @pytest.mark.parametrize("end", ["clean", "alone"])

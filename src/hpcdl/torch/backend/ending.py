@@ -4,26 +4,26 @@ from __future__ import annotations
 
 import atexit
 import os
-import sys
 from functools import cache, partial
 from multiprocessing import util
 
 from mpi4py import MPI
 
 from hpcdl.comm.progress import engine, in_flight
+from hpcdl.diagnostics.ends import has_failed, record_exit_status
 from hpcdl.diagnostics.record import NUMBER
 from hpcdl.diagnostics.watch import watch
 from hpcdl.torch.backend.posted import MessageTask
 from hpcdl.torch.backend.progress import Callback, Lane, Task
 
 CHECK_S, PATIENCE_S = 0.5, 30.0
-"""How often an exiting rank checks on the others, and how long it waits without progress: exit handlers cannot see the
-status of `sys.exit`, so the rank may have failed."""
+"""How often an exiting rank checks on the others, and how long it waits without progress: it may have failed unseen."""
 
 
 @cache
 def finish_at_exit() -> None:
     """Register the hooks. They run before those that MPI's start has registered, which announce the exit."""
+    record_exit_status()
     engine.unfinished[__name__] = finish = partial(_finish, os.getpid())  # for the program's own MPI.Finalize
     atexit.register(finish)
     util.Finalize(None, finish, exitpriority=1)  # multiprocessing's forked workers run no exit handlers
@@ -31,8 +31,7 @@ def finish_at_exit() -> None:
 
 @cache  # only the first hook of a multiprocessing worker sees its exception
 def _finish(pid: int) -> None:
-    failure = error.code if isinstance(error := sys.exc_info()[1], SystemExit) else error
-    if failure or hasattr(sys, "last_value") or os.getpid() != pid or MPI.Is_finalized():
+    if has_failed() or os.getpid() != pid or MPI.Is_finalized():
         return
     for lane in [each for each in list(in_flight) if isinstance(each, Lane)]:
         idle_s = 0.0
