@@ -52,5 +52,4 @@ def there(tensor: Tensor) -> Tensor:
     torch's dispatcher would wait, but it calls no group in Python.
     """
     wait = getattr(tensor, "trigger_wait", None)
-    waited: Tensor = wait() if wait else tensor
-    return waited
+    return wait() if wait else tensor

@@ -13,7 +13,8 @@ from torch import Tensor
 from torch.distributed import ReduceOp
 
 from hpcdl.arrays.host import TYPES
-from hpcdl.diagnostics.record import Operation
+from hpcdl.comm.agreement import agree
+from hpcdl.diagnostics.record import ABOUT, About, Operation
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import direct, moves
@@ -70,7 +71,8 @@ def _reduced(
 
 def _truncated_mean(group: NamedGroup, operation: Operation, collective: str, x: Tensor, root: int) -> Steps:
     """Return the steps of a mean of integers, rounded towards zero as by NCCL and Horovod."""
-    yield from moves.agreed(group, operation, f"{collective} mean of {kind_of(x)} {x.numel()}")
+    operation[ABOUT] = About(call := f"{collective} mean of {kind_of(x)} {x.numel()}", group.channel.key)
+    yield from agree(group.channel, call, None, operation)
     total = x.to(torch.int64, copy=True)
     yield from direct.run(group, operation, collective, total, "sum", root=root)
     if collective != "reduce" or group.channel.rank == root:

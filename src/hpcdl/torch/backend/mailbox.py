@@ -26,11 +26,9 @@ messages, and those for which the pool has no room, take pinned memory from torc
 class Mailbox:
     """A plain tensor's own memory."""
 
-    _host: Any
-
     def __init__(self, tensor: Tensor) -> None:
         self._storage, self.nbytes = tensor.untyped_storage(), tensor.nbytes  # the tensor may be given another
-        self._host = MPI.buffer.fromaddress(tensor.data_ptr(), self.nbytes)
+        self._host: Any = MPI.buffer.fromaddress(tensor.data_ptr(), self.nbytes)
 
     def buffer(self, piece: slice) -> list[Any]:
         """Return some of the bytes as MPI takes them."""

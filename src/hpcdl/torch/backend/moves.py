@@ -13,8 +13,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-from hpcdl.comm.agreement import agree
-from hpcdl.diagnostics.record import ABOUT, About, Operation
+from hpcdl.diagnostics.record import Operation
 from hpcdl.kernel import overlap
 from hpcdl.runtime.counts import uneven
 from hpcdl.runtime.plan import Steps
@@ -69,12 +68,6 @@ def _joined(start: Callable[..., Steps], sends: Sequence[Flat], receives: Sequen
     yield from start((x, out))
     for flat in receives:
         put(flat.data, out[place : (place := place + len(flat.data))])
-
-
-def agreed(group: NamedGroup, operation: Operation, call: str) -> Steps:
-    """Go on once all ranks have come to the same call. What one has raised ahead of it all raise: `steps.together`."""
-    operation[ABOUT] = About(call, group.channel.key)
-    yield from agree(group.channel, call, None, operation)
 
 
 def kind_of(tensor: Tensor) -> str:

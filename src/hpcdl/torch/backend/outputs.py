@@ -5,12 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch import Tensor
 
+from hpcdl.arrays.torch import PLAIN_TENSORS
 from hpcdl.runtime import arguments
 from hpcdl.torch.private import without_dispatch_modes
-
-PLAIN = (Tensor, torch.nn.Parameter)
 
 
 def destination(tensors: Any, opts: Any = None, *, is_read_only: bool = False) -> Any:
@@ -24,7 +22,7 @@ def destination(tensors: Any, opts: Any = None, *, is_read_only: bool = False) -
         return tensors
     if isinstance(tensors, list):
         return [destination(each) for each in tensors]
-    if type(tensors) not in PLAIN or tensors.layout != torch.strided or tensors.is_inference():
+    if type(tensors) not in PLAIN_TENSORS or tensors.layout != torch.strided or tensors.is_inference():
         return tensors
     if not is_read_only:
         arguments.mark_modified(tensors)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from functools import cache, partial
-from typing import Any, cast
+from typing import Any
 from zlib import crc32
 
 import torch
@@ -23,6 +23,7 @@ from hpcdl.diagnostics.ends import install_abort_hook
 from hpcdl.errors import HpcdlError
 from hpcdl.launch.bootstrap import interface, world_name
 from hpcdl.logs import warn
+from hpcdl.runtime.plan import finish
 from hpcdl.torch.backend import Options, options
 from hpcdl.torch.backend.ending import finish_at_exit
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
@@ -102,7 +103,7 @@ def _open_communicator(name: str, members: list[int], limit_s: float) -> MPI.Int
     tag = crc32(name.encode()) % 32768  # separates groups that are being created at the same time
     with waiting_for(MPI.COMM_WORLD, members, "to make a process group"):
         # Create_group involves only the members, and has no non-blocking form. After an error, its thread stays in it.
-        comm = _complete(without_blocking(partial(MPI.COMM_WORLD.Create_group, group, tag), check_errors))
+        comm = finish(without_blocking(partial(MPI.COMM_WORLD.Create_group, group, tag), check_errors))
         group.Free()
         channel = attach_channel(comm, blocking=True)
         if (opening := channel.opening) is not None:
@@ -112,15 +113,6 @@ def _open_communicator(name: str, members: list[int], limit_s: float) -> MPI.Int
                 channel.interrupt(error, opening)
                 raise
     return comm
-
-
-def _complete(steps: Generator[Any, None, Any]) -> MPI.Intracomm:
-    """Wait for each request of the steps, and return the communicator that they make."""
-    try:
-        while True:
-            wait(next(steps))
-    except StopIteration as end:
-        return cast(MPI.Intracomm, end.value)
 
 
 def _refuse_mixed() -> None:

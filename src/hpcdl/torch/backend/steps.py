@@ -7,9 +7,10 @@ from typing import Any, TypeAlias
 
 import torch
 
-from hpcdl.arrays.device import Device, Event
+from hpcdl.arrays.device import Device
 from hpcdl.arrays.handoff import Handoff
 from hpcdl.comm.agreement import agree
+from hpcdl.comm.progress import Polled
 from hpcdl.diagnostics.record import ABOUT, NUMBER, Operation
 from hpcdl.errors import RankEndedError
 from hpcdl.runtime.plan import Steps
@@ -34,16 +35,9 @@ def together(group: NamedGroup, operation: Operation, start: Start) -> Steps:
         yield from agree(group.channel, "", error, operation)
 
 
-class Passed:
-    """An event of a device, as something that steps wait for like a request."""
-
-    def __init__(self, event: Event) -> None:
-        self.Test, self.Wait = event.query, event.synchronize
-
-
 def caught_up(device: Device) -> Steps:
     """Go on when the current stream has done the work that it has now. The thread that drives this is not blocked."""
-    yield Passed(device.record(device.current_stream()))
+    yield Polled(device.record(device.current_stream()).query)
 
 
 def on_devices(steps: Steps, *tensors: Any) -> tuple[Steps, Sequence[Device]]:
