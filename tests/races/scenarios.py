@@ -160,6 +160,40 @@ def crosswise_callbacks(run):
         check_sums(xs)
 
 
+def nested_callbacks(run):
+    """A callback sums in either group, and attaches one that sums in the first. It may return without waiting."""
+    group, waits, xs, inner = run.both.choice([None, second_group()]), run.both.random() < 0.5, powers(5), []
+
+    def outer(_):
+        inner.append(future(xs[1], group).then(lambda _: future(xs[2]).wait()).then(lambda _: future(xs[3])))
+        waits and inner[0].wait()
+
+    with run.explored():
+        run.be_late()
+        first = future(xs[0])
+        run.both.random() < 0.5 and run.compute()
+        chained, last = first.then(outer), future(xs[4])
+        run.compute()
+        chained.wait(), inner[0].wait(), last.wait()
+        check_sums(xs)
+
+
+def promises(run):
+    """Callbacks complete promises, whose own callbacks are attached after a later call."""
+    second_group()
+    xs, promised = powers(5), [torch.futures.Future(), torch.futures.Future()]
+    with run.explored():
+        run.be_late()
+        first = future(xs[0])
+        kept = [*(first.then(each.set_result) for each in promised), future(xs[1])]
+        for each, x in zip(promised, xs[2:], strict=False):
+            run.both.random() < 0.5 and run.compute()
+            kept.append(each.then(lambda _, x=x: dist.all_reduce(x)))
+        dist.all_reduce(xs[4])
+        torch.futures.wait_all(kept)
+        check_sums(xs)
+
+
 def backend_in_two_threads(run):
     def work(group, value):
         x, y, z = tensor(4, value), tensor(4, value), tensor(4, 0)

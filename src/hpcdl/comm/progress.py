@@ -213,7 +213,7 @@ class Engine:
 
     def mark_urgent(self, operation: object) -> None:
         """Have an operation advanced without naps, for a rank that is blocked on it but cannot advance it itself."""
-        if operation not in self._urgent:
+        if operation not in self._urgent or self.idle:
             try:
                 self._urgent.add(operation)
                 self.alert()

@@ -127,39 +127,111 @@ def test_a_callback_may_wait_for_any_future_of_another_group(world, comm):
     assert are_sums(tensors)
 
 
-@pytest.mark.thorough
-def test_a_callback_gets_a_future_of_another_group_without_waiting_for_it(world, comm):
-    other, (a, b), note = dist.new_group(), (tensors := powers(2)), torch.tensor([comm.rank + 7])
+@pytest.mark.parametrize("attached", [0, 2])
+@pytest.mark.parametrize("kind", ["own group", "other group", "behind a callback"])
+def test_a_callback_gets_a_future_and_attaches_to_it_without_waiting(world, comm, kind, attached):
+    group = None if kind == "own group" else dist.new_group()
+    (a, b, c), note = (tensors := powers(3)), torch.tensor([comm.rank + 7])
 
     def callback(_):
-        pending = future(b, other)
+        earlier = future(b, group) if first is None else first
+        pending = future(c, group)
+        for _ in range(attached):
+            pending = pending.then(lambda done: done.value())
         dist.send(note, 1)
-        pending.wait()
+        torch.futures.wait_all([earlier, pending])
 
     if comm.rank == 0:
+        first = future(b, group).then(lambda _: None) if kind == "behind a callback" else None
         chained = future(a).then(callback)
     comm.Barrier()
-    (dist.all_reduce(a), dist.recv(note, 0), dist.all_reduce(b, group=other)) if comm.rank else chained.wait()
+    if comm.rank:
+        dist.all_reduce(a), dist.recv(note, 0), dist.all_reduce(b, group=group), dist.all_reduce(c, group=group)
+    else:
+        chained.wait()
     assert are_sums(tensors) and note == 7
 
 
-def test_a_callback_in_a_callback_may_return_to_the_first_group(world, comm):
-    other, (a, b, c, d) = dist.new_group(), (tensors := powers(4))
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_callback_in_a_callback_may_return_to_the_first_group(world, comm, waits):
+    """Rank 1 runs the outer callback at once. If that does not wait, its other future is still pending at `last`."""
+    other, (a, b, c, d), inner = dist.new_group(), (tensors := powers(4)), []
+
+    def callback(_):
+        if comm.rank == 0 and not waits:
+            comm.recv(source=1)
+        inner.append(future(b, other).then(lambda _: dist.all_reduce(c)))
+        return waits and inner[0].wait()
+
     with rank_0_first(comm):
-        chained = future(a).then(lambda _: future(b, other).then(lambda _: dist.all_reduce(c)).wait())
-        last = future(d)
-    torch.futures.wait_all([chained, last])
+        first = future(a)
+        comm.rank and first.wait()
+        chained, last = first.then(callback), future(d)
+        if comm.rank and not waits:
+            comm.send(None, 0)
+    torch.futures.wait_all([chained, last]), inner[0].wait()
     assert are_sums(tensors)
 
 
-def test_a_callback_may_wait_for_a_later_call_of_its_group(world, comm):
+def test_the_callbacks_of_two_groups_may_each_attach_to_a_future_of_the_other(world, comm):
+    other, (a, b, c, d), inner = dist.new_group(), (tensors := powers(4)), []
+
+    def attach(x, group, _):
+        inner.append(future(x, group).then(lambda _: None))
+
+    if comm.rank == 0:
+        outer = [future(a).then(partial(attach, c, other)), future(b, other).then(partial(attach, d, None))]
+    comm.Barrier()
+    if comm.rank:
+        dist.all_reduce(a), dist.all_reduce(b, group=other), torch.futures.wait_all([future(c, other), future(d)])
+    else:
+        torch.futures.wait_all(outer), torch.futures.wait_all(inner)
+    assert are_sums(tensors)
+
+
+WAITS = {
+    "work": lambda work: work.wait(),
+    "future": lambda work: work.get_future().wait(),
+    "then": lambda work: work.get_future().then(lambda _: None).wait(),
+    "wait_all": lambda work: torch.futures.wait_all([work.get_future()]),
+}
+
+
+@pytest.mark.parametrize("way", WAITS)
+def test_a_callback_may_wait_for_a_later_call_of_its_group(world, comm, way):
     a, b = tensors = powers(2)
     with rank_0_first(comm):
         first = future(a)
-        chained = first if comm.rank else first.then(lambda _: later.wait())
+        chained = first if comm.rank else first.then(lambda _: WAITS[way](later)).then(lambda done: done.value())
         later = dist.all_reduce(b, async_op=True)
     chained.wait(), later.wait()
     assert are_sums(tensors)
+
+
+def test_two_callbacks_may_each_wait_for_another_later_call(world, comm):
+    a, b, c = tensors = powers(3)
+    with rank_0_first(comm):
+        first = future(a)
+        chained = [first if comm.rank else first.then(lambda _, n=n: later[n].wait()) for n in (0, 1)]
+        later = [dist.all_reduce(x, async_op=True) for x in (b, c)]
+    torch.futures.wait_all(chained), later[1].wait()
+    assert are_sums(tensors)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_callbacks_of_promises_that_callbacks_keep_may_be_attached_after_a_later_call(world, comm, is_async):
+    """On rank 0 the promises are pending then, and on rank 1 complete."""
+    a, b, c, d, e = tensors = powers(5)
+    promises = [torch.futures.Future(), torch.futures.Future()]
+    with rank_0_first(comm):
+        first = future(a)
+        kept = [first.then(promise.set_result) for promise in promises]
+        future(b)
+        comm.rank and torch.futures.wait_all(kept)
+        for promise, x in zip(promises, (c, d), strict=True):
+            promise.then(lambda _, x=x: dist.all_reduce(x, async_op=is_async))
+        last = dist.all_reduce(e, async_op=True)
+    assert last.wait() and are_sums(tensors)
 
 
 @pytest.mark.parametrize("waits", ["wait", "destroy"])

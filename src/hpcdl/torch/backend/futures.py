@@ -2,7 +2,7 @@
 
 On a rank whose future is complete by then, torch runs the callback at once. So that position is the only one that all
 ranks can have, and a rank whose future is pending must learn of it. Only a future that `then` has made can fail in C++,
-and it cannot be of a subclass. Hence this module wraps two methods of torch's class, and follows `collect_all`.
+and it cannot be of a subclass. Hence this module wraps three methods of torch's class, and `collect_all`.
 """
 
 from __future__ import annotations
@@ -15,15 +15,16 @@ from weakref import WeakKeyDictionary
 
 import torch
 
+from hpcdl.comm.progress import in_flight
 from hpcdl.diagnostics.record import BEGAN
-from hpcdl.torch.backend.progress import Callback, Task, current
+from hpcdl.torch.backend.progress import Callback, Lane, Task, current
 from hpcdl.torch.private import after_collect_all, never_compiled
 
 Future: Any = torch.Future  # the class in C++
-_then, _add_done_callback = Future.then, Future.add_done_callback
+_then, _add_done_callback, _wait = Future.then, Future.add_done_callback, Future.wait
 
-_origins: WeakKeyDictionary[Any, tuple[Task | Callback, list[Callback], int]] = WeakKeyDictionary()
-"""By future: the entry of a lane that completes it, the callbacks for which its work waits, and when that began."""
+_origins: WeakKeyDictionary[Any, tuple[Sequence[Task | Callback], list[Callback], int]] = WeakKeyDictionary()
+"""By future: the entries that complete it, the callbacks for which its work waits, and when that began."""
 
 
 def future_of(tasks: Sequence[Task], outputs: Sequence[Any], callbacks: list[Callback], *, is_ordered: bool) -> Any:
@@ -35,7 +36,7 @@ def future_of(tasks: Sequence[Task], outputs: Sequence[Any], callbacks: list[Cal
     # A future that is set to an exception from Python holds it as its value, and C++ would take that for tensors. One
     # whose callback raises fails in C++ as well.
     source = _new_future(tasks)
-    future = _then(source, Future.wait)
+    future = _then(source, _wait)
 
     def complete() -> None:
         error = None
@@ -45,17 +46,17 @@ def future_of(tasks: Sequence[Task], outputs: Sequence[Any], callbacks: list[Cal
             error = error or task.error
         _set(source, list(outputs), error)
 
-    last = None
+    entries: list[Task | Callback] = [*tasks]
     for task in tasks:
         if not task.done:
-            task.callbacks.append(last := Callback(task.lane, complete, task.devices))
+            task.callbacks.append(completion := Callback(task.lane, complete, task.devices))
             if task.done:  # it may have left its lane just before
-                last.run()
-            callbacks.append(last)
-    if last is None:
-        complete()
+                completion.run()
+            callbacks.append(completion)
+            entries.append(completion)
+    complete()
     if is_ordered:
-        _origins[future] = last or tasks[-1], callbacks, tasks[-1].operation[BEGAN]
+        _origins[future] = entries, callbacks, tasks[-1].operation[BEGAN]
     return future
 
 
@@ -72,49 +73,60 @@ def _set(future: Any, value: object, error: BaseException | None = None) -> None
 
 
 def _attach(method: Callable[..., Any], future: Any, function: Callable[[Any], object]) -> Any:
-    """Attach a function to a future by torch's `method`, and give it a place in the lane if the future is a task's."""
-    if (origin := _origins.get(future)) is None:
-        return method(future, function)
-    (entry, callbacks, began_ns), lane = origin, origin[0].lane
-    if may_block() and not future.done():
-        lane.wait(entry)  # so that the function's collectives share the place of the callback that attaches it
-    is_inline = future.done()
-    if is_inline and (current.callback or not lane.has_callback()):
+    """Attach a function to a future by torch's `method`, and give it a place in a lane if the future is a task's."""
+    entries, callbacks, began_ns = _origins.get(future, ((), [], 0))
+    caller, is_inline = current.callback, future.done()
+    if len({entry.lane for entry in entries}) != 1:
+        return method(future, function if caller or is_inline else _after_calls_so_far(function))
+    if is_inline and caller:
         result = method(future, function)
     else:
 
         def call(_: object) -> object:
             with suppress(Exception):  # the function gets the error when it asks for the value
-                future.wait()  # orders this thread's streams after the value
+                _wait(future)  # orders this thread's streams after the value
             return function(future)
 
-        result = method(trigger := _new_future([entry]), call)
-        entry = Callback(lane, partial(_set, trigger, None), entry.devices)
-        entry.is_inline = is_inline
+        result = method(trigger := _new_future(entries), call)
+        lane = (caller or entries[0]).lane  # a callback shares its place with those that it attaches
+        entry = Callback(lane, partial(_set, trigger, None), [*{gpu for each in entries for gpu in each.devices}])
+        entry.awaits, entries = entries, [entry]
         try:
             lane.put(entry)
             entry.run() if is_inline else _add_done_callback(future, partial(lane.due.__setitem__, entry))
             callbacks.append(entry)
-            lane.start(at_once=bool(lane.due))
+            lane.advance() if is_inline and len(lane.entries) == 1 else lane.start(at_once=bool(lane.due))
         except BaseException:
             entry.done = True
             lane.start()
             raise
     if result is not None:
-        _origins[result] = entry, callbacks, began_ns
+        _origins[result] = entries, callbacks, began_ns
     return result
 
 
+def _after_calls_so_far(function: Callable[[Any], object]) -> Callable[[Any], object]:
+    """Mark the place of a promise's function in each lane where a callback might complete that promise."""
+    places = [Callback(at, tuple, ()) for at in list(in_flight) if isinstance(at, Lane) and len(at.entries) > 1]
+    for place in places:
+        place.done = True  # the promise may also be completed much later, so no call waits for it
+        place.lane.entries.append(place)
+
+    def call(future: Any) -> object:
+        outer = current.places
+        try:
+            current.places = [*outer, *places]
+            return function(future)
+        finally:
+            current.places = outer
+
+    return call if places else function
+
+
 def _note_collected(futures: list[Any], collected: Any) -> None:
-    """Give the result of `collect_all` the origin of the latest call, if all its futures belong to one lane."""
-    origins = [origin for future in futures if (origin := _origins.get(future))]
-    if len(origins) == len(futures) and len({entry.lane for entry, _, _ in origins}) == 1:
-        _origins[collected] = max(origins, key=lambda origin: origin[2])
-
-
-def may_block() -> bool:
-    """Return whether this thread runs a callback that the program is not waiting for in `then`."""
-    return current.callback is not None and not current.callback.is_inline
+    """Give the result of `collect_all` the entries of all its futures, and the work of the latest."""
+    if futures and len(origins := [_origins[future] for future in futures if future in _origins]) == len(futures):
+        _origins[collected] = [x for each in origins for x in each[0]], *max(origins, key=lambda each: each[2])[1:]
 
 
 @never_compiled
@@ -125,6 +137,13 @@ class _Wrappers:
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
         _attach(_add_done_callback, self, callback)
 
+    def wait(self) -> Any:
+        if (caller := current.callback) is not None and (origin := _origins.get(self)):  # it may be in their way
+            for entry in origin[0]:
+                if not (entry is caller or Future.done(self)):
+                    entry.lane.wait(entry)
+        return _wait(self)
 
-Future.then, Future.add_done_callback = _Wrappers.then, _Wrappers.add_done_callback
+
+Future.then, Future.add_done_callback, Future.wait = _Wrappers.then, _Wrappers.add_done_callback, _Wrappers.wait
 after_collect_all(_note_collected)

@@ -167,9 +167,9 @@ class Callback:
     The collectives that it calls run at that place. Later entries of the lane wait until it has returned.
     """
 
-    done = is_inline = False
-    blocked_in: Lane | None = None
-    """The lane for which it is waiting."""
+    done = False
+    awaits: Sequence[Task | Callback] = ()
+    """The entries that complete its future; once it runs, the one for which it is waiting."""
 
     def __init__(self, lane: Lane, action: Callable[[], object], devices: Sequence[Device]) -> None:
         """`action` is repeated if it was interrupted."""
@@ -184,7 +184,7 @@ class Callback:
     def _run(self) -> None:
         outer = current.callback
         try:
-            current.callback = self
+            current.callback, self.awaits = self, ()
             if not engine.is_current():
                 self._action()
             else:
@@ -199,6 +199,8 @@ class Callback:
 class _Current(threading.local):
     callback: Callback | None = None
     """The innermost that this thread is running."""
+    places: Sequence[Callback] = ()
+    """Where the running function of a promise was attached. Its collectives must not run before that."""
 
 
 current = _Current()
@@ -229,16 +231,14 @@ class Lane:
         except IndexError:
             return None
 
-    def has_callback(self) -> bool:
-        """Return whether a callback is among the entries."""
-        return any(isinstance(each, Callback) for each in self.entries.copy())
-
     def put(self, new: Task | Callback) -> None:
         """Queue an entry: last, or for a callback of this lane at that callback's place."""
         if (caller := current.callback) is None or caller.done:
             self.entries.append(new)
         elif caller.lane is self:
             with self._lock:
+                for place in current.places:
+                    self._move(caller, behind=place)
                 self.entries.insert(self.entries.index(caller), new)
         else:  # in another group, the callbacks of one lane take turns in the order of their places
             with caller.lane._lock:
@@ -283,12 +283,13 @@ class Lane:
     def call_back(self) -> None:
         """Run the due callbacks, one at a time. Beside a running one, run only the first entry: it may wait for that.
 
-        A callback leaves those of other lanes to the progress thread, since they may wait for it.
+        A callback leaves those of other lanes, and the program's, to the progress thread, since they may wait for it.
         """
-        if (caller := current.callback) is not None and caller.lane is not self:
+        caller, first = current.callback, self.first()
+        if caller is not None and (caller.lane is not self or (isinstance(first, Callback) and first.awaits)):
             self.hurry()
         elif caller is not None or not self._callback_lock.attempt(self._run_due):
-            if isinstance(first := self.first(), Callback) and first in self.due:
+            if isinstance(first, Callback) and first in self.due:
                 first.run()
             self.advance()
 
@@ -328,23 +329,34 @@ class Lane:
                 if time.monotonic() > deadline or (while_moving and backoff.is_long):
                     return False
                 if caller is not None:
-                    caller.blocked_in = self
-                    self._overtake(caller, entry)
+                    caller.awaits = (entry,)
+                    with self._lock:
+                        self._overtake(caller, entry)
+                self._unblock()
                 # A peer may need another operation of this rank first.
                 backoff.pause(self.moves != moves_before or (len(in_flight) > (self in in_flight) and drive_all(self)))
         finally:
             self._waiting = 0  # any other waiting thread sets it again
             if caller is not None:
-                caller.blocked_in = None
+                caller.awaits = ()
+
+    def _unblock(self) -> None:
+        """Let the entries for which the first callback waits overtake what is in their way."""
+        if isinstance(first := self.first(), Callback):
+            for entry in first.awaits:
+                entry.lane._lock.attempt(entry.lane._overtake, first, entry)
 
     def _overtake(self, caller: Callback, entry: Task | Callback) -> None:
         """Move a callback behind the entry for which `caller` waits, if they would otherwise wait for each other."""
-        with self._lock:
-            if isinstance(first := self.first(), Callback) and first is not entry and entry in self.entries:
-                is_crosswise = caller.lane is not self and first.blocked_in not in (None, self)
-                if first is caller or is_crosswise:
-                    self.entries.insert(self.entries.index(entry) + 1, first)
-                    self.entries.popleft()
+        if isinstance(first := self.first(), Callback) and not entry.done:
+            waits_elsewhere = any(each.lane is not self and not each.done for each in first.awaits)
+            if first is caller or (caller.lane is not self and waits_elsewhere):
+                self._move(first, behind=entry)
+
+    def _move(self, callback: Callback, *, behind: Task | Callback) -> None:
+        if behind in (entries := self.entries) and (index := entries.index(behind)) > entries.index(callback):
+            entries.insert(index + 1, callback)
+            entries.remove(callback)
 
     def start(self, *, at_once: bool = False) -> None:
         """Have the progress thread advance the lane: now, or after NEGLECTED_NS, as the caller often comes to wait."""
@@ -366,6 +378,7 @@ class Lane:
         """Advance the lane for a thread that does not wait for it, and return whether anything moved."""
         moves_before = self.moves
         if not self._waiting:
+            self._unblock()
             self.advance()
             if self.due and engine.is_current():
                 self.call_back()

@@ -19,7 +19,7 @@ from torch.futures import Future
 from hpcdl.comm.meeting import KERNEL_WAIT_NS
 from hpcdl.comm.progress import engine
 from hpcdl.diagnostics.record import ABOUT, need
-from hpcdl.torch.backend.futures import future_of, may_block
+from hpcdl.torch.backend.futures import future_of
 from hpcdl.torch.backend.progress import NO_LIMIT, Callback, Task, current
 from hpcdl.torch.private import (
     at_the_end_of_backward,
@@ -111,12 +111,10 @@ class GroupWork(Work):
         return True
 
     def synchronize(self) -> None:
-        """Wait. A completed operation has also finished on its device."""
+        """Wait. A completed operation has also finished on its device, and leaves no work on a stream."""
         self.wait()
 
-    def block_current_stream(self) -> None:
-        """Wait on the host: this backend leaves no pending work on a stream."""
-        self.wait()
+    block_current_stream = synchronize
 
     def result(self) -> list[Tensor]:
         """Wait, and return the output tensors."""
@@ -174,29 +172,25 @@ def _future_of(
     works: Sequence[GroupWork], outputs: Sequence[Any], callbacks: list[Callback], *, is_for_ddp: bool = False
 ) -> Future[Any]:
     """Return the future of some works, and see to it that they advance, since blocking on a future drives nothing."""
-    pending: list[Task] = []
-    tasks, is_ordered = [], bool(works)
+    tasks, pending, is_ordered = [], [], bool(works)
     for work in works:
         tasks.append(task := work._task)
         is_ordered &= work.orders_callbacks
         if task.done:
             continue
         is_long = task.operation[ABOUT].nbytes > QUICK_BYTES
-        # A callback may block on the future next, as PowerSGD's do. Only `wait` overtakes a callback in its way.
-        if work.orders_callbacks and may_block() and task.lane.has_callback():
-            task.lane.wait(task)
-        elif len(task.lane.entries) == 1 and not (task.devices or in_backward() or is_long):
+        if len(task.lane.entries) == 1 and not (task.devices or in_backward() or is_long):
             task.lane.advance(KERNEL_WAIT_NS)
-        pending += () if task.done else (task,)
+        pending += [] if task.done else [task]
     future: Future[Any] = future_of(tasks, outputs, callbacks, is_ordered=is_ordered)
     for task in pending:
         task.awaited(None)
-        if not in_backward():
+        if in_backward():
+            if not is_for_ddp:  # a hook may block on it sooner. To hurry now would take the core from backward
+                task.lane.start(at_once=True)
+            at_the_end_of_backward(partial(_complete, task, is_for_ddp=is_for_ddp))
+        elif current.callback is None or current.callback.lane is not task.lane:  # else `Future.wait` drives it
             _complete(task, is_for_ddp=False)
-            continue
-        if not is_for_ddp:  # a hook may block on it sooner. To hurry now would take the core from backward
-            task.lane.start(at_once=True)
-        at_the_end_of_backward(partial(_complete, task, is_for_ddp=is_for_ddp))
     return future
 
 
