@@ -284,6 +284,8 @@ class Channel(watch.Counted):
         held.append((arrays, self.pinned))
         for plan in copied(self.plans):
             plan.interrupt()
+        if in_flight and engine.idle:  # a call may have been interrupted before it woke the progress thread
+            engine.wake()
 
     def other(self, name: str, make: Callable[[], MPI.Intracomm] | None = None) -> MPI.Intracomm:
         """Return the extra communicator of this name, which the first call creates collectively by `make` or `Dup`.

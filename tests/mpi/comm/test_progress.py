@@ -3,7 +3,7 @@
 import random
 import threading
 import time
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import numpy as np
@@ -371,3 +371,25 @@ def test_a_first_call_does_not_hold_up_the_first_reduction_of_objects():
     """In that reduction mpi4py duplicates the communicator, and holds the GIL."""
     done = run_ranks(3, "-c", HOLDING_THE_GIL, timeout_s=HANG_S)
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
+
+
+@pytest.mark.ranks(2)
+def test_a_call_whose_start_is_interrupted_does_not_stay_in_flight(comm, monkeypatch):
+    def interrupt():
+        monkeypatch.undo()
+        raise KeyboardInterrupt
+
+    new = comm.Dup()
+    hpcdl.iallreduce(np.ones(4), new).wait()
+    if comm.rank == 0:
+        until(lambda: progress.engine._asleep or progress.engine._thread is None)
+        monkeypatch.setattr(progress.engine, "wake", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            hpcdl.iallreduce(np.ones(4), new)
+    comm.Barrier()
+    if comm.rank:
+        with suppress(hpcdl.HpcdlError):
+            hpcdl.iallreduce(np.ones(4), new).wait()
+    until(lambda: not progress.in_flight)
+    comm.Barrier()
+    new.Free()
