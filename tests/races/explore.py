@@ -30,7 +30,8 @@ from zlib import crc32
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 from limits import HANG_S
 
-TRACED = re.compile(r".*/hpcdl/((?:comm|runtime|runtime/host|torch/backend|torch/ddp)/\w+\.py|torch/calls\.py)$")
+FOLDERS = r"comm|runtime|runtime/host|torch/backend|torch/ddp"
+TRACED = re.compile(rf".*/hpcdl/((?:(?:{FOLDERS})/\w+|kernel/(?:port_)?twin|torch/calls|locks)\.py)$")
 STOP = re.compile(r"^CALL(_KW|_FUNCTION\w*|_METHOD)? |^RESUME [01] | \S*JUMP_BACKWARD(_IF\w+)? $")
 HOLD_S, PROBES, TRIES = 0.02, 10, 3
 run = None
@@ -139,7 +140,7 @@ def explore(name, scenarios, options):
         run, count = Run(scenarios.RANK, *plan), count + 1
         getattr(scenarios, name)(run)
         scenarios.check_at_rest()
-        for stop, visits in run.visits.items():
+        for stop, visits in run.visits.items() if count > 1 else ():  # the first run sets up, which no other does
             if re.search(options.only, "{} {}:{}".format(*stop)) and crc32(repr(stop).encode()) % parts == part:
                 seen[stop] = plan[0], visits
         if run.hit.is_set():
