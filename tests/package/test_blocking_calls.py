@@ -37,7 +37,6 @@ OTHERWISE = {
     "comm/progress.py:wait": "a step of a call that is recorded",
     "runtime/native.py": "the same",
     "runtime/reference.py": "the plainest executor, for reading and for tests; no call of hpcdl uses it",
-    "torch/backend/steps.py": "the same",
     "torch/backend/monitored.py:_cancel": "a cancelled request completes at once",
     "comm/pump.py:__call__": "its own generalized request, which it has just completed",
     "sgd/server/messages.py:close": "a cancelled request completes at once",
