@@ -105,17 +105,20 @@ def messages(run):
     second_group()
     n, how = run.both.choice([4, 20_000, 50_000]), run.both.choice(["wait", "wait", "poll", "future"])
     sources, mine, theirs = run.both.choices([PEER, PEER, None], k=2), powers(2, n), [tensor(n, 0), tensor(n, 0)]
+    is_last = run.both.random() < 0.6  # whether rank 1 begins only when rank 0 is about to wait
     barrier()
     with run.explored():
-        run.be_late()
+        until(side.Ibarrier().Test) if RANK and is_last else run.be_late()
         receives = [dist.irecv(x, source) for x, source in zip(theirs, sources, strict=True)]
         sends = [dist.isend(x, PEER) for x in mine]
         run.compute()
-        for i in (1, 0):
+        arrival = side.Ibarrier() if is_last and not RANK else MPI.Request()
+        for i in (0, 1) if run.hit.is_set() else (1, 0):  # a thread is most often held in the oldest
             finish(receives[i], how)
             check(theirs[i], (PEER + 1) * 10**i)
             finish(sends[i], how)
             mine[i].zero_()
+        until(arrival.Test)
 
 
 def collectives(run):
