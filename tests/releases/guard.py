@@ -77,20 +77,18 @@ def task(kind):
 
 
 class Middle(Callback):
-    """Saves once, and counts the bytes of the steps."""
+    """Saves once, and notes the bytes sent before the first step."""
 
     def __init__(self, folder):
-        self.folder, self.sent = folder, 0
+        self.folder, self.before = folder, hpcdl.sent_bytes()  # a server gets no on_start
 
     def on_start(self, run):
         self.before = hpcdl.sent_bytes()
 
     def on_step(self, run, result):
-        self.sent += hpcdl.sent_bytes() - self.before
         if self.folder and run.progress.step >= MIDDLE:
             run.save(self.folder)
             self.folder = None
-        self.before = hpcdl.sent_bytes()
 
 
 def outcome(options, output, save=None, **more):
@@ -101,7 +99,8 @@ def outcome(options, output, save=None, **more):
     except ValueError as error:
         return {"refused": str(error)}
     result = run.fit()
-    sent = MPI.COMM_WORLD.allgather(middle.sent)
+    # Not step by step: an overlapped all-gather counts when it ends, which may be after its step.
+    sent = MPI.COMM_WORLD.allgather(hpcdl.sent_bytes() - middle.before)
     files = b"".join(each.read_bytes() for each in sorted(output.glob("*.safetensors")))
     losses = [f"{epoch.loss:.9g} {epoch.test_loss:.9g}" for epoch in result.history]
     return {"status": result.status, "model": hashlib.sha256(files).hexdigest(), "losses": losses, "sent": sent}
