@@ -82,6 +82,20 @@ sys.exit(4)
     assert run(tmp_path, main, status=4)[0] == ["0:2:hpcdl", "1:2:hpcdl", *helpers, *["mpi:2"] * 2, *["torch:2"] * 2]
 
 
+def test_the_parent_outlives_its_copies_after_finalize(tmp_path):
+    main = """
+from mpi4py import MPI
+copy = MPI.COMM_WORLD.allgather(os.getpid())[1]
+mp.spawn(work, ("env://",), 2)
+MPI.Finalize()
+while os.path.exists(f"/proc/{copy}"):
+    time.sleep(0.01)
+time.sleep(0.5)  # in which MPICH's launcher would take the copy's exit for a crash
+print("saved")
+"""
+    assert run(tmp_path, main)[0] == ["0:2:hpcdl", "1:2:hpcdl", "saved"]
+
+
 def test_a_call_that_one_rank_makes_alone_starts_its_own_helpers(tmp_path):
     main = """
 rank = int(os.environ["RANK"])

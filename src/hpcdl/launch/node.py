@@ -10,6 +10,7 @@ They talk over Unix sockets, so a waiting rank uses no CPU and the program's MPI
 from __future__ import annotations
 
 import atexit
+import ctypes
 import multiprocessing
 import os
 import secrets
@@ -279,7 +280,9 @@ class Copy(Member):
                 stream.flush()
         if not MPI.Is_finalized():
             MPI.Finalize()
-        os._exit(status)
+        # Not os._exit: MPICH signs off in a handler of C's exit, and without that its launcher kills the other ranks.
+        exit_process: Callable[[int], NoReturn] = ctypes.PyDLL(None).exit
+        exit_process(status)
 
 
 def _record_atexit() -> list[Any]:
