@@ -1,5 +1,8 @@
 """When the pytest that a user runs starts and ends its jobs. A shell script stands in for mpiexec and its ranks."""
 
+import io
+import json
+import random
 import subprocess
 import sys
 from functools import partial
@@ -14,6 +17,7 @@ import hpcdl_pytest_marks
 from hpcdl.testing import job as rank_job
 from hpcdl.testing import starter
 from hpcdl.testing.asked import all_stacks
+from hpcdl.testing.selection import Request
 
 TESTS = """
 import pytest
@@ -175,6 +179,30 @@ def test_ranks_are_measured_with_the_settings_of_the_running_coverage(run, watch
     full, least, none = ({*job.args[5 : job.args.index("pytest") - 1]} for job in watcher.jobs)
     assert not none and least == {"-m", "coverage", "run", "--parallel-mode", "--data-file=e"}
     assert full == least | {"--branch", f"--rcfile={tmp_path}/my.rc", "--source=a,b", "--omit=c", "--include=d"}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_events_arrive_whole_when_their_file_grows_during_a_read(pytestconfig, monkeypatch, seed):
+    """A reader can see a part of a line, and the rest at its next system call."""
+    generator = random.Random(seed)
+    events = [["text", "x" * generator.choice([0, 30, 9000])] for _ in range(40)]
+    unwritten = io.BytesIO("".join(f"{json.dumps(event)}\n" for event in events).encode())
+
+    class GrowingFile(io.FileIO):
+        def readinto(self, buffer):
+            if not (count := super().readinto(buffer)):
+                self.write(piece := unwritten.read(generator.choice([1, 40, 4096])))
+                self.seek(-len(piece), io.SEEK_CUR)
+            return count
+
+    monkeypatch.setattr(rank_job, "open", lambda path, mode: io.BufferedReader(GrowingFile(path, "a+")), raising=False)
+    monkeypatch.setattr(rank_job, "Job", Mock())
+    job = rank_job.RankJob(pytestconfig, 1, [], Request())
+    while unwritten.tell() < len(unwritten.getvalue()):
+        job.read()
+    job.read()
+    job.end()
+    assert [*job.unread[0]] == events
 
 
 def test_stacks_are_shown_by_rank_without_pytests_frames_and_idle_threads(tmp_path):

@@ -63,7 +63,7 @@ class RankJob:
         for rank, unread in enumerate(self.unread):
             with suppress(FileNotFoundError), open(self.folder / f"events-{rank}", "rb") as file:
                 file.seek(self.offsets[rank])
-                for line in filter(lambda line: line.endswith(b"\n"), file):
+                while (line := file.readline()).endswith(b"\n"):  # otherwise the rank is still writing it
                     self.offsets[rank] += len(line)
                     unread.append(event := json.loads(line))
                     self.has_begun_a_test |= event[0] == "begin"
