@@ -589,7 +589,7 @@ class Survivors:
 
 def _check_ulfm() -> None:
     """Raise RuntimeError unless this is Open MPI 5 or later, with ULFM enabled and safe failure detector settings."""
-    instead = "Without it: checkpoints, and a job that is requeued (docs/how-to/failures.md)"
+    instead = "Without it: checkpoints, and a job that is requeued (docs/how-to/train.md)"
     vendor, version = MPI.get_vendor()
     if vendor != "Open MPI" or version < (5,):
         raise RuntimeError(
