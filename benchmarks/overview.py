@@ -43,8 +43,8 @@ AUTO = "[collectives](benchmarks/results/speed.md) by `auto` / MPI"
 FUNNELED = "the same / MPICH at `funneled`"
 SHORT, LONG = (f"named all-reduces {side} {show_bytes(LONG_BYTES)}" for side in ("below", "from"))
 LIMITED = "the same from 4 MiB, at 1 Gbit/s"
-SCRIPTS = "[unchanged scripts](benchmarks/results/torchrun.md) / gloo"
-BACKEND = "[unchanged DDP, larger models](benchmarks/results/steps.md) / gloo"
+SCRIPTS = "[unchanged small scripts](benchmarks/results/torchrun.md): DDP, sharded, tensor-parallel, pipelined / gloo"
+BACKEND = "[unchanged DDP](benchmarks/results/steps.md): transformer, ResNet-18, distilgpt2 / gloo"
 WRAPPER, TUNED = "hpcdl's DDP or trainer / torch's DDP", "the same / torch's, tuned"
 
 
@@ -187,16 +187,14 @@ def table(shown: Sequence[Panel]) -> str:
         for each, cells in panel.rows.items():
             if each.line and cells:
                 lines.setdefault(each.line, {})[each] = cells
-    written = f"| hpcdl's time / the other's | {ONE_NODE} | {BETWEEN_NODES} | commit |\n|---|---|---|---|\n"
-    above = ""
+    measured_at = commits(cell for rows in lines.values() for cells in rows.values() for cell in cells)
+    written = f"| hpcdl's time / the other's, at {measured_at} | {ONE_NODE} | {BETWEEN_NODES} |\n|---|---|---|\n"
     for line, rows in lines.items():
         ranges = []
         for column in ONE_NODE, BETWEEN_NODES:
             means = sorted(mean_of(cells) for each, cells in rows.items() if each.column == column)
             ranges.append(" to ".join(dict.fromkeys(map(show_ratio, means[:1] + means[-1:]))))
-        measured_at = commits(cell for cells in rows.values() for cell in cells)
-        written += f"| {line} | {' | '.join(ranges)} | {'same' if measured_at == above else measured_at} |\n"
-        above = measured_at
+        written += f"| {line} | {' | '.join(ranges)} |\n"
     return written
 
 

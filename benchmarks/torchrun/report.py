@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from statistics import geometric_mean, median, quantiles
 from typing import Any
 
@@ -11,7 +12,7 @@ HEAD = """\
 # Under torchrun
 
 How much faster is an unchanged script with `HPCDL_REPLACE_GLOO=1` than over gloo?
-Written by `make bench NAME=torchrun`.
+`make bench NAME=torchrun` wrote this page at commit {commits}, on {machines}.
 
 Two ranks of one thread are started by plain torchrun, on one node or on two hosts, which are network namespaces of one
 machine. The backends take turns in the same processes. "None" is torch's fake backend, which does nothing: no backend
@@ -28,8 +29,8 @@ Microseconds, as the 2nd percentile of calls that follow each other, torch's own
 by hpcdl's own function, or for messages by MPI's `Sendrecv`. "None" passes through torch's dispatcher, which hpcdl's
 group does not, so a single call can beat it."""
 BBR = """\
-The measuring machine's TCP uses BBR, under which some of the pipeline's steps over hpcdl stall for about 100 ms. With
-Reno none of 30 steps did, and they took 103 ms on average against gloo's 107."""
+The measuring machine's TCP uses BBR. Under it, unlike under Reno, a pipeline's step over hpcdl can stall for
+about 100 ms."""
 START = """\
 ## Long all-reduces, and the start
 
@@ -105,15 +106,17 @@ SECTIONS = (
 )
 
 
+def distinct(parts: Iterable[dict[str, Any]], key: str) -> str:
+    """List the different values that the parts have for a key."""
+    return "; ".join(dict.fromkeys(part[key] for part in parts))
+
+
 def page(stored: dict[str, Any]) -> str:
     """Return the page."""
-    blocks = [HEAD]
+    blocks = [HEAD.format(commits=distinct(stored.values(), "commit"), machines=distinct(stored.values(), "machine"))]
     for kind, section, where in SECTIONS:
         if parts := [stored[name] for name in sorted(stored) if name.rstrip("-0123456789") == kind]:
             blocks += section(where, {name: row for part in parts for name, row in part["found"].items()})
             blocks += [BBR] * (kind == "programs-hosts")
-            origins = (
-                f"At commit {part['commit']}, on {part['cores']} cores with {part['versions']}." for part in parts
-            )
-            blocks.append(" ".join(dict.fromkeys(origins)))
+            blocks.append(f"With {distinct(parts, 'versions')}.")
     return "\n\n".join(blocks) + "\n"

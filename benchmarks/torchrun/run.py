@@ -25,6 +25,7 @@ sys.path += [str(ROOT), str(ROOT / "tests")]
 from cluster.hosts import ADDRESSES, Hosts  # noqa: E402
 
 from benchmarks.reporting import commit  # noqa: E402
+from benchmarks.standard.run import machine  # noqa: E402
 from benchmarks.torchrun.report import page  # noqa: E402
 
 STARTS, SIZES, LIMIT_S = 5, {"1 MiB": 1 << 20, "16 MiB": 1 << 24}, 600
@@ -137,7 +138,7 @@ def main() -> None:
         # Only this Python has requirements.txt.
         python = sys.executable if part == "generation" else given.python or newest_with_mpich()
         versions = subprocess.check_output([python, "-c", VERSIONS], text=True).strip()
-        stored[part] = {"commit": commit(), "cores": os.cpu_count(), "versions": versions, "found": PARTS[part](python)}
+        stored[part] = {"commit": commit(), "machine": machine(), "versions": versions, "found": PARTS[part](python)}
         file.write_text(
             "{\n" + ",\n".join(f'"{name}": {json.dumps(stored[name])}' for name in sorted(stored)) + "\n}\n"
         )

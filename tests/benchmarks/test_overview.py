@@ -40,10 +40,12 @@ def test_the_table_has_the_means_of_the_pictures_rows_and_their_commits():
         Row("e", "tuned", BETWEEN_NODES): [Cell(3, "", "def")],
         Row("f", "not measured", ONE_NODE): [],
     }
-    assert overview.table([Panel("", "", rows)]).splitlines()[2:] == [
-        "| sums | 0.50 | 0.75 to 1.50 | abc, def |",
-        "| steps |  | 2.00 | def |",
-        "| tuned |  | 3.00 | same |",
+    assert overview.table([Panel("", "", rows)]).splitlines() == [
+        "| hpcdl's time / the other's, at abc, def | one node | between nodes |",
+        "|---|---|---|",
+        "| sums | 0.50 | 0.75 to 1.50 |",
+        "| steps |  | 2.00 |",
+        "| tuned |  | 3.00 |",
     ]
 
 
@@ -65,8 +67,8 @@ def test_a_limited_link_has_a_line_of_its_own_with_the_range_over_its_layouts():
 
     entries = [entry("hosts", "2x1", 2), entry("limited", "2x1", 1), entry("limited", "4x1", 0.5)]
     assert overview.table([overview.collectives("", entries, BETWEEN_NODES)]).splitlines()[2:] == [
-        f"| {overview.LONG} / MPI |  | 2.00 | a |",
-        f"| {overview.LIMITED} |  | 0.50 to 1.00 | same |",
+        f"| {overview.LONG} / MPI |  | 2.00 |",
+        f"| {overview.LIMITED} |  | 0.50 to 1.00 |",
     ]
     assert [*report.limited(entries)][-1].endswith("| 2 | MPICH | 1.00 |\n| 4 | MPICH | 0.50 |")
 
@@ -74,7 +76,7 @@ def test_a_limited_link_has_a_line_of_its_own_with_the_range_over_its_layouts():
 def test_a_script_that_beats_gloo_is_below_one():
     times = {"ms": {"gloo": [4, 4], "hpcdl": [1, 1]}}
     parts = {"programs-hosts-1": {"commit": "abc", "found": {"zero": times}}, "calls": {}}
-    assert overview.table([overview.scripts(parts)]).endswith("gloo |  | 0.25 | abc |\n")
+    assert overview.table([overview.scripts(parts)]).endswith("gloo |  | 0.25 |\n")
 
 
 def test_every_measured_collective_is_one_dot_and_has_a_plain_name():
