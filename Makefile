@@ -222,7 +222,7 @@ $(patsubst %,bench-%,$(filter-out speed $(TARGETS),$(STUDIES))): bench-%:
 	  $$venv/bin/python -m pip install --quiet --constraint constraints.txt -r $(FOLDER)/requirements.txt || exit; done)
 	.venv/bin/python $(FOLDER)/run.py $(ARGS)
 
-# The collectives against three MPIs, 20 minutes. Intel MPI's wheel does not exist for every platform.
+# The collectives against three MPIs, 30 minutes. Intel MPI's wheel does not exist for every platform.
 bench-speed:
 	@$(MAKE) --no-print-directory venv MPI=mpich
 	@$(MAKE) --no-print-directory venv MPI=openmpi
