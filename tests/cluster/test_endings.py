@@ -251,6 +251,8 @@ OTHERS += [
 def test_neither_plain_srun_nor_a_released_template_does_better(results, name, launcher, text):
     """Plain srun succeeds in the same rows. Where any of them succeeds, saves or is requeued, so does today's."""
     result = results[name, launcher, text].result()
+    if text == "plain" and name.startswith("launcher-KILL"):
+        name = "script-KILL-running"  # there srun is the batch script
     state, saved = expected(name, launcher)
     assert result.state != COMPLETED or state == COMPLETED, result.log
     if (text, launcher) != ("0.5.0", "openmpi"):  # whose mpiexec fails ranks that exit without MPI_Finalize
