@@ -121,17 +121,24 @@ keep_alive(Request())
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize("has_peer_died", [False, True])
 def test_an_interrupted_monitored_barrier_leaves_no_receive_posted(
-    world: Any, comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch, rank: int
+    world: Any, comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch, rank: int, has_peer_died: bool
 ) -> None:
     from hpcdl.torch import monitored_barrier
     from hpcdl.torch.backend import monitored
 
     receives = []
 
+    class Receive(MPI.Request):
+        def Wait(self) -> None:
+            super().Wait()
+            if has_peer_died:  # as Open MPI reports it
+                raise MPI.Exception(MPI.ERR_OTHER)
+
     class Recording(MPI.Intracomm):
         def Irecv(self, *arguments: Any) -> MPI.Request:
-            receives.append(super().Irecv(*arguments))
+            receives.append(Receive(super().Irecv(*arguments)))
             return receives[-1]
 
     if comm.rank == rank:

@@ -114,6 +114,21 @@ def test_a_group_is_destroyed_with_messages_pending_and_they_reach_no_later_one(
         dist.destroy_process_group(group)
 
 
+@pytest.mark.parametrize("failing", ["Test", "Cancel"])
+def test_a_group_is_destroyed_with_a_long_receive_from_a_dead_rank(world, comm, monkeypatch, failing):
+    """Open MPI reports the death in each call on a request of that rank, also in those that clean up."""
+    monkeypatch.setattr("hpcdl.torch.backend.group.LINGER_S", HANG_S if failing == "Test" else 0.05)
+    group, signal = dist.new_group(), Mock(**{"Test.return_value": False})
+    with monkeypatch.context() as patch:
+        patch.setattr(group.channel, "wire", Mock(wraps=group.channel.wire, Irecv=lambda *_: signal))
+        work = dist.irecv(torch.zeros(LONG), 1 - comm.rank, group)
+    getattr(signal, failing).side_effect = MPI.Exception(MPI.ERR_OTHER)
+    dist.destroy_process_group(group)
+    with pytest.raises(MPI.Exception if failing == "Test" else dist.DistBackendError):
+        work.wait()
+    assert signal.Cancel.called
+
+
 def test_a_message_that_comes_at_once_is_received_by_a_group_that_is_being_destroyed(world, comm, monkeypatch):
     monkeypatch.setattr("hpcdl.torch.backend.group.LINGER_S", HANG_S)
     note = torch.tensor([comm.rank + 7])

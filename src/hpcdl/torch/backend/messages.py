@@ -34,6 +34,14 @@ def signal_tag(tag: int) -> int:
     return NUMBERED_TAGS + tags() + tag % SIGNAL_TAGS
 
 
+def cancel(receive: MPI.Request) -> None:
+    """Take back a receive, unless its message has begun to arrive. The caller keeps the request and its buffer."""
+    if receive and not MPI.Is_finalized():
+        with suppress(MPI.Exception):  # a message that is too long has come meanwhile, or the sender has died
+            receive.Cancel()
+            receive.Test()
+
+
 class Receive:
     """A message that must be just as long as its buffer."""
 
@@ -52,11 +60,9 @@ class Receive:
             raise DistBackendError(f"a message is longer than the {self._wanted} bytes of the tensor here") from None
 
     def cancel(self) -> None:
-        """Take it back, unless its message has begun to arrive."""
-        if self._request and not (self._is_matched or MPI.Is_finalized()):
-            self._request.Cancel()
-            with suppress(MPI.Exception):  # a message that is too long has come meanwhile
-                self._request.Test()
+        """Take it back, unless a probe has matched it."""
+        if not self._is_matched:
+            cancel(self._request)
 
     def _checked(self) -> bool:
         count = self._status.Get_count(MPI.BYTE)
@@ -99,9 +105,8 @@ def awaited(requests: list[Any], mailbox: Mailbox, signal: MPI.Request | None = 
         for request in requests:
             if isinstance(request, Receive):
                 request.cancel()
-        if signal and isinstance(requests[0], Receive) and not MPI.Is_finalized():
-            signal.Cancel()
-            signal.Test()
+        if signal and isinstance(requests[0], Receive):
+            cancel(signal)
         raise
     if signal and not signal.Test():
         signal.Free()

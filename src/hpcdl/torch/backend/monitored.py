@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -124,8 +125,9 @@ def _other_absences(group: Any) -> str:
 def _cancel(receives: Iterable[MPI.Request]) -> None:
     """Cancel the receives that are still pending, before their buffers are freed."""
     for request in filter(None, receives):
-        request.Cancel()
-        request.Wait()
+        with suppress(MPI.Exception):  # the sender has died
+            request.Cancel()
+            request.Wait()
 
 
 def _wait_for(group: Any, ranks: Collection[int], there: Callable[[], bool], limit_s: float) -> bool:
