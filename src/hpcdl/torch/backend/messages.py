@@ -34,35 +34,22 @@ def signal_tag(tag: int) -> int:
     return NUMBERED_TAGS + tags() + tag % SIGNAL_TAGS
 
 
-def cancel(receive: MPI.Request) -> None:
-    """Take back a receive, unless its message has begun to arrive. The caller keeps the request and its buffer."""
-    if receive and not MPI.Is_finalized():
-        with suppress(MPI.Exception):  # a message that is too long has come meanwhile, or the sender has died
-            receive.Cancel()
-            receive.Test()
-
-
 class Receive:
     """A message that must be just as long as its buffer."""
 
     def __init__(self, comm: MPI.Comm, buffer: list[Any], source: int, tag: int, matched: MPI.Message | None) -> None:
-        self._request = comm.Irecv(buffer, source, tag) if matched is None else matched.Irecv(buffer)
+        self.request = comm.Irecv(buffer, source, tag) if matched is None else matched.Irecv(buffer)
         self._source, self._wanted, self._status = source, buffer[1], MPI.Status()
-        self._is_matched = matched is not None
+        self.is_matched = matched is not None
 
     def Test(self) -> bool:
         """Return whether the message has arrived."""
         try:
-            return (not self._request or self._request.Test(self._status)) and self._checked()
+            return (not self.request or self.request.Test(self._status)) and self._checked()
         except MPI.Exception as error:
             if error.Get_error_class() != MPI.ERR_TRUNCATE:
                 raise
             raise DistBackendError(f"a message is longer than the {self._wanted} bytes of the tensor here") from None
-
-    def cancel(self) -> None:
-        """Take it back, unless a probe has matched it."""
-        if not self._is_matched:
-            cancel(self._request)
 
     def _checked(self) -> bool:
         count = self._status.Get_count(MPI.BYTE)
@@ -102,11 +89,11 @@ def awaited(requests: list[Any], mailbox: Mailbox, signal: MPI.Request | None = 
         yield from requests if signal is None else [Signalled(request, signal) for request in requests]
     except BaseException:
         held.append((requests, mailbox, signal))
-        for request in requests:
-            if isinstance(request, Receive):
-                request.cancel()
-        if signal and isinstance(requests[0], Receive):
-            cancel(signal)
+        if isinstance(requests[0], Receive) and not MPI.Is_finalized():
+            for request in filter(None, [*(each.request for each in requests if not each.is_matched), signal]):
+                with suppress(MPI.Exception):  # a message that is too long has come meanwhile, or its sender has died
+                    request.Cancel()  # it has no effect on a message that has begun to arrive
+                    request.Test()
         raise
     if signal and not signal.Test():
         signal.Free()
