@@ -428,7 +428,8 @@ def interrupted_plans(run):
                 with suppress(*FAILURES):
                     pending.pop().wait()
             plan = made[len(x)]
-            np.copyto(arrays[len(x)], x)
+            if plan.state != "interrupted":  # else MPI may still be sending the array, and the plan must raise
+                np.copyto(arrays[len(x)], x)
             if how == "call":
                 plan()
             else:
