@@ -95,7 +95,9 @@ class Life:
         for left in reversed(range(passes)):
             with self.model.no_sync() if left and self.model is not self.module else nullcontext():
                 self.loss().backward()
-        if change == "clip" and hasattr(self.optimizer, "synchronize"):
+        # Backward has then added to the tensor that the optimiser keeps, which is reduced only while it is the `.grad`.
+        replaces_kept = change == "replace" and not (self.views or to_none)
+        if (change == "clip" or replaces_kept) and hasattr(self.optimizer, "synchronize"):
             self.optimizer.synchronize()
         gradients = [p.grad for p in self.module.parameters()] if self.supplied is None else [self.supplied]
         if change == "clip":
