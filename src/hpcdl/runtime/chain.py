@@ -14,7 +14,7 @@ class Chain:
     """Starts each plan when the one before has completed. The iterator may compute in between, on any thread."""
 
     _work: Work | None = None
-    _error: Exception | None = None
+    _error: BaseException | None = None
 
     def __init__(self, plans: Iterator[Plan]) -> None:
         """Register the chain as in flight. Starting a plan already sends, so even the first is left to `drive`."""
@@ -43,14 +43,13 @@ class Chain:
                     break
                 work.go_on(bool)  # which raises its error
                 self._work, self._plan, moved = None, next(self._plans, None), True
-        except Exception as error:
-            self._work, self._plan, self._error = None, None, error
-        except BaseException as interrupt:  # it may have ended the iterator, which would then pass for complete
-            plan, self._work, self._plan = self._plan, None, None
-            self._error = HpcdlError(f"these collectives were interrupted half-way by {interrupt!r}")
+        except BaseException as error:  # a signal handler's may have left a run, or the iterator, half-way
+            plan, self._work, self._plan, self._error = self._plan, None, None, error
             if plan is not None:
-                plan.ground.interrupt(interrupt, plan)
-            raise
+                plan.ground.interrupt(error, plan)
+            if not isinstance(error, Exception):
+                self._error = HpcdlError(f"these collectives were interrupted half-way by {error!r}")
+                raise  # the user's Ctrl-C
         finally:
             if self._plan is None:
                 in_flight.pop(self, None)

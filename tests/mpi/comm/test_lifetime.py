@@ -20,6 +20,7 @@ from mpi4py import MPI
 
 import hpcdl
 from hpcdl.comm.channel import _channels, channel
+from hpcdl.runtime.chain import Chain
 from hpcdl.runtime.compile.messages import SEGMENT_BYTES
 from hpcdl.runtime.compile.windowed import WINDOW
 from hpcdl.runtime.plan import Plan, in_flight
@@ -278,6 +279,22 @@ def test_who_was_interrupted_is_told_so_at_the_next_call_and_so_are_those_who_wa
             hpcdl.allreduce(x, own)
     with pytest.raises(hpcdl.HpcdlError, match="interrupted half-way"):
         hpcdl.allreduce(x, own)
+    own.Free()
+
+
+@pytest.mark.parametrize("place", ["Plan.start", "Work.drive"])
+def test_a_handlers_error_in_a_chain_of_plans_makes_the_communicator_unusable(comm, monkeypatch, place):
+    """A handler may raise any error. The chain's run is then left half-way, and nothing drives it."""
+    own, x = comm.Dup(), np.ones(1000)
+    plan = hpcdl.plan_allreduce(x, own)
+    comm.Barrier()
+    with monkeypatch.context() as patch:
+        patch.setattr(f"hpcdl.runtime.plan.{place}", Mock(side_effect=TimeoutError("alarm")))
+        with pytest.raises(TimeoutError, match="alarm"):
+            Chain(iter([plan])).wait()
+    with pytest.raises(hpcdl.HpcdlError, match="interrupted"):
+        plan()
+    comm.Barrier()
     own.Free()
 
 
