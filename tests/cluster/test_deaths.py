@@ -52,7 +52,9 @@ def test_when_a_rank_on_another_host_dies_the_survivors_fare_as_with_gloo(tmp_pa
     assert done.returncode == 0, done.stderr
     for case, found in zip(cases, map(json.loads, done.stdout.splitlines()), strict=True):
         assert found["gloo"][0][:2] == [0, "raised"], case
-        # MPICH crashes in a send on a connection that it has seen closing, which a call in progress may make.
-        may_crash = case.count(":") == 3 and not case.endswith("before") and not is_open_mpi()
-        if not (may_crash and found["hpcdl"][0] == [-signal.SIGSEGV]):
+        # A call in progress may send on a closing connection. MPICH then crashes. Open MPI's TCP transport may take
+        # its own lock twice, and the watchdog then ends the rank.
+        is_in_progress = case.count(":") == 3 and not case.endswith("before")
+        is_ended = found["hpcdl"][0] == [1] and "waits for it here, and ends the job" in done.stderr
+        if not (is_in_progress and (is_ended if is_open_mpi() else found["hpcdl"][0] == [-signal.SIGSEGV])):
             assert found["hpcdl"] == found["gloo"], f"{case}\n{done.stderr}"

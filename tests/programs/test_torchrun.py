@@ -154,6 +154,12 @@ def test_a_killed_rank_ends_the_others_calls_and_one_that_is_done_does_not(tmp_p
     assert early_end == [None, 2, 2], said
 
 
+def test_a_rank_that_hangs_in_mpi_while_it_waits_for_a_dead_ranks_message_is_ended(tmp_path):
+    found, said = workers(tmp_path, "stuck_in_mpi:2")
+    assert found == ["died"] * 2, said
+    assert re.search(r"rank 1 \S+ is gone.* rank 0 \S+ waits for it here, and ends", said), said
+
+
 SPAWNED = """
 import sys, time, unittest
 import numpy as np, torch, torch.distributed as dist

@@ -11,6 +11,7 @@ import signal
 import socket
 import sys
 import tempfile
+import threading
 import time
 import types
 from contextlib import suppress
@@ -166,6 +167,28 @@ def killed(rank, size, port):
         time.sleep(0.1)  # before the watchdog's first tick
         os.kill(os.getpid(), signal.SIGKILL)
     return dist.recv(torch.ones(1), 1) if rank else summed()
+
+
+def stuck_in_mpi(rank, size, port):
+    """Rank 1 is killed, and a call of MPI in rank 0's wait never returns."""
+    init_process_group("hpcdl", f"tcp://127.0.0.1:{port}", TIMEOUT, size, rank)
+    from hpcdl.comm.backoff import Backoff
+    from hpcdl.diagnostics import watch
+
+    summed()
+    if rank == 1:
+        while not (FOLDER / "stuck").exists():
+            time.sleep(0.01)
+        os.kill(os.getpid(), signal.SIGKILL)
+    work = dist.irecv(torch.ones(1), 1)
+
+    def stay(*_):
+        if threading.current_thread() is threading.main_thread():
+            (FOLDER / "stuck").touch()
+        threading.Event().wait()
+
+    watch.STUCK_S, Backoff.pause = 0, stay
+    work.wait()
 
 
 def early_end(rank, size, port):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 
@@ -18,6 +19,8 @@ class PendingMessage:
     """A message that any of these ranks can complete. The watchdog sets `error` when none of them is left."""
 
     error: RankEndedError | None = None
+    failed_at = math.inf
+    """When `error` was first set, by `time.monotonic`."""
 
     def __init__(self, operation: Operation, channel: Counted, ranks: Sequence[int], *, is_send: bool) -> None:
         self.operation, self._ranks, self._is_send = operation, ranks, is_send
@@ -32,6 +35,7 @@ class PendingMessage:
                 return
             reasons.append(f"{name_of(channel, rank)} {reason}")
         if reasons:
+            self.failed_at = min(self.failed_at, time.monotonic())
             self.error = RankEndedError(f"{', '.join(reasons[:8])}, so {self.operation[ABOUT].call} cannot complete")
 
     def _why_lost(self, channel: Counted, exits: Exits, rank: int) -> str:

@@ -243,6 +243,8 @@ class Watch:
         for message, channel in messages:
             if 0 < message.operation[WAITS] < time_ns - TICK_S * 1e9 and not message.operation[ENDED]:
                 message.check(channel, self.exits)
+                if message.error and self.exits.lost and time.monotonic() > message.failed_at + STUCK_S:
+                    self._end_wait(channel, message.operation, str(message.error))  # it hangs inside MPI
 
     def _check_peers(self, channel: Counted, operation: Operation) -> None:
         """Check whether an operation can never complete, because a rank has ended or is in a different collective.
@@ -292,16 +294,18 @@ class Watch:
             may_be_stuck = not channel.polls or channel.peers[rank].rank in self.exits.lost
             if not may_be_stuck or time.monotonic() < since + STUCK_S:
                 return
+        reason = f"{name_of(channel, rank)} {what} {describe(operation)}"
+        self._end_wait(channel, operation, f"{reason}: all ranks must call the same collectives equally often")
+
+    def _end_wait(self, channel: Counted, operation: Operation, reason: str) -> None:
+        """Print the reason and this rank's stack, and end the job, unless the operation has ended after all."""
         # Many ranks may get here. Stagger them by rank, with a cap, so that the first ends the job before others print.
         time.sleep(0.1 * min(channel.rank, MOST_IN_TURN))
         if operation[ENDED]:
             return  # the lost rank had done its part
         main = thread_frames().get(threading.main_thread().ident or 0)
         stack = "".join(traceback.format_stack(main)) if main else ""
-        self._say(
-            f"{name_of(channel, rank)} {what} {describe(operation)}: all ranks must call the same collectives equally "
-            f"often. {name_of(channel, channel.rank)} waits for it here, and ends the job:\n{stack.rstrip()}"
-        )
+        self._say(f"{reason}. {name_of(channel, channel.rank)} waits for it here, and ends the job:\n{stack.rstrip()}")
         end_job()
 
     def _stalled(self, channel: Counted | None, operation: Operation) -> None:
