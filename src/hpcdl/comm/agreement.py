@@ -169,7 +169,7 @@ class _Requests(list[MPI.Request]):
     """Several MPI requests that are tested as one."""
 
     def Test(self) -> bool:
-        return MPI.Request.Testall(self)
+        return all(map(MPI.Request.Test, self))  # Testall's error would not say what has failed
 
 
 def texts_of_all(channel: Channel, tag: int, text: str) -> Generator[Any, None, list[str]]:

@@ -7,9 +7,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from conditions import until
 from mpi4py import MPI
 
 import hpcdl
+from hpcdl.comm.agreement import _Requests
 
 pytestmark = pytest.mark.ranks(2, 3)
 
@@ -137,3 +139,15 @@ def test_each_communicator_counts_for_itself(comm: MPI.Intracomm) -> None:
         hpcdl.allreduce(np.ones(3), half)
     assert hpcdl.allreduce(np.ones(3), comm)[0] == comm.size
     half.Free()
+
+
+@pytest.mark.ranks(2)
+def test_requests_that_are_tested_as_one_raise_the_error_of_the_one_that_failed(comm):
+    """MPI_Testall says only "error code in status", also of a peer that has died."""
+    own, other = comm.Dup(), 1 - comm.rank
+    requests = _Requests([own.Isend(np.ones(2), other), own.Irecv(np.ones(1), other)])
+    with pytest.raises(MPI.Exception) as caught:
+        until(requests.Test)
+    assert caught.value.Get_error_class() == MPI.ERR_TRUNCATE
+    comm.Barrier()
+    own.Free()

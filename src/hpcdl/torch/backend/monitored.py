@@ -44,7 +44,7 @@ def barrier(given: Any, timeout: timedelta | None, wait_all_ranks: bool) -> None
     if group.broken:
         raise dist.DistBackendError(group.broken)
     group.monitored += 1
-    group.kept = [each for each in group.kept if not MPI.Request.Testall(each[1])]
+    group.kept = [each for each in group.kept if not all(map(MPI.Request.Test, each[1]))]
     verdict = _collect(group, timeout_s, wait_all_ranks) if group.channel.rank == 0 else _report(group, timeout_s)
     if verdict:
         group.health.has_stray_messages = True
@@ -85,7 +85,7 @@ def _collect(group: Any, timeout_s: float, wait_all_ranks: bool) -> str:
     requests = [keep_alive(wire.Isend(answer, rank, VERDICT)) for rank in range(1, size) if not group.absent(rank)]
     # A rank that comes late is told so then.
     group.kept.append((answer, requests))
-    _wait(lambda: MPI.Request.Testall(requests), 0.0 if verdict else timeout_s)
+    _wait(lambda: all(map(MPI.Request.Test, requests)), 0.0 if verdict else timeout_s)
     return verdict
 
 
