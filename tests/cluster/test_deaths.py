@@ -24,12 +24,15 @@ PAIRS = [
     *("killed:meeting:2", "terminated:creating:2", "vanishes:opening:3"),
     *("killed:buckets:2:20", "killed:long:2:20"),
 ]
+AT_ONCE = ["destroys:blocking:2", "exits:asynchronous:2", "raises:recv:2", "killed:backward:2", "warned:subgroup:2"]
+"""The rank leaves while the other begins its call."""
 BETWEEN = [f"{event}:{call}:{2 + i % 2}:before" for i, event in enumerate(EVENTS) for call in CALLS]
 IN_NEW_GROUP = [f"killed:{call}:{size}" for call in ("meeting", "creating", "opening") for size in (2, 3)]
 DURING = [f"killed:{call}:2:{ms}" for call in ("buckets", "long", "asynchronous", "shift") for ms in (3, 17, 31, 59)]
 LIBFABRIC = {"MPIR_CVAR_CH4_NETMOD": "ofi"}
 TABLE = {
     "pairs": (PAIRS, {}),
+    "at_once": (AT_ONCE, {}),
     "libfabric": (PAIRS[:2], LIBFABRIC),
     "between": (BETWEEN, {}),
     "between-libfabric": (BETWEEN[: len(CALLS)], LIBFABRIC),

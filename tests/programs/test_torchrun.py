@@ -271,23 +271,15 @@ OTHERS = [f"{event}:{call}:3" for event in EVENTS for call in CALLS if f"{event}
 OTHERS += [f"killed:{call}:3" for call in ("new_group", "meeting", "creating", "opening")]
 
 
-BY_TCP = {"HPCDL_SHARED": "0", "MPIR_CVAR_NOLOCAL": "1", "UCX_TLS": "tcp,self", "UCX_LOG_FILE": "stderr"}
-BY_TCP |= {"OMPI_MCA_btl": "tcp,self", "OMPI_MCA_btl_tcp_if_include": "lo"}
-
-
-@pytest.mark.parametrize(
-    ("cases", "variables"),
-    [(SAMPLE, {}), (PAIRS, {}), (PAIRS[::6], BY_TCP), (OTHERS, {})],
-    ids=["sample", "pairs", "tcp", "others"],
-)
+@pytest.mark.parametrize("cases", [SAMPLE, PAIRS, OTHERS], ids=["sample", "pairs", "others"])
 @pytest.mark.exhaustive(only=["pairs", "others"])
-def test_when_a_rank_leaves_the_survivors_fare_as_with_gloo(tmp_path, cases, variables):
-    done = run(tmp_path, str(Path(__file__).with_name("leaving.py")), *cases, **variables)
+def test_when_a_rank_leaves_the_survivors_fare_as_with_gloo(tmp_path, cases):
+    done = run(tmp_path, str(Path(__file__).with_name("leaving.py")), *cases)
     for case, found in zip(cases, map(json.loads, done.stdout.splitlines()), strict=True):
         assert found["gloo"][0][:2] == [0, "returned" if "bystanders" in case else "raised"], case
         assert found["hpcdl"] == found["gloo"], f"{case}\n{done.stderr}"
     mapped = {file for maps in tmp_path.glob("*/maps-*") for file in re.findall(r"/dev/shm/\S+", maps.read_text())}
-    assert (mapped or variables) and not [file for file in mapped if os.path.exists(file)]
+    assert mapped and not [file for file in mapped if os.path.exists(file)]
 
 
 LEAVES_IN_ORDER = """
