@@ -35,6 +35,7 @@ from .algorithms.halving import (
     halving_cost,
     halving_owners,
     halving_stages,
+    size_error,
 )
 from .algorithms.prefix import prefix_chain, prefix_chain_cost, prefix_doubling, prefix_doubling_cost
 from .algorithms.ring import ring, ring_cost, ring_stages
@@ -315,17 +316,13 @@ def find(
     hierarchy, flat = resolve(algorithm)
     found = FLAT[flat]
     participants = size
-    unit = "ranks"
-    prefix = ""
     if hierarchy:
         found = _bound(hierarchy, flat, nodes)
         participants = len(nodes) if nodes is not None else 1
-        unit = "nodes"
-        prefix = f"{hierarchy}:"
         if nodes is not None and sum(map(len, nodes)) != size:
             raise ValueError(f"the nodes {nodes} hold {sum(map(len, nodes))} ranks, but {name} is to run on {size}")
     if not _supports_size(FLAT[flat], participants):
-        raise ValueError(f"{name} needs 2**k {unit}, not {participants}; {prefix}circulant takes any number")
+        raise ValueError(size_error(name, participants, hierarchy))
     if found.whole and collective != "allreduce":
         alternatives = ", ".join(names(size, collective))
         raise ValueError(f"{name} exchanges whole vectors and supports allreduce only; {collective} has {alternatives}")

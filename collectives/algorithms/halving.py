@@ -21,12 +21,20 @@ def halving(group: Sequence[int], me: int, span: Span) -> Rounds:
     whose number is r with its bits reversed. The doubling all-gather is `mirror` of these rounds.
     """
     if len(group) & (len(group) - 1):
-        raise ValueError(f"halving needs 2**k ranks, not {len(group)}; circulant takes any number")
+        raise ValueError(size_error("halving", len(group)))
     for bit in bits(len(group)):
         low, high = cut(span, 2)
         span, theirs = (high, low) if me & bit else (low, high)
         yield Send(group[me ^ bit], theirs), Reduce(group[me ^ bit], span)
     return span
+
+
+def size_error(name: str, count: int, hierarchy: str = "") -> str:
+    """Return the message for a count of ranks, or of nodes under a hierarchy, that is no power of two."""
+    unit = "nodes" if hierarchy else "ranks"
+    prefix = f"{hierarchy}:" if hierarchy else ""
+    alternatives = f"{prefix}binary_blocks, {prefix}halving_doubling and {prefix}circulant"
+    return f"{name} needs 2**k {unit}, not {count}; {alternatives} take any number"
 
 
 def halved(span: Span, place: int, size: int) -> Span:

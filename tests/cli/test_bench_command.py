@@ -230,7 +230,7 @@ def test_what_cannot_begin_is_said_once_with_status_2(bench: Bench) -> None:
         done = bench("--algorithms", "native", *words.split(), status=2)
         (line,) = ours(done.stderr)
         assert line.startswith(f"hpcdl: {complaint}") and not done.stdout
-        assert ("circulant takes any number" in line) == ("halving" in words)
+        assert ("binary_blocks, halving_doubling and circulant take any number" in line) == ("halving" in words)
 
 
 @pytest.mark.ranks(3)

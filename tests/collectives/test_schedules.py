@@ -433,7 +433,11 @@ def test_what_cannot_be_says_what_is_wrong_and_what_there_is() -> None:
     for name, options, message in (
         ("my.py:star", {}, "import the function"),
         ("rnig", {}, r"'rnig'; did you mean ring\? There are ring, halving"),
-        ("halving", {"size": 6}, r"halving needs 2\*\*k ranks, not 6; circulant takes any"),
+        (
+            "halving",
+            {"size": 6},
+            r"halving needs 2\*\*k ranks, not 6; binary_blocks, halving_doubling and circulant take",
+        ),
         ("doubling", {"collective": "broadcast"}, "supports allreduce only; broadcast has ring"),
         ("ring", {"group": [1, 2, 3, 3]}, "4 different ranks"),
         ("ring", {"root": 9}, "root 9"),
@@ -445,7 +449,11 @@ def test_what_cannot_be_says_what_is_wrong_and_what_there_is() -> None:
         ("by_node:by_node", {}, "no algorithm is called 'by_node:by_node'"),
         ("ring:ring", {}, "no algorithm is called 'ring:ring'"),
         ("by_node:", {}, "no algorithm is called 'by_node:'"),
-        ("by_node:halving", {"nodes": (2, 1, 1)}, r"needs 2\*\*k nodes, not 3; by_node:circulant takes any"),
+        (
+            "by_node:halving",
+            {"nodes": (2, 1, 1)},
+            r"needs 2\*\*k nodes, not 3; by_node:binary_blocks, by_node:halving_doubling ",
+        ),
         ("by_node", {"nodes": (3, 2)}, r"nodes \(3, 2\) hold 5 ranks, not each of the 4 ranks range\(0, 4\) once"),
         ("ring", {"nodes": (3, 2)}, "hold 5 ranks, not each of the 4"),
         ("by_node", {"nodes": ((0, 1), (2, 2))}, "not each of the 4 ranks"),

@@ -17,6 +17,10 @@ def test_the_help_of_allreduce_names_its_arrays_and_algorithms():
     assert {"auto", "ring", "halving", "binary_blocks"} <= {*named} <= {*hpcdl.algorithms()}
 
 
+def test_the_help_of_algorithms_begins_with_the_three_classic_ones():
+    assert re.findall(r'"(\w+)"', hpcdl.algorithms.__doc__)[:3] == ["ring", "halving", "binary_blocks"]
+
+
 @pytest.mark.ranks(2)
 def test_the_example_of_allreduce_prints_what_it_shows():
     (example,) = doctest.DocTestFinder().find(hpcdl.allreduce, globs={})
