@@ -1,4 +1,4 @@
-"""Write the README's table of speed and draw its picture, from the same rows: python benchmarks/overview.py
+"""Write the README's figures of speed and draw its picture: python benchmarks/overview.py
 
 It measures nothing, and reads speed.json, torchrun.json, steps.json and racks.json in results/.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import math
 import re
-import runpy
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -17,11 +16,14 @@ from typing import Any, NamedTuple
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.reporting import SUMMARY_HEAD, show_mean, table
+from benchmarks.speed import report as speed
 from benchmarks.speed.picture import show_ratio, text
 from benchmarks.speed.report import Entry, of, sizes_of
-from benchmarks.speed.rows import LONG_BYTES, OWN
+from benchmarks.speed.rows import LONG_BYTES
 from benchmarks.standard.report import MPIS
-from benchmarks.torchrun.report import ratios
+from benchmarks.steps import run as steps
+from benchmarks.torchrun import report as torchrun
 from hpcdl.tuning.units import show_bytes
 
 RESULTS = Path(__file__).resolve().with_name("results")
@@ -30,22 +32,25 @@ WIDTH, LINE = 880, 22  # pixels; a README shows this width unscaled
 LEFT, RIGHT, MEAN, SLOWER, WORST = 230, 530, 556, 616, 672
 TICKS = (0.125, 0.25, 0.5, 1, 2, 4, 8)
 LOWEST, HIGHEST = 0.1, 10
-LEGEND = "Each dot is one case, such as one call at one size. The black bar is the geometric mean of its row."
+LEGEND = (
+    "Each dot is one case, such as one call at one size. The black bar is the geometric mean of its row. "
+    "Named: ring, halving and binary blocks."
+)
 BLUE, ORANGE = "#2b7bba", "#e8590c"
-NAMED = {name: f"{name.replace('_', ' ')} all-reduce" for name in ("ring", "halving", "binary_blocks")}
+NAMED = {name: f"{name.replace('_', ' ')} all-reduce" for name in speed.NAMED_ALGORITHMS}
 """The calls that name an algorithm, in words."""
 CALLS = dict.fromkeys(("allreduce", "iallreduce", "planned", "fresh", "torch", "float16", "bfloat16"), "all-reduce")
 CALLS |= {"allgather": "all-gather", "alltoall": "all-to-all"}
 
-ONE_NODE, BETWEEN_NODES = "one node", "between nodes"
-"""The columns of the table."""
-AUTO = "[collectives](benchmarks/results/speed.md) by `auto` / MPI"
-FUNNELED = "the same / MPICH at `funneled`"
-SHORT, LONG = (f"named all-reduces {side} {show_bytes(LONG_BYTES)}" for side in ("below", "from"))
-LIMITED = "the same from 4 MiB, at 1 Gbit/s"
-SCRIPTS = "[unchanged small scripts](benchmarks/results/torchrun.md): DDP, sharded, tensor-parallel, pipelined / gloo"
-BACKEND = "[unchanged DDP](benchmarks/results/steps.md): transformer, ResNet-18, distilgpt2 / gloo"
-WRAPPER, TUNED = "hpcdl's DDP or trainer / torch's DDP", "the same / torch's, tuned"
+TABLE_ROWS = (speed.AUTO, speed.SHORT, speed.LONG, torchrun.SCRIPTS, steps.BACKEND)
+"""The rows of the studies' summaries that the README's table repeats."""
+NOTES = """\
+In the last row gloo already fills the link. With hpcdl's own DDP or trainer, that step takes {} of torch's time, or
+{} if torch's bucket size is tuned. mpi4py's default thread level turns off MPICH's shared-memory collectives: against
+MPICH alone the first figure is {}, and {} with them turned on.
+"""
+NOTED_ROWS = (steps.WRAPPER, steps.TUNED, speed.AUTO.replace("MPI's own", "MPICH"), speed.FUNNELED)
+"""The paragraph below the table, and the rows whose first figures it quotes."""
 
 
 class Cell(NamedTuple):
@@ -53,155 +58,133 @@ class Cell(NamedTuple):
 
     ratio: float
     case: str
-    commit: str
-
-
-class Row(NamedTuple):
-    """A row of the picture, with the line and column of the table that show its mean, if any."""
-
-    label: str
-    line: str = ""
-    column: str = ""
 
 
 class Panel(NamedTuple):
-    """The rows of one question, and the conditions of their measurement."""
+    """The rows of one question by their labels, and the conditions of their measurement."""
 
     title: str
     note: str
-    rows: dict[Row, list[Cell]]
+    rows: dict[str, list[Cell]]
 
 
-def auto_row(entry: Entry) -> Row:
-    """Return the row of an entry's calls that name no algorithm."""
+def load(study: str) -> Any:
+    """Return a study's stored results."""
+    return json.loads((RESULTS / f"{study}.json").read_text())
+
+
+def figures() -> dict[str, tuple[str, list[str]]]:
+    """Return the page and the means, on one node and on two, of each row of the studies' summaries."""
+    summaries = {
+        "speed": speed.summary_ratios([*load("speed").values()]),
+        "torchrun": torchrun.summary_ratios(load("torchrun")),
+        "steps": steps.summary_ratios(load("steps")),
+    }
+    return {
+        label: (f"benchmarks/results/{study}.md", [*map(show_mean, columns)])
+        for study, summary in summaries.items()
+        for label, columns in summary.items()
+    }
+
+
+def with_figures(readme: str) -> str:
+    """Return the README with its table and the next paragraph rewritten. Raise ValueError unless it has one table."""
+    before, after = re.split(r"(?m)(?:^\|.*\n)+\n(?:.+\n)+", readme)
+    all_figures = figures()
+    rows = []
+    for label in TABLE_ROWS:
+        page, means = all_figures[label]
+        rows.append([f"[{label}]({page})", *means])
+    links = [f"[{means[0] or means[1]}]({page})" for page, means in (all_figures[label] for label in NOTED_ROWS)]
+    return f"{before}{table(SUMMARY_HEAD, rows)}\n\n{NOTES.format(*links)}{after}"
+
+
+def condition(entry: Entry) -> str:
+    """Return in words how an entry differs from two ranks with a core each and plain TCP."""
     if entry["part"] == "funneled":
-        return Row("2 ranks, MPICH at funneled", FUNNELED, ONE_NODE)
-    if entry["part"] != "hosts":
-        return Row("2 ranks" if entry["part"] == "map" else "more ranks than cores", AUTO, ONE_NODE)
-    if entry["variant"] != "TCP":
-        return Row(f"with {entry['variant'].replace('us', 'µs')} of latency", AUTO, BETWEEN_NODES)
-    label = "one rank on each node" if max(sizes_of(entry["ranks"])) == 1 else "several ranks on a node"
-    return Row(label, AUTO, BETWEEN_NODES)
+        return "MPICH at funneled"
+    if entry["part"] == "limited":
+        return f"{len(sizes_of(entry['ranks']))} nodes at {entry['variant']}"
+    if entry["variant"] not in ("", "TCP"):
+        return "added latency"
+    return "2 ranks" if entry["ranks"] in ("2", "2x1") else "more ranks than cores"
 
 
-def collectives(title: str, entries: Sequence[Entry], column: str) -> Panel:
+def collectives(title: str, entries: Sequence[Entry]) -> Panel:
     """Return the calls by `auto`, and then the short and the long all-reduces that name an algorithm."""
-    rows: dict[Row, list[Cell]] = {}
-    short: list[Cell] = []
-    long: list[Cell] = []
-    limited: dict[Row, list[Cell]] = {}
-    for entry in entries:
-        for each in (each for each in entry["results"] if each["row"] not in OWN):
-            call = each["row"].removeprefix("rotating_").removeprefix("fresh_")
-            words = NAMED.get(call) or CALLS.get(call) or call.replace("_", "-")
-            case = call if call == "barrier" else f"{words} of {show_bytes(each['size'])}"
-            cell = Cell(each["ratio"], case, entry["commit"])
-            if call not in NAMED:
-                rows.setdefault(auto_row(entry), []).append(cell)
-            elif entry["part"] == "limited":
-                label = f"named, {len(sizes_of(entry['ranks']))} nodes at {entry['variant']}"
-                limited.setdefault(Row(label, LIMITED, column), []).append(cell)
-            elif entry["part"] != "funneled":  # the rows of named all-reduces have one thread level
-                (short if each["size"] < LONG_BYTES else long).append(cell)
-    named = {Row(label, f"{label} / MPI", column): cells for label, cells in ((SHORT, short), (LONG, long))}
+    kinds = {speed.AUTO: "default", speed.SHORT: "named, short", speed.LONG: "named, long"}
+    rows: dict[str, list[Cell]] = {}
+    for label, kind in kinds.items():
+        for entry in sorted(entries, key=condition):
+            for result in entry["results"]:
+                if speed.summary_label(result) == label:
+                    rows.setdefault(f"{kind}: {condition(entry)}", []).append(cell_of(result))
     peers = ", ".join(sorted({MPIS[each["mpi"]] for each in entries}))
-    return Panel(title, peers, dict(sorted(rows.items())) | named | dict(sorted(limited.items())))
+    return Panel(title, f"{peers}; long is from {show_bytes(LONG_BYTES)}", rows)
+
+
+def cell_of(result: Entry) -> Cell:
+    """Return one timing of a collective, with its call and size in words."""
+    call = speed.call_of(result)
+    words = NAMED.get(call) or CALLS.get(call) or call.replace("_", "-")
+    return Cell(result["ratio"], call if call == "barrier" else f"{words} of {show_bytes(result['size'])}")
 
 
 def scripts(parts: dict[str, Any]) -> Panel:
     """Return the training steps of whole programs under torchrun."""
-    columns = {"programs": ONE_NODE, "programs-hosts": BETWEEN_NODES}
-    rows: dict[Row, list[Cell]] = {}
-    for name, part in sorted(parts.items()):
-        if column := columns.get(name.rstrip("-0123456789")):
-            rows.setdefault(Row(f"unchanged scripts, {column}", SCRIPTS, column), []).extend(
-                Cell(1 / ratios(times, "hpcdl")[1], program.replace("_", " "), part["commit"])
-                for program, times in part["found"].items()
-            )
+    rows = {
+        f"unchanged scripts, {nodes}": [
+            Cell(torchrun.ratios(times, "hpcdl")[1], program.replace("_", " "))
+            for part in torchrun.parts_of(parts, kind)
+            for program, times in part["found"].items()
+        ]
+        for kind, nodes in (("programs", "one node"), ("programs-hosts", "two nodes"))
+    }
     title = "A step of programs with DDP, sharding, tensor or pipeline parallelism, against gloo"
     return Panel(title, "between nodes at 1 Gbit/s", rows)
 
 
-def steps(entries: dict[str, Any]) -> Panel:
+def larger_models(entries: dict[str, Any]) -> Panel:
     """Return the training steps whose computation is real."""
-    figures = runpy.run_path(str(RESULTS.with_name("steps") / "run.py"))["figures"]
-    ways = {
-        Row("torch's DDP, unchanged, over hpcdl", BACKEND, BETWEEN_NODES): ("backend / gloo",),
-        Row("hpcdl's DDP or trainer", WRAPPER, BETWEEN_NODES): ("ddp / gloo", "train / gloo"),
-        Row("the same, with torch tuned", TUNED, BETWEEN_NODES): ("ddp / best gloo", "train / best gloo"),
+    labels = {
+        steps.BACKEND: "torch's DDP, unchanged, over hpcdl",
+        steps.WRAPPER: "hpcdl's DDP or trainer",
+        steps.TUNED: "the same, with torch tuned",
     }
-    rows: dict[Row, list[Cell]] = {each: [] for each in ways}
-    for key, entry in entries.items():
-        (model, ranks, *_), found = key.split(), figures(entry["seconds"])
-        for each, names in ways.items() if ranks == "2x1" else ():
-            rows[each] += [Cell(found[name], model, entry["commit"]) for name in names if name in found]
+    rows = {
+        short_label: [Cell(ratio, model) for model, ratio in steps.summary_cases(entries, label)]
+        for label, short_label in labels.items()
+    }
     return Panel("A step of larger models, against torch's DDP over gloo", "2 emulated nodes at 1 Gbit/s", rows)
 
 
 def racks(cases: Sequence[Entry]) -> Panel:
     """Return the simulated all-reduces, of an `auto` that does not know the topology."""
     cells = [
-        Cell(
-            each["blind_simulated"] / each["open_mpi"],
-            f"{show_bytes(each['nbytes'])}, {each['ranks']:,} nodes",
-            each["commit"],
-        )
+        Cell(each["blind_simulated"] / each["open_mpi"], f"{show_bytes(each['nbytes'])}, {each['ranks']:,} nodes")
         for each in cases
     ]
     nodes = [each["ranks"] for each in cases]
     title = "All-reduce on a simulated cluster, against Open MPI's algorithms"
-    note = f"simulated, not measured, at commit {commits(cells)}"
-    return Panel(title, note, {Row(f"{min(nodes)} to {max(nodes):,} nodes"): cells})
+    note = f"simulated, not measured, at commit {', '.join(sorted({each['commit'] for each in cases}))}"
+    return Panel(title, note, {f"{min(nodes)} to {max(nodes):,} nodes": cells})
 
 
 def panels() -> list[Panel]:
     """Read the results."""
-    speed, programs, trained, simulated = (
-        json.loads((RESULTS / f"{name}.json").read_text()) for name in ("speed", "torchrun", "steps", "racks")
-    )
-    current = [each for each in speed.values() if each["code"] == "current"]
-    on_a_node, between_nodes = of(current, "map", "funneled", "ranks"), of(current, "hosts", "limited")
+    current = [each for each in load("speed").values() if each["code"] == "current"]
     return [
-        collectives("Collectives on one node, against MPI's own", on_a_node, ONE_NODE),
-        collectives("Collectives between emulated nodes, against MPI's own", between_nodes, BETWEEN_NODES),
-        scripts(programs),
-        steps(trained),
-        racks(simulated),
+        collectives("Collectives on one node, against MPI's own", of(current, "map", "funneled", "ranks")),
+        collectives("Collectives between emulated nodes, against MPI's own", of(current, "hosts", "limited")),
+        scripts(load("torchrun")),
+        larger_models(load("steps")),
+        racks(load("racks")),
     ]
 
 
 def mean_of(cells: Iterable[Cell]) -> float:
     """Return the geometric mean of the ratios."""
     return geometric_mean(cell.ratio for cell in cells)
-
-
-def commits(cells: Iterable[Cell]) -> str:
-    """List the commits at which the cells were measured."""
-    return ", ".join(sorted({cell.commit for cell in cells}))
-
-
-def table(shown: Sequence[Panel]) -> str:
-    """Return the README's table. Where several rows of the picture share a place, it has the range of their means."""
-    lines: dict[str, dict[Row, list[Cell]]] = {}
-    for panel in shown:
-        for each, cells in panel.rows.items():
-            if each.line and cells:
-                lines.setdefault(each.line, {})[each] = cells
-    measured_at = commits(cell for rows in lines.values() for cells in rows.values() for cell in cells)
-    written = f"| hpcdl's time / the other's, at {measured_at} | {ONE_NODE} | {BETWEEN_NODES} |\n|---|---|---|\n"
-    for line, rows in lines.items():
-        ranges = []
-        for column in ONE_NODE, BETWEEN_NODES:
-            means = sorted(mean_of(cells) for each, cells in rows.items() if each.column == column)
-            ranges.append(" to ".join(dict.fromkeys(map(show_ratio, means[:1] + means[-1:]))))
-        written += f"| {line} | {' | '.join(ranges)} |\n"
-    return written
-
-
-def with_table(readme: str, shown: Sequence[Panel]) -> str:
-    """Return the README's text with its table written anew. Raise ValueError unless it has exactly one table."""
-    before, after = re.split(r"(?m)(?:^\|.*\n)+", readme)
-    return before + table(shown) + after
 
 
 def x_of(ratio: float) -> int:
@@ -238,7 +221,7 @@ def picture(shown: Sequence[Panel]) -> str:
     ]
     y = 48
     for panel in shown:
-        rows = {each.label: cells for each, cells in panel.rows.items() if cells}
+        rows = {label: cells for label, cells in panel.rows.items() if cells}
         lines.append(f'<rect y="{y}" width="{WIDTH}" height="22" fill="#eef1f4"/>')
         lines.append(text(8, y + 15, panel.title, bold=True, anchor="start"))
         lines.append(f'<g fill="#555">{text(WIDTH - 8, y + 15, panel.note, anchor="end")}</g>')
@@ -257,6 +240,5 @@ def picture(shown: Sequence[Panel]) -> str:
 
 
 if __name__ == "__main__":
-    recorded = panels()
-    (RESULTS / "overview.svg").write_text(picture(recorded), encoding="utf-8")
-    README.write_text(with_table(README.read_text(encoding="utf-8"), recorded), encoding="utf-8")
+    (RESULTS / "overview.svg").write_text(picture(panels()), encoding="utf-8")
+    README.write_text(with_figures(README.read_text(encoding="utf-8")), encoding="utf-8")

@@ -11,6 +11,7 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
+from benchmarks.reporting import Summary, summary_table
 from benchmarks.scale.run import sizes_of
 from benchmarks.speed.picture import Band, Cells, show_ratio
 from benchmarks.speed.rows import (
@@ -18,6 +19,7 @@ from benchmarks.speed.rows import (
     LONG_BYTES,
     LONG_ONLY,
     MAP,
+    OWN,
     RAGGED,
     SUMS,
     TRANSPOSE_BYTES,
@@ -33,6 +35,19 @@ SUMMARY = ("geometric mean", "cells slower", "worst")
 MARGIN = 1.1
 """The factor from which a difference between two launches is listed."""
 
+NAMED_ALGORITHMS = ("ring", "halving", "binary_blocks")
+AUTO = "Collectives by the default algorithm / MPI's own"
+SHORT = f"Ring, halving and binary blocks below {show_bytes(LONG_BYTES)} / MPI's all-reduce, which takes fewer rounds"
+LONG = f"Ring, halving and binary blocks from {show_bytes(LONG_BYTES)} / MPI's all-reduce"
+FUNNELED = "Collectives by the default algorithm / MPICH at the thread level `funneled`"
+"""The rows of the summary."""
+SUMMARY_METHOD = (
+    "Each figure is a geometric mean, for 2 ranks with a core each: on one host, or on two that talk by plain TCP. "
+    "A case is one call at one size under one MPI. The summary counts the calls of the maps below and those of "
+    "[Other calls](#other-calls) that are compared with MPI, and keeps the named algorithms apart, so its means "
+    "differ from those of the maps. Between hosts `halving` was not timed; on 2 ranks `binary_blocks` sends the same "
+    "messages."
+)
 THREAD_LEVEL = (
     "Unless marked, this page has mpi4py's default level, `multiple`, which turns off MPICH's shared-memory "
     'collectives. `make bench ARGS="--only funneled"` times MPICH with them.'
@@ -80,6 +95,37 @@ def summary(cells: Cells) -> list[str]:
     """Return the columns of `SUMMARY`."""
     slower = sum(cell["ratio"] > 1 for cell in cells)
     return [mean(cells), f"{slower} of {len(cells)}", listed([max(cells, key=lambda cell: cell["ratio"])])]
+
+
+def call_of(cell: Entry) -> str:
+    """Return the call or algorithm that a cell times, whatever its arrays and its root."""
+    return str(cell["row"]).removeprefix("rotating_").removeprefix("fresh_")
+
+
+def summary_label(cell: Entry) -> str:
+    """Return the row of the summary to which a cell belongs, or "" if it compares two calls of hpcdl."""
+    if cell["row"] in OWN:
+        return ""
+    if call_of(cell) not in NAMED_ALGORITHMS:
+        return AUTO
+    return SHORT if cell["size"] < LONG_BYTES else LONG
+
+
+def ratios_of(entries: Sequence[Entry], label: str) -> list[float]:
+    """Return the ratios of the cells that belong to a row of the summary."""
+    return [cell["ratio"] for entry in entries for cell in entry["results"] if summary_label(cell) == label]
+
+
+def summary_ratios(entries: Sequence[Entry]) -> Summary:
+    """Return the cases with a core for each rank and no added latency, over all MPIs and then for each."""
+    current = [entry for entry in entries if entry["code"] == "current"]
+    one_node = of(current, "map")
+    two_nodes = [entry for entry in of(current, "hosts") if (entry["ranks"], entry["variant"]) == ("2x1", "TCP")]
+    rows = {label: (ratios_of(one_node, label), ratios_of(two_nodes, label)) for label in (AUTO, SHORT, LONG)}
+    for mpi, name in MPIS.items():
+        columns = [[entry for entry in column if entry["mpi"] == mpi] for column in (one_node, two_nodes)]
+        rows[AUTO.replace("MPI's own", name)] = ratios_of(columns[0], AUTO), ratios_of(columns[1], AUTO)
+    return rows | {FUNNELED: (ratios_of(of(current, "funneled"), AUTO), [])}
 
 
 def overview(entries: Sequence[Entry]) -> Iterator[str]:
@@ -366,6 +412,9 @@ def page(entries: Sequence[Entry]) -> str:
         ),
         *setting(entries),
         *(wrapped("Failed: {part}, {mpi}, {ranks} ranks, {code}: {problem}.".format(**each)) for each in failed),
+        "## Summary",
+        summary_table(summary_ratios(entries)),
+        wrapped(SUMMARY_METHOD),
         *overview(entries),
         *hosts(entries),
         *pair(entries),

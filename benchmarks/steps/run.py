@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE.parents[1]))
 
-from benchmarks.reporting import commit, table  # noqa: E402
+from benchmarks.reporting import Summary, commit, summary_table, table  # noqa: E402
 from benchmarks.standard.report import MPIS  # noqa: E402
 from benchmarks.standard.run import FOLDERS, ROOT, Hosts, machine, missing  # noqa: E402
 
@@ -29,6 +29,15 @@ PADDED = """**On 4x1 and 2x2 the computation is padded**, as there are more rank
 each layer sleeps in proportion to its parameters. Each layer's backward ends at a fixed time, all together after twice
 the all-reduce's; forward sleeps half as long. That absorbs the processor time of hooks and of TCP, for gloo too.
 Open MPI yields there, as by default."""
+BACKEND = "A training step of larger models, in unchanged DDP scripts / over gloo"
+WRAPPER = "hpcdl's own DDP or trainer / torch's DDP over gloo"
+TUNED = "hpcdl's own DDP or trainer / torch's DDP with its best bucket size"
+SUMMARY = {
+    BACKEND: ("backend / gloo",),
+    WRAPPER: ("ddp / gloo", "train / gloo"),
+    TUNED: ("ddp / best gloo", "train / best gloo"),
+}
+"""The rows of the summary, with the figures that each averages."""
 
 
 class Job(NamedTuple):
@@ -99,6 +108,20 @@ def figures(seconds: dict[str, list[float]]) -> dict[str, float]:
     return found | {f"{name} ms": 1e3 * times[name] for name in ("alone", "allreduce", "gloo")}
 
 
+def summary_cases(entries: dict[str, Any], label: str) -> Iterator[tuple[str, float]]:
+    """Yield the model and the ratio of each case in a row of the summary. Only 2x1 has real computation."""
+    for key, entry in entries.items():
+        model, layout, *_ = key.split()
+        if layout == "2x1":
+            ratios = figures(entry["seconds"])
+            yield from ((model, ratios[name]) for name in SUMMARY[label] if name in ratios)
+
+
+def summary_ratios(entries: dict[str, Any]) -> Summary:
+    """Return the ratios of each row of the summary, all of which were measured on two nodes."""
+    return {label: ([], [ratio for _, ratio in summary_cases(entries, label)]) for label in SUMMARY}
+
+
 def page(entries: dict[str, Any]) -> str:
     """Fill the template."""
     known = [(job, figures(entries[job.key]["seconds"])) for job in jobs() if job.key in entries]
@@ -126,6 +149,7 @@ def page(entries: dict[str, Any]) -> str:
         (HERE / "template.md")
         .read_text()
         .format(
+            summary=summary_table(summary_ratios(entries)),
             ratios=rows(against, ".2f"),
             hidden=rows({f"hidden {way}": name for way, name in (ours | {"sharded": "sharded"}).items()}, ".0%"),
             times=rows(times, ",.0f"),

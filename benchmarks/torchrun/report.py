@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from statistics import geometric_mean, median, quantiles
 from typing import Any
 
-from benchmarks.reporting import table
+from benchmarks.reporting import Summary, summary_table, table
 
 HEAD = """\
 # Under torchrun
@@ -17,6 +17,13 @@ How much faster is an unchanged script with `HPCDL_REPLACE_GLOO=1` than over glo
 Two ranks of one thread are started by plain torchrun, on one node or on two hosts, which are network namespaces of one
 machine. The backends take turns in the same processes. "None" is torch's fake backend, which does nothing: no backend
 reaches its steps, as its ranks never wait for each other and it adds nothing up."""
+SCRIPTS = "A training step of small, unchanged torch.distributed scripts / over gloo"
+SUMMARY = """\
+## Summary
+
+{table}
+
+Each figure is the geometric mean over the programs below. Below 1, hpcdl is faster."""
 PROGRAMS = """\
 ## Training steps {where}
 
@@ -50,17 +57,31 @@ WAYS = {
 
 
 def ratios(row: dict[str, Any], way: str) -> list[float]:
-    """Return the quartiles of gloo's step over another way's."""
-    return quantiles([a / b for a, b in zip(row["ms"]["gloo"], row["ms"][way], strict=True)], method="inclusive")
+    """Return the quartiles of a way's step over gloo's."""
+    return quantiles([a / b for a, b in zip(row["ms"][way], row["ms"]["gloo"], strict=True)], method="inclusive")
+
+
+def parts_of(stored: dict[str, Any], kind: str) -> list[dict[str, Any]]:
+    """Return the stored parts of one kind, such as programs-1 and programs-2."""
+    return [stored[name] for name in sorted(stored) if name.rstrip("-0123456789") == kind]
+
+
+def summary_ratios(stored: dict[str, Any]) -> Summary:
+    """Return each program's step over hpcdl divided by its step over gloo, on one node and on two."""
+
+    def medians(kind: str) -> list[float]:
+        return [ratios(row, "hpcdl")[1] for part in parts_of(stored, kind) for row in part["found"].values()]
+
+    return {SCRIPTS: (medians("programs"), medians("programs-hosts"))}
 
 
 def programs(where: str, found: dict[str, Any]) -> list[str]:
     """Return the section on training steps."""
     rows = []
     for row in found.values():
-        low, gain, high = ratios(row, "hpcdl")
+        low, middle, high = ratios(row, "hpcdl")
         times = [f"{median(row['ms'][way]):.1f}" for way in ("gloo", "hpcdl", "none")]
-        rows.append([row["about"], *times, f"{gain:.2f} ({low:.2f} to {high:.2f})", f"{ratios(row, 'none')[1]:.2f}"])
+        rows.append([row["about"], *times, f"{middle:.2f} ({low:.2f} to {high:.2f})", f"{ratios(row, 'none')[1]:.2f}"])
     means = [geometric_mean(ratios(row, way)[1] for row in found.values()) for way in ("hpcdl", "none")]
     rows.append([f"geometric mean of the {len(found)}", "", "", "", *(f"**{each:.2f}**" for each in means)])
     differ = [name for name, row in found.items() if not row["equal"]]
@@ -69,7 +90,7 @@ def programs(where: str, found: dict[str, Any]) -> list[str]:
         if differ
         else "All end with gloo's weights, bit for bit."
     )
-    head = "program", "gloo, ms", "hpcdl", "none", "gloo / hpcdl", "the limit: gloo / none"
+    head = "program", "gloo, ms", "hpcdl", "none", "hpcdl / gloo", "the limit: none / gloo"
     return [PROGRAMS.format(where=where, bits=bits), table(head, rows)]
 
 
@@ -114,8 +135,9 @@ def distinct(parts: Iterable[dict[str, Any]], key: str) -> str:
 def page(stored: dict[str, Any]) -> str:
     """Return the page."""
     blocks = [HEAD.format(commits=distinct(stored.values(), "commit"), machines=distinct(stored.values(), "machine"))]
+    blocks.append(SUMMARY.format(table=summary_table(summary_ratios(stored))))
     for kind, section, where in SECTIONS:
-        if parts := [stored[name] for name in sorted(stored) if name.rstrip("-0123456789") == kind]:
+        if parts := parts_of(stored, kind):
             blocks += section(where, {name: row for part in parts for name, row in part["found"].items()})
             blocks += [BBR] * (kind == "programs-hosts")
             blocks.append(f"With {distinct(parts, 'versions')}.")

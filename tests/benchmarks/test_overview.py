@@ -1,6 +1,5 @@
 """The README's table and picture show the committed results, with their losses."""
 
-import json
 import re
 import sys
 from pathlib import Path
@@ -9,13 +8,31 @@ from xml.etree import ElementTree
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from benchmarks import overview
-from benchmarks.overview import BETWEEN_NODES, ONE_NODE, Cell, Panel, Row
+from benchmarks.overview import Cell, Panel
 from benchmarks.speed import report
+
+README = overview.README.read_text(encoding="utf-8")
+
+
+def table_rows(text):
+    """Return the cells of each row of a text's first table, without the ruler."""
+    head, _, *rows = re.search(r"(?m)(?:^\|.*\n)+", text)[0].splitlines()
+    return [[cell.strip() for cell in row.split("|")[1:-1]] for row in (head, *rows)]
+
+
+def summary_of(page):
+    return table_rows((overview.README.parent / page).read_text(encoding="utf-8").partition("## Summary")[2])
+
+
+def entry(part, ranks, variant, scale):
+    cases = [("allreduce", 16, 0.25), ("ring", 16, 2), ("fresh_halving", 256 << 10, 0.5), ("fresh/kept", 16, 9)]
+    results = [{"row": row, "size": size, "ratio": scale * ratio} for row, size, ratio in cases]
+    return {"part": part, "mpi": "mpich", "ranks": ranks, "variant": variant, "code": "current", "results": results}
 
 
 def test_a_loss_is_drawn_counted_and_named():
-    cells = [Cell(0.25, "a", ""), Cell(0.25, "b", ""), Cell(2, "the loser", "")]
-    picture = ElementTree.fromstring(overview.picture([Panel("title", "source", {Row("row"): cells})]))
+    cells = [Cell(0.25, "a"), Cell(0.25, "b"), Cell(2, "the loser")]
+    picture = ElementTree.fromstring(overview.picture([Panel("title", "source", {"row": cells})]))
     assert {"0.50", "1 of 3", "2.00: the loser"} <= {each.text for each in picture.iter()}
     (lost,) = (each.get("d") for each in picture.iter() if each.get("stroke") == overview.ORANGE)
     assert re.findall(r"M(\d+)", lost) == [str(overview.x_of(2))]
@@ -26,64 +43,63 @@ def test_the_picture_is_that_of_the_results():
     assert stored == drawn, "python benchmarks/overview.py"
 
 
-def test_the_readmes_table_is_that_of_the_results():
-    stored = overview.README.read_text(encoding="utf-8")
-    assert stored == overview.with_table(stored, overview.panels()), "python benchmarks/overview.py"
+def test_the_readmes_figures_are_those_of_the_results():
+    assert overview.with_figures(README) == README, "python benchmarks/overview.py"
 
 
-def test_the_table_has_the_means_of_the_pictures_rows_and_their_commits():
-    rows = {
-        Row("a", "sums", ONE_NODE): [Cell(0.125, "", "abc"), Cell(2, "", "abc")],
-        Row("b", "sums", BETWEEN_NODES): [Cell(1.5, "", "def")],
-        Row("c", "sums", BETWEEN_NODES): [Cell(0.75, "", "def")],
-        Row("d", "steps", BETWEEN_NODES): [Cell(2, "", "def")],
-        Row("e", "tuned", BETWEEN_NODES): [Cell(3, "", "def")],
-        Row("f", "not measured", ONE_NODE): [],
-    }
-    assert overview.table([Panel("", "", rows)]).splitlines() == [
-        "| hpcdl's time / the other's, at abc, def | one node | between nodes |",
-        "|---|---|---|",
-        "| sums | 0.50 | 0.75 to 1.50 |",
-        "| steps |  | 2.00 |",
-        "| tuned |  | 3.00 |",
-    ]
+def test_each_row_of_the_readme_stands_on_its_linked_page_under_the_same_heads():
+    head, *rows = table_rows(README)
+    assert 0 < len(rows) <= 5
+    for link, *means in rows:
+        label, page = re.fullmatch(r"\[(.+)\]\((.+)\)", link).groups()
+        page_head, *page_rows = (row[: len(head)] for row in summary_of(page))
+        assert page_head == head
+        assert [label, *means] in page_rows, page
+        assert re.fullmatch(r"(\d\.\d\d)?\|\d\.\d\d", "|".join(means))
 
 
-def test_short_long_and_funneled_calls_have_lines_of_their_own():
-    def entry(part, scale):
-        cases = [("allreduce", 16, 0.25), ("ring", 16, 2), ("fresh_halving", 256 << 10, 0.5)]
-        results = [{"row": row, "size": size, "ratio": scale * ratio} for row, size, ratio in cases]
-        return {"part": part, "mpi": "mpich", "commit": "abc", "results": results}
-
-    panel = overview.collectives("", [entry("funneled", 3), entry("map", 1)], ONE_NODE)
-    lines = re.findall(r"(auto|funneled|below|from).*? \| (\d\S+)", overview.table([panel]))
-    assert lines == [("auto", "0.25"), ("funneled", "0.75"), ("below", "2.00"), ("from", "0.50")]
+def test_each_ratio_in_the_readmes_prose_links_to_a_summary_that_has_it():
+    prose = re.sub(r"(?ms)^```.*?^```|^\|[^\n]*|Python 3\.\d+", "", README)
+    links = re.findall(r"\[(\d\.\d\d)\]\((\S+?)\)", prose)
+    assert [ratio for ratio, _ in links] == re.findall(r"\d\.\d\d", prose) != []
+    for ratio, page in links:
+        assert any(ratio in row for row in summary_of(page)), (ratio, page)
 
 
-def test_a_limited_link_has_a_line_of_its_own_with_the_range_over_its_layouts():
-    def entry(part, ranks, ratio):
-        results = [{"row": "ring", "size": 4 << 20, "ratio": ratio}]
-        return {"part": part, "mpi": "mpich", "ranks": ranks, "variant": "1 Gbit/s", "commit": "a", "results": results}
+def test_the_picture_has_each_mean_of_the_readmes_table():
+    rows = [(label, cells) for panel in overview.panels() for label, cells in panel.rows.items()]
+    drawn = [f"{overview.mean_of(cells):.2f}" for label, cells in rows if re.search(": 2 ranks|unchanged", label)]
+    assert sorted(drawn) == sorted(mean for _, *means in table_rows(README)[1:] for mean in means if mean)
 
-    entries = [entry("hosts", "2x1", 2), entry("limited", "2x1", 1), entry("limited", "4x1", 0.5)]
-    assert overview.table([overview.collectives("", entries, BETWEEN_NODES)]).splitlines()[2:] == [
-        f"| {overview.LONG} / MPI |  | 2.00 |",
-        f"| {overview.LIMITED} |  | 0.50 to 1.00 |",
-    ]
-    assert [*report.limited(entries)][-1].endswith("| 2 | MPICH | 1.00 |\n| 4 | MPICH | 0.50 |")
+
+def test_the_summary_leaves_out_oversubscription_latency_and_other_builds():
+    ordinary = [entry("map", "2", "", 1), entry("hosts", "2x1", "TCP", 2), entry("funneled", "2", "", 3)]
+    special = [entry("ranks", "4", "", 5), entry("hosts", "3x1", "TCP", 5), entry("hosts", "2x1", "500 us", 5)]
+    special += [entry("limited", "2x1", "1 Gbit/s", 5), entry("map", "2", "", 5) | {"code": "no kernel"}]
+    summary = report.summary_ratios(ordinary + special)
+    assert summary[report.AUTO] == ([0.25], [0.5])
+    assert summary[report.SHORT] == ([2], [4])
+    assert summary[report.LONG] == ([0.5], [1])
+    assert summary[report.FUNNELED] == ([0.75], [])
+
+
+def test_a_limited_link_has_a_line_for_each_layout():
+    entries = [entry("limited", "2x1", "1 Gbit/s", 1), entry("limited", "4x1", "1 Gbit/s", 2)]
+    rows = overview.collectives("", entries).rows
+    assert [rows[f"named, long: {nodes} nodes at 1 Gbit/s"][0].ratio for nodes in (2, 4)] == [0.5, 1]
+    assert "| 4 | MPICH | 0.50 | 4.00 | 1.00 |" in [*report.limited(entries)][-1]
 
 
 def test_a_script_that_beats_gloo_is_below_one():
     times = {"ms": {"gloo": [4, 4], "hpcdl": [1, 1]}}
-    parts = {"programs-hosts-1": {"commit": "abc", "found": {"zero": times}}, "calls": {}}
-    assert overview.table([overview.scripts(parts)]).endswith("gloo |  | 0.25 |\n")
+    parts = {"programs-hosts-1": {"found": {"zero": times}}, "calls": {}}
+    assert overview.scripts(parts).rows["unchanged scripts, two nodes"] == [Cell(0.25, "zero")]
 
 
 def test_every_measured_collective_is_one_dot_and_has_a_plain_name():
-    speed = json.loads((overview.RESULTS / "speed.json").read_text()).values()
-    entries = overview.of([each for each in speed if each["code"] == "current"], "map", "ranks", "hosts", "limited")
-    ratios = [cell["ratio"] for each in entries for cell in each["results"] if cell["row"] not in overview.OWN]
-    rows = [row for panel in overview.panels()[:2] for row in panel.rows.items()]
-    cells = [cell for row, cells in rows if row.line != overview.FUNNELED for cell in cells]
+    current = [each for each in overview.load("speed").values() if each["code"] == "current"]
+    entries = overview.of(current, "map", "funneled", "ranks", "hosts", "limited")
+    ratios = [cell["ratio"] for each in entries for cell in each["results"] if cell["row"] not in report.OWN]
+    cells = [cell for panel in overview.panels()[:2] for cells in panel.rows.values() for cell in cells]
     assert sorted(cell.ratio for cell in cells) == sorted(ratios)
     assert not [cell.case for cell in cells if re.search("_|fresh|rotating|planned", cell.case)]

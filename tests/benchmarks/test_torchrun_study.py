@@ -17,10 +17,11 @@ def test_the_page_is_made_from_the_stored_parts():
 
 def test_parts_are_joined_and_a_loss_or_other_weights_are_shown():
     def part(name, hpcdl_ms, equal):
-        row = {"about": name, "ms": {"gloo": [8, 8], "hpcdl": [hpcdl_ms] * 2, "none": [1, 1]}, "equal": equal}
+        row = {"about": name, "ms": {"gloo": [8, 8], "hpcdl": [hpcdl_ms] * 2, "none": [2, 2]}, "equal": equal}
         return {"commit": "abc", "machine": "2 cores", "versions": "torch", "found": {name: row}}
 
     text = page({"programs-1": part("quick", 1, True), "programs-2": part("slow", 16, False)})
-    assert "| slow | 8.0 | 16.0 | 1.0 | 0.50 (0.50 to 0.50) | 8.00 |" in text
-    assert "| geometric mean of the 2 |  |  |  | **2.00** | **8.00** |" in text
+    assert "| slow | 8.0 | 16.0 | 2.0 | 2.00 (2.00 to 2.00) | 0.25 |" in text
+    assert "| geometric mean of the 2 |  |  |  | **0.50** | **0.25** |" in text
+    assert "/ over gloo | 0.50 |  | geometric mean of 2 cases |" in text
     assert "differ from gloo's in slow." in text and "between two hosts" not in text
