@@ -15,7 +15,7 @@ from hpcdl.compat.imports import old_names
 
 from .algorithms.by_node import packed
 from .catalogue import ALGORITHMS, Algorithm, find, names
-from .play import play, proved, verify
+from .compose import COLLECTIVES, Program, RankSchedule, Schedule, counts, program, schedule
 from .radix import radix_schedule
 from .schedule import (
     Copy,
@@ -32,12 +32,12 @@ from .schedule import (
     mirror,
     overlap,
 )
-from .timing.clock import CALM, Clock, TooManyMessages, Trouble, clock
 from .timing.cost import Cost, Link, seconds
+from .timing.measured_link import Wire
 from .timing.predict import parts, predicted
+from .timing.simulator import CALM, Clock, TooManyMessages, Trouble, clock
 from .timing.topology import Topology, topology
-from .timing.wire import Wire
-from .whole import COLLECTIVES, Program, RankSchedule, Schedule, counts, program, schedule
+from .verifier import play, proved, verify
 
 __all__ = [
     "ALGORITHMS",

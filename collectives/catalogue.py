@@ -9,6 +9,7 @@ from functools import lru_cache, partial
 
 from hpcdl.compat.collectives import with_name
 
+from .algorithm_spec import Auto, Entry, Pattern, Writer
 from .algorithms.binary_blocks import binary_blocks, binary_blocks_cost, binary_blocks_stages
 from .algorithms.bine import bine, bine_owners, bine_stages
 from .algorithms.bisection import (
@@ -41,8 +42,7 @@ from .algorithms.prefix import prefix_chain, prefix_chain_cost, prefix_doubling,
 from .algorithms.ring import ring, ring_cost, ring_stages
 from .algorithms.stream import stream, stream_cost
 from .algorithms.tree import tree, tree_cost, tree_owners, tree_stages
-from .entry import Auto, Entry, Pattern, Writer
-from .own import busiest, checked
+from .custom import busiest, checked
 from .schedule import Function, Nodes, Owners, ReduceScatter, Rounds, ScheduleError, Span, block_owners, drain
 from .timing.cost import Cost, CostOf, StagesOf
 

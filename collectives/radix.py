@@ -13,9 +13,9 @@ from itertools import chain, count
 from typing import NamedTuple
 
 from .catalogue import Algorithm
+from .compose import RankSchedule, Schedule, schedule
 from .schedule import Copy, Nodes, Reduce, Round, Rounds, Send, Span, Step, block, cut, overlap
 from .timing.cost import Cost
-from .whole import RankSchedule, Schedule, schedule
 
 MAX_RADIX = 8
 """Seven more messages cost a node about as much as one more round."""

@@ -13,8 +13,8 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from .catalogue import Algorithm
+from .compose import RankSchedule, program
 from .schedule import ScheduleError, Send, Span
-from .whole import RankSchedule, program
 
 
 class Parcel(NamedTuple):

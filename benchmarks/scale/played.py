@@ -17,7 +17,7 @@ from mpi4py import MPI
 import hpcdl
 from hpcdl.comm import memory, queues
 from hpcdl.comm.channel import channel
-from hpcdl.comm.introduction import CARD_BYTES
+from hpcdl.comm.peer_info import CARD_BYTES
 from hpcdl.kernel import Queue
 from hpcdl.kernel.instructions import ARRIVED, CHECK_TAG, COMPARED, POST_BYTES, POSTS, ROOM
 from hpcdl.runtime.compiled import Compiled

@@ -11,7 +11,7 @@ from statistics import median
 from textwrap import fill
 from typing import Any, NamedTuple, TypeAlias
 
-from hpcdl.cli.bench.compete import Row
+from hpcdl.cli.bench.host_cases import Row
 from hpcdl.cli.bench.report import label, shown
 from hpcdl.tuning.units import show_bytes, show_seconds
 

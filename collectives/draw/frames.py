@@ -11,9 +11,9 @@ from math import gcd, lcm
 from typing import NamedTuple, TypeAlias
 
 from hpcdl.collectives.catalogue import SCANS
-from hpcdl.collectives.play import proved
+from hpcdl.collectives.compose import Schedule, schedule
 from hpcdl.collectives.schedule import Function, Reduce, Round, ScheduleError, Send, Span, cut, power_of_two
-from hpcdl.collectives.whole import Schedule, schedule
+from hpcdl.collectives.verifier import proved
 from hpcdl.compat.collectives import with_name
 
 

@@ -11,7 +11,7 @@ from itertools import chain
 from math import gcd
 
 from hpcdl.collectives.catalogue import FLAT, find
-from hpcdl.collectives.whole import Schedule, schedule
+from hpcdl.collectives.compose import Schedule, schedule
 
 from .frames import divisible, edges, evenly, in_rounds
 

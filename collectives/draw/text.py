@@ -6,7 +6,7 @@ import textwrap
 from collections.abc import Sequence
 
 from hpcdl.collectives.catalogue import SCANS
-from hpcdl.collectives.whole import counts
+from hpcdl.collectives.compose import counts
 
 from .frames import Drawing, Held, block_name
 

@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from functools import lru_cache
 
+from ..algorithm_spec import Pattern
 from ..algorithms.by_node import numbered
 from ..catalogue import FLAT, HIERARCHICAL, find, resolve
-from ..entry import Pattern
 from ..schedule import Function
 from .cost import Cost, Link
 from .racks import weighted

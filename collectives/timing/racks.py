@@ -12,9 +12,9 @@ from functools import lru_cache
 from itertools import accumulate
 
 from ..catalogue import FLAT, Algorithm, find, resolve
+from ..compose import Schedule
 from ..draw.frames import Message, in_rounds
 from ..schedule import Function
-from ..whole import Schedule
 from .cost import Cost, Stage
 from .topology import DIRECT, SWITCH, Route, Topology
 

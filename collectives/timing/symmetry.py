@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from math import lcm
 from typing import NamedTuple
 
-from ..entry import Pattern
+from ..algorithm_spec import Pattern
+from ..compose import Schedule
 from ..schedule import power_of_two
-from ..whole import Schedule
 
 
 class Symmetry(NamedTuple):

@@ -8,7 +8,7 @@ import pytest
 from limits import HANG_S
 
 from hpcdl.cli import memory, verify
-from hpcdl.cli.agreed import Refused
+from hpcdl.cli.collective_errors import Refused
 from hpcdl.cli.main import main, parse
 
 GIB = 1 << 30

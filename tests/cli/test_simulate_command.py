@@ -64,7 +64,7 @@ def test_what_is_too_long_to_be_played_is_said_and_not_guessed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, command: Command
 ) -> None:
     # The function hides the module of its name.
-    monkeypatch.setattr(import_module("hpcdl.collectives.timing.clock"), "MOST_MESSAGES", 200)
+    monkeypatch.setattr(import_module("hpcdl.collectives.timing.simulator"), "MOST_MESSAGES", 200)
     said = command(f"simulate --nodes 12x1 --late 0:1ms --bytes 64 --csv {tmp_path}/times.csv")
     why = "{} on 12 ranks is 264 messages, but at most 200 are simulated"
     for row in csv.DictReader((tmp_path / "times.csv").read_text().splitlines()):

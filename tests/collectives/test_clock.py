@@ -9,9 +9,9 @@ import pytest
 
 from hpcdl import collectives
 from hpcdl.collectives import Link, Reduce, Schedule, ScheduleError, Send, Span, find, packed, schedule, seconds
-from hpcdl.collectives.timing.clock import MOST_MESSAGES, Clock, Trouble, clock
+from hpcdl.collectives.timing.measured_link import Wire
 from hpcdl.collectives.timing.predict import predicted
-from hpcdl.collectives.timing.wire import Wire
+from hpcdl.collectives.timing.simulator import MOST_MESSAGES, Clock, Trouble, clock
 
 # Fractions, so that times can be compared to the last digit.
 NEAR = Link(Fraction(5, 10**6), Fraction(1, 10**10), Fraction(1, 2 * 10**10))

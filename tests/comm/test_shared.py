@@ -21,8 +21,8 @@ OF_MPI = re.compile(r"(mpich|ucx)_shm_|(sm|vader)_segment\.|osc_rdma\.")
 INSIDE = """
 def die(*_):
     os.kill(os.getpid(), signal.SIGKILL)
-import hpcdl.comm.meeting, time
-hpcdl.comm.meeting.Queued.Wait = die
+import hpcdl.comm.start_and_wait, time
+hpcdl.comm.start_and_wait.Queued.Wait = die
 time.sleep(30 * rank)
 hpcdl.allreduce(y)"""
 ENDS = {"well": "", "with an exception": "if rank == 1: raise RuntimeError('rank 1 has had enough')"}

@@ -18,7 +18,7 @@ from types import SimpleNamespace
 os.environ["HPCDL_KERNEL"] = "0"
 
 from hpcdl.collectives.catalogue import PAIRWISE, SCANS
-from hpcdl.collectives.whole import COLLECTIVES
+from hpcdl.collectives.compose import COLLECTIVES
 from hpcdl.comm.position import Position
 from hpcdl.kernel import Program, Routine
 from hpcdl.kernel.instructions import CALL, MOVE

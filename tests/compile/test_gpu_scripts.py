@@ -14,8 +14,8 @@ from hpcdl.comm.position import Position
 from hpcdl.kernel.instructions import MOVE, SEND, WAIT
 from hpcdl.kernel.lines import encode
 from hpcdl.runtime.compile import by_node, groups, messages, rounds
+from hpcdl.runtime.compile.buffer_layout import divisor_of, vectors_of
 from hpcdl.runtime.compile.compiler import compile_call
-from hpcdl.runtime.compile.places import divisor_of, vectors_of
 from hpcdl.runtime.compile.script import Script, kernel_op
 from hpcdl.runtime.compile.signature import Signature
 

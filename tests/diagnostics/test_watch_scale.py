@@ -13,7 +13,7 @@ from beside import side_by_side
 from limits import HANG_S
 
 from hpcdl import settings
-from hpcdl.diagnostics import addresses, client, exits, record, survey, watch
+from hpcdl.diagnostics import addresses, client, exits, record, stall_report, watch
 from hpcdl.diagnostics.watch import Counted, Peer, Watch
 from hpcdl.errors import VariableError
 
@@ -50,7 +50,7 @@ def job(monkeypatch, no_socket_timeouts):
     said, jobs = [], []
     monkeypatch.setattr(watch, "addresses", lambda: ["127.0.0.1"])
     monkeypatch.setattr(watch, "MOST_IN_TURN", 0)
-    monkeypatch.setattr(survey, "FRESH_S", HANG_S)
+    monkeypatch.setattr(stall_report, "FRESH_S", HANG_S)
     # These ranks share one main thread, which moves on between their answers.
     monkeypatch.setattr(watch, "whereabouts", lambda frame: "in main")
     monkeypatch.setattr(watch, "end_job", lambda: None)

@@ -133,7 +133,8 @@ def test_what_cannot_be_done_is_refused_on_all_ranks(comm, bench, cupy_library, 
 
 
 def test_a_library_must_have_a_gpu_on_every_rank(comm, bench, gpu, cupy_library, monkeypatch):
-    monkeypatch.setattr("hpcdl.cli.agreed.crowding", lambda _: None)  # its note would be a second line on one core
+    # Its note would be a second line on one core.
+    monkeypatch.setattr("hpcdl.cli.collective_errors.crowding", lambda _: None)
     if comm.rank == 1:
         monkeypatch.setitem(sys.modules, "cupy", None)
     assert ", torch " in bench("device", "--algorithms", "ring")[0]["gpu"]

@@ -113,7 +113,7 @@ SUMS_OF_ONES = {
 
 @pytest.mark.parametrize("call", SUMS_OF_ONES)
 def test_the_progress_thread_opens_no_other_gpu(comm, library, emulator, transport, call):
-    from hpcdl.comm.jobs import Jobs
+    from hpcdl.comm.background_jobs import Jobs
     from hpcdl.comm.progress import in_flight
 
     for _ in range(2):  # the first call also sets up the communicator
@@ -130,7 +130,7 @@ def test_the_progress_thread_opens_no_other_gpu(comm, library, emulator, transpo
 
 
 def test_a_job_keeps_the_gpu_that_it_chose(comm, cupy, fakecuda):
-    from hpcdl.comm.jobs import Jobs
+    from hpcdl.comm.background_jobs import Jobs
 
     with cupy.cuda.Device(1):
         other = device_of(cupy.ones(1))

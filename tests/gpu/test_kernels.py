@@ -19,7 +19,7 @@ from hpcdl.arrays import nccl as binding
 from hpcdl.arrays.host import TYPES
 from hpcdl.arrays.vector import CUPY, UserArray, check_op
 from hpcdl.cli.selftest.cases import read
-from hpcdl.comm import agreement, meeting
+from hpcdl.comm import agreement, start_and_wait
 from hpcdl.comm.channel import channel
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime.compile import messages, rounds
@@ -234,7 +234,7 @@ def calls_before_the_first_launch(run, x, monkeypatch):
         patch.setattr(binding.load(), "group_start", stopping(binding.load().group_start))
         patch.setattr(memory, "download", stopping(memory.download))
         patch.setattr(agreement._Requests, "Test", patient(agreement._Requests.Test))
-        patch.setattr(meeting.Queued, "Wait", patient(meeting.Queued.Test))
+        patch.setattr(start_and_wait.Queued, "Wait", patient(start_and_wait.Queued.Test))
         sys.setprofile(profile)
         try:
             run()

@@ -24,7 +24,7 @@ from hpcdl.arrays import nccl as binding
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.handoff import stream_ordered
 from hpcdl.cli.selftest.cases import put, read
-from hpcdl.comm import agreement, meeting
+from hpcdl.comm import agreement, start_and_wait
 from hpcdl.comm.channel import channel
 from hpcdl.diagnostics import record
 from hpcdl.diagnostics.trace import Tracer
@@ -86,7 +86,7 @@ def calls_of(run, monkeypatch):
         sys.setprofile(profile)
         return test(requests)
 
-    def wait(self, wait=meeting.Message.Wait):
+    def wait(self, wait=start_and_wait.Message.Wait):
         sys.setprofile(None)
         wait(self)
         sys.setprofile(profile)
@@ -94,7 +94,7 @@ def calls_of(run, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(agreement._Requests, "Test", patient)
-        patch.setattr(meeting.Message, "Wait", wait)
+        patch.setattr(start_and_wait.Message, "Wait", wait)
         sys.setprofile(profile)
         try:
             run()

@@ -27,7 +27,7 @@ OTHERWISE = {
     "survive/": "failure detectors with time limits of their own; the watchdog would end a job that is to survive",
     "testing/": "each test has a time limit, at which all ranks' stacks are shown",
     "arrays/handoff.py": "a wait for this process's own device work, and no MPI request",
-    "cli/bench/compete.py:competitors": "`measure` watches each block of timed calls",
+    "cli/bench/host_cases.py:competitors": "`measure` watches each block of timed calls",
     "cli/bench/floor.py:two_barriers": "the same",
     "cli/bench/on_device.py:_native": "the same",
     "cli/doctor/devices.py": "a process alone, with a time limit",

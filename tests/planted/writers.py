@@ -8,6 +8,7 @@ from textwrap import dedent
 
 from hpcdl.comm.check import Check
 from hpcdl.runtime.compile import (
+    buffer_layout,
     by_node,
     compiler,
     first_round,
@@ -15,7 +16,6 @@ from hpcdl.runtime.compile import (
     link,
     messages,
     pipeline,
-    places,
     radix,
     rounds,
     streamed,
@@ -266,7 +266,7 @@ PLANTED = {
         "bits may differ",
     ),
     "swapped pieces of a list": (
-        places,
+        buffer_layout,
         "pieces_of",
         "MORE + number",
         "MORE + (number ^ 1)",

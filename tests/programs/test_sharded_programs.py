@@ -9,7 +9,7 @@ pytest.importorskip("torch", reason="torch is not installed")
 
 PROGRAM = """
 import sys, time, torch, hpcdl.torch
-from hpcdl.torch.optim.light import light
+from hpcdl.torch.optim.fast_import import light
 from mpi4py import MPI
 
 rank, ending = MPI.COMM_WORLD.rank, sys.argv[1:]

@@ -40,7 +40,7 @@ def check_attributes() -> None:
     assert hpcdl.run.options is import_module("hpcdl.launch.options")
     for old, new in MODULES.items():
         package, _, name = f"hpcdl.{old}".rpartition(".")
-        if old != "collectives.clock" and package != "hpcdl.compat":
+        if old not in ("collectives.clock", "collectives.play") and package != "hpcdl.compat":
             assert getattr(import_module(package), name) is import_module(f"hpcdl.{new}"), old
 
 
@@ -62,7 +62,7 @@ def check_imports() -> None:
             module = import_module(f"{package}.{name}")
             if file := getattr(module, "__file__", None):  # a second copy would have classes of its own
                 assert file.removesuffix(".py").removesuffix("/__init__").endswith(module.__name__.replace(".", "/"))
-    assert callable(hpcdl.collectives.clock)
+    assert callable(hpcdl.collectives.clock) and callable(hpcdl.collectives.play)
 
 
 def check_pickles() -> None:

@@ -13,7 +13,7 @@ from limits import HANG_S
 
 from hpcdl.sgd import Asynchronous, Backup, Pace, asked, deal, dropped, matching
 from hpcdl.sgd.federated.clients import assign_clients
-from hpcdl.sgd.server.order import Order
+from hpcdl.sgd.server.scheduling import Order
 from hpcdl.testing import run_ranks
 
 
@@ -37,7 +37,7 @@ def test_jitter_stays_within_its_share_and_repeats_itself() -> None:
 def test_a_step_is_slept_out_from_when_it_began(monkeypatch: pytest.MonkeyPatch) -> None:
     slept: list[float] = []
     clock = SimpleNamespace(perf_counter=lambda: 7.03, sleep=slept.append)
-    monkeypatch.setattr("hpcdl.sgd.pace.time", clock)
+    monkeypatch.setattr("hpcdl.sgd.delays.time", clock)
     Pace(0.05).wait(0, 0, 7.0)
     assert slept == [pytest.approx(0.02)]
     Pace(0.02).wait(0, 0, 7.0)  # it has lasted longer

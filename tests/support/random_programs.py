@@ -48,7 +48,7 @@ ALSO = set(ARGS.also.split(","))
 if ARGS.torch:
     import torch
 if "shares" in ALSO:
-    from hpcdl.runtime.compile import ballot, messages, streamed
+    from hpcdl.runtime.compile import messages, straggler_votes, streamed
     from hpcdl.tuning import sparing, streaming
 
     def count_at_random(tally, votes):
@@ -59,11 +59,11 @@ if "shares" in ALSO:
 
     sparing.Tally.count = count_at_random
     streamed.EAGER_BYTES = messages.PIPELINED_BYTES = messages.FORWARDED_BYTES = 2048
-    streaming.LEAST_BYTES = streaming.LEAST_PART_BYTES = ballot.LEAST_BYTES = 4096
+    streaming.LEAST_BYTES = streaming.LEAST_PART_BYTES = straggler_votes.LEAST_BYTES = 4096
 if "tags" in ALSO:
-    from hpcdl.comm import meeting
+    from hpcdl.comm import start_and_wait
 
-    meeting.tags = lambda: 48
+    start_and_wait.tags = lambda: 48
 
 WORLD = MPI.COMM_WORLD
 np.seterr(all="ignore")

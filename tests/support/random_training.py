@@ -37,7 +37,7 @@ from torch.utils.checkpoint import checkpoint
 import hpcdl
 import hpcdl.torch
 from hpcdl.torch.sharded.block import Block
-from hpcdl.torch.sharded.drop_in.incoming import _arrivals
+from hpcdl.torch.sharded.drop_in.pending_parameters import _arrivals
 from hpcdl.tuning import streaming
 
 parser = argparse.ArgumentParser()

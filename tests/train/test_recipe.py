@@ -20,7 +20,7 @@ schedulers = torch.optim.lr_scheduler
 WITHOUT = """
 import sys, torch
 from hpcdl.torch.optim.growth import BatchGrowth
-from hpcdl.torch.optim.light import light
+from hpcdl.torch.optim.fast_import import light
 from hpcdl.train.config.recipe import Recipe
 
 model = torch.nn.Linear(3, 2)
@@ -84,7 +84,7 @@ def test_the_rate_falls_behind_a_third_two_thirds_and_eight_ninths() -> None:
 @pytest.mark.thorough(but="SGD")
 def test_they_are_torchs_to_the_bit(name: str) -> None:
     from hpcdl.torch import LARS
-    from hpcdl.torch.optim.light import light
+    from hpcdl.torch.optim.fast_import import light
 
     kind, ends = LARS if name == "LARS" else getattr(torch.optim, name), []
     for each in (kind, light(kind)):

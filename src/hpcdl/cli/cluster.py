@@ -6,7 +6,6 @@ import argparse
 import math
 from collections.abc import Callable, Iterable, Sequence
 
-from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import (
     MOST_NODES,
     POWERS,
@@ -18,6 +17,7 @@ from hpcdl.cli.arguments import (
     parse_rate,
     parse_seconds,
 )
+from hpcdl.cli.collective_errors import Refused
 from hpcdl.cli.memory import check_memory
 from hpcdl.collectives import Link, Topology, topology
 from hpcdl.collectives.timing.topology import SYNTAX

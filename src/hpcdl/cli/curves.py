@@ -9,7 +9,7 @@ from pathlib import Path
 from string import ascii_lowercase
 from typing import Any, TypeAlias
 
-from hpcdl.cli.agreed import Refused, complain
+from hpcdl.cli.collective_errors import Refused, complain
 from hpcdl.cli.launch import terminal
 from hpcdl.textfiles import read_text
 

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.cli.agreed import Refused, complain, init_command, refuse_if, unwritable
+from hpcdl.cli.collective_errors import Refused, complain, init_command, refuse_if, unwritable
 from hpcdl.cli.train.launch import load
 from hpcdl.cli.train.parser import help_of
 from hpcdl.cli.train.resolve import OURS, Request, provisional

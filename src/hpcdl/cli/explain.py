@@ -7,8 +7,8 @@ import argparse
 import hpcdl
 from hpcdl.arrays.host import TYPES
 from hpcdl.cli import cluster
-from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import SIZES, parse_bytes
+from hpcdl.cli.collective_errors import Refused
 from hpcdl.collectives import COLLECTIVES
 from hpcdl.comm.launch import classify
 from hpcdl.compat.cli_flags import add_old_explain_flags

@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from importlib.resources import files
 from pathlib import Path
 
-from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import parse_nodes, quantity, time_limit
+from hpcdl.cli.collective_errors import Refused
 from hpcdl.cli.slurm import Partition, partitions, refusal_of, usable_cores
 
 MEBIBYTES = {"": 1} | {f"{unit}{end}": 1024**at for at, unit in enumerate("MGT") for end in ("", "B", "IB")}

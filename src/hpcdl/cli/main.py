@@ -16,11 +16,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING, NoReturn
 
 import hpcdl
-from hpcdl.cli.agreed import Refused, complain, refuse_if
+from hpcdl.cli.collective_errors import Refused, complain, refuse_if
 from hpcdl.cli.launch import terminal
 from hpcdl.comm import errors as verdict
 from hpcdl.comm.launch import classify, under_launcher
-from hpcdl.diagnostics.ends import report, wait_until_read
+from hpcdl.diagnostics.job_abort import report, wait_until_read
 from hpcdl.errors import VariableError
 from hpcdl.logs import speaker
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from hpcdl.cli.agreed import Refused, refuse_if
+from hpcdl.cli.collective_errors import Refused, refuse_if
 from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpcdl.cli.agreed import Refused, complain, in_a_line
+from hpcdl.cli.collective_errors import Refused, complain, in_a_line
 from hpcdl.textfiles import read_text
 
 LONGEST_US = 1e18

@@ -16,10 +16,8 @@ import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import HALVES, TYPES
 from hpcdl.cli import cluster
-from hpcdl.cli.agreed import Refused, complain, init_command, refuse_if, require_same_arguments, rest, versions
 from hpcdl.cli.arguments import SIZES, duration, parse_bytes
 from hpcdl.cli.bench import check_sizes, sizes
-from hpcdl.cli.bench.compete import BenchOptions, Row, compete_at
 from hpcdl.cli.bench.gpu import (
     ON_GPU,
     Gpu,
@@ -33,11 +31,21 @@ from hpcdl.cli.bench.gpu import (
     uses_ipc,
     uses_nccl,
 )
+from hpcdl.cli.bench.host_cases import BenchOptions, Row, compete_at
 from hpcdl.cli.bench.on_device import PINNED_ARRAYS, compete_on_device, device_arrays
+from hpcdl.cli.collective_errors import (
+    Refused,
+    complain,
+    init_command,
+    refuse_if,
+    require_same_arguments,
+    rest,
+    versions,
+)
 from hpcdl.cli.launch import progress
 from hpcdl.collectives import Cost, Link, find
+from hpcdl.collectives.algorithm_spec import Auto, Writer
 from hpcdl.collectives.catalogue import entry_of
-from hpcdl.collectives.entry import Auto, Writer
 from hpcdl.comm.waits import watched
 from hpcdl.compat.cli_flags import add_old_tune_flags
 from hpcdl.tuning import table as tuning

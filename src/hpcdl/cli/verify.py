@@ -3,7 +3,7 @@
 import argparse
 from functools import partial
 
-from hpcdl.cli.agreed import Refused, complain
+from hpcdl.cli.collective_errors import Refused, complain
 from hpcdl.cli.draw import NO_SCHEDULE, add_schedule, options_of
 from hpcdl.cli.memory import check_memory
 from hpcdl.collectives import Schedule, ScheduleError, find, radix_schedule, schedule, verify

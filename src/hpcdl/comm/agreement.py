@@ -11,8 +11,8 @@ from mpi4py import MPI
 
 from hpcdl.collectives.schedule import bits
 from hpcdl.comm.channel import Channel, held
-from hpcdl.comm.meeting import WHERE_BITS, Message, Started, code_of, start_check
 from hpcdl.comm.memory import ROW_BYTES
+from hpcdl.comm.start_and_wait import WHERE_BITS, Message, Started, code_of, start_check
 from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, NUMBER, About, Operation, begin, now
 from hpcdl.errors import MismatchError, UnsupportedArrayError, in_step, shown

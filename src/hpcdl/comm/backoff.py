@@ -19,7 +19,7 @@ from functools import cache
 
 from hpcdl.comm.cores import allowed_cores, cpu_quota
 from hpcdl.comm.pump import pump
-from hpcdl.diagnostics.ends import ends_job
+from hpcdl.diagnostics.job_abort import ends_job
 
 PATIENCE_S = 2e-3
 """For this long after progress a wait only yields the core, as oversleeping would delay every round."""

@@ -22,20 +22,20 @@ from mpi4py import MPI
 
 from hpcdl import settings
 from hpcdl.arrays.pinned import Pool
-from hpcdl.comm import backlog, meeting, queues
+from hpcdl.comm import flush, queues, start_and_wait
 from hpcdl.comm.coding import Coder
 from hpcdl.comm.creation import creation_steps
 from hpcdl.comm.descriptors import raise_open_file_limit
 from hpcdl.comm.duplicate import DuplicationSteps, duplicate
-from hpcdl.comm.introduction import introduce, local_card
 from hpcdl.comm.launch import world_size_warning
-from hpcdl.comm.meeting import Message, Prepared, Queued, Started, code_of, new_port
 from hpcdl.comm.memory import Place, lent, lent_ranges
-from hpcdl.comm.opening import Opening
+from hpcdl.comm.peer_info import introduce, local_card
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.position import Position
 from hpcdl.comm.progress import DeferredAction, engine, in_flight, stop_before_finalize, until, wait
 from hpcdl.comm.queues import Queues
+from hpcdl.comm.setup import Opening
+from hpcdl.comm.start_and_wait import Message, Prepared, Queued, Started, code_of, new_port
 from hpcdl.comm.tags import Tags
 from hpcdl.comm.waits import counts_of, identify, waiting, watched
 from hpcdl.diagnostics import watch
@@ -118,7 +118,7 @@ class Channel(watch.Counted):
         self.pinned = Pool()
         self.natives = deque[object]()
         """A ticket for each non-blocking call by `native` that has not been handed to MPI yet."""
-        self.tags = Tags(meeting.tags(), partial(_calls_in_flight, weakref.ref(self)))
+        self.tags = Tags(start_and_wait.tags(), partial(_calls_in_flight, weakref.ref(self)))
         self.port: Port = _ClosedPort(0)  # type: ignore[assignment]
         self.check_program = Listing(()).load()
         """For a call without data, or one whose data moves after the check."""
@@ -499,7 +499,7 @@ def _at_exit() -> None:
 def _deliver_backlog() -> None:
     """Let MPI send what it has queued; on a wire if one is left, as the program may receive any tag."""
     wires = (open_channel.wire for open_channel in copied(_channels) if open_channel.wire and open_channel.size > 1)
-    backlog.deliver(next(wires, MPI.COMM_WORLD))
+    flush.deliver(next(wires, MPI.COMM_WORLD))
 
 
 _rank_pid = os.getpid()

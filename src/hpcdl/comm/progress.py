@@ -1,7 +1,7 @@
 """Complete every started call, whatever its rank does next.
 
 A thread that waits in hpcdl drives all calls in flight. The progress thread, if MPI allows one, drives the neglected
-calls, for which no thread waits. It also runs the jobs of `comm/jobs.py`, and otherwise sleeps.
+calls, for which no thread waits. It also runs the jobs of `comm/background_jobs.py`, and otherwise sleeps.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from mpi4py import MPI
 
 from hpcdl.arrays.device import leave_device_unchosen
 from hpcdl.comm.backoff import SHORTEST_NAP_S, Backoff
-from hpcdl.comm.meeting import Awaited, Message
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.pump import pump
 from hpcdl.comm.signals import signals_postponed
+from hpcdl.comm.start_and_wait import Awaited, Message
 from hpcdl.diagnostics.record import now
 from hpcdl.locks import TryLock
 

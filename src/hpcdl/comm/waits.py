@@ -55,9 +55,9 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: boo
     If it is not `collective`, as for a message, a watched collective must follow. Yield False if no rank `has_data`, so
     that the call can be skipped.
     """
-    from hpcdl.comm.meeting import Message
     from hpcdl.comm.pending import keep_alive
-    from hpcdl.diagnostics import ends, record, watch
+    from hpcdl.comm.start_and_wait import Message
+    from hpcdl.diagnostics import job_abort, record, watch
 
     if comm.size == 1:
         yield True
@@ -72,7 +72,7 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: boo
     try:
         # A blocking call spins, and cannot raise the error about a lost rank. So the ranks meet before it.
         senders = array("i", [1])
-        if collective and (call in LONG_WAITS or not ends.ends_job()):
+        if collective and (call in LONG_WAITS or not job_abort.ends_job()):
             local_has_data = array("i", [has_data])
             request = keep_alive(comm.Iallreduce(local_has_data, senders), local_has_data, senders)
             Message(request, counts.check_errors, is_transfer=False).Wait()

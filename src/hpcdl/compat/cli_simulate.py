@@ -9,8 +9,8 @@ from __future__ import annotations
 from argparse import SUPPRESS, ArgumentParser, Namespace
 
 from hpcdl.cli import cluster
-from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import count, number_from_0, parse_rate, parse_seconds
+from hpcdl.cli.collective_errors import Refused
 from hpcdl.compat.cli_arguments import widen
 
 _RENAMED = {

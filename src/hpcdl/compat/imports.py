@@ -16,8 +16,9 @@ from hpcdl.compat.moved import ALL, MODULES, NAMES, PACKAGES, RENAMED
 def install_finder() -> None:
     """Make the old paths importable. `import hpcdl` calls this."""
     sys.meta_path.insert(0, _Finder())
-    # Importing this one in the usual way would bind it in its package, and hide the function `collectives.clock`.
-    sys.modules["hpcdl.collectives.clock"] = import_module(f"hpcdl.{MODULES['collectives.clock']}")
+    # Importing these in the usual way would bind them in their package, and hide its functions of the same names.
+    for old in ("collectives.clock", "collectives.play"):
+        sys.modules[f"hpcdl.{old}"] = import_module(f"hpcdl.{MODULES[old]}")
 
 
 def old_names(module: str) -> Callable[[str], object]:

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 import hpcdl
 from hpcdl.arrays.device import HOST
 from hpcdl.compat.compress_states import from_version_1, recut
-from hpcdl.compress import foreign
+from hpcdl.compress import torch_ddp
 from hpcdl.compress.correction import correction_for
 from hpcdl.compress.method import Method, Piece
 from hpcdl.compress.sketch import Sketch
@@ -102,7 +102,7 @@ class Compression:
         self.method, self.scaler = method, scaler or (reducer.scaler if reducer else None)
         if isinstance(reducer, ExactReducer):
             raise ValueError("same_result adds up whole gradients: leave out either it or Compression")
-        self._comm: Any = reducer.comm if reducer else foreign.communicator(ddp)
+        self._comm: Any = reducer.comm if reducer else torch_ddp.communicator(ddp)
         self._average = reducer.average if reducer else True
         self._node_comm: MPI.Intracomm | None = None
         self._nodes: list[list[int]] = []
@@ -132,7 +132,7 @@ class Compression:
             reducer.keep_state_by_bucket()
             reducer.hook = self.reduce
         else:
-            foreign.register_hooks(ddp, self._reduce_uncompressed, self.reduce)
+            torch_ddp.register_hooks(ddp, self._reduce_uncompressed, self.reduce)
 
     def use(self, algorithm: str | Callable[..., Any]) -> None:
         """Switch to this algorithm (a collective call). Raise ValueError if it does not support the number of ranks."""

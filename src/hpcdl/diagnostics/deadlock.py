@@ -5,7 +5,7 @@ from __future__ import annotations
 from hpcdl.diagnostics.client import Client
 from hpcdl.diagnostics.counts import Counted, name_of
 from hpcdl.diagnostics.server import Answer
-from hpcdl.diagnostics.survey import Identity, state_text
+from hpcdl.diagnostics.stall_report import Identity, state_text
 from hpcdl.errors import MismatchError, RankEndedError, shown
 
 TELL_S = 60.0

@@ -17,7 +17,7 @@ from itertools import islice
 from hpcdl import settings
 from hpcdl.diagnostics.client import GONE, Client, Host, host_of
 from hpcdl.diagnostics.counts import Counted, Final, name_of
-from hpcdl.diagnostics.ends import ends_job
+from hpcdl.diagnostics.job_abort import ends_job
 from hpcdl.diagnostics.lifelines import Lifelines
 from hpcdl.diagnostics.server import Answer, Peer
 

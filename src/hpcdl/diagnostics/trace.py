@@ -18,7 +18,7 @@ from functools import lru_cache
 from typing import Any
 
 from hpcdl.diagnostics import record, spared
-from hpcdl.diagnostics.ends import report
+from hpcdl.diagnostics.job_abort import report
 from hpcdl.diagnostics.record import (
     ABOUT,
     BEGAN,

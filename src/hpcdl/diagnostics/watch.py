@@ -27,8 +27,8 @@ from hpcdl import settings
 from hpcdl.diagnostics import client, deadlock, finalizing, record
 from hpcdl.diagnostics.addresses import LOOPBACK, addresses, spans_nodes
 from hpcdl.diagnostics.counts import Counted, cross, has_entered, name_of, steady_order
-from hpcdl.diagnostics.ends import ends_job, report, wait_until_read
 from hpcdl.diagnostics.exits import DESTROYED, DIED, ENDED_PROGRAM, NOTIFIED, Exits
+from hpcdl.diagnostics.job_abort import ends_job, report, wait_until_read
 from hpcdl.diagnostics.peers import stalls
 from hpcdl.diagnostics.record import (
     ABOUT,
@@ -47,7 +47,7 @@ from hpcdl.diagnostics.record import (
 )
 from hpcdl.diagnostics.relay import Relay
 from hpcdl.diagnostics.server import Answer, Peer, Server
-from hpcdl.diagnostics.survey import JOB, RANK, Identity, Surveys, delegate
+from hpcdl.diagnostics.stall_report import JOB, RANK, Identity, Surveys, delegate
 from hpcdl.diagnostics.trace import Tracer
 
 __all__ = ["Counted", "Peer", "Watch", "end_job", "flush", "follow", "has_left", "leave", "parse", "watch"]

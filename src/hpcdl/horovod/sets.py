@@ -78,7 +78,7 @@ class ProcessSet:
 
     def open(self, comm: Any) -> None:
         """Start using this communicator, which is COMM_NULL on ranks outside the set."""
-        from hpcdl.comm.jobs import Jobs  # starts MPI
+        from hpcdl.comm.background_jobs import Jobs  # starts MPI
 
         self.comm, self._jobs, self.optimizers = comm, Jobs(nap_s=0, never_inline=True), []
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpcdl.comm.reporter import STOPPED
 from hpcdl.comm.waits import watched
-from hpcdl.diagnostics.ends import report, report_to_console, wait_until_read
+from hpcdl.diagnostics.job_abort import report, report_to_console, wait_until_read
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -17,10 +17,10 @@ from hpcdl.arrays.dlpack import is_presumed_writable
 from hpcdl.arrays.host import NUMPY_NAMES, Array
 from hpcdl.arrays.torch import PLAIN_TENSORS, TORCH_NAMES
 from hpcdl.arrays.vector import UserArray, family, new_like, shape_of, shares_memory
-from hpcdl.collectives.entry import Writer
+from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.meeting import DEVICE, IN_NODE, OFFERING, OFFERS_IPC, OFFERS_NCCL, PRIVATE
 from hpcdl.comm.memory import lent_ranges
+from hpcdl.comm.start_and_wait import DEVICE, IN_NODE, OFFERING, OFFERS_IPC, OFFERS_NCCL, PRIVATE
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import address, overlap
 from hpcdl.runtime.compile.relay import Relayed

@@ -14,11 +14,12 @@ from typing import Any, NamedTuple
 from mpi4py import MPI
 
 from hpcdl.arrays.host import Array
-from hpcdl.collectives.entry import Writer
+from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.agreement import agree, call_on_all_ranks, texts_of_all, wait_for_check
 from hpcdl.comm.channel import PLAIN, Channel
 from hpcdl.comm.channel import channel as channel_of
-from hpcdl.comm.meeting import (
+from hpcdl.comm.progress import in_flight, wait
+from hpcdl.comm.start_and_wait import (
     DEVICE,
     KERNEL_WAIT_NS,
     MOVABLE,
@@ -30,7 +31,6 @@ from hpcdl.comm.meeting import (
     Started,
     start_check,
 )
-from hpcdl.comm.progress import in_flight, wait
 from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, NUMBER, About, Operation, begin, now
 from hpcdl.kernel.instructions import BY_NUMBER, DONE

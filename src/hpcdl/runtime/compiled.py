@@ -10,10 +10,10 @@ from functools import cached_property
 from typing import Any
 
 from hpcdl import settings
-from hpcdl.collectives.entry import Writer
+from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.meeting import PRIVATE, UNCHECKED, code_of
 from hpcdl.comm.memory import lent_ranges
+from hpcdl.comm.start_and_wait import PRIVATE, UNCHECKED, code_of
 from hpcdl.diagnostics.record import About
 from hpcdl.kernel import Program, Routine
 from hpcdl.kernel.instructions import INWARD
@@ -24,8 +24,8 @@ from hpcdl.runtime.compile.script import Script
 from hpcdl.runtime.compile.selection import shares_memory
 from hpcdl.runtime.compile.signature import AUTO, Signature
 from hpcdl.runtime.host import programs
-from hpcdl.runtime.host.contests import contest_of
 from hpcdl.runtime.host.rebalancing import Balanced
+from hpcdl.runtime.host.segment_trials import contest_of
 from hpcdl.runtime.host.shortcut import forget_shortcuts
 from hpcdl.runtime.plan import BLOCKING, NONBLOCKING
 from hpcdl.tuning.model import HOST, WHOLE_BYTES

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 from hpcdl.comm.channel import Channel, raise_interrupted
-from hpcdl.comm.meeting import Awaited
-from hpcdl.comm.opening import Opening
 from hpcdl.comm.progress import drive_all, engine, in_flight
+from hpcdl.comm.setup import Opening
+from hpcdl.comm.start_and_wait import Awaited
 from hpcdl.diagnostics.record import now
 from hpcdl.runtime.plan import Work
 

@@ -18,8 +18,8 @@ from hpcdl.arrays.torch import PLAIN_TENSORS
 from hpcdl.comm.agreement import wait_for_check
 from hpcdl.comm.channel import Channel, last_lookup
 from hpcdl.comm.channel import channel as channel_of
-from hpcdl.comm.meeting import KERNEL_WAIT_NS, PRIVATE
 from hpcdl.comm.progress import engine, in_flight
+from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS, PRIVATE
 from hpcdl.diagnostics.record import CHECKED, ENDED, NEEDED, WAITS, now
 from hpcdl.kernel import Run
 from hpcdl.kernel.instructions import DONE

@@ -12,8 +12,8 @@ from mpi4py import MPI
 from hpcdl.arrays.vector import Vector, segments
 from hpcdl.collectives import Span
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.meeting import Message
 from hpcdl.comm.progress import until
+from hpcdl.comm.start_and_wait import Message
 from hpcdl.kernel import Routine
 from hpcdl.kernel.arithmetic import UFUNCS
 from hpcdl.kernel.instructions import Move

@@ -15,9 +15,9 @@ from hpcdl.arrays.host import Array
 from hpcdl.comm.agreement import agree, max_over_ranks, wait_for_check
 from hpcdl.comm.channel import PLAIN, Channel
 from hpcdl.comm.channel import channel as channel_of
-from hpcdl.comm.meeting import KERNEL_WAIT_NS, new_port, start_check
 from hpcdl.comm.progress import in_flight, wait
 from hpcdl.comm.queues import Queues
+from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS, new_port, start_check
 from hpcdl.diagnostics.record import ENDED, NUMBER, About, begin, now
 from hpcdl.errors import HpcdlError, in_step
 from hpcdl.kernel.instructions import DONE

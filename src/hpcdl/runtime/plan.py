@@ -10,8 +10,8 @@ from typing import Any, Literal, NoReturn, Protocol, TypeAlias, TypeVar
 from mpi4py import MPI
 
 from hpcdl.comm.channel import held, raise_interrupted
-from hpcdl.comm.meeting import Awaited
 from hpcdl.comm.progress import background, drive_all, engine, in_flight, wait
+from hpcdl.comm.start_and_wait import Awaited
 from hpcdl.compat.imports import old_names
 from hpcdl.compat.runtime_plan import OldPlanMembers
 from hpcdl.diagnostics.record import BEGAN, ENDED, NEEDED, WAITS, About, Operation, begin, need, now

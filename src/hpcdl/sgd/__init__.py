@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from hpcdl.compat.imports import old_name
 from hpcdl.sgd.averaging.pairs import matching
+from hpcdl.sgd.delays import Pace
 from hpcdl.sgd.federated.clients import asked, deal, dropped
-from hpcdl.sgd.pace import Pace
-from hpcdl.sgd.server.order import Asynchronous, Backup
+from hpcdl.sgd.server.scheduling import Asynchronous, Backup
 
 if TYPE_CHECKING:
     from hpcdl.sgd.averaging.base import LocalSGD
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from hpcdl.sgd.diloco.streaming import DiLoCo
     from hpcdl.sgd.federated.exact import ExactFederatedAveraging
     from hpcdl.sgd.federated.rounds import FederatedAveraging, Round
-    from hpcdl.sgd.server.remedies import DelayCompensation, staleness_aware
     from hpcdl.sgd.server.roles import backup_workers, parameter_server
     from hpcdl.sgd.server.serving import Passed, Report, Serving
+    from hpcdl.sgd.server.staleness import DelayCompensation, staleness_aware
     from hpcdl.torch.pipeline.stages import Pipeline, cut, layers, mesh_of, split
 
 __all__ = [
@@ -62,7 +62,7 @@ _LAZY_NAMES = {
     "sgd.averaging.gossip": ("Gossip",),
     "torch.pipeline.stages": ("Pipeline", "cut", "layers", "mesh_of", "split"),
     "sgd.server.serving": ("Passed", "Serving", "Report"),
-    "sgd.server.remedies": ("DelayCompensation", "staleness_aware"),
+    "sgd.server.staleness": ("DelayCompensation", "staleness_aware"),
     "sgd.server.roles": ("backup_workers", "parameter_server"),
 }
 """The names that need torch, by the module from which they are imported on first use."""

@@ -14,7 +14,7 @@ from hpcdl import collectives
 from hpcdl.arrays.vector import Vector, segments
 from hpcdl.collectives import Algorithm, Nodes, Span
 from hpcdl.comm.channel import held as abandoned
-from hpcdl.comm.meeting import Queued
+from hpcdl.comm.start_and_wait import Queued
 from hpcdl.kernel import Port
 from hpcdl.runtime.compile.by_node import is_streamed_by_node, write_streamed
 from hpcdl.runtime.compile.messages import MESSAGE_BYTES, write

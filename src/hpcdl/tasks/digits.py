@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.tasks.images import CLASSES, ImageSet, load
-from hpcdl.torch.optim.light import light
+from hpcdl.torch.optim.fast_import import light
 
 EPOCHS = 20
 

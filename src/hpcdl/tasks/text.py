@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from hpcdl.logs import logger
 from hpcdl.tasks.files import read_text
-from hpcdl.torch.optim.light import light
+from hpcdl.torch.optim.fast_import import light
 
 EPOCHS = 1
 BIBLE = ("bible", "-f", "Gen1:1-Rev22:21")  # Debian's bible-kjv: all of it, each line a verse after its number

@@ -14,7 +14,7 @@ import pytest
 from _pytest.unittest import TestCaseFunction
 from mpi4py import MPI
 
-from hpcdl.diagnostics.ends import wait_until_read
+from hpcdl.diagnostics.job_abort import wait_until_read
 from hpcdl.testing.events import pack_record, pack_report, pack_warning, replay
 from hpcdl.testing.merge import FAILED, SKIP_RULE, SKIPPED, XFAILED, merge, severity
 from hpcdl.testing.watch import TICK_S, TOGETHER, Watch, sleep

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from hpcdl.arrays.host import TYPES
 from hpcdl.collectives import COLLECTIVES
+from hpcdl.collectives.algorithm_spec import Auto, Pattern, Writer
 from hpcdl.collectives.catalogue import PAIRWISE, SCANS, entry_of
-from hpcdl.collectives.entry import Auto, Pattern, Writer
 from hpcdl.collectives.timing.topology import SWITCH, Dragonfly, FatTree, Torus
 from hpcdl.tuning.model import (
     BUILT_IN,

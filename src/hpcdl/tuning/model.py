@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from hpcdl.arrays.host import HALVES, ITEMSIZES
 from hpcdl.collectives import Algorithm, Cost, Link, Nodes, Topology, find, names, predicted, seconds
+from hpcdl.collectives.algorithm_spec import Auto, Pattern, Writer
 from hpcdl.collectives.algorithms.by_node import numbered
 from hpcdl.collectives.catalogue import SCANS, UNSCHEDULED, entry_of
-from hpcdl.collectives.entry import Auto, Pattern, Writer
 from hpcdl.collectives.radix import exchanges, radix_cost
 from hpcdl.collectives.timing.topology import SWITCH
 from hpcdl.tuning.short import is_short

@@ -40,8 +40,8 @@ import numpy as np
 from hpcdl import settings
 from hpcdl.arrays.host import TYPES
 from hpcdl.collectives import COLLECTIVES, Cost, Link, Topology, topology
+from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.collectives.catalogue import UNSCHEDULED
-from hpcdl.collectives.entry import Writer
 from hpcdl.logs import warn
 from hpcdl.textfiles import read_text
 from hpcdl.tuning.model import BUILT_IN, KINDS, Links, Shape, serves

@@ -274,7 +274,7 @@ def test_who_was_interrupted_is_told_so_at_the_next_call_and_so_are_those_who_wa
     signal.signal(signal.SIGUSR2, before)
     own = comm.Dup()
     with monkeypatch.context() as patch:
-        patch.setattr("hpcdl.comm.introduction.exchange", ring)  # in the very first call
+        patch.setattr("hpcdl.comm.peer_info.exchange", ring)  # in the very first call
         with pytest.raises(Alarm):
             hpcdl.allreduce(x, own)
     with pytest.raises(hpcdl.HpcdlError, match="interrupted half-way"):

@@ -15,7 +15,7 @@ from mpi4py import MPI
 from pretended import on_nodes
 
 import hpcdl
-from hpcdl.comm import meeting, memory, queues
+from hpcdl.comm import memory, queues, start_and_wait
 from hpcdl.comm.channel import channel
 
 pytestmark = pytest.mark.ranks(2)
@@ -26,7 +26,7 @@ def ring_plan(value, comm):
 
 
 def test_calls_and_plans_keep_their_own_sums_when_tags_come_round(comm, monkeypatch):
-    monkeypatch.setattr(meeting, "tags", lambda: 6)
+    monkeypatch.setattr(start_and_wait, "tags", lambda: 6)
     order = random.Random(comm.rank)
     with on_nodes(comm, "1+1") as on:
         oldest = ring_plan(0, on)
@@ -42,7 +42,7 @@ def test_calls_and_plans_keep_their_own_sums_when_tags_come_round(comm, monkeypa
 
 
 def test_a_plan_takes_no_tag_that_any_rank_still_holds(comm, monkeypatch):
-    monkeypatch.setattr(meeting, "tags", lambda: 6)
+    monkeypatch.setattr(start_and_wait, "tags", lambda: 6)
     with on_nodes(comm, "1+1") as on:
         plans = [ring_plan(value, on) for value in range(3)]
         plans[comm.rank].close()

@@ -41,7 +41,7 @@ def bench(comm, folder):
 
 
 def rest(comm, folder):
-    from hpcdl.cli.agreed import rest
+    from hpcdl.cli.collective_errors import rest
 
     hpcdl.barrier(comm)
     return lambda: rest(comm)

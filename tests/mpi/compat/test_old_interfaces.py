@@ -43,7 +43,7 @@ def test_old_names_of_the_torch_layer(comm: MPI.Intracomm) -> None:
     from hpcdl.torch.optim.growth import split
 
     assert (METHODS["topk"], METHODS["topk"](0.25).density) == ("sparse.TopK", 0.25)
-    assert light.__module__ == "hpcdl.torch.optim.light"
+    assert light.__module__ == "hpcdl.torch.optim.fast_import"
     assert [split(1600, 4, 200), split(100, 3, 16)] == [(200, 2), (12, 3)]
     for passed in (sgd.Passed(*range(8), serve=print), sgd.Passed(*range(8), print)):
         assert pickle.loads(pickle.dumps(passed)) == (*range(8), False, print)

@@ -18,7 +18,7 @@ from training import SMALL, data, loss_of, network, same  # noqa: E402
 from hpcdl.compress import METHODS, Compression, Method, Piece, Wire, make  # noqa: E402
 from hpcdl.compress.sparse import payload_bytes  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
-from hpcdl.torch.optim.light import light  # noqa: E402
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2, 3)
 

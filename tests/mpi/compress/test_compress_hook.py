@@ -17,7 +17,7 @@ from training import SMALL, same  # noqa: E402
 import hpcdl  # noqa: E402
 from hpcdl.compress import DGC, Compression, Method, RandomK  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
-from hpcdl.torch.optim.light import light  # noqa: E402
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.torch.optim.scaler import GradScaler  # noqa: E402
 
 

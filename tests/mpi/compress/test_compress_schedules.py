@@ -10,7 +10,7 @@ from pretended import on_nodes
 import hpcdl
 from hpcdl import collectives
 from hpcdl.collectives import Reduce, Send, Span
-from hpcdl.comm import meeting
+from hpcdl.comm import start_and_wait
 from hpcdl.comm.channel import channel
 from hpcdl.kernel import Port
 from hpcdl.kernel.instructions import CHECK_TAG, HEADER_BYTES
@@ -55,7 +55,7 @@ class Spy:
 
 @pytest.fixture(autouse=True)
 def spied_ports(monkeypatch):
-    monkeypatch.setattr(meeting, "Port", lambda wire, *more: Port(Spy(wire), *more))
+    monkeypatch.setattr(start_and_wait, "Port", lambda wire, *more: Port(Spy(wire), *more))
 
 
 @contextmanager

@@ -6,7 +6,7 @@ from native_kernel import awkward
 from pretended import on_nodes
 
 import hpcdl
-from hpcdl.comm import introduction
+from hpcdl.comm import peer_info
 from hpcdl.kernel.lines import Post
 from hpcdl.runtime.compile.pipeline import pipelined
 
@@ -24,7 +24,7 @@ def test_segments_need_no_rendezvous_unless_all_ranks_have_rdma(comm, monkeypatc
 
     monkeypatch.setattr("hpcdl.runtime.compile.link.pipelined", noting)
     for has_rdma in (False, comm.rank == 0, True):
-        monkeypatch.setattr(introduction, "_has_rdma", lambda has_rdma=has_rdma: has_rdma)
+        monkeypatch.setattr(peer_info, "_has_rdma", lambda has_rdma=has_rdma: has_rdma)
         x = np.random.default_rng(comm.rank).normal(size=1_700_001).astype("f4")
         with on_nodes(comm, "+".join("1" * comm.size)) as nodes:
             results.append(getattr(hpcdl, collective)(x, nodes, algorithm="ring").tobytes())
@@ -38,7 +38,7 @@ def test_segments_need_no_rendezvous_unless_all_ranks_have_rdma(comm, monkeypatc
 def test_short_sums_and_their_plans_have_the_same_bits_on_a_fabric(comm, monkeypatch, dtype):
     x, results = awkward(np.random.default_rng(comm.rank), np.dtype(dtype).name, 4096), []
     for has_rdma in (False, True):
-        monkeypatch.setattr(introduction, "_has_rdma", lambda has_rdma=has_rdma: has_rdma)
+        monkeypatch.setattr(peer_info, "_has_rdma", lambda has_rdma=has_rdma: has_rdma)
         with on_nodes(comm, "+".join("1" * comm.size)) as nodes:
             for op in ("mean", "min"):
                 results.append(hpcdl.allreduce(x.copy(), nodes, op=op).tobytes())

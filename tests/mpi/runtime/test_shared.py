@@ -216,7 +216,7 @@ def pause(monkeypatch: pytest.MonkeyPatch, pause_s: Callable[[], float]) -> None
     """A rank pauses ahead of all that it copies and adds: were a gate missing, the others would run past it."""
     for name in ("comm.queues.Queue", "kernel.lines.Routine"):
         monkeypatch.setattr(f"hpcdl.{name}", getattr(twin, name.rpartition(".")[2]))
-    for name in ("comm.meeting.Port", "kernel.lines.Program"):
+    for name in ("comm.start_and_wait.Port", "kernel.lines.Program"):
         monkeypatch.setattr(f"hpcdl.{name}", getattr(port_twin, name.rpartition(".")[2]))
     move = twin.Routine._move
     monkeypatch.setattr(twin.Routine, "_move", lambda *arguments: (time.sleep(pause_s()), move(*arguments)))

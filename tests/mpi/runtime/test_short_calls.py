@@ -13,7 +13,7 @@ import hpcdl
 from hpcdl import collectives
 from hpcdl.collectives import radix
 from hpcdl.comm import channel as channels
-from hpcdl.comm import meeting
+from hpcdl.comm import start_and_wait
 from hpcdl.diagnostics import record
 from hpcdl.kernel.instructions import CHECK_TAG
 
@@ -100,7 +100,7 @@ def test_one_message_goes_from_each_node_to_each_and_a_long_call_still_knows_the
     def counting(wire, *more):
         counted = Counting(wire)
         counted.peers = peers
-        return meeting.new_port(counted, *more)
+        return start_and_wait.new_port(counted, *more)
 
     peers, x = [], np.ones(comm.size)
     monkeypatch.setattr(channels, "new_port", counting)

@@ -148,7 +148,7 @@ def test_a_late_rank_is_spared_until_it_is_on_time_again(comm, monkeypatch, form
         entered_ns = {place: each + delay_ns * (place == 1) for place, each in entered_ns.items()}
         return late_places(entered_ns, now_ns + delay_ns, spared)
 
-    monkeypatch.setattr("hpcdl.runtime.compile.ballot.late_places", put_off)
+    monkeypatch.setattr("hpcdl.runtime.compile.straggler_votes.late_places", put_off)
     with apart(comm) as on, hpcdl.plan_allreduce(x, on, out=(out := np.empty_like(x))) as plan:
 
         def is_spared(is_late):
@@ -221,7 +221,7 @@ def test_the_trainers_summary_names_the_spared_node(comm, monkeypatch):
     from hpcdl.train.loop import Run
 
     count_by(monkeypatch, lambda *_: {1: "late"})
-    monkeypatch.setattr("hpcdl.runtime.compile.ballot.LEAST_BYTES", 8)  # the model is tiny
+    monkeypatch.setattr("hpcdl.runtime.compile.straggler_votes.LEAST_BYTES", 8)  # the model is tiny
     case = generate(0, batches="pair", container="tensors", samples=32, frozen=False, tied=False)
     options = from_options({"epochs": 1, "batch_size": 6, "device": "cpu", "algorithm": "stream"})
     with apart(comm) as on:

@@ -9,9 +9,9 @@ from pretended import on_nodes
 import hpcdl
 from hpcdl import settings
 from hpcdl.comm import channel as channels
-from hpcdl.comm import meeting
+from hpcdl.comm import start_and_wait
 from hpcdl.comm.progress import engine
-from hpcdl.runtime.host import contests
+from hpcdl.runtime.host import segment_trials
 from hpcdl.tuning import segments
 from hpcdl.tuning.short import TCP_EAGER_BYTES
 
@@ -28,7 +28,7 @@ def sent(monkeypatch):
             lengths.append(len(message[0] if isinstance(message, tuple) else message))
             return super().Isend(message, peer, tag)
 
-    monkeypatch.setattr(channels, "new_port", lambda wire, *more: meeting.new_port(Counting(wire), *more))
+    monkeypatch.setattr(channels, "new_port", lambda wire, *more: start_and_wait.new_port(Counting(wire), *more))
     return lengths
 
 
@@ -63,12 +63,12 @@ def test_the_faster_segments_win_and_long_ones_are_never_tried_on_a_slow_link(sh
 @pytest.mark.ranks(2, 3)
 @pytest.mark.thorough(but="np2")
 def test_ranks_with_different_times_switch_together_and_get_the_same_bits(comm, monkeypatch, sent):
-    nbytes, chance, after_call = 1 << 20, random.Random(comm.rank), contests.TimedContest.after_call
+    nbytes, chance, after_call = 1 << 20, random.Random(comm.rank), segment_trials.TimedContest.after_call
 
     def with_random_time(contest, channel, number, _):
         return after_call(contest, channel, number, chance.random())
 
-    monkeypatch.setattr(contests.TimedContest, "after_call", with_random_time)
+    monkeypatch.setattr(segment_trials.TimedContest, "after_call", with_random_time)
     monkeypatch.setattr(segments, "FIRST_PAUSE", 2)
     monkeypatch.setattr(settings, "CODING", False)
     monkeypatch.setattr(engine, "computing_ns", 0)

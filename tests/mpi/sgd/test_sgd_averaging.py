@@ -17,7 +17,7 @@ from training import assert_trained_alike, build, flat, network, noise, same  # 
 
 from hpcdl.sgd import ElasticAveraging, Gossip, LocalSGD  # noqa: E402
 from hpcdl.torch import load_checkpoint, save_checkpoint  # noqa: E402
-from hpcdl.torch.optim.light import light  # noqa: E402
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.train import Elastic, Local, Pairs, Recipe, Synchronous  # noqa: E402
 
 pytestmark = pytest.mark.ranks(3)

@@ -21,7 +21,7 @@ from training import build, flat, noise, same  # noqa: E402
 
 from hpcdl.sgd import FederatedAveraging  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
-from hpcdl.torch.optim.light import light  # noqa: E402
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.train import Federated, Recipe  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)

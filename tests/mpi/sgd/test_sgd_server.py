@@ -18,7 +18,7 @@ from hpcdl.sgd import DelayCompensation, Pace, backup_workers, parameter_server,
 from hpcdl.sgd.server import messages  # noqa: E402
 from hpcdl.sgd.server.messages import Header, Kind, Link  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
-from hpcdl.torch.optim.light import light  # noqa: E402
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(3), pytest.mark.thorough(only=["np4", "np5"])]
 
@@ -312,7 +312,7 @@ def test_the_server_sleeps_while_workers_compute(comm: MPI.Intracomm, monkeypatc
         return lesson(model, comm.rank)(step)
 
     if comm.rank == 0:
-        monkeypatch.setattr("hpcdl.sgd.pace.time", SimpleNamespace(**vars(time) | {"sleep": sleep}))
+        monkeypatch.setattr("hpcdl.sgd.delays.time", SimpleNamespace(**vars(time) | {"sleep": sleep}))
     report = parameter_server(model, loss, RULES["sgd"], comm, samples=20 * BATCH)
     MPI.Request.waitall(rested)
     if comm.rank == 0:

@@ -22,7 +22,7 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 from training import SGD, SMALL, WIDTH, assert_follows, data, everything, flat, follow, loss_of, network  # noqa: E402
 
 from hpcdl.comm import progress  # noqa: E402
-from hpcdl.comm.jobs import Jobs  # noqa: E402
+from hpcdl.comm.background_jobs import Jobs  # noqa: E402
 from hpcdl.compress import Compression, make  # noqa: E402
 from hpcdl.diagnostics.exposure import Meter  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402

@@ -29,7 +29,7 @@ from hpcdl.torch import (  # noqa: E402
     broadcast_parameters,
     check_consistent,
 )
-from hpcdl.torch.optim.light import light  # noqa: E402
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.torch.sharded import block, wrapped  # noqa: E402
 
 everywhere = pytest.mark.parametrize("placement", ["shared", "private", "nodes"])

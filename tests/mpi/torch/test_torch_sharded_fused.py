@@ -10,7 +10,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from sharding import FUSED, Network, Twins, close  # noqa: E402
 from torch import optim  # noqa: E402
 
-from hpcdl.torch.optim.light import light  # noqa: E402
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.torch.sharded import block, fused, wrapped  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)

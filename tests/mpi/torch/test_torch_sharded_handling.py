@@ -29,7 +29,7 @@ from sharding import ADAMW, FUSED, SGD, WHOLE, WORDS, Network, Twins, close, wor
 from torch import nn, optim  # noqa: E402
 
 from hpcdl.torch import ShardedOptimizer, check_consistent, load_checkpoint, save_checkpoint  # noqa: E402
-from hpcdl.torch.optim.light import light  # noqa: E402
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.torch.sharded import block  # noqa: E402
 from hpcdl.torch.sharded.drop_in import access, probe  # noqa: E402
 

@@ -30,7 +30,7 @@ from hpcdl.torch import (  # noqa: E402
 )
 from hpcdl.torch.calls import CallQueue, Ticket  # noqa: E402
 from hpcdl.torch.sharded.block import Block  # noqa: E402
-from hpcdl.torch.sharded.drop_in.incoming import Incoming, wait_for_all  # noqa: E402
+from hpcdl.torch.sharded.drop_in.pending_parameters import Incoming, wait_for_all  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.thorough(only="np4")]
 OVERLAP = {"overlap": True, "bucket_cap_mb": 400 / 2**20}

@@ -14,7 +14,7 @@ from torch import nn  # noqa: E402
 
 from hpcdl.torch import ShardedOptimizer  # noqa: E402
 from hpcdl.torch.sharded.block import Block  # noqa: E402
-from hpcdl.torch.sharded.drop_in.incoming import Arrival, Incoming, wait_for_all  # noqa: E402
+from hpcdl.torch.sharded.drop_in.pending_parameters import Arrival, Incoming, wait_for_all  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.filterwarnings("ignore")]
 X = torch.ones(2, 8)

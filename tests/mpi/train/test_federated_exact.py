@@ -14,8 +14,8 @@ from torch import nn  # noqa: E402
 
 from hpcdl.errors import FaultyRankError, HpcdlError  # noqa: E402
 from hpcdl.sgd import ExactFederatedAveraging, FederatedAveraging, asked, deal  # noqa: E402
-from hpcdl.torch.exact.among import Everybody  # noqa: E402
-from hpcdl.torch.optim.light import light  # noqa: E402
+from hpcdl.torch.exact.members import Everybody  # noqa: E402
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.train import Recipe, Task, fit  # noqa: E402
 from hpcdl.train.config import COMPRESSIONS, SameResultFederatedConfig, TopKConfig, TrainConfig  # noqa: E402
 from hpcdl.train.ranks.consistency import sha256_of  # noqa: E402

@@ -22,7 +22,7 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 from training import flat, same  # noqa: E402
 
 from hpcdl.torch import CheckpointError, SyncBatchNorm  # noqa: E402
-from hpcdl.torch.optim.light import light  # noqa: E402
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.train import Recipe, Synchronous, Task  # noqa: E402
 from hpcdl.train.callbacks import Callback  # noqa: E402
 from hpcdl.train.config import CustomConfig, SameResultConfig, SyncConfig, TrainConfig  # noqa: E402

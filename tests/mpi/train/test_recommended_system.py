@@ -17,7 +17,7 @@ from training import same  # noqa: E402
 
 from hpcdl.compress import DGC, Compression, SignSGD, TopK  # noqa: E402
 from hpcdl.torch import LARS, DistributedDataParallel  # noqa: E402
-from hpcdl.torch.optim.light import light  # noqa: E402
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.torch.optim.scaler import GradScaler  # noqa: E402
 from hpcdl.train.config import SameResultConfig, SyncConfig, TrainConfig  # noqa: E402
 from hpcdl.train.config.compression import DGCConfig, SignSGDConfig  # noqa: E402

@@ -42,7 +42,8 @@ REFUSED = {
 
 @pytest.mark.thorough
 def test_absurd_options_train_or_are_refused_in_one_line(comm, folder, command, monkeypatch):
-    monkeypatch.setattr("hpcdl.cli.agreed.crowding", lambda _: None)  # its note would be a second line on one core
+    # Its note would be a second line on one core.
+    monkeypatch.setattr("hpcdl.cli.collective_errors.crowding", lambda _: None)
     if comm.rank == 0:
         (folder / "task.py").write_text(TASK)
     comm.Barrier()

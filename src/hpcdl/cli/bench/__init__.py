@@ -18,21 +18,30 @@ import numpy as np
 
 import hpcdl
 from hpcdl.arrays.host import INTEGERS
-from hpcdl.cli.agreed import Refused, complain, init_command, refuse_if, require_same_arguments, unwritable, versions
 from hpcdl.cli.arguments import CUSTOM_ALGORITHM, count, duration, named, parse_bytes
 from hpcdl.cli.bench import routes
-from hpcdl.cli.bench.compete import BenchOptions, Row, compete_at
 from hpcdl.cli.bench.gpu import ON_GPU, Gpu, check_device_memory, describe, find_gpu, libraries
+from hpcdl.cli.bench.host_cases import BenchOptions, Row, compete_at
 from hpcdl.cli.bench.measure import LEAST_ROUNDS, MOST_ROUNDS, UFUNCS
 from hpcdl.cli.bench.on_device import PINNED_ARRAYS, begin_on_device, compete_on_device, device_arrays, usual_algorithms
 from hpcdl.cli.bench.overlap import overlap_at
 from hpcdl.cli.bench.peer import gloo
 from hpcdl.cli.bench.report import as_json, label, lines, plot
+from hpcdl.cli.collective_errors import (
+    Refused,
+    complain,
+    init_command,
+    refuse_if,
+    require_same_arguments,
+    unwritable,
+    versions,
+)
 from hpcdl.cli.launch import progress
 from hpcdl.cli.memory import check_memory
 from hpcdl.cli.plots import cannot_plot
 from hpcdl.comm.waits import watched
 from hpcdl.compat.cli_flags import add_old_bench_flags
+from hpcdl.compat.imports import old_names
 from hpcdl.errors import HpcdlError
 from hpcdl.tuning.table import mpi
 from hpcdl.tuning.units import show_bytes
@@ -389,3 +398,6 @@ def ranges(numbers: Iterable[int]) -> str:
     # Within a consecutive run, a number minus its index is constant.
     runs = [[n for _, n in run] for _, run in groupby(enumerate(sorted(numbers)), lambda pair: pair[1] - pair[0])]
     return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else f"{run[0]}" for run in runs)
+
+
+__getattr__ = old_names(__name__)

@@ -13,7 +13,7 @@ import numpy as np
 import hpcdl
 from hpcdl.arrays.device import Device, device_of
 from hpcdl.arrays.host import Array
-from hpcdl.cli.agreed import Refused, in_a_line, refuse_if
+from hpcdl.cli.collective_errors import Refused, in_a_line, refuse_if
 from hpcdl.comm.cuda import awareness
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import watched

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.nccl import how_to_install
-from hpcdl.cli.agreed import Refused, in_a_line, refuse_if
 from hpcdl.cli.bench.gpu import Gpu, sharing
 from hpcdl.cli.bench.peer import TORCH_OPS, process_group
+from hpcdl.cli.collective_errors import Refused, in_a_line, refuse_if
 from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:

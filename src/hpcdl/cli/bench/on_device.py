@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 import hpcdl
 from hpcdl.arrays.vector import family
-from hpcdl.cli.agreed import Refused
-from hpcdl.cli.bench.compete import NATIVE, OUT_OF_PLACE, BenchOptions, Name, Row, our_call, rows
 from hpcdl.cli.bench.gpu import Gpu, describe, message_path, uses_ipc
+from hpcdl.cli.bench.host_cases import NATIVE, OUT_OF_PLACE, BenchOptions, Name, Row, our_call, rows
 from hpcdl.cli.bench.measure import Competitor, Contents, timed
 from hpcdl.cli.bench.nccl import Nccl, nccl
+from hpcdl.cli.collective_errors import Refused
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.comm.waits import watched
 from hpcdl.tuning.model import Shape, serves

@@ -12,7 +12,7 @@ import numpy as np
 
 import hpcdl
 from hpcdl.cli.arguments import named
-from hpcdl.cli.bench.compete import NATIVE, BenchOptions, Name, Row, new_array, rounded
+from hpcdl.cli.bench.host_cases import NATIVE, BenchOptions, Name, Row, new_array, rounded
 from hpcdl.cli.bench.measure import Competitor, Contents, timed
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
-from hpcdl.cli.agreed import in_a_line, refuse_if
 from hpcdl.cli.bench.measure import NumPyArray
+from hpcdl.cli.collective_errors import in_a_line, refuse_if
 from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:

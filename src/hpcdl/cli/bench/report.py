@@ -7,7 +7,7 @@ import io
 import json
 from collections.abc import Iterator, Sequence
 
-from hpcdl.cli.bench.compete import Row
+from hpcdl.cli.bench.host_cases import Row
 from hpcdl.cli.plots import panels
 
 TIMES = "of a call on the slowest rank, the mean of a block: median, 10th and 90th percentile of the rounds"

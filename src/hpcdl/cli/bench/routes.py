@@ -12,13 +12,13 @@ import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.nccl import OPS, TYPES
-from hpcdl.cli.agreed import Refused, in_a_line, rest
 from hpcdl.cli.arguments import named
-from hpcdl.cli.bench.compete import BenchOptions, Name, Row, rows
 from hpcdl.cli.bench.gpu import Gpu, find_gpu, libraries
+from hpcdl.cli.bench.host_cases import BenchOptions, Name, Row, rows
 from hpcdl.cli.bench.measure import Contents, timed
 from hpcdl.cli.bench.on_device import MOST_RANKS_IN_FLOAT16, Mirrored, competitor
 from hpcdl.cli.bench.report import shown
+from hpcdl.cli.collective_errors import Refused, in_a_line, rest
 from hpcdl.comm.cuda import awareness
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import watched

@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from hpcdl.cli.agreed import in_a_line, refuse_if, rest, unwritable, versions
+from hpcdl.cli.collective_errors import in_a_line, refuse_if, rest, unwritable, versions
 from hpcdl.cli.doctor import bug_report, devices, fabric, launch, node, probe, routes, settings, start
 from hpcdl.cli.doctor.report import ERROR, Finding, as_json, as_text, merged, several, status
 from hpcdl.cli.doctor.watch import STARTED, Child, End

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.arrays import nccl
-from hpcdl.cli.agreed import versions
+from hpcdl.cli.collective_errors import versions
 from hpcdl.cli.doctor.fabric import ADAPTERS
 from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, several
 from hpcdl.cli.doctor.watch import PHASE_S, Child
@@ -26,7 +26,7 @@ from hpcdl.comm.waits import watched
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.cli.bench.compete import Row
+    from hpcdl.cli.bench.host_cases import Row
 
 SIZES = 4 << 10, 1 << 20, (8 << 20) - 4, 8 << 20, 64 << 20
 """The timed sizes, in bytes of float32. The first one's time includes connecting; the third is an odd length."""
@@ -83,8 +83,8 @@ def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[
     This is a collective call. It stops when the next size would exceed the time limit or a GPU's free memory.
     """
     from hpcdl.cli.bench import routes
-    from hpcdl.cli.bench.compete import BenchOptions
     from hpcdl.cli.bench.gpu import describe
+    from hpcdl.cli.bench.host_cases import BenchOptions
     from hpcdl.tuning.units import show_bytes
 
     child.tell("starting the libraries on the GPUs")

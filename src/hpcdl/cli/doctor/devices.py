@@ -11,7 +11,7 @@ from hashlib import blake2b
 from importlib.util import find_spec
 from typing import Any
 
-from hpcdl.cli.agreed import in_a_line
+from hpcdl.cli.collective_errors import in_a_line
 
 LIMIT_S = 40
 

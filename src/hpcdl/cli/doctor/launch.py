@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hpcdl.cli.agreed import versions
+from hpcdl.cli.collective_errors import versions
 from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, several
 from hpcdl.comm.launch import (
     HYDRA,

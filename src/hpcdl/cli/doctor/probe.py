@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpcdl.cli.agreed import rest
+from hpcdl.cli.collective_errors import rest
 from hpcdl.cli.doctor.report import NOTE, OK, WARNING, Finding
 from hpcdl.comm.waits import waiting_for
 from hpcdl.tuning.units import show_seconds

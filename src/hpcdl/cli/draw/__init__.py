@@ -9,8 +9,8 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import CUSTOM_ALGORITHM, count, named, parse_nodes, whole
+from hpcdl.cli.collective_errors import Refused
 from hpcdl.collectives import COLLECTIVES, Schedule, radix_schedule, schedule
 from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.draw import MOST_RANKS, drawn, evenly, page_data, svg, text

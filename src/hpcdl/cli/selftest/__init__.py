@@ -17,9 +17,9 @@ import numpy as np
 import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import TYPES
-from hpcdl.cli.agreed import Refused, in_a_line, init_command, require_same_arguments
 from hpcdl.cli.arguments import duration
 from hpcdl.cli.bench import names, surroundings
+from hpcdl.cli.collective_errors import Refused, in_a_line, init_command, require_same_arguments
 from hpcdl.cli.launch import progress
 from hpcdl.cli.memory import check_memory
 from hpcdl.cli.selftest import cases

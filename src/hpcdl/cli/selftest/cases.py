@@ -16,8 +16,8 @@ import numpy as np
 import hpcdl
 from hpcdl import collectives
 from hpcdl.arrays.host import TYPES
-from hpcdl.cli.agreed import in_a_line
 from hpcdl.cli.bench.measure import PERIOD, NumPyArray, combined, drawn
+from hpcdl.cli.collective_errors import in_a_line
 from hpcdl.collectives import Span
 from hpcdl.collectives.catalogue import FLAT
 from hpcdl.comm.waits import watched

@@ -11,7 +11,6 @@ from itertools import chain
 from typing import NamedTuple
 
 from hpcdl.cli import cluster
-from hpcdl.cli.agreed import Refused, unwritable
 from hpcdl.cli.arguments import (
     CUSTOM_ALGORITHM,
     SIZES,
@@ -22,6 +21,7 @@ from hpcdl.cli.arguments import (
     parse_seconds,
     seed,
 )
+from hpcdl.cli.collective_errors import Refused, unwritable
 from hpcdl.cli.plots import cannot_plot, panels
 from hpcdl.cli.simulate import timers, training
 from hpcdl.collectives import CALM, ScheduleError, TooManyMessages, Trouble

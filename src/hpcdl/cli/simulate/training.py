@@ -8,8 +8,8 @@ from functools import cache
 from pathlib import Path
 
 from hpcdl.cli import cluster
-from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import count, list_of, named, parse_bytes, rate
+from hpcdl.cli.collective_errors import Refused
 from hpcdl.collectives import Link, Topology, clock, predicted
 from hpcdl.simulate.architectures import MODELS
 from hpcdl.simulate.headline import RUNS, SPEEDS, predict

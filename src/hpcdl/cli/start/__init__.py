@@ -21,8 +21,8 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from hpcdl.cli.agreed import Refused
 from hpcdl.cli.arguments import count, parse_seconds
+from hpcdl.cli.collective_errors import Refused
 from hpcdl.cli.start import job
 from hpcdl.cli.start.choice import choose, is_srun, shell_line
 from hpcdl.cli.start.outcome import Outcome

@@ -8,7 +8,7 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from hpcdl.cli.agreed import Refused, complain, init_command
+from hpcdl.cli.collective_errors import Refused, complain, init_command
 from hpcdl.cli.train.interrupt import ctrl_c_saves
 from hpcdl.cli.train.launch import agreed_request, build, load
 from hpcdl.cli.train.parser import add_arguments

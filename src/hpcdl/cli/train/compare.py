@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpi4py import MPI
 
-from hpcdl.cli.agreed import rest
+from hpcdl.cli.collective_errors import rest
 from hpcdl.comm.waits import watched
 from hpcdl.errors import RankFailedError
 from hpcdl.logs import logger

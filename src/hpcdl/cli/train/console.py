@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from mpi4py import MPI
 
 from hpcdl import kernel
-from hpcdl.cli.agreed import complain
+from hpcdl.cli.collective_errors import complain
 from hpcdl.cli.launch import terminal
 from hpcdl.cli.train.bar import Recent, can_show_bar, fitting, fraction_done, progress_bar
 from hpcdl.logs import logger

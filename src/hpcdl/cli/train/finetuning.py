@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.cli.agreed import Refused
+from hpcdl.cli.collective_errors import Refused
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.logs import logger
 from hpcdl.train.migrations.released import query_resumed_state

@@ -8,10 +8,10 @@ import time
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from hpcdl.cli.agreed import Refused, complain
+from hpcdl.cli.collective_errors import Refused, complain
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import waiting, watched
-from hpcdl.diagnostics.ends import wait_until_read
+from hpcdl.diagnostics.job_abort import wait_until_read
 from hpcdl.logs import logger, speaker
 from hpcdl.train.callbacks import Callback
 from hpcdl.train.config.modes import ServedConfig

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpcdl.cli.agreed import Refused, refuse_if
+from hpcdl.cli.collective_errors import Refused, refuse_if
 from hpcdl.cli.launch import terminal
 from hpcdl.cli.train.parser import require_torch
 from hpcdl.cli.train.resolve import Request, provisional, resolve

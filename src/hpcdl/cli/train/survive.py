@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from hpcdl.cli.agreed import Refused, complain
+from hpcdl.cli.collective_errors import Refused, complain
 from hpcdl.cli.train.launch import build, load
 from hpcdl.logs import configure
 

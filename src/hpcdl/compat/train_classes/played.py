@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from hpcdl.diagnostics.ends import wait_until_read
+from hpcdl.diagnostics.job_abort import wait_until_read
 from hpcdl.sgd import Passed, Report
 from hpcdl.sgd.server.worker import Loss
 from hpcdl.train.progress import StepResult

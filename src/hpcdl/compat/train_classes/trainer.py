@@ -16,7 +16,7 @@ from torch import nn
 from hpcdl.compat.imports import old_names
 from hpcdl.compat.train_classes.overrides import connect, is_overridden
 from hpcdl.data import Share
-from hpcdl.sgd.pace import Pace
+from hpcdl.sgd.delays import Pace
 from hpcdl.torch.learner import Learner
 from hpcdl.train.callbacks import Callback
 from hpcdl.train.checkpoint.description import describe_run

@@ -17,7 +17,7 @@ from typing import Any
 
 import hpcdl
 from hpcdl.comm.waits import counts_of, watched
-from hpcdl.diagnostics.ends import leave_ends_to_launcher
+from hpcdl.diagnostics.job_abort import leave_ends_to_launcher
 from hpcdl.launch.bootstrap import guard, interface, pmi_server
 
 LAUNCHER_VARIABLES = ("PMI_", "PMIX_", "MPI_LOCAL", "OMPI_COMM_WORLD_", "SLURM_")

@@ -24,7 +24,7 @@ import torch
 from torch import distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from hpcdl.diagnostics import ends
+from hpcdl.diagnostics import job_abort
 from hpcdl.launch import children
 from hpcdl.launch.node import ABSENT_S, SAMPLE_S, Copy, Parent
 from hpcdl.launch.private import default_group_getter, process_groups, set_default_group_getter, set_group_count
@@ -137,7 +137,7 @@ class Worker:
             except OSError:  # a full disk: without the file, torch reports the exit code
                 with suppress(OSError):
                     os.unlink(job.error_file)
-                ends.report(text)
+                job_abort.report(text)
             return 1
         return 0
 

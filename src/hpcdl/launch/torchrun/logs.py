@@ -13,7 +13,7 @@ from string import Template
 from typing import TYPE_CHECKING
 
 from hpcdl.comm.waits import watched
-from hpcdl.diagnostics.ends import also_report_to, wait_until_read
+from hpcdl.diagnostics.job_abort import also_report_to, wait_until_read
 from hpcdl.launch.options import STREAMS, Options, UsageError
 from hpcdl.launch.torchrun import tee
 

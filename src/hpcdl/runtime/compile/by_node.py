@@ -9,10 +9,10 @@ from functools import partial
 from hpcdl import collectives
 from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Algorithm, Nodes, RankSchedule, Span, cut, mirror
+from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.collectives.algorithms.by_node import places_by_node
 from hpcdl.collectives.algorithms.direct import direct
 from hpcdl.collectives.catalogue import FLAT, with_shares
-from hpcdl.collectives.entry import Writer
 from hpcdl.collectives.order import starting_at
 from hpcdl.collectives.schedule import Rounds, block, drain
 from hpcdl.runtime.compile import messages

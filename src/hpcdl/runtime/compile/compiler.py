@@ -14,21 +14,21 @@ from hpcdl import collectives
 from hpcdl.arrays.host import ITEMSIZES
 from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Algorithm, RankSchedule, Span
+from hpcdl.collectives.algorithm_spec import Entry, Writer
 from hpcdl.collectives.catalogue import FLAT, PAIRWISE, SCANS, with_shares
-from hpcdl.collectives.entry import Entry, Writer
 from hpcdl.collectives.order import reordered
 from hpcdl.comm.check import Cargo
 from hpcdl.comm.position import Position
 from hpcdl.kernel.lines import NodeRoutine
 from hpcdl.runtime.compile import by_node, messages, radix, relay, rounds
-from hpcdl.runtime.compile.ballot import Ballot
+from hpcdl.runtime.compile.buffer_layout import as_radix, divisor_of, pieces_by_peer, vectors_of
 from hpcdl.runtime.compile.messages import segment_between_nodes
 from hpcdl.runtime.compile.one_node import node_writer, routine_of
 from hpcdl.runtime.compile.pacing import Pacing
-from hpcdl.runtime.compile.places import as_radix, divisor_of, pieces_by_peer, vectors_of
 from hpcdl.runtime.compile.script import Script, Vectors, whole_lines
 from hpcdl.runtime.compile.selection import can_piggyback, choose_algorithm, requested_algorithm, shares_memory
 from hpcdl.runtime.compile.signature import AUTO, Signature
+from hpcdl.runtime.compile.straggler_votes import Ballot
 from hpcdl.tuning import segments
 from hpcdl.tuning.coding import CODED_TYPES
 from hpcdl.tuning.model import HOST

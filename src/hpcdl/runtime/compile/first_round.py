@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeAlias
 
 from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Algorithm, Nodes, Reduce, Send, Span, overlap
-from hpcdl.collectives.entry import Pattern, Writer
+from hpcdl.collectives.algorithm_spec import Pattern, Writer
 from hpcdl.collectives.order import reordered
 from hpcdl.collectives.radix import exchanges
 from hpcdl.collectives.schedule import Rounds, as_round

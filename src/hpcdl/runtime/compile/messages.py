@@ -12,7 +12,7 @@ from itertools import islice, takewhile
 from math import inf
 
 from hpcdl.collectives import Algorithm, RankSchedule, Round, Send, Span, Step, overlap
-from hpcdl.collectives.entry import Entry, Writer
+from hpcdl.collectives.algorithm_spec import Entry, Writer
 from hpcdl.kernel.instructions import PREFETCH, SCRATCH, Move
 from hpcdl.kernel.lines import Irecv, Isend, Line, Post
 from hpcdl.runtime.compile.pacing import Pacing

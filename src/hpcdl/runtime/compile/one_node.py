@@ -6,8 +6,8 @@ from hpcdl.arrays.host import ITEMSIZES
 from hpcdl.collectives.catalogue import PAIRWISE, SCANS
 from hpcdl.comm.position import Position
 from hpcdl.kernel.lines import NodeRoutine
+from hpcdl.runtime.compile.buffer_layout import divisor_of, pieces_of, regions_of, scan_term_count
 from hpcdl.runtime.compile.in_memory import NodeWriter
-from hpcdl.runtime.compile.places import divisor_of, pieces_of, regions_of, scan_term_count
 from hpcdl.runtime.compile.script import OUT, Region, X
 from hpcdl.runtime.compile.signature import Signature, share
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import NamedTuple
 
-from hpcdl.runtime.compile.ballot import Ballot
+from hpcdl.runtime.compile.straggler_votes import Ballot
 
 
 class Pacing(NamedTuple):

@@ -8,11 +8,11 @@ from typing import Any
 from hpcdl import collectives
 from hpcdl.arrays import nccl
 from hpcdl.arrays.host import HALVES
+from hpcdl.collectives.algorithm_spec import Entry, Writer
 from hpcdl.collectives.catalogue import FLAT, PAIRWISE, SCANS, UNSCHEDULED
-from hpcdl.collectives.entry import Entry, Writer
 from hpcdl.comm.position import Position
 from hpcdl.errors import UnsupportedArrayError
-from hpcdl.runtime.compile.places import is_short as fits_the_check
+from hpcdl.runtime.compile.buffer_layout import is_short as fits_the_check
 from hpcdl.runtime.compile.relay import Relayed
 from hpcdl.runtime.compile.signature import AUTO, Signature
 from hpcdl.tuning.choice import choose_for

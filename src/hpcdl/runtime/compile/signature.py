@@ -12,8 +12,8 @@ from zlib import crc32
 from hpcdl.arrays.opaque import Opaque
 from hpcdl.arrays.vector import check_op
 from hpcdl.collectives import Span, catalogue
+from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.collectives.catalogue import UNSCHEDULED
-from hpcdl.collectives.entry import Writer
 from hpcdl.collectives.schedule import blocks
 
 AUTO = catalogue.AUTO

@@ -1,7 +1,7 @@
 """The three forms of gatherv, scatterv, allgatherv, alltoallv and alltoallw. Importing this starts MPI.
 
 The kernel does a whole call on plain host arrays, on one node or on several, and nothing is compiled (shortcut.py).
-All other calls take the two steps of exchanged.py. Both paths begin with the same check, so a rank need not know which
+All other calls take the two steps of two_step.py. Both paths begin with the same check, so a rank need not know which
 the others take. If any takes the two steps, or if the arguments do not fit together, the kernel moves nothing and all
 take them.
 """
@@ -17,15 +17,15 @@ from numpy import ndarray
 
 from hpcdl.comm.channel import Channel, last_lookup
 from hpcdl.comm.channel import channel as channel_of
-from hpcdl.comm.meeting import KERNEL_WAIT_NS
 from hpcdl.comm.progress import in_flight
+from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS
 from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, begin, now, readers
 from hpcdl.kernel.instructions import DONE, PENDING
 from hpcdl.runtime.arguments import bind_any, storage_of
-from hpcdl.runtime.counts import exchanged
-from hpcdl.runtime.counts.exchanged import Arguments, Kind
+from hpcdl.runtime.counts import two_step
 from hpcdl.runtime.counts.rooted import Rooted
 from hpcdl.runtime.counts.shortcut import Exchange, route_of, start_exchange
+from hpcdl.runtime.counts.two_step import Arguments, Kind
 from hpcdl.runtime.counts.uneven import Allgatherv, Alltoallv, Alltoallw
 from hpcdl.runtime.fast_paths import QueuedWork
 from hpcdl.runtime.persistent import plan_bound
@@ -53,7 +53,7 @@ def run(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Any:
         raise
     if started is ...:
         operation, named = begin(NAMELESS, number=0, run=0, depth=2), Arguments._make(arguments)
-        steps = exchanged.steps(channel, operation, KINDS[named.collective], named)
+        steps = two_step.steps(channel, operation, KINDS[named.collective], named)
     elif type(started) is Exchange:
         operation, steps = started.begun[2], _steps_after_start(channel, "", started)
     else:
@@ -81,7 +81,7 @@ def start(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Work:
         except BaseException as error:
             channel.interrupt(error, arguments)
             raise
-    return exchanged.start(channel, KINDS[collective], Arguments._make(arguments))
+    return two_step.start(channel, KINDS[collective], Arguments._make(arguments))
 
 
 def plan(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Plan:
@@ -89,7 +89,7 @@ def plan(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Plan:
     channel, given = channel_of(comm), Arguments._make(arguments)
     operation = begin(NAMELESS, number=0, run=0, depth=2)
     try:
-        pieces, counts = finish(exchanged.exchange_lengths(channel, operation, "plan_", KINDS[given.collective], given))
+        pieces, counts = finish(two_step.exchange_lengths(channel, operation, "plan_", KINDS[given.collective], given))
     finally:
         operation[ENDED] = now()
     new_plan = plan_bound(channel, partial(pieces.bind, bind_any, counts))
@@ -130,8 +130,8 @@ def _steps_after_start(channel: Channel, form: str, exchange: Any, keep_alive: o
         arguments = Arguments._make(exchange.given)
         if exchange.is_too_long:
             counted = arguments._replace(out_counts=exchange.counts) if arguments.out_counts is None else arguments
-            return (yield from exchanged.transfer(operation, Allgatherv(channel, form, counted)))
-        result = yield from exchanged.resume(operation, KINDS[arguments.collective](channel, form, arguments), check)
+            return (yield from two_step.transfer(operation, Allgatherv(channel, form, counted)))
+        result = yield from two_step.resume(operation, KINDS[arguments.collective](channel, form, arguments), check)
         return exchange.out if arguments.collective == "alltoallw" else result  # the caller's list, not its copy
     except BaseException as error:
         channel.interrupt(error, exchange, keep_alive)

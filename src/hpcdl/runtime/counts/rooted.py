@@ -14,8 +14,8 @@ from hpcdl.comm.channel import Channel
 from hpcdl.errors import MismatchError, in_step, shown
 from hpcdl.runtime.arguments import Bound, bind, checked_counts, checked_root
 from hpcdl.runtime.compile.signature import check_root
-from hpcdl.runtime.counts.exchanged import Arguments, Pieces
 from hpcdl.runtime.counts.parts import displaced_parts
+from hpcdl.runtime.counts.two_step import Arguments, Pieces
 from hpcdl.runtime.counts.uneven import checked_displs
 
 UNKNOWN = np.iinfo(np.int64).min

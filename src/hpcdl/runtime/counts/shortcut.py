@@ -26,8 +26,8 @@ from hpcdl import kernel
 from hpcdl.arrays.host import NUMPY_NAMES, TYPES
 from hpcdl.arrays.opaque import has_gaps, opaque
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.meeting import IN_NODE, code_of
 from hpcdl.comm.position import Position
+from hpcdl.comm.start_and_wait import IN_NODE, code_of
 from hpcdl.diagnostics.record import About
 from hpcdl.kernel import Program
 from hpcdl.runtime.compile.messages import PEERS

@@ -13,15 +13,15 @@ import numpy as np
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.vector import new_like, shape_of
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.meeting import PRIVATE, Started
+from hpcdl.comm.start_and_wait import PRIVATE, Started
 from hpcdl.diagnostics.record import ABOUT, Operation
 from hpcdl.runtime.arguments import Bound, bind, checked_counts
 from hpcdl.runtime.call import rejoin, steps_of
 from hpcdl.runtime.compile.signature import AUTO, Counts
 from hpcdl.runtime.compiled import compiled_for
-from hpcdl.runtime.counts.exchanged import Arguments, Pieces
 from hpcdl.runtime.counts.parts import ArrayList, displaced_parts
 from hpcdl.runtime.counts.shortcut import route_of
+from hpcdl.runtime.counts.two_step import Arguments, Pieces
 from hpcdl.runtime.plan import Steps
 
 

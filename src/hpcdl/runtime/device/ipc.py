@@ -17,8 +17,8 @@ from hpcdl.arrays.ipc import HANDLES_BYTES, SLOTS, Inbox, Outbox
 from hpcdl.comm.agreement import on_any_rank
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.channel import channel as channel_of
-from hpcdl.comm.meeting import Awaited, Message
 from hpcdl.comm.progress import until
+from hpcdl.comm.start_and_wait import Awaited, Message
 from hpcdl.kernel.instructions import NUMBERED_TAGS
 from hpcdl.logs import warn
 from hpcdl.runtime.device.ipc_lane import IpcLink

@@ -18,8 +18,8 @@ from hpcdl.diagnostics.record import traffic
 from hpcdl.errors import HpcdlError
 from hpcdl.kernel.instructions import Move
 from hpcdl.kernel.lines import Isend, Post
+from hpcdl.runtime.compile.buffer_layout import regions_of
 from hpcdl.runtime.compile.groups import groups_of, with_aligned_messages
-from hpcdl.runtime.compile.places import regions_of
 from hpcdl.runtime.compile.script import Script
 from hpcdl.runtime.compile.signature import Signature
 from hpcdl.runtime.device.kernels import Kernels

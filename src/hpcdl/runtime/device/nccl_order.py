@@ -18,8 +18,8 @@ from typing import Any
 from hpcdl.arrays.device import Device, Event
 from hpcdl.comm.agreement import max_over_ranks
 from hpcdl.comm.channel import Channel, raise_interrupted
-from hpcdl.comm.meeting import Awaited, Message
 from hpcdl.comm.progress import engine, in_flight, until
+from hpcdl.comm.start_and_wait import Awaited, Message
 from hpcdl.diagnostics.record import now
 from hpcdl.locks import TryLock
 from hpcdl.runtime.plan import Steps

@@ -18,7 +18,7 @@ from hpcdl import settings
 from hpcdl.arrays import nccl
 from hpcdl.arrays.device import Device, Event
 from hpcdl.diagnostics import watch
-from hpcdl.diagnostics.ends import report
+from hpcdl.diagnostics.job_abort import report
 from hpcdl.diagnostics.record import copied
 from hpcdl.logs import host
 

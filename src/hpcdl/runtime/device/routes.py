@@ -11,7 +11,7 @@ from mpi4py import MPI
 from hpcdl import settings
 from hpcdl.arrays import nccl
 from hpcdl.arrays.device import Device
-from hpcdl.collectives.entry import Writer
+from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.cuda import awareness

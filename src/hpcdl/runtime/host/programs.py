@@ -8,8 +8,8 @@ from typing import Any
 
 from mpi4py import MPI
 
-from hpcdl.comm.meeting import Queued, new_scratch, spare_scratch
 from hpcdl.comm.progress import engine
+from hpcdl.comm.start_and_wait import Queued, new_scratch, spare_scratch
 from hpcdl.kernel import Port, Program
 from hpcdl.kernel.instructions import PENDING
 from hpcdl.kernel.lines import Callback, Listing

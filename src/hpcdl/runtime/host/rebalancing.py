@@ -19,9 +19,9 @@ from hpcdl.diagnostics.record import now
 from hpcdl.kernel import Program, Transfer
 from hpcdl.kernel.instructions import PENDING, PLAIN_TAG, SCRATCH
 from hpcdl.kernel.lines import Callback
-from hpcdl.runtime.compile.ballot import Ballot
 from hpcdl.runtime.compile.compiler import Code, compile_call
 from hpcdl.runtime.compile.link import with_check, without_check
+from hpcdl.runtime.compile.straggler_votes import Ballot
 from hpcdl.tuning.sparing import Tally, Vote
 
 LAG = 8

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Span
-from hpcdl.collectives.entry import Writer
+from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.position import Position
 from hpcdl.kernel.instructions import INWARD
 from hpcdl.kernel.lines import InNode, Join, Line, Listing, NodeRoutine, Wait
@@ -18,9 +18,9 @@ from hpcdl.runtime.compile.groups import groups_of, with_aligned_messages
 from hpcdl.runtime.compile.link import may_skip_check, on_a_fast_link, with_check, without_check
 from hpcdl.runtime.compile.script import Script, kernel_op
 from hpcdl.runtime.compile.signature import Counts, Signature, writer_named
+from hpcdl.runtime.proof.expected_results import Promised, promises
 from hpcdl.runtime.proof.memory import JobMemory
 from hpcdl.runtime.proof.player import Job, Player
-from hpcdl.runtime.proof.promise import Promised, promises
 from hpcdl.runtime.proof.symbols import Algebra, Buffer, Expression, Extent, ProofError, members
 from hpcdl.tuning.model import HOST
 

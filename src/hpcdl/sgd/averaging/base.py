@@ -22,7 +22,7 @@ from hpcdl.torch.versions import VERSION, version_of
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.comm.meeting import Awaited
+    from hpcdl.comm.start_and_wait import Awaited
 
 
 def tensors_of(model: nn.Module) -> dict[str, Tensor]:

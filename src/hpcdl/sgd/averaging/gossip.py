@@ -16,12 +16,12 @@ from hpcdl.diagnostics.record import ENDED, About, begin, now
 from hpcdl.errors import MismatchError, RankEndedError
 from hpcdl.sgd.averaging.base import CompressedAveraging, difference, parameters_in
 from hpcdl.sgd.averaging.pairs import matching
-from hpcdl.sgd.pace import poll_until
+from hpcdl.sgd.delays import poll_until
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.comm.meeting import Awaited
+    from hpcdl.comm.start_and_wait import Awaited
 
 SUSPECT_AFTER_S = 1.0
 """How long a rank waits before it checks whether its partner has ended."""

@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from mpi4py import MPI
 
+from hpcdl.comm.background_jobs import Jobs
 from hpcdl.comm.channel import channel
-from hpcdl.comm.jobs import Jobs
 from hpcdl.comm.progress import engine, has_threads
 from hpcdl.comm.waits import watched
 from hpcdl.logs import warn

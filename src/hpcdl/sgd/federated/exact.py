@@ -19,9 +19,9 @@ from hpcdl.sgd.federated.clients import Numbers, assign_clients
 from hpcdl.sgd.federated.rounds import FederatedAveraging, Work, change_of
 from hpcdl.sgd.models import whole_tensors_of
 from hpcdl.torch.checksums import checksum, read
-from hpcdl.torch.exact.among import Among, Everybody, try_gather
 from hpcdl.torch.exact.audit import audited_parts, auditors, faulty_ranks
 from hpcdl.torch.exact.binned import MOST_TERMS, BinnedSums
+from hpcdl.torch.exact.members import Among, Everybody, try_gather
 from hpcdl.torch.private import version
 from hpcdl.torch.random_states import keeping_random_states, seed_all
 

@@ -18,10 +18,10 @@ from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.errors import HpcdlError
 from hpcdl.sgd.averaging.base import is_averaged, parameters_in, tensors_of
+from hpcdl.sgd.delays import Pace
 from hpcdl.sgd.federated.clients import Numbers, asked, assign_clients, batches, dropped
 from hpcdl.sgd.federated.uploads import Uploads
 from hpcdl.sgd.models import check_shards, require_separate_meshes, require_unwrapped, shards_state, whole_tensors_of
-from hpcdl.sgd.pace import Pace
 from hpcdl.torch.finite import is_finite
 from hpcdl.torch.grouped import grouped_allreduce
 from hpcdl.torch.learner import Learner

@@ -8,10 +8,10 @@ from dataclasses import astuple, dataclass
 from time import perf_counter, process_time
 from typing import Any
 
-from hpcdl.sgd.pace import poll_until
+from hpcdl.sgd.delays import poll_until
 from hpcdl.sgd.server.flat import Flat
 from hpcdl.sgd.server.messages import STATE_TAG, Header, Kind, Link, server_lost
-from hpcdl.sgd.server.order import Order
+from hpcdl.sgd.server.scheduling import Order
 from hpcdl.sgd.server.servers import Push, Server
 from hpcdl.sgd.server.serving import FINISHED, Report, Serving
 from hpcdl.sgd.server.shard import Shard, States, join_states

@@ -20,7 +20,7 @@ from hpcdl.arrays.device import HOST
 from hpcdl.comm.pending import keep_alive, release_completed
 from hpcdl.comm.waits import waiting, waiting_for
 from hpcdl.errors import RankFailedError
-from hpcdl.sgd.pace import poll_until
+from hpcdl.sgd.delays import poll_until
 from hpcdl.torch.objects import as_bytes
 
 Result = TypeVar("Result")

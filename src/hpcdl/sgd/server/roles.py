@@ -11,7 +11,7 @@ from mpi4py import MPI
 from torch import nn
 
 from hpcdl.sgd.server.first import First, Updates
-from hpcdl.sgd.server.order import Order, asynchronous, with_backups
+from hpcdl.sgd.server.scheduling import Order, asynchronous, with_backups
 from hpcdl.sgd.server.serving import Passed, Report, Serving
 from hpcdl.sgd.server.session import Session
 from hpcdl.sgd.server.worker import Loss, backward_of

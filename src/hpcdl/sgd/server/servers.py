@@ -12,10 +12,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hpcdl.sgd.pace import poll_until
+from hpcdl.sgd.delays import poll_until
 from hpcdl.sgd.server.flat import Flat
 from hpcdl.sgd.server.messages import Header, Kind, Link, server_lost
-from hpcdl.sgd.server.order import Order
+from hpcdl.sgd.server.scheduling import Order
 from hpcdl.sgd.server.serving import FINISHED, Report
 from hpcdl.sgd.server.shard import Gradient, Shard
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from hpcdl.compat.sgd_server_serving import with_optional_stops
 from hpcdl.compress.updates import Compress
-from hpcdl.sgd.pace import Pace
+from hpcdl.sgd.delays import Pace
 from hpcdl.torch.learner import Scheduler
 
 

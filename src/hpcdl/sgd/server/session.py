@@ -17,7 +17,7 @@ from hpcdl.compress.updates import UpdateCompression
 from hpcdl.sgd.server.first import First
 from hpcdl.sgd.server.flat import Flat
 from hpcdl.sgd.server.messages import Attendance, Header, Kind, Link, broadcast, server_lost
-from hpcdl.sgd.server.order import Order
+from hpcdl.sgd.server.scheduling import Order
 from hpcdl.sgd.server.servers import Further
 from hpcdl.sgd.server.serving import Report, Serving
 from hpcdl.sgd.server.shard import Pieces, Shard

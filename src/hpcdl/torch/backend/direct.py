@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from hpcdl.comm.meeting import IN_NODE, PRIVATE, code_of
+from hpcdl.comm.start_and_wait import IN_NODE, PRIVATE, code_of
 from hpcdl.diagnostics.record import ABOUT, CHECKED, About, Operation, readers
 from hpcdl.kernel import exchange_for, shortcut_for
 from hpcdl.kernel.instructions import DONE, PENDING

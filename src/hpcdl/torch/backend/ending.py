@@ -10,7 +10,7 @@ from multiprocessing import util
 from mpi4py import MPI
 
 from hpcdl.comm.progress import engine, in_flight
-from hpcdl.diagnostics.ends import has_failed, record_exit_status
+from hpcdl.diagnostics.job_abort import has_failed, record_exit_status
 from hpcdl.diagnostics.record import NUMBER
 from hpcdl.diagnostics.watch import watch
 from hpcdl.torch.backend.posted import MessageTask

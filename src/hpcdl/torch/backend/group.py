@@ -22,8 +22,8 @@ from torch import distributed as dist
 
 from hpcdl.comm.agreement import agree
 from hpcdl.comm.cores import allowed_cores
-from hpcdl.comm.meeting import KERNEL_WAIT_NS
 from hpcdl.comm.progress import in_flight, note_computing
+from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS
 from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.record import ENDED, NEEDED, WAITS, About, Operation, begin, now
 from hpcdl.runtime.plan import Steps

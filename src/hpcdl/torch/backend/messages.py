@@ -13,8 +13,8 @@ from torch.distributed import DistBackendError
 
 from hpcdl.comm.backoff import note_transfer
 from hpcdl.comm.channel import held
-from hpcdl.comm.meeting import SIGNAL_TAGS, tags
 from hpcdl.comm.progress import Polled
+from hpcdl.comm.start_and_wait import SIGNAL_TAGS, tags
 from hpcdl.diagnostics.record import traffic
 from hpcdl.errors import RankEndedError
 from hpcdl.kernel.instructions import NUMBERED_TAGS

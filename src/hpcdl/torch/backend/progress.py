@@ -24,8 +24,8 @@ from torch.distributed import DistBackendError
 from hpcdl.arrays.device import Device
 from hpcdl.comm.backoff import Backoff
 from hpcdl.comm.channel import Channel, held
-from hpcdl.comm.meeting import KERNEL_WAIT_NS, Awaited, Queued
 from hpcdl.comm.progress import NEGLECTED_NS, drive_all, engine, in_flight
+from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS, Awaited, Queued
 from hpcdl.diagnostics.record import ABOUT, BEGAN, ENDED, NUMBER, WAITS, Operation, now
 from hpcdl.diagnostics.watch import watch
 from hpcdl.errors import RankEndedError, UnsupportedArrayError

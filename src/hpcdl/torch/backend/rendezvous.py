@@ -12,7 +12,7 @@ from mpi4py import MPI
 from torch.distributed import DistBackendError, DistNetworkError, PrefixStore, TCPStore  # type: ignore[attr-defined]
 
 from hpcdl.comm.waits import counts_of
-from hpcdl.diagnostics.ends import ends_job
+from hpcdl.diagnostics.job_abort import ends_job
 from hpcdl.diagnostics.watch import watch
 from hpcdl.launch.bootstrap import world_name
 from hpcdl.launch.bootstrap.exchange import poll

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from hpcdl.diagnostics.record import Operation
 from hpcdl.errors import UnsupportedArrayError
-from hpcdl.runtime.counts import exchanged
+from hpcdl.runtime.counts import two_step
 from hpcdl.runtime.counts.uneven import Allgatherv
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import direct
@@ -96,11 +96,11 @@ def _gathered(group: NamedGroup, operation: Operation, call: str, mine: Tensor) 
         def exchange_description(self, *_: Any, **__: Any) -> str:
             return call
 
-    given = exchanged.Arguments("allgatherv", mine, None, None, None, None, None, 0, "auto")
+    given = two_step.Arguments("allgatherv", mine, None, None, None, None, None, 0, "auto")
     if begun is None:
-        steps = exchanged.steps(group.channel, operation, Named, given)
+        steps = two_step.steps(group.channel, operation, Named, given)
     elif begun.is_too_long:
-        steps = exchanged.transfer(operation, Named(group.channel, "", given._replace(out_counts=begun.counts)))
+        steps = two_step.transfer(operation, Named(group.channel, "", given._replace(out_counts=begun.counts)))
     else:
-        steps = exchanged.resume(operation, Named(group.channel, "", given), direct.check_of(begun))
+        steps = two_step.resume(operation, Named(group.channel, "", given), direct.check_of(begun))
     return (yield from steps)  # type: ignore[no-any-return]

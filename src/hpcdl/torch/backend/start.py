@@ -16,10 +16,10 @@ from torch import distributed as dist
 
 from hpcdl.comm.channel import attach_channel
 from hpcdl.comm.launch import launcher_advice, under_launcher
-from hpcdl.comm.meeting import Message
 from hpcdl.comm.progress import wait, without_blocking
+from hpcdl.comm.start_and_wait import Message
 from hpcdl.comm.waits import waiting_for, watched
-from hpcdl.diagnostics.ends import install_abort_hook
+from hpcdl.diagnostics.job_abort import install_abort_hook
 from hpcdl.errors import HpcdlError
 from hpcdl.launch.bootstrap import interface, world_name
 from hpcdl.logs import warn

@@ -16,8 +16,8 @@ from torch import Tensor
 from torch.distributed import DistBackendError, Work
 from torch.futures import Future
 
-from hpcdl.comm.meeting import KERNEL_WAIT_NS
 from hpcdl.comm.progress import engine
+from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS
 from hpcdl.diagnostics.record import ABOUT, need
 from hpcdl.torch.backend.futures import future_of
 from hpcdl.torch.backend.progress import NO_LIMIT, Callback, Task, current

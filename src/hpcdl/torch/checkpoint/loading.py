@@ -21,6 +21,7 @@ from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.waits import waiting
 from hpcdl.compat.checkpoint_kinds import kinds_from_version_1
 from hpcdl.logs import warn
+from hpcdl.torch.checkpoint.compatibility import matched_states, with_destinations
 from hpcdl.torch.checkpoint.dtensors import save_or_load_dtensors
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, resolve_references
 from hpcdl.torch.checkpoint.files import (
@@ -34,7 +35,6 @@ from hpcdl.torch.checkpoint.files import (
     CheckpointError,
     rank_file,
 )
-from hpcdl.torch.checkpoint.fitting import matched_states, with_destinations
 from hpcdl.torch.checkpoint.folder import checkpoint_path, complete_numbers_in, names_checkpoint, numbers_in
 from hpcdl.torch.checkpoint.integrity import CorruptCheckpointError, manifest_of, replicated_files, verify_files
 from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, allocated, fill, mapped, open_tensors, saved_tensors_in

@@ -18,8 +18,8 @@ from hpcdl.torch.ddp.changes import Changes
 from hpcdl.torch.ddp.kept import can_take_result
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.steps import listen
-from hpcdl.torch.exact.among import Everybody, host_vector
 from hpcdl.torch.exact.device_sums import sums_for
+from hpcdl.torch.exact.members import Everybody, host_vector
 from hpcdl.torch.exact.model_state import StateGuard, Summary
 from hpcdl.torch.exact.replay import Replay
 from hpcdl.torch.exact.sums import HostSums

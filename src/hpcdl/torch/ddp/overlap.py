@@ -25,7 +25,7 @@ class SequentialHooks:
 
     def __init__(self, *, eager: bool = False) -> None:
         """`eager` is for a rank whose computation leaves a core free, on which MPI is polled more often."""
-        from hpcdl.comm.jobs import Jobs  # starts MPI
+        from hpcdl.comm.background_jobs import Jobs  # starts MPI
         from hpcdl.comm.progress import FIRST_NAP_S, LAST_NAP_S
 
         self._jobs = Jobs(FIRST_NAP_S if eager else LAST_NAP_S)

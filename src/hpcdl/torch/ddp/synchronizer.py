@@ -24,7 +24,7 @@ from hpcdl.torch.ddp.steps import with_gradients
 from hpcdl.torch.ddp.unreduced import SYNCHRONIZE
 from hpcdl.torch.norm import warn_of_unsynchronised
 from hpcdl.torch.objects import Named, compare_kinds, kinds_of
-from hpcdl.torch.optim.culprit import places
+from hpcdl.torch.optim.nonfinite_source import places
 from hpcdl.torch.private import never_traced, run_hooks_around_step, running_steps
 
 if TYPE_CHECKING:

@@ -20,9 +20,9 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.errors import FaultyRankError, MismatchError, in_step
-from hpcdl.torch.exact.among import Among, Everybody, host_vector
 from hpcdl.torch.exact.audit import Hashes, audited_parts, auditors, faulty_ranks
 from hpcdl.torch.exact.device_sums import sums_for
+from hpcdl.torch.exact.members import Among, Everybody, host_vector
 from hpcdl.torch.exact.model_state import DriftError, StateGuard, Summary
 from hpcdl.torch.exact.sums import FixedPointSums, HostSums, host_floats
 from hpcdl.torch.objects import broadcast_parameters

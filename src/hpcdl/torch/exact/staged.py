@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 
 from hpcdl.comm.errors import raise_on_all_ranks
-from hpcdl.torch.exact.among import host_vector
 from hpcdl.torch.exact.gradients import SUMMARY_FIELDS, ExactGradients
+from hpcdl.torch.exact.members import host_vector
 from hpcdl.torch.exact.model_state import Summary
 from hpcdl.torch.exact.replay import Replay
 

@@ -20,7 +20,7 @@ from hpcdl.torch.embeddings import changed_rows
 from hpcdl.torch.private import as_instance, as_plain_tensors, in_backward, leaves_in
 from hpcdl.torch.sharded.block import Block, Entry
 from hpcdl.torch.sharded.drop_in import heap
-from hpcdl.torch.sharded.drop_in.incoming import Incoming, wait_for
+from hpcdl.torch.sharded.drop_in.pending_parameters import Incoming, wait_for
 from hpcdl.torch.sharded.early import EarlyReduction
 
 _NEED_NO_MEAN = {

@@ -2,7 +2,7 @@
 
 Each bucket is a block, a flat buffer that is sharded among the ranks of a rail (block.py); an entry is a parameter with
 its place there. After a step, a block is guarded if its parameters wait for their all-gather on first use
-(drop_in/incoming.py). A large embedding, the table, gets a block to itself (table.py).
+(drop_in/pending_parameters.py). A large embedding, the table, gets a block to itself (embedding.py).
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from hpcdl.torch.ddp.buckets import MIB, Caps, default_caps, group
 from hpcdl.torch.embeddings import embeddings_of
 from hpcdl.torch.private import has_compiled
 from hpcdl.torch.sharded.block import Block, Entry, OverlapComms
-from hpcdl.torch.sharded.drop_in.incoming import Arrival, wait_for_all
+from hpcdl.torch.sharded.drop_in.pending_parameters import Arrival, wait_for_all
 from hpcdl.torch.sharded.early import EarlyReduction
-from hpcdl.torch.sharded.table import ReceivePartial, Table, TableArrival
+from hpcdl.torch.sharded.embedding import ReceivePartial, Table, TableArrival
 from hpcdl.tuning.streaming import streamed_choice
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ PARTS = 24
 MIN_BUCKET_BYTES = 64 << 10
 """A shorter bucket, as of the biases between two large weights, joins the next."""
 MIN_TABLE_FRACTION = 1 / 8
-"""An embedding with this fraction of the parameters is worth the additional calls of table.py."""
+"""An embedding with this fraction of the parameters is worth the additional calls of embedding.py."""
 
 _queues: weakref.WeakValueDictionary[tuple[str, int], CallQueue] = weakref.WeakValueDictionary()
 """By channel and number. Optimisers that live at the same time need communicators of their own."""

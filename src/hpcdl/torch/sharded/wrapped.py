@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 import hpcdl
 from hpcdl.torch.objects import broadcast_optimizer_state
-from hpcdl.torch.optim.light import light
+from hpcdl.torch.optim.fast_import import light
 from hpcdl.torch.private import UNSCALES_IN_STEP, hide_from_schedulers, hooks_of, is_scheduler_wrapper
 
 if TYPE_CHECKING:

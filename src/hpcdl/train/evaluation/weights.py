@@ -17,7 +17,7 @@ from hpcdl.logs import logger
 from hpcdl.torch.checkpoint import CheckpointError, load_content, read_newest
 from hpcdl.torch.checkpoint.kinds import core
 from hpcdl.torch.optim.average import MovingAverage
-from hpcdl.torch.optim.light import light
+from hpcdl.torch.optim.fast_import import light
 from hpcdl.train.config.fields import flag
 from hpcdl.train.export.output import WEIGHTS, plain_name, unwrapped
 

@@ -13,9 +13,9 @@ from torch.optim.optimizer import Optimizer
 
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
 from hpcdl.torch.optim.decay import decay_groups, one_dimensional
+from hpcdl.torch.optim.fast_import import light
 from hpcdl.torch.optim.joint import JointOptimizer
 from hpcdl.torch.optim.lars import LARS
-from hpcdl.torch.optim.light import light
 from hpcdl.train.config.fields import ConfigError
 from hpcdl.train.config.recipe_options import RecipeOptions
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from hpcdl.errors import HpcdlError, RankFailedError
 from hpcdl.survive.survivors import Lost, Survivors
-from hpcdl.torch.exact.among import try_gather
+from hpcdl.torch.exact.members import try_gather
 
 
 class Change(NamedTuple):

@@ -19,13 +19,13 @@ from mpi4py.util import pkl5
 from torch import nn
 
 from hpcdl.comm.waits import waiting
-from hpcdl.diagnostics.ends import wait_until_read
+from hpcdl.diagnostics.job_abort import wait_until_read
 from hpcdl.errors import HpcdlError, RankFailedError
 from hpcdl.logs import logger
 from hpcdl.sgd import Report, Serving
 from hpcdl.sgd.server.first import First, Updates
 from hpcdl.sgd.server.flat import Flat
-from hpcdl.sgd.server.order import Order
+from hpcdl.sgd.server.scheduling import Order
 from hpcdl.sgd.server.session import Session
 from hpcdl.sgd.server.shard import Pieces, States
 from hpcdl.survive.pulse import has_ulfm

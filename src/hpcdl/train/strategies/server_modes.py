@@ -11,7 +11,7 @@ from mpi4py import MPI
 from torch import nn
 
 from hpcdl.sgd import DelayCompensation, staleness_aware
-from hpcdl.sgd.server.order import Order, asynchronous, softsync_group, with_backups
+from hpcdl.sgd.server.scheduling import Order, asynchronous, softsync_group, with_backups
 from hpcdl.train.config import BackupWorkersConfig, ConfigError, ParameterServerConfig, TrainConfig
 from hpcdl.train.strategies.own_steps import has_users_optimizer
 from hpcdl.train.strategies.server import ServedStrategy

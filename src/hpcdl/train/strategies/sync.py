@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from hpcdl.arrays.device import Device
 from hpcdl.torch.learner import Learner
 from hpcdl.torch.optim.average import MovingAverage
-from hpcdl.torch.optim.light import light
+from hpcdl.torch.optim.fast_import import light
 from hpcdl.train.config import ModeConfig, PipelineConfig, SameResultConfig, SyncConfig
 from hpcdl.train.data import Batches, GlobalBatch, MicroBatch, make_batches
 from hpcdl.train.parts import make_parts

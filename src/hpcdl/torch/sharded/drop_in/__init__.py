@@ -5,6 +5,10 @@ None of this is needed to understand how gradients, updates and state are sharde
 - `independence`, `probe` and `copies` step copies of an unknown optimiser, to find out whether it treats each tensor on
   its own. If it does not, `replicated` runs its whole step on every rank.
 - `view` and `access` let a program read and change `optimizer.state` as if every rank had all of it.
-- `incoming` makes any use of a parameter wait until its all-gather has ended.
+- `pending_parameters` makes any use of a parameter wait until its all-gather has ended.
 - `heap` keeps the C library from holding on to the memory that sharding has freed.
 """
+
+from hpcdl.compat.imports import old_names
+
+__getattr__ = old_names(__name__)

@@ -54,7 +54,7 @@ class Overlap:
     """
 
     def __init__(self, group: Any) -> None:
-        from hpcdl.comm.jobs import Jobs  # starts MPI
+        from hpcdl.comm.background_jobs import Jobs  # starts MPI
 
         self.group = group
         self._running: _PendingReduction | None = None

@@ -15,8 +15,8 @@ from hashlib import sha256
 from typing import Any
 
 from .catalogue import SCANS, Algorithm
+from .compose import RankSchedule, Schedule
 from .schedule import Copy, Nodes, Reduce, Round, ScheduleError, Send, Span, Step, blocks
-from .whole import RankSchedule, Schedule
 
 MOST_PROVED = 64
 """Ranks that `proved` plays, in a second at most: 600 would take up to 20 s."""

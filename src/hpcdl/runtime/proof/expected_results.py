@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Algorithm, RankSchedule, Round, Schedule, Span, overlap, play
+from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.collectives.catalogue import SCANS
-from hpcdl.collectives.entry import Writer
 from hpcdl.collectives.order import reordered
 from hpcdl.collectives.radix import RADIX, RadixSchedule
 from hpcdl.runtime.compile.compiler import Code

@@ -21,7 +21,7 @@ from hpcdl.torch.ddp.ahead import MOST_MISSES
 from hpcdl.torch.embeddings import MOST_ROWS, edges_to_leaves, padding
 from hpcdl.torch.private import as_plain_tensors, in_trace, in_transform, outside_modes, will_accumulate
 from hpcdl.torch.sharded.block import Block, Entry, indices_within
-from hpcdl.torch.sharded.drop_in.incoming import Arrival
+from hpcdl.torch.sharded.drop_in.pending_parameters import Arrival
 
 if TYPE_CHECKING:
     from mpi4py import MPI

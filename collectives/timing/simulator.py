@@ -28,12 +28,12 @@ from typing import NamedTuple
 
 from hpcdl.compat.collectives import with_name
 
-from ..play import proved
+from ..compose import Schedule, schedule
 from ..schedule import Function, Reduce, ScheduleError, Send
-from ..whole import Schedule, schedule
+from ..verifier import proved
 from .cost import Link
+from .measured_link import Wire, as_wire
 from .symmetry import even, symmetry
-from .wire import Wire, as_wire
 
 Times = Sequence[float]
 

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.vector import element_of, family, is_on_device
-from hpcdl.collectives.entry import Writer
+from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.agreement import agree, call_and_compare, call_on_all_ranks
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.meeting import Started
+from hpcdl.comm.start_and_wait import Started
 from hpcdl.diagnostics.record import ABOUT, NUMBER, Operation, begin
 from hpcdl.runtime.arguments import Arrays, Bound, bind, bind_later, storage_of
 from hpcdl.runtime.call import rejoin, start_bound, start_failing, steps_of
