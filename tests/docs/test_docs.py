@@ -98,10 +98,13 @@ def test_the_tables_of_the_reference_are_those_of_the_docstrings(tmp_path: Path)
 
 
 def test_every_page_lies_in_a_section_and_is_in_the_index() -> None:
-    linked = set(LINK.findall((DOCS / "index.md").read_text()))
+    text, _, sidebar = (DOCS / "index.md").read_text().partition("```{toctree}")
+    linked = set(LINK.findall(text))
     for page in {*DOCS.rglob("*.md")} - {DOCS / "index.md", *DOCS.glob("decisions/*")}:
         assert page.relative_to(DOCS).parts[0] in ("tutorial", "how-to", "reference", "explanation"), page
         assert str(page.relative_to(DOCS)) in linked, page
+        name = str(page.relative_to(DOCS).with_suffix(""))
+        assert name.startswith("explanation/") or sidebar.split().count(name) == 1, f"one toctree must list {name}"
 
 
 def test_the_page_on_horovod_has_each_name() -> None:
