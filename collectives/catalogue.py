@@ -335,15 +335,15 @@ def names(size: int = 1, collective: str = "allreduce", nodes: Nodes | None = No
         return [*PREFIX]
     if collective in PAIRWISE:
         return [algorithm.name for algorithm in FLAT.values() if algorithm.pairwise]
-    between = [] if nodes is None else _able(len(nodes), collective)
+    between = [] if nodes is None else _supported_names(len(nodes), collective)
     return [
-        *_able(size, collective),
+        *_supported_names(size, collective),
         *HIERARCHICAL,
         *(f"{outer}:{flat}" for outer in HIERARCHICAL for flat in between if FLAT[flat] is not BETWEEN_NODES),
     ]
 
 
-def _able(size: int, collective: str) -> list[str]:
+def _supported_names(size: int, collective: str) -> list[str]:
     """The flat algorithms that serve."""
     return [
         algorithm.name

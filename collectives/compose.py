@@ -39,7 +39,7 @@ from .schedule import (
     edge_owners,
     mirror,
 )
-from .timing.cost import Cost, counted
+from .timing.cost import Cost, cost_of_rounds
 
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "reduce", "broadcast")
 
@@ -187,7 +187,7 @@ class Schedule:
 
 def counts(schedule: Schedule, rank: int) -> Cost:
     """Return the `Cost` of one rank: the messages and elements that it sends, and the elements that it adds."""
-    return counted(schedule.rounds(rank))
+    return cost_of_rounds(schedule.rounds(rank))
 
 
 @with_name

@@ -7,7 +7,7 @@ from inspect import isgenerator
 from numbers import Integral
 
 from .schedule import Copy, Function, Reduce, ReduceScatter, Rounds, ScheduleError, Send, Span, as_round, mirror
-from .timing.cost import Cost, CostOf, counted
+from .timing.cost import Cost, CostOf, cost_of_rounds
 
 STEPS = (Send, Reduce, Copy)
 MOST_ROUNDS = 1_000_000
@@ -20,31 +20,33 @@ def checked(function: Function, name: str) -> ReduceScatter:
     def reduce_scatter(group: Sequence[int], me: int, span: Span) -> Rounds:
         number = 0
 
-        def wrong(what: str) -> ScheduleError:
-            return ScheduleError(f"{name} on {len(group)} ranks: round {number + 1}, rank {group[me]}: {what}")
+        def round_error(description: str) -> ScheduleError:
+            return ScheduleError(f"{name} on {len(group)} ranks: round {number + 1}, rank {group[me]}: {description}")
 
         try:
             rounds = function(group, me, span)
             if not isgenerator(rounds):
-                raise wrong(f"it returns {rounds!r}, but it must be a generator function that yields its rounds")
+                raise round_error(f"it returns {rounds!r}, but it must be a generator function that yields its rounds")
             while True:
                 steps = as_round(next(rounds))
                 for step in steps:
                     if problem := _problem(step, group, me, span):
-                        raise wrong(f"{step}: {problem}")
+                        raise round_error(f"{step}: {problem}")
                 yield steps
                 number += 1
                 if number > MOST_ROUNDS:
-                    raise wrong("it does not end")
+                    raise round_error("it does not end")
         except StopIteration as end:
-            held = end.value
+            result_span = end.value
         except ScheduleError:
             raise
         except Exception as error:  # on one rank alone any other would be a hang on the others
-            raise wrong(f"{type(error).__name__}: {error}") from error
-        if not isinstance(held, Span) or _outside(held, span):
-            raise wrong(f"it returns {held!r}, not a Span: return the reduced part of {span}, or Span(0, 0) for none")
-        return held
+            raise round_error(f"{type(error).__name__}: {error}") from error
+        if not isinstance(result_span, Span) or _outside(result_span, span):
+            raise round_error(
+                f"it returns {result_span!r}, not a Span: return the reduced part of {span}, or Span(0, 0) for none"
+            )
+        return result_span
 
     return reduce_scatter
 
@@ -62,9 +64,11 @@ def _problem(step: object, group: Sequence[int], me: int, span: Span) -> str:
     return ""
 
 
-def _outside(span: Span, whole: Span) -> bool:
+def _outside(span: Span, bounds: Span) -> bool:
     lo, hi = span
-    return not (isinstance(lo, Integral) and isinstance(hi, Integral) and (lo == hi or whole.lo <= lo < hi <= whole.hi))
+    return not (
+        isinstance(lo, Integral) and isinstance(hi, Integral) and (lo == hi or bounds.lo <= lo < hi <= bounds.hi)
+    )
 
 
 def busiest(reduce_scatter: ReduceScatter) -> CostOf:
@@ -72,7 +76,7 @@ def busiest(reduce_scatter: ReduceScatter) -> CostOf:
 
     def cost(size: int, n: float) -> Cost:
         halves = [list(reduce_scatter(range(size), place, Span(0, size))) for place in range(size)]
-        messages, sent, added = map(max, zip(*(counted([*half, *mirror(half)]) for half in halves), strict=True))
+        messages, sent, added = map(max, zip(*(cost_of_rounds([*half, *mirror(half)]) for half in halves), strict=True))
         return Cost(int(messages), sent * n / size, added * n / size)
 
     return cost

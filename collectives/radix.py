@@ -78,11 +78,11 @@ class RadixSchedule(Schedule):
     ordered = True
 
     def program(self, rank: int) -> RankSchedule:
-        """Return the rank's `RankSchedule`: `inward`, `between` and `outward`."""
-        rounds = [self.inward(rank), *self.between(rank)]
+        """Return the rank's `RankSchedule`: `inward`, `inter_node` and `outward`."""
+        rounds = [self.inward(rank), *self.inter_node(rank)]
         reduces, (node, _) = self.collective in REDUCING, self._node(rank)
-        wanted = self.wanted(node) if reduces and rank == node[0] else []
-        finished = Span(wanted[0].lo, wanted[-1].hi) if wanted else Span(0, 0)
+        outputs = self.output_spans(node) if reduces and rank == node[0] else []
+        finished = Span(outputs[0].lo, outputs[-1].hi) if outputs else Span(0, 0)
         rounds, last = [steps for steps in rounds if steps], [steps for steps in [self.outward(rank)] if steps]
         return RankSchedule(rounds, finished, last) if reduces else RankSchedule([], finished, rounds + last)
 
@@ -90,22 +90,22 @@ class RadixSchedule(Schedule):
         """Return the round in which a node's ranks hand their data to its first rank."""
         (first, *others), _ = self._node(rank)
         if rank != first:
-            return tuple(Send(first, span) for span in self.given([rank]))
-        return tuple(self._take(other, span) for other in others for span in self.given([other]))
+            return tuple(Send(first, span) for span in self.input_spans([rank]))
+        return tuple(self._take(other, span) for other in others for span in self.input_spans([other]))
 
-    def between(self, rank: int) -> Iterator[Round]:
+    def inter_node(self, rank: int) -> Iterator[Round]:
         """Yield a round for each of the node's `exchanges`. The last one carries only what its receiver wants."""
         nodes, (node, number) = self._nodes, self._node(rank)
         rounds = exchanges(len(nodes), number) if rank == node[0] else []
         for exchange in rounds:
-            last, known = exchange is rounds[-1], self.given(chain(*nodes[slice(*exchange.part)]))
+            is_last, available = exchange is rounds[-1], self.input_spans(chain(*nodes[slice(*exchange.part)]))
             steps: list[Step] = []
             for target in exchange.targets:
-                spans = common(known, self.wanted(nodes[target])) if last else known
+                spans = common(available, self.output_spans(nodes[target])) if is_last else available
                 steps += [Send(nodes[target][0], span) for span in spans]
             for source, part in exchange.sources:
-                spans = self.given(chain(*nodes[slice(*part)]))
-                spans = common(spans, self.wanted(node)) if last else spans
+                spans = self.input_spans(chain(*nodes[slice(*part)]))
+                spans = common(spans, self.output_spans(node)) if is_last else spans
                 steps += [self._take(nodes[source][0], span) for span in spans]
             yield tuple(steps)
 
@@ -113,25 +113,27 @@ class RadixSchedule(Schedule):
         """Return the round in which a node's first rank hands out the result."""
         (first, *others), _ = self._node(rank)
         if rank != first:
-            return tuple(Copy(first, span) for span in self.wanted([rank]))
-        return tuple(Send(other, span) for other in others for span in self.wanted([other]))
+            return tuple(Copy(first, span) for span in self.output_spans([rank]))
+        return tuple(Send(other, span) for other in others for span in self.output_spans([other]))
 
-    def given(self, ranks: Iterable[int]) -> list[Span]:
+    def input_spans(self, ranks: Iterable[int]) -> list[Span]:
         """Return the elements that these ranks begin with."""
         if self.collective in ("allgather", "gather", "alltoall"):
             return self._shares(ranks)
         return merged([Span(0, self.n)]) if self.collective in REDUCING or self.root in ranks else []
 
-    def wanted(self, ranks: Sequence[int]) -> list[Span]:
+    def output_spans(self, ranks: Sequence[int]) -> list[Span]:
         """Return the elements that these ranks end with."""
         if self.collective in ("reduce_scatter", "scatter"):
             return self._shares(ranks)
         if self.collective == "alltoall":
             row = self.n // self.size
             columns = merged(block(Span(0, row), self.size, self.group.index(rank)) for rank in ranks)
-            return merged(Span(at * row + lo, at * row + hi) for at in range(self.size) for lo, hi in columns)
-        everybody = self.collective not in ("reduce", "gather")
-        return merged([Span(0, self.n)]) if ranks and (everybody or self.root in ranks) else []
+            return merged(
+                Span(source * row + lo, source * row + hi) for source in range(self.size) for lo, hi in columns
+            )
+        is_for_all_ranks = self.collective not in ("reduce", "gather")
+        return merged([Span(0, self.n)]) if ranks and (is_for_all_ranks or self.root in ranks) else []
 
     def _shares(self, ranks: Iterable[int]) -> list[Span]:
         """Neighbours are taken together, as a part may have thousands of ranks."""
@@ -187,11 +189,11 @@ def merged(spans: Iterable[Span]) -> list[Span]:
     return joined
 
 
-def common(ones: Sequence[Span], others: Sequence[Span]) -> list[Span]:
+def common(first: Sequence[Span], second: Sequence[Span]) -> list[Span]:
     """Return the intersection of two lists of `merged` spans."""
-    found, one, other = [], 0, 0
-    while one < len(ones) and other < len(others):
-        if (span := overlap(ones[one], others[other])).size:
-            found.append(span)
-        one, other = (one + 1, other) if ones[one].hi < others[other].hi else (one, other + 1)
-    return found
+    intersection, i, j = [], 0, 0
+    while i < len(first) and j < len(second):
+        if (span := overlap(first[i], second[j])).size:
+            intersection.append(span)
+        i, j = (i + 1, j) if first[i].hi < second[j].hi else (i, j + 1)
+    return intersection

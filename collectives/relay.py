@@ -63,11 +63,11 @@ def route(algorithm: Algorithm, size: int, rank: int, *, to_all: bool) -> list[l
 def _routes(algorithm: Algorithm, size: int, to_all: bool) -> tuple[list[list[list[_Message]]], list[int]]:
     """Return the messages of each rank's rounds, and the target whose parcels follow each element."""
     programs = [program("allreduce", algorithm, range(size), rank, Span(0, size)) for rank in range(size)]
-    targets, everybody = _targets(programs), (1 << size) - 1
-    held = [[1 << rank if not to_all or target == rank else 0 for target in targets] for rank in range(size)]
-    needed = [[1 << target if to_all else everybody * (target == rank) for target in targets] for rank in range(size)]
-    rounds, arrivals = _flood(programs, held)
-    if any(need & ~has for rank in range(size) for need, has in zip(needed[rank], held[rank], strict=True)):
+    targets, all_ranks = _targets(programs), (1 << size) - 1
+    sources = [[1 << rank if not to_all or target == rank else 0 for target in targets] for rank in range(size)]
+    needed = [[1 << target if to_all else all_ranks * (target == rank) for target in targets] for rank in range(size)]
+    rounds, arrivals = _flood(programs, sources)
+    if any(need & ~has for rank in range(size) for need, has in zip(needed[rank], sources[rank], strict=True)):
         raise ScheduleError(f"{algorithm.name} is not an all-reduce of {size} elements on {size} ranks")
     for message in reversed(arrivals):
         for at in message.sources:
@@ -89,20 +89,26 @@ def _targets(programs: Sequence[RankSchedule]) -> list[int]:
 
 
 def _flood(
-    programs: Sequence[RankSchedule], held: list[list[int]]
+    programs: Sequence[RankSchedule], sources: list[list[int]]
 ) -> tuple[list[list[list[_Message]]], list[_Message]]:
     """Play the programs, each message with all that its receiver lacks. Return the rounds, and the order of arrival."""
     under_way = defaultdict[tuple[int, int], deque[_Message]](deque)
     rounds: list[list[list[_Message]]] = [[] for _ in programs]
     arrivals: list[_Message] = []
 
-    def play(rank: int) -> Iterator[bool]:
+    def run_rank(rank: int) -> Iterator[bool]:
         """Yield whether it has come further, whenever it must wait."""
-        mine, moved = held[rank], False
+        local_sources, moved = sources[rank], False
         for steps in (*programs[rank].reducing, *programs[rank].handing):
             rounds[rank].append(messages := [])
             for peer, span in (step for step in steps if isinstance(step, Send) and step.span.size):
-                messages.append(_Message(rank, peer, {at: mine[at] for at in range(*span) if mine[at]}))
+                messages.append(
+                    _Message(
+                        rank,
+                        peer,
+                        {element: local_sources[element] for element in range(*span) if local_sources[element]},
+                    )
+                )
                 under_way[rank, peer].append(messages[-1])
                 moved = True
             for peer, _ in (step for step in steps if not isinstance(step, Send) and step.span.size):
@@ -110,14 +116,14 @@ def _flood(
                     yield moved
                     moved = False
                 message, moved = under_way[peer, rank].popleft(), True
-                for at in message.sources:
-                    message.sources[at] &= ~mine[at]
-                    mine[at] |= message.sources[at]
+                for element in message.sources:
+                    message.sources[element] &= ~local_sources[element]
+                    local_sources[element] |= message.sources[element]
                 messages.append(message)
                 arrivals.append(message)
         yield moved
 
-    players = [play(rank) for rank in range(len(programs))]
+    players = [run_rank(rank) for rank in range(len(programs))]
     while sum(next(player, False) for player in players):
         pass
     return rounds, arrivals

@@ -58,10 +58,10 @@ def play(
         for player in players.values():
             player.rounds = schedule.rounds(player.rank)
     sent: defaultdict[tuple[int, int], deque[tuple[Span, list[Any]]]] = defaultdict(deque)
-    awaited: defaultdict[tuple[int, int], deque[int]] = defaultdict(deque)
+    receives: defaultdict[tuple[int, int], deque[int]] = defaultdict(deque)
 
-    def wrong(player: _Player, step: object, what: str) -> ScheduleError:
-        return ScheduleError(f"{schedule}: round {player.number + 1}, rank {player.rank}, {step}: {what}")
+    def step_error(player: _Player, step: object, description: str) -> ScheduleError:
+        return ScheduleError(f"{schedule}: round {player.number + 1}, rank {player.rank}, {step}: {description}")
 
     def begin_round(player: _Player) -> None:
         player.number += 1
@@ -75,30 +75,30 @@ def play(
         # The last round of an exclusive scan sends the finished sum from scratch, and receives into the result.
         shifts = schedule.collective == "exscan" and player.number == len(player.program.reducing)
         if not shifts and (clash := _clash([step for _, step in active])):
-            raise wrong(player, clash[0], f"{clash[1]} touches what the same round receives in place")
+            raise step_error(player, clash[0], f"{clash[1]} touches what the same round receives in place")
         player.open_steps = len(active)
         for index, step in active:
             if step.peer == player.rank or step.peer not in players:
-                raise wrong(player, step, f"there is no such peer among the ranks {schedule.group}")
+                raise step_error(player, step, f"there is no such peer among the ranks {schedule.group}")
             if step.span.lo < 0 or step.span.hi > schedule.n:
-                raise wrong(player, step, f"the vector has the elements 0 to {schedule.n}")
+                raise step_error(player, step, f"the vector has the elements 0 to {schedule.n}")
             if isinstance(step, Send):
                 pair = player.rank, step.peer
                 sent[pair].append((step.span, player.vector[step.span.lo : step.span.hi]))
             else:
                 pair = step.peer, player.rank
-                awaited[pair].append(index)
-            if sent[pair] and awaited[pair]:
-                meet(*pair)
+                receives[pair].append(index)
+            if sent[pair] and receives[pair]:
+                match_message(*pair)
         if not active:
             ready.append(player)
 
-    def meet(source: int, target: int) -> None:
+    def match_message(source: int, target: int) -> None:
         span, values = sent[source, target].popleft()
-        index = awaited[source, target].popleft()
+        index = receives[source, target].popleft()
         receiver = players[target]
         if receiver.steps[index].span != span:
-            raise wrong(receiver, receiver.steps[index], f"rank {source} sends {span}")
+            raise step_error(receiver, receiver.steps[index], f"rank {source} sends {span}")
         receiver.received[index] = values
         for player in (players[source], receiver):
             player.open_steps -= 1
@@ -116,7 +116,7 @@ def play(
                 try:
                     player.received[first] = [*map(add, player.received[first], player.received[index])]
                 except ValueError as error:
-                    raise wrong(player, step, str(error)) from None
+                    raise step_error(player, step, str(error)) from None
             else:
                 left.append(index)
         return left
@@ -134,7 +134,7 @@ def play(
                 try:
                     theirs = [add(low, high) for low, high in pairs]
                 except ValueError as error:
-                    raise wrong(player, step, str(error)) from None
+                    raise step_error(player, step, str(error)) from None
             player.vector[step.span.lo : step.span.hi] = theirs
 
     ready: deque[_Player] = deque()
@@ -149,7 +149,7 @@ def play(
     for player in players.values():
         if player.number < len(player.rounds):
             step = next(step for step in player.steps if step.span.size)
-            raise wrong(player, step, "the ranks are stuck: no rank matches this step or another of its round")
+            raise step_error(player, step, "the ranks are stuck: no rank matches this step or another of its round")
     return {rank: player.vector for rank, player in players.items()}
 
 

@@ -17,7 +17,7 @@ from mpi4py import MPI
 import hpcdl
 from hpcdl.comm import memory, queues
 from hpcdl.comm.channel import channel
-from hpcdl.comm.peer_info import CARD_BYTES
+from hpcdl.comm.peer_info import PEER_INFO_BYTES
 from hpcdl.kernel import Queue
 from hpcdl.kernel.instructions import ARRIVED, CHECK_TAG, COMPARED, POST_BYTES, POSTS, ROOM
 from hpcdl.runtime.compiled import Compiled
@@ -85,7 +85,7 @@ class Played(MPI.Intracomm):
                 f'{rank} host{node} \n10\n[{rank},"host{node}",1,0,"",["127.0.0.1"]]\n0\n0\n'
                 for rank, node in enumerate(np.repeat(range(len(sizes)), sizes).tolist())
             ],
-            f"S{CARD_BYTES}",
+            f"S{PEER_INFO_BYTES}",
         )
 
     def Idup(self, info: Any = None) -> Any:

@@ -51,23 +51,23 @@ def two_way_ring(group: Sequence[int], me: int, span: Span) -> Rounds:
     return block(span, size, me)
 
 
-def _bisect(group: Sequence[int], me: int, span: Span, leaf: ReduceScatter, most: int) -> Rounds:
+def _bisect(group: Sequence[int], me: int, span: Span, leaf: ReduceScatter, max_leaf_size: int) -> Rounds:
     size, half = len(group), (len(group) + 1) // 2
-    if size <= most:
+    if size <= max_leaf_size:
         for steps in leaf(group, me, Span(0, size)):  # in which element k stands for piece k
             yield tuple(type(step)(step.peer, _piece(span, size, step.span.lo)) for step in steps)
         return _piece(span, size, me)
-    ours, place, others = (group[:half], me, size - half) if me < half else (group[half:], me - half, half)
-    held = yield from _bisect(ours, place, span, leaf, most)
-    places = _places(size, most)
+    subgroup, place, other_size = (group[:half], me, size - half) if me < half else (group[half:], me - half, half)
+    subgroup_piece = yield from _bisect(subgroup, place, span, leaf, max_leaf_size)
+    places = _places(size, max_leaf_size)
     number = places.index(me)
-    mine = _piece(span, size, number)
+    final_piece = _piece(span, size, number)
     peers = {each: group[places[each]] for each in (number - 1, number + 1) if 0 <= each < size}
-    sends = [Send(peer, overlap(held, _piece(span, size, each))) for each, peer in peers.items()]
-    receives = [Reduce(peer, overlap(mine, _piece(span, others, each // 2))) for each, peer in peers.items()]
+    sends = [Send(peer, overlap(subgroup_piece, _piece(span, size, each))) for each, peer in peers.items()]
+    receives = [Reduce(peer, overlap(final_piece, _piece(span, other_size, each // 2))) for each, peer in peers.items()]
     merge: list[Step] = [*sends, *reversed(receives)]
     yield tuple(step for step in merge if step.span.size)
-    return mine
+    return final_piece
 
 
 def _piece(span: Span, parts: int, number: int) -> Span:
@@ -77,16 +77,19 @@ def _piece(span: Span, parts: int, number: int) -> Span:
 
 
 @lru_cache(maxsize=64)
-def _places(size: int, most: int) -> list[int]:
+def _places(size: int, max_leaf_size: int) -> list[int]:
     """Return the place that ends with each piece: even pieces go to the first half, odd ones to the second."""
     places, half = [*range(size)], (size + 1) // 2
-    if size > most:
-        places[::2], places[1::2] = _places(half, most), [half + place for place in _places(size - half, most)]
+    if size > max_leaf_size:
+        places[::2], places[1::2] = (
+            _places(half, max_leaf_size),
+            [half + place for place in _places(size - half, max_leaf_size)],
+        )
     return places
 
 
-def _owners(size: int, span: Span, part: Span, most: int) -> Iterator[tuple[int, Span]]:
-    (lo, last), first, n, places = part, span.lo, span.size, _places(size, most)
+def _owners(size: int, span: Span, part: Span, max_leaf_size: int) -> Iterator[tuple[int, Span]]:
+    (lo, last), first, n, places = part, span.lo, span.size, _places(size, max_leaf_size)
     while lo < last:
         number = ((lo - first + 1) * size - 1) // n
         hi = min(last, first + n * (number + 1) // size)
@@ -105,13 +108,13 @@ def rings_owners(group: Sequence[int], span: Span, part: Span) -> Iterator[tuple
 
 
 @lru_cache(maxsize=1024)
-def _chain(size: int, most: int, leaf: Callable[[int], Stage], *, aligned: bool = True) -> tuple[Stage, ...]:
+def _chain(size: int, max_leaf_size: int, leaf: Callable[[int], Stage], *, aligned: bool = True) -> tuple[Stage, ...]:
     """Return the stages along the chain with the most data. Groups are aligned until one is split unevenly."""
     block = size if aligned else 0
-    if size <= most:
+    if size <= max_leaf_size:
         return (leaf(size)._replace(block=block),) if size > 1 else ()
     small, large = size // 2, (size + 1) // 2
-    halves = [_chain(half, most, leaf, aligned=aligned and small == large) for half in (large, small)]
+    halves = [_chain(half, max_leaf_size, leaf, aligned=aligned and small == large) for half in (large, small)]
     merge = Stage(2, 2 if small == large else 4, 2 * (1 / small - 1 / size), large, large, block)
     return (*max(halves, key=_sent), merge)
 

@@ -54,17 +54,20 @@ def _in_two_steps(
     span: Span,
     nodes: Sequence[Sequence[int]],
     lanes: int,
-    inside: ReduceScatter,
-    between: ReduceScatter,
+    intra_node: ReduceScatter,
+    inter_node: ReduceScatter,
 ) -> Rounds:
-    """`inside` leaves parts of the span with the first `lanes` members of each node, the same part with each k-th."""
+    """Reduce within the nodes, then between them.
+
+    `intra_node` leaves parts of the span with the first `lanes` members of each node, the same part with each k-th.
+    """
     ordered = places_by_node(tuple(group), tuple(map(tuple, nodes)))
     number = next(number for number, places in enumerate(ordered) if me in places)
     member = ordered[number].index(me)
-    held = yield from inside([group[other] for other in ordered[number]], member, span)
+    lane = yield from intra_node([group[other] for other in ordered[number]], member, span)
     if member >= lanes:
-        return held
-    return (yield from between([group[places[member]] for places in ordered], number, held))
+        return lane
+    return (yield from inter_node([group[places[member]] for places in ordered], number, lane))
 
 
 @lru_cache(maxsize=16)
@@ -75,21 +78,21 @@ def places_by_node(group: tuple[int, ...], nodes: Nodes) -> list[list[int]]:
 
 
 def lane_owners(
-    group: Sequence[int], span: Span, part: Span, nodes: Nodes, lanes: int, between: Owners
+    group: Sequence[int], span: Span, part: Span, nodes: Nodes, lanes: int, inter_node_owners: Owners
 ) -> Iterator[tuple[int, Span]]:
     """The `Owners` after `by_node`, or with one lane after `by_master`."""
     ordered = places_by_node(tuple(group), nodes)
-    for lane, within in block_owners(range(lanes), span, part):
-        for number, piece in between(range(len(nodes)), block(span, lanes, lane), within):
+    for lane, lane_part in block_owners(range(lanes), span, part):
+        for number, piece in inter_node_owners(range(len(nodes)), block(span, lanes, lane), lane_part):
             yield ordered[number][lane], piece
 
 
-def by_node_cost(sizes: Sequence[int], n: float, between: CostOf) -> tuple[Cost, Cost]:
+def by_node_cost(sizes: Sequence[int], n: float, inter_node_cost: CostOf) -> tuple[Cost, Cost]:
     """An all-reduce's, inside the largest node and between the nodes, where each rank moves its lane alone."""
     lanes = min(sizes)
-    return direct_cost(max(sizes), n, lanes), between(len(sizes), n / lanes)
+    return direct_cost(max(sizes), n, lanes), inter_node_cost(len(sizes), n / lanes)
 
 
-def by_master_cost(sizes: Sequence[int], n: float, between: CostOf) -> tuple[Cost, Cost]:
+def by_master_cost(sizes: Sequence[int], n: float, inter_node_cost: CostOf) -> tuple[Cost, Cost]:
     """An all-reduce's, inside the largest node and between the masters."""
-    return tree_cost(max(sizes), n), between(len(sizes), n)
+    return tree_cost(max(sizes), n), inter_node_cost(len(sizes), n)

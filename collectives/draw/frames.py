@@ -56,12 +56,12 @@ class Drawing:
         """How many ranks are counted in a block that is complete."""
         return 1 if self.schedule.collective in ("allgather", "broadcast") else self.schedule.size
 
-    def is_complete(self, rank: int, held: Held | None) -> bool:
+    def is_complete(self, rank: int, partial_sum: Held | None) -> bool:
         """Return whether a rank holds all that it needs of a block."""
-        if held is None or self.schedule.collective not in SCANS:
-            return held is not None and len(held.ranks) == self.needed
+        if partial_sum is None or self.schedule.collective not in SCANS:
+            return partial_sum is not None and len(partial_sum.ranks) == self.needed
         terms = rank + (self.schedule.collective == "scan")
-        return not terms or held.ranks == {*range(terms)}
+        return not terms or partial_sum.ranks == {*range(terms)}
 
     def named(self, span: Span) -> str:
         """The blocks of a span: C, or C-E."""
@@ -131,31 +131,33 @@ def in_rounds(schedule: Schedule) -> list[list[Message]]:
     that it exchanges messages with have come to theirs. ScheduleError if there is no such order.
     """
     proved(schedule.algorithm, schedule.size, schedule.collective)
-    theirs = {rank: _meetings(schedule, rank) for rank in schedule.group}
-    numbers = _matched(theirs)
-    here = dict.fromkeys(schedule.group, 0)
+    rounds_by_rank = {rank: _meetings(schedule, rank) for rank in schedule.group}
+    peer_rounds = _peer_rounds(rounds_by_rank)
+    next_round = dict.fromkeys(schedule.group, 0)
     rounds: list[list[Message]] = []
-    while going := {rank for rank in schedule.group if here[rank] < len(theirs[rank])}:
-        meeting = going
+    while unfinished := {rank for rank in schedule.group if next_round[rank] < len(rounds_by_rank[rank])}:
+        ready = unfinished
         while absent := {
             rank
-            for rank in meeting
-            if any(peer not in meeting or here[peer] != number for peer, number in numbers[rank][here[rank]])
+            for rank in ready
+            if any(
+                peer not in ready or next_round[peer] != number for peer, number in peer_rounds[rank][next_round[rank]]
+            )
         }:
-            meeting = meeting - absent
-        if not meeting:
-            raise ScheduleError(f"{schedule}: the ranks {sorted(going)} have no round in common")
+            ready = ready - absent
+        if not ready:
+            raise ScheduleError(f"{schedule}: the ranks {sorted(unfinished)} have no round in common")
         rounds.append(
             [
                 Message(step.peer, rank, step.span, isinstance(step, Reduce))
                 for rank in schedule.group
-                if rank in meeting
-                for step in theirs[rank][here[rank]]
+                if rank in ready
+                for step in rounds_by_rank[rank][next_round[rank]]
                 if not isinstance(step, Send)
             ]
         )
-        for rank in meeting:
-            here[rank] += 1
+        for rank in ready:
+            next_round[rank] += 1
     return rounds
 
 
@@ -165,16 +167,18 @@ def _meetings(schedule: Schedule, rank: int) -> list[Round]:
     return [steps for steps in rounds if steps]
 
 
-def _matched(theirs: dict[int, list[Round]]) -> dict[int, list[set[tuple[int, int]]]]:
+def _peer_rounds(rounds_by_rank: dict[int, list[Round]]) -> dict[int, list[set[tuple[int, int]]]]:
     """For each rank's every round: its peers, and the number of the round in which each is at the other end."""
     sent: defaultdict[tuple[int, int], deque[int]] = defaultdict(deque)
-    for rank, rounds in theirs.items():
+    for rank, rounds in rounds_by_rank.items():
         for number, steps in enumerate(rounds):
             for step in steps:
                 if isinstance(step, Send):
                     sent[rank, step.peer].append(number)
-    peers: dict[int, list[set[tuple[int, int]]]] = {rank: [set() for _ in rounds] for rank, rounds in theirs.items()}
-    for rank, rounds in theirs.items():
+    peers: dict[int, list[set[tuple[int, int]]]] = {
+        rank: [set() for _ in rounds] for rank, rounds in rounds_by_rank.items()
+    }
+    for rank, rounds in rounds_by_rank.items():
         for number, steps in enumerate(rounds):
             for step in steps:
                 if not isinstance(step, Send):

@@ -17,7 +17,7 @@ from .frames import divisible, edges, evenly, in_rounds
 
 NODES = (2, 4, 8)
 """The ranks on a node that by_node and by_master are shown with; the last node has what is left."""
-BETWEEN = ("by_node", "by_node:binary_blocks", "by_master")
+HIERARCHICAL = ("by_node", "by_node:binary_blocks", "by_master")
 
 
 @dataclass(frozen=True)
@@ -34,39 +34,39 @@ class Family:
     """The schedules one after the other, as `packed_schedule` has them, deflated, in base64."""
 
 
-def page_data(asked: Schedule, most: int) -> dict[str, object]:
-    """What the page is given: all algorithms on up to `most` ranks, and what was asked for if it is none of these.
+def page_data(requested: Schedule, max_ranks: int) -> dict[str, object]:
+    """What the page is given: all algorithms on up to `max_ranks` ranks, and what was asked for if it is none of these.
 
     For the collective and, as far as there are so many ranks, the root asked for.
     """
-    families = list(_families(asked, most))
-    start = next((number for number, family in enumerate(families) if _is(family, asked)), None)
+    families = list(_families(requested, max_ranks))
+    start = next((number for number, family in enumerate(families) if _is_in_family(family, requested)), None)
     if start is None:
-        nodes = "+".join(str(len(node)) for node in asked.nodes or ())
-        note = ", ".join(filter(None, [nodes and f"nodes of {nodes}", f"{asked.n} elements"]))
-        families.insert(0, Family(asked.algorithm.name, note, 0, [asked.size], _deflated([asked])))
+        nodes = "+".join(str(len(node)) for node in requested.nodes or ())
+        note = ", ".join(filter(None, [nodes and f"nodes of {nodes}", f"{requested.n} elements"]))
+        families.insert(0, Family(requested.algorithm.name, note, 0, [requested.size], _deflated([requested])))
         start = 0
     return {
-        "collective": asked.collective,
-        "root": asked.root,
-        "start": {"family": start, "ranks": asked.size},
+        "collective": requested.collective,
+        "root": requested.root,
+        "start": {"family": start, "ranks": requested.size},
         "families": [asdict(family) for family in families],
     }
 
 
-def _families(asked: Schedule, most: int) -> Iterator[Family]:
-    flat = [name for name, algorithm in FLAT.items() if asked.collective == "allreduce" or not algorithm.whole]
-    for name, node in [*((name, 0) for name in flat), *((name, node) for name in BETWEEN for node in NODES)]:
+def _families(requested: Schedule, max_ranks: int) -> Iterator[Family]:
+    flat = [name for name, algorithm in FLAT.items() if requested.collective == "allreduce" or not algorithm.whole]
+    for name, node in [*((name, 0) for name in flat), *((name, node) for name in HIERARCHICAL for node in NODES)]:
         any_size = find(name).any_size
-        sizes = [size for size in range(1, most + 1) if size > node and (any_size or not size & (size - 1))]
+        sizes = [size for size in range(1, max_ranks + 1) if size > node and (any_size or not size & (size - 1))]
         note = f"{node} ranks a node" if node else ""
-        packed = _deflated([_shown(name, size, node, asked) for size in sizes])
+        packed = _deflated([_example_schedule(name, size, node, requested) for size in sizes])
         yield Family(find(name).name, note, node, sizes, packed)
 
 
-def _shown(name: str, size: int, node: int, asked: Schedule) -> Schedule:
-    nodes, root = _filled(size, node), min(asked.root, size - 1)
-    return schedule(name, size, divisible(size, nodes), nodes=nodes, collective=asked.collective, root=root)
+def _example_schedule(name: str, size: int, node: int, requested: Schedule) -> Schedule:
+    nodes, root = _filled(size, node), min(requested.root, size - 1)
+    return schedule(name, size, divisible(size, nodes), nodes=nodes, collective=requested.collective, root=root)
 
 
 def _filled(size: int, node: int) -> list[int] | None:
@@ -74,14 +74,15 @@ def _filled(size: int, node: int) -> list[int] | None:
     return [*[node] * (size // node), *([size % node] if size % node else [])] if node else None
 
 
-def _is(family: Family, asked: Schedule) -> bool:
+def _is_in_family(family: Family, requested: Schedule) -> bool:
     """Is what was asked for one of the family's?"""
-    nodes = None if asked.nodes is None else [len(node) for node in asked.nodes]
+    nodes = None if requested.nodes is None else [len(node) for node in requested.nodes]
     return (
-        family.name == asked.algorithm.name
-        and asked.size in family.sizes
-        and nodes == _filled(asked.size, family.node)
-        and asked == evenly(family.name, asked.size, nodes=nodes, collective=asked.collective, root=asked.root)
+        family.name == requested.algorithm.name
+        and requested.size in family.sizes
+        and nodes == _filled(requested.size, family.node)
+        and requested
+        == evenly(family.name, requested.size, nodes=nodes, collective=requested.collective, root=requested.root)
     )
 
 

@@ -14,7 +14,7 @@ COMPLETE, EMPTY, INK = "#56b4e9", "#eeece6", "#1a1a1a"
 ADDS, COPIES = "#c04a00", "#00568f"
 """Blue against orange and yellow, which all kinds of colour-blindness leave apart (Okabe and Ito, "Color Universal
 Design", 2008); these two darkened, for thin lines on white."""
-FEW, MANY = "#f3d76c", "#f2bd4a"
+LIGHTEST, DARKEST = "#f3d76c", "#f2bd4a"
 
 MOST_SUMS = 8
 """Up to so many ranks a cell has the bracketing in it; beyond it tells how many are counted."""
@@ -45,7 +45,7 @@ class _Layout:
     drawing: Drawing
     width: float
     """Of a rank's box."""
-    between: float
+    spacing: float
     height: float
     """Of a block."""
     gap: float
@@ -57,12 +57,12 @@ class _Layout:
         return self.height * max(1, len(self.drawing.blocks))
 
     @property
-    def right(self) -> float:
-        return max(NARROWEST, MARGIN + LABELS + self.drawing.schedule.size * (self.width + self.between))
+    def total_width(self) -> float:
+        return max(NARROWEST, MARGIN + LABELS + self.drawing.schedule.size * (self.width + self.spacing))
 
     def left(self, rank: int) -> float:
         place = self.drawing.schedule.group.index(rank)
-        return MARGIN + LABELS + place * (self.width + self.between)
+        return MARGIN + LABELS + place * (self.width + self.spacing)
 
     def row(self, number: int) -> float:
         return self.top + number * (self.strip + self.gap)
@@ -81,17 +81,17 @@ def svg(drawing: Drawing) -> str:
         )
     layout = _layout(drawing)
     caption = _caption(drawing)
-    lines = textwrap.wrap(caption, int((layout.right - 2 * MARGIN) / 6.2))
+    lines = textwrap.wrap(caption, int((layout.total_width - 2 * MARGIN) / 6.2))
     bottom = layout.row(len(drawing.held) - 1) + layout.strip + 30
     height = bottom + 28 + 16 * len(lines) + MARGIN / 2
     parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" role="img" aria-labelledby="title desc" width="{layout.right:g}" '
-        f'height="{height:g}" viewBox="0 0 {layout.right:g} {height:g}">',
+        f'<svg xmlns="http://www.w3.org/2000/svg" role="img" aria-labelledby="title desc" '
+        f'width="{layout.total_width:g}" height="{height:g}" viewBox="0 0 {layout.total_width:g} {height:g}">',
         f'<title id="title">{escape(drawing.title)}</title>',
         f'<desc id="desc">{escape(drawing.summary)}. {escape(caption)}</desc>',
         f"<style>{STYLE}</style>",
         f"<defs>{_head('adds', ADDS)}{_head('copies', COPIES)}</defs>",
-        f'<rect width="{layout.right:g}" height="{height:g}" fill="#ffffff"/>',
+        f'<rect width="{layout.total_width:g}" height="{height:g}" fill="#ffffff"/>',
         _text("title", MARGIN, 34, drawing.title),
         _text("", MARGIN, 54, f"{drawing.summary}."),
     ]
@@ -111,23 +111,23 @@ def _layout(drawing: Drawing) -> _Layout:
     size, blocks = drawing.schedule.size, len(drawing.blocks)
     height = 17 if blocks <= MOST_NAMED else max(4, 320 // blocks)
     if size > MOST_SUMS:
-        return _Layout(drawing, width=40, between=10, height=height, gap=80, top=104)
+        return _Layout(drawing, width=40, spacing=10, height=height, gap=80, top=104)
     longest = max(
-        (len(_said(drawing, one)) for held in drawing.held for row in held.values() for one in row), default=1
+        (len(_cell_text(drawing, one)) for held in drawing.held for row in held.values() for one in row), default=1
     )
     # An arrow's label needs room beside the next one.
     ends = [Counter(one[side] for one in messages) for messages in drawing.rounds for side in (0, 1)]
     ports = max((max(end.values()) for end in ends), default=1)
     return _Layout(
-        drawing, max(46, longest * LETTER + 12, 32 * (ports + 1)), between=18, height=height, gap=62, top=104
+        drawing, max(46, longest * LETTER + 12, 32 * (ports + 1)), spacing=18, height=height, gap=62, top=104
     )
 
 
-def _said(drawing: Drawing, held: Held | None) -> str:
+def _cell_text(drawing: Drawing, partial_sum: Held | None) -> str:
     """What a cell says."""
-    if held is None:
+    if partial_sum is None:
         return ""
-    return held.sum if drawing.schedule.size <= MOST_SUMS else str(len(held.ranks))
+    return partial_sum.sum if drawing.schedule.size <= MOST_SUMS else str(len(partial_sum.ranks))
 
 
 def _caption(drawing: Drawing) -> str:
@@ -169,24 +169,24 @@ def _strip(layout: _Layout, number: int) -> list[str]:
     return list(filter(None, parts))
 
 
-def _cell(layout: _Layout, left: float, top: float, rank: int, held: Held | None, changed: bool) -> list[str]:
-    if held is None:
+def _cell(layout: _Layout, left: float, top: float, rank: int, partial_sum: Held | None, changed: bool) -> list[str]:
+    if partial_sum is None:
         return []
-    counted, needed = len(held.ranks), layout.drawing.needed
-    bar, fill = layout.width * counted / needed, colour(min(counted, needed - 1), needed)
-    fill = COMPLETE if layout.drawing.is_complete(rank, held) else fill
+    term_count, complete_count = len(partial_sum.ranks), layout.drawing.needed
+    bar, fill = layout.width * term_count / complete_count, colour(min(term_count, complete_count - 1), complete_count)
+    fill = COMPLETE if layout.drawing.is_complete(rank, partial_sum) else fill
     parts = [f'<rect x="{left:.1f}" y="{top:.1f}" width="{bar:.1f}" height="{layout.height:g}" fill="{fill}"/>']
     if len(layout.drawing.blocks) <= MOST_NAMED:
         middle, base = left + layout.width / 2, top + layout.height / 2 + 4
-        parts.append(_text("held new" if changed else "held", middle, base, _said(layout.drawing, held)))
+        parts.append(_text("held new" if changed else "held", middle, base, _cell_text(layout.drawing, partial_sum)))
     return parts
 
 
-def colour(counted: int, needed: int) -> str:
+def colour(term_count: int, complete_count: int) -> str:
     """Of a block that counts so many ranks: from yellow to orange, while it lacks some that it needs."""
-    share = (counted - 1) / max(1, needed - 2)
-    pairs = [(int(FEW[at : at + 2], 16), int(MANY[at : at + 2], 16)) for at in (1, 3, 5)]
-    return "#" + "".join(f"{round(few + share * (many - few)):02x}" for few, many in pairs)
+    share = (term_count - 1) / max(1, complete_count - 2)
+    pairs = [(int(LIGHTEST[offset : offset + 2], 16), int(DARKEST[offset : offset + 2], 16)) for offset in (1, 3, 5)]
+    return "#" + "".join(f"{round(light + share * (dark - light)):02x}" for light, dark in pairs)
 
 
 def _arrows(layout: _Layout, number: int, messages: list[Message]) -> list[str]:
@@ -232,7 +232,7 @@ def _legend(top: float) -> list[str]:
         parts.append(f'<path class="arrow {kind}" d="M{left:g} {top:g} h34" marker-end="url(#{kind})"/>')
         parts.append(_text("", left + 46, top + 4, says))
         left += 62 + 6.6 * len(says)
-    for fill, says in ((MANY, "some ranks are counted"), (COMPLETE, "complete")):
+    for fill, says in ((DARKEST, "some ranks are counted"), (COMPLETE, "complete")):
         parts.append(f'<rect x="{left:g}" y="{top - 7:g}" width="18" height="14" fill="{fill}"/>')
         parts.append(_text("", left + 25, top + 4, says))
         left += 42 + 6.6 * len(says)

@@ -63,12 +63,12 @@ def _round(drawing: Drawing, number: int, tables: bool, width: int) -> str:
     return "\n".join([*lines, _table([block_name(number) for number in range(len(drawing.blocks))], columns, width)])
 
 
-def _cell(drawing: Drawing, held: Held | None, before: Held | None) -> str:
-    if held is None:
+def _cell(drawing: Drawing, partial_sum: Held | None, previous: Held | None) -> str:
+    if partial_sum is None:
         return "-"
-    names = "".join(map(str, sorted(held.ranks))) if _digits(drawing) else str(len(held.ranks))
-    everybody = len(held.ranks) == drawing.needed > 1 and drawing.schedule.collective not in SCANS
-    return ("all" if everybody else names) + "*" * (held != before)
+    names = "".join(map(str, sorted(partial_sum.ranks))) if _digits(drawing) else str(len(partial_sum.ranks))
+    has_all_ranks = len(partial_sum.ranks) == drawing.needed > 1 and drawing.schedule.collective not in SCANS
+    return ("all" if has_all_ranks else names) + "*" * (partial_sum != previous)
 
 
 def _sums(drawing: Drawing) -> list[str]:

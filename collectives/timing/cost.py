@@ -60,7 +60,7 @@ def seconds(cost: Cost, link: Link) -> float:
     return cost.messages * link.alpha + cost.sent * link.beta + cost.added * link.gamma
 
 
-def counted(rounds: Iterable[Round]) -> Cost:
+def cost_of_rounds(rounds: Iterable[Round]) -> Cost:
     """What is sent (messages, elements) and added (elements) in one rank's rounds."""
     steps = [step for steps in rounds for step in steps if step.span.size]
     sent = [step.span.size for step in steps if isinstance(step, Send)]

@@ -111,64 +111,66 @@ class Clock:
         ends = self._ends(nbytes, inside, between)
         return {rank: ends[place % len(ends)] for place, rank in enumerate(self.schedule.group)}
 
-    def _ends(self, nbytes: float, inside: Link | Wire, between: Link | Wire | None) -> list[float]:
+    def _ends(self, nbytes: float, intra_node: Link | Wire, inter_node: Link | Wire | None) -> list[float]:
         """When each of the ranks that are played finishes."""
-        times = self._durations(nbytes, as_wire(inside), as_wire(between or inside))
-        ends, _ = self._play(*times, dict(self.trouble.late))
+        times = self._durations(nbytes, as_wire(intra_node), as_wire(inter_node or intra_node))
+        ends, _ = self._simulate(*times, dict(self.trouble.late))
         return ends
 
     @cached_property
     def _crowds(self) -> list[int]:
         """How many messages are under way at the time of each, if all take the same time."""
         every = [1] * len(self._messages)
-        _, begins = self._play(every, [0] * len(every), every, lambda kind, elements: 0, {})
+        _, begins = self._simulate(every, [0] * len(every), every, lambda kind, elements: 0, {})
         together = Counter(begins)
         return [together[begin] * self.schedule.size // len(self._rounds) for begin in begins]
 
-    def _play(
+    def _simulate(
         self,
         latencies: Times,
         transfers: Times,
-        held: Times,
+        port_holds: Times,
         adding: Callable[[int, int], float],
         late: Mapping[int, float],
     ) -> tuple[list[float], list[float]]:
         """When each rank finishes, and when each message begins."""
         kinds = len(self._rounds)
         group, nodes = self.schedule.group, len(self.schedule.nodes or ())
-        out: list[float] = [late.get(group[kind], 0) for kind in range(kinds)]
-        into, there, at = list(out), list(out), [-1] * kinds
+        sender_free: list[float] = [late.get(group[kind], 0) for kind in range(kinds)]
+        receiver_free, last_arrival, round_index = list(sender_free), list(sender_free), [-1] * kinds
         leaving: list[float] = [0] * nodes
         entering: list[float] = [0] * nodes
         messages, rounds = self._messages, self._rounds
         begins: list[float] = [0] * len(messages)
-        sent, received, met = [0] * kinds, [0] * kinds, bytearray(len(messages))
+        sent, received, posted_ends = [0] * kinds, [0] * kinds, bytearray(len(messages))
         ready: list[tuple[float, tuple[int, int, int], int]] = []
 
-        def meet(number: int) -> None:
-            met[number] += 1
-            if met[number] == 2:
+        def post(number: int) -> None:
+            posted_ends[number] += 1
+            if posted_ends[number] == 2:
                 message = messages[number]
-                heappush(ready, (max(out[message.source], into[message.target]), message.order, number))
+                heappush(
+                    ready, (max(sender_free[message.source], receiver_free[message.target]), message.order, number)
+                )
 
         def begin_round(kind: int) -> None:
-            at[kind] += 1
+            round_index[kind] += 1
             sent[kind] = received[kind] = 0
-            if at[kind] < len(rounds[kind]):
-                mine = rounds[kind][at[kind]]
-                if mine.sends:
-                    meet(mine.sends[0])
-                if mine.receives:
-                    meet(mine.receives[0])
+            if round_index[kind] < len(rounds[kind]):
+                current = rounds[kind][round_index[kind]]
+                if current.sends:
+                    post(current.sends[0])
+                if current.receives:
+                    post(current.receives[0])
 
         def go_on(kind: int, done: list[int], served: list[int]) -> None:
             done[kind] += 1
-            mine = rounds[kind][at[kind]]
+            current = rounds[kind][round_index[kind]]
             if done[kind] < len(served):
-                meet(served[done[kind]])
-            elif sent[kind] == len(mine.sends) and received[kind] == len(mine.receives):
-                ended = max(out[kind], into[kind], there[kind])
-                out[kind] = into[kind] = ended + adding(kind, mine.added)
+                post(served[done[kind]])
+            elif sent[kind] == len(current.sends) and received[kind] == len(current.receives):
+                ended = max(sender_free[kind], receiver_free[kind], last_arrival[kind])
+                sender_free[kind] = receiver_free[kind] = ended + adding(kind, current.added)
                 begin_round(kind)
 
         for kind in range(kinds):
@@ -182,35 +184,39 @@ class Clock:
                 begin = max(begin, leaving[left], entering[entered])
                 leaving[left] = entering[entered] = begin + transfer
             begins[number] = begin
-            out[source] = into[target] = begin + held[number] + transfer
-            there[target] = max(there[target], begin + latencies[number] + transfer)
-            go_on(source, sent, rounds[source][at[source]].sends)
-            go_on(target, received, rounds[target][at[target]].receives)
+            sender_free[source] = receiver_free[target] = begin + port_holds[number] + transfer
+            last_arrival[target] = max(last_arrival[target], begin + latencies[number] + transfer)
+            go_on(source, sent, rounds[source][round_index[source]].sends)
+            go_on(target, received, rounds[target][round_index[target]].receives)
         for kind in range(kinds):
-            if at[kind] < len(rounds[kind]):
-                raise ScheduleError(f"{self.schedule}: rank {group[kind]} is stuck in its round {at[kind] + 1}")
-        return [max(times) for times in zip(out, into, there, strict=True)], begins
+            if round_index[kind] < len(rounds[kind]):
+                raise ScheduleError(
+                    f"{self.schedule}: rank {group[kind]} is stuck in its round {round_index[kind] + 1}"
+                )
+        return [max(times) for times in zip(sender_free, receiver_free, last_arrival, strict=True)], begins
 
     def _durations(
-        self, nbytes: float, inside: Wire, between: Wire
+        self, nbytes: float, intra_node: Wire, inter_node: Wire
     ) -> tuple[list[float], list[float], list[float], Callable[[int, int], float]]:
         """Each message's latency, transfer and hold on its ports; and what a kind of ranks takes to add elements."""
-        each = nbytes / max(1, self.schedule.n)
-        latencies, transfers, held = [], [], []
-        crowds = self._crowds if (inside.alone, between.alone) != (1, 1) else [1] * len(self._messages)
+        element_bytes = nbytes / max(1, self.schedule.n)
+        latencies, transfers, port_holds = [], [], []
+        crowds = self._crowds if (intra_node.alone, inter_node.alone) != (1, 1) else [1] * len(self._messages)
         for message, crowd in zip(self._messages, crowds, strict=True):
-            wire = inside if message.across is None else between
-            alpha, beta, _ = wire.at(message.elements * each)
+            wire = intra_node if message.across is None else inter_node
+            alpha, beta, _ = wire.at(message.elements * element_bytes)
             latencies.append(alpha * wire.crowded(crowd) * (1 + message.delay) * message.factor)
-            transfers.append(message.elements * each * beta * message.factor)
-            held.append(latencies[-1] * wire.held)
+            transfers.append(message.elements * element_bytes * beta * message.factor)
+            port_holds.append(latencies[-1] * wire.held)
         slow = dict(self.trouble.slow)
         factors = [slow.get(self.schedule.group[kind], 1) for kind in range(len(self._rounds))]
         return (
             latencies,
             transfers,
-            held,
-            lambda kind, elements: elements * each * inside.at(elements * each).gamma * factors[kind],
+            port_holds,
+            lambda kind, elements: (
+                elements * element_bytes * intra_node.at(elements * element_bytes).gamma * factors[kind]
+            ),
         )
 
     def _check(self) -> None:

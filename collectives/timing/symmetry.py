@@ -16,7 +16,7 @@ class Symmetry(NamedTuple):
 
     each: int
     """Ranks 0 to each - 1 stand for all others."""
-    apart: Callable[[int, int], int]
+    distance: Callable[[int, int], int]
     """The distance from one node to another, which the permutations preserve."""
 
 

@@ -177,7 +177,7 @@ def topology(text: str) -> Topology:
     return kind(**values)
 
 
-def _number(what: str, text: str) -> int:
+def _number(label: str, text: str) -> int:
     if not re.fullmatch(r"[0-9]{1,7}", text) or not 1 <= int(text) <= MAX_PARAMETER:
-        raise ValueError(f"{what} must be an integer from 1 to {MAX_PARAMETER}, got {text!r}")
+        raise ValueError(f"{label} must be an integer from 1 to {MAX_PARAMETER}, got {text!r}")
     return int(text)

@@ -432,7 +432,7 @@ def test_without_the_gil_the_remedy_is_the_gil(monkeypatch):
     from hpcdl import kernel
 
     monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
-    monkeypatch.setattr(kernel, "_why", kernel._load()[1])
+    monkeypatch.setattr(kernel, "_fallback_reason", kernel._load()[1])
     monkeypatch.setattr(kernel, "NATIVE", False)
     (finding,) = node.about_kernel()
     assert "PYTHON_GIL=1" in finding.do and "compiler" not in finding.do

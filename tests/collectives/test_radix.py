@@ -41,8 +41,8 @@ def test_only_the_order_of_the_ranks_gives_all_the_same_bits():
 
 def test_the_proof_notices_a_piece_that_goes_to_another_rank():
     class Shifted(RadixSchedule):
-        def wanted(self, ranks):
-            return super().wanted([(rank + 1) % self.size for rank in ranks])
+        def output_spans(self, ranks):
+            return super().output_spans([(rank + 1) % self.size for rank in ranks])
 
     for collective in ("alltoall", "scatter", "gather"):
         with pytest.raises(ScheduleError, match="lacks the ranks"):
@@ -73,12 +73,12 @@ def test_what_counts_as_short_fits_the_messages_and_the_slots(collective):
         assert pieces
         longest = replace(paper, n=pieces * unit)
         for first, *others in paper.nodes:
-            for steps in longest.between(first):
+            for steps in longest.inter_node(first):
                 lengths = Counter()
                 for step in steps:
                     lengths[step.peer, isinstance(step, Send)] += step.span.size
                 assert max(lengths.values(), default=0) <= room_bytes(count)
-            for spans in (longest.wanted(others), *(longest.given([other]) for other in others)):
+            for spans in (longest.output_spans(others), *(longest.input_spans([other]) for other in others)):
                 assert sum(span.size for span in spans) <= slot_bytes(count)
 
 

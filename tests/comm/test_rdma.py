@@ -80,7 +80,7 @@ def test_the_doctor_sends_fast_networks_without_a_table_to_tune(device, monkeypa
     assert "tuning" not in findings(2, 1) and "hpcdl tune" in findings(2, 20)["tuning"].command
     with device.open():
         assert findings(2, None)["tuning"].level == NOTE
-        monkeypatch.setattr("hpcdl.tuning.table.known", object)
+        monkeypatch.setattr("hpcdl.tuning.table.current_table", object)
         assert "tuning" not in findings(2, None)
 
 

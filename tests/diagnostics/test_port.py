@@ -12,7 +12,7 @@ from limits import HANG_S
 
 from hpcdl.diagnostics import client, server, watch
 from hpcdl.diagnostics.addresses import spans_nodes
-from hpcdl.diagnostics.watch import Counted, Watch
+from hpcdl.diagnostics.watch import ChannelCounts, Watch
 
 INTERFACE = "127.0.0.2"
 """Stands for the address of a network interface."""
@@ -33,9 +33,9 @@ def listening(own):
 
 
 def introduce(*watches):
-    peers = [watch.parse(each.card()) for each in watches]
+    peers = [watch.parse(each.new_peer_info()) for each in watches]
     for each in watches:
-        channel = Counted()
+        channel = ChannelCounts()
         channel.key, channel.rank, channel.peers = "0.1", each.rank, peers
         each.follow(channel)
     return peers
@@ -45,14 +45,14 @@ def test_a_job_on_one_node_listens_on_loopback_only(watches):
     first, second = watches(0), watches(1)
     peers = introduce(first, second)
     assert listening(first) == listening(second) == {"127.0.0.1"}
-    assert second.client.ask(peers[0], "time") == {"from": 0}
+    assert second.client.query(peers[0], "time") == {"from": 0}
 
 
 def test_a_job_on_several_nodes_listens_on_its_interface_only(watches, monkeypatch):
     monkeypatch.setenv("OMPI_COMM_WORLD_LOCAL_SIZE", "2")
     first, second = watches(0, 4), watches(1, 4)
     assert listening(first) == {INTERFACE}
-    assert second.client.ask(introduce(first, second)[0], "time") == {"from": 0}
+    assert second.client.query(introduce(first, second)[0], "time") == {"from": 0}
 
 
 def test_another_host_that_the_launcher_did_not_announce_is_served_too(watches):
@@ -60,7 +60,7 @@ def test_another_host_that_the_launcher_did_not_announce_is_served_too(watches):
     second.host = "container"
     second.client.host = (second.host, *second.addresses)
     peers = introduce(first, second)
-    assert second.client.ask(peers[0], "time") == {"from": 0}
+    assert second.client.query(peers[0], "time") == {"from": 0}
     assert second.client._address == {client.host_of(peers[0]): INTERFACE}
 
 
@@ -107,7 +107,7 @@ def test_strangers_get_few_descriptors_and_no_thread(watches, monkeypatch, sent)
     with ExitStack() as stack:
         for _ in range(count):
             stack.enter_context(socket.create_connection(("127.0.0.1", peer.port), HANG_S)).sendall(sent)
-        assert own.client.ask(peer, "time") == {"from": 0}  # which was queued after them
+        assert own.client.query(peer, "time") == {"from": 0}  # which was queued after them
         assert len(os.listdir("/proc/self/fd")) - descriptors - count <= server.MOST_STRANGERS + 1
         assert threading.active_count() <= threads + 1
 
@@ -146,7 +146,7 @@ def test_no_thread_is_still_starting_when_the_watchdog_has_left(watches, monkeyp
         started.append(thread)
 
     monkeypatch.setattr(Watch, "_report", lambda *_: None)
-    asker = threading.Thread(target=lambda: second.client.ask(peers[0], question, request={}, level=0))
+    asker = threading.Thread(target=lambda: second.client.query(peers[0], question, request={}, level=0))
     monkeypatch.setattr(threading.Thread, "start", start_slowly)
     start(asker)
     assert reached.wait(HANG_S)

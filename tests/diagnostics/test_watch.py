@@ -16,7 +16,7 @@ from hpcdl.diagnostics.client import GONE, SILENT, UNKNOWN
 from hpcdl.diagnostics.watch import Peer, Watch
 
 
-class Comm(watch.Counted):
+class Comm(watch.ChannelCounts):
     """What a watch sees of a communicator."""
 
     key, begun = "0.1", 7
@@ -38,7 +38,7 @@ class Comm(watch.Counted):
 def comms(no_socket_timeouts: None) -> Iterator[list[Comm]]:
     """One communicator of three ranks, as each of them sees it."""
     watches = [Watch(rank) for rank in range(3)]
-    peers = [watch.parse(each.card()) for each in watches]
+    peers = [watch.parse(each.new_peer_info()) for each in watches]
     comms = [
         Comm(rank=each.rank, peers=peers, watch=each, runs={3: 5}.get, plan_runs=lambda: {3: 5}) for each in watches
     ]
@@ -103,7 +103,7 @@ def test_last_words_are_handed_on(comms: list[Comm], alarms: list[str]) -> None:
 
 
 def test_answers_and_their_lack_are_told_apart(comms: list[Comm], monkeypatch: pytest.MonkeyPatch) -> None:
-    peer, ask = comms[0].peers[0], comms[1].watch.client.ask
+    peer, ask = comms[0].peers[0], comms[1].watch.client.query
     assert isinstance(ask(peer, "time"), dict)
     assert ask(peer._replace(token="guessed"), "time") in (SILENT, UNKNOWN)
     with socket.create_server(("127.0.0.1", 0)) as mute:
@@ -128,7 +128,7 @@ def test_strangers_are_cut_off_and_silent_ones_keep_nobody_waiting(
         for beginning in (b"", peer.token.encode()):
             with socket.create_connection(place, HANG_S) as flood, pytest.raises(ConnectionError):
                 flood.sendall(beginning + b"x" * (16 << 20))
-        assert isinstance(comms[1].watch.client.ask(peer, "time"), dict)
+        assert isinstance(comms[1].watch.client.query(peer, "time"), dict)
 
 
 def test_ranks_that_wait_for_each_other_are_all_told(comms: list[Comm], alarms: list[str]) -> None:
@@ -153,7 +153,7 @@ def test_nonsense_does_not_end_it_and_the_state_says_who_has_come(comms: list[Co
         with socket.create_connection((peer.addresses[0], peer.port), HANG_S) as connection:
             connection.sendall(nonsense)
     for key, number, came in (("0.1", 7, True), ("0.1", 8, False), ("9.9", 7, False)):
-        assert comms[1].watch.client.ask(peer, "state", operation=[key, number, 0])["came"] == came
+        assert comms[1].watch.client.query(peer, "state", operation=[key, number, 0])["came"] == came
 
 
 def test_a_card_goes_into_what_the_ranks_exchange() -> None:
@@ -173,7 +173,7 @@ def test_a_survey_says_how_far_each_rank_has_come(comms: list[Comm], monkeypatch
     ]
     asked.peers = [asked.peers[0]._replace(rank=rank) for rank in range(len(answers))]
     asked.watch.exits.notices[6] = {}
-    monkeypatch.setattr(asked.watch.client, "ask_all", lambda peers, question, operation: answers)
+    monkeypatch.setattr(asked.watch.client, "query_all", lambda peers, question, operation: answers)
     assert asked.watch.survey(asked, ("0.1", 7, 0)) == [
         f"  rank 1 ({more}) has not entered it; its last is operation 6; it is in read at loader.py:77",
         f"  rank 2 ({more}) has not entered it; its main thread has ended",

@@ -14,7 +14,7 @@ from limits import HANG_S
 
 from hpcdl import settings
 from hpcdl.diagnostics import addresses, client, exits, record, stall_report, watch
-from hpcdl.diagnostics.watch import Counted, Peer, Watch
+from hpcdl.diagnostics.watch import ChannelCounts, Peer, Watch
 from hpcdl.errors import VariableError
 
 
@@ -27,9 +27,9 @@ class Job:
             each.host = f"n{each.rank // per_host}"
             each.client.host = (each.host, *each.addresses)
             each.exits.callers = {each.client.host}
-        self.peers = [watch.parse(each.card()) for each in self.watches]
+        self.peers = [watch.parse(each.new_peer_info()) for each in self.watches]
         for each in self.watches:
-            channel = Counted()
+            channel = ChannelCounts()
             channel.key, channel.rank, channel.peers = "0.1", each.rank, self.peers
             each.follow(channel)
             self.channels.append(channel)
@@ -105,7 +105,7 @@ def test_ranks_may_end_in_any_order_and_a_kill_is_still_noticed(job, monkeypatch
             job.check(rank)
         assert job.said == []
     before, after = running
-    job.watches[before].client.ask(job.peers[after], "time")
+    job.watches[before].client.query(job.peers[after], "time")
     job.watches[before]._forget()
     job.check(after)
     assert bool(job.said) == (after - before <= 3)
@@ -185,7 +185,7 @@ class Network:
             each.follow(world)
             each.hold_lifelines(world)
 
-    def ask_all(self, peers, question, notices):
+    def query_all(self, peers, question, notices):
         self.connections += len(peers)
         self._queue += [(peer.rank, notices) for peer in peers]
 
@@ -270,7 +270,7 @@ def test_a_host_that_is_down_costs_one_probe_an_address_and_one_line(job, black_
     job = job(1)
     channel = job.channels[0]
     channel.peers = [Peer(rank, f"n{rank // 128}", 1, black_hole, str(rank), ["127.0.0.1"] * 4) for rank in range(4096)]
-    (line,) = job.watches[0].surveys.of(channel, range(4096), ("0.1", 1, 0))
+    (line,) = job.watches[0].surveys.query_ranks(channel, range(4096), ("0.1", 1, 0))
     assert line.startswith("  each of ranks 0-4095 (n0, n1, n2, n3, n4, n5, n6, n7 and 24 more) cannot be reached")
     assert len(connections) == 32 * 4
 
@@ -278,7 +278,7 @@ def test_a_host_that_is_down_costs_one_probe_an_address_and_one_line(job, black_
 def test_a_survey_stops_at_its_deadline(job, black_hole, connections, monkeypatch):
     monkeypatch.setattr(client, "CONNECT_S", HANG_S)
     peers = [Peer(rank, f"n{rank}", 1, black_hole, str(rank), ["127.0.0.1"]) for rank in range(4096)]
-    answers = Counter(job(1).watches[0].client.ask_all(peers, "time", deadline_s=1.0))
+    answers = Counter(job(1).watches[0].client.query_all(peers, "time", deadline_s=1.0))
     assert answers == {client.UNKNOWN: len(connections), client.NOT_ASKED: 4096 - len(connections)}
     assert len(connections) == client.MOST_AT_ONCE
 
@@ -337,4 +337,4 @@ def test_ranks_ask_each_other_over_ipv6(job, monkeypatch):
         pytest.skip("this machine has no IPv6 loopback")
     monkeypatch.setattr(watch, "addresses", lambda: ["::1"])
     job = job(2)
-    assert job.watches[0].client.ask(job.peers[1], "member", comm="0.1") == {"from": 1, "is": True}
+    assert job.watches[0].client.query(job.peers[1], "member", comm="0.1") == {"from": 1, "is": True}

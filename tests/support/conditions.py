@@ -31,7 +31,7 @@ def once_all_wait(comm, action, *, absent):
     copy, began = comm.Dup(), record.now()
 
     def is_waiting():
-        return any(each[record.WAITS] and each[record.BEGAN] >= began for each in record.in_flight())
+        return any(each[record.WAITS] and each[record.STARTED] >= began for each in record.in_flight())
 
     def run():
         until(lambda: comm.rank == absent or is_waiting())

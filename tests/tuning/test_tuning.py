@@ -288,14 +288,14 @@ def test_a_file_is_read_once_and_again_when_it_has_changed(tmp_path: Path, monke
     file = tmp_path / "t.json"
     monkeypatch.setattr(settings, "TUNING", str(file))
     with pytest.warns(RuntimeWarning, match=r"cannot be read \(No such file"):
-        assert tuning.known() is None
+        assert tuning.current_table() is None
     save(a_table(), file)  # made by another version of this MPI
-    table = tuning.known()
+    table = tuning.current_table()
     assert table is not None and [rule.nodes for rule in table.rules] == [(2, 2)]
-    assert tuning.known() is table
+    assert tuning.current_table() is table
     file.write_text("damaged")
     with pytest.warns(RuntimeWarning, match="is not a valid tuning table"):
-        assert tuning.known() is None
+        assert tuning.current_table() is None
 
 
 def test_units_are_powers_of_1024() -> None:

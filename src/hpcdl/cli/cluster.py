@@ -161,7 +161,7 @@ def _tuned() -> Table | None:
         import mpi4py
 
         mpi4py.rc.initialize = False  # only the library's name is needed, as each MPI has a separate table
-        return tuning.known()
+        return tuning.current_table()
     except (ImportError, RuntimeError):  # there is no MPI here
         return None
 

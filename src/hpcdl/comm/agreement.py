@@ -10,7 +10,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdl.collectives.schedule import bits
-from hpcdl.comm.channel import Channel, held
+from hpcdl.comm.channel import Channel, interrupted_buffers
 from hpcdl.comm.memory import ROW_BYTES
 from hpcdl.comm.start_and_wait import WHERE_BITS, Message, Started, code_of, start_check
 from hpcdl.compat.imports import old_names
@@ -134,7 +134,7 @@ def _or_over_ranks(channel: Channel, tag: int, flags: int) -> Generator[Any, Non
         try:
             yield from [Message(request, channel.check_errors) for request in requests]
         except BaseException:
-            held.append(requests)
+            interrupted_buffers.append(requests)
             raise
         flags |= received[0]
     return flags
@@ -158,7 +158,7 @@ def max_over_ranks(channel: Channel, tag: int, values: Sequence[int]) -> Generat
         try:
             yield Message(requests, channel.check_errors)
         except BaseException:
-            held.append(requests)
+            interrupted_buffers.append(requests)
             raise
         rows[0] = np.maximum.reduce(rows)
         distance = 4 * distance
@@ -188,7 +188,7 @@ def texts_of_all(channel: Channel, tag: int, text: str) -> Generator[Any, None, 
         try:
             yield from [Message(request, channel.check_errors) for request in requests]
         except BaseException:
-            held.append(requests)
+            interrupted_buffers.append(requests)
             raise
     return [row.decode(errors="replace") for row in np.roll(rows, rank).tolist()]
 

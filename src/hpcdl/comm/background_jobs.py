@@ -9,7 +9,7 @@ from concurrent.futures import Future, wait
 from typing import Any, TypeVar
 
 from hpcdl.comm.progress import LAST_NAP_S, background, engine, has_threads
-from hpcdl.diagnostics.record import BEGAN, NEEDED, THREAD, copied, now, operations
+from hpcdl.diagnostics.record import STARTED, THREAD, WAIT_STARTED, copied, now, operations
 
 T = TypeVar("T")
 
@@ -86,7 +86,7 @@ class Jobs:
         """Record, on this thread's operations since `start_ns`, when the rank began to wait for them."""
         thread = threading.get_ident()
         for operation in reversed(copied(operations)):
-            if operation[BEGAN] < start_ns:
+            if operation[STARTED] < start_ns:
                 break
             if operation[THREAD] == thread:
-                operation[NEEDED:] = [self._awaited_at]
+                operation[WAIT_STARTED:] = [self._awaited_at]

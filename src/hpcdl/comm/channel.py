@@ -29,7 +29,7 @@ from hpcdl.comm.descriptors import raise_open_file_limit
 from hpcdl.comm.duplicate import DuplicationSteps, duplicate
 from hpcdl.comm.launch import world_size_warning
 from hpcdl.comm.memory import Place, lent, lent_ranges
-from hpcdl.comm.peer_info import introduce, local_card
+from hpcdl.comm.peer_info import introduce, local_peer_info
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.position import Position
 from hpcdl.comm.progress import DeferredAction, engine, in_flight, stop_before_finalize, until, wait
@@ -47,9 +47,8 @@ from hpcdl.kernel.lines import Listing
 from hpcdl.logs import warn
 from hpcdl.tuning import short
 
-PLAIN = PLAIN_TAG
-DUPLICATE_TAGS = {"native": PLAIN + 5, "grouped": PLAIN + 6}
-"""The tags by which `Channel.apart` creates its duplicates."""
+DUPLICATE_TAGS = {"native": PLAIN_TAG + 5, "grouped": PLAIN_TAG + 6}
+"""The tags by which `Channel.other_steps` creates its duplicates."""
 
 FREED_MESSAGE = "the communicator was freed while an operation on it was in progress"
 
@@ -66,7 +65,7 @@ class _ClosedPort:
     advance = start
 
 
-class Channel(watch.Counted):
+class Channel(watch.ChannelCounts):
     """hpcdl's state for one communicator."""
 
     # What every call reads. Python looks a slot up several times faster than an entry of a large instance dictionary.
@@ -125,13 +124,13 @@ class Channel(watch.Counted):
 
         self.no_memory = "" if settings.SHARED else "HPCDL_SHARED=0"
         """Why the ranks of a node share no memory, or ""."""
-        card = local_card()
-        self.opening = Opening(self._setup_steps(duplicate(comm, blocking=blocking), card), self._end_setup)
+        peer_info = local_peer_info()
+        self.opening = Opening(self._setup_steps(duplicate(comm, blocking=blocking), peer_info), self._end_setup)
 
-    def _setup_steps(self, duplicating: DuplicationSteps, card: str) -> Generator[Any, None, None]:
-        """Duplicate the communicator, exchange the ranks' cards, and create the queues and the port."""
+    def _setup_steps(self, duplicating: DuplicationSteps, peer_info: str) -> Generator[Any, None, None]:
+        """Duplicate the communicator, exchange the ranks' peer information, and create the queues and the port."""
         self.wire = watched((yield from duplicating))
-        introduction = yield from introduce(self.wire, card, wants_queues=not self.no_memory)
+        introduction = yield from introduce(self.wire, peer_info, wants_queues=not self.no_memory)
         self.members, self.peers, self.nodes, self.table = (
             introduction.members,
             introduction.peers,
@@ -281,7 +280,7 @@ class Channel(watch.Counted):
         if getattr(error, "in_step", False):
             return
         self.interrupted = True
-        held.append((arrays, self.pinned))
+        interrupted_buffers.append((arrays, self.pinned))
         for plan in copied(self.plans):
             plan.interrupt()
         if in_flight and engine.idle:  # a call may have been interrupted before it woke the progress thread
@@ -297,7 +296,7 @@ class Channel(watch.Counted):
                 self._extra_comms[name] = watched((make or self.wire.Dup)())
         return self._extra_comms[name]
 
-    def apart(self, name: str) -> Generator[Any, None, MPI.Intracomm]:
+    def other_steps(self, name: str) -> Generator[Any, None, MPI.Intracomm]:
         """Like `other`, as steps for non-blocking calls, which have no fixed place among the other collectives.
 
         All ranks must call this, each from one call at a time.
@@ -379,9 +378,9 @@ def _calls_in_flight(channel_reference: Callable[[], Channel | None]) -> list[in
 
 
 _channels: weakref.WeakSet[Channel] = weakref.WeakSet()
-held: list[object] = []
+interrupted_buffers: list[object] = []
 """Buffers of interrupted collectives, kept alive because MPI may still write to them."""
-keep_past_exit(held)
+keep_past_exit(interrupted_buffers)
 _keyval = MPI.KEYVAL_INVALID
 _attach_lock = threading.Lock()
 

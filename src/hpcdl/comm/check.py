@@ -62,16 +62,18 @@ class Check:
         self.nodes, self.sizes = nodes, tuple(map(len, nodes))
         node_index, node = next((index, node) for index, node in enumerate(nodes) if rank in node)
         self._shares_node = len(node) > 1
-        self.room = max(room_bytes(len(nodes)), EAGER_BYTES if len(nodes) <= MAX_RADIX else 0)
+        self.capacity_bytes = max(room_bytes(len(nodes)), EAGER_BYTES if len(nodes) <= MAX_RADIX else 0)
         """The most data in one message."""
         self._rounds = [
             ([nodes[source][0] for source, _ in exchange.sources], [nodes[target][0] for target in exchange.targets])
             for exchange in (exchanges(len(nodes), node_index) if rank == node[0] else ())
         ]
         sources = [source for sources, _ in self._rounds for source in sources]
-        self.inboxes = {peer: MARGIN_BYTES + index * (MARGIN_BYTES + self.room) for index, peer in enumerate(sources)}
+        self.inboxes = {
+            peer: MARGIN_BYTES + index * (MARGIN_BYTES + self.capacity_bytes) for index, peer in enumerate(sources)
+        }
         """Where the data of each peer's message arrives in the scratch."""
-        self.scratch_bytes = len(sources) * (MARGIN_BYTES + self.room) + MARGIN_BYTES * bool(sources)
+        self.scratch_bytes = len(sources) * (MARGIN_BYTES + self.capacity_bytes) + MARGIN_BYTES * bool(sources)
         self.rounds = len(self._rounds)
         self.messages = len(sources) + sum(len(targets) for _, targets in self._rounds)
 
@@ -89,7 +91,7 @@ class Check:
 
         def receive_all() -> None:
             for peer, lo in self.inboxes.items():
-                post(Irecv, peer, lo, lo + self.room)
+                post(Irecv, peer, lo, lo + self.capacity_bytes)
 
         # A call's lines up to its first wait run when it is started, so they need no gate.
         if self._shares_node:

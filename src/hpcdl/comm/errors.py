@@ -41,12 +41,12 @@ def any_problem(comm: MPI.Comm, problem: str | None) -> str | None:
     return _summarise(watched(comm).allgather(problem))
 
 
-def require_equal(comm: MPI.Comm, what: str, value: object, kind: type[Exception] = MismatchError) -> None:
-    """Raise `kind` on all ranks unless they pass the same `value`, named `what` (a collective call)."""
+def require_equal(comm: MPI.Comm, label: str, value: object, kind: type[Exception] = MismatchError) -> None:
+    """Raise `kind` on all ranks unless they pass the same `value`, named `label` (a collective call)."""
     values = watched(comm).allgather(value)
     for rank, other in enumerate(values):
         if other != values[0]:
-            raise kind(f"all ranks must have the same {what}: rank {rank} has {other}, rank 0 has {values[0]}")
+            raise kind(f"all ranks must have the same {label}: rank {rank} has {other}, rank 0 has {values[0]}")
 
 
 def _gather_errors(comm: MPI.Comm, error: Exception | None) -> tuple[type[Exception], str | None]:

@@ -1,4 +1,4 @@
-"""The first exchange on a new communicator: each rank sends a business card with its process, node and abilities."""
+"""The first exchange on a new communicator: each rank describes its process, node and abilities."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics import watch
 from hpcdl.tuning import table
 
-CARD_BYTES = ROW_BYTES + 128
+PEER_INFO_BYTES = ROW_BYTES + 128
 
-BLANK_CARD = '[0,"",0,0,"",[]]'
-"""The watchdog's part of the card, on a rank that runs none."""
+NO_WATCHDOG_INFO = '[0,"",0,0,"",[]]'
+"""The watchdog's part of the peer information, on a rank that runs none."""
 
 
 class Introduction(NamedTuple):
-    """What all ranks learn from the cards."""
+    """What all ranks learn from the exchange."""
 
     members: tuple[str, ...]
     """The processes, by rank."""
@@ -48,23 +48,22 @@ class Introduction(NamedTuple):
     """The ranks in the order of their switches, if HPCDL_TOPOLOGY asks for it and they are scattered."""
 
 
-def local_card() -> str:
-    """Return this process's card: its PID and node, whether it has the kernel and RDMA, and its watchdog's address."""
+def local_peer_info() -> str:
+    """Describe this process: its PID and node, whether it has the kernel and RDMA, and its watchdog's address."""
     watcher = watch.watch() if MPI.COMM_WORLD.size > 1 or settings.TRACE else None
-    return (
-        f"{os.getpid()} {_node_label()}\n{kernel.NATIVE:d}{_has_rdma():d}\n{watcher.card() if watcher else BLANK_CARD}"
-    )
+    watchdog_info = watcher.new_peer_info() if watcher else NO_WATCHDOG_INFO
+    return f"{os.getpid()} {_node_label()}\n{kernel.NATIVE:d}{_has_rdma():d}\n{watchdog_info}"
 
 
-def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generator[Any, None, Introduction]:
-    """Exchange the cards and the names of spare queues, broadcast rank 0's tuning table, and find the nodes."""
-    tuning_table = table.known() if wire.rank == 0 else None
+def introduce(wire: MPI.Intracomm, local_info: str, *, wants_queues: bool) -> Generator[Any, None, Introduction]:
+    """Exchange peer information and spare queues' names, broadcast rank 0's tuning table, and find the nodes."""
+    tuning_table = table.current_table() if wire.rank == 0 else None
     pickled = pickle.dumps(tuning_table.of_size(wire.size)) if tuning_table else b""
     spares = queues.offer()
     try:
-        card += f"\n{len(pickled)}\n{bool(settings.TOPOLOGY):d}\n{' '.join(spare.name for spare in spares)}"
-        rows = [row.split("\n") for row in (yield from exchange(wire, card, CARD_BYTES))]
-        members, flags, watchdog_cards, table_lengths, topologies, offers = zip(*rows, strict=True)
+        local_info += f"\n{len(pickled)}\n{bool(settings.TOPOLOGY):d}\n{' '.join(spare.name for spare in spares)}"
+        rows = [row.split("\n") for row in (yield from exchange(wire, local_info, PEER_INFO_BYTES))]
+        members, flags, watchdog_infos, table_lengths, topologies, offers = zip(*rows, strict=True)
         reused_queues = queues.choose(spares, offers, members) if wants_queues else None
     finally:
         queues.keep(spares)
@@ -80,7 +79,7 @@ def introduce(wire: MPI.Intracomm, card: str, *, wants_queues: bool) -> Generato
         topology, order = racks.network(addresses, nodes, tuning_table.topology if tuning_table else None)
         tuning_table = table.with_topology(tuning_table, topology)
     can_share = all(labels[rank] == labels[node[0]] for node in nodes for rank in node)
-    peers, has_kernel = watch.parse_all(watchdog_cards), [rank_flags[0] == "1" for rank_flags in flags]
+    peers, has_kernel = watch.parse_all(watchdog_infos), [rank_flags[0] == "1" for rank_flags in flags]
     over_tcp = any(rank_flags[1] == "0" for rank_flags in flags)
     return Introduction(members, peers, has_kernel, over_tcp, nodes, can_share, tuning_table, reused_queues, order)
 

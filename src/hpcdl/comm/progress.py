@@ -23,7 +23,7 @@ from hpcdl.comm.backoff import SHORTEST_NAP_S, Backoff
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.pump import pump
 from hpcdl.comm.signals import signals_postponed
-from hpcdl.comm.start_and_wait import Awaited, Message
+from hpcdl.comm.start_and_wait import Message, Waitable
 from hpcdl.diagnostics.record import now
 from hpcdl.locks import TryLock
 
@@ -134,7 +134,7 @@ def turn() -> bool:
     return pump() | drive_all()
 
 
-def wait(awaited: Awaited, me: object = None) -> Literal[True]:
+def wait(request: Waitable, me: object = None) -> Literal[True]:
     """Block until a request is complete, and meanwhile advance all operations in flight other than `me`.
 
     That avoids a deadlock where one rank waits for A then B, and another for B then A.
@@ -144,17 +144,17 @@ def wait(awaited: Awaited, me: object = None) -> Literal[True]:
         job_backoff = Backoff()
         while nap_s := background.nap_s():
             is_busy = pump()
-            if awaited.Test():
+            if request.Test():
                 return True
-            job_backoff.pause_in_background(drive_all(me) or is_busy or getattr(awaited, "moved", False), nap_s)
+            job_backoff.pause_in_background(drive_all(me) or is_busy or getattr(request, "moved", False), nap_s)
     backoff = None
     while in_flight and (len(in_flight) > 1 or me not in in_flight):
-        if awaited.Test():
+        if request.Test():
             return True
         engine.has_waiter = True
         backoff = backoff or Backoff()
-        backoff.pause(drive_all(me) or getattr(awaited, "moved", False))
-    awaited.Wait()
+        backoff.pause(drive_all(me) or getattr(request, "moved", False))
+    request.Wait()
     return True
 
 

@@ -16,7 +16,7 @@ class Opening:
     def __init__(self, steps: Generator[Any, None, None], on_end: Callable[[BaseException | None], object]) -> None:
         """`on_end` is called last, with the error if there was one."""
         self._steps, self._on_end = steps, on_end
-        self._awaited: Any = None
+        self._request: Any = None
         self._deferred = deque[Callable[[], object]]()
         self._lock = TryLock()
         self.done = self.moved = False
@@ -38,9 +38,9 @@ class Opening:
 
     def _advance(self) -> None:
         try:
-            while not self.done and (self._awaited is None or self._awaited.Test()):
-                self._awaited, self.moved = next(self._steps, None), True
-                if self._awaited is None:
+            while not self.done and (self._request is None or self._request.Test()):
+                self._request, self.moved = next(self._steps, None), True
+                if self._request is None:
                     self._end(None)
         except BaseException as error:
             self._end(error)

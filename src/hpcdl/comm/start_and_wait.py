@@ -31,7 +31,7 @@ SIGNAL_TAGS = 4093
 """The highest tags are for the signals of torch/backend/messages.py. A prime, so that regular steps do not collide."""
 
 
-class Awaited(Protocol):
+class Waitable(Protocol):
     """What a collective waits for: an MPI request, or an object with the same two methods."""
 
     def Test(self) -> bool: ...

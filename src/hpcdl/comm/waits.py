@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.diagnostics.counts import Counted
+    from hpcdl.diagnostics.counts import ChannelCounts
     from hpcdl.diagnostics.peers import PeerWait
     from hpcdl.diagnostics.server import Peer
 
@@ -82,11 +82,11 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: boo
 
 
 @contextmanager
-def waiting_for(comm: MPI.Comm, ranks: Sequence[int], what: str) -> Iterator[PeerWait]:
-    """Have the watchdog report a stall in a wait for messages from `ranks`, described as `what`. It is not counted."""
+def waiting_for(comm: MPI.Comm, ranks: Sequence[int], description: str) -> Iterator[PeerWait]:
+    """Have the watchdog report a stall in a wait for messages from `ranks`. The wait is not counted."""
     from hpcdl.diagnostics import peers, watch
 
-    wait = peers.PeerWait(counts_of(comm), ranks, what)
+    wait = peers.PeerWait(counts_of(comm), ranks, description)
     if comm.size > 1:
         watch.watch()
     peers.waits.add(wait)
@@ -96,19 +96,19 @@ def waiting_for(comm: MPI.Comm, ranks: Sequence[int], what: str) -> Iterator[Pee
         peers.waits.discard(wait)
 
 
-def counts_of(comm: MPI.Comm) -> Counted:
+def counts_of(comm: MPI.Comm) -> ChannelCounts:
     """Return the count of a communicator's watched calls, which is freed with it."""
-    from hpcdl.diagnostics.counts import Counted
+    from hpcdl.diagnostics.counts import ChannelCounts
 
-    counts = cast("Counted | None", comm.Get_attr(_keyval()))
+    counts = cast("ChannelCounts | None", comm.Get_attr(_keyval()))
     if counts is None:
-        counts = Counted()
+        counts = ChannelCounts()
         counts.key, counts.rank = "", comm.rank
         comm.Set_attr(_keyval(), counts)
     return counts
 
 
-def identify(counts: Counted, key: str, peers: Sequence[Peer]) -> None:
+def identify(counts: ChannelCounts, key: str, peers: Sequence[Peer]) -> None:
     """Let the watchdog query the other ranks about these calls. Until then it can only report that this one waits."""
     from hpcdl.diagnostics import watch
 

@@ -26,10 +26,10 @@ def addresses(*, ipv6: bool = True) -> list[str]:
     """
     chosen = [name.strip() for name in settings.INTERFACE.split(",") if name.strip()]
 
-    def select(found: Iterator[tuple[str, str]]) -> list[str]:
-        pairs = list(found)
+    def select(interfaces: Iterator[tuple[str, str]]) -> list[str]:
+        pairs = list(interfaces)
         if chosen:
-            return [address for wanted in chosen for name, address in pairs if name == wanted]
+            return [address for requested_name in chosen for name, address in pairs if name == requested_name]
         return [address for _, address in pairs if not address.startswith("127.")]
 
     selected = select(_ipv4())[:MOST_IPV4] or select(_ipv6())[:MOST_IPV6]

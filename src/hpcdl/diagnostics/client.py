@@ -49,11 +49,11 @@ class Client:
         self._address: dict[Host, str] = {}
         self._reached: set[str] = set()
 
-    def ask(self, peer: Peer, question: str, /, *, wait_s: float | None = None, **more: Any) -> Answer | str:
+    def query(self, peer: Peer, question: str, /, *, wait_s: float | None = None, **fields: Any) -> Answer | str:
         """Return a rank's answer, or why there is none. `wait_s` is for a question that takes time to answer."""
-        return self.ask_all([peer], question, wait_s=wait_s, deadline_s=DEADLINE_S + (wait_s or 0), **more)[0]
+        return self.query_all([peer], question, wait_s=wait_s, deadline_s=DEADLINE_S + (wait_s or 0), **fields)[0]
 
-    def ask_all(
+    def query_all(
         self,
         peers: Sequence[Peer],
         question: str,
@@ -61,21 +61,21 @@ class Client:
         *,
         wait_s: float | None = None,
         deadline_s: float | None = None,
-        **more: Any,
+        **fields: Any,
     ) -> list[Answer | str]:
         """Return each rank's answer to the same question, or why there is none."""
         began = time.monotonic()
         deadline_s = deadline_s or DEADLINE_S
-        message = encode({"ask": question, "host": self.host, **more})
+        message = encode({"ask": question, "host": self.host, **fields})
         usable = self._usable_addresses(peers, began + deadline_s / 2)
         answers: list[Answer | str] = [NOT_ASKED] * len(peers)
 
-        def ask(index: int, peer: Peer) -> Task:
+        def query_peer(index: int, peer: Peer) -> Task:
             answers[index] = SILENT if peer.token in self._reached else UNKNOWN
             with suppress(TimeoutError):
                 answers[index] = yield from self._exchange(peer, usable[host_of(peer)], message, wait_s or ASK_S)
 
-        _run((ask(index, peer) for index, peer in enumerate(peers)), began + deadline_s)
+        _run((query_peer(index, peer) for index, peer in enumerate(peers)), began + deadline_s)
         return answers
 
     def connect_all(self, peers: Sequence[Peer], question: str) -> list[tuple[Peer, socket.socket]]:
@@ -123,9 +123,9 @@ class Client:
         addresses: Iterable[str],
         message: bytes,
         wait_s: float,
-        kept: list[tuple[Peer, socket.socket]] | None = None,
+        open_connections: list[tuple[Peer, socket.socket]] | None = None,
     ) -> Task:
-        known = peer.token in self._reached
+        was_reached = peer.token in self._reached
         for address in addresses:
             try:
                 with _socket_for(address) as connection:
@@ -137,15 +137,15 @@ class Client:
                     if answer["from"] == peer.rank:
                         self._address[host_of(peer)] = address
                         self._reached.add(peer.token)
-                        if kept is not None:
-                            kept.append((peer, connection.dup()))
+                        if open_connections is not None:
+                            open_connections.append((peer, connection.dup()))
                         return answer
             except ConnectionRefusedError:  # not a reset: a busy server closes slow connections too
-                if known:
+                if was_reached:
                     return GONE
             except (OSError, ValueError, KeyError):
                 continue
-        return SILENT if known else UNKNOWN
+        return SILENT if was_reached else UNKNOWN
 
 
 @contextmanager

@@ -35,7 +35,7 @@ class Final(NamedTuple):
         return not has_entered(self.last, runs, number, run) and (run == 0 or runs is not None)
 
 
-class Counted:
+class ChannelCounts:
     """The part of a channel that the watchdog uses: its peers, its counts of operations, and its error."""
 
     key: str
@@ -98,7 +98,7 @@ class Counted:
             del self._closed[next(iter(self._closed))]
 
 
-def steady_order(channel: Counted) -> dict[int, int]:
+def steady_order(channel: ChannelCounts) -> dict[int, int]:
     """Return a consistent snapshot of `channel.order()`.
 
     These are this rank's counts of collectives on a communicator. Other threads may advance them meanwhile, so they are
@@ -113,14 +113,14 @@ def steady_order(channel: Counted) -> dict[int, int]:
     return {}
 
 
-def cross(mine: dict[int, int], theirs: dict[str, int]) -> bool:
+def cross(local_counts: dict[int, int], peer_counts: dict[str, int]) -> bool:
     """Return whether each of two ranks leads in some count, which proves that they call in different orders.
 
     The counts are of collectives begun on one communicator: plain calls, and the runs of each persistent plan.
-    `theirs` has come as JSON, so its keys are strings.
+    `peer_counts` has come as JSON, so its keys are strings.
     """
-    pairs = [(count, theirs[str(key)]) for key, count in mine.items() if str(key) in theirs]
-    return any(one > other for one, other in pairs) and any(one < other for one, other in pairs)
+    pairs = [(count, peer_counts[str(key)]) for key, count in local_counts.items() if str(key) in peer_counts]
+    return any(local > remote for local, remote in pairs) and any(local < remote for local, remote in pairs)
 
 
 def has_entered(last: int, runs: int | None, number: int, run: int) -> bool:
@@ -131,7 +131,7 @@ def has_entered(last: int, runs: int | None, number: int, run: int) -> bool:
     return last >= number if run == 0 else runs is not None and runs >= run
 
 
-def name_of(channel: Counted, rank: int) -> str:
+def name_of(channel: ChannelCounts, rank: int) -> str:
     """Return a rank's name for reports, such as "rank 2 (node7)".
 
     If it has another rank in COMM_WORLD, say 10, the name is "rank 2 (node7, of the job 10)".

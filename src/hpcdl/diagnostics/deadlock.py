@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hpcdl.diagnostics.client import Client
-from hpcdl.diagnostics.counts import Counted, name_of
+from hpcdl.diagnostics.counts import ChannelCounts, name_of
 from hpcdl.diagnostics.server import Answer
 from hpcdl.diagnostics.stall_report import Identity, state_text
 from hpcdl.errors import MismatchError, RankEndedError, shown
@@ -12,27 +12,27 @@ TELL_S = 60.0
 """A rank that does not get the error waits for ever, so this may take long."""
 
 
-def report_crossed(client: Client, channel: Counted, identity: Identity) -> None:
+def report_crossed(client: Client, channel: ChannelCounts, identity: Identity) -> None:
     """Have all ranks raise an error that says which collective each is in."""
-    answers = client.ask_all(channel.peers, "state", operation=identity)
+    answers = client.query_all(channel.peers, "state", operation=identity)
     table = [state_text(answer) if isinstance(answer, str) else answer["last"] for answer in answers]
     rows = {row: number for number, row in enumerate(dict.fromkeys(table))}
     if channel.verdict is None:  # another rank may have been quicker
         _fail_all(client, channel, {"rows": list(rows), "table": [rows[row] for row in table]})
 
 
-def report_interruption(client: Client, channel: Counted) -> None:
+def report_interruption(client: Client, channel: ChannelCounts) -> None:
     """Have the ranks that wait for this one raise an error, if it has left a collective half-way."""
     if channel.interrupted and channel.verdict is None:
         _fail_all(client, channel, {"interrupted": channel.rank})
 
 
-def report_lost(client: Client, channel: Counted, text: str, died: list[int]) -> None:
+def report_lost(client: Client, channel: ChannelCounts, text: str, died: list[int]) -> None:
     """Have all ranks raise this error about a rank that has left, and learn which ranks of the job have died."""
     _fail_all(client, channel, {"lost": text, "died": died})
 
 
-def fail(channel: Counted, reason: Answer) -> None:
+def fail(channel: ChannelCounts, reason: Answer) -> None:
     """Set the error that this rank raises where it waits on the communicator."""
     if channel.verdict is not None:
         return
@@ -52,7 +52,7 @@ def fail(channel: Counted, reason: Answer) -> None:
         )
 
 
-def _fail_all(client: Client, channel: Counted, reason: Answer) -> None:
+def _fail_all(client: Client, channel: ChannelCounts, reason: Answer) -> None:
     others = [peer for rank, peer in enumerate(channel.peers) if rank != channel.rank]
-    client.ask_all(others, "fail", deadline_s=TELL_S, comm=channel.key, reason=reason)
+    client.query_all(others, "fail", deadline_s=TELL_S, comm=channel.key, reason=reason)
     fail(channel, reason)

@@ -16,7 +16,7 @@ from itertools import islice
 
 from hpcdl import settings
 from hpcdl.diagnostics.client import GONE, Client, Host, host_of
-from hpcdl.diagnostics.counts import Counted, Final, name_of
+from hpcdl.diagnostics.counts import ChannelCounts, Final, name_of
 from hpcdl.diagnostics.job_abort import ends_job
 from hpcdl.diagnostics.lifelines import Lifelines
 from hpcdl.diagnostics.server import Answer, Peer
@@ -30,7 +30,7 @@ ENDED_PROGRAM, DESTROYED = "has ended its program", "has destroyed the process g
 DIED = "is gone (killed, or exited abruptly)"
 
 
-def neighbours(channel: Counted, rank: int, direction: int) -> list[int]:
+def neighbours(channel: ChannelCounts, rank: int, direction: int) -> list[int]:
     """Return up to NOTIFIED ranks after (1) or before (-1) this one, round the circle, the nearest first."""
     size = len(channel.peers)
     return [(rank + direction * step) % size for step in range(1, min(size, NOTIFIED + 1))]
@@ -55,7 +55,7 @@ class Exits:
         self.any_absent = False
         """Whether any rank is known to have ended. While none is, a call needs to test nothing else."""
         self.lifelines = Lifelines(client, self._on_disconnection)
-        self._world: Counted | None = None
+        self._world: ChannelCounts | None = None
         self.suspects = False
         """Set when a rank has refused its first connection, so that the second follows soon."""
         self._successors: dict[str, Peer] = {}
@@ -63,7 +63,7 @@ class Exits:
         self._refusals: dict[str, int] = {}
         self._news = threading.Lock()
 
-    def follow(self, channel: Counted) -> None:
+    def follow(self, channel: ChannelCounts) -> None:
         """Remember whom to notify. They may still use the communicator after this rank has freed it."""
         for rank in neighbours(channel, channel.rank, 1):
             self._successors[channel.peers[rank].token] = channel.peers[rank]
@@ -74,7 +74,7 @@ class Exits:
         for oldest in [*self.freed][:-FREED]:
             self.freed.pop(oldest, None)
 
-    def hold_lifelines(self, world: Counted) -> None:
+    def hold_lifelines(self, world: ChannelCounts) -> None:
         """Connect to this rank's predecessors among all ranks of the job."""
         self._world = world
         self.lifelines.connect([world.peers[rank] for rank in neighbours(world, world.rank, -1)])
@@ -93,7 +93,7 @@ class Exits:
             steps = [1 << bit for bit in reversed(range(((ended - self.rank - 1) % size).bit_length()))]
             ranks = {*self.notices, *self.disconnected}
             peers = [everybody[rank] for step in steps if (rank := (self.rank + step) % size) not in ranks]
-            self._client.ask_all(peers, "left", notices={ended: self.notices.get(ended)})
+            self._client.query_all(peers, "left", notices={ended: self.notices.get(ended)})
 
     def note_ends(self, *, lost: Iterable[int] = ()) -> None:
         """Add ranks of the job to those that are known to have died, and update `any_absent`."""
@@ -101,19 +101,19 @@ class Exits:
         if self.notices or self.lost or self.disconnected:
             self.any_absent = True
 
-    def greet(self, channel: Counted) -> None:
+    def greet(self, channel: ChannelCounts) -> None:
         """Contact both neighbours once, which shows them that no firewall stands between."""
         size = len(channel.peers)
         ranks = {(channel.rank + step) % size for step in (-1, 1)} - {channel.rank}
         if new := [channel.peers[rank] for rank in ranks if channel.peers[rank].token not in self._greeted]:
             self._greeted.update(peer.token for peer in new)
-            self._client.ask_all(new, "time")
+            self._client.query_all(new, "time")
 
-    def announce(self, channels: list[Counted]) -> None:
+    def announce(self, channels: list[ChannelCounts]) -> None:
         """Send this rank's final counts, and the latest notices that it has received, to its successors."""
         mine = {channel.key: channel.final() for channel in channels} | self.freed
         notices = dict(islice(reversed(self.notices.copy().items()), NOTIFIED)) | {self.rank: mine}
-        self._client.ask_all(self.running_successors(), "left", notices=notices)
+        self._client.query_all(self.running_successors(), "left", notices=notices)
 
     def running_successors(self) -> list[Peer]:
         """Return this rank's successors on all communicators, except those that have announced their exit."""
@@ -124,18 +124,18 @@ class Exits:
         peers = sorted(self._successors.copy().values(), key=lambda peer: (peer.rank < self.rank, peer.rank))
         return peers[0] if peers and peers[0].rank not in self.notices else None
 
-    def until_all_exit(self, channel: Counted) -> Iterator[None]:
+    def until_all_exit(self, channel: ChannelCounts) -> Iterator[None]:
         """Note that this rank is about to exit, and yield for as long as another may still be at work."""
         self.is_exiting = True
         for rank in neighbours(channel, channel.rank, 1):
-            while (answer := self._client.ask(channel.peers[rank], "exiting", wait_s=0.2)) != GONE:
+            while (answer := self._client.query(channel.peers[rank], "exiting", wait_s=0.2)) != GONE:
                 if isinstance(answer, dict) and answer["is"]:
                     break
                 yield
         while len(channel.peers) > NOTIFIED + 1:  # too many to ask
             yield
 
-    def absent(self, channel: Counted, ranks: Iterable[int]) -> str:
+    def absent(self, channel: ChannelCounts, ranks: Iterable[int]) -> str:
         """Say which of these ranks is known to have ended or died; return an empty string if none is."""
         if not self.any_absent:
             return ""
@@ -147,7 +147,7 @@ class Exits:
                 return f"{name_of(channel, rank)} {DIED}"
         return ""
 
-    def absent_member(self, channel: Counted) -> str:
+    def absent_member(self, channel: ChannelCounts) -> str:
         """Say which member's end keeps a new collective from completing; return an empty string if none does."""
         # Without the check, a rank may complete a call and exit before another has entered it.
         if ends_job() or not (self.lost or settings.CHECK):
@@ -170,28 +170,28 @@ class Exits:
         for rank in news:
             self._spread(rank)
 
-    def inquire(self, channel: Counted, rank: int) -> Answer | str:
+    def inquire(self, channel: ChannelCounts, rank: int) -> Answer | str:
         """Ask a rank how far it has come on the communicator."""
-        return self._client.ask(channel.peers[rank], "order", comm=channel.key)
+        return self._client.query(channel.peers[rank], "order", comm=channel.key)
 
-    def final_counts(self, channel: Counted, rank: int, answer: Answer | str = "") -> Final | None:
+    def final_counts(self, channel: ChannelCounts, rank: int, answer: Answer | str = "") -> Final | None:
         """Return a rank's final counts if its notice, or its answer to `inquire`, says that it has left."""
         counts = self.notices.get(channel.peers[rank].rank, {}).get(channel.key)
         counts = counts or (isinstance(answer, dict) and answer.get("final"))
         return Final(*counts) if counts else None
 
-    def ended_before(self, channel: Counted, number: int, run: int) -> tuple[int, Final] | None:
+    def ended_before(self, channel: ChannelCounts, number: int, run: int) -> tuple[int, Final] | None:
         """Return a rank that has ended its program without entering this operation, and its counts; or None."""
         for rank in range(len(channel.peers) if self.notices else 0):
             if (final := self.final_counts(channel, rank)) and final.misses(number, run):
                 return rank, final
         return None
 
-    def predecessors(self, channel: Counted) -> list[int]:
+    def predecessors(self, channel: ChannelCounts) -> list[int]:
         """Return the ranks that are thought to run, and would notify this one of their end; the nearest first."""
         return [rank for rank in neighbours(channel, channel.rank, -1) if channel.peers[rank].rank not in self.notices]
 
-    def has_died(self, channel: Counted, rank: int, answer: Answer | str) -> bool:
+    def has_died(self, channel: ChannelCounts, rank: int, answer: Answer | str) -> bool:
         """Does this answer of a predecessor, with the earlier ones, show that it has ended without notice?"""
         peer = channel.peers[rank]
         self._refusals[peer.token] = self._refusals.get(peer.token, 0) + 1 if answer == GONE else 0
@@ -201,7 +201,7 @@ class Exits:
         if not is_refusing and peer.rank not in self.disconnected:
             return False
         others = [channel.peers[each] for each in neighbours(channel, rank, 1) if each != channel.rank]
-        for heard in self._client.ask_all(others, "notice", of=peer.rank):
+        for heard in self._client.query_all(others, "notice", of=peer.rank):
             if isinstance(heard, dict):
                 self.take(heard["notices"])
         if has_died := peer.rank not in self.notices:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from threading import get_ident
 from typing import NamedTuple
 
-from hpcdl.diagnostics.record import ABOUT, BEGAN, ENDED, NEEDED, THREAD, Operation, copied, now, operations
+from hpcdl.diagnostics.record import ABOUT, ENDED, STARTED, THREAD, WAIT_STARTED, Operation, copied, now, operations
 
 SHORT_BYTES = 4096
 """A shorter call hides nothing: it is in flight for as long as other ranks take to start it, not for its data."""
@@ -16,9 +16,9 @@ SHORT_BYTES = 4096
 class Call(NamedTuple):
     """The times of one operation on one rank."""
 
-    began: float
-    needed: float
-    """When the rank stopped to wait for it: `began` if it is blocking, `ended` or later if it never did."""
+    started: float
+    wait_started: float
+    """When the rank stopped to wait for it: `started` if it is blocking, `ended` or later if it never did."""
     ended: float
     nbytes: int
 
@@ -33,9 +33,9 @@ class Exposure(NamedTuple):
 def exposure(calls: Iterable[Call]) -> Exposure:
     """Split the time for which calls were in flight."""
     calls = list(calls)
-    waits = [(max(each.began, each.needed), each.ended) for each in calls if each.needed < each.ended]
+    waits = [(max(each.started, each.wait_started), each.ended) for each in calls if each.wait_started < each.ended]
     exposed = length(waits)
-    flights = [(each.began, each.ended) for each in calls if each.nbytes >= SHORT_BYTES]
+    flights = [(each.started, each.ended) for each in calls if each.nbytes >= SHORT_BYTES]
     return Exposure(exposed, max(0.0, length(waits + flights) - exposed))
 
 
@@ -59,15 +59,15 @@ class Meter:
         """Return the seconds of this thread's communication in the step that has just taken so long."""
         end, recent, thread = now(), self._open, get_ident()
         for operation in reversed(copied(operations)):
-            if operation[BEGAN] < self._read_at:
+            if operation[STARTED] < self._read_at:
                 break
             recent.append(operation)
         self._read_at, self._open = end, [each for each in recent if not each[ENDED]]
         start, calls = end - seconds * 1e9, []
         for each in recent:
-            needed = each[BEGAN] if each[THREAD] == thread else end
-            if len(each) > NEEDED:
-                needed = each[NEEDED] or end
+            needed = each[STARTED] if each[THREAD] == thread else end
+            if len(each) > WAIT_STARTED:
+                needed = each[WAIT_STARTED] or end
             if (ended := min(each[ENDED] or end, end)) > start:
-                calls.append(Call(max(start, each[BEGAN]) / 1e9, needed / 1e9, ended / 1e9, each[ABOUT].nbytes))
+                calls.append(Call(max(start, each[STARTED]) / 1e9, needed / 1e9, ended / 1e9, each[ABOUT].nbytes))
         return exposure(calls)

@@ -114,13 +114,13 @@ class _Exit:
             type(self).is_fatal = self._is_failure
 
 
-def wait_until_read(*others: int) -> None:
+def wait_until_read(*extra_descriptors: int) -> None:
     """Wait until the launcher has forwarded this rank's output. An abort would discard what it has not.
 
-    `others` are file descriptors to wait for besides those of sys.stdout and sys.stderr.
+    `extra_descriptors` are file descriptors to wait for besides those of sys.stdout and sys.stderr.
     """
     end = time.monotonic() + READ_S
-    descriptors = list(others)
+    descriptors = list(extra_descriptors)
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError):  # closed, or not a file
             stream.flush()

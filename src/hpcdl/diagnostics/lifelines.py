@@ -62,6 +62,6 @@ class Lifelines:
                 peers.append(key.data)
             # The network can break a connection too, so only a port that refuses a new one is proof.
             unreachable = self._register(selector, peers)
-            answers = self._client.ask_all(unreachable, "time")
+            answers = self._client.query_all(unreachable, "time")
             if ended := [peer for peer, answer in zip(unreachable, answers, strict=True) if answer == GONE]:
                 self._on_end(ended)

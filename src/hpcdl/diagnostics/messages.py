@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Sequence
 
-from hpcdl.diagnostics.counts import Counted, name_of
+from hpcdl.diagnostics.counts import ChannelCounts, name_of
 from hpcdl.diagnostics.exits import DESTROYED, DIED, ENDED_PROGRAM, Exits
 from hpcdl.diagnostics.record import ABOUT, Operation
 from hpcdl.errors import RankEndedError
@@ -22,12 +22,12 @@ class PendingMessage:
     failed_at = math.inf
     """When `error` was first set, by `time.monotonic`."""
 
-    def __init__(self, operation: Operation, channel: Counted, ranks: Sequence[int], *, is_send: bool) -> None:
+    def __init__(self, operation: Operation, channel: ChannelCounts, ranks: Sequence[int], *, is_send: bool) -> None:
         self.operation, self._ranks, self._is_send = operation, ranks, is_send
-        self._due = 0.0
+        self._deadline = 0.0
         channel.messages.add(self)
 
-    def check(self, channel: Counted, exits: Exits) -> None:
+    def check(self, channel: ChannelCounts, exits: Exits) -> None:
         """Ask whether its peers are still there, and set `error` if not."""
         reasons = []
         for rank in (each for each in self._ranks if each != channel.rank):
@@ -38,7 +38,7 @@ class PendingMessage:
             self.failed_at = min(self.failed_at, time.monotonic())
             self.error = RankEndedError(f"{', '.join(reasons[:8])}, so {self.operation[ABOUT].call} cannot complete")
 
-    def _why_lost(self, channel: Counted, exits: Exits, rank: int) -> str:
+    def _why_lost(self, channel: ChannelCounts, exits: Exits, rank: int) -> str:
         if not (final := exits.final_counts(channel, rank)):
             answer = exits.inquire(channel, rank)
             if exits.has_died(channel, rank, answer):
@@ -46,7 +46,7 @@ class PendingMessage:
             if not (final := exits.final_counts(channel, rank, answer)):
                 return ""
         theirs, mine = (final.received, channel.sent) if self._is_send else (final.sent, channel.received)
-        self._due = self._due or time.monotonic() + IN_TRANSIT_S
-        if theirs.get(str(channel.rank), 0) > mine[rank] and time.monotonic() < self._due:
+        self._deadline = self._deadline or time.monotonic() + IN_TRANSIT_S
+        if theirs.get(str(channel.rank), 0) > mine[rank] and time.monotonic() < self._deadline:
             return ""
         return DESTROYED if final.is_destroyed else ENDED_PROGRAM

@@ -10,7 +10,7 @@ from hpcdl import settings
 from hpcdl.diagnostics.record import copied
 
 if TYPE_CHECKING:
-    from hpcdl.diagnostics.counts import Counted
+    from hpcdl.diagnostics.counts import ChannelCounts
 
 MOST_NAMED = 8
 
@@ -23,19 +23,19 @@ class Watch(Protocol):
 
     def reporter(self, text: str) -> int: ...
 
-    def doing(self, channel: Counted, ranks: Sequence[int] | None = None) -> list[str]: ...
+    def activity_lines(self, channel: ChannelCounts, ranks: Sequence[int] | None = None) -> list[str]: ...
 
 
 class PeerWait:
     """One such wait. It never ends the job because a rank is gone: its caller may be able to go on without that."""
 
-    def __init__(self, counts: Counted, ranks: Sequence[int], what: str) -> None:
-        self.counts, self.ranks, self.what = counts, ranks, what
+    def __init__(self, counts: ChannelCounts, ranks: Sequence[int], description: str) -> None:
+        self.counts, self.ranks, self.description = counts, ranks, description
         self.restart()
 
     def restart(self) -> None:
         """Count the time from now, as something has happened."""
-        self.since, self.is_reported = time.monotonic(), False
+        self.start_time, self.is_reported = time.monotonic(), False
 
 
 waits: set[PeerWait] = set()
@@ -45,14 +45,14 @@ def stalls(watch: Watch) -> list[str]:
     """Return a report for each wait that has newly stalled, unless another rank reports the same."""
     reports = []
     for wait in copied(waits):
-        if wait.is_reported or not time.monotonic() - wait.since >= settings.STALL_S > 0:
+        if wait.is_reported or not time.monotonic() - wait.start_time >= settings.STALL_S > 0:
             continue
         wait.is_reported, ranks = True, wait.ranks
         named = ", ".join(map(str, ranks[:MOST_NAMED])) + ", ..." * (len(ranks) > MOST_NAMED)
-        whom = f"for rank{'s' * (len(ranks) > 1)} {named}, {wait.what}"
+        whom = f"for rank{'s' * (len(ranks) > 1)} {named}, {wait.description}"
         if watch.reporter(f"{wait.counts.key} {whom}") == watch.rank or settings.STALL_ABORT:
             then = "the job is ended (HPCDL_STALL_ABORT=1)" if settings.STALL_ABORT else "it keeps waiting"
-            lines = watch.doing(wait.counts, ranks[:MOST_NAMED]) if wait.counts.key else []
+            lines = watch.activity_lines(wait.counts, ranks[:MOST_NAMED]) if wait.counts.key else []
             first = f"rank {wait.counts.rank} ({watch.host}) has waited {settings.STALL_S:g} s {whom}; {then}"
             reports.append("\n".join([first + ":" * bool(lines), *lines]))
     return reports

@@ -49,13 +49,13 @@ Operation: TypeAlias = list[Any]
     RUN                 which run of a plan it is; 0 for a plain call
     CODE, INSTRUCTION   the caller's code object and bytecode offset
     THREAD              the calling thread
-    BEGAN               when it began, in nanoseconds like the rest; 0 means not yet
+    STARTED             when it began, in nanoseconds like the rest; 0 means not yet
     CHECKED             when the check ended
     WAITS               since when a thread has been waiting for it
     ENDED               when it ended
-    NEEDED              only if it overlaps computation: when the rank stopped computing to wait for it
+    WAIT_STARTED        only if it overlaps computation: when the rank stopped computing to wait for it
 """
-ABOUT, NUMBER, RUN, CODE, INSTRUCTION, THREAD, BEGAN, CHECKED, WAITS, ENDED, NEEDED = range(11)
+ABOUT, NUMBER, RUN, CODE, INSTRUCTION, THREAD, STARTED, CHECKED, WAITS, ENDED, WAIT_STARTED = range(11)
 
 now = perf_counter_ns
 """The clock: nanoseconds, the same for all processes of a machine."""
@@ -116,11 +116,11 @@ def need(operation: Operation) -> None:
     """Record the time at which the rank first needs a background operation's result, and stops computing to wait.
 
     `operation` is a list, its entry in the flight recorder. That of a background operation has an extra last item, at
-    index NEEDED, for this time. Any other entry is too short, and is left alone.
+    index WAIT_STARTED, for this time. Any other entry is too short, and is left alone.
     """
     # The item exists and is still unset; unlike an index, a slice cannot raise IndexError.
-    if operation[NEEDED:] == [0]:
-        operation[NEEDED] = now()
+    if operation[WAIT_STARTED:] == [0]:
+        operation[WAIT_STARTED] = now()
 
 
 def place(code: CodeType, instruction: int) -> str:
@@ -151,7 +151,7 @@ def in_flight() -> Iterator[Operation]:
 def snapshot() -> list[Operation]:
     """Return all recorded operations, including the C kernel's, the oldest first."""
     others = [operation for read in other_records for operation in read()]
-    return sorted(copied(operations) + others, key=lambda operation: operation[BEGAN])[-LENGTH:]
+    return sorted(copied(operations) + others, key=lambda operation: operation[STARTED])[-LENGTH:]
 
 
 def copied(things: Iterable[Thing]) -> list[Thing]:
@@ -172,11 +172,11 @@ def copy_to(other: deque[Operation]) -> None:
     global keep
     remember, copy = operations.append, other.append
 
-    def both(operation: Operation) -> None:
+    def remember_and_copy(operation: Operation) -> None:
         remember(operation)
         copy(operation)
 
-    keep = both
+    keep = remember_and_copy
     # The fast paths, which record in C without `keep`, test this list to learn whether a trace wants their entries.
     readers[:] = [other] if other.maxlen != 0 else []
 

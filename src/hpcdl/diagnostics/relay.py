@@ -21,14 +21,16 @@ class Relay:
     def __init__(self, client: Client, peers: Callable[[], Iterable[Peer]], tracer: Tracer | None, ranks: int) -> None:
         self.tracer, self._client, self._peers = tracer, client, peers
         self._interval_s = ranks // SENDS_PER_S
-        self._due = 0.0
+        self._next_send_time = 0.0
         self._lock = threading.Lock()
 
     def tick(self) -> None:
         """Send what has ended, if it is this rank's turn."""
-        if self.tracer and (now := time.monotonic()) >= self._due:
+        if self.tracer and (now := time.monotonic()) >= self._next_send_time:
             # The first interval depends on the rank, which spreads the connections.
-            self._due = now + (self._interval_s if self._due else self.tracer.rank % (self._interval_s or 1))
+            self._next_send_time = now + (
+                self._interval_s if self._next_send_time else self.tracer.rank % (self._interval_s or 1)
+            )
             self.flush()
 
     def flush(self, *, last: bool = False) -> None:
@@ -39,13 +41,13 @@ class Relay:
             if tracer.rank == 0:
                 tracer.send(tracer.write, last=last)
             elif writer := next((peer for peer in self._peers() if peer.rank == 0), None):  # else not met yet
-                tracer.align(partial(self._client.ask, writer, "time"))
+                tracer.align(partial(self._client.query, writer, "time"))
                 tracer.send(partial(self._send, writer), last=last)
 
     def _send(self, writer: Peer, lines: Sequence[str], rank: int, last: bool, first: int) -> object:
         if not (lines or last):
             return None
-        return self._client.ask(writer, "trace", lines=lines, rank=rank, last=last, first=first)
+        return self._client.query(writer, "trace", lines=lines, rank=rank, last=last, first=first)
 
     def finish(self) -> None:
         """Send the rest. Rank 0 waits for that of all ranks that it can reach."""
@@ -57,6 +59,6 @@ class Relay:
         while waiting := [peer for rank, peer in peers.items() if rank not in tracer.ended]:
             time.sleep(0.01)
             if time.monotonic() > ask_at:
-                answers = zip(waiting, self._client.ask_all(waiting, "time"), strict=True)
+                answers = zip(waiting, self._client.query_all(waiting, "time"), strict=True)
                 tracer.ended.update(peer.rank for peer, answer in answers if answer in (GONE, UNKNOWN))
                 ask_at = time.monotonic() + max(1, self._interval_s)

@@ -114,7 +114,7 @@ class Server:
 
     def _serve(self, listeners: Sequence[socket.socket]) -> None:
         with selectors.PollSelector() as selector:
-            strangers = _Strangers(selector, self.token.encode(), self._start_handler)
+            strangers = _UnauthenticatedConnections(selector, self.token.encode(), self._start_handler)
             with suppress(ValueError):  # closed already
                 for listener in listeners:
                     selector.register(listener, selectors.EVENT_READ, listener)
@@ -143,7 +143,7 @@ class Server:
             connection.sendall(encode(self._answer(question)))
 
 
-class _Strangers:
+class _UnauthenticatedConnections:
     """The connections that have not sent the token. They get no thread, and no more than its length is read."""
 
     def __init__(self, selector: selectors.BaseSelector, token: bytes, admit: Callable[[socket.socket], None]) -> None:

@@ -26,9 +26,9 @@ calls = Counter[tuple[str, str]]()
 """How many all-reduces have spared a node for a reason."""
 
 
-def summary(since: Counter[tuple[str, str]]) -> list[str]:
+def summary(earlier_calls: Counter[tuple[str, str]]) -> list[str]:
     """Return a line for each node that was spared since `calls` had that value."""
     return [
         f"{node} was {reason}, so the other nodes took over its share of {count} all-reduce{'s' * (count != 1)}"
-        for (node, reason), count in (calls - since).most_common()
+        for (node, reason), count in (calls - earlier_calls).most_common()
     ]

@@ -15,7 +15,7 @@ from typing import TypeAlias
 
 from hpcdl.diagnostics import client as asking
 from hpcdl.diagnostics.client import GONE, NOT_ASKED, SILENT, Client, host_of
-from hpcdl.diagnostics.counts import Counted, name_of
+from hpcdl.diagnostics.counts import ChannelCounts, name_of
 from hpcdl.diagnostics.server import Answer
 
 Identity: TypeAlias = tuple[str, int, int]
@@ -28,7 +28,7 @@ FRESH_S = 5.0
 MOST_LINES, MOST_NAMES = 50, 8
 
 
-def delegate(client: Client, channel: Counted, level: int) -> int:
+def delegate(client: Client, channel: ChannelCounts, level: int) -> int:
     """Return the rank that is to handle a request at the next level: the first candidate that answers, or this one."""
     peers = channel.peers
     hosts: dict[asking.Host, list[int]] = {}
@@ -43,7 +43,7 @@ def delegate(client: Client, channel: Counted, level: int) -> int:
         candidates = [rank for ranks in chosen for rank in ranks[:2]]
     if channel.rank in candidates:
         del candidates[candidates.index(channel.rank) :]
-    answers = client.ask_all([peers[rank] for rank in candidates], "member", comm=channel.key)
+    answers = client.query_all([peers[rank] for rank in candidates], "member", comm=channel.key)
     able = (rank for rank, answer in zip(candidates, answers, strict=True) if isinstance(answer, dict) and answer["is"])
     return next(able, channel.rank)
 
@@ -56,7 +56,7 @@ class Surveys:
         self._locks = {HOST: threading.Lock(), JOB: threading.Lock()}
         self._latest: dict[int, tuple[Identity, float, list[str]]] = {}
 
-    def shared(self, channel: Counted, identity: Identity, level: int = RANK) -> list[str]:
+    def shared(self, channel: ChannelCounts, identity: Identity, level: int = RANK) -> list[str]:
         """Return the lines of a survey of all ranks, which one rank makes for all that ask at about this time."""
         obtain = partial(self._obtain, channel, identity, level)
         if level == RANK:
@@ -68,21 +68,21 @@ class Surveys:
                 latest = self._latest[level] = identity, time.monotonic(), lines
             return latest[2]
 
-    def _obtain(self, channel: Counted, identity: Identity, level: int) -> list[str]:
+    def _obtain(self, channel: ChannelCounts, identity: Identity, level: int) -> list[str]:
         if level == JOB:
-            return self.of(channel, range(len(channel.peers)), identity)
+            return self.query_ranks(channel, range(len(channel.peers)), identity)
         other = delegate(self._client, channel, level)
         if other == channel.rank:
             return self.shared(channel, identity, level + 1)
         wait_s = (3 - level) * asking.DEADLINE_S
-        answer = self._client.ask(channel.peers[other], "survey", wait_s=wait_s, operation=identity, level=level + 1)
+        answer = self._client.query(channel.peers[other], "survey", wait_s=wait_s, operation=identity, level=level + 1)
         if isinstance(answer, dict) and "lines" in answer:
             return list(answer["lines"])
         return [f"  {name_of(channel, other)} was to ask all ranks, and has not answered"]
 
-    def of(self, channel: Counted, ranks: Sequence[int], identity: Identity) -> list[str]:
+    def query_ranks(self, channel: ChannelCounts, ranks: Sequence[int], identity: Identity) -> list[str]:
         """Ask these ranks how far they have come in an operation; return one line for each different answer."""
-        answers = self._client.ask_all([channel.peers[rank] for rank in ranks], "state", operation=identity)
+        answers = self._client.query_all([channel.peers[rank] for rank in ranks], "state", operation=identity)
         missing: dict[str, list[int]] = {}
         waiting = done = 0
         for rank, answer in zip(ranks, answers, strict=True):
@@ -117,14 +117,14 @@ def state_text(answer: Answer | str, has_ended: bool = False) -> str:
     return "cannot be reached by a socket: it is gone, its host is down, or a firewall blocks it"
 
 
-def _names(channel: Counted, ranks: list[int]) -> str:
+def _names(channel: ChannelCounts, ranks: list[int]) -> str:
     if len(ranks) == 1:
         return name_of(channel, ranks[0])
     runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ranks), lambda pair: pair[1] - pair[0])]
     spans = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs]
     hosts = list(dict.fromkeys(channel.peers[rank].host for rank in ranks))
-    return f"each of ranks {_listed(spans)} ({_listed(hosts)})"
+    return f"each of ranks {_join_first_few(spans)} ({_join_first_few(hosts)})"
 
 
-def _listed(names: list[str]) -> str:
+def _join_first_few(names: list[str]) -> str:
     return ", ".join(names[:MOST_NAMES]) + (f" and {len(names) - MOST_NAMES} more" if len(names) > MOST_NAMES else "")

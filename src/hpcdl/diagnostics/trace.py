@@ -21,15 +21,15 @@ from hpcdl.diagnostics import record, spared
 from hpcdl.diagnostics.job_abort import report
 from hpcdl.diagnostics.record import (
     ABOUT,
-    BEGAN,
     CHECKED,
     CODE,
     ENDED,
     INSTRUCTION,
-    NEEDED,
     NUMBER,
     RUN,
+    STARTED,
     THREAD,
+    WAIT_STARTED,
     Operation,
     boot,
     now,
@@ -108,15 +108,15 @@ class Tracer:
         return json.dumps(event | {"ts": (now() + self._offset - self.start) / 1e3, "args": {"bytes": saved_bytes}})
 
     def _line(self, operation: Operation) -> str:
-        about, began, ended = operation[ABOUT], operation[BEGAN], operation[ENDED] or now()
+        about, began, ended = operation[ABOUT], operation[STARTED], operation[ENDED] or now()
         thread = self._threads.setdefault(operation[THREAD], len(self._threads))
         name, call, algorithm, comm = _words(about.call, about.algorithm, about.comm)
         more = f',"waited_us":{(operation[CHECKED] - began) / 1e3:.3f}' if operation[CHECKED] else ""
         more += f',"run":{operation[RUN]}' if operation[RUN] else ""
         more += f',"bucket":{about.bucket}' if about.bucket is not None else ""
         more += f',"route":"{about.route}"' if about.route else ""
-        if len(operation) > NEEDED:  # it was not a blocking call
-            exposed = max(0, ended - max(began, operation[NEEDED] or ended))
+        if len(operation) > WAIT_STARTED:  # it was not a blocking call
+            exposed = max(0, ended - max(began, operation[WAIT_STARTED] or ended))
             more += f',"started":true,"exposed_us":{exposed / 1e3:.3f}'
         more += "" if operation[ENDED] else ',"unfinished":true'
         return (
@@ -132,7 +132,7 @@ class Tracer:
         """What a rank must know to use this one's clock."""
         return {"time": now(), "start": self.start, "boot": boot()}
 
-    def align(self, ask: Callable[[], Any]) -> None:
+    def align(self, query_clock: Callable[[], Any]) -> None:
         """Compare the clock with rank 0's, from time to time."""
         if time.monotonic() - self._aligned < ALIGN_S:
             return
@@ -140,7 +140,7 @@ class Tracer:
         best = None
         for _ in range(TRIES):
             sent = now()
-            answer = ask()
+            answer = query_clock()
             received = now()
             if not isinstance(answer, dict) or "boot" not in answer:
                 return

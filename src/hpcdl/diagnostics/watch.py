@@ -26,7 +26,7 @@ from mpi4py import MPI
 from hpcdl import settings
 from hpcdl.diagnostics import client, deadlock, finalizing, record
 from hpcdl.diagnostics.addresses import LOOPBACK, addresses, spans_nodes
-from hpcdl.diagnostics.counts import Counted, cross, has_entered, name_of, steady_order
+from hpcdl.diagnostics.counts import ChannelCounts, cross, has_entered, name_of, steady_order
 from hpcdl.diagnostics.exits import DESTROYED, DIED, ENDED_PROGRAM, NOTIFIED, Exits
 from hpcdl.diagnostics.job_abort import ends_job, report, wait_until_read
 from hpcdl.diagnostics.peers import stalls
@@ -50,7 +50,7 @@ from hpcdl.diagnostics.server import Answer, Peer, Server
 from hpcdl.diagnostics.stall_report import JOB, RANK, Identity, Surveys, delegate
 from hpcdl.diagnostics.trace import Tracer
 
-__all__ = ["Counted", "Peer", "Watch", "end_job", "flush", "follow", "has_left", "leave", "parse", "watch"]
+__all__ = ["ChannelCounts", "Peer", "Watch", "end_job", "flush", "follow", "has_left", "leave", "parse", "watch"]
 
 TICK_S = min(1.0, settings.STALL_S / 4) if settings.STALL_S > 0 else 1.0
 SECOND_TRY_S = 0.2
@@ -81,7 +81,7 @@ class Watch:
         self.addresses = addresses()
         if not (is_multi_node := spans_nodes(ranks)):
             self.addresses = [*dict.fromkeys([LOOPBACK[":" in self.addresses[0]], *self.addresses])]
-        self.channels: weakref.WeakSet[Any] = weakref.WeakSet()  # of Counted
+        self.channels: weakref.WeakSet[Any] = weakref.WeakSet()  # of ChannelCounts
         self.client = client.Client((self.host, *self.addresses))
         self.exits = Exits(rank, self.client)  # which ranks have ended or died
         self.surveys = Surveys(self.client, self.exits.notices.__contains__)  # asks ranks how far they have come
@@ -103,7 +103,7 @@ class Watch:
         # A daemon: a rank that ends must not wait for it.
         threading.Thread(target=self._check_regularly, name="hpcdl watch", daemon=True).start()
 
-    def card(self) -> str:
+    def new_peer_info(self) -> str:
         """Return this watchdog's address and token as JSON, with a new serial number for a new communicator.
 
         The ranks exchange these in a communicator's first collective, to query each other's watchdogs later. The rank
@@ -113,7 +113,7 @@ class Watch:
         peer = Peer(self.rank, self.host, self.serial, self.server.port, self.server.token, self.addresses)
         return json.dumps(peer, separators=(",", ":"))
 
-    def follow(self, channel: Counted) -> None:
+    def follow(self, channel: ChannelCounts) -> None:
         """Add a communicator to those watched. If it has ranks on other hosts, listen on all local addresses."""
         if any(peer.port and client.host_of(peer) != self.client.host for peer in channel.peers):
             self.server.open_reserved()  # the launcher may not have announced other hosts or containers
@@ -184,7 +184,7 @@ class Watch:
             "now": whereabouts(main_frame) if main_frame and threading.main_thread().is_alive() else "",
         }
 
-    def _channel(self, key: str) -> Counted | None:
+    def _channel(self, key: str) -> ChannelCounts | None:
         """Return the watched communicator with this key, or None if this rank has none."""
         return next((each for each in copied(self.channels) if each.key == key), None)
 
@@ -246,7 +246,7 @@ class Watch:
                 if message.error and self.exits.lost and time.monotonic() > message.failed_at + STUCK_S:
                     self._end_wait(channel, message.operation, str(message.error))  # it hangs inside MPI
 
-    def _check_peers(self, channel: Counted, operation: Operation) -> None:
+    def _check_peers(self, channel: ChannelCounts, operation: Operation) -> None:
         """Check whether an operation can never complete, because a rank has ended or is in a different collective.
 
         If so, end the job or make the waiting ranks raise. First read the exit notices that other ranks have sent. Then
@@ -276,9 +276,9 @@ class Watch:
             return
 
     def _handle_lost_rank(
-        self, channel: Counted, rank: int, what: str, operation: Operation, raises: bool = False
+        self, channel: ChannelCounts, rank: int, event: str, operation: Operation, raises: bool = False
     ) -> None:
-        """React to a rank that `operation` waits for in vain; `what` says what has happened to it.
+        """React to a rank that `operation` waits for in vain; `event` says what has happened to it.
 
         Under an MPI launcher, print this rank's stack and end the job. Without one, or with `raises`, store an error
         (`channel.verdict`) for the waiting ranks to raise. The watchdog calls this again at each tick, and if this rank
@@ -286,7 +286,7 @@ class Watch:
         """
         if raises or not ends_job():
             if channel.verdict is None and not operation[ENDED]:  # no error has been set for these waits yet
-                text = f"{name_of(channel, rank)} {what} {describe(operation)}"
+                text = f"{name_of(channel, rank)} {event} {describe(operation)}"
                 deadlock.report_lost(self.client, channel, text, [*self.exits.lost])
             since = self._stuck_since.setdefault(channel.key, time.monotonic())
             # Only a wait that polls can notice the error; a blocking MPI call cannot. If the peer has died, even a
@@ -294,10 +294,10 @@ class Watch:
             may_be_stuck = not channel.polls or channel.peers[rank].rank in self.exits.lost
             if not may_be_stuck or time.monotonic() < since + STUCK_S:
                 return
-        reason = f"{name_of(channel, rank)} {what} {describe(operation)}"
+        reason = f"{name_of(channel, rank)} {event} {describe(operation)}"
         self._end_wait(channel, operation, f"{reason}: all ranks must call the same collectives equally often")
 
-    def _end_wait(self, channel: Counted, operation: Operation, reason: str) -> None:
+    def _end_wait(self, channel: ChannelCounts, operation: Operation, reason: str) -> None:
         """Print the reason and this rank's stack, and end the job, unless the operation has ended after all."""
         # Many ranks may get here. Stagger them by rank, with a cap, so that the first ends the job before others print.
         time.sleep(0.1 * min(channel.rank, MOST_IN_TURN))
@@ -308,7 +308,7 @@ class Watch:
         self._say(f"{reason}. {name_of(channel, channel.rank)} waits for it here, and ends the job:\n{stack.rstrip()}")
         end_job()
 
-    def _stalled(self, channel: Counted | None, operation: Operation) -> None:
+    def _stalled(self, channel: ChannelCounts | None, operation: Operation) -> None:
         """Have a report printed on the ranks that a stalled operation waits for.
 
         `_report` forwards all ranks' requests to one rank, which prints once. RANK is the first level of that
@@ -351,35 +351,37 @@ class Watch:
             return
         if level < JOB:
             delegate_rank = delegate(self.client, channel, level)
-            forward = partial(self.client.ask, channel.peers[delegate_rank], "report", request=request, level=level + 1)
+            forward = partial(
+                self.client.query, channel.peers[delegate_rank], "report", request=request, level=level + 1
+            )
             if delegate_rank == channel.rank or not isinstance(forward(), dict):
                 self._report(request, level + 1)
             return
-        lines = self.surveys.of(channel, range(len(channel.peers)), identity)
+        lines = self.surveys.query_ranks(channel, range(len(channel.peers)), identity)
         consequence = "the job is ended (HPCDL_STALL_ABORT=1)" if settings.STALL_ABORT else "the ranks keep waiting"
         waited = f"after {request['waited_s']:g} s of waiting in {request['what']}, of {len(channel.peers)} ranks"
         self._say(f"{waited}; {consequence}:\n" + "\n".join(lines))
         if settings.STALL_ABORT:
             end_job()
 
-    def survey(self, channel: Counted, identity: Identity) -> list[str]:
+    def survey(self, channel: ChannelCounts, identity: Identity) -> list[str]:
         """Return lines on each rank's progress in an operation. All ranks may call it at once. It can take seconds."""
         if len(channel.peers) > NOTIFIED:  # too many for each to query all: one does, and shares the result
             return self.surveys.shared(channel, identity)
-        return self.surveys.of(channel, range(len(channel.peers)), identity)
+        return self.surveys.query_ranks(channel, range(len(channel.peers)), identity)
 
-    def is_futile(self, channel: Counted, number: int) -> bool:
+    def is_futile(self, channel: ChannelCounts, number: int) -> bool:
         """Return whether this rank, which is exiting, waits in a collective for a rank that will never enter it.
 
         That rank has ended, or is blocked while no other is at work to release it. It queries this rank's successors.
         """
         if self.exits.ended_before(channel, number, 0):
             return True
-        answers = self.client.ask_all(self.exits.running_successors(), "blocked", comm=channel.key, number=number)
+        answers = self.client.query_all(self.exits.running_successors(), "blocked", comm=channel.key, number=number)
         blocked = [answer for answer in answers if isinstance(answer, dict) and answer["is"]]
         return len(blocked) == len(answers) and any(answer["is_missing"] for answer in blocked)
 
-    def doing(self, channel: Counted, ranks: Sequence[int] | None = None) -> list[str]:
+    def activity_lines(self, channel: ChannelCounts, ranks: Sequence[int] | None = None) -> list[str]:
         """Return lines that say what these ranks, or all others, are doing now. It queries them, which can be slow.
 
         It reuses the stall report's query about an operation (communicator, sequence number, run), to which a rank that
@@ -389,7 +391,7 @@ class Watch:
         if ranks is None and len(channel.peers) > NOTIFIED:
             return self.surveys.shared(channel, (channel.key, NEVER, 0))
         others = [rank for rank in range(len(channel.peers)) if rank != channel.rank]
-        return self.surveys.of(channel, others if ranks is None else ranks, (channel.key, NEVER, 0))
+        return self.surveys.query_ranks(channel, others if ranks is None else ranks, (channel.key, NEVER, 0))
 
     @staticmethod
     def _say(text: str) -> None:
@@ -407,7 +409,7 @@ class Watch:
         for rank in sorted(peers):
             if rank == self.rank or time.monotonic() > deadline:
                 break
-            answer = self.client.ask(peers[rank], "reporter", **question)
+            answer = self.client.query(peers[rank], "reporter", **question)
             if isinstance(answer, dict):
                 return int(answer["rank"])
         return int(self._answer({"ask": "reporter", **question})["rank"])
@@ -478,13 +480,13 @@ def watch() -> Watch:
     return _watch
 
 
-def follow(channel: Counted) -> None:
+def follow(channel: ChannelCounts) -> None:
     """Watch the waits on this communicator too, if the watchdog is running."""
     if _watch is not None:
         _watch.follow(channel)
 
 
-def retire(channel: Counted, *, is_destroyed: bool = False) -> None:
+def retire(channel: ChannelCounts, *, is_destroyed: bool = False) -> None:
     """Note that this rank makes no more calls on the communicator, as it frees it or destroys its process group.
 
     Its final counts are kept, so that ranks that still wait on that communicator can learn that it will not come.
@@ -535,16 +537,16 @@ def end_job(status: int = 1) -> None:
 
 
 def parse(text: str) -> Peer:
-    """Return the peer that a `Watch.card` describes.
+    """Return the peer that a `Watch.new_peer_info` describes.
 
     That is the JSON with the rank, host, port and token by which a rank's watchdog is reached.
     """
     return parse_all([text])[0]
 
 
-def parse_all(cards: Sequence[str]) -> list[Peer]:
-    """Parse the JSON addresses of ranks' watchdogs, from `Watch.card`, into peers.
+def parse_all(peer_infos: Sequence[str]) -> list[Peer]:
+    """Parse the JSON addresses of ranks' watchdogs, from `Watch.new_peer_info`, into peers.
 
     They are read as one document, which is several times faster for thousands.
     """
-    return [Peer(*fields) for fields in json.loads(f"[{','.join(cards)}]")]
+    return [Peer(*fields) for fields in json.loads(f"[{','.join(peer_infos)}]")]

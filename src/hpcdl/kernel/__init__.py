@@ -37,29 +37,29 @@ def _load() -> tuple[ModuleType, str]:
     return import_module("hpcdl.kernel.twin"), why
 
 
-_chosen, _why = _load()
-NATIVE = not _why
+_implementation, _fallback_reason = _load()
+NATIVE = not _fallback_reason
 
 if TYPE_CHECKING:
     from hpcdl.kernel.coding_twin import pack, unpack
     from hpcdl.kernel.port_twin import Port, Program, Transfer, sent_bytes, thread_sent_bytes
     from hpcdl.kernel.twin import Queue, Routine, Run, address, overlap
 else:
-    _ports = _chosen if NATIVE else import_module("hpcdl.kernel.port_twin")
+    _ports = _implementation if NATIVE else import_module("hpcdl.kernel.port_twin")
     Port, Program, Transfer, sent_bytes = _ports.Port, _ports.Program, _ports.Transfer, _ports.sent_bytes
     thread_sent_bytes = _ports.thread_sent_bytes
-    Queue, Routine, Run = _chosen.Queue, _chosen.Routine, _chosen.Run
-    address, overlap = _chosen.address, _chosen.overlap
-    _coding = _chosen if NATIVE else import_module("hpcdl.kernel.coding_twin")
+    Queue, Routine, Run = _implementation.Queue, _implementation.Routine, _implementation.Run
+    address, overlap = _implementation.address, _implementation.overlap
+    _coding = _implementation if NATIVE else import_module("hpcdl.kernel.coding_twin")
     pack, unpack = _coding.pack, _coding.unpack
 
-create_and_free: Callable[..., object] | None = getattr(_chosen, "create_and_free", None)
+create_and_free: Callable[..., object] | None = getattr(_implementation, "create_and_free", None)
 """`create_and_free((create_group, comm, group, tag), free, entered, stop)`, with Open MPI's addresses: call
 `entered()`, release the GIL, and create and free a communicator every 50 ms until the one byte of `stop` is set. It
 has no twin."""
 
-shortcut_for: Callable[..., Any] = getattr(_chosen, "shortcut_for", lambda *_: None)
-exchange_for: Callable[..., Any] = getattr(_chosen, "exchange_for", lambda *_: ...)
+shortcut_for: Callable[..., Any] = getattr(_implementation, "shortcut_for", lambda *_: None)
+exchange_for: Callable[..., Any] = getattr(_implementation, "exchange_for", lambda *_: ...)
 """`shortcut` of runtime/host/shortcut.py and `start_exchange` of runtime/counts/shortcut.py, as a step of an operation
 that the caller has recorded. That is their first argument, and gets the call's description and number. The second
 returns its `Exchange` even if that has ended. Without the C kernel they decline every call."""
@@ -88,9 +88,9 @@ __all__ = [
 
 def fixed_point() -> ModuleType:
     """Return the module with the fastest `add_fixed` and `fixed_to_floats`; `fixed_point_twin` documents them."""
-    return _chosen if hasattr(_chosen, "add_fixed") else import_module("hpcdl.kernel.fixed_point_twin")
+    return _implementation if hasattr(_implementation, "add_fixed") else import_module("hpcdl.kernel.fixed_point_twin")
 
 
 def describe() -> str:
     """Say which path runs in this process, such as "the C kernel (avx2)"."""
-    return f"the C kernel ({_chosen.instruction_sets()[-1]})" if NATIVE else f"NumPy ({_why})"
+    return f"the C kernel ({_implementation.instruction_sets()[-1]})" if NATIVE else f"NumPy ({_fallback_reason})"

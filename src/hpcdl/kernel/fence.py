@@ -20,7 +20,7 @@ def find(machine: str) -> Callable[[], object] | None:
         return None
 
 
-_found = find(platform.machine())
-AVAILABLE = _found is not None
+_native_fence = find(platform.machine())
+AVAILABLE = _native_fence is not None
 """Without a barrier or the C kernel, ranks share no memory."""
-fence = _found or tuple
+fence = _native_fence or tuple

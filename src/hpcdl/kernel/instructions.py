@@ -37,7 +37,7 @@ class Move(NamedTuple):
     sources: tuple[Operand, ...]
     length: int
     divisor: int = 1
-    how: int = PLAIN
+    copy_mode: int = PLAIN
 
 
 class Barrier(NamedTuple):

@@ -1,6 +1,6 @@
 """The lines of scripts and programs, one type for each kind, and their encoding for the kernel.
 
-Buffers are numbered, and `lo`, `hi` and `at` count bytes.
+Buffers are numbered, and `lo`, `hi` and `offset` count bytes.
 """
 
 from __future__ import annotations
@@ -104,14 +104,14 @@ class Leave:
 class Stamp:
     """Write the lowest and the highest code known so far into the scratch, as the header of a message."""
 
-    at: int
+    offset: int
 
 
 @dataclass(slots=True)
 class Merge:
     """Read the codes of a header that has arrived in the scratch."""
 
-    at: int
+    offset: int
 
 
 class Verdict:
@@ -123,7 +123,7 @@ class Watch:
     """Write two times into the scratch, as 8 bytes of nanoseconds each: now, and when the message is seen to end."""
 
     message: int
-    at: int
+    offset: int
 
 
 @dataclass(slots=True)
@@ -180,9 +180,9 @@ _ENCODERS: dict[type, Callable[[Any], tuple[int, Any, int]]] = {
     Join: lambda _: (kinds.JOIN, 0, 0),
     Enter: lambda line: (kinds.ENTER, line.gate, 0),
     Leave: lambda _: (kinds.LEAVE, 0, 0),
-    Stamp: lambda line: (kinds.STAMP, kinds.SCRATCH, line.at),
-    Merge: lambda line: (kinds.MERGE, kinds.SCRATCH, line.at),
+    Stamp: lambda line: (kinds.STAMP, kinds.SCRATCH, line.offset),
+    Merge: lambda line: (kinds.MERGE, kinds.SCRATCH, line.offset),
     Verdict: lambda _: (kinds.VERDICT, 0, 0),
-    Watch: lambda line: (kinds.WATCH, line.message, line.at),
+    Watch: lambda line: (kinds.WATCH, line.message, line.offset),
     Callback: lambda line: (kinds.CALL, line.function, line.scratch_bytes),
 }

@@ -69,14 +69,14 @@ class Program:
 
     def __init__(self, lines: Sequence[EncodedLine], sent_bytes: int, checks: int, persistent: bool, /) -> None:
         self.lines, self.sent_bytes, self.checks = tuple(lines), sent_bytes, checks
-        self.kept: dict[int, Any] | None = {} if persistent else None
+        self.persistent_requests: dict[int, Any] | None = {} if persistent else None
         self.busy = self.closed = False
 
     def Free(self) -> None:
         """Free the requests, after the transfer that uses them if there is one."""
         self.closed = True
-        while self.kept and not self.busy:
-            self.kept.popitem()[1].Free()
+        while self.persistent_requests and not self.busy:
+            self.persistent_requests.popitem()[1].Free()
 
 
 class Transfer:
@@ -110,11 +110,11 @@ class Transfer:
         return next(self._steps, self.state != PENDING)
 
     def _execute(self, port: Port, program: Program, buffers: tuple[Any, ...], tag: int, number: int) -> Iterator[bool]:
-        self._held = buffers, (requests := list[Any]())
-        kept, wire, gate, moved = None if program.closed else program.kept, port.wire, -1, False
+        self._buffers_and_requests = buffers, (requests := list[Any]())
+        persistent, wire, gate, moved = None if program.closed else program.persistent_requests, port.wire, -1, False
         views: dict[int, memoryview] = {}
         runs: list[tuple[Queue, Run]] = []
-        program.busy = kept is not None
+        program.busy = persistent is not None
         running, lines = program, enumerate(program.lines, 1)
         while (line := next(lines, None)) is not None:
             following, (kind, what, lo, hi, peer, *floats) = line
@@ -143,18 +143,22 @@ class Transfer:
                 else:
                     requests.append(wire.Isend(segment, peer, tag))
             elif kind in (SEND, RECEIVE):
-                at = len(requests)
-                if kept is None or at not in kept:
+                line_number = len(requests)
+                if persistent is None or line_number not in persistent:
                     if what not in views:
                         views[what] = memoryview(buffers[what]).cast("B")
-                    arguments = (views[what][lo:hi], port.byte), peer, CHECK_TAG if at < program.checks else tag
-                if kept is None:
+                    arguments = (
+                        (views[what][lo:hi], port.byte),
+                        peer,
+                        CHECK_TAG if line_number < program.checks else tag,
+                    )
+                if persistent is None:
                     requests.append((wire.Isend if kind == SEND else wire.Irecv)(*arguments))
                 else:
-                    if at not in kept:
-                        kept[at] = (wire.Send_init if kind == SEND else wire.Recv_init)(*arguments)
-                    requests.append(kept[at])
-                    kept[at].Start()
+                    if line_number not in persistent:
+                        persistent[line_number] = (wire.Send_init if kind == SEND else wire.Recv_init)(*arguments)
+                    requests.append(persistent[line_number])
+                    persistent[line_number].Start()
             elif kind == MOVE:
                 what.run(buffers)
             elif kind == NODE:
@@ -188,7 +192,7 @@ class Transfer:
                     yield moved
                     moved = False
                 if isinstance(answer, Program):
-                    running, lines, kept = answer, enumerate(answer.lines[following:], following + 1), None
+                    running, lines, persistent = answer, enumerate(answer.lines[following:], following + 1), None
             else:
                 self.met_ns = perf_counter_ns()
                 if self.lowest != self.highest:
@@ -206,7 +210,7 @@ class Transfer:
 
     def _look_at_watched(self, every_ns: int) -> None:
         if self._watched and (time := perf_counter_ns()) - self._watched_ns >= every_ns:
-            buffers, requests = self._held
+            buffers, requests = self._buffers_and_requests
             for message in [message for message in self._watched if _has_ended(requests, message)]:
                 CLOCK.pack_into(buffers[SCRATCH], self._watched.pop(message), time)
             self._watched_ns = perf_counter_ns()
@@ -220,7 +224,7 @@ class Transfer:
             spare.append(scratch)
         if program.closed:
             program.Free()
-        del self._held
+        del self._buffers_and_requests
         _unfinished.discard(self)
         self.state = DONE if agreed else DIFFERENT
 

@@ -135,14 +135,14 @@ class Queue:
     def __init__(self, memory: Any, rank: int, size: int, part_bytes: int, slot_bytes: int, /) -> None:
         whole = memoryview(memory)
         self._words = whole.cast("Q")
-        self._mine = rank * part_bytes // WORD
-        self._others = [other * part_bytes // WORD for other in range(size) if other != rank]
+        self._local_offset = rank * part_bytes // WORD
+        self._peer_offsets = [other * part_bytes // WORD for other in range(size) if other != rank]
         self.slots = [
             [whole[other * part_bytes + SLOTS + turn * slot_bytes :][:slot_bytes] for other in range(size)]
             for turn in (0, 1)
         ]
         self.slots += [slots[::-1] if size == 2 else slots for slots in self.slots]
-        self.refused, self._words[self._mine + REFUSED // WORD] = False, 1  # from the first run on
+        self.refused, self._words[self._local_offset + REFUSED // WORD] = False, 1  # from the first run on
         self.turn = self.started = self._compared_by_all = 0
         self._to_post, self._to_compare, self._to_execute = deque[Run](), deque[Run](), deque[Run]()
         self._starting, self._advancing = threading.Lock(), TryLock()
@@ -213,11 +213,13 @@ class Queue:
     def _post(self, run: Run) -> bool:
         words = self._words
         if run.number - ROOM > self._compared_by_all:
-            self._compared_by_all = min(words[rank + COMPARED // WORD] for rank in (self._mine, *self._others))
+            self._compared_by_all = min(
+                words[rank + COMPARED // WORD] for rank in (self._local_offset, *self._peer_offsets)
+            )
             if run.number - ROOM > self._compared_by_all:
                 return False
             fence()
-        post = self._mine + (POSTS + POST_BYTES * (run.number % ROOM)) // WORD
+        post = self._local_offset + (POSTS + POST_BYTES * (run.number % ROOM)) // WORD
         words[post + 1], words[post + 2] = run.lowest, run.highest
         fence()
         words[post] = run.number
@@ -225,17 +227,17 @@ class Queue:
 
     def _compare(self, run: Run) -> bool:
         words, post = self._words, (POSTS + POST_BYTES * (run.number % ROOM)) // WORD
-        for other in self._others:
+        for other in self._peer_offsets:
             if words[other + post] != run.number:
                 return False
         fence()
-        for other in self._others:
+        for other in self._peer_offsets:
             if (code := words[other + post + 1]) < run.lowest:
                 run.lowest = code
             if (code := words[other + post + 2]) > run.highest:
                 run.highest = code
         fence()
-        words[self._mine + COMPARED // WORD] = run.number
+        words[self._local_offset + COMPARED // WORD] = run.number
         run.met_ns = perf_counter_ns()
         if run.stages is None:
             run.state = DONE if run.lowest == run.highest else DIFFERENT
@@ -250,7 +252,7 @@ class Queue:
         if run.stage:
             if not run.met_ns:
                 return False
-            for other in self._others:
+            for other in self._peer_offsets:
                 for _ in POLLS:
                     if not (words[other + ARRIVED // WORD] - flag) & NEGATIVE:  # flags wrap round
                         break
@@ -262,7 +264,7 @@ class Queue:
             return bool(run.met_ns) and self._end(run, DONE)
         run.stage += 1
         fence()
-        words[self._mine + ARRIVED // WORD] = (flag + 1) & MASK
+        words[self._local_offset + ARRIVED // WORD] = (flag + 1) & MASK
         return True
 
     def _end(self, run: Run, state: int) -> bool:

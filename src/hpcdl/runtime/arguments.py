@@ -274,7 +274,7 @@ class Arrays:
         if has_result:
             self._result = x if out is None else out
             if type(out) is Parts:  # several output arrays, packed into one: return them as the user gave them
-                self._result = out.given
+                self._result = out.user_arrays
         is_reduction = collective in _REDUCING
         is_broadcast_root = collective == "broadcast" and channel.rank == root
         # x must be writable only if the result goes into it.

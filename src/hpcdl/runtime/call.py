@@ -16,7 +16,7 @@ from mpi4py import MPI
 from hpcdl.arrays.host import Array
 from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.agreement import agree, call_on_all_ranks, texts_of_all, wait_for_check
-from hpcdl.comm.channel import PLAIN, Channel
+from hpcdl.comm.channel import Channel
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.progress import in_flight, wait
 from hpcdl.comm.start_and_wait import (
@@ -33,9 +33,9 @@ from hpcdl.comm.start_and_wait import (
 )
 from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, NUMBER, About, Operation, begin, now
-from hpcdl.kernel.instructions import BY_NUMBER, DONE
+from hpcdl.kernel.instructions import BY_NUMBER, DONE, PLAIN_TAG
 from hpcdl.runtime.arguments import Bound, bind, mark_modified, storage_of, with_counts
-from hpcdl.runtime.compile.script import MORE, OUT, X
+from hpcdl.runtime.compile.script import FIRST_EXTRA_BUFFER, OUT, X
 from hpcdl.runtime.compiled import Compiled, compiled_for_kind
 from hpcdl.runtime.deferred import when_open
 from hpcdl.runtime.execution import Execution
@@ -81,7 +81,7 @@ def steps_of(
         # Check. For host arrays the kernel then runs the program too. Several non-blocking calls may be in flight, so
         # each needs a tag of its own.
         check_value = call_hash | (MOVABLE if move_to_shared else location)
-        tag = PLAIN if form == BLOCKING else BY_NUMBER
+        tag = PLAIN_TAG if form == BLOCKING else BY_NUMBER
         check = start_check(channel, operation, check_value, program, buffers, tag, patience_ns)
         is_kernel_only = (
             arrays is None
@@ -112,7 +112,7 @@ def _allocate(channel: Channel, form: str, bound: Bound) -> tuple[Any, tuple[Any
     program, scratch_bytes = compiled.executable(form)
     if program is not None and scratch_bytes:
         scratch = programs.take_scratch(channel.spare, scratch_bytes)
-        buffers = (buffers[X], buffers[OUT], scratch, *buffers[MORE:])
+        buffers = (buffers[X], buffers[OUT], scratch, *buffers[FIRST_EXTRA_BUFFER:])
     return program, buffers, execution
 
 
@@ -153,7 +153,7 @@ def run_after_check(
             if execution.native and queues_for_mpi:
                 execution.native.queue_entry = check  # it starts when this entry is first in `channel.natives`
             yield from execution.prepare(operation)
-            yield from execution.run(PLAIN if form == BLOCKING else (yield from channel.tag(operation[NUMBER])))
+            yield from execution.run(PLAIN_TAG if form == BLOCKING else (yield from channel.tag(operation[NUMBER])))
         result = mark_modified(result) if arrays is None else arrays.result()
         if move_to_shared and lowest == highest:
             yield from move_to_shared()

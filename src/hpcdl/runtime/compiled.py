@@ -123,7 +123,7 @@ class Compiled:
             self.scratch_bytes = self._code.script.scratch_bytes
             self._loaded = self._balanced.for_calls()
         elif self.routine is None and not self.piggybacks:
-            if self.runs_in_kernel and self._code.script.ahead_if_fast:
+            if self.runs_in_kernel and self._code.script.lookahead_if_fast:
                 self._load(programs.following_the_link(self._code))
             elif self.runs_in_kernel:
                 self._load(with_check(self._code, compare=not self._unchecked))

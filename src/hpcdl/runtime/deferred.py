@@ -8,7 +8,7 @@ from typing import Any
 from hpcdl.comm.channel import Channel, raise_interrupted
 from hpcdl.comm.progress import drive_all, engine, in_flight
 from hpcdl.comm.setup import Opening
-from hpcdl.comm.start_and_wait import Awaited
+from hpcdl.comm.start_and_wait import Waitable
 from hpcdl.diagnostics.record import now
 from hpcdl.runtime.plan import Work
 
@@ -66,7 +66,7 @@ class _Deferred(Work):
         """Return whether the call was made before that time, so that the progress thread should drive it."""
         return self._began_ns < before_ns
 
-    def go_on(self, passed: Callable[[Awaited], bool]) -> bool:
+    def go_on(self, passed: Callable[[Waitable], bool]) -> bool:
         """Advance the set-up and then the call while `passed` finds their requests done. Return whether both ended."""
         return passed(self._opening) and self._real_work().go_on(passed)
 

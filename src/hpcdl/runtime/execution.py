@@ -9,7 +9,7 @@ from hpcdl.comm.channel import Channel
 from hpcdl.diagnostics.record import ABOUT, About, Operation
 from hpcdl.runtime import native
 from hpcdl.runtime.arguments import Arrays
-from hpcdl.runtime.compile.script import MORE, OUT, X
+from hpcdl.runtime.compile.script import FIRST_EXTRA_BUFFER, OUT, X
 from hpcdl.runtime.compiled import Compiled
 from hpcdl.runtime.device.call import DeviceCall
 from hpcdl.runtime.host import programs
@@ -42,7 +42,7 @@ class Execution:
             scratch = programs.take_scratch([] if form == PERSISTENT else channel.spare, script.scratch_bytes)
             if compiled.writer is Writer.NATIVE:
                 self.native = native.Reduction(channel, buffers[OUT], None, compiled.n, script.dtype, str(script.op))
-        self.buffers = buffers[X], buffers[OUT], scratch, *buffers[MORE:]
+        self.buffers = buffers[X], buffers[OUT], scratch, *buffers[FIRST_EXTRA_BUFFER:]
 
     def prepare(self, operation: Operation) -> Steps:
         """Choose the transport of GPU arrays, connecting it at first use, and note it in the flight recorder."""

@@ -20,7 +20,7 @@ from hpcdl.comm.channel import Channel, last_lookup
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.progress import engine, in_flight
 from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS, PRIVATE
-from hpcdl.diagnostics.record import CHECKED, ENDED, NEEDED, WAITS, now
+from hpcdl.diagnostics.record import CHECKED, ENDED, WAIT_STARTED, WAITS, now
 from hpcdl.kernel import Run
 from hpcdl.kernel.instructions import DONE
 from hpcdl.locks import TryLock
@@ -152,7 +152,7 @@ class QueuedWork(Work):
         self._channel = channel
         _, _, self._operation, _ = pending
         self._operation[WAITS] = NOT_YET
-        self._operation.append(NOT_YET)  # the field NEEDED
+        self._operation.append(NOT_YET)  # the field WAIT_STARTED
         self._unclaimed = [(pending, result, keep_alive)]  # one thread gets to pop it, which is cheaper than a lock
         in_flight[self] = channel
         if engine.idle:
@@ -164,7 +164,7 @@ class QueuedWork(Work):
 
     def wait(self) -> None:
         """Block until the call is complete, in the kernel if that is quick. Raise its error if it failed."""
-        self._operation[NEEDED] = self._operation[NEEDED] or now()
+        self._operation[WAIT_STARTED] = self._operation[WAIT_STARTED] or now()
         if not self._try_in_kernel(KERNEL_WAIT_NS):
             super().wait()
 

@@ -94,7 +94,7 @@ class Reduction:
         channel, vector, size = self._channel, self._vector, self._channel.size
         if self.queue_entry is not None:
             yield from until(lambda: channel.natives[0] is self.queue_entry, channel.check_errors)
-            self._wire = yield from channel.apart("native")
+            self._wire = yield from channel.other_steps("native")
         if vector and vector.device:
             vector.device.synchronize()
         if self.blocking:

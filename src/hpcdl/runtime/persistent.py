@@ -13,14 +13,14 @@ from mpi4py import MPI
 
 from hpcdl.arrays.host import Array
 from hpcdl.comm.agreement import agree, max_over_ranks, wait_for_check
-from hpcdl.comm.channel import PLAIN, Channel
+from hpcdl.comm.channel import Channel
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.progress import in_flight, wait
 from hpcdl.comm.queues import Queues
 from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS, new_port, start_check
 from hpcdl.diagnostics.record import ENDED, NUMBER, About, begin, now
 from hpcdl.errors import HpcdlError, in_step
-from hpcdl.kernel.instructions import DONE
+from hpcdl.kernel.instructions import DONE, PLAIN_TAG
 from hpcdl.runtime.arguments import Arrays, Bound, bind_any, with_counts
 from hpcdl.runtime.call import USER_FRAME_DEPTH, fall_back_to_messages
 from hpcdl.runtime.compile.script import whole_lines
@@ -73,7 +73,7 @@ def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound]) -> Plan:
             queues = finish(making_queues, lambda request: wait(channel.polled(request)))
         if lowest != highest or (compiled.in_memory and queues is None):
             compiled, execution = finish(fall_back_to_messages(channel, operation, PERSISTENT, bound, lowest, highest))
-        tag = PLAIN if execution is None else finish(_unused_tag(channel))  # a routine sends no messages
+        tag = PLAIN_TAG if execution is None else finish(_unused_tag(channel))  # a routine sends no messages
         new_plan = _make_plan(channel, operation[NUMBER], tag, compiled, buffers, arrays, execution, queues)
         channel.tags.hold(tag, new_plan._scripts[0])  # which a closed plan drops, unless MPI may still be at work on it
         return new_plan
@@ -90,7 +90,7 @@ def _unused_tag(channel: Channel) -> Generator[Any, None, int]:
     place = tags.next_place
     while place >= tags.for_plans:  # the tags have come round
         proposed = place
-        (place,) = yield from max_over_ranks(channel, PLAIN, [tags.first_free_place(proposed)])
+        (place,) = yield from max_over_ranks(channel, PLAIN_TAG, [tags.first_free_place(proposed)])
         if place == tags.next_place + tags.for_plans:
             message = f"this MPI has tags for {tags.for_plans} open plans of a communicator: close those not in use"
             raise in_step(HpcdlError(message))
@@ -155,7 +155,13 @@ class _KernelPlan(Plan):
     about: About
 
     def __init__(
-        self, channel: Channel, number: int, about: About, arrays: Arrays, queues: Queues | None, call: tuple[Any, ...]
+        self,
+        channel: Channel,
+        number: int,
+        about: About,
+        arrays: Arrays,
+        queues: Queues | None,
+        call: tuple[Any, ...],
     ) -> None:
         """Give the plan a port on its `queues`. `call` holds the routine or program, its buffers and its tag."""
         port = new_port(channel.wire, queues, None, channel.coder)

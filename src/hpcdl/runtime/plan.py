@@ -9,12 +9,12 @@ from typing import Any, Literal, NoReturn, Protocol, TypeAlias, TypeVar
 
 from mpi4py import MPI
 
-from hpcdl.comm.channel import held, raise_interrupted
+from hpcdl.comm.channel import interrupted_buffers, raise_interrupted
 from hpcdl.comm.progress import background, drive_all, engine, in_flight, wait
-from hpcdl.comm.start_and_wait import Awaited
+from hpcdl.comm.start_and_wait import Waitable
 from hpcdl.compat.imports import old_names
 from hpcdl.compat.runtime_plan import OldPlanMembers
-from hpcdl.diagnostics.record import BEGAN, ENDED, NEEDED, WAITS, About, Operation, begin, need, now
+from hpcdl.diagnostics.record import ENDED, STARTED, WAIT_STARTED, WAITS, About, Operation, begin, need, now
 from hpcdl.errors import HpcdlError, in_step
 from hpcdl.locks import TryLock
 
@@ -170,7 +170,7 @@ class Plan(OldPlanMembers):
     def close(self) -> None:
         """Free the requests; the plan cannot be called any more. Local: the other ranks need not take part."""
         if self.state == "in flight":  # as after an error: MPI may still write to the buffers
-            held.append(self._scripts)
+            interrupted_buffers.append(self._scripts)
         elif not MPI.Is_finalized():
             for request in self.requests:
                 request.Free()
@@ -205,7 +205,7 @@ class Work:
     needs MPI.THREAD_MULTIPLE.
     """
 
-    _awaited: Awaited | None = None
+    _request: Waitable | None = None
     _value: Any = None
     _error: BaseException | None = None
     _done = False
@@ -228,9 +228,9 @@ class Work:
         self._steps, self._operation, self._channel, self._lock = steps, operation, ground, TryLock()
         try:
             operation[WAITS] = 0
-            operation[NEEDED:] = operation[NEEDED:] or [0]
+            operation[WAIT_STARTED:] = operation[WAIT_STARTED:] or [0]
             waits = iter([pass_first])  # at most the first request is waited for
-            self._advance(lambda awaited: next(waits, False) and wait(awaited, self))
+            self._advance(lambda request: next(waits, False) and wait(request, self))
             if not (aside or self._done):
                 in_flight[self] = ground  # also keeps the array alive as long as MPI may write to it
                 if engine.idle:
@@ -247,32 +247,32 @@ class Work:
 
     def drive(self) -> bool:
         """Advance this work without blocking, and return whether anything moved."""
-        awaited = self._awaited
+        request = self._request
         self._advance(_test)
-        return self._done or self._awaited is not awaited or getattr(awaited, "moved", False)
+        return self._done or self._request is not request or getattr(request, "moved", False)
 
     def is_neglected(self, before_ns: int) -> bool:
         """Return whether it began before that time and has no waiter, so the progress thread should drive it."""
-        return not self._operation[WAITS] and self._operation[BEGAN] < before_ns
+        return not self._operation[WAITS] and self._operation[STARTED] < before_ns
 
-    def go_on(self, passed: Callable[[Awaited], bool]) -> bool:
+    def go_on(self, passed: Callable[[Waitable], bool]) -> bool:
         """Advance while `passed(request)` finds each request done. Return whether the work ended; raise its error."""
         self._advance(passed)
         if self._error is not None:
             raise self._error
         return self._done
 
-    def _advance(self, is_done: Callable[[Awaited], bool]) -> None:
+    def _advance(self, is_done: Callable[[Waitable], bool]) -> None:
         """Run the steps while `is_done(request)` holds, and store their result or error at the end."""
         self._lock.attempt(self._resume, is_done)  # unless another thread drives it, or this one in an outer frame
 
-    def _resume(self, is_done: Callable[[Awaited], bool]) -> None:
+    def _resume(self, is_done: Callable[[Waitable], bool]) -> None:
         try:
             try:
                 while not self._done:
-                    if self._awaited is not None and not is_done(self._awaited):
+                    if self._request is not None and not is_done(self._request):
                         return
-                    self._awaited = next(self._steps)
+                    self._request = next(self._steps)
             except StopIteration as end:
                 self._value, self._done = end.value, True
             self._operation[ENDED] = self._operation[ENDED] or now()
@@ -308,7 +308,7 @@ class Work:
             if background.nap_s is None:
                 need(self._operation)
             while not self._done:
-                self._advance(lambda awaited: wait(awaited, self))
+                self._advance(lambda request: wait(request, self))
                 if not self._done:
                     time.sleep(OTHER_DRIVER_NAP_S)
         except BaseException:  # if it can go on, the progress thread is to take it over
@@ -323,8 +323,8 @@ class Work:
         return self._value
 
 
-def _test(awaited: Awaited) -> bool:
-    return awaited.Test()
+def _test(request: Waitable) -> bool:
+    return request.Test()
 
 
 def on_stream(steps: Steps, stream: Any) -> Steps:
@@ -332,8 +332,8 @@ def on_stream(steps: Steps, stream: Any) -> Steps:
     try:
         while True:
             with stream:
-                awaited = next(steps)
-            yield awaited
+                request = next(steps)
+            yield request
     except StopIteration as end:
         return end.value
     finally:

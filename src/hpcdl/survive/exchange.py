@@ -13,7 +13,7 @@ from mpi4py import MPI
 from hpcdl import collectives
 from hpcdl.arrays.vector import Vector, segments
 from hpcdl.collectives import Algorithm, Nodes, Span
-from hpcdl.comm.channel import held as abandoned
+from hpcdl.comm.channel import interrupted_buffers as abandoned
 from hpcdl.comm.start_and_wait import Queued
 from hpcdl.kernel import Port
 from hpcdl.runtime.compile.by_node import is_streamed_by_node, write_streamed

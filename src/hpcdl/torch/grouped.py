@@ -85,7 +85,7 @@ def grouped_iallreduce(
         yield from _completion(earlier)
         # The all-reduces start once the ranks have agreed, which is at another moment on each. On a communicator of
         # their own, one group after the other, they still start in the same order.
-        rest = reductions((yield from own.apart("grouped")))
+        rest = reductions((yield from own.other_steps("grouped")))
         for turn in turns:
             rest = turn.run(rest, own.check_errors)
         yield from rest

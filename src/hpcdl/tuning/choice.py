@@ -194,13 +194,13 @@ class Explanation(NamedTuple):
     rows: list[Candidate]
 
     def __str__(self) -> str:
-        def shown(seconds: float | None) -> str:
+        def format_cell(seconds: float | None) -> str:
             return "-" if seconds is None else show_seconds(seconds)
 
         cells = [("  algorithm", "predicted", "measured")]
         for row in self.rows:
             mark = "*" if row.name == self.chosen else " "
-            cells.append((f"{mark} {row.name}", shown(row.predicted), shown(row.measured)))
+            cells.append((f"{mark} {row.name}", format_cell(row.predicted), format_cell(row.measured)))
         return "\n".join([f"{self.question}: {self.chosen}", f"{self.why}.", "", *columns(cells)])
 
 
@@ -247,7 +247,7 @@ def explained(
 
 
 def _reason(
-    chosen: str,
+    algorithm: str,
     nbytes: int,
     table: Table | None,
     tuned: Rule | None,
@@ -257,7 +257,7 @@ def _reason(
     on_gpus: bool,
     in_halves: bool,
 ) -> str:
-    is_short = entry_of(chosen).writer is Writer.RADIX
+    is_short = entry_of(algorithm).writer is Writer.RADIX
     how = "it is short, so its data is sent in the messages by which the ranks compare their calls" if is_short else ""
     if in_halves:
         how = "over TCP, MPI sends half of it at once, but would wait for the receiver before sending all of it"
@@ -276,7 +276,7 @@ def _reason(
     ruled = tuned.algorithm(nbytes) if tuned else None
     if tuned is None or ruled is None:
         return f"{table} has no rule for this; {how or 'by the costs of its links it takes the least time'}"
-    if ruled != chosen:
+    if ruled != algorithm:
         how = how or "by the costs of its links this takes the least time"
         return f"{table} says {ruled}, which cannot be used here; {how}"
     return f"{table} says so for {tuned.dtype}"

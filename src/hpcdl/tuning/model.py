@@ -145,7 +145,7 @@ def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, li
     if entry.writer is Writer.RADIX:
         return _radix_seconds(collective, nbytes, shape, kind, links)
     topology = topology_of(shape, links)
-    allreduce = predicted(name, nbytes, shape.sizes, inside(name, shape, kind, links), links.between, topology)
+    allreduce = predicted(name, nbytes, shape.sizes, intra_node_link(name, shape, kind, links), links.between, topology)
     if collective == "allreduce":
         return allreduce
     # One half of it; and another round where the pieces still have to be dealt to the ranks that want them.
@@ -187,7 +187,7 @@ def _radix_seconds(collective: str, nbytes: int, shape: Shape, kind: str, links:
     return seconds(cost._replace(messages=len(exchanges(len(sizes), 0))), link) + seconds(in_node, links.memory)
 
 
-def inside(name: str, shape: Shape, kind: str, links: Links) -> Link:
+def intra_node_link(name: str, shape: Shape, kind: str, links: Links) -> Link:
     """What a message inside a node costs: by_node takes the memory that the ranks share, where it can."""
     with suppress(ValueError):  # a user's function, named by its file
         if entry_of(name).all_lanes and shape.memory and kind in HOST:

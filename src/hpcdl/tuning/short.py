@@ -45,35 +45,39 @@ def sends_raw(sizes: tuple[int, ...]) -> bool:
     return widths(sizes).last == 1
 
 
-def is_short(collective: str, sizes: tuple[int, ...], whole: int, share: int, *, halves: bool) -> bool:
+def is_short(collective: str, sizes: tuple[int, ...], vector_bytes: int, share_bytes: int, *, halves: bool) -> bool:
     """Return whether a call on nodes of these sizes is short. All ranks get the same answer.
 
-    `whole` is the bytes of the schedule's vector and `share` of a rank's largest part. `halves` are 16-bit floats.
+    `share_bytes` is the size of a rank's largest part. `halves` are 16-bit floats.
     """
     if len(sizes) < 2:
         return False
     ranks, node, earlier, last, messages = widths(sizes)
     if collective in SCANS:  # every rank gathers all vectors, and adds up those that it needs in one move
-        return ranks <= PIECES and is_short("allgather", sizes, ranks * whole, whole, halves=halves)
+        return ranks <= PIECES and is_short("allgather", sizes, ranks * vector_bytes, vector_bytes, halves=halves)
 
-    def given(count: int) -> int:
-        return min(whole, count * share) if collective in ("allgather", "gather", "alltoall") else whole
+    def input_bytes(count: int) -> int:
+        return (
+            min(vector_bytes, count * share_bytes)
+            if collective in ("allgather", "gather", "alltoall")
+            else vector_bytes
+        )
 
-    each_wants = share if collective in ("reduce_scatter", "scatter", "alltoall") else whole
-    message = min(given(last), node * each_wants)
+    output_bytes = share_bytes if collective in ("reduce_scatter", "scatter", "alltoall") else vector_bytes
+    message = min(input_bytes(last), node * output_bytes)
     if collective == "alltoall":
         if node * ranks > PIECES:
             return False
-        message = last * node * share // ranks
-    message = max(message, given(earlier) if earlier else 0)
+        message = last * node * share_bytes // ranks
+    message = max(message, input_bytes(earlier) if earlier else 0)
     message *= 2 if halves and collective in REDUCING and not sends_raw(sizes) else 1
     if message > room_bytes(len(sizes)) or (len(sizes) > 2 and message * messages > SENT_BYTES):
         return False
-    handed = max(given(1), min(whole, (node - 1) * each_wants))
-    alone = node * whole <= ADDED_BYTES if collective in REDUCING else given(node) <= COPIED_BYTES
-    if collective == "broadcast" and not alone:  # its two copies take longer than a round for the check alone
+    handed = max(input_bytes(1), min(vector_bytes, (node - 1) * output_bytes))
+    fits_one_rank = node * vector_bytes <= ADDED_BYTES if collective in REDUCING else input_bytes(node) <= COPIED_BYTES
+    if collective == "broadcast" and not fits_one_rank:  # its two copies take longer than a round for the check alone
         return False
-    return node == 1 or (handed <= slot_bytes(len(sizes)) and alone)
+    return node == 1 or (handed <= slot_bytes(len(sizes)) and fits_one_rank)
 
 
 class Widths(NamedTuple):

@@ -56,7 +56,7 @@ class Tally:
     def __init__(self, size: int) -> None:
         self.spared: dict[int, str] = {}
         """The places that own nothing, each with the reason: "slow" or "late"."""
-        self._size, self._streaks, self._needed = size, [0] * size, [CALLS] * size
+        self._size, self._streaks, self._required_streaks = size, [0] * size, [CALLS] * size
 
     def count(self, votes: Mapping[int, Vote]) -> None:
         """Take one call's votes, by the places of its owners. At most a quarter of the nodes is spared, or one."""
@@ -65,13 +65,17 @@ class Tally:
             reason, is_spared = reasons.get(place), place in self.spared
             self._streaks[place] = self._streaks[place] + 1 if bool(reason) != is_spared else 0
             if is_spared and reason and place not in votes:
-                self.spared[place], self._needed[place] = reason, CALLS
+                self.spared[place], self._required_streaks[place] = reason, CALLS
             elif is_spared and self._streaks[place] >= CALLS:
                 del self.spared[place]
                 self._streaks[place] = 0
-            elif reason and self._streaks[place] >= self._needed[place] and len(self.spared) < max(1, self._size // 4):
+            elif (
+                reason
+                and self._streaks[place] >= self._required_streaks[place]
+                and len(self.spared) < max(1, self._size // 4)
+            ):
                 self.spared[place], self._streaks[place] = reason, 0
-                self._needed[place] = min(2 * self._needed[place], MOST_CALLS)
+                self._required_streaks[place] = min(2 * self._required_streaks[place], MOST_CALLS)
 
     def _reasons(self, votes: Mapping[int, Vote]) -> dict[int, str]:
         """Return the places that were slow or late in one call."""

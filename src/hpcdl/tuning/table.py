@@ -210,7 +210,7 @@ def mpi() -> str:
     return f"{name} {'.'.join(map(str, version))}"
 
 
-def known() -> Table | None:
+def current_table() -> Table | None:
     """Return the tuning table that this process should use, or None if there is no usable one.
 
     The result is cached by the file's modification time and size, so an unchanged file is read only once, and an

@@ -336,7 +336,7 @@ def test_a_trace_has_each_call_with_its_bytes(on, monkeypatch):
         record.readers.pop()
     assert [each[record.ABOUT].nbytes for each in operations] == [24, 32]
     assert all("allgatherv of float64" in each[record.ABOUT].call for each in operations)
-    assert all(each[record.BEGAN] <= each[record.CHECKED] <= each[record.ENDED] for each in operations)
+    assert all(each[record.STARTED] <= each[record.CHECKED] <= each[record.ENDED] for each in operations)
 
 
 WITHOUT_DIRECT_COPIES = """

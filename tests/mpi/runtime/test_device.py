@@ -13,7 +13,8 @@ import hpcdl
 from hpcdl import settings
 from hpcdl.comm import cuda
 from hpcdl.comm.agreement import call_on_all_ranks, on_any_rank
-from hpcdl.comm.channel import PLAIN, channel
+from hpcdl.comm.channel import channel
+from hpcdl.kernel.instructions import PLAIN_TAG
 from hpcdl.runtime.plan import finish
 
 pytestmark = pytest.mark.thorough(only=["np1", "np4", "np5", "np7", "np8"])
@@ -43,7 +44,7 @@ def test_the_mpi_in_use_is_asked_whether_it_reads_device_memory(monkeypatch: pyt
 def test_all_ranks_learn_of_one_ranks_flag(comm: MPI.Intracomm) -> None:
     own = channel(comm)
     for flagged in range(-1, comm.size):
-        assert finish(on_any_rank(own, PLAIN, comm.rank == flagged)) == (flagged >= 0)
+        assert finish(on_any_rank(own, PLAIN_TAG, comm.rank == flagged)) == (flagged >= 0)
 
 
 def test_agreeing_that_nobody_lacks_memory_takes_few_messages(comm: MPI.Intracomm) -> None:

@@ -263,4 +263,4 @@ def test_a_rank_that_finds_its_link_fast_has_fewer_messages_in_flight_and_the_sa
             monkeypatch.setattr(programs, "FAST_LINK_NS", float("inf") if comm.rank in fast else 0)
             assert hpcdl.reduce_scatter(terms(comm.rank, n=n), on).tobytes() == expected[hpcdl.share(n, on)].tobytes()
             assert len(variants) == (comm.rank in fast)
-            assert all(code.script.ahead <= 4 for code in variants)
+            assert all(code.script.lookahead <= 4 for code in variants)

@@ -88,7 +88,7 @@ def test_the_others_give_up_on_a_late_rank_0_and_ignore_its_late_answer(world, c
 
 def test_a_long_report_is_cut_for_the_other_ranks(world, comm, monkeypatch):
     monkeypatch.setattr(monitored, "GRACE_S", HANG_S)
-    monkeypatch.setattr("hpcdl.diagnostics.watch.Watch.doing", lambda *_: ["x" + "é" * 5000, "end"])
+    monkeypatch.setattr("hpcdl.diagnostics.watch.Watch.activity_lines", lambda *_: ["x" + "é" * 5000, "end"])
     if comm.rank:
         elsewhere(comm)
     text = failure(monitored_barrier, timeout=SHORTLY)

@@ -187,7 +187,7 @@ def test_a_wait_that_gives_up_leaves_the_future_of_a_message_timed_and_watched(w
         with pytest.raises(dist.DistBackendError, match="still running: recv"):
             work.wait(SHORTLY)
         (entry,) = [each for each in record.in_flight() if each[record.ABOUT].comm == world.channel.key]
-        assert entry[record.WAITS] and entry[record.NEEDED]
+        assert entry[record.WAITS] and entry[record.WAIT_STARTED]
         stop_clock(monkeypatch, "hpcdl.torch.backend.progress")(2 * HANG_S)
         until(future.done)
         assert "timed out" in str(work.exception())

@@ -314,7 +314,7 @@ def test_the_recorder_tells_exposed_time_from_hidden(nodes, how):
         wait = partial(jobs.wait, jobs.submit(wait))
 
     def calls():
-        return [each for each in record.in_flight() if each[record.BEGAN] >= began]
+        return [each for each in record.in_flight() if each[record.STARTED] >= began]
 
     def spend():
         """Return the seconds of a stretch that lies wholly within the caller's present state."""
@@ -323,7 +323,9 @@ def test_the_recorder_tells_exposed_time_from_hidden(nodes, how):
         return (record.now() - start) / 1e9
 
     def release():
-        until(lambda: jobs._awaited_at or any(how == "blocking" or any(each[record.NEEDED :]) for each in calls()))
+        until(
+            lambda: jobs._awaited_at or any(how == "blocking" or any(each[record.WAIT_STARTED :]) for each in calls())
+        )
         waited = spend()
         nodes.send(None, 1)
         return waited

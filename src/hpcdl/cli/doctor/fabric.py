@@ -51,7 +51,7 @@ def about_fabric(nodes: int, speed: float | None) -> Iterator[Finding]:
     `nodes` is the number of nodes, and `speed` is the measured bytes per second between them, or None.
     """
     from hpcdl.comm.rdma import PROCESS, transport
-    from hpcdl.tuning.table import known
+    from hpcdl.tuning.table import current_table
 
     used = transport()
     adapter = fastest_adapter()
@@ -61,7 +61,7 @@ def about_fabric(nodes: int, speed: float | None) -> Iterator[Finding]:
     if used.is_rdma:
         yield from about_forks((PROCESS / "smaps").read_text(errors="replace"), platform.release())
     # `known` is the table from hpcdl tune, by which algorithm="auto" chooses; None if there is none.
-    if (used.is_rdma or (speed or 0) > FAST_GBIT * GBIT) and not known():
+    if (used.is_rdma or (speed or 0) > FAST_GBIT * GBIT) and not current_table():
         seen = "without a table, auto chooses its algorithms as for 1 Gbit/s, and this network is faster"
         yield Finding(NOTE, "tuning", seen, "Measure once, on the nodes and ranks of your jobs", "mpiexec hpcdl tune")
 

@@ -74,4 +74,4 @@ def about_tuning() -> Iterator[Finding]:
     from hpcdl.tuning import table as tuning
 
     none = "no table: auto uses built-in costs; mpiexec -n 4 hpcdl tune measures"
-    yield Finding(OK, "tuning", str(tuning.known() or none))
+    yield Finding(OK, "tuning", str(tuning.current_table() or none))

@@ -10,7 +10,7 @@ from hpcdl.cli.arguments import named
 from hpcdl.collectives import CALM, Trouble, clock, predicted, proved, radix_schedule, schedule
 from hpcdl.collectives.timing.topology import SWITCH
 from hpcdl.simulate import simgrid
-from hpcdl.tuning.model import Links, Shape, candidates, inside, predict
+from hpcdl.tuning.model import Links, Shape, candidates, intra_node_link, predict
 
 Timer: TypeAlias = Callable[[str], Callable[[int], float]]
 """timer(algorithm)(nbytes) returns the predicted seconds of an all-reduce."""
@@ -36,7 +36,7 @@ def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
         if name in ("shared", "radix"):
             raise NotSimulated("it has no messages" if name == "shared" else "the clock cannot play it")
         # The latency and bandwidth inside a node, which are those of shared memory if this algorithm can use it.
-        node_link = inside(name, shape, kind, links)
+        node_link = intra_node_link(name, shape, kind, links)
         # Build the simulator; `named` loads a user's FILE.py:NAME. The simulator knows nothing of switches, so with a
         # network topology the estimate comes from `predicted`, which models them.
         simulation = clock(named(name), shape.sizes, trouble)
@@ -80,7 +80,7 @@ def in_simgrid(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer
                 if full_schedule.algorithm.own:
                     proved(full_schedule.algorithm, full_schedule.size, full_schedule.collective)
                 replay = simgrid.replay_of(
-                    full_schedule, cluster._replace(inside=inside(name, shape, kind, links)), late
+                    full_schedule, cluster._replace(inside=intra_node_link(name, shape, kind, links)), late
                 )
             try:
                 return simgrid.seconds(replay)

@@ -10,7 +10,7 @@ from hpcdl.collectives import Nodes, Span
 from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.radix import RADIX, RadixSchedule
 from hpcdl.runtime.compile.radix import Placement, Prefix
-from hpcdl.runtime.compile.script import MORE, NOT_WIDENED, OUT, Piece, Region, Vectors, X
+from hpcdl.runtime.compile.script import FIRST_EXTRA_BUFFER, NOT_WIDENED, OUT, Piece, Region, Vectors, X
 from hpcdl.runtime.compile.signature import Signature
 from hpcdl.tuning import short
 
@@ -89,7 +89,9 @@ def pieces_of(call: Signature, n: int, rank: int, size: int) -> tuple[list[Piece
     if call.collective == "alltoallv":
         sent, received, longest, listed = call.counts
         if listed:
-            pieces = [((MORE + number, 0, NOT_WIDENED), length) for number, length in enumerate(sent + received)]
+            pieces = [
+                ((FIRST_EXTRA_BUFFER + number, 0, NOT_WIDENED), length) for number, length in enumerate(sent + received)
+            ]
             return pieces[:size], pieces[size:], longest
     elif call.collective == "alltoall":
         longest = n // size
@@ -154,8 +156,8 @@ def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSch
     if call.collective in SCANS:
         prefix = Prefix(scan_term_count(call, rank), n, regions_of(call, n, rank, size)[1])
         return schedule, Placement([place(((X, 0, NOT_WIDENED), n), rank * n)], [], prefix)
-    given_spans = schedule.given([rank])
-    wanted_spans = schedule.wanted([rank])
+    given_spans = schedule.input_spans([rank])
+    wanted_spans = schedule.output_spans([rank])
     if call.collective in (*_ROOTED, "allgatherv"):
         given = [place(((X, 0, NOT_WIDENED), span.size), span.lo) for span in given_spans]
         return schedule, Placement(given, [place(((OUT, 0, NOT_WIDENED), span.size), span.lo) for span in wanted_spans])

@@ -84,7 +84,7 @@ def write_streamed(
     rounds, my_lane = drain(intra_node.reduce_scatter(ranks, ranks.index(rank), whole))
     node_sum = _node_sum_region(script, vectors, my_lane)
     pacing_in_node = pacing._replace(mirrored=False, ballot=None)
-    node_vectors = vectors._replace(target=node_sum, held=my_lane)
+    node_vectors = vectors._replace(target=node_sum, target_span=my_lane)
     messages.write(script, RankSchedule(rounds, my_lane, []), intra_node, node_vectors, rank, size, 1, pacing_in_node)
     schedule = collectives.program(call.collective, inter_node, range(size), rank, whole, call.root, call.edges)
     summed = vectors._replace(source=node_sum, summed=True)
@@ -113,7 +113,7 @@ def _lane_count(algorithm: Algorithm, nodes: Nodes) -> int:
 def _node_sum_region(script: Script, vectors: Vectors, lane: Span) -> Region:
     """Return where to keep the node's sum of a lane: in the result if that has the room and type, else in scratch."""
     wide = widens(script.dtype, script.op)
-    if wide or vectors.held.size != vectors.n:
+    if wide or vectors.target_span.size != vectors.n:
         return script.reserve(lane.size, first=lane.lo, wide=wide)
     return vectors.target
 

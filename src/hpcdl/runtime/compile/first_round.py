@@ -63,7 +63,7 @@ def opening_of(code: Code) -> Opening:
         max_bytes = min(max_bytes, slot_size) if position.memory else 0
     if len(nodes) == 1 or code.n * code.script.itemsize > max_bytes:
         return {}
-    room = min(check.room, TCP_EAGER_BYTES if code.is_sent_in_halves else EAGER_BYTES)
+    room = min(check.capacity_bytes, TCP_EAGER_BYTES if code.is_sent_in_halves else EAGER_BYTES)
     reduce_scatter = reordered(algorithm, position.switch_order).reduce_scatter
     ranks = range(position.size)
     leader_of = {rank: node[0] for node in nodes for rank in node}
@@ -124,7 +124,7 @@ def _messages_leaving_node(node: Sequence[int], rounds_of: Callable[[int], Round
     sent = list[ScheduledSend]()
     unread = defaultdict[tuple[int, int], deque[ScheduledSend]](deque)
 
-    def play(rank: int) -> Iterator[None]:
+    def run_rank(rank: int) -> Iterator[None]:
         terms: tuple[ScheduledSend, ...] = ()
         for steps in map(as_round, rounds_of(rank)):
             for step in steps:
@@ -137,9 +137,9 @@ def _messages_leaving_node(node: Sequence[int], rounds_of: Callable[[int], Round
                         yield
                     terms += (unread[step.peer, rank].popleft(),)
 
-    players, before = [*map(play, node)], -1
-    while before < len(sent):
-        before = len(sent)
+    players, previous_count = [*map(run_rank, node)], -1
+    while previous_count < len(sent):
+        previous_count = len(sent)
         for player in players:
             next(player, None)
     return [message for message in sent if message.receiver not in node]

@@ -25,7 +25,15 @@ from hpcdl.kernel.instructions import (
     Operand,
 )
 from hpcdl.kernel.lines import NodeRoutine
-from hpcdl.runtime.compile.script import LINE_BYTES, MORE, NOT_WIDENED, Piece, Region, kernel_op, whole_lines
+from hpcdl.runtime.compile.script import (
+    FIRST_EXTRA_BUFFER,
+    LINE_BYTES,
+    NOT_WIDENED,
+    Piece,
+    Region,
+    kernel_op,
+    whole_lines,
+)
 from hpcdl.tuning.model import CHUNK_BYTES, WHOLE_BYTES
 
 TILE_BYTES = 16 << 10
@@ -150,11 +158,11 @@ class NodeWriter:
     def in_place(
         self, span: Span, total: Region, divisor: int = 1, *, add: bool = True, copy: bool = True
     ) -> NodeRoutine:
-        """Return a routine that works directly on all ranks' arrays in shared memory, the buffers from MORE on.
+        """Return a routine that works directly on all ranks' arrays in shared memory, the extra buffers.
 
         With `add` it sums their `span` into `total`; with `copy` it copies that to the other arrays.
         """
-        arrays = tuple((MORE + rank, span.lo * self._itemsize, NOT_WIDENED) for rank in range(self.size))
+        arrays = tuple((FIRST_EXTRA_BUFFER + rank, span.lo * self._itemsize, NOT_WIDENED) for rank in range(self.size))
         tile = TILE_BYTES * (1 if self._native else 32) // self._itemsize
         place = total.at(span.lo)
         moves: list[Instruction] = [Barrier(0), Move(place, arrays, span.size, divisor)] if add else []
@@ -230,10 +238,10 @@ class NodeWriter:
         """Return how a piece of this length is copied: long ones with prefetching."""
         return PREFETCH if length * self._itemsize >= PREFETCH_BYTES else PLAIN
 
-    def _ordered_terms(self, mine: Operand, offset: int) -> tuple[Operand, ...]:
-        """Return a sum's operands in rank order: `mine`, and what is at `offset` in each other rank's slot."""
+    def _ordered_terms(self, local_term: Operand, offset: int) -> tuple[Operand, ...]:
+        """Return a sum's operands in rank order: `local_term`, and what is at `offset` in each other rank's slot."""
         terms = [(~rank, offset, NOT_WIDENED) for rank in range(self.size)]
-        terms[self.me] = mine
+        terms[self.me] = local_term
         return tuple(terms)
 
     def _peers(self) -> list[int]:

@@ -60,7 +60,7 @@ def with_check(code: Code, *, compare: bool = True, switch: Sequence[Line] = ())
 def on_a_fast_link(code: Code) -> Code:
     """Return the code with fewer messages in flight. Their order stays, so the peers need not choose the same."""
     script = copy(code.script)
-    script.ahead = script.ahead_if_fast or script.ahead
+    script.lookahead = script.lookahead_if_fast or script.lookahead
     return replace(code, script=script)
 
 

@@ -33,7 +33,7 @@ STAGES, FORWARDED_BYTES, PIPELINED_BYTES = 64, 32 << 10, 512 << 10
 least the first length in a broadcast down a chain or tree, where each hop costs a segment's time, and elsewhere the
 second: where the processor is the limit, a ring takes a quarter longer with 128 KiB."""
 BOTH_WAYS = ("allreduce", "reduce_scatter", "allgather")
-AHEAD = 16
+LOOKAHEAD_ROUNDS = 16
 """The rounds by which a message between nodes may start early."""
 
 PEERS = 256
@@ -77,13 +77,15 @@ def write(
     mirrored = is_streamed and pacing.mirrored
     max_message_bytes = min(MESSAGE_BYTES, pacing.segment_bytes or MESSAGE_BYTES)
     if vectors.n * script.itemsize > (pacing.segment_bytes or inf):
-        script.ahead = script.ahead or AHEAD  # pipeline the segments: post a message up to this many rounds early
+        script.lookahead = (
+            script.lookahead or LOOKAHEAD_ROUNDS
+        )  # pipeline the segments: post a message up to this many rounds early
     # Batches bound the open requests. A user's algorithm keeps its rounds.
     if not algorithm.own:
         distributing = _in_batches(schedule.handing, rank, size) if mirrored else schedule.handing
         schedule = RankSchedule(_in_batches(schedule.reducing, rank, size), finished, distributing)
     if script.op is not None:
-        kept = overlap(finished, vectors.held)  # those of its sums that belong in this rank's own output
+        kept = overlap(finished, vectors.target_span)  # those of its sums that belong in this rank's own output
         if kept.size < finished.size:  # the result has no room for all of this rank's sums: use scratch
             sums_region = script.reserve(finished.size, first=finished.lo)
         segment_bytes = MESSAGE_BYTES if pacing.devices else SEGMENT_BYTES
@@ -172,7 +174,7 @@ def write_pairwise(
             continue
         posted = post_round(script, sends, receives)
         if first_distance == 0 and rank in sent:
-            script.move(received[rank][0], (sent[rank][0],), sent[rank][1], how=PREFETCH)
+            script.move(received[rank][0], (sent[rank][0],), sent[rank][1], copy_mode=PREFETCH)
         script.wait(posted)
 
 

@@ -42,10 +42,10 @@ class _LastUses:
 def pipelined(script: Script, check_messages: int = 0, check: Sequence[Line] = ()) -> list[Line]:
     """Return the lines of the `check`, then the script's, reordered so that each message starts as early as it can.
 
-    Only messages in `script.early` may precede the check. Nothing moves if `script.ahead` is 0, nor within
+    Only messages in `script.early` may precede the check. Nothing moves if `script.lookahead` is 0, nor within
     `script.lockstep`.
     """
-    if not script.ahead:
+    if not script.lookahead:
         return [*check, *_renumbered(script.lines, check_messages)]
     lines = list[Line]()
     for number, ((lo, earlier_messages), (hi, _)) in enumerate(
@@ -126,7 +126,9 @@ def _earliest_starts(
             direction = (type(line), line.peer)
             if message in script.rounds:
                 round_starts.append(len(fixed_lines))
-                floor = max(floor, round_starts[-script.ahead - 1]) if len(round_starts) > script.ahead else floor
+                floor = (
+                    max(floor, round_starts[-script.lookahead - 1]) if len(round_starts) > script.lookahead else floor
+                )
             if len(posts) >= REQUESTS:
                 floor = max(floor, ends.get(message - REQUESTS, len(fixed_lines)))
             ready = (uses if type(line) is Irecv else writes)[line.buffer].latest(line.lo, line.hi)

@@ -40,8 +40,8 @@ class Prefix(NamedTuple):
 class Placement(NamedTuple):
     """Where the elements that a rank begins with lie in its arrays, and those that it ends with. There may be gaps."""
 
-    given: Sequence[tuple[Span, Region]]
-    wanted: Sequence[tuple[Span, Region]]
+    input_spans: Sequence[tuple[Span, Region]]
+    output_spans: Sequence[tuple[Span, Region]]
     prefix: Prefix | None = None
 
 
@@ -72,20 +72,20 @@ class CargoBuilder:
         self._script, self._schedule, self._rank, self._inboxes = script, schedule, rank, inboxes
         self._node = next(node for node in schedule.nodes if rank in node)
         self._is_reduction = schedule.collective in REDUCING
-        self._wanted = placement.wanted
+        self._output_spans = placement.output_spans
         self._prefix = placement.prefix
         self._sends_float32 = (
             self._is_reduction and widens(script.dtype, script.op) and not sends_raw(tuple(map(len, schedule.nodes)))
         )
         self._divisor = schedule.size if self._is_reduction and script.op == "mean" else 1
-        self._contents = [Terms(span, (region,)) for span, region in placement.given if span.size]
+        self._contents = [Terms(span, (region,)) for span, region in placement.input_spans if span.size]
         self._message_offsets: set[int] = set()
         """The places in the scratch that have room for a header before them."""
 
     def cargo(self) -> Cargo:
         """Compile the three phases: collect at the node's leader, exchange between the nodes, and distribute."""
         inward = self._inward_routine() if len(self._node) > 1 else None
-        legs = [self._compile_leg(steps) for steps in self._schedule.between(self._rank)]
+        legs = [self._compile_leg(steps) for steps in self._schedule.inter_node(self._rank)]
         if len(self._node) > 1:
             return Cargo(inward, legs, self._outward_routine())
         return Cargo(None, legs, None, self._result_moves(self._divisor))
@@ -95,7 +95,7 @@ class CargoBuilder:
 
         Only terms pass through the scratch, and they are added in the order of `cargo`.
         """
-        (steps,), script = self._schedule.between(self._rank), self._script
+        (steps,), script = self._schedule.inter_node(self._rank), self._script
         sent, arrivals = [], {}
         for step in steps:
             peer, span = step
@@ -105,7 +105,7 @@ class CargoBuilder:
             elif self._is_reduction:
                 arrivals[peer] = [(span, script.reserve(span.size, first=span.lo))]
             else:
-                arrivals[peer] = [(span, region) for wanted, region in self._wanted if overlap(wanted, span).size]
+                arrivals[peer] = [(span, region) for wanted, region in self._output_spans if overlap(wanted, span).size]
         received = [(peer, (region.at(span.lo), span.size)) for peer, ((span, region),) in arrivals.items()]
         script.begin_round()
         script.post_all(Isend, sent, MESSAGE_BYTES)  # first, so that the rest is done while they travel
@@ -168,10 +168,10 @@ class CargoBuilder:
 
     def _outward_routine(self) -> NodeRoutine:
         """Return the routine by which the leader's result reaches the arrays of its node's ranks, through its slot."""
-        places = self._pack_layout(self._schedule.wanted(self._node[1:]), ~0, 0, wide=False)
+        places = self._pack_layout(self._schedule.output_spans(self._node[1:]), ~0, 0, wide=False)
         is_leader, divisor = self._rank == self._node[0], self._divisor
         publishing = self._moves_into(places, divisor) if is_leader else []
-        if not is_leader or [span for span, _ in places] == [span for span, _ in self._wanted]:
+        if not is_leader or [span for span, _ in places] == [span for span, _ in self._output_spans]:
             self._contents = [Terms(span, (region,)) for span, region in places]
             divisor = 1
         return self._routine([*publishing, BARRIER, *self._result_moves(divisor)])
@@ -179,7 +179,7 @@ class CargoBuilder:
     def _result_moves(self, divisor: int) -> list[Move]:
         """Return the moves that write the caller's output, divided by `divisor`; for a scan, the sum of its prefix."""
         if self._prefix is None:
-            return self._moves_into(self._wanted, divisor)
+            return self._moves_into(self._output_spans, divisor)
         term_count, n, target = self._prefix
         if not term_count * n:
             return []

@@ -49,7 +49,7 @@ def write(
     longest = message_bytes or max(1, 4 * script.itemsize * vectors.n)
     alignment = 1 if message_bytes else groups.MESSAGE_ALIGNMENT
     if script.op is not None:
-        kept = overlap(finished, vectors.held)
+        kept = overlap(finished, vectors.target_span)
         if kept.size < finished.size:
             first = finished.lo - finished.lo % alignment
             final = script.reserve(finished.hi - first, first=first)
@@ -146,7 +146,7 @@ class WholeRoundWriter(ReductionWriter[Region]):
         self.itemsize = 4 if self._adds_in_float32 else script.itemsize
         self._alignment = alignment
         self._result_as_scratch = (
-            vectors.target if vectors.held.size == vectors.n and not self._adds_in_float32 else None
+            vectors.target if vectors.target_span.size == vectors.n and not self._adds_in_float32 else None
         )
         """Where partial sums can stay without any scratch."""
         self._allocated: dict[Region, Span] = {}

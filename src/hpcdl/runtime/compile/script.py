@@ -11,8 +11,8 @@ from hpcdl.collectives import Span
 from hpcdl.kernel.instructions import OUTWARD, PLAIN, SCRATCH, Move, Operand
 from hpcdl.kernel.lines import InNode, Isend, Join, Line, NodeRoutine, Post, Wait
 
-X, OUT, MORE = 0, 1, SCRATCH + 1
-"""The buffers of a call. From MORE on: every rank's array in node-shared memory, or the pieces of an all-to-all."""
+X, OUT, FIRST_EXTRA_BUFFER = 0, 1, SCRATCH + 1
+"""The buffers of a call. The extra ones are every rank's array in node-shared memory, or an all-to-all's pieces."""
 
 NOT_WIDENED = False
 """The last field of an operand whose elements have the call's type, and are not float32 sums of 16-bit floats."""
@@ -41,7 +41,7 @@ class Vectors(NamedTuple):
     n: int
     source: Region
     target: Region
-    held: Span
+    target_span: Span
     """The elements that the target has room for."""
     summed: bool = False
     """Whether the source is a partial sum, which may be added to."""
@@ -61,10 +61,10 @@ class Script:
         self.lines: list[Line] = []
         self.rounds: set[int] = set()
         """The numbers of the messages with which a round begins."""
-        self.ahead = 0
+        self.lookahead = 0
         """How many rounds before its own a host message may be posted, if its data is ready; see pipeline.py."""
-        self.ahead_if_fast = 0
-        """A smaller `ahead` to use if the network proves fast, or 0. The peers need not make the same choice."""
+        self.lookahead_if_fast = 0
+        """A smaller `lookahead` to use if the network proves fast, or 0. The peers need not make the same choice."""
         self.lockstep: list[tuple[int, int]] = []
         """The start and the end, alternately, of each section that is not pipelined: (line index, message number)."""
         self.early: set[int] = set()
@@ -135,14 +135,14 @@ class Script:
             self._waits += 1
 
     def move(
-        self, target: Operand, sources: tuple[Operand, ...], length: int, divisor: int = 1, how: int = PLAIN
+        self, target: Operand, sources: tuple[Operand, ...], length: int, divisor: int = 1, copy_mode: int = PLAIN
     ) -> None:
         """Append a copy of one source, or a reduction of several, into `target`, unless it would change nothing.
 
-        The result is divided by `divisor`. `how` selects the kernel's way of copying, such as with prefetching.
+        The result is divided by `divisor`. `copy_mode` selects the kernel's way of copying, such as with prefetching.
         """
         if length and (sources != (target,) or divisor != 1):
-            self.lines.append(Move(target, sources, length, divisor, how))
+            self.lines.append(Move(target, sources, length, divisor, copy_mode))
 
     def in_node(self, routine: NodeRoutine, queue: int = OUTWARD) -> None:
         """Append lines that start a routine and wait for its end.

@@ -48,15 +48,17 @@ def requested_algorithm(call: Signature, position: Position) -> tuple[Entry | No
     return algorithm, f"{algorithm.name} ({collectives.proved(algorithm, size, call.collective, nodes)})"
 
 
-def choose_algorithm(named: Entry | None, call: Signature, position: Position, nbytes: int, *, is_short: bool) -> Entry:
-    """Return the algorithm to run: the one that the caller `named`, or else the best for this size and topology.
+def choose_algorithm(
+    requested: Entry | None, call: Signature, position: Position, nbytes: int, *, is_short: bool
+) -> Entry:
+    """Return the algorithm to run: the one that the caller `requested`, or else the best for this size and topology.
 
     A request for `shared` is overridden if shared memory cannot be used. `is_short` data fits into the check.
     """
     in_memory = shares_memory(call, position)
     is_pairwise = call.collective in PAIRWISE  # a gather, scatter or all-to-all
-    if named is not None and (in_memory or named.writer is not Writer.SHARED):
-        return named
+    if requested is not None and (in_memory or requested.writer is not Writer.SHARED):
+        return requested
     # On one node use shared memory, unless a tuning table decides. It does not cover the pairwise collectives.
     if in_memory and len(position.nodes) == 1 and (position.table is None or is_pairwise):
         return UNSCHEDULED["shared"]

@@ -87,9 +87,9 @@ class StreamWriter:
             sides = (tuple(step for step in steps if ballot.is_owner(step.peer) == owns) for owns in (False, True))
             lagged_rounds = [*zip((window, early_window), sides, strict=True)]
         rounds_per_step = len(reducing) + len(lagged_rounds)
-        script.ahead = early_window * rounds_per_step if self._segment_count > 1 else 0
+        script.lookahead = early_window * rounds_per_step if self._segment_count > 1 else 0
         if not (ballot or self._pacing.on_fabric) and WINDOW < early_window < self._segment_count:
-            script.ahead_if_fast = script.ahead // early_window * FAST_WINDOW
+            script.lookahead_if_fast = script.lookahead // early_window * FAST_WINDOW
         trailing_steps = min(early_window, self._segment_count) if distributing else 0
         for segment in range(self._segment_count + trailing_steps):
             if segment < self._segment_count:

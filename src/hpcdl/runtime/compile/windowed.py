@@ -58,7 +58,7 @@ class WindowedWriter(ReductionWriter[int]):
         # the whole vector. Otherwise they go to scratch.
         if vectors.summed:
             self._partial_sums = vectors.source
-        elif not self._adds_in_float32 and vectors.held.size == vectors.n:
+        elif not self._adds_in_float32 and vectors.target_span.size == vectors.n:
             self._partial_sums = vectors.target
         elif self._adds_in_float32 and not is_two_ranks:
             # Bound the float32 scratch to about one block per rank, a block being what one peer has in flight.
@@ -107,7 +107,7 @@ class WindowedWriter(ReductionWriter[int]):
 
         def receive(peer: int, piece: Span, slot: Operand) -> None:
             """Append the Irecv of a peer's segment into a slot, and queue it for its addition."""
-            if script.ahead:  # rounds overlap: move the slot to the end, so that the next round reuses it last
+            if script.lookahead:  # rounds overlap: move the slot to the end, so that the next round reuses it last
                 self._receive_slots[slot] = self._receive_slots.pop(slot)
             posted[peer].append((script.post(Irecv, slot, piece.size, peer), slot))
 

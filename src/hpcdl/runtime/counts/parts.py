@@ -22,7 +22,7 @@ ALIGNMENT = 16
 class Parts(NamedTuple):
     """The caller's arrays, each with its place in the packed one."""
 
-    given: Any
+    user_arrays: Any
     """What the caller has passed, and gets back."""
     packed: Array
     pairs: Sequence[tuple[Array, Array]]
@@ -103,7 +103,7 @@ class ArrayList:
         if not isinstance(arrays, list | tuple) or len(arrays) != ranks:
             got = f"{len(arrays)}" if isinstance(arrays, list | tuple) else f"a {type(arrays).__name__}"
             raise ValueError(f"{name} must be a list of {ranks} arrays, one or None for each rank, got {got}")
-        self._given = arrays
+        self._user_arrays = arrays
         self.arrays = [None if array is None else _checked_array(array, writable=name == "out") for array in arrays]
         self.nbytes = [0 if array is None else prod(array.shape) * array.dtype.itemsize for array in self.arrays]
         self.types = [str(element_of(array)) if n else "" for array, n in zip(self.arrays, self.nbytes, strict=True)]
@@ -124,7 +124,7 @@ class ArrayList:
                 if family(array)[0] is not library or is_on_device(array) != is_on_device(like):
                     raise UnsupportedArrayError("the arrays of x and out must be of one library, and on one device")
                 pairs.append((array, packed[start : start + nbytes].view(array.dtype).reshape(array.shape)))
-        return Parts(self._given, packed, pairs)
+        return Parts(self._user_arrays, packed, pairs)
 
 
 def _checked_array(x: Array, *, writable: bool) -> Array:

@@ -18,7 +18,7 @@ from hpcdl.comm.agreement import on_any_rank
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.progress import until
-from hpcdl.comm.start_and_wait import Awaited, Message
+from hpcdl.comm.start_and_wait import Message, Waitable
 from hpcdl.kernel.instructions import NUMBERED_TAGS
 from hpcdl.logs import warn
 from hpcdl.runtime.device.ipc_lane import IpcLink
@@ -81,7 +81,7 @@ class Peers:
         self.links: dict[int, IpcLink] = {}
         self._outboxes: dict[int, Outbox] = {}
         self._setup: Steps | None = self._connect()
-        self._awaited: Awaited | None = None
+        self._awaited: Waitable | None = None
         self._lock = threading.Lock()
 
     def connected(self) -> Steps:

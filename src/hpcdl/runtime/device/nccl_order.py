@@ -19,7 +19,7 @@ from hpcdl.arrays.device import Device, Event
 from hpcdl.comm.agreement import max_over_ranks
 from hpcdl.comm.channel import Channel, raise_interrupted
 from hpcdl.comm.progress import engine, in_flight, until
-from hpcdl.comm.start_and_wait import Awaited, Message
+from hpcdl.comm.start_and_wait import Message, Waitable
 from hpcdl.diagnostics.record import now
 from hpcdl.locks import TryLock
 from hpcdl.runtime.plan import Steps
@@ -43,7 +43,7 @@ _order = _Order()
 class Ticket:
     """A call that waits for its place in the launch order. Any thread may advance it, as later calls depend on it."""
 
-    _awaited: Awaited | None = None
+    _awaited: Waitable | None = None
     _error: BaseException | None = None
     _done = False
 

@@ -35,7 +35,7 @@ class _Call:
     """A started all-reduce: the nodes that it spares, once decided, and its votes, once it has ended."""
 
     transfer: Transfer
-    due: int
+    effective_from: int
     """The first operation for which its votes count."""
     spared: dict[int, str] | None = None
     votes: dict[int, Vote] | None = None
@@ -83,7 +83,8 @@ class Balance:
         for call in [*self._calls.values()]:
             if call.spared is None:
                 due = sorted(
-                    (other for other in earlier if other.due <= call.transfer.number), key=lambda other: other.due
+                    (other for other in earlier if other.effective_from <= call.transfer.number),
+                    key=lambda other: other.effective_from,
                 )
                 if any(other.transfer.state == PENDING for other in due):
                     return

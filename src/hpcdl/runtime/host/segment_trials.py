@@ -10,9 +10,10 @@ from statistics import median_low
 
 from hpcdl import settings
 from hpcdl.comm.agreement import max_over_ranks
-from hpcdl.comm.channel import PLAIN, Channel
+from hpcdl.comm.channel import Channel
 from hpcdl.comm.progress import engine
 from hpcdl.diagnostics.record import copied
+from hpcdl.kernel.instructions import PLAIN_TAG
 from hpcdl.runtime.compile.compiler import Code, may_take_long_segments
 from hpcdl.runtime.plan import Steps
 from hpcdl.tuning.segments import Contest
@@ -37,7 +38,7 @@ class TimedContest(Contest):
         if not self.count(number):
             return
         medians, self._times = [median_low(times or [NEVER]) for times in self._times], ([], [])
-        short, long = yield from max_over_ranks(channel, PLAIN, medians)
+        short, long = yield from max_over_ranks(channel, PLAIN_TAG, medians)
         self.decide(short / PICOSECONDS, long / PICOSECONDS)
         for compiled in copied(channel.cache.values()):
             if compiled.contest is self:

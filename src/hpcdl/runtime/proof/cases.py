@@ -21,7 +21,7 @@ from hpcdl.tuning import table
 
 MEDIUM, LONG = 100_003, 1_500_001
 """Lengths besides a few elements for each rank: too long to ride on the check; long enough for chunks and pipelines."""
-PLAIN, WIDENED, NO_SUM = ("float32", "sum"), ("bfloat16", "mean"), ("int64", "max")
+FLOAT_SUM, WIDENED, NO_SUM = ("float32", "sum"), ("bfloat16", "mean"), ("int64", "max")
 WITH_COUNTS = "alltoallv", "allgatherv", "gatherv", "scatterv"
 """Their calls on host arrays have a path that compiles nothing: kernel/exchange.c."""
 
@@ -40,9 +40,9 @@ def prove_algorithm(algorithm: Any, collective: str, nodes: Nodes, n: int | None
     size = sum(map(len, nodes))
     played = Counter[str]()
     refused = set[str]()
-    calls = [*product([2 * size + 1, MEDIUM] if n is None else [n], (PLAIN, WIDENED, NO_SUM), (False, True), [""])]
+    calls = [*product([2 * size + 1, MEDIUM] if n is None else [n], (FLOAT_SUM, WIDENED, NO_SUM), (False, True), [""])]
     if n is None:
-        calls += [(LONG, PLAIN, False, ""), (LONG, WIDENED, True, "")]
+        calls += [(LONG, FLOAT_SUM, False, ""), (LONG, WIDENED, True, "")]
         # Longer vectors are reduced in stripes. The two writers begin that at different lengths.
         calls += [(size * SEGMENT_BYTES + 1, WIDENED, False, "mixed"), (STRIPE_BYTES // 2 + 1, WIDENED, False, "nccl")]
     for length, (dtype, op), has_out, only_kind in calls:

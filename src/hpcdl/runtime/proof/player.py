@@ -81,7 +81,7 @@ class Meeting:
     """One barrier of a node: each rank that has arrived, with the slot that it has filled, and the codes they know."""
 
     slots: dict[int, Buffer] = field(default_factory=dict)
-    known: int = 0
+    compared_ranks: int = 0
 
 
 class Job:
@@ -103,7 +103,7 @@ class Job:
         if len(move.sources) > 1 and code.op != self._op:
             raise ProofError(f"it reduces by {code.op}, not {self._op}")
 
-    def play(self, players: Sequence[Player]) -> None:
+    def run_all(self, players: Sequence[Player]) -> None:
         """Run the simulated ranks in turn to their end. Raise ProofError for a deadlock, a race or a rank's error."""
         running = {player: player.run() for player in players}
         while running:
@@ -193,14 +193,14 @@ class Player:
         elif isinstance(line, InNode):
             self._routines.append((line, self._compared_ranks))
         elif isinstance(line, Stamp):
-            self._memory.write(scratch, [Extent(line.at, line.at + HEADER_BYTES, Header(self._compared_ranks))])
+            self._memory.write(scratch, [Extent(line.offset, line.offset + HEADER_BYTES, Header(self._compared_ranks))])
         elif isinstance(line, Merge):
-            header, *rest = self._memory.read(scratch, line.at, line.at + HEADER_BYTES)
+            header, *rest = self._memory.read(scratch, line.offset, line.offset + HEADER_BYTES)
             if rest or not isinstance(header.value, Header):
-                raise ProofError(f"byte {line.at} of the scratch holds no header")
+                raise ProofError(f"byte {line.offset} of the scratch holds no header")
             self._compared_ranks |= header.value.ranks
         elif isinstance(line, Watch):
-            self._memory.write(scratch, [Extent(line.at, line.at + WATCH_BYTES)])
+            self._memory.write(scratch, [Extent(line.offset, line.offset + WATCH_BYTES)])
         elif isinstance(line, Verdict):
             if missing := self._all_ranks & ~self._compared_ranks:
                 raise ProofError(f"the check has not heard of the ranks {members(missing)}")
@@ -327,9 +327,9 @@ class Player:
                     self._move_chunk(instruction, chunk * routine.chunk, routine.chunk, slot, readable)
                 elif instruction.chunk in (-1, chunk):
                     meeting = self._job.meetings[position.node[0], queue, self._runs[queue], stage, routine is None]
-                    meeting.slots[position.node.index(position.rank)], meeting.known = (
+                    meeting.slots[position.node.index(position.rank)], meeting.compared_ranks = (
                         slot,
-                        meeting.known | compared_ranks,
+                        meeting.compared_ranks | compared_ranks,
                     )
                     self._job.progress += 1
                     while len(meeting.slots) < len(position.node):
@@ -337,10 +337,10 @@ class Player:
                     slot = Buffer("its slot", slot_bytes)
                     readable = meeting.slots
                     stage = stage + 1
-                    self._compared_ranks |= meeting.known
+                    self._compared_ranks |= meeting.compared_ranks
                     self._memory.barriers += 1
                     # The kernel passes a routine's first barrier only if all codes known to the node are equal.
-                    self._memory.may_write_arrays = may_write or meeting.known == self._all_ranks
+                    self._memory.may_write_arrays = may_write or meeting.compared_ranks == self._all_ranks
         self._memory.may_write_arrays = may_write
 
     def _move_chunk(self, move: Move, first: int, chunk: int, slot: Buffer, readable: dict[int, Buffer]) -> None:
@@ -363,14 +363,14 @@ class Player:
                 raise ProofError(f"it uses the slot of the node's rank {~buffer} when it has no right to")
             return Location(slots[~buffer], lo, 4 if wide else ITEMSIZES[self._listing.dtype])
 
-        target = locate(move.target, readable if move.how == PUSH else {me: slot})
+        target = locate(move.target, readable if move.copy_mode == PUSH else {me: slot})
         sources = [locate(source, readable) for source in move.sources]
-        if move.how == EXPOSE:
+        if move.copy_mode == EXPOSE:
             self._memory.write(slot, [Extent(target.lo, target.lo + EXPOSED_BYTES, Exposed(sources[0], length))])
             return
-        target = _follow_exposed(target, length) if move.how == PUSH else target
+        target = _follow_exposed(target, length) if move.copy_mode == PUSH else target
         self._memory.move(
-            target, [_follow_exposed(sources[0], length)] if move.how == PULL else sources, length, move.divisor
+            target, [_follow_exposed(sources[0], length)] if move.copy_mode == PULL else sources, length, move.divisor
         )
 
 

@@ -58,7 +58,7 @@ def prove(signatures: Sequence[Signature], positions: Sequence[Position]) -> lis
     promised = promises(codes, algebra)
     for form in forms_of(codes):
         try:
-            _play(form, codes, algebra, promised)
+            _check_form(form, codes, algebra, promised)
         except ProofError as error:
             nodes = "+".join(map(str, positions[0].shape.sizes))
             raise ProofError(
@@ -89,7 +89,7 @@ def forms_of(codes: Sequence[Code]) -> Iterator[Form]:
 def _host_forms(codes: Sequence[Code]) -> Iterator[Form]:
     """Yield the forms on host arrays: checked or not, persistent, for other links, and with a spared node."""
     yield Form("a call", [*map(with_check, codes)], checked=True)
-    if any(code.script.ahead_if_fast for code in codes):
+    if any(code.script.lookahead_if_fast for code in codes):
         for name, fast in (("a call on fast links", codes), ("a call with one fast link", codes[:1])):
             yield Form(name, [*map(with_check, [*map(on_a_fast_link, fast), *codes[len(fast) :]])], checked=True)
     if may_take_long_segments(codes[0]):
@@ -127,7 +127,7 @@ def _as_groups(script: Script, address: int) -> Listing:
     return Listing(lines, script.dtype, kernel_op(script.op), scratch_bytes=scratch_bytes)
 
 
-def _play(form: Form, codes: Sequence[Code], algebra: Algebra, promised: Sequence[list[Promised] | None]) -> None:
+def _check_form(form: Form, codes: Sequence[Code], algebra: Algebra, promised: Sequence[list[Promised] | None]) -> None:
     """Play all ranks' lines of one form. Raise ProofError if a result is not as `promised`, or an input has changed."""
     call, itemsize = codes[0].call, codes[0].script.itemsize
     job = Job(JobMemory(algebra, rounds=widens(call.dtype, call.op)), call.dtype, call.op)
@@ -140,7 +140,7 @@ def _play(form: Form, codes: Sequence[Code], algebra: Algebra, promised: Sequenc
         neighbours = [arrays[rank][0] for rank in code.position.node] if call.kind == "shared" else []
         buffers = [x, out, Buffer("the scratch", listing.scratch_bytes), *neighbours, *listed[code.position.rank]]
         players.append(Player(job, code.position, listing, buffers, checked=form.checked))
-    job.play(players)
+    job.run_all(players)
     for rank, ((x, out), pieces) in enumerate(zip(arrays, promised, strict=True)):
         keeps_x = pieces is None or out is not x
         inputs = listed[rank][: len(codes)] or ([x] if keeps_x else [])

@@ -22,7 +22,7 @@ from hpcdl.torch.versions import VERSION, version_of
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.comm.start_and_wait import Awaited
+    from hpcdl.comm.start_and_wait import Waitable
 
 
 def tensors_of(model: nn.Module) -> dict[str, Tensor]:
@@ -112,7 +112,7 @@ class Averaging:
         finish(agree(self._channel, f"{call} (names, types and shapes: {digest:08x})"), self._wait)
         return tensors
 
-    def _wait(self, awaited: Awaited) -> None:
+    def _wait(self, awaited: Waitable) -> None:
         """Block until the check's request completes. A subclass may do other work meanwhile."""
         from hpcdl.runtime.plan import wait
 

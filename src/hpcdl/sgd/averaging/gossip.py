@@ -21,7 +21,7 @@ from hpcdl.sgd.delays import poll_until
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.comm.start_and_wait import Awaited
+    from hpcdl.comm.start_and_wait import Waitable
 
 SUSPECT_AFTER_S = 1.0
 """How long a rank waits before it checks whether its partner has ended."""
@@ -54,9 +54,9 @@ class Gossip(CompressedAveraging):
         compress: Compress = None,
         wire_dtype: torch.dtype | None = None,
     ) -> None:
-        from hpcdl.comm.channel import PLAIN
+        from hpcdl.kernel.instructions import PLAIN_TAG
 
-        self.seed, self._tag = seed, PLAIN + 4
+        self.seed, self._tag = seed, PLAIN_TAG + 4
         super().__init__(model, comm, every=every, seed=seed, compress=compress, wire_dtype=wire_dtype)
         barrier(self.comm)  # a rank still in the first check would refuse the gossip of a faster partner
         if self.compression:
@@ -177,7 +177,7 @@ class Gossip(CompressedAveraging):
             for tensor, piece in zip(group, pieces, strict=True):
                 tensor.copy_(piece.view(tensor.shape))
 
-    def _wait(self, awaited: Awaited) -> None:
+    def _wait(self, awaited: Waitable) -> None:
         """Wait for the check. Meanwhile answer gossip with an invalid header, so that its sender joins the check."""
         from mpi4py import MPI
 

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 import torch
 
 from hpcdl.comm.progress import in_flight
-from hpcdl.diagnostics.record import BEGAN
+from hpcdl.diagnostics.record import STARTED
 from hpcdl.torch.backend.progress import Callback, Lane, Task, current
 from hpcdl.torch.private import after_collect_all, never_compiled
 
@@ -56,7 +56,7 @@ def future_of(tasks: Sequence[Task], outputs: Sequence[Any], callbacks: list[Cal
             entries.append(completion)
     complete()
     if is_ordered:
-        _origins[future] = entries, callbacks, tasks[-1].operation[BEGAN]
+        _origins[future] = entries, callbacks, tasks[-1].operation[STARTED]
     return future
 
 

@@ -25,7 +25,7 @@ from hpcdl.comm.cores import allowed_cores
 from hpcdl.comm.progress import in_flight, note_computing
 from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS
 from hpcdl.diagnostics import watch
-from hpcdl.diagnostics.record import ENDED, NEEDED, WAITS, About, Operation, begin, now
+from hpcdl.diagnostics.record import ENDED, WAIT_STARTED, WAITS, About, Operation, begin, now
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import calls, messages, monitored, moves, sparse
 from hpcdl.torch.backend.arguments import Lists, TensorList, Tensors, list_of, one, options_of
@@ -108,7 +108,7 @@ class ProcessGroupHpcdl(NamedGroup):
                 if len(lane.entries) == 1 and not devices:
                     lane.advance(0 if is_async else KERNEL_WAIT_NS)  # most short calls end here
                 if not task.done:  # a trace is to show how long it overlaps computation
-                    operation[NEEDED:] = operation[NEEDED:] or [0]
+                    operation[WAIT_STARTED:] = operation[WAIT_STARTED:] or [0]
                 if not is_async and (not task.done or task.error):
                     work.wait()
             if is_async:

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.distributed import DistBackendError
 
 from hpcdl.comm.backoff import note_transfer
-from hpcdl.comm.channel import held
+from hpcdl.comm.channel import interrupted_buffers
 from hpcdl.comm.progress import Polled
 from hpcdl.comm.start_and_wait import SIGNAL_TAGS, tags
 from hpcdl.diagnostics.record import traffic
@@ -88,7 +88,7 @@ def awaited(requests: list[Any], mailbox: Mailbox, signal: MPI.Request | None = 
     try:
         yield from requests if signal is None else [Signalled(request, signal) for request in requests]
     except BaseException:
-        held.append((requests, mailbox, signal))
+        interrupted_buffers.append((requests, mailbox, signal))
         if isinstance(requests[0], Receive) and not MPI.Is_finalized():
             for request in filter(None, [*(each.request for each in requests if not each.is_matched), signal]):
                 with suppress(MPI.Exception):  # a message that is too long has come meanwhile, or its sender has died

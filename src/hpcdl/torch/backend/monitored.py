@@ -16,15 +16,15 @@ from mpi4py import MPI
 from torch import distributed as dist
 
 from hpcdl.comm.backoff import Backoff
-from hpcdl.comm.channel import PLAIN
 from hpcdl.comm.pending import keep_alive
 from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.messages import PendingMessage
 from hpcdl.diagnostics.record import ENDED, About, begin, now
 from hpcdl.errors import RankEndedError
+from hpcdl.kernel.instructions import PLAIN_TAG
 from hpcdl.torch.backend.named import NamedGroup
 
-CAME, VERDICT = PLAIN + 2, PLAIN + 3
+CAME, VERDICT = PLAIN_TAG + 2, PLAIN_TAG + 3
 TEXT_BYTES = 1024
 GRACE_S = 10.0
 """How long after the timeout rank 0's verdict may come: it first asks what the missing do."""
@@ -74,7 +74,7 @@ def _collect(group: Any, timeout_s: float, wait_all_ranks: bool) -> str:
         _cancel(waiting.values())
     if not came:
         missing = list(waiting) if wait_all_ranks else list(waiting)[:1]
-        doing = watch.watch().doing(group.channel, missing)
+        doing = watch.watch().activity_lines(group.channel, missing)
         which = "ranks" if len(missing) > 1 else "rank"
         verdict = f"{which} {', '.join(map(str, missing))} did not enter monitored_barrier within {timeout_s:g} s:\n"
         verdict += "\n".join(doing)
@@ -112,7 +112,7 @@ def _report(group: Any, timeout_s: float) -> str:
         raise RankEndedError(f"{error}{_other_absences(group)}") from None
     finally:
         _cancel(request)
-    doing = "\n".join(watch.watch().doing(group.channel, [0]))
+    doing = "\n".join(watch.watch().activity_lines(group.channel, [0]))
     return f"rank 0 did not answer in monitored_barrier within {timeout_s:g} s, and {GRACE_S:g} s more:\n{doing}"
 
 

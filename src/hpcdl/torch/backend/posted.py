@@ -59,7 +59,7 @@ class MessageTask(Task):
 
     def waits_for(self) -> str:
         """Describe the message, and what the other ranks are doing."""
-        return "\n".join([self.operation[ABOUT].call, *watch().doing(self.lane.health.channel)])
+        return "\n".join([self.operation[ABOUT].call, *watch().activity_lines(self.lane.health.channel)])
 
 
 @never_compiled

@@ -23,10 +23,10 @@ from torch.distributed import DistBackendError
 
 from hpcdl.arrays.device import Device
 from hpcdl.comm.backoff import Backoff
-from hpcdl.comm.channel import Channel, held
+from hpcdl.comm.channel import Channel, interrupted_buffers
 from hpcdl.comm.progress import NEGLECTED_NS, drive_all, engine, in_flight
-from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS, Awaited, Queued
-from hpcdl.diagnostics.record import ABOUT, BEGAN, ENDED, NUMBER, WAITS, Operation, now
+from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS, Queued, Waitable
+from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, STARTED, WAITS, Operation, now
 from hpcdl.diagnostics.watch import watch
 from hpcdl.errors import RankEndedError, UnsupportedArrayError
 from hpcdl.locks import TryLock
@@ -70,7 +70,7 @@ class Task:
         self.lane, self._steps, self.operation = lane, steps, operation
         self._timeout_s, self._options = timeout_s, options
         self.has_begun = self._is_in_step = self.done = False
-        self._awaited: Awaited | None = None
+        self._awaited: Waitable | None = None
         self.error: BaseException | None = None
         self.callbacks: list[Callback] = []
         """Those that complete its futures. The lane takes them when the task has ended."""
@@ -115,7 +115,7 @@ class Task:
         if (error := self.error) is None or getattr(error, "in_step", isinstance(error, UnsupportedArrayError)):
             self._awaited = None  # it has succeeded, or was refused before any data moved
         else:
-            held.append(self)  # MPI may still write to its buffers
+            interrupted_buffers.append(self)  # MPI may still write to its buffers
             self.abandon(error)
             if not isinstance(error, Exception):
                 self.error = DistBackendError(f"interrupted by {error!r}")
@@ -136,7 +136,7 @@ class Task:
             if self._options.timeout > NO_LIMIT:
                 self._timeout_s = self._options.timeout.total_seconds()
             # A wait on a future cannot be observed, so the watchdog is to assume that one began at the call.
-            self.operation[WAITS] = self.operation[BEGAN]
+            self.operation[WAITS] = self.operation[STARTED]
             self.deadline = time.monotonic() + self._timeout_s
         verdict = self.lane.health.channel.verdict
         return verdict if isinstance(verdict, RankEndedError) else self._timed_out()
@@ -271,7 +271,7 @@ class Lane:
         if in_flight.pop(self, self) is None and entries:
             self.start(at_once=True)
 
-    def has_passed(self, awaited: Awaited) -> bool:
+    def has_passed(self, awaited: Waitable) -> bool:
         """Return whether a task's request is complete, and count its progress."""
         if isinstance(awaited, Queued):
             is_complete = awaited.Test(self.patience_ns)

@@ -71,7 +71,7 @@ class TileAverager:
             start = entry.span.start * self._dtype.itemsize
             stop = entry.span.stop * self._dtype.itemsize
             target = SHARED, self._memory.stride * (1 + self._lane) + start, False
-            move = Move(target, ((UNCOPIED, 0, False),), stop - start, how=STREAM)
+            move = Move(target, ((UNCOPIED, 0, False),), stop - start, copy_mode=STREAM)
             self._copy_routines[entry] = kernel.Routine([move], "uint8", "sum", stop - start, 1)
         self._copy_routines[entry].run((*self._buffers, _bytes_of_gradient(entry)))
 
