@@ -10,10 +10,11 @@ Rules common to all collectives:
   same shape and type on all ranks. Reductions take float16, bfloat16, float32, float64, (u)int8 to (u)int64, bool,
   complex64 and complex128; other calls take any type without objects, such as records, strings and dates.
 - `comm` is an mpi4py intracommunicator, by default `MPI.COMM_WORLD`. `algorithm` is one of `hpcdl.algorithms()`.
-- Calls work in place, but `gather`, `scatter`, `alltoall` and the `v` calls return a new array. With `out`, of any
-  shape with the right size, x is not modified.
-- Ranks make the same calls in the same form and order, or all raise `MismatchError`. For an unsupported array all raise
-  `UnsupportedArrayError` (a TypeError), and for another invalid argument ValueError, before any data moves.
+- Calls work in place, except that `gather`, `scatter`, `alltoall` and the calls whose names end in `v` return a new
+  array. If you pass `out`, the result goes there and x is not modified. `out` may have any shape of the right size.
+- All ranks must make the same calls, in the same form and order. Otherwise all raise `MismatchError`.
+- If any rank passes an unsupported array, all raise `UnsupportedArrayError`, which is a TypeError. For another invalid
+  argument all raise ValueError. Both happen before any data moves.
 - Results are bitwise identical on all ranks, and between runs with the same ranks, sizes and algorithm.
 """
 

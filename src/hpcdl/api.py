@@ -81,11 +81,11 @@ def plan_allreduce(x: Array, comm: Comm = None, *, op: Op = "sum", algorithm: Wa
 def reduce_scatter(
     x: Array, comm: Comm = None, *, op: Op = "sum", counts: Counts = None, algorithm: Way = "auto", out: Array = None
 ) -> Array:
-    """Reduce the x of all ranks, and return this rank's shard: `share(x.size, comm)` of x in C order.
+    """Reduce the x of all ranks, and return this rank's shard: the slice `share(x.size, comm)` of the flat result.
 
-    In place the result is in that shard of x (returned flat; a view where x is in C order), and the rest of x holds
-    partial results. With `out`, an array of the shard's size, x is not modified. With `counts`, the same on all ranks,
-    rank r's shard is the next `counts[r]` elements.
+    x is flattened in C order. In place, the result is in that shard of x, and the rest of x holds partial results. The
+    shard is returned flat, as a view if x is in C order. With `out`, an array of the shard's size, x is not modified.
+    With `counts`, the same on all ranks, rank r's shard is the next `counts[r]` elements.
     """
     return _running.run(comm, "reduce_scatter", x, op, algorithm, out, counts=counts)
 
