@@ -53,25 +53,25 @@ def _register(distributed: Any) -> None:
 def _with_mpi_defaults(rendezvous: Any) -> Any:
     """Wrap what init_process_group calls before any backend; torch exempts only its own "mpi" from the variables."""
 
-    def completed(url: str, rank: int = -1, world_size: int = -1, *, timeout: Any, **named: Any) -> Any:
+    def completed(url: str, rank: int = -1, world_size: int = -1, *, timeout: Any, **kwargs: Any) -> Any:
         from hpcdl.torch.backend.defaults import complete
 
-        return rendezvous(url, *complete(url, rank, world_size, timeout), timeout=timeout, **named)
+        return rendezvous(url, *complete(url, rank, world_size, timeout), timeout=timeout, **kwargs)
 
     @wraps(rendezvous)
-    def wrapper(*arguments: Any, **named: Any) -> Any:
+    def wrapper(*arguments: Any, **kwargs: Any) -> Any:
         # The backend is no argument. Wrapping init_process_group instead would miss programs that have imported it.
         backend = sys._getframe(1).f_locals.get("backend")
         if _names_us(backend):
             with _explained():
-                return completed(*arguments, **named)
+                return completed(*arguments, **kwargs)
         try:
             if _replaces(backend) and _has_launcher():
-                return completed(*arguments, **named)
+                return completed(*arguments, **kwargs)
         except Exception as error:  # it recurs, and is reported, when the group is made
             if not _is_incompatibility(error):
                 raise
-        return rendezvous(*arguments, **named)
+        return rendezvous(*arguments, **kwargs)
 
     return wrapper
 
@@ -80,21 +80,21 @@ def _in_place_of_gloo(make_group: Any) -> Any:
     """Wrap what makes every process group. It has the store, through which the ranks agree on hpcdl or gloo."""
 
     @wraps(make_group)
-    def wrapper(*arguments: Any, **named: Any) -> Any:
-        if _names_us(named.get("backend", arguments[3] if arguments[3:] else "")):
+    def wrapper(*arguments: Any, **kwargs: Any) -> Any:
+        if _names_us(kwargs.get("backend", arguments[3] if arguments[3:] else "")):
             with _explained():
-                return make_group(*arguments, **named)
+                return make_group(*arguments, **kwargs)
         if not os.environ.get(REPLACE_GLOO):
-            return make_group(*arguments, **named)
+            return make_group(*arguments, **kwargs)
         try:
             from hpcdl.launch.gloo import Replacement
 
-            replacement = Replacement(make_group, signature(make_group).bind(*arguments, **named).arguments)
+            replacement = Replacement(make_group, signature(make_group).bind(*arguments, **kwargs).arguments)
         except Exception as error:
             if not _is_incompatibility(error):
                 raise
-            return _with_note(make_group, error)(*arguments, **named)
-        return replacement.make(_check) or make_group(*arguments, **named)
+            return _with_note(make_group, error)(*arguments, **kwargs)
+        return replacement.make(_check) or make_group(*arguments, **kwargs)
 
     return wrapper
 
@@ -103,11 +103,11 @@ def _with_note(make_group: Any, error: Exception) -> Any:
     """Wrap a function that makes a group, so that rank 0 of the default group says why the variable has no effect."""
 
     @wraps(make_group)
-    def wrapper(*arguments: Any, **named: Any) -> Any:
+    def wrapper(*arguments: Any, **kwargs: Any) -> Any:
         import torch
 
         is_default = not torch.distributed.is_initialized()
-        made = make_group(*arguments, **named)
+        made = make_group(*arguments, **kwargs)
         with suppress(Exception):
             rank = made[0].rank() if made else torch.distributed.get_rank()
             if is_default and rank == 0 and os.environ.get(REPLACE_GLOO):
@@ -184,8 +184,8 @@ def _with_our_groups(set_pg_timeout: Any, c10d: Any) -> Any:
     @wraps(set_pg_timeout)
     def wrapper(timeout: Any, group: Any = None) -> None:
         chosen = c10d.group.WORLD if group is None else group
-        named = sys.modules.get("hpcdl.torch.backend.named")
-        if named and isinstance(chosen, named.NamedGroup):
+        kwargs = sys.modules.get("hpcdl.torch.backend.named")
+        if kwargs and isinstance(chosen, kwargs.NamedGroup):
             chosen.set_timeout(timeout)
         else:
             set_pg_timeout(timeout, group)
@@ -200,13 +200,13 @@ def _check() -> None:
     check_torch()
 
 
-def _create(wanted: Any, options: Any) -> Any:
+def _create(backend_options: Any, options: Any) -> Any:
     """A group, when the first is asked for: this starts MPI."""
     with _explained():
         from hpcdl.torch.backend.world import prepare
 
-        prepare(wanted)
+        prepare(backend_options)
         _check()
         from hpcdl.torch.backend.start import create
 
-        return create(wanted, options)
+        return create(backend_options, options)

@@ -106,7 +106,7 @@ def open_mpi(nbytes: int, cluster: simgrid.Cluster, cache: Cache) -> tuple[float
 def measure(ranks: int, nbytes: int, topology: Topology, cache: Cache) -> Case:
     """Simulate Open MPI's all-reduce, and auto's choices without the topology and with it."""
     cluster, shape = cluster_of(ranks, topology), Shape((1,) * ranks, memory=True)
-    table = Table({"inside": cluster.inside, "between": cluster.between}, topology=topology)
+    table = Table({"inside": cluster.intra_node, "between": cluster.inter_node}, topology=topology)
     blind, informed = (choose_for("allreduce", nbytes, shape, table=each) for each in (WITHOUT_TOPOLOGY, table))
     times = {name: simulated(name, nbytes, cluster, cache) for name in {blind, informed}}
     peer = open_mpi(nbytes, cluster, cache)

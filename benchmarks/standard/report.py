@@ -12,7 +12,7 @@ from textwrap import fill
 from typing import Any, NamedTuple, TypeAlias
 
 from hpcdl.cli.bench.host_cases import Row
-from hpcdl.cli.bench.report import label, shown
+from hpcdl.cli.bench.report import format_cell, label
 from hpcdl.tuning.units import show_bytes, show_seconds
 
 MPIS = {"mpich": "MPICH", "openmpi": "Open MPI", "impi": "Intel MPI"}
@@ -283,7 +283,7 @@ def head(*names: str) -> list[str]:
 
 def line(*cells: object) -> str:
     """A line of a table."""
-    return f"| {' | '.join(cell if isinstance(cell, str) else shown(cell) for cell in cells)} |"
+    return f"| {' | '.join(cell if isinstance(cell, str) else format_cell(cell) for cell in cells)} |"
 
 
 class Section(NamedTuple):

@@ -60,7 +60,7 @@ def in_step(error: Error) -> Error:
     return error
 
 
-def shown(table: Sequence[str]) -> str:
+def format_by_rank(table: Sequence[str]) -> str:
     """Format one string per rank as indented lines. Consecutive ranks with equal strings share a line."""
     lines = []
     for row, run in groupby(enumerate(table), key=lambda item: item[1]):

@@ -6,14 +6,14 @@ from collections.abc import Mapping
 
 from hpcdl.errors import VariableError
 
-ON = ("1", "true", "yes", "on", "y", "t", "enable", "enabled")
-OFF = ("0", "false", "no", "off", "n", "f", "disable", "disabled", "none")
+TRUE_WORDS = ("1", "true", "yes", "on", "y", "t", "enable", "enabled")
+FALSE_WORDS = ("0", "false", "no", "off", "n", "f", "disable", "disabled", "none")
 
 
 def truth(text: str) -> bool | None:
     """Return whether a word means on or off, in any case and with or without quotes. Return None for any other text."""
     word = text.strip().strip("\"'").lower()
-    return True if word in ON else False if word in OFF else None
+    return True if word in TRUE_WORDS else False if word in FALSE_WORDS else None
 
 
 def switch(environ: Mapping[str, str], name: str, *, unset: str = "") -> bool | None:

@@ -26,17 +26,17 @@ _MARKS = {
 }
 
 
-def read_bytes(file: str | PathLike[str], most: int | None = None) -> bytes:
+def read_bytes(file: str | PathLike[str], max_bytes: int | None = None) -> bytes:
     """Return a file's content, unpacked if it is compressed by gzip, bzip2 or xz, whatever its name.
 
-    Raise OSError if it cannot be read, and ValueError if it cannot be unpacked or has more than `most` bytes.
+    Raise OSError if it cannot be read, and ValueError if it cannot be unpacked or has more than `max_bytes` bytes.
     """
     with open(file, "rb") as opened:
-        if most is None and stat.S_ISCHR(os.fstat(opened.fileno()).st_mode):
-            most = DEVICE_BYTES
-        data = opened.read(-1 if most is None else most + 1)
-    if most is not None and len(data) > most:
-        raise ValueError(f"{file} has more than {most >> 20} MiB, or no end: is it the right file?")
+        if max_bytes is None and stat.S_ISCHR(os.fstat(opened.fileno()).st_mode):
+            max_bytes = DEVICE_BYTES
+        data = opened.read(-1 if max_bytes is None else max_bytes + 1)
+    if max_bytes is not None and len(data) > max_bytes:
+        raise ValueError(f"{file} has more than {max_bytes >> 20} MiB, or no end: is it the right file?")
     for magic, what in _UNSUPPORTED.items():
         if data.startswith(magic):
             raise ValueError(f"{file} is {what}: unpack it first")
@@ -51,12 +51,12 @@ def read_bytes(file: str | PathLike[str], most: int | None = None) -> bytes:
     return data
 
 
-def read_text(file: str | PathLike[str], most: int | None = None) -> str:
+def read_text(file: str | PathLike[str], max_bytes: int | None = None) -> str:
     """Return the text of a file in UTF-8, UTF-16 or UTF-32, without a byte order mark and with \\n as line end.
 
     Raise OSError if it cannot be read, and ValueError with the cause and the remedy if it is not such a text.
     """
-    data = read_bytes(file, most)
+    data = read_bytes(file, max_bytes)
     encoding = _encoding(data)
     try:
         text = data.decode(encoding)

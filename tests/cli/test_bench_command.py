@@ -86,10 +86,10 @@ def test_every_wrong_element_is_counted_in_every_round() -> None:
         for _ in range(2):
             idle.prepare()
             assert (x == np.resize(some.drawn(0), length)).all()
-            assert idle.wrong(1) > length / 3 if in_place else idle.wrong(1) == length
+            assert idle.count_errors(1) > length / 3 if in_place else idle.count_errors(1) == length
             result[:] = np.resize(some.after(1), length)
             for wrong, place in enumerate((0, length // 2, length - 1)):
-                assert idle.wrong(1) == wrong
+                assert idle.count_errors(1) == wrong
                 result[place] += 1
 
 
@@ -105,7 +105,7 @@ def test_competitors_take_turns_and_the_slowest_rank_counts(comm: Any) -> None:
         return Competitor(
             call=lambda: log.append(name),
             prepare=lambda: log.append(f"prepare {name}"),
-            wrong=lambda calls: calls * (comm.rank + 1) if name == "b" and log.count("prepare b") == 2 else 0,
+            count_errors=lambda calls: calls * (comm.rank + 1) if name == "b" and log.count("prepare b") == 2 else 0,
             clock=count(0, step).__next__,  # each reading is so much later than the last one
         )
 

@@ -87,10 +87,18 @@ SEEN_AND_SAID = [
     (launch.about_threads(True), OK, "multiple"),
     (launch.about_threads(False), NOTE, "needs the level multiple"),
     # Versions and variables.
-    (settings.alike([ALIKE, ALIKE | {"NumPy": "1.26"}]), WARNING, "NumPy is 2.4.6 on rank 0, but 1.26 on rank 1"),
-    (settings.alike([ALIKE, ALIKE | {"MPI": "MPICH 4"}]), ERROR, "MPI is MPICH 5.0.2 on rank 0, but MPICH 4 on rank 1"),
-    (settings.alike([{"HPCDL_SHARED": "0"}, {}]), ERROR, "HPCDL_SHARED is 0 on rank 0, but unset on rank 1"),
-    (settings.alike([{"HPCDL_SHARED": "0"}]), NOTE, "HPCDL_SHARED=0 is set. 0: use messages only"),
+    (
+        settings.compare_ranks([ALIKE, ALIKE | {"NumPy": "1.26"}]),
+        WARNING,
+        "NumPy is 2.4.6 on rank 0, but 1.26 on rank 1",
+    ),
+    (
+        settings.compare_ranks([ALIKE, ALIKE | {"MPI": "MPICH 4"}]),
+        ERROR,
+        "MPI is MPICH 5.0.2 on rank 0, but MPICH 4 on rank 1",
+    ),
+    (settings.compare_ranks([{"HPCDL_SHARED": "0"}, {}]), ERROR, "HPCDL_SHARED is 0 on rank 0, but unset on rank 1"),
+    (settings.compare_ranks([{"HPCDL_SHARED": "0"}]), NOTE, "HPCDL_SHARED=0 is set. 0: use messages only"),
     (settings.about_torch([None, "WORLD_SIZE=7"]), WARNING, "WORLD_SIZE=7"),
     (settings.refused({"HPCDL_TUNNING": "0"}), WARNING, "unknown variable HPCDL_TUNNING | Is HPCDL_TUNING meant?"),
     (
@@ -151,17 +159,17 @@ def test_what_is_seen_is_judged_and_said(findings: list[Finding], level: str, wo
 def test_what_is_as_it_should_be_is_not_mentioned() -> None:
     fine = settings.refused({"HPCDL_SHARED": "0", "HPCDL_STALL_SECONDS": "5"})
     slurm = launch.about_slurm(Launch(SRUN), 2, {"SLURM_JOB_NUM_NODES": "2"})
-    assert not [*fine, *slurm, *settings.about_torch([None]), *settings.alike([ALIKE, ALIKE])]
+    assert not [*fine, *slurm, *settings.about_torch([None]), *settings.compare_ranks([ALIKE, ALIKE])]
 
 
 def test_a_rank_bound_to_fewer_cores_than_threads_is_told_its_launchers_flag() -> None:
     for by, flag in {HYDRA: "core:2", OPEN_MPI: "slot:PE=2", SRUN: "--cpus-per-task=2", INTEL: "DOMAIN=2"}.items():
         found = worst(cores(2, by, each=1, threads="2,1"))
-        assert (found.level, found.do) == (WARNING, widen(Launch(by), 2)) and flag in found.do
-        assert found.seen == "OMP_NUM_THREADS asks for 2 threads, and a rank may use 1 core"
+        assert (found.level, found.remedy) == (WARNING, widen(Launch(by), 2)) and flag in found.remedy
+        assert found.observation == "OMP_NUM_THREADS asks for 2 threads, and a rank may use 1 core"
     few = worst(about_cores(Launch(OPEN_MPI), "Open MPI", [[0]] * 4, 4, {"OMP_NUM_THREADS": "1"}))
-    assert "4 ranks share 1 core" in few.seen and environment.YIELD_VARIABLE in few.seen
-    assert few.do.startswith("The node has 4 cores: mpiexec --map-by")
+    assert "4 ranks share 1 core" in few.observation and environment.YIELD_VARIABLE in few.observation
+    assert few.remedy.startswith("The node has 4 cores: mpiexec --map-by")
 
 
 def test_an_mpiexec_is_known_by_its_version() -> None:
@@ -206,7 +214,7 @@ def test_the_mpi_libraries_of_a_process_are_told_from_others(tmp_path: Path) -> 
     assert launch.loaded(text) == ["/a b/libmpi.so.12", "/x/libmpi_abi.so.0"]
     (tmp_path / "maps").write_text(text)
     found = worst(launch.about_mpi("MPICH 5.0.2", tmp_path / "maps"))
-    assert (found.level, found.seen) == (
+    assert (found.level, found.observation) == (
         ERROR,
         "two MPI libraries are loaded: /a b/libmpi.so.12 and /x/libmpi_abi.so.0",
     )
@@ -247,10 +255,10 @@ Connection.recv = lambda pipe: clock.append(0.6 * phase_s) or recv(pipe)
 sys.modules[watched.__module__].time = types.SimpleNamespace(monotonic=lambda: sum(clock))
 end = watched(start_s=1e4, phase_s=phase_s)
 if isinstance(end, Child):
-    end.tell("first", **{"MPI has started": True} if len(sys.argv) == 2 else {})
+    end.report_phase("first", **{"MPI has started": True} if len(sys.argv) == 2 else {})
     exec(sys.argv[1])
     os._exit(0)
-print(end.status, end.phase, *end.told)
+print(end.status, end.phase, *end.facts)
 """
 
 
@@ -264,7 +272,7 @@ def test_the_watcher_tells_how_its_child_ended() -> None:
         "time.sleep(1e6)": "None first",
         "os.abort()": "-6 first",
         "os._exit(3)": "3 first",
-        "end.tell('second', n=1); end.tell('third'); time.sleep(0.2)": "0 third",
+        "end.report_phase('second', n=1); end.report_phase('third'); time.sleep(0.2)": "0 third",
     }
     for code, said in side_by_side(ended, ends).items():
         found = " n" if "n=1" in code else ""
@@ -374,7 +382,7 @@ def test_the_libraries_are_examined_under_the_systems_open_mpi(tmp_path: Path) -
     ],
 )
 def test_gpus_that_slurm_hides_from_nccl_are_named(environ, warns):
-    assert ["--gpu-bind=none" in each.do for each in launch.about_slurm(Launch(SRUN), 1, environ)] == [True] * warns
+    assert ["--gpu-bind=none" in each.remedy for each in launch.about_slurm(Launch(SRUN), 1, environ)] == [True] * warns
 
 
 @pytest.mark.parametrize(
@@ -391,7 +399,9 @@ def test_a_wheel_that_has_replaced_torchs_nccl_is_named(tmp_path, monkeypatch, w
         (folder / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
     monkeypatch.syspath_prepend(tmp_path)
     (found,) = routes.about_wheels()
-    assert found.level == level and all(version in found.seen for version in (*wheels.values(), "0.7.0", "2.13.0"))
+    assert found.level == level and all(
+        version in found.observation for version in (*wheels.values(), "0.7.0", "2.13.0")
+    )
     assert found.command.endswith("--no-deps nvidia-nccl-cu13==2.29.7") == (level == "warning")
 
 
@@ -435,4 +445,4 @@ def test_without_the_gil_the_remedy_is_the_gil(monkeypatch):
     monkeypatch.setattr(kernel, "_fallback_reason", kernel._load()[1])
     monkeypatch.setattr(kernel, "NATIVE", False)
     (finding,) = node.about_kernel()
-    assert "PYTHON_GIL=1" in finding.do and "compiler" not in finding.do
+    assert "PYTHON_GIL=1" in finding.remedy and "compiler" not in finding.remedy

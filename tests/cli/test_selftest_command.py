@@ -21,15 +21,15 @@ from hpcdl import settings
 from hpcdl.arrays.host import TYPES
 from hpcdl.cli.bench.measure import combined, drawn
 from hpcdl.cli.selftest import Failure, failure, short, total
-from hpcdl.cli.selftest.cases import NUMPY, OPS, TORCH, Arranged, Case, Finding, Here, Shelf, cases, lengths
+from hpcdl.cli.selftest.cases import NUMPY, OPS, TORCH, Arranged, Case, Finding, JobProperties, Shelf, cases, lengths
 from hpcdl.testing import run_ranks
 
 HOST_TYPES = [name for name in TYPES if name != "bfloat16"]
 Command = Callable[..., CompletedProcess[str]]
 
 
-def here(ranks: int = 4, nodes: int = 1, torch: bool = False) -> Here:
-    return Here(ranks, nodes, [*NUMPY, *(TORCH if torch else ())])
+def here(ranks: int = 4, nodes: int = 1, torch: bool = False) -> JobProperties:
+    return JobProperties(ranks, nodes, [*NUMPY, *(TORCH if torch else ())])
 
 
 def ours(stderr: str) -> list[str]:
@@ -89,7 +89,7 @@ def test_what_is_written_beside_an_array_is_seen() -> None:
             array: Arranged = shelf.arrange(layout, "int16", n)
             array.write(np.arange(n))
             assert (np.asarray(array.x).reshape(-1) == np.arange(n)).all() and array.untouched()
-            for place in np.flatnonzero(array._around):
+            for place in np.flatnonzero(array._guard_mask):
                 array.write(np.arange(n))
                 array.base[place] += 1
                 assert not array.untouched(), (layout, n, place)

@@ -224,7 +224,7 @@ def test_functions_of_ones_own_are_drawn_and_simulated(
 
 
 def test_a_page_needs_nothing_but_itself() -> None:
-    page = command.page(evenly("ring", 2), most=2)
+    page = command.page(evenly("ring", 2), max_ranks=2)
     assert "__" not in page  # both placeholders are filled
     # The only way out is a name with no place behind it; the page forbids the browser the rest.
     assert "http" not in page.replace("http-equiv", "")

@@ -124,7 +124,7 @@ def test_the_pages_numbers_are_the_schedules(reader: Reader, name: str, ranks: i
 @pytest.mark.parametrize("collective", ["reduce_scatter", "allgather", "reduce", "broadcast"])
 def test_other_collectives_and_schedules_have_a_page_too(browser: Any, tmp_path: Path, collective: str) -> None:
     asked = schedule("binary_blocks", 6, 10, collective=collective, root=4)
-    (tmp_path / "page.html").write_text(page(asked, most=3), encoding="utf-8")
+    (tmp_path / "page.html").write_text(page(asked, max_ranks=3), encoding="utf-8")
     Reader(browser, tmp_path / "page.html").assert_shows(asked, [*range(len(drawn(asked).held))])
 
 

@@ -68,12 +68,12 @@ def findings(nodes, gbit):
 
 def test_the_doctor_warns_of_a_link_far_below_the_adapters_rate(device):
     slow = findings(2, 9)["network"]
-    assert slow.level == WARNING and slow.seen.startswith("TCP")
-    assert slow.seen.endswith("at 9 Gbit/s, but mlx5_0 offers 100 Gbit/s")
+    assert slow.level == WARNING and slow.observation.startswith("TCP")
+    assert slow.observation.endswith("at 9 Gbit/s, but mlx5_0 offers 100 Gbit/s")
     assert [findings(*each)["network"].level for each in ((2, 80), (1, None), (2, None))] == [OK, OK, WARNING]
     with device.open():
         assert [findings(2, gbit)["network"].level for gbit in (40, None, 1)] == [OK, OK, WARNING]
-        assert findings(2, 40)["network"].seen.startswith("RDMA")
+        assert findings(2, 40)["network"].observation.startswith("RDMA")
 
 
 def test_the_doctor_sends_fast_networks_without_a_table_to_tune(device, monkeypatch):
@@ -90,7 +90,7 @@ def test_the_doctor_checks_locked_memory_where_there_is_an_adapter(device, monke
     for limits, level, remedy in ((-1, -1), OK, ""), ((65536, -1), WARNING, "ulimit -S"), ((0, 0), WARNING, "slurmd"):
         monkeypatch.setattr(resource, "getrlimit", lambda _, limits=limits: limits)
         found = findings(2, None)["locked memory"]
-        assert found.level == level and remedy in found.do + found.command
+        assert found.level == level and remedy in found.remedy + found.command
     start.report(start.End(None, "starting MPI", {}), as_object=True)
     assert [each["topic"] for each in json.loads(capsys.readouterr().out)["findings"]] == ["MPI", "locked memory"]
     monkeypatch.setattr(fabric, "ADAPTERS", device)
@@ -101,4 +101,4 @@ def test_the_remedy_for_forks_suits_the_kernel():
     ordinary = "VmFlags: rd wr mr mw me ac\nVmFlags: rd wr sh mr dc io\n"
     assert not [*fabric.about_forks(ordinary, "6.1.0")]
     (old,), (new,) = (fabric.about_forks(f"{ordinary}VmFlags: rd wr dc ac\n", each) for each in ("5.4.0-9", "5.14.0"))
-    assert "spawn" in old.do and not old.command and "UCX_IB_FORK_INIT=no" in new.command
+    assert "spawn" in old.remedy and not old.command and "UCX_IB_FORK_INIT=no" in new.command

@@ -278,7 +278,7 @@ def test_the_doctor_sends_between_the_ranks_on_each_route(comm, gpu, nccl, monke
         own, phases = comm.Dup(), []
         found = [*about_routes(own, "torch", SimpleNamespace(tell=lambda phase, **_: phases.append(phase)))]
         assert "sending GPU memory between the ranks by device pointers" in phases  # which a crash is reported with
-        return comm.bcast([(each.level, each.seen) for each in found])
+        return comm.bcast([(each.level, each.observation) for each in found])
 
     monkeypatch.setattr(settings, "NCCL", None)
     found = findings()
@@ -309,7 +309,7 @@ def test_the_report_leaves_out_what_takes_too_long_and_names_wrong_sums(comm, gp
     monkeypatch.setattr("hpcdl.runtime.device.nccl_launch.Launches.launch", lambda *_: None)
     child, file = SimpleNamespace(tell=lambda *_, **__: None), folder / "report.md"
     found = bug_report.write(comm, file, [], {}, child, time.monotonic(), has_gpus=True)
-    assert (found[0].level, found[0].seen) == ("error", 'sums are wrong by: NCCL, algorithm="nccl"')
+    assert (found[0].level, found[0].observation) == ("error", 'sums are wrong by: NCCL, algorithm="nccl"')
     comm.Barrier()
     assert file.read_text().count("WRONG") == 2 and "8 KiB and more: not timed" in file.read_text()
 

@@ -156,7 +156,7 @@ def test_a_learner_computes_in_its_precision(gpu, precision, dtype):
 @pytest.mark.parametrize(("stages", "parts"), [(2, 1), (1, 1), (1, 2)], ids=["stages", "replicas", "parts"])
 @pytest.mark.exhaustive(only="default-parts")
 def test_a_pipeline_has_the_cpus_gradients(comm, folder, gpu, stream, stages, parts):
-    from hpcdl.torch.pipeline.stages import Pipeline, mesh_of, own
+    from hpcdl.torch.pipeline.stages import Pipeline, local_part, mesh_of
 
     def gradients(device):
         with torch.device(device) if stream != torch.cuda.default_stream() else nullcontext():
@@ -166,7 +166,7 @@ def test_a_pipeline_has_the_cpus_gradients(comm, folder, gpu, stream, stages, pa
             for _ in range(2):
                 pipeline.stage.zero_grad()
                 losses = pipeline.step(x, x[:, :2])
-            found = [own(each.grad) for each in pipeline.stage.parameters()]
+            found = [local_part(each.grad) for each in pipeline.stage.parameters()]
             assert {each.device for each in found} == {x.device}
             return losses, found, pipeline.look(x, x[:, :2])
 

@@ -50,7 +50,7 @@ doctor() {
     UCX_TLS=all MCA= run 0 openmpi 1+1 -c "$DOCTOR"
     says 'warning network[^:]*: TCP between nodes .* Gbit/s, but rxe. offers'
 }
-DOCTOR='from hpcdl.cli import doctor, main; doctor.devices.ask = lambda: {"ended": ""}; raise SystemExit(main.main(["doctor"]))'  # without torch
+DOCTOR='from hpcdl.cli import doctor, main; doctor.devices.probe_in_subprocess = lambda: {"ended": ""}; raise SystemExit(main.main(["doctor"]))'  # without torch
 
 locked_memory() (
     ulimit -S -l 131072

@@ -13,7 +13,7 @@ from hpcdl.sgd.server.pushes import Pushes  # noqa: E402
 
 @pytest.mark.parametrize("unused", range(4))
 def test_a_checkpoint_keeps_all_but_the_last_gradient_if_pushes_are_under_way(unused):
-    flat = Flat(nn.Linear(50, 8, bias=False).double(), whole=True)
+    flat = Flat(nn.Linear(50, 8, bias=False).double(), whole_parameters=True)
     (where,), own = flat.slices(1), UpdateCompression("topk")
     pushes, gradients = Pushes(own, flat, [where], 1), torch.randn(4, 400, dtype=torch.float64)
     messages = [pushes.encode(each, torch.ones(1, dtype=torch.uint8))[0][0] for each in gradients]
@@ -25,9 +25,9 @@ def test_a_checkpoint_keeps_all_but_the_last_gradient_if_pushes_are_under_way(un
 
 @pytest.mark.parametrize("sizes", [(100, 1, 1, 1), (1, 1, 0, 1, 100), (5, 5, 5, 5, 5, 5)])
 def test_each_server_gets_whole_parameters_and_at_least_one(sizes):
-    flat, tensors = Flat(nn.ParameterList(torch.zeros(n) for n in sizes), whole=True), sum(map(bool, sizes))
+    flat, tensors = Flat(nn.ParameterList(torch.zeros(n) for n in sizes), whole_parameters=True), sum(map(bool, sizes))
     for count in range(1, tensors + 1):
-        shards = [flat.named(flat.values[where], where) for where in flat.slices(count)]
+        shards = [flat.views_by_name(flat.values[where], where) for where in flat.slices(count)]
         assert len(shards) == count
         assert all(shards)
         assert [len(each) for shard in shards for each in shard.values()] == [n for n in sizes if n]

@@ -15,10 +15,10 @@ from hpcdl.cli.selftest.cases import (
     FORMS,
     NUMPY,
     OPS,
-    OTHERS,
+    OTHER_COLLECTIVES,
     TORCH,
     Case,
-    Here,
+    JobProperties,
     Shelf,
     check,
     lengths,
@@ -28,7 +28,7 @@ from hpcdl.cli.selftest.cases import (
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-COLLECTIVES = ("allreduce", *OTHERS)
+COLLECTIVES = ("allreduce", *OTHER_COLLECTIVES)
 BY_NODE = ("by_node", "by_node:binary_blocks", "by_node:doubling", "by_node:tree")
 SHAPES = {3: ("2+1", "1+1+1"), 4: ("4", "3+1", "2+2", "2+1+1", "1+1+1+1", "0,1,0,1"), 5: ("3+2", "2+2+1")}
 """By number of ranks: the nodes that they may seem to be on."""
@@ -36,12 +36,12 @@ LONG = -1
 """Stands for the length of more than 1 MiB, which depends on the type."""
 
 
-def here_on(comm: MPI.Intracomm) -> Here:
+def here_on(comm: MPI.Intracomm) -> JobProperties:
     """What can be tried on these ranks."""
     from hpcdl.comm.channel import channel
 
     torch = find_spec("torch") is not None
-    return Here(comm.size, len(channel(comm).nodes), [*NUMPY, *(TORCH if torch else ())])
+    return JobProperties(comm.size, len(channel(comm).nodes), [*NUMPY, *(TORCH if torch else ())])
 
 
 def every_two(comm: MPI.Intracomm, **chosen: Sequence[Any]) -> list[Case]:
@@ -86,7 +86,7 @@ def check_all(comm: MPI.Intracomm, cases: Iterable[Case], shelf: Shelf | None = 
         assert theirs == found, f"rank {rank} has other bits"
 
 
-def refusals(case: Case, here: Here) -> list[tuple[str, str]]:
+def refusals(case: Case, here: JobProperties) -> list[tuple[str, str]]:
     """Why the library must refuse a case: the error, and words of its message. It gives one reason of several."""
     name = case.algorithm
     _, colon, between = name.partition(":")

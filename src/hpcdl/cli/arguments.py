@@ -49,7 +49,7 @@ def count(text: str) -> int:
     return int(text)
 
 
-def whole(text: str) -> int:
+def non_negative_integer(text: str) -> int:
     """Parse a non-negative integer."""
     if not text.isdecimal():
         raise argparse.ArgumentTypeError(f"expected a non-negative integer, got {text!r}")
@@ -87,14 +87,14 @@ def number(text: str) -> float:
         return math.nan
 
 
-def quantity(text: str, units: Mapping[str, int], what: str) -> Fraction:
+def quantity(text: str, units: Mapping[str, int], description: str) -> Fraction:
     """Parse a number followed by a key of `units`, and return it multiplied by that unit's factor.
 
-    `what` describes the expected value in the error message.
+    `description` names the expected value in the error message.
     """
     match = _QUANTITY.fullmatch(text.strip())
     if match is None or match[2] not in units or len(text) > MOST_CHARACTERS:
-        raise argparse.ArgumentTypeError(f"expected a {what}, got {text!r}")
+        raise argparse.ArgumentTypeError(f"expected a {description}, got {text!r}")
     return Fraction(match[1]) * units[match[2]]
 
 
@@ -154,7 +154,7 @@ def parse_nodes(text: str) -> tuple[int, ...]:
 
 
 @cache
-def named(text: str) -> Any:
+def load_algorithm(text: str) -> Any:
     """Resolve an algorithm argument: for FILE.py:NAME, run the file and return its function NAME.
 
     Any other text is taken as the name of a built-in algorithm, and is returned unchecked.

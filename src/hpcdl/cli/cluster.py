@@ -94,13 +94,13 @@ def described(arguments: argparse.Namespace) -> tuple[list[Shape], Table | None]
         return clusters, tuning.with_topology(_tuned(), arguments.topology)
     # alpha is the latency, beta the seconds per byte sent, and gamma per byte added; "near" is inside a node.
     alpha, beta, near_alpha, near_beta, gamma = given
-    between = Link(*map(_first, (alpha, beta, gamma), BUILT_IN.between))
+    between = Link(*map(_or_default, (alpha, beta, gamma), BUILT_IN.between))
     links = {"between": between}
     # Messages and shared memory inside a node default to at least NEARER times faster than between nodes.
     for name, link in (("inside", BUILT_IN.inside), ("memory", BUILT_IN.memory)):
-        alpha = _first(near_alpha, min(link.alpha, between.alpha / NEARER))
-        beta = _first(near_beta, min(link.beta, between.beta / NEARER))
-        links[name] = Link(alpha, beta, _first(gamma, link.gamma))
+        alpha = _or_default(near_alpha, min(link.alpha, between.alpha / NEARER))
+        beta = _or_default(near_beta, min(link.beta, between.beta / NEARER))
+        links[name] = Link(alpha, beta, _or_default(gamma, link.gamma))
     return clusters, Table(links, topology=arguments.topology)
 
 
@@ -110,8 +110,8 @@ def gpu_links(arguments: argparse.Namespace) -> tuple[Link, Link]:
     Each has a latency, and times per byte sent and per byte added. Values that are not given default to GPU_LINK
     between nodes, and inside a node to those between nodes.
     """
-    between = Link(*map(_first, (arguments.latency, arguments.bandwidth, arguments.sum_rate), GPU_LINK))
-    return Link(*map(_first, (arguments.node_latency, arguments.node_bandwidth, None), between)), between
+    between = Link(*map(_or_default, (arguments.latency, arguments.bandwidth, arguments.sum_rate), GPU_LINK))
+    return Link(*map(_or_default, (arguments.node_latency, arguments.node_bandwidth, None), between)), between
 
 
 def shapes(clusters: Sequence[tuple[int, ...]]) -> list[Shape]:
@@ -144,15 +144,17 @@ def _check_size(ranks: int, nodes: int, clusters: int) -> None:
     check_memory(f"a model of {ranks:,} ranks", ranks * (300 if nodes > clusters else 36), "describe fewer ranks")
 
 
-def show_links(inside: Link, between: Link) -> str:
+def show_links(intra_node: Link, inter_node: Link) -> str:
     """Describe the latency and bandwidth of both links."""
-    near, far = (f"{show_seconds(link.alpha)} and {show_rate(link.beta)}" for link in (inside, between))
-    return f"Between nodes {far}, inside a node {near}"
+    intra_node_text, inter_node_text = (
+        f"{show_seconds(link.alpha)} and {show_rate(link.beta)}" for link in (intra_node, inter_node)
+    )
+    return f"Between nodes {inter_node_text}, inside a node {intra_node_text}"
 
 
-def _first(given: float | None, default: float) -> float:
+def _or_default(value: float | None, default: float) -> float:
     """Return the given value, or the default if it is None."""
-    return default if given is None else given
+    return default if value is None else value
 
 
 def _tuned() -> Table | None:

@@ -55,57 +55,60 @@ def uses_gpus(source: str) -> bool:
     return bool(re.search(r"cuda|(?<![a-z])cupy", source))  # not "occupy"
 
 
-def chosen(given: argparse.Namespace, source: str) -> dict[str, object]:
-    """Return the sbatch options for the command line `given`.
+def sbatch_options(arguments: argparse.Namespace, source: str) -> dict[str, object]:
+    """Return the sbatch options for the command line.
 
     It takes the first partition that matches --partition, --constraint and the device, and raises Refused if that one
     is too small. GPUs are requested by --device, or if the program's text `source` uses them and a partition has some.
     """
     all_partitions = partitions()
-    matching = [each for each in all_partitions if given.partition in (None, each.name) and each.has(given.constraint)]
-    gpu = given.device == "gpu" or (not given.device and uses_gpus(source) and any(each.gpus for each in matching))
-    found = next((each for each in matching if each.gpus or not gpu), None)
-    if all_partitions and not found:
-        known = ", ".join(f"{each.name} ({each.gpus} GPUs a node)" for each in all_partitions)
-        raise Refused(f"no partition fits --partition, --constraint and --device: there are {known}")
+    matching = [
+        each for each in all_partitions if arguments.partition in (None, each.name) and each.has(arguments.constraint)
+    ]
+    gpu = arguments.device == "gpu" or (
+        not arguments.device and uses_gpus(source) and any(each.gpus for each in matching)
+    )
+    match = next((each for each in matching if each.gpus or not gpu), None)
+    if all_partitions and not match:
+        available = ", ".join(f"{each.name} ({each.gpus} GPUs a node)" for each in all_partitions)
+        raise Refused(f"no partition fits --partition, --constraint and --device: there are {available}")
     # Without an answer from sinfo, assume 2 nodes of 2 CPUs and 1 GPU, and no time limit.
-    partition = found or Partition(given.partition, 2, 2, 1, math.inf)
+    partition = match or Partition(arguments.partition, 2, 2, 1, math.inf)
     # The number of ranks on each node: by default up to 2 nodes, with a rank per GPU or else up to 2 ranks.
-    sizes = given.nodes or (partition.gpus if gpu else min(2, partition.cpus),) * min(2, partition.nodes)
-    seconds = math.ceil(given.time or min(3600, partition.limit_s))
+    sizes = arguments.nodes or (partition.gpus if gpu else min(2, partition.cpus),) * min(2, partition.nodes)
+    seconds = math.ceil(arguments.time or min(3600, partition.limit_s))
     if len(set(sizes)) > 1:
         raise Refused(f"all nodes of a job must have the same number of ranks: write --nodes {len(sizes)}x{max(sizes)}")
     # Sites such as Perlmutter choose the partition from these two options, and refuse a job that names one.
-    site_picks_partition = bool(given.constraint or given.qos) and not given.partition
-    if found:
-        limit = f"a limit of {found.limit_s / 60:g}min" if found.limit_s < math.inf else "no time limit"
+    site_picks_partition = bool(arguments.constraint or arguments.qos) and not arguments.partition
+    if match:
+        limit = f"a limit of {match.limit_s / 60:g}min" if match.limit_s < math.inf else "no time limit"
         description = (
-            f"partition {found.name} has {found.nodes} nodes of {found.cpus} cores and {found.gpus} GPUs, and {limit}"
+            f"partition {match.name} has {match.nodes} nodes of {match.cpus} cores and {match.gpus} GPUs, and {limit}"
         )
-        if not site_picks_partition and (len(sizes) > found.nodes or seconds > found.limit_s):
+        if not site_picks_partition and (len(sizes) > match.nodes or seconds > match.limit_s):
             raise Refused(f"{description}: {len(sizes)} nodes for {seconds / 60:g}min do not fit")
-        if sizes[0] > (most := found.most_gpus if gpu else found.most_cpus):
-            raise Refused(
-                f"{description}: --nodes can have at most {most} ranks a node{', a GPU each' * gpu}, got {sizes[0]}"
-            )
-    note(description if found else "sinfo shows no partition here, so the sizes are not checked")
+        if sizes[0] > (max_ranks := match.most_gpus if gpu else match.most_cpus):
+            node_limit = f"{max_ranks} ranks a node{', a GPU each' * gpu}"
+            raise Refused(f"{description}: --nodes can have at most {node_limit}, got {sizes[0]}")
+    note(description if match else "sinfo shows no partition here, so the sizes are not checked")
     note(f"the job has --nodes {len(sizes)}x{sizes[0]} (nodes x ranks{', a GPU each' * gpu}), {seconds / 60:g}min")
     cores, has_threads = usable_cores(partition) if gpu else (0, False)
     # None and False keep the template's line as it is. A GPU job gives each rank one GPU's share of the cores.
     options: dict[str, object] = {
-        "account": given.account,
-        "partition": given.partition if site_picks_partition or partition.is_default else partition.name,
-        "qos": given.qos,
-        "constraint": given.constraint,
+        "account": arguments.account,
+        "partition": arguments.partition if site_picks_partition or partition.is_default else partition.name,
+        "qos": arguments.qos,
+        "constraint": arguments.constraint,
         "nodes": len(sizes),
         "ntasks-per-node": sizes[0],
         "cpus-per-task": gpu and max(1, cores // max(partition.gpus, sizes[0])),
         "threads-per-core": has_threads and 1,  # else --cpus-per-task counts hardware threads
-        "mem": given.mem,
+        "mem": arguments.mem,
         "gpus-per-node": gpu and sizes[0],
         "time": f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}",
     }
-    return accepted(options, found.name) if found else options
+    return accepted(options, match.name) if match else options
 
 
 def accepted(options: dict[str, object], partition: str) -> dict[str, object]:
@@ -135,10 +138,10 @@ def note(text: str) -> None:
     print(f"hpcdl: {text}", file=sys.stderr)
 
 
-def checked(what: str, value: str) -> str:
+def checked(label: str, value: str) -> str:
     """Return the value if it fits on one line of a job script. Raise Refused otherwise."""
     if not value or any(unicodedata.category(each) in ("Cc", "Cs", "Zl", "Zp") for each in value):
-        raise Refused(f"{what} must be one line of text, not empty and without control characters, got {value!r}")
+        raise Refused(f"{label} must be one line of text, not empty and without control characters, got {value!r}")
     return value
 
 
@@ -174,7 +177,7 @@ def filled(template: str, options: Mapping[str, object], program: Path | None) -
         path = checked("the program's path", str(program.resolve()))
         changes["\ndone\n"] = f"\ndone\n[ $# -gt 0 ] || set -- {shlex.quote(path)}\n"
     # Substitute in one pass, so that an inserted value is never mistaken for a placeholder.
-    return re.sub("|".join(map(re.escape, changes)), lambda found: changes[found[0]], template)
+    return re.sub("|".join(map(re.escape, changes)), lambda match: changes[match[0]], template)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -191,7 +194,7 @@ def run(arguments: argparse.Namespace) -> int:
         source = program.read_text(errors="replace") if program else ""
     except OSError as error:
         raise Refused(f"{program}: {error.strerror}") from error
-    text = filled(template, chosen(arguments, source), program)
+    text = filled(template, sbatch_options(arguments, source), program)
     if program and "preemption" not in source:
         note(f"{program} does not use hpcdl.preemption(), so it must finish within the time limit")
     if isinstance(sys.stdout, io.TextIOWrapper):  # paths must keep their bytes, whatever the terminal's encoding

@@ -30,12 +30,12 @@ def terminal() -> os.terminal_size | None:
 
 
 @contextmanager
-def progress(steps: int, *, on: bool) -> Iterator[Callable[[str], object]]:
+def progress(steps: int, *, enabled: bool) -> Iterator[Callable[[str], object]]:
     """Show a progress bar, and yield a function to call with a description before each of the `steps`.
 
-    The function does nothing unless `on` is true, the output goes to a terminal, and rich is installed.
+    The function does nothing unless `enabled` is true, the output goes to a terminal, and rich is installed.
     """
-    size = terminal() if on and os.environ.get("TERM", "dumb") != "dumb" else None
+    size = terminal() if enabled and os.environ.get("TERM", "dumb") != "dumb" else None
     try:
         from rich.console import Console
         from rich.progress import Progress

@@ -46,7 +46,7 @@ COMMANDS = {
     "selftest": "check every algorithm, type, operation and layout on these ranks, and print what passed",
     "trace": "summarise a trace recorded with HPCDL_TRACE, and name the slowest rank",
 }
-ALONE = ("curves", "draw", "job", "simulate", "trace", "verify")
+SINGLE_PROCESS_COMMANDS = ("curves", "draw", "job", "simulate", "trace", "verify")
 """The commands that need only one process. Under a launcher, only rank 0 runs them."""
 
 
@@ -77,12 +77,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         arguments = parse(words)
     except VariableError as error:  # importing a command reads the settings
-        if several():
+        if is_multi_rank():
             from mpi4py import MPI  # the other ranks are waiting in MPI_Init
         return die(error)
     except UsageError as error:
         line = str(error)
-        if several():
+        if is_multi_rank():
             from mpi4py import MPI
 
             # Ranks with valid arguments make the matching collective call in `run`.
@@ -93,7 +93,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         status: int = arguments.run(arguments)
         return status
     except BrokenPipeError as error:  # as in hpcdl explain | head
-        if several():
+        if is_multi_rank():
             return die(error)
         # Python flushes standard output at exit, which would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -150,13 +150,13 @@ def run(name: str, arguments: argparse.Namespace) -> int:
     if hasattr(command, "before_mpi"):
         command.before_mpi(arguments)
     try:
-        if name != "doctor" and several():  # the doctor first checks that MPI starts, and makes this call later
+        if name != "doctor" and is_multi_rank():  # the doctor first checks that MPI starts, and makes this call later
             from mpi4py import MPI
 
             # This matches the collective call by which a rank with invalid arguments reports them in `main`.
             refuse_if(MPI.COMM_WORLD, None)
-            # ALONE lists the commands that need only one process, so rank 0 runs them.
-            if name in ALONE and MPI.COMM_WORLD.rank:
+            # These commands need only one process, so rank 0 runs them.
+            if name in SINGLE_PROCESS_COMMANDS and MPI.COMM_WORLD.rank:
                 return 0
         status: int = command.run(arguments)
         return status
@@ -170,7 +170,7 @@ def run(name: str, arguments: argparse.Namespace) -> int:
     # The failed command's memory is only freed here, after the handler has dropped the traceback.
     line = f"{name} ran out of memory{detail}: ask for smaller sizes, or raise the limit"
     comm = world()
-    if comm is None or comm.size == 1 or name in ALONE:
+    if comm is None or comm.size == 1 or name in SINGLE_PROCESS_COMMANDS:
         complain(None, line)
     else:  # the other ranks may be waiting for this one
         complain(None, f"{speaker(comm)}{line}")
@@ -179,7 +179,7 @@ def run(name: str, arguments: argparse.Namespace) -> int:
     return 2
 
 
-def several() -> bool:
+def is_multi_rank() -> bool:
     """Return whether a launcher has started other processes with this one. An interactive srun shell is alone."""
     return under_launcher() and classify().size != 1
 

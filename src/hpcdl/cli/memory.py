@@ -36,11 +36,11 @@ class Allowance(NamedTuple):
     """Whether the limit applies to all ranks of the host together, rather than to each process."""
 
 
-def check_memory(what: str, nbytes: float, remedy: str, comm: MPI.Intracomm | None = None) -> None:
+def check_memory(subject: str, nbytes: float, remedy: str, comm: MPI.Intracomm | None = None) -> None:
     """Raise Refused unless this process can still allocate `nbytes`.
 
     With `comm` this is a collective call: each rank needs `nbytes`, the ranks of a host divide its memory evenly, and
-    all raise together. `what` and `remedy` are the subject and the advice of the error message.
+    all raise together. `subject` and `remedy` go into the error message.
     """
     ranks = watched(comm).allgather(platform.node()).count(platform.node()) if comm else 1
     free, limit = min(
@@ -48,8 +48,10 @@ def check_memory(what: str, nbytes: float, remedy: str, comm: MPI.Intracomm | No
     )
     problem = None
     if nbytes > free:
-        each = f" on each of {ranks} ranks of a host" if ranks > 1 else ""
-        problem = f"{what} needs about {_gib(nbytes)} of memory{each}, but {limit} leaves {_gib(free)}: {remedy}"
+        per_rank_note = f" on each of {ranks} ranks of a host" if ranks > 1 else ""
+        problem = (
+            f"{subject} needs about {_gib(nbytes)} of memory{per_rank_note}, but {limit} leaves {_gib(free)}: {remedy}"
+        )
     if comm:
         refuse_if(comm, problem)
     elif problem:

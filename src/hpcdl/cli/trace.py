@@ -115,9 +115,9 @@ def complete_operations(events: Sequence[Event]) -> list[list[Event]]:
 class Lateness:
     """Records which rank entered each operation last, and how long the other ranks waited for it."""
 
-    def __init__(self, others: int) -> None:
-        """Start with no operations. `others` is the number of ranks minus one, over which waits are averaged."""
-        self.others = others
+    def __init__(self, peer_count: int) -> None:
+        """Start with no operations. `peer_count` is the number of ranks minus one, over which waits are averaged."""
+        self.peer_count = peer_count
         self.times = Counter[int]()
         """How many operations each rank entered last."""
         self._waits: defaultdict[tuple[int, str], list[tuple[int, Span]]] = defaultdict(list)
@@ -134,19 +134,19 @@ class Lateness:
         for event in parts:
             until = min(last.start, event.end)
             event.waited = max(event.waited, until - event.start)
-            self._waits[last.rank, last.at].append((event.rank, (event.start, until)))
+            self._waits[last.rank, last.call_site].append((event.rank, (event.start, until)))
 
-    def blame(self, rank: int, at: str | None = None) -> float:
+    def blame(self, rank: int, call_site: str | None = None) -> float:
         """Return how long the other ranks waited for `rank` on average, in microseconds.
 
-        With `at`, count only the calls at that place in the program. Waits that overlap in time count once.
+        With `call_site`, count only the calls at that place in the program. Waits that overlap in time count once.
         """
         waiting: defaultdict[int, list[Span]] = defaultdict(list)
         for (late_rank, place), waits in self._waits.items():
-            if late_rank == rank and at in (None, place):
+            if late_rank == rank and call_site in (None, place):
                 for other, span in waits:
                     waiting[other].append(span)
-        return sum(map(length, waiting.values())) / self.others
+        return sum(map(length, waiting.values())) / self.peer_count
 
     def slowest(self, rows: Sequence[Row]) -> Row | None:
         """Return the row of the rank that the others waited for longest, or None if no rank waited.
@@ -227,9 +227,9 @@ def show_us(time_us: float) -> str:
     return show_seconds(time_us / 1e6)
 
 
-def omitted_note(rows: Sequence[Row], what: str) -> list[str]:
+def omitted_note(rows: Sequence[Row], noun: str) -> list[str]:
     """Return a list with a line that says how many rows exceed the table's limit, or an empty list if none do."""
-    return [f"... and {len(rows) - MOST_LINES} {what} more: see --json"] if len(rows) > MOST_LINES else []
+    return [f"... and {len(rows) - MOST_LINES} {noun} more: see --json"] if len(rows) > MOST_LINES else []
 
 
 def communication(report: Mapping[str, Any]) -> str:

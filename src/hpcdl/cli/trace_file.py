@@ -31,7 +31,7 @@ class Event:
     comm: str
     operation: tuple[object, ...]
     """Together with `comm`, this matches the call with the other ranks' calls of the same operation."""
-    at: str
+    call_site: str
     """The call site in the user's program."""
     nbytes: int
     exposed: float = 0.0
@@ -144,7 +144,7 @@ def _event(entry: dict[str, Any], main_threads: dict[int, int]) -> Event:
         comm=str(args["comm"]),
         # Equal on all ranks: the call's number and, for a persistent plan, which run of it this is.
         operation=(name, int(args["number"]), int(args.get("run", 0))),
-        at=str(args["at"]),
+        call_site=str(args["at"]),
         nbytes=args["bytes"],
         exposed=max(0, min(length, args.get("exposed_us", 0))),
     )

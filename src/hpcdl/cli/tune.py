@@ -152,7 +152,7 @@ def run(arguments: argparse.Namespace) -> int:
     measured: dict[str, dict[str, list[tuple[int, float]]]] = {kind: {} for kind in kinds}
     wrong: dict[str, str] = {}
     steps = list(product(sizes(arguments.min, arguments.max, FACTOR), kinds))
-    with progress(1 + len(steps), on=comm.rank == 0) as advance:
+    with progress(1 + len(steps), enabled=comm.rank == 0) as advance:
         advance("the links")
         fitted = fit_links(comm, world_channel, dtype, arguments.max, budget / 10)
         for number, (nbytes, kind) in enumerate(steps):
@@ -251,13 +251,13 @@ def can_try_ipc(comm: MPI.Intracomm, gpu: Gpu, shape: Shape) -> bool:
     )
 
 
-def judge_ipc(measured: Mapping[str, tuning.Measured], wrong: Mapping[str, str]) -> str:
+def judge_ipc(measured: Mapping[str, tuning.Measured], failures: Mapping[str, str]) -> str:
     """Return "faster" or "slower" for CUDA IPC compared with messages, or "broken" if it failed or gave wrong results.
 
     Both mappings are keyed by the kind of array: "ipc" is GPU arrays over CUDA IPC, and "device" is GPU arrays over
     messages.
     """
-    if "ipc" not in measured or "ipc" in wrong:
+    if "ipc" not in measured or "ipc" in failures:
         return "broken"
     return "faster" if tuning.ipc_pays(measured["device"], measured["ipc"]) else "slower"
 

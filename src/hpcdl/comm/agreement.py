@@ -15,7 +15,7 @@ from hpcdl.comm.memory import ROW_BYTES
 from hpcdl.comm.start_and_wait import WHERE_BITS, Message, Started, code_of, start_check
 from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, NUMBER, About, Operation, begin, now
-from hpcdl.errors import MismatchError, UnsupportedArrayError, in_step, shown
+from hpcdl.errors import MismatchError, UnsupportedArrayError, format_by_rank, in_step
 from hpcdl.kernel.instructions import PENDING
 
 Result = TypeVar("Result")
@@ -82,7 +82,7 @@ def _raise_mismatch(channel: Channel, number: int, call: str) -> Generator[Any, 
     """Gather all descriptions of the call, and raise a rank's reported error, or else MismatchError."""
     calls = yield from texts_of_all(channel, (yield from channel.tag(number)), call)
     _raise_reported_errors(calls)
-    text = f"the ranks do not call the same collective:\n{shown(calls)}"
+    text = f"the ranks do not call the same collective:\n{format_by_rank(calls)}"
     has_counts = all(re.match(r"\w+v of ", row) for row in calls)
     vector_calls = [row for row in calls if row.endswith("in rows of shape ()")]
     if has_counts and any("float64" in row or len(vector_calls) < len(calls) for row in vector_calls):
@@ -197,7 +197,9 @@ def _raise_reported_errors(rows: Sequence[str]) -> None:
     """Raise UnsupportedArrayError or ValueError if any rank's row reports one."""
     for prefix, error_class in (("unsupported: ", UnsupportedArrayError), ("invalid: ", ValueError)):
         if any(row.startswith(prefix) for row in rows):
-            raise in_step(error_class(f"a rank cannot take part in this collective, so none does:\n{shown(rows)}"))
+            raise in_step(
+                error_class(f"a rank cannot take part in this collective, so none does:\n{format_by_rank(rows)}")
+            )
 
 
 __getattr__ = old_names(__name__)

@@ -40,24 +40,26 @@ def add_old_flags(parser: ArgumentParser) -> None:
     widen(parser, "--ranks", lambda todays: lambda text: _Ranks(todays(text)))
 
 
-def translate_old_flags(given: Namespace) -> None:
+def translate_old_flags(arguments: Namespace) -> None:
     """Put what the old options say into today's."""
-    by_nodes = given.nodes is not None and not isinstance(given.nodes, _Ranks)
-    later = by_nodes or any(getattr(given, new) is not None for new, _ in _RENAMED.values())
-    used = {old: new for old, (new, _) in _RENAMED.items() if getattr(given, old) is not None}
-    for old, new in used.items():
-        if getattr(given, new) is not None:
+    by_nodes = arguments.nodes is not None and not isinstance(arguments.nodes, _Ranks)
+    later = by_nodes or any(getattr(arguments, new) is not None for new, _ in _RENAMED.values())
+    old_flags = {old: new for old, (new, _) in _RENAMED.items() if getattr(arguments, old) is not None}
+    for old, new in old_flags.items():
+        if getattr(arguments, new) is not None:
             raise Refused(f"{_flag(old)} is another name for {_flag(new)}: give only one of them")
-        setattr(given, new, getattr(given, old))
-    if given.node and (by_nodes or given.gpus_per_node):
+        setattr(arguments, new, getattr(arguments, old))
+    if arguments.node and (by_nodes or arguments.gpus_per_node):
         raise Refused("--node groups the ranks of --ranks or --gpus: leave it out beside --nodes and --gpus-per-node")
-    earlier = bool(used or given.node) and not later
-    if given.headline or (given.model is not None and not given.nodes):
-        given.gpus_per_node = given.gpus_per_node or given.node
+    earlier = bool(old_flags or arguments.node) and not later
+    if arguments.headline or (arguments.model is not None and not arguments.nodes):
+        arguments.gpus_per_node = arguments.gpus_per_node or arguments.node
         return
-    if earlier or given.node:
-        given.nodes = cluster.filled([*map(sum, given.nodes)] if given.nodes else _RANKS, given.node or 1)
+    if earlier or arguments.node:
+        arguments.nodes = cluster.filled(
+            [*map(sum, arguments.nodes)] if arguments.nodes else _RANKS, arguments.node or 1
+        )
     if earlier:
-        inside, between = cluster.gpu_links(given)
-        given.latency, given.bandwidth, given.sum_rate = between
-        given.node_latency, given.node_bandwidth, _ = inside
+        intra_node, inter_node = cluster.gpu_links(arguments)
+        arguments.latency, arguments.bandwidth, arguments.sum_rate = inter_node
+        arguments.node_latency, arguments.node_bandwidth, _ = intra_node

@@ -63,10 +63,10 @@ def _is_built_in(line: CommandLine) -> bool:
 # ---- parsing ---------------------------------------------------------------------------------------------------------
 
 
-def without_policies(given: Sequence[str]) -> list[str]:
+def without_policies(argv: Sequence[str]) -> list[str]:
     """Return the words of a command line with a bare --survive for `--survive exact` and `--survive survivors`."""
     words: list[str] = []
-    for word in given:
+    for word in argv:
         if word in POLICIES and words[-1:] == ["--survive"]:
             continue
         words.append("--survive" if word in [f"--survive={each}" for each in POLICIES] else word)

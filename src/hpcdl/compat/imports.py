@@ -40,14 +40,14 @@ def old_name(module: str, name: str) -> object:
             return import_module(path)
         # `from package import submodule` asks here first, and must not load the modules that have ALL names.
         if homes and not (hasattr(sys.modules[module], "__path__") and find_spec(path)):
-            for home, listed in homes.items():
-                if name in _names(home, listed):
+            for home, names_text in homes.items():
+                if name in _names(home, names_text):
                     return getattr(import_module(f"hpcdl.{home}"), name)
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
-def _names(home: str, listed: str) -> list[str]:
-    return [*vars(import_module(f"hpcdl.{home}"))] if listed == ALL else listed.split()
+def _names(home: str, names_text: str) -> list[str]:
+    return [*vars(import_module(f"hpcdl.{home}"))] if names_text == ALL else names_text.split()
 
 
 def _new_path(path: str) -> str | None:

@@ -15,7 +15,7 @@ PACKAGES = {
 """Packages that have moved as a whole. Their modules have kept their names, unless MODULES has a row."""
 
 
-def _into(old: str, new: str, names: str) -> dict[str, str]:
+def _moved_rows(old: str, new: str, names: str) -> dict[str, str]:
     """Return the rows of modules that have gone to another package under the same name."""
     return {f"{old}.{name}": f"{new}.{name}" for name in names.split()}
 
@@ -33,8 +33,8 @@ MODULES = {
     "sgd.averaging.migrations": "compat.averaging_states",
     "torch.checkpoint.migrations": "compat.checkpoint_kinds",
     # collectives
-    **_into("collectives", "collectives.algorithms", "binary_blocks by_node direct doubling halving ring tree"),
-    **_into("collectives", "collectives.timing", "cost predict"),
+    **_moved_rows("collectives", "collectives.algorithms", "binary_blocks by_node direct doubling halving ring tree"),
+    **_moved_rows("collectives", "collectives.timing", "cost predict"),
     "collectives.clock": "collectives.timing.simulator",
     "collectives.entry": "collectives.algorithm_spec",
     "collectives.own": "collectives.custom",
@@ -57,14 +57,14 @@ MODULES = {
     "diagnostics.ends": "diagnostics.job_abort",
     "diagnostics.survey": "diagnostics.stall_report",
     # launch
-    **_into("launch", "launch.torchrun", "agent launcher logs nodes rendezvous supervisor tee"),
+    **_moved_rows("launch", "launch.torchrun", "agent launcher logs nodes rendezvous supervisor tee"),
     # runtime
-    **_into("runtime", "runtime.compile", "by_node in_memory messages pipeline radix relay rounds"),
-    **_into("runtime", "runtime.compile", "script signature streamed"),
-    **_into("runtime", "runtime.counts", "parts rooted uneven"),
-    **_into("runtime", "runtime.device", "ipc ipc_lane kernels lanes nccl_launch nccl_order nccl_setup on_host"),
-    **_into("runtime", "runtime.device", "routes turn"),
-    **_into("runtime", "runtime.host", "rebalancing shared_arrays shortcut"),
+    **_moved_rows("runtime", "runtime.compile", "by_node in_memory messages pipeline radix relay rounds"),
+    **_moved_rows("runtime", "runtime.compile", "script signature streamed"),
+    **_moved_rows("runtime", "runtime.counts", "parts rooted uneven"),
+    **_moved_rows("runtime", "runtime.device", "ipc ipc_lane kernels lanes nccl_launch nccl_order nccl_setup on_host"),
+    **_moved_rows("runtime", "runtime.device", "routes turn"),
+    **_moved_rows("runtime", "runtime.host", "rebalancing shared_arrays shortcut"),
     "runtime.ballot": "runtime.compile.straggler_votes",
     "runtime.compile.ballot": "runtime.compile.straggler_votes",
     "runtime.compile.places": "runtime.compile.buffer_layout",
@@ -75,8 +75,8 @@ MODULES = {
     "runtime.places": "runtime.compile.buffer_layout",
     "runtime.proof.promise": "runtime.proof.expected_results",
     # sgd
-    **_into("sgd", "sgd.averaging", "elastic gossip pairs"),
-    **_into("sgd", "sgd.server", "roles serving shard worker"),
+    **_moved_rows("sgd", "sgd.averaging", "elastic gossip pairs"),
+    **_moved_rows("sgd", "sgd.server", "roles serving shard worker"),
     "sgd.backup": "sgd.server.roles",
     "sgd.clients": "sgd.federated.clients",
     "sgd.downpour": "sgd.server.roles",
@@ -92,11 +92,11 @@ MODULES = {
     "sgd.stage_link": "torch.pipeline.link",
     "sgd.stream": "sgd",
     # torch
-    **_into("torch", "torch.checkpoint", "kinds states"),
-    **_into("torch", "torch.ddp", "buckets hooks optimizer parallel reducer"),
-    **_into("torch", "torch.exact", "audit sums"),
-    **_into("torch", "torch.optim", "decay growth lars scaler schedules"),
-    **_into("torch.sharded", "torch.sharded.drop_in", "access copies heap independence probe replicated view"),
+    **_moved_rows("torch", "torch.checkpoint", "kinds states"),
+    **_moved_rows("torch", "torch.ddp", "buckets hooks optimizer parallel reducer"),
+    **_moved_rows("torch", "torch.exact", "audit sums"),
+    **_moved_rows("torch", "torch.optim", "decay growth lars scaler schedules"),
+    **_moved_rows("torch.sharded", "torch.sharded.drop_in", "access copies heap independence probe replicated view"),
     "torch.checkpoint.fitting": "torch.checkpoint.compatibility",
     "torch.ddp.culprit": "torch.optim.nonfinite_source",
     "torch.exact.among": "torch.exact.members",
@@ -110,18 +110,18 @@ MODULES = {
     "torch.sharded.incoming": "torch.sharded.drop_in.pending_parameters",
     "torch.sharded.table": "torch.sharded.embedding",
     # train
-    **_into("train", "train.callbacks", "advice"),
-    **_into("train", "train.checkpoint", "description state"),
-    **_into("train", "compat.train_classes", "averaged exact overrides pipelined played served surviving"),
-    **_into("train", "compat.train_classes", "synchronous trainer"),
-    **_into("train", "train.config", "fields recipe values"),
-    **_into("train", "train.data", "fingerprint"),
-    **_into("train", "train.evaluation", "evaluate metrics"),
-    **_into("train", "train.export", "output safetensors staging"),
-    **_into("train", "train.migrations", "released"),
-    **_into("train", "train.optim", "optimizers schedulers"),
-    **_into("train", "train.ranks", "consistency group placement process_group randomness"),
-    **_into("train", "train.task", "checks labels loss training_mode"),
+    **_moved_rows("train", "train.callbacks", "advice"),
+    **_moved_rows("train", "train.checkpoint", "description state"),
+    **_moved_rows("train", "compat.train_classes", "averaged exact overrides pipelined played served surviving"),
+    **_moved_rows("train", "compat.train_classes", "synchronous trainer"),
+    **_moved_rows("train", "train.config", "fields recipe values"),
+    **_moved_rows("train", "train.data", "fingerprint"),
+    **_moved_rows("train", "train.evaluation", "evaluate metrics"),
+    **_moved_rows("train", "train.export", "output safetensors staging"),
+    **_moved_rows("train", "train.migrations", "released"),
+    **_moved_rows("train", "train.optim", "optimizers schedulers"),
+    **_moved_rows("train", "train.ranks", "consistency group placement process_group randomness"),
+    **_moved_rows("train", "train.task", "checks labels loss training_mode"),
     "train.helpers": "train.task.functions",
     "train.migrate_8368694": "train.migrations.from_8368694",
     "train.migrate_b8bc976": "train.migrations.from_b8bc976",

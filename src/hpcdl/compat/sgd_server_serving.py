@@ -6,17 +6,17 @@ from functools import wraps
 from typing import Any
 
 
-def with_optional_stops(passed: Any) -> Any:
+def with_optional_stops(tuple_class: Any) -> Any:
     """Decorate that class, since a NamedTuple cannot define `__new__` itself."""
-    stops, new = passed._fields.index("stops"), passed.__new__
+    stops, new = tuple_class._fields.index("stops"), tuple_class.__new__
 
     @wraps(new)
-    def make(cls: type, *fields: Any, **named: Any) -> Any:
-        if len(fields) == stops + 1 and "serve" not in named and callable(fields[stops]):
-            fields, named = fields[:stops], named | {"serve": fields[stops]}
+    def make(cls: type, *fields: Any, **kwargs: Any) -> Any:
+        if len(fields) == stops + 1 and "serve" not in kwargs and callable(fields[stops]):
+            fields, kwargs = fields[:stops], kwargs | {"serve": fields[stops]}
         if len(fields) <= stops:
-            named.setdefault("stops", False)
-        return new(cls, *fields, **named)
+            kwargs.setdefault("stops", False)
+        return new(cls, *fields, **kwargs)
 
-    passed.__new__ = staticmethod(make)
-    return passed
+    tuple_class.__new__ = staticmethod(make)
+    return tuple_class

@@ -49,7 +49,7 @@ class Header(NamedTuple):
 
 
 HEADER = Struct("??2xId")
-KEPT = ("residuals", "velocities")
+TENSOR_KEYS = ("residuals", "velocities")
 """The keys of a state that hold tensors by name."""
 
 
@@ -348,7 +348,7 @@ class UpdateCompression:
         Any number of ranks can load it, and their later calls of `mean` still deliver the unsent residuals.
         """
         state = self.state_dict()
-        for kind in KEPT:
+        for kind in TENSOR_KEYS:
             state[kind] = {name: state[kind][name].to(HOST.name, copy=True) for name in sorted(state[kind])}
             grouped_allreduce(list(state[kind].values()), comm, op="mean")
         return state
@@ -374,7 +374,7 @@ Compress: TypeAlias = UpdateCompression | Method | str | None
 
 def on_host(state: dict[str, Any]) -> dict[str, Any]:
     """Return a state of UpdateCompression with its tensors on the host."""
-    return state | {kind: {name: tensor.cpu() for name, tensor in state[kind].items()} for kind in KEPT}
+    return state | {kind: {name: tensor.cpu() for name, tensor in state[kind].items()} for kind in TENSOR_KEYS}
 
 
 def _header_of(message: Tensor) -> Header:

@@ -6,7 +6,7 @@ from hpcdl.diagnostics.client import Client
 from hpcdl.diagnostics.counts import ChannelCounts, name_of
 from hpcdl.diagnostics.server import Answer
 from hpcdl.diagnostics.stall_report import Identity, state_text
-from hpcdl.errors import MismatchError, RankEndedError, shown
+from hpcdl.errors import MismatchError, RankEndedError, format_by_rank
 
 TELL_S = 60.0
 """A rank that does not get the error waits for ever, so this may take long."""
@@ -47,7 +47,7 @@ def fail(channel: ChannelCounts, reason: Answer) -> None:
         table = [reason["rows"][number] for number in reason["table"]]
         channel.verdict = MismatchError(
             "the ranks wait for each other in different collectives: all must call the same ones in the same order and "
-            f"form, as a plan or not. Their last are:\n{shown(table)}",
+            f"form, as a plan or not. Their last are:\n{format_by_rank(table)}",
             table,
         )
 

@@ -21,18 +21,18 @@ gloo_built = gloo_enabled = nccl_built = ddl_built = ccl_built = rocm_built = la
 cuda_built = torch.backends.cuda.is_built
 
 _sets: list[ProcessSet] = []
-_known: dict[str, Any] = {}
+_values_by_name: dict[str, Any] = {}
 
 
-def _told(name: str) -> Any:
-    if not _known:
+def _value_of(name: str) -> Any:
+    if not _values_by_name:
         raise ValueError("call hvd.init() first")
-    return _known[name]
+    return _values_by_name[name]
 
 
 _NAMES = ("rank", "size", "local_rank", "local_size", "cross_rank", "cross_size", "is_homogeneous", "comm")
 rank, size, local_rank, local_size, cross_rank, cross_size, is_homogeneous, communicator = (
-    partial(_told, n) for n in _NAMES
+    partial(_value_of, n) for n in _NAMES
 )
 
 
@@ -40,12 +40,12 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
     """Initialise on all ranks of an mpi4py communicator, COMM_WORLD by default."""
     from hpcdl.comm.channel import channel
 
-    if _known:
+    if _values_by_name:
         return
     own, local = channel(comm), hpcdl.local_rank(comm)
     cross, even = [node[local] for node in own.nodes if local < len(node)], len({*map(len, own.nodes)}) == 1
     numbers = own.rank, own.size, local, len(own.node), cross.index(own.rank), len(cross)
-    _known.update(zip(_NAMES, (*numbers, even, own.other("horovod")), strict=True))
+    _values_by_name.update(zip(_NAMES, (*numbers, even, own.other("horovod")), strict=True))
     WORLD.ranks, WORLD.stand_ins = [*range(own.size)], {Sum: ops.with_zeros, Average: ops.with_zeros}
     for each in (WORLD, *(() if process_sets in (None, "dynamic") else process_sets)):
         add_process_set(each)
@@ -56,7 +56,7 @@ def shutdown() -> None:
     """Complete all outstanding collectives; `init` may then be called again."""
     while _sets:
         _sets.pop().close()
-    _known.clear()
+    _values_by_name.clear()
 
 
 def add_process_set(process_set: Any) -> ProcessSet:

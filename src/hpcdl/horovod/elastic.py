@@ -16,18 +16,18 @@ def _refuse(name: str) -> NoReturn:
 
 def run(func: Callable[..., Any]) -> Callable[..., Any]:
     """Decorate a function so that calling it raises NotImplementedError."""
-    return wraps(func)(lambda *args, **named: _refuse("run"))
+    return wraps(func)(lambda *args, **kwargs: _refuse("run"))
 
 
 class TorchState:
     """Raises NotImplementedError."""
 
-    def __init__(self, *args: Any, **named: Any) -> None:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         _refuse("TorchState")
 
 
 class ElasticSampler:
     """Raises NotImplementedError."""
 
-    def __init__(self, *args: Any, **named: Any) -> None:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         _refuse("ElasticSampler")

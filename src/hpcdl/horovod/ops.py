@@ -65,14 +65,15 @@ def with_gradients(optimizer: Any) -> list[Tensor | None]:
     return [each for group in optimizer.param_groups for p in group["params"] for each in (p, p.grad)]
 
 
-def with_zeros(alike: Any) -> None:
+def with_zeros(signature: Any) -> None:
     """Contribute zeros to the other ranks' all-reduce or reduce-scatter, after this rank has joined."""
-    op, kinds, _, collective = alike
-    places = [torch.device(HOST.name if on == HOST.type else WORLD.device.name) for _, _, on in kinds]
+    op, kinds, _, collective = signature
+    places = [torch.device(HOST.name if device_type == HOST.type else WORLD.device.name) for _, _, device_type in kinds]
 
     def run() -> None:
         zeros = [
-            torch.zeros(shape, dtype=dtype, device=on) for (shape, dtype, _), on in zip(kinds, places, strict=True)
+            torch.zeros(shape, dtype=dtype, device=place)
+            for (shape, dtype, _), place in zip(kinds, places, strict=True)
         ]
         _REDUCTIONS[collective](zeros, op, WORLD.comm)
 
@@ -120,13 +121,18 @@ def allreduce(
 
 
 def reducescatter(
-    tensors: Tensors, name: str | None = None, op: str = "mean", process_set: Any = WORLD, *factors: float, **named: Any
+    tensors: Tensors,
+    name: str | None = None,
+    op: str = "mean",
+    process_set: Any = WORLD,
+    *factors: float,
+    **kwargs: Any,
 ) -> Started:
     """Start a reduce-scatter of the tensors' rows. If they do not divide evenly, the first ranks get one more."""
     _kinds(tensors, rows=True)
-    named |= zip(("prescale_factor", "postscale_factor"), factors, strict=False)
-    handle, size = _reduction("reducescatter", tensors, name, op or "mean", process_set, **named), process_set.size()
-    factor = named.get("prescale_factor", 1) * named.get("postscale_factor", 1) * (size if op == "sum" else 1)
+    kwargs |= zip(("prescale_factor", "postscale_factor"), factors, strict=False)
+    handle, size = _reduction("reducescatter", tensors, name, op or "mean", process_set, **kwargs), process_set.size()
+    factor = kwargs.get("prescale_factor", 1) * kwargs.get("postscale_factor", 1) * (size if op == "sum" else 1)
     return handle, lambda gradients: allgather([factor * each for each in gradients], None, process_set)[0]()
 
 
@@ -186,7 +192,7 @@ def alltoall(tensors: Tensors, splits: Any = None, name: str | None = None, proc
     return handle, lambda gradients: alltoall(gradients[:1], came, None, process_set)[0]()[:1]
 
 
-class _Awaited(torch.autograd.Function):
+class _DifferentiableWait(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, started: Started, *_: Tensor) -> Any:
         handle, ctx.back = started
@@ -200,24 +206,24 @@ class _Awaited(torch.autograd.Function):
 def forms(start: Callable[..., Started], *, grouped: bool = False) -> list[Callable[..., Any]]:
     """Return four variants of a collective: blocking, asynchronous, blocking in place, and asynchronous in place."""
 
-    def call(waits: bool, in_place: bool, tensor: Any = None, *args: Any, **named: Any) -> Any:
-        given = [*named.pop("tensors", tensor)] if grouped else [tensor]
-        compression = next((each for each in args if hasattr(each, "decompress")), named.pop("compression", None))
-        sent, contexts = zip(*map(compression.compress, given), strict=True) if compression else (given, ())
-        handle, back = start(sent, *(each for each in args if not hasattr(each, "decompress")), **named)
+    def call(waits: bool, in_place: bool, tensor: Any = None, *args: Any, **kwargs: Any) -> Any:
+        inputs = [*kwargs.pop("tensors", tensor)] if grouped else [tensor]
+        compression = next((each for each in args if hasattr(each, "decompress")), kwargs.pop("compression", None))
+        sent, contexts = zip(*map(compression.compress, inputs), strict=True) if compression else (inputs, ())
+        handle, back = start(sent, *(each for each in args if not hasattr(each, "decompress")), **kwargs)
 
         def finish(results: Any) -> Any:
             results = [*map(compression.decompress, results, contexts)] if compression else results
-            for each, result in zip(given, results, strict=True) if in_place else ():
+            for each, result in zip(inputs, results, strict=True) if in_place else ():
                 with torch.inference_mode(each.is_inference()):
                     each.detach().copy_(result)
-            results = given if in_place else [*results]
+            results = inputs if in_place else [*results]
             return results if grouped else results[0] if len(results) == 1 else tuple(results)
 
         if waits:
-            return finish(handle() if in_place else _Awaited.apply((handle, back), *sent))  # type: ignore[no-untyped-call]
-        first = handle.then
-        handle.then = lambda results: finish(first(results))
+            return finish(handle() if in_place else _DifferentiableWait.apply((handle, back), *sent))  # type: ignore[no-untyped-call]
+        previous_convert = handle.convert
+        handle.convert = lambda results: finish(previous_convert(results))
         return handle
 
     return [partial(call, waits, in_place) for in_place in (False, True) for waits in (True, False)]

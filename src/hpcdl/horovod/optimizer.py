@@ -65,14 +65,14 @@ class InOrder(Synchronizer):  # pickles hold this name
     def __init__(
         self,
         optimizer: Any,
-        named: Iterable[tuple[str, torch.Tensor]],
+        named_parameters: Iterable[tuple[str, torch.Tensor]],
         process_set: ProcessSet | list[int] | None,
         *,
         passes_per_step: int,
         **options: Any,
     ) -> None:
         """A copy knows only the ranks of its process set, or None for the global one, until it connects."""
-        super().__init__(optimizer, named, process_set, **options)
+        super().__init__(optimizer, named_parameters, process_set, **options)
         _set_passes(optimizer, passes_per_step)
         optimizer.set_backward_passes_per_step = partial(_set_passes, optimizer)
 

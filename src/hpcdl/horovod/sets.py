@@ -12,27 +12,29 @@ from typing import Any
 import hpcdl
 from hpcdl.arrays.device import HOST, Device, Event
 from hpcdl.arrays.handoff import Handoff
-from hpcdl.errors import MismatchError, in_step, shown
+from hpcdl.errors import MismatchError, format_by_rank, in_step
 
 
 class Handle(Future[Any]):
     """A collective in progress. `alike` must be equal on all ranks; `run` receives the list of all ranks' `own`."""
 
-    def __init__(self, name: str, run: Callable[[list[Any]], Any], alike: Any, own: Any, tensors: Any = ()) -> None:
+    def __init__(
+        self, name: str, run: Callable[[list[Any]], Any], signature: Any, local_value: Any, tensors: Any = ()
+    ) -> None:
         """`run` is ordered after the caller's kernels on `tensors`, and returns the tensors that it has allocated."""
         super().__init__()
         self.handoff = Handoff(tensors)
         self._delivered: list[tuple[Device, Event]] = []
-        self.name, self.run, self.said, self.awaited = name, run, (alike, own), False
-        self.then: Callable[[Any], Any] = lambda result: result
+        self.name, self.run, self.announcement, self.has_waiter = name, run, (signature, local_value), False
+        self.convert: Callable[[Any], Any] = lambda result: result
 
     @cached_property
     def value(self) -> Any:
-        """The result, after `then` has converted it or copied it into the caller's tensors."""
-        self.awaited = True
+        """The result, after `convert` has converted it or copied it into the caller's tensors."""
+        self.has_waiter = True
         result = self.result()
         self.handoff.join(result)
-        value = self.then(result)
+        value = self.convert(result)
         self._delivered = [(device, device.record(device.current_stream())) for device in self.handoff.devices]
         return value
 
@@ -114,17 +116,19 @@ class ProcessSet:
     def _round(self) -> None:
         """Exchange the names of the pending collectives, and run those that all active ranks have submitted."""
         hpcdl.barrier(self.comm)  # unlike MPI's own calls, it notices a rank that has ended or does not come
-        waits, seen, mine = any(each.awaited for each in [*self._pending]), Counter[str](), {}
+        waits, seen, mine = any(each.has_waiter for each in [*self._pending]), Counter[str](), {}
         for each in [*self._pending]:
             mine[each.name, seen[each.name]] = each
             seen[each.name] += 1
-        waiting, every = zip(*self.comm.allgather((waits, {key: mine[key].said for key in mine})), strict=True)
+        waiting, every = zip(*self.comm.allgather((waits, {key: mine[key].announcement for key in mine})), strict=True)
         active = [rank for rank, said in enumerate(every) if ("join", 0) not in said]
         self.last = max(active, default=self.last)
         ready = [key for key in every[self.last] if all(key in every[rank] for rank in active)]
         if not ready and all(waiting):
             table = [", ".join(name for name, _ in said) for said in every]
-            raise in_step(MismatchError(f"all ranks wait, each for what another has not submitted:\n{shown(table)}"))
+            raise in_step(
+                MismatchError(f"all ranks wait, each for what another has not submitted:\n{format_by_rank(table)}")
+            )
         time.sleep(0 if ready else 1e-3)
         for key in ready:
             handle, result, error = mine.get(key), None, None
@@ -136,16 +140,18 @@ class ProcessSet:
                 self._pending.remove(handle)
                 handle.set_exception(error) if error else handle.set_result(result)
 
-    def _run(self, name: str, handle: Handle | None, join: Handle | None, said: list[Any]) -> Any:
-        alike, own = zip(*filter(None, said), strict=True)
+    def _run(self, name: str, handle: Handle | None, join: Handle | None, announcements: list[Any]) -> Any:
+        signatures, local_values = zip(*filter(None, announcements), strict=True)
         stand_in = self.stand_ins.get(name.split()[0])
-        if any(each != alike[0] for each in alike) or (None in said and not stand_in):
-            table = [str(each[0]) if each else "has joined, and takes part in sums and means only" for each in said]
-            raise in_step(MismatchError(f"the ranks do not agree on {name}:\n{shown(table)}"))
+        if any(each != signatures[0] for each in signatures) or (None in announcements and not stand_in):
+            table = [
+                str(each[0]) if each else "has joined, and takes part in sums and means only" for each in announcements
+            ]
+            raise in_step(MismatchError(f"the ranks do not agree on {name}:\n{format_by_rank(table)}"))
         if handle:
-            return handle.handoff.run(handle.run, [*own])
+            return handle.handoff.run(handle.run, [*local_values])
         assert join and stand_in
-        return join.handoff.run(stand_in, alike[0])
+        return join.handoff.run(stand_in, signatures[0])
 
 
 WORLD = ProcessSet()

@@ -42,9 +42,9 @@ class Run(NamedTuple):
     device: str
     node: int
     batch: int  # of one device
-    alone: tuple[float, str]  # samples a second of one device, and who says so
-    inside: Link
-    between: Link
+    single_device_speed: tuple[float, str]  # samples a second of one device, and who says so
+    intra_node: Link
+    inter_node: Link
     assumed: str
     itemsize: int = 4  # bytes of a number on the wire
     epochs: int = 0
@@ -100,8 +100,10 @@ def predict(run: Run) -> tuple[float, float, float]:
     model, fusion = MODELS[run.model](), Fusion(run.itemsize, 25 * MIB, 25 * MIB)
 
     def seconds(devices: int) -> float:
-        where = on_nodes(devices, run.node), run.inside, run.between
-        return train_step(model, run.batch, run.alone[0], lambda nbytes: quickest(nbytes, *where)[0], fusion).step
+        where = on_nodes(devices, run.node), run.intra_node, run.inter_node
+        return train_step(
+            model, run.batch, run.single_device_speed[0], lambda nbytes: quickest(nbytes, *where)[0], fusion
+        ).step
 
     together = seconds(run.devices)
     images = run.devices * run.batch / together

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from hpcdl.textfiles import read_text
 
 COLUMNS = ("layer", "parameters", "work")
-MOST = 1e30
+MAX_COUNT = 1e30
 """The most elements of a parameter, and multiply-adds of a layer."""
 
 
@@ -103,12 +103,14 @@ def _layer(place: str, row: Any) -> Layer:
     parts = parameters if isinstance(parameters, list) else str(parameters if parameters is not None else "").split("+")
     # A spreadsheet or pandas writes 64.0, and 0 for a layer without parameters.
     counts = [text.removesuffix(".0") for part in parts if (text := str(part).strip())]
-    if not all(count.isdecimal() and float(count) <= MOST for count in counts):
-        raise ValueError(f"{place}: parameters must be whole numbers up to {MOST:g} as in 9408+64, got {parameters!r}")
+    if not all(count.isdecimal() and float(count) <= MAX_COUNT for count in counts):
+        raise ValueError(
+            f"{place}: parameters must be whole numbers up to {MAX_COUNT:g} as in 9408+64, got {parameters!r}"
+        )
     try:
         operations = float(work)
     except (TypeError, ValueError, OverflowError):
         operations = -1
-    if not 0 <= operations <= MOST:
-        raise ValueError(f"{place}: work must be a number from 0 to {MOST:g} without separators, got {work!r}")
+    if not 0 <= operations <= MAX_COUNT:
+        raise ValueError(f"{place}: work must be a number from 0 to {MAX_COUNT:g} without separators, got {work!r}")
     return Layer(str(name), tuple(filter(None, map(int, counts))), operations)

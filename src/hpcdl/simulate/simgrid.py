@@ -44,12 +44,12 @@ class SimGridError(ValueError):
 
 
 class Cluster(NamedTuple):
-    """Nodes of these sizes in a topology. `between` is the cost of a message between neighbouring nodes."""
+    """Nodes of these sizes in a topology. `inter_node` is the cost of a message between neighbouring nodes."""
 
     sizes: tuple[int, ...]
     topology: Topology
-    inside: Link
-    between: Link
+    intra_node: Link
+    inter_node: Link
 
 
 class Replay(NamedTuple):
@@ -74,11 +74,11 @@ def platform(cluster: Cluster) -> str:
     hosts, layout = _layout(cluster.topology, len(cluster.sizes))
     if hosts > MAX_HOSTS:
         raise SimGridError(f"SimGrid is given at most {MAX_HOSTS:,} nodes, but this {cluster.topology} has {hosts:,}")
-    inside, between = cluster.inside, cluster.between
-    if not between.beta or not inside.beta:
+    intra_node, inter_node = cluster.intra_node, cluster.inter_node
+    if not inter_node.beta or not intra_node.beta:
         raise SimGridError("SimGrid needs finite bandwidths")
-    cable = f'bw="{1 / between.beta:.9g}Bps" lat="{between.alpha / cluster.topology.cables:.9g}s"'
-    loopback = f'loopback_bw="{1 / inside.beta:.9g}Bps" loopback_lat="{inside.alpha:.9g}s"'
+    cable = f'bw="{1 / inter_node.beta:.9g}Bps" lat="{inter_node.alpha / cluster.topology.cables:.9g}s"'
+    loopback = f'loopback_bw="{1 / intra_node.beta:.9g}Bps" loopback_lat="{intra_node.alpha:.9g}s"'
     return (
         '<?xml version="1.0"?>\n<!DOCTYPE platform SYSTEM "https://simgrid.org/simgrid.dtd">\n'
         f'<platform version="4.1"><cluster id="c" prefix="n" suffix="" radical="0-{hosts - 1}" speed="1Gf" {cable} '
@@ -114,7 +114,7 @@ def replay_of(schedule: Schedule, cluster: Cluster, late: Mapping[int, float] | 
     _check_bytes(ITEMSIZE * schedule.n)
     traces, messages = [], 0
     for rank in range(schedule.size):
-        traces.append([*_actions(schedule, rank, cluster.inside.gamma)])
+        traces.append([*_actions(schedule, rank, cluster.intra_node.gamma)])
         messages += sum(action.startswith("isend") for action in traces[-1])
         if messages > MAX_MESSAGES:
             raise TooManyMessages(f"it has more than {MAX_MESSAGES:,} messages on {schedule.size} ranks")
@@ -140,7 +140,7 @@ def native_replay(nbytes: int, cluster: Cluster, late: Mapping[int, float] | Non
     """
     _check_bytes(nbytes)
     size = sum(cluster.sizes)
-    adding = nbytes * (size - 1) / size * cluster.inside.gamma
+    adding = nbytes * (size - 1) / size * cluster.intra_node.gamma
     actions = [f"allreduce {nbytes // ITEMSIZE} 0 {FLOAT}", *([f"sleep {adding:.9g}"] if adding else [])]
     return _replay([actions] * size, cluster, late or {})._replace(settings=(*SETTINGS, OPEN_MPI))
 

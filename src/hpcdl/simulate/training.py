@@ -29,7 +29,7 @@ class Fusion(NamedTuple):
     first_bytes: int = MIB
 
 
-USUAL = Fusion()
+DEFAULT_FUSION = Fusion()
 
 
 class Reduction(NamedTuple):
@@ -37,31 +37,31 @@ class Reduction(NamedTuple):
 
     nbytes: int
     ready: float
-    begun: float
+    started: float
     ended: float
 
 
 class Step(NamedTuple):
     """What a step takes, in seconds: of one GPU alone, and of one among many with its all-reduces."""
 
-    alone: float
+    compute: float
     step: float
     reductions: tuple[Reduction, ...]
 
     @property
     def efficiency(self) -> float:
         """Of one GPU's throughput, the share that each of many has."""
-        return self.alone / self.step
+        return self.compute / self.step
 
     @property
     def communication(self) -> float:
         """Seconds of all all-reduces."""
-        return sum(reduction.ended - reduction.begun for reduction in self.reductions)
+        return sum(reduction.ended - reduction.started for reduction in self.reductions)
 
     @property
     def exposed(self) -> float:
         """The share of the communication that no computation hides."""
-        return (self.step - self.alone) / self.communication if self.communication else 0.0
+        return (self.step - self.compute) / self.communication if self.communication else 0.0
 
 
 def fuse(elements: Sequence[int], fusion: Fusion) -> list[list[int]]:
@@ -88,23 +88,23 @@ def padded(elements: int, itemsize: int) -> int:
 
 
 def train_step(
-    model: Model, batch: int, speed: float, allreduce: Callable[[int], float], fusion: Fusion = USUAL
+    model: Model, batch: int, speed: float, allreduce: Callable[[int], float], fusion: Fusion = DEFAULT_FUSION
 ) -> Step:
     """A step with `batch` samples on each GPU of `speed` samples a second, where allreduce(nbytes) takes seconds."""
-    alone, work = batch / speed, model.work
+    compute_s, work = batch / speed, model.work
     # Backward takes twice as long as forward: the gradients of the inputs, and of the weights.
-    seconds = [alone * 2 / 3 * layer.work / work for layer in model.layers]
-    ends = [alone / 3 + after for after in accumulate(reversed(seconds))][::-1]
+    seconds = [compute_s * 2 / 3 * layer.work / work for layer in model.layers]
+    ends = [compute_s / 3 + after for after in accumulate(reversed(seconds))][::-1]
     elements = [(count, end) for layer, end in zip(model.layers, ends, strict=True) for count in layer.parameters]
     reductions, free = [], 0.0
     for members in fuse([count for count, _ in elements], fusion):
         nbytes = sum(padded(elements[number][0], fusion.itemsize) for number in members)
         ready = max(elements[number][1] for number in members)
-        begun = max(ready, free)
-        free = begun + allreduce(nbytes)
-        reductions.append(Reduction(nbytes, ready, begun, free))
+        started = max(ready, free)
+        free = started + allreduce(nbytes)
+        reductions.append(Reduction(nbytes, ready, started, free))
     # The rounding of the sum is not to look like communication.
-    return Step(alone, free if free > alone * (1 + 1e-12) else alone, tuple(reductions))
+    return Step(compute_s, free if free > compute_s * (1 + 1e-12) else compute_s, tuple(reductions))
 
 
 def on_nodes(devices: int, node: int) -> tuple[int, ...]:
@@ -114,14 +114,14 @@ def on_nodes(devices: int, node: int) -> tuple[int, ...]:
 
 
 def quickest(
-    nbytes: int, sizes: tuple[int, ...], inside: Link, between: Link, topology: Topology | None = None
+    nbytes: int, sizes: tuple[int, ...], intra_node: Link, inter_node: Link, topology: Topology | None = None
 ) -> tuple[float, str]:
     """Return the seconds and the name of the quickest all-reduce of device arrays on nodes of these sizes."""
     # Not direct, as in `auto`: the model ignores the congestion when all ranks talk to all at once.
-    able = [
+    names = [
         name
         for name in candidates("allreduce", Shape(sizes, False), "device")
         if not name.endswith(("direct", "stream"))
     ]
-    times = [(predicted(name, nbytes, sizes, inside, between, topology), name) for name in able]
+    times = [(predicted(name, nbytes, sizes, intra_node, inter_node, topology), name) for name in names]
     return min(times, key=lambda each: each[0])

@@ -404,12 +404,12 @@ class Node:
         """Return whether `ranks` is a quorum of every membership from the last committed entry up to `index`."""
         return all(is_quorum(ranks, membership.members) for membership in self._active_memberships(index))
 
-    def _may_be_quorum(self, others: int) -> bool:
-        """Return whether this rank and `others` more ranks are at least half of the committed membership.
+    def _may_be_quorum(self, peer_count: int) -> bool:
+        """Return whether this rank and `peer_count` more ranks are at least half of the committed membership.
 
         This cheap necessary condition avoids an O(members) quorum check for most replies.
         """
-        return 2 * (others + 1) >= len(self._active_memberships(self._last_index)[0].members)
+        return 2 * (peer_count + 1) >= len(self._active_memberships(self._last_index)[0].members)
 
     @property
     def _view(self) -> View:

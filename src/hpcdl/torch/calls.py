@@ -63,14 +63,14 @@ def run(calls: Calls[T], through: Callable[[Callable[[], object]], object] = lam
 class _Gate:
     """A wait for the communication stream, with the methods of a `Work`."""
 
-    def __init__(self, due: Any) -> None:
-        self._due, self._error = due, ""
+    def __init__(self, request: Any) -> None:
+        self._request, self._error = request, ""
 
     def go_on(self, passed: Callable[[Any], bool]) -> bool:
         if self._error:
             raise HpcdlError(self._error)
         try:
-            return passed(self._due)
+            return passed(self._request)
         except HpcdlError as error:
             self._error = str(error)
             raise
@@ -78,7 +78,7 @@ class _Gate:
     def wait(self) -> None:
         from hpcdl.comm.progress import wait
 
-        wait(self._due)
+        wait(self._request)
 
 
 @dataclass(eq=False)
@@ -102,11 +102,11 @@ class CallQueue:
     communicators. `ground` is the channel that owns these: it outlives what is in the queue.
     """
 
-    def __init__(self, ground: object) -> None:
+    def __init__(self, owner: object) -> None:
         from hpcdl.comm import progress  # starts MPI
 
         self.waited_s = 0.0
-        self._ground, self._progress = ground, progress
+        self._owner, self._progress = owner, progress
         self._tickets: deque[Ticket] = deque()
         self._error: BaseException | None = None
         self._lock, self._is_awaited = TryLock(), False
@@ -117,7 +117,7 @@ class CallQueue:
         with signals_postponed(), self._lock:
             if self._error is None:
                 self._tickets.append(ticket)
-                self._progress.in_flight[self] = self._ground
+                self._progress.in_flight[self] = self._owner
                 self._progress.hidden.add(self)
                 self._advance()
             self._progress.engine.wake()
@@ -217,5 +217,5 @@ def _give_up(_: object) -> bool:
     raise HpcdlError("the program ended before the other ranks had started this call")
 
 
-def _test(awaited: Any) -> bool:
-    return bool(awaited.Test())
+def _test(request: Any) -> bool:
+    return bool(request.Test())

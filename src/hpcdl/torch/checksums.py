@@ -37,9 +37,9 @@ def checksum(tensor: Tensor) -> Tensor:
     return total
 
 
-def is_known_equal(now: Tensor, before: Tensor) -> bool:
+def is_known_equal(current: Tensor, previous: Tensor) -> bool:
     """Compare at once on the host. On a GPU that would make the host wait."""
-    return device_of(now).is_host and now.device == before.device and torch.equal(now, before)
+    return device_of(current).is_host and current.device == previous.device and torch.equal(current, previous)
 
 
 def read(scalars: Sequence[Tensor]) -> list[int]:

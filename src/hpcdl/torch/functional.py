@@ -98,11 +98,11 @@ def all_to_all(x: Tensor, comm: MPI.Comm | None = None, *, counts: Sequence[int]
         return _linear(x, partial(hpcdl.alltoall, comm=comm), partial(hpcdl.alltoall, comm=comm))
     sent, received = copy.deepcopy(counts), list[int]()
 
-    def there(x: Tensor) -> Any:
+    def forward(x: Tensor) -> Any:
         result, received[:] = hpcdl.alltoallv(x, sent, comm)
         return result
 
-    return _linear(x, there, lambda gradient: hpcdl.alltoallv(gradient, received, comm)[0])
+    return _linear(x, forward, lambda gradient: hpcdl.alltoallv(gradient, received, comm)[0])
 
 
 def gather(x: Tensor, comm: MPI.Comm | None = None, *, root: int = 0) -> Tensor:
@@ -115,10 +115,12 @@ def gather(x: Tensor, comm: MPI.Comm | None = None, *, root: int = 0) -> Tensor:
     shape = rows.shape
 
     def gathered(x: Tensor) -> Any:
-        whole = hpcdl.gather(x, comm, root=root)
-        return x.new_empty(0, *shape[1:]) if whole is None else whole
+        all_rows = hpcdl.gather(x, comm, root=root)
+        return x.new_empty(0, *shape[1:]) if all_rows is None else all_rows
 
-    return _linear(rows, gathered, lambda whole: hpcdl.scatter(whole, comm, root=root, out=whole.new_empty(shape)))
+    return _linear(
+        rows, gathered, lambda all_rows: hpcdl.scatter(all_rows, comm, root=root, out=all_rows.new_empty(shape))
+    )
 
 
 def scatter(x: Tensor, comm: MPI.Comm | None = None, *, root: int = 0) -> Tensor:

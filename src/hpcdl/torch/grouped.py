@@ -70,11 +70,11 @@ def grouped_iallreduce(
     # The tensors are packed later, under whichever stream is current then.
     turns = [Turn(device) for device in dict.fromkeys(map(device_of, () if problem else tensors)) if not device.is_host]
 
-    def reductions(aside: MPI.Comm) -> Steps:
-        for alike in batches(map(local, tensors)):
-            work = hpcdl.iallreduce(_pack(alike), aside, op=op, algorithm=algorithm)
+    def reductions(side_comm: MPI.Comm) -> Steps:
+        for batch in batches(map(local, tensors)):
+            work = hpcdl.iallreduce(_pack(batch), side_comm, op=op, algorithm=algorithm)
             yield from _completion(work)
-            _unpack(work.result(), alike)
+            _unpack(work.result(), batch)
 
     def steps(operation: Operation, earlier: Work | None) -> Steps:
         try:
@@ -105,7 +105,7 @@ def poll(work: Work) -> bool:
     return work.is_completed()
 
 
-class _Awaited:
+class _WorkRequest:
     """A work in the form of an MPI request, for another work to wait for."""
 
     def __init__(self, work: Work) -> None:
@@ -118,7 +118,7 @@ class _Awaited:
 
 def _completion(work: Work | None) -> Steps:
     if work is not None:
-        yield _Awaited(work)
+        yield _WorkRequest(work)
 
 
 @torch.no_grad()

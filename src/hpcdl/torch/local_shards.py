@@ -66,14 +66,14 @@ def part_of(tensor: Any) -> str:
     return f"shard {place and [place[each] for each in divided]} of {layout_of(tensor)}"
 
 
-def parts_of(named: Iterable[tuple[str, Tensor]]) -> dict[str, str]:
+def parts_of(named_tensors: Iterable[tuple[str, Tensor]]) -> dict[str, str]:
     """Return `part_of` each divided tensor, by name."""
-    return {name: part for name, each in named if (part := part_of(each))}
+    return {name: part for name, each in named_tensors if (part := part_of(each))}
 
 
-def require_plain(named: Iterable[tuple[str, Tensor]]) -> None:
+def require_plain(named_tensors: Iterable[tuple[str, Tensor]]) -> None:
     """Raise TypeError if a parameter whose gradient is to be reduced by a wrapper is a DTensor."""
-    for name, each in named:
+    for name, each in named_tensors:
         if is_dtensor(each):
             raise TypeError(
                 f"{name} is a DTensor, whose gradient this wrapper cannot reduce: give fully_shard a mesh with a "
@@ -81,11 +81,11 @@ def require_plain(named: Iterable[tuple[str, Tensor]]) -> None:
             )
 
 
-def require_same_parts(wire: MPI.Intracomm, named: Iterable[tuple[str, Tensor]]) -> None:
+def require_same_parts(wire: MPI.Intracomm, named_tensors: Iterable[tuple[str, Tensor]]) -> None:
     """Raise MismatchError on all ranks unless they hold the same shards (a collective call)."""
-    everybody = wire.allgather(parts_of(named))
-    for rank, theirs in enumerate(everybody):
-        if difference := first_other_part(everybody[0], theirs):
+    parts_by_rank = wire.allgather(parts_of(named_tensors))
+    for rank, peer_parts in enumerate(parts_by_rank):
+        if difference := first_other_part(parts_by_rank[0], peer_parts):
             name, first, other = difference
             raise MismatchError(
                 f"rank 0 has {first} of {name!r}, and rank {rank} has {other}: pass a communicator of ranks that hold "
@@ -93,17 +93,19 @@ def require_same_parts(wire: MPI.Intracomm, named: Iterable[tuple[str, Tensor]])
             )
 
 
-def first_other_part(one: dict[str, str], other: dict[str, str]) -> tuple[str, str, str] | None:
+def first_other_part(first: dict[str, str], second: dict[str, str]) -> tuple[str, str, str] | None:
     """Return the first name for which two results of `parts_of` differ, with the part in each."""
-    name = next((name for name in one | other if one.get(name) != other.get(name)), None)
-    return None if name is None else (name, one.get(name, "all"), other.get(name, "all"))
+    name = next((name for name in first | second if first.get(name) != second.get(name)), None)
+    return None if name is None else (name, first.get(name, "all"), second.get(name, "all"))
 
 
 @contextmanager
-def same_parts(wire: MPI.Intracomm, named: list[tuple[str, Tensor]], root: int) -> Iterator[tuple[MPI.Intracomm, int]]:
+def same_parts(
+    wire: MPI.Intracomm, named_tensors: list[tuple[str, Tensor]], root: int
+) -> Iterator[tuple[MPI.Intracomm, int]]:
     """Yield the ranks that hold this rank's shards, and the one of them in the root's replica (a collective call)."""
-    divided = [each for _, each in named if _divided(each)]
-    parts, replicas = zip(*wire.allgather((parts_of(named), [*map(_replica, divided)])), strict=True)
+    divided = [each for _, each in named_tensors if _divided(each)]
+    parts, replicas = zip(*wire.allgather((parts_of(named_tensors), [*map(_replica, divided)])), strict=True)
     members = [rank for rank, each in enumerate(parts) if each == parts[wire.rank]]
     source = max(members, key=lambda rank: sum(a == b for a, b in zip(replicas[rank], replicas[root], strict=True)))
     comm = cast("MPI.Intracomm", wire.Split(members[0], wire.rank))
@@ -137,7 +139,7 @@ class Detached(NamedTuple):
     stride: tuple[int, ...]
 
     @classmethod
-    def of(cls, tensor: Any) -> Detached:
+    def from_dtensor(cls, tensor: Any) -> Detached:
         return cls(local_tensor(tensor).detach(), tensor.placements, tensor.shape, tensor.stride())
 
     def beside(self, like: Any) -> Tensor:

@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 SHORT_TYPES = (torch.bfloat16, torch.float16)
 
 
-def of_raw_terms(x: Tensor, comm: MPI.Comm, asked: Any) -> str:
-    """Return an algorithm that sends no partial sum, so that x travels in 16 bits. The user has `asked` for another.
+def of_raw_terms(x: Tensor, comm: MPI.Comm, requested: Any) -> str:
+    """Return an algorithm that sends no partial sum, so that x travels in 16 bits. `requested` is the user's choice.
 
     Long host arrays take `stream`, which can code them losslessly, on as many ranks as `auto` would stream between.
     """
-    apart = Shape((1,) * comm.size, memory=False)
-    streams = device_of(x).is_host and streamed_choice("reduce_scatter", x.nbytes, apart, "private")
-    return preferred("stream" if streams else "direct", asked)
+    one_rank_per_node = Shape((1,) * comm.size, memory=False)
+    streams = device_of(x).is_host and streamed_choice("reduce_scatter", x.nbytes, one_rank_per_node, "private")
+    return preferred("stream" if streams else "direct", requested)
 
 
 class NarrowSums:

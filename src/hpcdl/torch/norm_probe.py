@@ -71,7 +71,7 @@ def _is_one_row(value: object) -> bool:
     return isinstance(value, Tensor) and value.shape[:1] == (1,)
 
 
-def _differ(one: Tensor, other: Tensor) -> bool:
-    if not one.is_floating_point() or not one.numel():
-        return not torch.equal(one, other)
-    return bool((one - other).abs().max() > ROUNDING * torch.finfo(one.dtype).eps * one.abs().max())
+def _differ(first: Tensor, second: Tensor) -> bool:
+    if not first.is_floating_point() or not first.numel():
+        return not torch.equal(first, second)
+    return bool((first - second).abs().max() > ROUNDING * torch.finfo(first.dtype).eps * first.abs().max())

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from hpcdl.comm.channel import Channel
 
-Named: TypeAlias = list[tuple[str, Tensor]]
+NamedTensors: TypeAlias = list[tuple[str, Tensor]]
 Parameters: TypeAlias = nn.Module | Mapping[str, Tensor] | Iterable[tuple[str, Tensor]] | Iterable[Tensor]
 
 # Small tensors travel together, so that each does not pay a message's latency; their copies are all the memory that a
@@ -156,17 +156,17 @@ def _describe_first_unequal(names: list[str], all_hashes: list[list[tuple[str, b
     return None
 
 
-def checked(comm_channel: Channel, parameters: Parameters, error: type[TypeError] = TypeError) -> Named:
+def checked(comm_channel: Channel, parameters: Parameters, error: type[TypeError] = TypeError) -> NamedTensors:
     """Return the named tensors. Raise `error` on all ranks if any rank has one that cannot be sent."""
     with raise_on_all_ranks(comm_channel.wire, error):
-        named = list(_named(parameters))
+        named = list(_named_tensors(parameters))
         for name, tensor in named:
             if problem := tensor_problem(tensor):
                 raise TypeError(f"{name!r} is {problem}")
     return named
 
 
-def _named(parameters: Any) -> Iterator[tuple[str, Any]]:
+def _named_tensors(parameters: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(parameters, nn.Module):
         reshard(parameters)
         yield from parameters.named_parameters()
@@ -195,9 +195,9 @@ def tensor_problem(tensor: Any) -> str | None:
     return None
 
 
-def kinds_of(named: Iterable[tuple[str, Tensor]]) -> list[tuple[str, str]]:
+def kinds_of(named_tensors: Iterable[tuple[str, Tensor]]) -> list[tuple[str, str]]:
     """Return each tensor's name and its kind: a description of its dtype, shape, device type and sharding."""
-    return [(name, _kind(one)) for name, one in named]
+    return [(name, _kind(tensor)) for name, tensor in named_tensors]
 
 
 def _kind(tensor: Tensor) -> str:
@@ -223,22 +223,24 @@ def _describe_mismatch(comm_channel: Channel, kinds: list[tuple[str, str]], root
     )
 
 
-def _first_difference(mine: list[tuple[str, str]], rank: int, theirs: list[tuple[str, str]], root: int) -> str | None:
-    if mine == theirs:
+def _first_difference(
+    local_kinds: list[tuple[str, str]], rank: int, root_kinds: list[tuple[str, str]], root: int
+) -> str | None:
+    if local_kinds == root_kinds:
         return None
-    names, their_names = dict(mine), dict(theirs)
-    for name in their_names:
+    names, root_names = dict(local_kinds), dict(root_kinds)
+    for name in root_names:
         if name not in names:
             return f"{name!r} is missing on rank {rank}, but rank {root} has it"
     for name in names:
-        if name not in their_names:
+        if name not in root_names:
             return f"{name!r} is missing on rank {root}, but rank {rank} has it"
-    for (name, kind), (their_name, their_kind) in zip(mine, theirs, strict=False):
-        if name != their_name:
-            return f"rank {rank} has {name!r} where rank {root} has {their_name!r}: all ranks must have the same order"
-        if kind != their_kind:
-            return f"{name!r} differs between ranks: rank {rank} has {kind}, but rank {root} has {their_kind}"
-    return f"rank {rank} has {len(mine)} tensors, but rank {root} has {len(theirs)}: a name appears twice"
+    for (name, kind), (root_name, root_kind) in zip(local_kinds, root_kinds, strict=False):
+        if name != root_name:
+            return f"rank {rank} has {name!r} where rank {root} has {root_name!r}: all ranks must have the same order"
+        if kind != root_kind:
+            return f"{name!r} differs between ranks: rank {rank} has {kind}, but rank {root} has {root_kind}"
+    return f"rank {rank} has {len(local_kinds)} tensors, but rank {root} has {len(root_kinds)}: a name appears twice"
 
 
 @torch.no_grad()
@@ -317,7 +319,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, comm: MPI.Comm |
 def _copy_state(optimizer: torch.optim.Optimizer, comm_channel: Channel, root: int) -> None:
     """Give the root's state dict to ranks that hold the same tensors, or the same shards of them."""
     state = optimizer.state_dict() if comm_channel.rank == root else None
-    state = mapped(state, lambda each: Detached.of(each) if is_dtensor(each) else each)
+    state = mapped(state, lambda each: Detached.from_dtensor(each) if is_dtensor(each) else each)
     (state,) = _from_roots(comm_channel, downloaded(state), [root])
     parameters = parameters_of(optimizer)
     with raise_on_all_ranks(comm_channel.wire):

@@ -38,11 +38,11 @@ def load_state(part: Any, saved: dict[str, Any], *, own_kernels: bool = True) ->
             part.state[parameter] = _uncast(part.state[parameter], saved["state"].get(number))
 
 
-def _for_this_device(saved: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
+def _for_this_device(saved: dict[str, Any], current: dict[str, Any]) -> dict[str, Any]:
     """Return a saved group with the optimiser's own kernels, and its tensors (a learning rate) on their devices."""
-    tensors = [key for key, each in own.items() if isinstance(each, Tensor) and isinstance(saved.get(key), Tensor)]
-    moved = {key: saved[key].to(own[key].device) for key in tensors}
-    return saved | moved | {key: own[key] for key in KERNEL_OPTIONS if key in own}
+    tensors = [key for key, each in current.items() if isinstance(each, Tensor) and isinstance(saved.get(key), Tensor)]
+    moved = {key: saved[key].to(current[key].device) for key in tensors}
+    return saved | moved | {key: current[key] for key in KERNEL_OPTIONS if key in current}
 
 
 def _uncast(loaded: Any, saved: Any) -> Any:

@@ -36,25 +36,27 @@ class LeafHook:
     After a handle's `remove`, autograd would still enter Python for each gradient, which is half of a hook's cost.
     """
 
-    __slots__ = "_alone", "_function"
+    __slots__ = "_function", "_private_hooks"
 
     def __init__(self, function: Callable[[torch.Tensor], None]) -> None:
         self._function = torch.utils.hooks.unserializable_hook(function)  # type: ignore[no-untyped-call]
-        self._alone: Any = OrderedDict({-id(self): function})  # the keys of torch's handles are not negative
+        self._private_hooks: Any = OrderedDict({-id(self): function})  # the keys of torch's handles are not negative
 
     def attach(self, leaf: torch.Tensor) -> None:
         """Add it after the leaf's other hooks."""
         if (hooks := leaf._backward_hooks) is None:
-            leaf._backward_hooks = self._alone
+            leaf._backward_hooks = self._private_hooks
         else:
             hooks[-id(self)] = self._function
 
     def detach(self, leaf: torch.Tensor) -> None:
         """Remove it; never from within one of the leaf's hooks."""
-        if (hooks := leaf._backward_hooks) is self._alone and len(hooks) == 1:
+        if (hooks := leaf._backward_hooks) is self._private_hooks and len(hooks) == 1:
             leaf._backward_hooks = None
-        elif hooks and hooks.pop(-id(self), None) and hooks is self._alone:  # the leaf keeps it for hooks added since
-            self._alone = OrderedDict({-id(self): self._function})
+        elif (
+            hooks and hooks.pop(-id(self), None) and hooks is self._private_hooks
+        ):  # the leaf keeps it for hooks added since
+            self._private_hooks = OrderedDict({-id(self): self._function})
 
 
 def layout_check(tensors: list[torch.Tensor]) -> Callable[[], bool]:

@@ -14,7 +14,7 @@ from torch import nn  # noqa: E402
 
 from hpcdl.errors import FaultyRankError, HpcdlError  # noqa: E402
 from hpcdl.sgd import ExactFederatedAveraging, FederatedAveraging, asked, deal  # noqa: E402
-from hpcdl.torch.exact.members import Everybody  # noqa: E402
+from hpcdl.torch.exact.members import AllRanks  # noqa: E402
 from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.train import Recipe, Task, fit  # noqa: E402
 from hpcdl.train.config import COMPRESSIONS, SameResultFederatedConfig, TopKConfig, TrainConfig  # noqa: E402
@@ -139,7 +139,7 @@ class Gone(BaseException):
     pass
 
 
-class Losing(Everybody):
+class Losing(AllRanks):
     """Loses a rank in one all-reduce, as survivors do."""
 
     def __init__(self, comm, victim, call):

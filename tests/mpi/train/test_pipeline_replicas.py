@@ -12,7 +12,7 @@ from oracle import assert_same_model, generate, plain_loop  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
-from hpcdl.torch.pipeline.stages import Pipeline, mesh_of, own  # noqa: E402
+from hpcdl.torch.pipeline.stages import Pipeline, local_part, mesh_of  # noqa: E402
 from hpcdl.train import Recipe, Task, fit  # noqa: E402
 from hpcdl.train.callbacks import Callback  # noqa: E402
 from hpcdl.train.config import DGCConfig, PipelineConfig, TopKConfig, TrainConfig  # noqa: E402
@@ -199,7 +199,9 @@ def test_sharding_split_layers_halves_the_state_and_a_resume_changes_no_bit(comm
 
     class Count(Callback):
         def on_end(self, run, result):
-            held.append(comm.allreduce(sum(own(each["sum"]).numel() for each in run.learner.optimizer.state.values())))
+            held.append(
+                comm.allreduce(sum(local_part(each["sum"]).numel() for each in run.learner.optimizer.state.values()))
+            )
 
     task = uneven(lambda parameters: torch.optim.Adagrad([each for each in parameters if each.requires_grad]), dtype)
     mode, held, is_wide = PipelineConfig(stages=1, split=2, shard="optimizer"), [], dtype == torch.float32

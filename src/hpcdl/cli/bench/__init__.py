@@ -18,7 +18,7 @@ import numpy as np
 
 import hpcdl
 from hpcdl.arrays.host import INTEGERS
-from hpcdl.cli.arguments import CUSTOM_ALGORITHM, count, duration, named, parse_bytes
+from hpcdl.cli.arguments import CUSTOM_ALGORITHM, count, duration, load_algorithm, parse_bytes
 from hpcdl.cli.bench import routes
 from hpcdl.cli.bench.gpu import ON_GPU, Gpu, check_device_memory, describe, find_gpu, libraries
 from hpcdl.cli.bench.host_cases import BenchOptions, Row, compete_at
@@ -149,7 +149,7 @@ def names(text: str) -> list[str]:
     file, so that a broken one is reported now as an invalid argument. Only the strings are returned.
     """
     parsed = [name.strip() for name in text.split(",")]
-    if not all(map(named, parsed)):
+    if not all(map(load_algorithm, parsed)):
         raise argparse.ArgumentTypeError(f"expected names such as ring,shared,native, got {text!r}")
     return list(dict.fromkeys(parsed))
 
@@ -234,7 +234,7 @@ def run(arguments: argparse.Namespace) -> int:
             emit("\n".join(f"# {name}: {value}" for name, value in header.items()))
         rows: list[Row] = []
         steps = sizes_to_time(arguments)
-        with progress(len(steps), on=is_root) as advance:
+        with progress(len(steps), enabled=is_root) as advance:
             for nbytes in steps:
                 advance(show_bytes(nbytes))
                 new_rows = (overlap_at if arguments.overlap else compete)(comm, options, nbytes)
@@ -317,7 +317,7 @@ def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, options: BenchOp
         x = gpu.empty(1, options.dtype) if gpu and name != "native" else np.zeros(1, options.dtype)
         try:
             # A one-element call lets the library reject unknown names and unsupported combinations.
-            hpcdl.allreduce(x, comm, op=arguments.op, algorithm=named(name))
+            hpcdl.allreduce(x, comm, op=arguments.op, algorithm=load_algorithm(name))
         except (TypeError, ValueError, HpcdlError) as error:
             raise Refused(f"--algorithms {name}: {' '.join(str(error).split())}") from error
     problem = None

@@ -126,14 +126,14 @@ def _device_index(local_rank: int, count: int) -> int:
     return local_rank % count
 
 
-def _checked_device(one: Array) -> Device:
+def _checked_device(unit_array: Array) -> Device:
     """Run a kernel on an array that holds a single 1, and return the array's device.
 
     This catches a library that sees the GPU but was not compiled for its architecture.
     """
-    if not (one + one).item():
+    if not (unit_array + unit_array).item():
         raise RuntimeError("1 + 1 is 0 on the GPU")
-    return device_of(one)
+    return device_of(unit_array)
 
 
 def sharing(comm: MPI.Intracomm, gpu: Gpu) -> Counter[tuple[str, str]]:

@@ -14,7 +14,7 @@ import numpy as np
 
 import hpcdl
 from hpcdl.arrays.host import Array
-from hpcdl.cli.arguments import named
+from hpcdl.cli.arguments import load_algorithm
 from hpcdl.cli.bench.floor import add_and_copy, floor, two_barriers
 from hpcdl.cli.bench.measure import LEAST_ROUNDS, MOST_ROUNDS, Competitor, Contents, NumPyArray, Timed, timed
 from hpcdl.cli.bench.peer import Peer
@@ -132,7 +132,7 @@ def our_call(
 
     It is a blocking call or a persistent plan, depending on `options.form`. A plan is freed when `plans` closes.
     """
-    keywords = {"op": options.op, "algorithm": named(algorithm)} | ({} if out is None else {"out": out})
+    keywords = {"op": options.op, "algorithm": load_algorithm(algorithm)} | ({} if out is None else {"out": out})
     if options.form == "plan":
         return plans.enter_context(hpcdl.plan_allreduce(x, comm, **keywords))
     return partial(hpcdl.allreduce, x, comm, **keywords)
@@ -157,7 +157,7 @@ def rows(contents: Contents, times: Mapping[Name, Timed]) -> list[Row]:
     if key := next((name for name in times if name.algorithm == NATIVE.algorithm), None):
         both = times[key], times.pop(OUT_OF_PLACE._replace(buffers=key.buffers))
         best = min(both, key=lambda timing: median(timing.seconds))
-        native = times[key] = Timed(best.seconds, max(timing.wrong for timing in both))
+        native = times[key] = Timed(best.seconds, max(timing.error_count for timing in both))
     return [row(contents, name, timing, native) for name, timing in times.items()]
 
 
@@ -182,7 +182,7 @@ def row(contents: Contents, name: Name, timing: Timed, native: Timed | None) -> 
         "p90_us": rounded(1e6 * p90),
         "algbw_gb_s": rounded(bandwidth),
         "busbw_gb_s": rounded(bandwidth * 2 * (contents.size - 1) / contents.size),
-        "wrong": timing.wrong,
+        "wrong": timing.error_count,
         "ratio": native and rounded(float(np.median(np.divide(timing.seconds, native.seconds)))),
         "rounds_us": [rounded(1e6 * value) for value in timing.seconds],
     }

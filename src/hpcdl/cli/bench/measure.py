@@ -39,7 +39,7 @@ class Competitor(NamedTuple):
     call: Callable[[], object]
     prepare: Callable[[], object] = lambda: None
     """Rewrites the buffers before each block of calls."""
-    wrong: Callable[[int], int] = lambda calls: 0
+    count_errors: Callable[[int], int] = lambda calls: 0
     """Returns the number of wrong elements in this rank's result, given the number of calls in the block."""
     clock: Callable[[], float] = perf_counter
 
@@ -49,7 +49,7 @@ class Timed(NamedTuple):
 
     seconds: list[float]
     """For each round, the mean time of a call on the slowest rank."""
-    wrong: int = 0
+    error_count: int = 0
     """The number of wrong elements, summed over the ranks, in the worst round."""
 
 
@@ -80,7 +80,9 @@ def timed(
     repeat = {key: int(max(1, min(max_repeat, block_s / max(pilot[key].seconds[0], 1e-9)))) for key in contenders}
     round_s += sum((calls - 1) * pilot[key].seconds[0] for key, calls in repeat.items())
     times = measure(comm, contenders, int(max(fewest, min(most_rounds, seconds / round_s))), repeat, warm_up=1)
-    return pilot | {key: Timed(timing.seconds, max(timing.wrong, pilot[key].wrong)) for key, timing in times.items()}
+    return pilot | {
+        key: Timed(timing.seconds, max(timing.error_count, pilot[key].error_count)) for key, timing in times.items()
+    }
 
 
 def measure(
@@ -116,7 +118,7 @@ def measure(
                 for _ in range(calls):
                     call()
                 seconds[row, number] = (clock() - began) / calls
-            wrong[row, number] = competitor.wrong(calls)
+            wrong[row, number] = competitor.count_errors(calls)
     with waiting(comm, "Allreduce"):
         comm.Allreduce(MPI.IN_PLACE, seconds, MPI.MAX)
         comm.Allreduce(MPI.IN_PLACE, wrong, MPI.SUM)

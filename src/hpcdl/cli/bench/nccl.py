@@ -26,7 +26,7 @@ TYPES = ("int8", "uint8", "int32", "uint32", "int64", "uint64", "float16", "floa
 class Nccl(NamedTuple):
     """An NCCL communicator of the ranks."""
 
-    about: str
+    description: str
     """NCCL's version and the library through which it is called."""
     bind: Callable[[Array, Array], Callable[[], object]]
     """Returns a call that launches the all-reduce of the first array into the second, on the current stream."""

@@ -77,7 +77,7 @@ def begin_on_device(
     if "nccl" in options.algorithms:
         try:
             peer = stack.enter_context(nccl(comm, gpu, options.op, options.dtype, options.in_place))
-            header["nccl"] = peer.about
+            header["nccl"] = peer.description
         except Refused as reason:
             if needs_nccl:
                 raise Refused(f"--algorithms nccl: {reason}") from reason
@@ -169,13 +169,13 @@ def competitor(gpu: Gpu, contents: Contents, x: Mirrored, out: Mirrored, launch:
             each.upload()
         synchronize()
 
-    def wrong(calls: int) -> int:
+    def count_errors(calls: int) -> int:
         """Download the result of `calls` all-reduces, and return the number of wrong elements."""
         out.download()
         synchronize()
-        return on_host.wrong(calls)
+        return on_host.count_errors(calls)
 
-    return Competitor(call, prepare, wrong)
+    return Competitor(call, prepare, count_errors)
 
 
 def _native(comm: MPI.Intracomm, gpu: Gpu, op: str, x: Mirrored, out: Mirrored, *, aware: bool) -> Callable[[], object]:

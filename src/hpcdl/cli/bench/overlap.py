@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 import hpcdl
-from hpcdl.cli.arguments import named
+from hpcdl.cli.arguments import load_algorithm
 from hpcdl.cli.bench.host_cases import NATIVE, BenchOptions, Name, Row, new_array, rounded
 from hpcdl.cli.bench.measure import Competitor, Contents, timed
 
@@ -30,12 +30,12 @@ def compute(units: int, poll: Callable[[], object] = lambda: None) -> None:
             poll()
 
 
-def hidden(communication: float, computation: float, both: float) -> float:
+def hidden(communication: float, computation: float, combined: float) -> float:
     """Return the percentage of the shorter activity that overlaps with the longer one.
 
     The arguments are the times of the communication alone, the computation alone, and both running together.
     """
-    share = (communication + computation - both) / min(communication, computation)
+    share = (communication + computation - combined) / min(communication, computation)
     return 100 * max(0.0, min(1.0, share))
 
 
@@ -55,13 +55,15 @@ def _overlap(comm: MPI.Intracomm, options: BenchOptions, contents: Contents, nam
     from mpi4py import MPI
 
     x = new_array(comm, contents, name.buffers)
-    start: Callable[[], Any] = partial(hpcdl.iallreduce, x, comm, op=options.op, algorithm=named(name.algorithm))
+    start: Callable[[], Any] = partial(
+        hpcdl.iallreduce, x, comm, op=options.op, algorithm=load_algorithm(name.algorithm)
+    )
     poll, wait = methodcaller("is_completed"), methodcaller("wait")
     if name.algorithm == "native":
         start = partial(comm.Iallreduce, MPI.IN_PLACE, x, getattr(MPI, options.op.upper()))
         poll, wait = methodcaller("Test"), methodcaller("Wait")
 
-    def both(polling: bool) -> None:
+    def compute_during_allreduce(polling: bool) -> None:
         """Start the all-reduce, compute (and poll its request, if `polling`), and then wait for it."""
         work = start()
         compute(units, *([partial(poll, work)] if polling else []))
@@ -75,8 +77,8 @@ def _overlap(comm: MPI.Intracomm, options: BenchOptions, contents: Contents, nam
     competitors = {
         "communication": alone,
         "computation": Competitor(partial(compute, units)),
-        "unasked": contents.competitor(partial(both, False), x),
-        "asked": contents.competitor(partial(both, True), x),
+        "unasked": contents.competitor(partial(compute_during_allreduce, False), x),
+        "asked": contents.competitor(partial(compute_during_allreduce, True), x),
     }
     times = timed(comm, competitors, options.seconds, contents.exact_calls(), rounds=options.iterations)
     median_us = {key: rounded(1e6 * median(timing.seconds)) for key, timing in times.items()}
@@ -86,4 +88,4 @@ def _overlap(comm: MPI.Intracomm, options: BenchOptions, contents: Contents, nam
     }
     row = {"size": contents.count * contents.dtype.itemsize, **name._asdict()}
     row |= {f"{key}_us": time for key, time in median_us.items()}
-    return row | percentages | {"wrong": max(timing.wrong for timing in times.values())}
+    return row | percentages | {"wrong": max(timing.error_count for timing in times.values())}

@@ -26,10 +26,10 @@ def lines(rows: Sequence[Row], form: str, titles: bool) -> Iterator[str]:
             csv.writer(line := io.StringIO()).writerow(cells)
             yield line.getvalue().removesuffix("\r\n")
         else:
-            yield " ".join(map(str.rjust, map(shown, cells), widths))
+            yield " ".join(map(str.rjust, map(format_cell, cells), widths))
 
 
-def shown(value: object) -> str:
+def format_cell(value: object) -> str:
     """Format a table cell. Larger floats get fewer decimals, and None becomes "-"."""
     if isinstance(value, float):
         return f"{value:.{2 if value < 100 else 1 if value < 10_000 else 0}f}"

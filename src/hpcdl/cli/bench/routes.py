@@ -12,12 +12,12 @@ import hpcdl
 from hpcdl import settings
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.nccl import OPS, TYPES
-from hpcdl.cli.arguments import named
+from hpcdl.cli.arguments import load_algorithm
 from hpcdl.cli.bench.gpu import Gpu, find_gpu, libraries
 from hpcdl.cli.bench.host_cases import BenchOptions, Name, Row, rows
 from hpcdl.cli.bench.measure import Contents, timed
 from hpcdl.cli.bench.on_device import MOST_RANKS_IN_FLOAT16, Mirrored, competitor
-from hpcdl.cli.bench.report import shown
+from hpcdl.cli.bench.report import format_cell
 from hpcdl.cli.collective_errors import Refused, in_a_line, rest
 from hpcdl.comm.cuda import awareness
 from hpcdl.comm.errors import any_problem
@@ -132,7 +132,7 @@ def compete_on_routes(
     with ExitStack() as plans:
         for algorithm in options.algorithms:
             for route in ROUTES:
-                plan = plan_on(comm, gpu, route, x.array, algorithm=named(algorithm), **keywords)
+                plan = plan_on(comm, gpu, route, x.array, algorithm=load_algorithm(algorithm), **keywords)
                 if isinstance(plan, str):
                     missing[route] = plan
                 else:
@@ -203,7 +203,8 @@ def table(results: Sequence[Row]) -> list[str]:
     cells = [("ranks", "arrays", "size", "algorithm", *ROUTES, BY_NAME, DIRECTLY)]
     for (ranks, library, size), same_case in groupby(results, lambda row: (row["ranks"], row["buffers"], row["size"])):
         figures = {
-            (row["algorithm"], row["route"]): "WRONG" if row["wrong"] else shown(row["busbw_gb_s"]) for row in same_case
+            (row["algorithm"], row["route"]): "WRONG" if row["wrong"] else format_cell(row["busbw_gb_s"])
+            for row in same_case
         }
         nccl_cells = [figures.get(("nccl", route), "-") for route in (BY_NAME, DIRECTLY)]
         for algorithm in dict.fromkeys(algorithm for algorithm, _ in figures if algorithm != "nccl"):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcdl.cli.collective_errors import in_a_line, refuse_if, rest, unwritable, versions
 from hpcdl.cli.doctor import bug_report, devices, fabric, launch, node, probe, routes, settings, start
-from hpcdl.cli.doctor.report import ERROR, Finding, as_json, as_text, merged, several, status
+from hpcdl.cli.doctor.report import ERROR, Finding, as_json, as_text, merged, pluralise, status
 from hpcdl.cli.doctor.watch import STARTED, Child, End
 from hpcdl.cli.doctor.watch import watched as in_child
 from hpcdl.comm.launch import TORCHRUN, classify, rank_variable_warning
@@ -83,17 +83,17 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     """
     began = time.monotonic()
     findings = list(settings.refused(os.environ))
-    child.tell("starting MPI")
+    child.report_phase("starting MPI")
     try:
         start.start_mpi(child)
     except Exception as error:
-        child.tell("starting MPI", unusable=f"{type(error).__name__}: {error}")
+        child.report_phase("starting MPI", unusable=f"{type(error).__name__}: {error}")
         return 1
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD
     vendor, number = MPI.get_vendor()
-    child.tell("agreeing on the arguments", **{STARTED: True})
+    child.report_phase("agreeing on the arguments", **{STARTED: True})
     refuse_if(comm, None)  # matches the call in hpcdl.cli.main of a rank with an invalid argument
     quick, as_json_object, file = watched(comm).bcast((arguments.quick, arguments.json, arguments.report))
     if file is not None:
@@ -102,31 +102,31 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     size = comm.size
     mpi = f"{vendor} {'.'.join(map(str, number))}"
     # Set if the launcher describes several processes, but each is alone in its COMM_WORLD.
-    isolated = launch.alone(launcher, size, vendor)
+    isolated = launch.check_world_size(launcher, size, vendor)
 
     def run_check(check: Callable[..., Iterable[Finding]], *inputs: Any) -> None:
         """Call `check(*inputs)` and collect its findings.
 
         If it raises, record an error instead, so that this rank continues and the others do not wait for it.
         """
-        child.tell(f"{check.__name__.replace('_', ' ')}")
+        child.report_phase(f"{check.__name__.replace('_', ' ')}")
         try:
             findings.extend(check(*inputs))
         except Exception as error:
             findings.append(Finding(ERROR, "doctor", f"this check failed: {in_a_line(error)}"))
 
-    child.tell("gathering what each rank sees")
+    child.report_phase("gathering what each rank sees")
     ranks: list[Rank] = watched(comm).allgather(about_rank(comm, mpi))
     hosts = list(dict.fromkeys(rank.host for rank in ranks))
     # A node is a group of ranks that can share memory. `rest` is a barrier that sleeps instead of spinning.
     nodes = group_by([rank.node for rank in ranks])
     node_ranks = next(each for each in nodes if comm.rank in each)
-    child.tell("computing")
+    child.report_phase("computing")
     rest(comm)
     speeds: list[float] = watched(comm).allgather(probe.compute())
-    child.tell("sharing memory")
+    child.report_phase("sharing memory")
     memory = shares_memory(comm, nodes, findings)
-    child.tell("sending messages between nodes")
+    child.report_phase("sending messages between nodes")
     links = {} if quick else probe.links(comm, nodes)
     speed = watched(comm).bcast(median(links.values()) if links else None)
     device_facts: dict[str, Any] = {}
@@ -145,14 +145,14 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
         run_check(node.about_shm)
         run_check(fabric.about_fabric, len(nodes), speed)
         if not quick:
-            child.tell("waiting for torch and CuPy")
-            device_facts = devices.ask()
+            child.report_phase("waiting for torch and CuPy")
+            device_facts = devices.probe_in_subprocess()
             run_check(node.about_devices, device_facts, len(list(Path("/dev").glob("nvidia[0-9]*"))), len(node_ranks))
             run_check(routes.about_wheels)
             if size == 1:
                 run_check(routes.about_nccl, device_facts.get("nccl", {}))
     findings = [finding._replace(host=platform.node()) for finding in findings]
-    child.tell("agreeing on a library for the GPUs")
+    child.report_phase("agreeing on a library for the GPUs")
     rest(comm)
     # The libraries that can compute on a GPU on every node. `max` below prefers torch.
     usable = {"torch", "cupy"}.intersection(
@@ -160,7 +160,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     )
     if size > 1 and memory and not quick and usable:
         run_check(routes.about_routes, comm, max(usable), child)
-    child.tell("comparing what torch computes")
+    child.report_phase("comparing what torch computes")
     rest(comm)
     # Each node's hash of a fixed CPU computation, to find nodes that round differently.
     bits = watched(comm).gather(device_facts.get("torch", {}).get("bits")) or []
@@ -169,7 +169,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
         run_check(launch.about_launcher, launcher, size, vendor, launch.mpiexec_on_path() if size == 1 else ("", ""))
         run_check(launch.about_slurm, launcher, len(hosts), os.environ)
         run_check(launch.about_threads, MPI.Query_thread() == MPI.THREAD_MULTIPLE)
-        run_check(settings.alike, [rank.must_match for rank in ranks])
+        run_check(settings.compare_ranks, [rank.must_match for rank in ranks])
         run_check(settings.about_torch, [rank.contradiction for rank in ranks if launcher.by != TORCHRUN])
         run_check(settings.about_tuning)
         run_check(probe.about_speed, speeds, [rank.host for rank in ranks])
@@ -177,7 +177,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
         run_check(probe.about_links, links, [rank.host for rank in ranks])
         if memory and size > 1:
             run_check(node.about_memory, *memory)
-    child.tell("gathering what was found")
+    child.report_phase("gathering what was found")
     rest(comm)
     all_findings = merged(chain.from_iterable(watched(comm).gather(findings) or []), len(hosts))
     if file and not (isolated and launcher.rank):
@@ -190,9 +190,9 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     elif comm.rank == 0 and as_json_object:
         print(as_json(all_findings, {"ranks": size, "hosts": hosts, "seconds": seconds}), flush=True)
     elif comm.rank == 0:
-        where = f"{several(size, 'rank')} on {several(len(hosts), 'host')}"
+        where = f"{pluralise(size, 'rank')} on {pluralise(len(hosts), 'host')}"
         print(as_text(all_findings, f"hpcdl doctor: {where}, {seconds:.1f} s"), flush=True)
-    child.tell("ending")
+    child.report_phase("ending")
     return int(watched(comm).bcast(outcome))
 
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from hpcdl.arrays import nccl
 from hpcdl.cli.collective_errors import versions
 from hpcdl.cli.doctor.fabric import ADAPTERS
-from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, several
+from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, pluralise
 from hpcdl.cli.doctor.watch import PHASE_S, Child
 from hpcdl.comm.launch import classify
 from hpcdl.comm.waits import watched
@@ -45,39 +45,39 @@ def write(
     comm: MPI.Intracomm,
     file: Path,
     findings: Sequence[Finding],
-    seen: Mapping[str, Any],
+    probe_results: Mapping[str, Any],
     child: Child,
-    began: float,
+    start_time: float,
     *,
     has_gpus: bool,
 ) -> list[Finding]:
     """Time the GPU routes on all ranks, and write the anonymised report on rank 0. Return the findings that this adds.
 
-    A route is a transport for GPU arrays, such as NCCL. `seen` has the GPU libraries' facts from `devices.ask`, `child`
-    announces each phase to the watching parent process, and `began` is the doctor's start time. The file is rewritten
-    after each size, so that it is useful even if a route crashes.
+    A route is a transport for GPU arrays, such as NCCL. `probe_results` has the GPU libraries' facts from
+    `devices.probe_in_subprocess`, `child` announces each phase to the watching parent process, and `start_time` is the
+    doctor's. The file is rewritten after each size, so that it is useful even if a route crashes.
     """
     from hpcdl.cli.bench import routes
 
     names = _placeholders(comm)
-    lines = [*_header(comm, seen, has_gpus=has_gpus), *(anonymous(line, names) for line in _details(findings))]
+    lines = [*_header(comm, probe_results, has_gpus=has_gpus), *(anonymous(line, names) for line in _details(findings))]
 
-    def save(*more: str) -> None:
-        """On rank 0, write the report's fixed lines and `more` to the file, as a Markdown code block."""
+    def save(*extra_lines: str) -> None:
+        """On rank 0, write the report's fixed lines and `extra_lines` to the file, as a Markdown code block."""
         if comm.rank == 0:
-            file.write_text("\n".join(["```text", *lines, "", *more, "```\n"]), encoding="utf-8")
+            file.write_text("\n".join(["```text", *lines, "", *extra_lines, "```\n"]), encoding="utf-8")
 
     rows: list[Row] = []
     save("the timing has not finished" if has_gpus else "no route was timed: that needs 2 ranks or more, with GPUs")
     if has_gpus:
-        for rows, notes in _measure(comm, child, began):
+        for rows, notes in _measure(comm, child, start_time):
             save(*(anonymous(note, names) for note in notes), *routes.table(rows))
     wrong = ", ".join(dict.fromkeys(row["route"] for row in rows if row["wrong"]))
     errors = [Finding(ERROR, "GPU route", f"sums are wrong by: {wrong}", "See the report")] if wrong else []
     return [*errors, Finding(NOTE, "report", f"written to {file}")]
 
 
-def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[list[Row], list[str]]]:
+def _measure(comm: MPI.Intracomm, child: Child, start_time: float) -> Iterator[tuple[list[Row], list[str]]]:
     """Time the GPU routes at each size, and after each yield all rows so far and the notes on what is missing.
 
     This is a collective call. It stops when the next size would exceed the time limit or a GPU's free memory.
@@ -87,7 +87,7 @@ def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[
     from hpcdl.cli.bench.host_cases import BenchOptions
     from hpcdl.tuning.units import show_bytes
 
-    child.tell("starting the libraries on the GPUs")
+    child.report_phase("starting the libraries on the GPUs")
     options = BenchOptions(["auto"], buffers="device", form="plan", seconds=SECONDS, iterations=(ROUNDS, 20))
     gpus, _ = routes.gpus_of(comm, options)
     notes = [describe(comm, gpu) for gpu in gpus]
@@ -98,11 +98,11 @@ def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[
         start = time.monotonic()
         # Extrapolate from the last size. It must fit the total limit, and half the time after which the parent process
         # takes a phase for hung.
-        is_late = bool(rows) and seconds_per_byte * nbytes > min(began + LIMIT_S - start, PHASE_S / 2)
+        is_late = bool(rows) and seconds_per_byte * nbytes > min(start_time + LIMIT_S - start, PHASE_S / 2)
         if any(watched(comm).allgather(is_late or any(ARRAYS * nbytes > gpu.free_bytes for gpu in gpus))):
             yield rows, [*notes, f"{show_bytes(nbytes)} and more: not timed, for lack of time or GPU memory"]
             return
-        child.tell(f"timing the routes at {show_bytes(nbytes)}", do="hpcdl bench --routes times them alone")
+        child.report_phase(f"timing the routes at {show_bytes(nbytes)}", do="hpcdl bench --routes times them alone")
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the findings already report these
             new_rows, missing = routes.measure_routes(comm, options, gpus, [nbytes])
@@ -114,18 +114,18 @@ def _measure(comm: MPI.Intracomm, child: Child, began: float) -> Iterator[tuple[
         yield rows, notes
 
 
-def _header(comm: MPI.Intracomm, seen: Mapping[str, Any], *, has_gpus: bool) -> Iterator[str]:
+def _header(comm: MPI.Intracomm, probe_results: Mapping[str, Any], *, has_gpus: bool) -> Iterator[str]:
     """Yield the report's first lines: the software versions, the launch, and the topology of rank 0's node."""
     from hpcdl.comm.channel import channel
     from hpcdl.tuning.table import mpi
 
-    libraries = {name: seen.get(name, {}).get("version") for name in ("torch", "cupy", "nccl")}
+    libraries = {name: probe_results.get(name, {}).get("version") for name in ("torch", "cupy", "nccl")}
     libraries |= {name: nccl.installed(name) for name in ("nccl4py", *nccl.WHEELS)}
     libraries["driver"] = _nvidia_smi(comm, "--query-gpu=driver_version", "--format=csv,noheader").partition("\n")[0]
     yield ", ".join([*(f"{name} {version}" for name, version in (versions() | libraries).items() if version), mpi()])
     launcher = f"{classify().by}{' under SLURM' * ('SLURM_JOB_ID' in os.environ)}"
     # `shape` prints the ranks and their nodes. It needs a valid HPCDL_NODES, which `has_gpus` implies.
-    ranks = channel(comm).shape if has_gpus else several(comm.size, "rank")
+    ranks = channel(comm).shape if has_gpus else pluralise(comm.size, "rank")
     yield f"{ranks}, {platform.system()} {platform.machine()}, launcher: {launcher}"
     adapters = [each.name for each in (*ADAPTERS.glob("*"), *Path("/dev").glob("cxi[0-9]*"))]
     yield f"RDMA adapters: {' '.join(sorted(adapters)) or 'none'}"
@@ -147,7 +147,7 @@ def _details(findings: Sequence[Finding]) -> Iterator[str]:
         if VARIABLES.match(name):
             yield f"{name}={'...' if PRIVATE.search(name) else value}"
     relevant = [each for each in findings if each.level in (WARNING, ERROR) or each.topic in ("GPU route", "messages")]
-    yield from dict.fromkeys(f"{'' if each.level == OK else f'{each.level}: '}{each.seen}" for each in relevant)
+    yield from dict.fromkeys(f"{'' if each.level == OK else f'{each.level}: '}{each.observation}" for each in relevant)
 
 
 def _placeholders(comm: MPI.Intracomm) -> dict[str, str]:
@@ -166,5 +166,5 @@ def anonymous(text: str, names: Mapping[str, str]) -> str:
     """
     text = re.sub(r"(?<![\w/])(?!/dev/shm\b)~?/[^\s:,;'\")]+", "<path>", " ".join(text.split()))
     text = re.sub(r"\b\d{1,3}(\.\d{1,3}){3}\b|(?<!\w)[0-9a-f]{0,4}(:[0-9a-f]{0,4}){2,7}(?!\w)", "<address>", text)
-    known = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
-    return re.sub(rf"(?<![^\W_])({known})(\.[a-zA-Z][\w-]*)*(?![^\W_])", lambda found: names[found[1]], text)
+    names_pattern = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
+    return re.sub(rf"(?<![^\W_])({names_pattern})(\.[a-zA-Z][\w-]*)*(?![^\W_])", lambda match: names[match[1]], text)

@@ -24,15 +24,15 @@ LAUNCHERS = (
 GPU_SWITCHES = ("MV2_USE_CUDA", "MV2_USE_ROCM", "MV2_USE_GPUDIRECT", "MV2_USE_GDRCOPY", "MV2_CUDA_", "MV2_GPUDIRECT_")
 
 
-def ask() -> dict[str, Any]:
+def probe_in_subprocess() -> dict[str, Any]:
     """Probe MPI, torch, CuPy and NCCL in a subprocess, and return what it found before it exited or timed out.
 
     The result has an entry for each library, in lower case. "at" is the last stage that it reached, and "ended" says
     how it failed, or is "".
     """
     # Drop the launchers' variables, or the subprocess's MPI would try to join this job. Keep MVAPICH's GPU settings.
-    kept = [name for name in os.environ if name.startswith(GPU_SWITCHES) or not name.startswith(LAUNCHERS)]
-    environ = {name: os.environ[name] for name in kept}
+    variable_names = [name for name in os.environ if name.startswith(GPU_SWITCHES) or not name.startswith(LAUNCHERS)]
+    environ = {name: os.environ[name] for name in variable_names}
     command = [sys.executable, "-c", "from hpcdl.cli.doctor import devices; devices.probe_all()"]
     try:
         done = subprocess.run(command, env=environ, capture_output=True, timeout=LIMIT_S)
@@ -41,11 +41,11 @@ def ask() -> dict[str, Any]:
     except subprocess.TimeoutExpired as error:
         output = error.stdout or b""
         ended = "hung"
-    found: dict[str, Any] = {"ended": ended, "at": "its start"}
+    results: dict[str, Any] = {"ended": ended, "at": "its start"}
     for line in output.splitlines():
         if line.startswith(b'{"at"'):  # skip the libraries' output
-            found |= json.loads(line)
-    return found
+            results |= json.loads(line)
+    return results
 
 
 def probe_all() -> None:
@@ -72,9 +72,9 @@ def probe_all() -> None:
         print_progress("its end", mpi=mpi | {"tried": "right"} | or_error(lambda: try_device_send(library), "tried"))
 
 
-def print_progress(at: str, **found: Any) -> None:
-    """Print a JSON line for the parent process, with the stage that starts now (`at`) and new results."""
-    print(json.dumps({"at": at, **found}), flush=True)
+def print_progress(stage: str, **results: Any) -> None:
+    """Print a JSON line for the parent process, with the stage that starts now and new results."""
+    print(json.dumps({"at": stage, **results}), flush=True)
 
 
 def or_error(probe: Callable[[], dict[str, Any]], error_key: str = "error") -> dict[str, Any]:
@@ -140,12 +140,14 @@ def with_nccl() -> dict[str, Any]:
         return {"error": remedy(str(error))}
 
 
-def check_addition(devices: int, one: Callable[[], Any]) -> dict[str, Any]:
-    """Add two GPU scalars made by `one`, and return {"broken": reason} if that fails, or else {}.
+def check_addition(devices: int, make_one: Callable[[], Any]) -> dict[str, Any]:
+    """Add two GPU scalars made by `make_one`, and return {"broken": reason} if that fails, or else {}.
 
     A library may see a GPU and copy to it, yet have no kernels for it. Nothing is tried if `devices` is 0.
     """
-    return or_error(lambda: {} if not devices or float(one() + one()) == 2 else {"broken": "1 + 1 is not 2"}, "broken")
+    return or_error(
+        lambda: {} if not devices or float(make_one() + make_one()) == 2 else {"broken": "1 + 1 is not 2"}, "broken"
+    )
 
 
 def about_mpi() -> dict[str, Any]:

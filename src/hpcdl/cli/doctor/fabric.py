@@ -66,25 +66,29 @@ def about_fabric(nodes: int, speed: float | None) -> Iterator[Finding]:
         yield Finding(NOTE, "tuning", seen, "Measure once, on the nodes and ranks of your jobs", "mpiexec hpcdl tune")
 
 
-def about_transport(used: Transport, adapter: Adapter | None, speed: float | None) -> Finding:
+def about_transport(transport: Transport, adapter: Adapter | None, speed: float | None) -> Finding:
     """Report whether MPI uses RDMA or TCP between nodes, with a warning if it underuses the RDMA adapter.
 
     That is judged by `speed` in bytes per second if it was measured, and otherwise by whether RDMA is used.
     """
-    seen = f"{'RDMA' if used.is_rdma else 'TCP'} between nodes ({used.reason})"
+    observation = f"{'RDMA' if transport.is_rdma else 'TCP'} between nodes ({transport.reason})"
     # The fraction of the adapter's rate below which the link counts as slow.
-    share = RDMA_SHARE if used.is_rdma else TCP_SHARE
-    if adapter is None or (used.is_rdma if speed is None else speed >= share * adapter.gbit * GBIT):
-        return Finding(OK, "network", seen)
-    seen += f"{f' at {speed / GBIT:.3g} Gbit/s' if speed else ''}, but {adapter.name} offers {adapter.gbit:g} Gbit/s"
-    do = (
+    share = RDMA_SHARE if transport.is_rdma else TCP_SHARE
+    if adapter is None or (transport.is_rdma if speed is None else speed >= share * adapter.gbit * GBIT):
+        return Finding(OK, "network", observation)
+    observation += (
+        f"{f' at {speed / GBIT:.3g} Gbit/s' if speed else ''}, but {adapter.name} offers {adapter.gbit:g} Gbit/s"
+    )
+    remedy = (
         "Use the cluster's MPI. One from pip needs rdma-core, and in a container /dev/infiniband. Check UCX_TLS, "
         "UCX_NET_DEVICES and FI_PROVIDER. Open MPI takes UCX on other adapters than NVIDIA's only with "
         "OMPI_MCA_opal_common_ucx_devices=any. If MPI does use RDMA, set HPCDL_RDMA=1"
     )
-    if used.is_rdma:
-        do = "Check the link with ib_write_bw, and which port MPI takes. If MPI uses TCP after all, set HPCDL_RDMA=0"
-    return Finding(WARNING, "network", seen, do)
+    if transport.is_rdma:
+        remedy = (
+            "Check the link with ib_write_bw, and which port MPI takes. If MPI uses TCP after all, set HPCDL_RDMA=0"
+        )
+    return Finding(WARNING, "network", observation, remedy)
 
 
 def about_locked_memory() -> Finding:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpcdl.cli.collective_errors import versions
-from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, several
+from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, pluralise
 from hpcdl.comm.launch import (
     HYDRA,
     INTEL,
@@ -53,8 +53,8 @@ def about_launcher(launch: Launch, size: int, vendor: str, mpiexec: tuple[str, s
     if launch.by == UNKNOWN:
         yield Finding(NOTE, "launcher", "HPCDL_DETECT=0: the variables of launchers and SLURM are ignored")
         return
-    started = f"{several(size, 'rank')}, started by {launch.by}" + (f" with {launch.pmi}" if launch.pmi else "")
-    if wrong := alone(launch, size, vendor):
+    started = f"{pluralise(size, 'rank')}, started by {launch.by}" + (f" with {launch.pmi}" if launch.pmi else "")
+    if wrong := check_world_size(launch, size, vendor):
         yield wrong
     elif launch.by in LAUNCHERS and launch.size not in (None, size):
         do = "A launcher's variables may have been passed on: start from a fresh shell"
@@ -71,7 +71,7 @@ def about_launcher(launch: Launch, size: int, vendor: str, mpiexec: tuple[str, s
         yield Finding(NOTE, "launcher", "there is no mpiexec on the PATH", launcher_for(vendor))
 
 
-def alone(launch: Launch, size: int, vendor: str) -> Finding | None:
+def check_world_size(launch: Launch, size: int, vendor: str) -> Finding | None:
     """Return a finding if the launcher's variables describe several processes but COMM_WORLD has only one.
 
     `size` is that of COMM_WORLD. Return None if there is no such mismatch.
@@ -79,12 +79,12 @@ def alone(launch: Launch, size: int, vendor: str) -> Finding | None:
     if size > 1 or (launch.size or 1) == 1:
         return None
     if launch.by not in (*LAUNCHERS, TORCHRUN):  # only an allocation: no ranks have been launched yet
-        seen = f"this is one process of {launch.by} that asks for {launch.size}"
-        return Finding(WARNING, "launcher", seen, launcher_for(vendor))
-    how = f" with {launch.pmi}" if launch.pmi else " without any PMI" if launch.by == SRUN else ""
-    seen = f"{launch.by} has started {launch.size} processes{how}, but {vendor} says this is rank 0 of 1"
-    why = "torchrun starts no MPI" if launch.by == TORCHRUN else "each would train alone"
-    return Finding(ERROR, "launcher", f"{seen}: {why}", launcher_for(vendor))
+        observation = f"this is one process of {launch.by} that asks for {launch.size}"
+        return Finding(WARNING, "launcher", observation, launcher_for(vendor))
+    pmi_note = f" with {launch.pmi}" if launch.pmi else " without any PMI" if launch.by == SRUN else ""
+    observation = f"{launch.by} has started {launch.size} processes{pmi_note}, but {vendor} says this is rank 0 of 1"
+    consequence = "torchrun starts no MPI" if launch.by == TORCHRUN else "each would train alone"
+    return Finding(ERROR, "launcher", f"{observation}: {consequence}", launcher_for(vendor))
 
 
 def launcher_for(vendor: str) -> str:
@@ -146,11 +146,11 @@ def about_cores(
         yield Finding(WARNING, "cores", hint, do)
     else:
         bound = f"each bound to {cores_per_rank}" if cores_per_rank < cores else "not bound"
-        yield Finding(OK, "cores", f"{several(rank_count, 'rank')} on {cores} of {cpus} cores, {bound}")
+        yield Finding(OK, "cores", f"{pluralise(rank_count, 'rank')} on {cores} of {cpus} cores, {bound}")
     variable = environ.get("OMP_NUM_THREADS", "").partition(",")[0]  # in "4,2", the 2 is for nested regions
     threads = int(variable) if variable.isdecimal() else 0
     if threads > cores_per_rank:
-        seen = f"OMP_NUM_THREADS asks for {threads} threads, and a rank may use {several(cores_per_rank, 'core')}"
+        seen = f"OMP_NUM_THREADS asks for {threads} threads, and a rank may use {pluralise(cores_per_rank, 'core')}"
         do = widen(launch, threads) if threads * rank_count <= cpus else "Ask for fewer threads"
         yield Finding(WARNING, "threads", seen, do, f"export OMP_NUM_THREADS={cores_per_rank}")
     elif not threads and cores_per_rank * rank_count > cores:

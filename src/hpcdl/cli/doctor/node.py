@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, several
+from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, pluralise
 
 MIB = 1 << 20
 SHM = Path("/dev/shm")
@@ -44,7 +44,7 @@ def about_room(total: int, free: int) -> Finding:
 
 def about_stale(files: Mapping[str, int]) -> Finding:
     """Return a warning about leftover MPI files in /dev/shm, given their sizes by name, and how to remove them."""
-    many = several(len(files), "file")
+    many = pluralise(len(files), "file")
     nbytes = sum(files.values())
     seen = f"killed jobs have left {many} of MPI's in {SHM}, {nbytes / MIB:,.0f} MiB in all"
     command = f"cd {SHM} && rm -f -- {shlex.join(files)}"
@@ -110,43 +110,46 @@ def about_memory(reason: str, detached: str) -> Iterator[Finding]:
         yield Finding(OK, "shared memory", "the ranks of a node share it")
 
 
-def about_devices(found: Mapping[str, Any], gpus: int, ranks: int) -> Iterator[Finding]:
+def about_devices(probe_results: Mapping[str, Any], gpus: int, ranks: int) -> Iterator[Finding]:
     """Report whether torch, CuPy and MPI can use this node's GPUs, and whether each rank can have one.
 
-    `found` is the result of `devices.ask`. `gpus` is the driver's number of GPUs, and `ranks` the node's number of
-    ranks.
+    `probe_results` is the result of `devices.probe_in_subprocess`. `gpus` is the driver's number of GPUs, and `ranks`
+    the node's number of ranks.
     """
     gpu_count = gpus
     for name in ("torch", "cupy"):
-        about = found.get(name, {})
-        devices = about.get("devices", [])
+        library = probe_results.get(name, {})
+        devices = library.get("devices", [])
         gpu_count = max(gpu_count, len(devices))
-        sees = f"{about.get('version')}, sees {', '.join(devices) or 'no GPU'}"
-        if "missing" in about:
+        sees = f"{library.get('version')}, sees {', '.join(devices) or 'no GPU'}"
+        if "missing" in library:
             yield Finding(OK, name, "it is not installed")
-        elif "error" in about:
-            yield Finding(WARNING, name, f"{name} cannot be used: {about['error']}")
-        elif "broken" in about:
+        elif "error" in library:
+            yield Finding(WARNING, name, f"{name} cannot be used: {library['error']}")
+        elif "broken" in library:
             do = "It needs a build for this GPU and driver; CuPy also CUDA's own libraries: 'cupy-cuda12x[ctk]'"
-            yield Finding(WARNING, name, f"{sees}, but cannot add there: {about['broken']}", do)
-        elif about and gpus and not devices:
+            yield Finding(WARNING, name, f"{sees}, but cannot add there: {library['broken']}", do)
+        elif library and gpus and not devices:
             yield Finding(WARNING, name, sees, "The driver is there: this build is for CPUs, or for a newer driver")
-        elif about:
+        elif library:
             yield Finding(OK, name, sees)
-    if "mpi" in found:
-        yield about_aware_mpi(found["mpi"], gpu_count)
+    if "mpi" in probe_results:
+        yield about_aware_mpi(probe_results["mpi"], gpu_count)
     if 0 < gpu_count < ranks:
-        seen = f"{ranks} ranks for {several(gpu_count, 'GPU')}: some share one"
-        yield Finding(NOTE, "GPUs", seen, "Use one rank per GPU: ask for as many ranks per node as it has GPUs")
-    if found["ended"]:
-        seen = f"the process that looked at MPI, torch and CuPy {found['ended']} while it was at {found['at']}"
-        yield Finding(ERROR, "GPUs", seen, "The later checks did not run. Try it alone, as in python -c 'import torch'")
+        observation = f"{ranks} ranks for {pluralise(gpu_count, 'GPU')}: some share one"
+        yield Finding(NOTE, "GPUs", observation, "Use one rank per GPU: ask for as many ranks per node as it has GPUs")
+    if probe_results["ended"]:
+        ending, stage = probe_results["ended"], probe_results["at"]
+        observation = f"the process that looked at MPI, torch and CuPy {ending} while it was at {stage}"
+        yield Finding(
+            ERROR, "GPUs", observation, "The later checks did not run. Try it alone, as in python -c 'import torch'"
+        )
 
 
 def about_aware_mpi(mpi: Mapping[str, Any], gpus: int) -> Finding:
     """Report whether MPI is CUDA-aware, and an error if it claims to be but a test message failed.
 
-    `mpi` is the "mpi" entry of `devices.ask`, and `gpus` is the node's number of GPUs.
+    `mpi` is the "mpi" entry of `devices.probe_in_subprocess`, and `gpus` is the node's number of GPUs.
     """
     if "error" in mpi:
         return Finding(ERROR, "CUDA-aware", f"MPI could not be asked: {mpi['error']}")

@@ -17,13 +17,13 @@ MOST_NAMED = 4
 
 
 class Finding(NamedTuple):
-    """The result of one check. `seen` describes what was observed."""
+    """The result of one check."""
 
     level: str
     """ok, note, warning or error."""
     topic: str
-    seen: str
-    do: str = ""
+    observation: str
+    remedy: str = ""
     """How to fix it, or what it means."""
     command: str = ""
     """A shell command that fixes it."""
@@ -31,9 +31,13 @@ class Finding(NamedTuple):
     """The host on which it was observed, if it concerns a host."""
 
 
-def several(number: int, what: str) -> str:
+JSON_KEYS = ("level", "topic", "seen", "do", "command", "host")
+"""The names of a finding's fields in --json."""
+
+
+def pluralise(number: int, noun: str) -> str:
     """Format a count with its noun in the singular or plural: "1 rank", "2 ranks"."""
-    return f"{number} {what}{'s' if number != 1 else ''}"
+    return f"{number} {noun}{'s' if number != 1 else ''}"
 
 
 def _join_first_few(names: Sequence[str]) -> str:
@@ -69,11 +73,11 @@ def as_text(findings: Sequence[Finding], head: str) -> str:
     lines = [head]
     for finding in sorted(findings, key=lambda each: LEVELS.index(each.level)):
         where = f" on {finding.host}" if finding.host else ""
-        lines += _wrapped(f"{finding.topic}{where}: {finding.seen}", f"  {finding.level:<9}")
-        lines += _wrapped(finding.do, f"{INDENT}-> ") if finding.do else []
+        lines += _wrapped(f"{finding.topic}{where}: {finding.observation}", f"  {finding.level:<9}")
+        lines += _wrapped(finding.remedy, f"{INDENT}-> ") if finding.remedy else []
         lines += [f"{INDENT}$ {finding.command}"] if finding.command else []
     wrong = {level: sum(finding.level == level for finding in findings) for level in (ERROR, WARNING)}
-    counts = " and ".join(several(number, level) for level, number in wrong.items() if number)
+    counts = " and ".join(pluralise(number, level) for level, number in wrong.items() if number)
     return "\n".join([*lines, f"{counts or 'Nothing is wrong'}."])
 
 
@@ -85,7 +89,7 @@ def _wrapped(text: str, prefix: str) -> list[str]:
     )
 
 
-def as_json(findings: Sequence[Finding], about: Mapping[str, Any]) -> str:
-    """Format the findings, and the facts in `about`, as the JSON object that hpcdl doctor --help describes."""
-    found = [finding._asdict() for finding in findings]
-    return json.dumps({"format": FORMAT, "status": status(findings), **about, "findings": found})
+def as_json(findings: Sequence[Finding], facts: Mapping[str, Any]) -> str:
+    """Format the findings and the facts as the JSON object that hpcdl doctor --help describes."""
+    entries = [dict(zip(JSON_KEYS, finding, strict=True)) for finding in findings]
+    return json.dumps({"format": FORMAT, "status": status(findings), **facts, "findings": entries})

@@ -22,17 +22,21 @@ SLOW = "Without NCCL, long GPU arrays take an estimated 25 to 50 times as long i
 NO_POINTERS = "Set HPCDL_CUDA_AWARE=0 to stage through host memory, or set up the CUDA support of this MPI and its UCX"
 
 
-def usable_libraries(seen: Mapping[str, Any]) -> set[str]:
-    """Return which of torch and CuPy can compute on a GPU, according to the result of `devices.ask`."""
-    return {name for name in ("torch", "cupy") if seen.get(name, {}).get("devices") and "broken" not in seen[name]}
+def usable_libraries(probe_results: Mapping[str, Any]) -> set[str]:
+    """Return which of torch and CuPy can compute on a GPU, according to the result of `devices.probe_in_subprocess`."""
+    return {
+        name
+        for name in ("torch", "cupy")
+        if probe_results.get(name, {}).get("devices") and "broken" not in probe_results[name]
+    }
 
 
-def about_nccl(found: Mapping[str, str]) -> Iterator[Finding]:
-    """Report whether NCCL loads, from the "nccl" entry of `devices.ask`. A single rank cannot test more than that."""
-    if "error" in found:
-        yield Finding(WARNING, "NCCL", found["error"], SLOW)
-    elif found:
-        yield Finding(OK, "NCCL", f"{found['version']} loads; run the doctor on several ranks to try it")
+def about_nccl(nccl_result: Mapping[str, str]) -> Iterator[Finding]:
+    """Report whether NCCL loads, according to the probe. A single rank cannot test more than that."""
+    if "error" in nccl_result:
+        yield Finding(WARNING, "NCCL", nccl_result["error"], SLOW)
+    elif nccl_result:
+        yield Finding(OK, "NCCL", f"{nccl_result['version']} loads; run the doctor on several ranks to try it")
 
 
 def about_wheels() -> Iterator[Finding]:
@@ -68,13 +72,13 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
     from hpcdl.comm.cuda import mpi_reads_devices
     from hpcdl.runtime.device import routes
 
-    child.tell(f"starting {library} on a GPU")
+    child.report_phase(f"starting {library} on a GPU")
     gpu = find_gpu(comm, (library,), "float32")
     findings = []
     x = gpu.empty(LENGTH, "float32")
     values = np.arange(LENGTH, dtype="float32") % 251
     for route, algorithm, do in ((routes.NCCL, "auto", "Set HPCDL_NCCL=0"), (routes.POINTERS, "ring", NO_POINTERS)):
-        child.tell(f"sending GPU memory between the ranks by {route}", do=do)
+        child.report_phase(f"sending GPU memory between the ranks by {route}", do=do)
         put(x, values)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
@@ -98,7 +102,7 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
         findings.append(
             Finding(NOTE, "NCCL", seen, "Set HPCDL_CUDA_AWARE=0, and on a Cray MPICH_GPU_SUPPORT_ENABLED=0")
         )
-    child.tell("describing the GPUs' route", do="")
+    child.report_phase("describing the GPUs' route", do="")
     findings.append(Finding(OK, "GPU route", f"with auto, GPU arrays travel {routes.describe(comm, gpu.device)}"))
     if comm.rank == 0:
         yield from findings

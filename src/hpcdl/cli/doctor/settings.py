@@ -44,20 +44,22 @@ def refused(environ: Mapping[str, str]) -> Iterator[Finding]:
         yield Finding(ERROR, "settings", f"HPCDL_TRACE: nothing can be written in {folder}")
 
 
-def alike(ranks: Sequence[Mapping[str, str]]) -> Iterator[Finding]:
+def compare_ranks(ranks: Sequence[Mapping[str, str]]) -> Iterator[Finding]:
     """Report versions and variables that differ between ranks, and describe the variables that are set on all of them.
 
     `ranks` has each rank's values by name.
     """
     from hpcdl.settings import VARIABLES
 
-    for name in {name: None for known in ranks for name in known}:
-        values = [known.get(name, "unset") for known in ranks]
+    for name in {name: None for of_rank in ranks for name in of_rank}:
+        values = [of_rank.get(name, "unset") for of_rank in ranks]
         other = next((rank for rank, value in enumerate(values) if value != values[0]), None)
         if other is not None:
-            seen = f"{name} is {values[0]} on rank 0, but {values[other]} on rank {other}"
+            observation = f"{name} is {values[0]} on rank 0, but {values[other]} on rank {other}"
             level = WARNING if name in ("Python", "NumPy", "mpi4py", "HPCDL_KERNEL") else ERROR
-            yield Finding(level, "ranks differ", seen, "Use one environment on all nodes; mpiexec can pass it on")
+            yield Finding(
+                level, "ranks differ", observation, "Use one environment on all nodes; mpiexec can pass it on"
+            )
         elif description := VARIABLES.get(name):
             yield Finding(NOTE, "settings", f"{name}={values[0]} is set. {description[0].upper()}{description[1:]}")
 

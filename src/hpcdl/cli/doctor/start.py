@@ -37,7 +37,7 @@ def start_mpi(child: Child) -> None:
         warnings.simplefilter("ignore")  # mpi4py may warn of a wrong launcher, which about_launcher reports in detail
         from mpi4py import MPI
 
-        child.tell("starting MPI", vendor=MPI.get_vendor()[0])
+        child.report_phase("starting MPI", vendor=MPI.get_vendor()[0])
         MPI.Init_thread(MPI.THREAD_MULTIPLE)
 
 
@@ -47,7 +47,7 @@ def report(end: End, as_object: bool) -> int:
     Otherwise print why it failed, crashed or hung, as JSON if `as_object`, and return 1. `end` describes the forked
     child that ran the checks, and `end.told` holds the facts that it sent.
     """
-    started = STARTED in end.told
+    started = STARTED in end.facts
     rank = classify().rank
     if started and end.status is not None and end.status >= 0:
         return end.status
@@ -62,7 +62,7 @@ def report(end: End, as_object: bool) -> int:
         # All ranks may have the same problem. Wait, since the launcher ends the others once rank 0 has reported and
         # exited.
         time.sleep(1)
-        sys.stderr.write(f"[rank {rank} on {platform.node()}] {finding.topic}: {finding.seen}\n")
+        sys.stderr.write(f"[rank {rank} on {platform.node()}] {finding.topic}: {finding.observation}\n")
         sys.stderr.flush()
     return 1
 
@@ -73,14 +73,14 @@ def explain(end: End, launch: Launch) -> Finding:
     `end.told` holds what the child sent before it ended: whether MPI had started, the MPI's "vendor", the error that
     made mpi4py "unusable", and advice for its last phase ("do"). `launch` describes the launcher.
     """
-    if STARTED in end.told:
-        seen = f"this rank {end.how} while it was at: {end.phase}"
+    if STARTED in end.facts:
+        seen = f"this rank {end.description} while it was at: {end.phase}"
         do = "If it concerns messages: is a firewall between the hosts, which interface does MPI use?"
-        return Finding(ERROR, "doctor", seen, end.told.get("do") or do)
-    if "unusable" in end.told:
-        return unusable(end.told["unusable"])
-    vendor = end.told.get("vendor", "")
-    seen = f"{vendor or 'MPI'} {end.how} in its start"
+        return Finding(ERROR, "doctor", seen, end.facts.get("do") or do)
+    if "unusable" in end.facts:
+        return unusable(end.facts["unusable"])
+    vendor = end.facts.get("vendor", "")
+    seen = f"{vendor or 'MPI'} {end.description} in its start"
     # Open MPI needs a launcher that speaks PMIx, and the other MPIs usually need PMI-1 or PMI-2.
     if launch.by in LAUNCHERS and vendor and (launch.pmi == "pmix") != (vendor == "Open MPI"):
         seen = f"{launch.by} ({launch.pmi or 'no PMI'}) has started processes of {vendor}. {seen}"

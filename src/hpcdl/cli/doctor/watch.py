@@ -28,11 +28,11 @@ class End(NamedTuple):
     """Its exit status, negative for a signal; None if it hung and was killed."""
     phase: str
     """The last phase that it announced."""
-    told: dict[str, Any]
+    facts: dict[str, Any]
     """The other facts that it sent."""
 
     @property
-    def how(self) -> str:
+    def description(self) -> str:
         """A phrase that describes how the child ended, such as "hung" or "was ended by signal 11"."""
         if self.status is None:
             return "hung"
@@ -46,7 +46,7 @@ class Child:
         """Keep the sending end of the pipe on which the forked child reports its progress to the parent."""
         self._watcher = watcher
 
-    def tell(self, phase: str, **facts: Any) -> None:
+    def report_phase(self, phase: str, **facts: Any) -> None:
         """Send the parent the phase that starts now, and any facts that would help to explain a failure."""
         with suppress(OSError):
             self._watcher.send((phase, facts))

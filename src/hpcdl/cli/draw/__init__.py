@@ -9,7 +9,7 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-from hpcdl.cli.arguments import CUSTOM_ALGORITHM, count, named, parse_nodes, whole
+from hpcdl.cli.arguments import CUSTOM_ALGORITHM, count, load_algorithm, non_negative_integer, parse_nodes
 from hpcdl.cli.collective_errors import Refused
 from hpcdl.collectives import COLLECTIVES, Schedule, radix_schedule, schedule
 from hpcdl.collectives.catalogue import SCANS
@@ -39,9 +39,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def add_schedule(parser: argparse.ArgumentParser, also: tuple[str, ...] = ()) -> None:
     """Add the arguments that select a schedule, for draw and verify. `also` adds choices to --collective."""
     option = parser.add_argument
-    option("algorithm", type=named, metavar="ALGORITHM", help=f"such as ring or by_node:folded, {CUSTOM_ALGORITHM}")
+    option(
+        "algorithm",
+        type=load_algorithm,
+        metavar="ALGORITHM",
+        help=f"such as ring or by_node:folded, {CUSTOM_ALGORITHM}",
+    )
     option("ranks", type=count, metavar="RANKS", help="the number of ranks")
-    option("--n", type=whole, metavar="N", help="the number of elements in the vector (default: a few per rank)")
+    option(
+        "--n",
+        type=non_negative_integer,
+        metavar="N",
+        help="the number of elements in the vector (default: a few per rank)",
+    )
     option(
         "--nodes",
         type=parse_nodes,
@@ -54,7 +64,13 @@ def add_schedule(parser: argparse.ArgumentParser, also: tuple[str, ...] = ()) ->
         default="allreduce",
         help="the collective (default: %(default)s)",
     )
-    option("--root", type=whole, default=0, metavar="RANK", help="the root of reduce and broadcast (default: 0)")
+    option(
+        "--root",
+        type=non_negative_integer,
+        default=0,
+        metavar="RANK",
+        help="the root of reduce and broadcast (default: 0)",
+    )
 
 
 def options_of(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -116,15 +132,15 @@ def requested_schedule(arguments: argparse.Namespace) -> Schedule:
     return schedule(arguments.algorithm, size, arguments.n, **options)
 
 
-def page(requested: Schedule, most: int = MOST_RANKS) -> str:
+def page(requested: Schedule, max_ranks: int = MOST_RANKS) -> str:
     """Return a self-contained HTML page that steps through an algorithm's rounds.
 
-    It embeds all algorithms for up to `most` ranks, and opens on `requested`.
+    It embeds all algorithms for up to `max_ranks` ranks, and opens on `requested`.
     """
     package = files("hpcdl.cli.draw")
     template, *scripts = (
         package.joinpath(name).read_text(encoding="utf-8") for name in ("page.html", "page.js", "picture.js")
     )
     # Escape "<": even inside a string, "</script>" or "<!--" would end or alter the script element.
-    data = json.dumps(page_data(requested, most), separators=(",", ":")).replace("<", "\\u003c")
+    data = json.dumps(page_data(requested, max_ranks), separators=(",", ":")).replace("<", "\\u003c")
     return template.replace("__DATA__", data).replace("__SCRIPT__", "\n".join(scripts))

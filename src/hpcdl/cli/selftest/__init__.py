@@ -23,7 +23,7 @@ from hpcdl.cli.collective_errors import Refused, in_a_line, init_command, requir
 from hpcdl.cli.launch import progress
 from hpcdl.cli.memory import check_memory
 from hpcdl.cli.selftest import cases
-from hpcdl.cli.selftest.cases import Case, Finding, Here, Shelf
+from hpcdl.cli.selftest.cases import Case, Finding, JobProperties, Shelf
 from hpcdl.comm.pending import keep_alive
 from hpcdl.comm.waits import waiting, watched
 from hpcdl.compat.cli_flags import add_old_selftest_flags
@@ -147,20 +147,20 @@ def nbytes(case: Case) -> int:
     return case.length and case.length * (2 if case.dtype == "bfloat16" else np.dtype(case.dtype).itemsize)
 
 
-def survey_ranks(comm: MPI.Intracomm, words: Sequence[str]) -> Here:
+def survey_ranks(comm: MPI.Intracomm, words: Sequence[str]) -> JobProperties:
     """Return the numbers of ranks and nodes, and the array layouts that all ranks support (a collective call).
 
     This also selects this rank's GPU, if there is one. `words` are the values of --only.
     """
     from hpcdl.comm.channel import channel
 
-    layouts_by_rank = watched(comm).allgather(cases.able(words))
+    layouts_by_rank = watched(comm).allgather(cases.available_layouts(words))
     layouts = [each for each in layouts_by_rank[0] if all(each in other for other in layouts_by_rank)]
     if missing := sorted({layout for rank_layouts in layouts_by_rank for layout in rank_layouts} - set(layouts)):
         logger.info(f"not all ranks can make arrays of {', '.join(missing)}, so these are left out")
     world_channel = channel(comm)
     cases.use_device(layouts, world_channel.node.index(world_channel.rank))
-    return Here(comm.size, len(world_channel.nodes), layouts)
+    return JobProperties(comm.size, len(world_channel.nodes), layouts)
 
 
 def connect_nccl(comm: MPI.Intracomm, planned: Iterable[Case]) -> None:
@@ -213,7 +213,7 @@ def check_all(
     timer.begin(Case("barrier"))
     timer.start()
     shelf = new_shelf(comm)
-    with progress(len(pending), on=comm.rank == 0) as advance:
+    with progress(len(pending), enabled=comm.rank == 0) as advance:
         while pending and len(failures) < MOST_FAILURES and (clock_s < most_s or not counts):
             case = pending.popleft()
             advance(str(case))
@@ -298,7 +298,7 @@ class CaseTimer(threading.Thread):
     def begin(self, case: Case) -> None:
         """Restart the time limit for a new case, and clear the problem that this rank found in the previous one."""
         self.problem = ""
-        self.began = time.monotonic()
+        self.start_time = time.monotonic()
         self.case = case
 
     def run(self) -> None:
@@ -308,7 +308,7 @@ class CaseTimer(threading.Thread):
             problem = self.problem
             case = self.case
             # `patience_s` is the limit, plus a little on ranks other than 0, so that normally only rank 0 reports.
-            if time.monotonic() - self.began > (self.limit_s * 0.8 if problem else self.patience_s):
+            if time.monotonic() - self.start_time > (self.limit_s * 0.8 if problem else self.patience_s):
                 what = problem or f"took longer than {self.limit_s:g} s"
                 line = (
                     f"hpcdl: {self.rank_name}: {case}: {what}; the job is ended. To repeat it: hpcdl selftest --only "
@@ -332,14 +332,14 @@ def short(dtype: str) -> str:
     return dtype
 
 
-def table(here: Here, counts: Mapping[tuple[str, str, str], int]) -> str:
+def table(job: JobProperties, counts: Mapping[tuple[str, str, str], int]) -> str:
     """Format the numbers of passed cases as a table, with a column per type and one for the refused cases.
 
     There is a row for each all-reduce algorithm and for each other collective. A "!" marks a cell with failures.
     """
     dtypes = [dtype for dtype in TYPES if any(dtype == each for _, each, outcome in counts if outcome != REFUSED)]
     lines = [["passes", *map(short, dtypes), REFUSED]]
-    for name in (*here.algorithms, *cases.OTHERS):
+    for name in (*job.algorithms, *cases.OTHER_COLLECTIVES):
         outcome = {key[1:]: n for key, n in counts.items() if key[0] == name}
         if outcome:
             cells = [f"{outcome.get((dtype, PASSED), '-')}{'!' * ((dtype, FAILED) in outcome)}" for dtype in dtypes]

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 OPS = ("sum", "mean", "min", "max", "prod")
 FORMS = ("plain", "i", "plan")
-OTHERS = ("reduce_scatter", "allgather", "broadcast", "reduce")
+OTHER_COLLECTIVES = ("reduce_scatter", "allgather", "broadcast", "reduce")
 
 # The kinds of test array. Besides memory layouts, "empty" is shared memory from hpcdl.empty, "out" has a separate
 # output array, and "random" has random values of varying magnitude.
@@ -74,7 +74,7 @@ class Case(NamedTuple):
         return f"{form}{self.collective} {op}of {self.length} {self.dtype}, {self.layout}, by {self.algorithm}"
 
 
-class Here(NamedTuple):
+class JobProperties(NamedTuple):
     """The properties of the job that determine the cases. They are the same on all ranks."""
 
     ranks: int
@@ -112,7 +112,7 @@ class Finding(NamedTuple):
 # ---- selecting cases -------------------------------------------------------------------------------------------------
 
 
-def cases(here: Here, words: Sequence[str]) -> list[Case]:
+def cases(job: JobProperties, words: Sequence[str]) -> list[Case]:
     """Return the cases that match all `words` of --only, where a number sets the array length.
 
     Each combination of collective, algorithm, type, operation and layout gets one pseudo-random length and form. The
@@ -123,14 +123,14 @@ def cases(here: Here, words: Sequence[str]) -> list[Case]:
     forms = [word for word in words if word in FORMS] or FORMS
     required = {word for word in words if not word.isdecimal() and word not in FORMS}
     selected = []
-    for row in product(("allreduce", *OTHERS), here.algorithms, TYPES, (*OPS, ""), here.layouts):
+    for row in product(("allreduce", *OTHER_COLLECTIVES), job.algorithms, TYPES, (*OPS, ""), job.layouts):
         collective, _, dtype, op, layout = row
-        if ("reduce" in collective) != (op != "") or not required <= {*row} or not makes_sense(here, dtype, op, layout):
+        if ("reduce" in collective) != (op != "") or not required <= {*row} or not makes_sense(job, dtype, op, layout):
             continue
         seed = crc32(" ".join(row).encode())  # independent of --only, so that a case can be repeated
         if collective != "allreduce" and seed % 8 and not words:
             continue  # the other collectives reuse the all-reduce's phases, so an eighth of them is enough
-        *short, long = lengths(here.ranks, dtype)
+        *short, long = lengths(job.ranks, dtype)
         choices = [*short, *short, long]  # the long array is slow, so choose it less often
         chosen = choices[seed % len(choices)] if length is None else length
         selected.append(Case(*row, chosen, forms[seed // len(choices) % len(forms)]))
@@ -138,10 +138,10 @@ def cases(here: Here, words: Sequence[str]) -> list[Case]:
     return [*(Case("barrier", form=form) for form in forms if required <= {"barrier"} and length is None), *selected]
 
 
-def makes_sense(here: Here, dtype: str, op: str, layout: str) -> bool:
+def makes_sense(job: JobProperties, dtype: str, op: str, layout: str) -> bool:
     """Return whether the self-test can build and check a case with this type, operation and kind of input array.
 
-    `layout` names the kind of input: its library, device or memory order, or random values. `here.ranks` is the job's
+    `layout` names the kind of input: its library, device or memory order, or random values. `job.ranks` is the job's
     size. Combinations that the library rejects are included, since the rejection is tested too.
     """
     # "random" stands for random values, which test that all ranks round their sums identically.
@@ -152,7 +152,7 @@ def makes_sense(here: Here, dtype: str, op: str, layout: str) -> bool:
         return False
     # A GPU divides complex numbers differently from NumPy, which computes the expected result. So a complex mean can be
     # compared exactly only on the host, or if the divisor, the number of ranks, is a power of two.
-    exact = not here.ranks & (here.ranks - 1) or layout not in DEVICES
+    exact = not job.ranks & (job.ranks - 1) or layout not in DEVICES
     return exact or op != "mean" or not dtype.startswith("complex")
 
 
@@ -188,7 +188,7 @@ def tile(period: NumPyArray, lo: int, hi: int) -> NumPyArray:
 class Expectation(NamedTuple):
     """A rank's input, and the result that it must get. That is None on the non-root ranks of a reduce."""
 
-    given: NumPyArray
+    input: NumPyArray
     result: NumPyArray | None
 
 
@@ -221,14 +221,14 @@ def root(case: Case, size: int) -> int:
 class Arranged:
     """A test array inside a larger buffer, whose other elements are guards that the collective must not change."""
 
-    def __init__(self, base: Any, x: Any, around: NumPyArray) -> None:
-        """Store the view `x` of the buffer `base`. `around` is a boolean mask of the guard elements in `base`.
+    def __init__(self, base: Any, x: Any, guard_mask: NumPyArray) -> None:
+        """Store the view `x` of the buffer `base`. `guard_mask` is a boolean mask of the guard elements in `base`.
 
         The guards surround `x`, and hold a known value, so that a write outside of `x` is detected.
         """
         self.base = base
         self.x = x
-        self._around = around
+        self._guard_mask = guard_mask
 
     def write(self, values: NumPyArray | None) -> None:
         """Fill the whole buffer with the guard value, and then write `values`, if given, into the array in C order."""
@@ -238,7 +238,7 @@ class Arranged:
 
     def untouched(self) -> bool:
         """Return whether all guard elements around the array still have their value."""
-        kept = read(self.base)[self._around]
+        kept = read(self.base)[self._guard_mask]
         return bool((kept == np.asarray(GUARD).astype(kept.dtype)).all())
 
 
@@ -355,7 +355,7 @@ def _check(case: Case, shelf: Shelf) -> Finding:
     """
     comm = shelf.comm
     expected = expectation(case, comm.rank, comm.size)
-    x = shelf.arrange(case.layout, case.dtype, expected.given.size)
+    x = shelf.arrange(case.layout, case.dtype, expected.input.size)
     length = case.length if expected.result is None else expected.result.size
     out = shelf.arrange("out", case.dtype, length) if case.layout == "out" else None
     options: dict[str, Any] = {"algorithm": case.algorithm, "out": out and out.x}
@@ -366,7 +366,7 @@ def _check(case: Case, shelf: Shelf) -> Finding:
 
     def write() -> None:
         """Reset the input, the output array if there is one, and their guard elements."""
-        x.write(expected.given)
+        x.write(expected.input)
         if out:
             out.write(None)
 
@@ -378,7 +378,7 @@ def _check(case: Case, shelf: Shelf) -> Finding:
             if finding.problem:
                 break
     except (ValueError, UnsupportedArrayError) as error:
-        if not ((read(x.x) == expected.given).all() and x.untouched()):
+        if not ((read(x.x) == expected.input).all() and x.untouched()):
             return Finding(problem=f"was refused, but the array has changed ({in_a_line(error)})")
         return Finding(refused=in_a_line(error))
     return finding
@@ -411,7 +411,7 @@ def judge_result(case: Case, expected: Expectation, x: Arranged, out: Arranged |
     """
     if not x.untouched() or (out and not out.untouched()):
         return Finding(problem="something was written outside of the array")
-    if (out or expected.result is None) and (read(x.x) != expected.given).any():
+    if (out or expected.result is None) and (read(x.x) != expected.input).any():
         return Finding(problem="x has changed, and should not: the result is another array's, or another rank's")
     if expected.result is None:
         return Finding(problem="" if result is None else "should return None on this rank")
@@ -455,7 +455,7 @@ def _check_barrier(form: str, comm: MPI.Intracomm) -> Finding:
     return Finding(problem=f"returned before rank {late} had entered it" if early else "")
 
 
-def able(words: Sequence[str]) -> list[str]:
+def available_layouts(words: Sequence[str]) -> list[str]:
     """Return the array layouts that this process can create: NumPy's, and those of CuPy and torch if they work.
 
     torch is not imported if `words`, the values of --only, already select another layout or the barrier.
@@ -487,13 +487,13 @@ def use_device(layouts: Sequence[str], local_rank: int) -> None:
         cupy.cuda.Device(local_rank % cupy.cuda.runtime.getDeviceCount()).use()
 
 
-def known_words(here: Here) -> dict[str, Sequence[str]]:
+def known_words(job: JobProperties) -> dict[str, Sequence[str]]:
     """Return the words that --only accepts besides lengths, by category."""
     return {
-        "collectives": ("allreduce", *OTHERS, "barrier"),
-        "algorithms": here.algorithms,
+        "collectives": ("allreduce", *OTHER_COLLECTIVES, "barrier"),
+        "algorithms": job.algorithms,
         "types": TYPES,
         "operations": OPS,
-        "layouts": here.layouts,
+        "layouts": job.layouts,
         "forms": FORMS,
     }

@@ -207,13 +207,13 @@ def all_reduces(arguments: argparse.Namespace) -> Iterator[str]:
 
 
 def rows(
-    shape: Shape, sizes: Sequence[int], arguments: argparse.Namespace, table: Table | None, trouble: Trouble
+    shape: Shape, sizes: Sequence[int], arguments: argparse.Namespace, table: Table | None, perturbation: Trouble
 ) -> Iterator[Row]:
     """Yield a row of predictions for each algorithm at each size, on the cluster `shape`.
 
     --algorithms replaces the default algorithms, unless it names only users' functions, which are then added. `table`
-    is the tuning table with the links' costs. `trouble` holds the stragglers and slow links, and equals CALM if there
-    are none.
+    is the tuning table with the links' costs. `perturbation` holds the stragglers and slow links, and equals CALM if
+    there are none.
     """
     kind = arguments.kind
     links = table.links if table else BUILT_IN
@@ -224,11 +224,11 @@ def rows(
     requested = arguments.algorithms
     if arguments.simgrid:
         defaults = (*(choose_for("allreduce", n, shape, kind=kind, table=table) for n in sizes), "native")
-        timer = timers.in_simgrid(shape, kind, links, trouble)
+        timer = timers.in_simgrid(shape, kind, links, perturbation)
     else:
         # Stragglers and slow links need the simulation of each message, which does not support radix.
-        defaults = defaults if trouble == CALM else tuple(name for name in defaults if name != "radix")
-        timer = timers.by_model(shape, kind, links, trouble)
+        defaults = defaults if perturbation == CALM else tuple(name for name in defaults if name != "radix")
+        timer = timers.by_model(shape, kind, links, perturbation)
     only_custom = all(".py:" in each for each in requested)
     for name in dict.fromkeys((*defaults, *requested) if only_custom else requested):
         try:
@@ -239,7 +239,7 @@ def rows(
         times = {name: each[index] for name, each in seconds.items()}
         # The row to mark: the fastest algorithm or, on an undisturbed cluster, the one that algorithm="auto" chooses.
         best = min(times, key=times.__getitem__, default="")
-        if trouble == CALM:
+        if perturbation == CALM:
             best = choose_for("allreduce", n, shape, kind=kind, table=table)
         for name in (*seconds, *notes):
             yield Row(*cluster_columns, name, n, times.get(name), int(name == best), notes.get(name, ""))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
-from hpcdl.cli.arguments import named
+from hpcdl.cli.arguments import load_algorithm
 from hpcdl.collectives import CALM, Trouble, clock, predicted, proved, radix_schedule, schedule
 from hpcdl.collectives.timing.topology import SWITCH
 from hpcdl.simulate import simgrid
@@ -20,17 +20,17 @@ class NotSimulated(Exception):
     """One algorithm cannot be simulated. The report shows the reason, and still has the other algorithms."""
 
 
-def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
+def by_model(shape: Shape, kind: str, links: Links, perturbation: Trouble) -> Timer:
     """Return a function that maps an all-reduce algorithm's name to its predicted seconds as a function of bytes.
 
     It uses the cost formulas by which algorithm="auto" chooses, if they cover the algorithm and there are no stragglers
-    or slow links (`trouble` is CALM). Otherwise it simulates the messages. `shape` has the ranks on each node, `kind`
-    is the arrays' kind of memory, and `links` has the latencies and bandwidths.
+    or slow links (`perturbation` is CALM). Otherwise it simulates the messages. `shape` has the ranks on each node,
+    `kind` is the arrays' kind of memory, and `links` has the latencies and bandwidths.
     """
 
     def timer(name: str) -> Callable[[int], float]:
         """Return a function from bytes to the predicted seconds of the algorithm `name`, or raise NotSimulated."""
-        if trouble == CALM and name in candidates("allreduce", shape, kind):
+        if perturbation == CALM and name in candidates("allreduce", shape, kind):
             return lambda nbytes: predict(name, "allreduce", nbytes, shape, kind, links)
         # The message simulator, `clock`, supports neither the shared-memory algorithm nor radix, that for short arrays.
         if name in ("shared", "radix"):
@@ -39,22 +39,24 @@ def by_model(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
         node_link = intra_node_link(name, shape, kind, links)
         # Build the simulator; `named` loads a user's FILE.py:NAME. The simulator knows nothing of switches, so with a
         # network topology the estimate comes from `predicted`, which models them.
-        simulation = clock(named(name), shape.sizes, trouble)
-        if trouble == CALM and links.topology:  # `clock` has already validated the schedule and its size
-            return lambda nbytes: predicted(named(name), nbytes, shape.sizes, node_link, links.between, links.topology)
+        simulation = clock(load_algorithm(name), shape.sizes, perturbation)
+        if perturbation == CALM and links.topology:  # `clock` has already validated the schedule and its size
+            return lambda nbytes: predicted(
+                load_algorithm(name), nbytes, shape.sizes, node_link, links.between, links.topology
+            )
         return lambda nbytes: simulation.time(nbytes, node_link, links.between)
 
     return timer
 
 
-def in_simgrid(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer:
+def in_simgrid(shape: Shape, kind: str, links: Links, perturbation: Trouble) -> Timer:
     """Return a Timer that replays each algorithm's messages in SimGrid.
 
     Raise ValueError if SimGrid is not installed or cannot model this cluster. A Timer maps an algorithm's name to a
-    function from bytes to seconds. Of the disturbances in `trouble`, only the ranks that start late are simulated.
+    function from bytes to seconds. Of the disturbances in `perturbation`, only the ranks that start late are simulated.
     """
     cluster = simgrid.Cluster(shape.sizes, links.topology or SWITCH, links.inside, links.between)
-    late = dict(trouble.late)
+    late = dict(perturbation.late)
     simgrid.check_installed()
     # Build the platform once now, only to reject an unsupported cluster early.
     simgrid.platform(cluster)
@@ -74,13 +76,13 @@ def in_simgrid(shape: Shape, kind: str, links: Links, trouble: Trouble) -> Timer
                 replay = simgrid.native_replay(nbytes, cluster, late)
             else:
                 n = -(-nbytes // simgrid.ITEMSIZE)
-                build = radix_schedule if name == "radix" else partial(schedule, named(name))
+                build = radix_schedule if name == "radix" else partial(schedule, load_algorithm(name))
                 full_schedule = build(shape.size, n, nodes=shape.sizes)
                 # Verify a user's algorithm before it is simulated.
                 if full_schedule.algorithm.own:
                     proved(full_schedule.algorithm, full_schedule.size, full_schedule.collective)
                 replay = simgrid.replay_of(
-                    full_schedule, cluster._replace(inside=intra_node_link(name, shape, kind, links)), late
+                    full_schedule, cluster._replace(intra_node=intra_node_link(name, shape, kind, links)), late
                 )
             try:
                 return simgrid.seconds(replay)

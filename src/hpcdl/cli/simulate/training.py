@@ -8,13 +8,13 @@ from functools import cache
 from pathlib import Path
 
 from hpcdl.cli import cluster
-from hpcdl.cli.arguments import count, list_of, named, parse_bytes, rate
+from hpcdl.cli.arguments import count, list_of, load_algorithm, parse_bytes, rate
 from hpcdl.cli.collective_errors import Refused
 from hpcdl.collectives import Link, Topology, clock, predicted
 from hpcdl.simulate.architectures import MODELS
 from hpcdl.simulate.headline import RUNS, SPEEDS, predict
 from hpcdl.simulate.layers import Model, read
-from hpcdl.simulate.training import USUAL, Fusion, quickest, train_step
+from hpcdl.simulate.training import DEFAULT_FUSION, Fusion, quickest, train_step
 from hpcdl.tuning.units import columns, show_bytes, show_seconds
 
 GPUS, BATCH = 2048, 32
@@ -57,19 +57,21 @@ def scaling(arguments: argparse.Namespace) -> Iterator[str]:
         raise Refused(f"--batch must be at most {MOST_BATCH:g}, got {batch}")
     # The bytes per gradient element and the two bucket sizes, where given, override the defaults.
     given = arguments.bits and arguments.bits // 8, arguments.bucket, arguments.first_bucket
-    fusion = Fusion(*(default if value is None else value for value, default in zip(given, USUAL, strict=True)))
+    fusion = Fusion(
+        *(default if value is None else value for value, default in zip(given, DEFAULT_FUSION, strict=True))
+    )
     rows = [("GPUs", "step", "efficiency", "samples/s", "all-reduces", "not hidden", "algorithm")]
     for sizes in clusters:
         allreduce = allreduce_on(sizes, inside, between, arguments.algorithms, arguments.topology)
         gpus = sum(sizes)
         step = train_step(model, batch, speed, lambda nbytes: allreduce(nbytes)[0], fusion)  # noqa: B023
         # The time of all all-reduces, and the part that computation does not hide: the step minus that of a lone GPU.
-        times = map(show_seconds, (step.communication, step.step - step.alone))
+        times = map(show_seconds, (step.communication, step.step - step.compute))
         algorithms = ",".join(dict.fromkeys(allreduce(bucket.nbytes)[1] for bucket in step.reductions))
         rates = f"{step.efficiency:.1%}", f"{gpus * batch / step.step:,.0f}"
         rows.append((str(gpus), show_seconds(step.step), *rates, *times, algorithms))  # type: ignore[arg-type]
     yield f"{model.name}: {model.parameters:,} parameters, {model.work / 1e9:.2f} G multiply-adds forward"
-    yield f"One GPU alone: {speed:g} samples/s ({source}), {show_seconds(step.alone)} for a batch of {batch}"
+    yield f"One GPU alone: {speed:g} samples/s ({source}), {show_seconds(step.compute)} for a batch of {batch}"
     yield f"{cluster.show_links(inside, between)}; sums at {cluster.show_rate(inside.gamma)}"
     if arguments.topology:
         yield f"The topology is {arguments.topology}"
@@ -110,27 +112,26 @@ def speed_of(arguments: argparse.Namespace) -> tuple[float, str]:
 
 
 def allreduce_on(
-    sizes: tuple[int, ...], inside: Link, between: Link, names: list[str], topology: Topology | None = None
+    sizes: tuple[int, ...], intra_node: Link, inter_node: Link, names: list[str], topology: Topology | None = None
 ) -> Callable[[int], tuple[float, str]]:
     """Return a function that maps a size in bytes to the seconds and name of the fastest all-reduce.
 
-    The cluster has `sizes` ranks on its nodes, with the links `inside` and `between` them. The candidates are `names`,
-    or the built-in algorithms if that is empty.
+    The cluster has `sizes` ranks on its nodes. The candidates are `names`, or the built-in algorithms if that is empty.
     """
     # For each user's algorithm (FILE.py:NAME), build the simulator that times each of its messages.
-    custom_clocks = {name: clock(named(name), sizes) for name in names if callable(named(name))}
+    custom_clocks = {name: clock(load_algorithm(name), sizes) for name in names if callable(load_algorithm(name))}
 
     def seconds(name: str, nbytes: int) -> float:
         """Predict one algorithm's time for `nbytes`. A user's function is simulated, unless there is a topology."""
         if name in custom_clocks and topology is None:
-            return custom_clocks[name].time(nbytes, inside, between)
-        return predicted(named(name), nbytes, sizes, inside, between, topology)
+            return custom_clocks[name].time(nbytes, intra_node, inter_node)
+        return predicted(load_algorithm(name), nbytes, sizes, intra_node, inter_node, topology)
 
     @cache
     def best(nbytes: int) -> tuple[float, str]:
         """Return the predicted seconds and the name of the fastest candidate algorithm for `nbytes`."""
         if not names:
-            return quickest(nbytes, sizes, inside, between, topology)
+            return quickest(nbytes, sizes, intra_node, inter_node, topology)
         return min((seconds(name, nbytes), name) for name in names)
 
     return best
@@ -151,12 +152,12 @@ def headline() -> Iterator[str]:
             f"{published:{form}} / {prediction:{form}}" * bool(published) for published, prediction, form in figures
         )
         rows.append((run.who, run.model, f"{run.devices} {run.device}", minutes, images, efficiency))
-        # Scaling efficiency is relative to a baseline of `run.against` devices. `run.alone` is a pair: the images/s of
-        # a single device, and the source of that figure.
+        # Scaling efficiency is relative to a baseline of `run.against` devices.
         against = f"; efficiency is against {run.against}" if run.against > 1 else ""
+        speed, speed_source = run.single_device_speed
         notes.append(
             f"\n    {run.source}; {run.batch} images on each{against}"
-            f"\n    alone {run.alone[0]:g} images/s ({run.alone[1]}); assumed: {run.assumed}"
+            f"\n    alone {speed:g} images/s ({speed_source}); assumed: {run.assumed}"
         )
     yield from map(str.__add__, columns(rows), notes)
     yield HEADLINE  # a closing note on the limits of the predictions

@@ -24,8 +24,8 @@ class Averaged(Trainer):
 
     averaging: Any = _Averaging()
 
-    def __init__(self, *given: Any, **options: Any) -> None:
-        super().__init__(*given, **{"mode": LocalConfig()} | options)
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **{"mode": LocalConfig()} | options)
 
 
 class Local(Averaged):
@@ -34,8 +34,8 @@ class Local(Averaged):
     - `every`: the number of steps between two averages.
     """
 
-    def __init__(self, *given: Any, every: int = 8, algorithm: str = "binary_blocks", **options: Any) -> None:
-        super().__init__(*given, mode=LocalConfig(every=every, algorithm=algorithm), **options)
+    def __init__(self, *args: Any, every: int = 8, algorithm: str = "binary_blocks", **options: Any) -> None:
+        super().__init__(*args, mode=LocalConfig(every=every, algorithm=algorithm), **options)
 
 
 class Pairs(Averaged):
@@ -44,8 +44,8 @@ class Pairs(Averaged):
     - `every`: the number of steps between two averages.
     """
 
-    def __init__(self, *given: Any, every: int = 1, **options: Any) -> None:
-        super().__init__(*given, mode=GossipConfig(every=every), **options)
+    def __init__(self, *args: Any, every: int = 1, **options: Any) -> None:
+        super().__init__(*args, mode=GossipConfig(every=every), **options)
 
 
 class Elastic(Averaged):
@@ -57,14 +57,14 @@ class Elastic(Averaged):
 
     def __init__(
         self,
-        *given: Any,
+        *args: Any,
         every: int = 10,
         moving_rate: float = 0.9,
         algorithm: str = "binary_blocks",
         **options: Any,
     ) -> None:
         mode = ElasticConfig(every=every, moving_rate=moving_rate, algorithm=algorithm)
-        super().__init__(*given, mode=mode, **options)
+        super().__init__(*args, mode=mode, **options)
 
 
 class Federated(Trainer):
@@ -79,7 +79,7 @@ class Federated(Trainer):
     def __init__(
         self,
         task: Task,
-        *given: Any,
+        *args: Any,
         clients: int = 20,
         skew: str = "none",
         batch_size: int = 32,
@@ -91,7 +91,7 @@ class Federated(Trainer):
     ) -> None:
         rounds: dict[str, Any] = {"fraction": fraction, "local_epochs": local_epochs, "drop_out": drop_out}
         mode = FederatedConfig(clients=clients, skew=skew, algorithm=algorithm, **rounds)
-        super().__init__(task, *given, batch_size=batch_size, mode=mode, **options)
+        super().__init__(task, *args, batch_size=batch_size, mode=mode, **options)
 
     @property
     def seen(self) -> int:

@@ -13,5 +13,5 @@ class SameResult(Trainer):
 
     exact: Any = OfStrategy("exact")
 
-    def __init__(self, *given: Any, audit: float = 0.0, **options: Any) -> None:
-        super().__init__(*given, **{"mode": SameResultConfig(audit=audit), **options})
+    def __init__(self, *args: Any, audit: float = 0.0, **options: Any) -> None:
+        super().__init__(*args, **{"mode": SameResultConfig(audit=audit), **options})

@@ -88,11 +88,13 @@ def _learner(trainer: Any, optimizer: torch.optim.Optimizer) -> Learner:
     return learner
 
 
-def _step(trainer: Any, batch: GlobalBatch, mine: Any = None, total: int | None = None) -> StepResult:
-    own = trainer._indices_of(batch)
-    trainer._batch, trainer._result = (own, batch), None
+def _step(trainer: Any, batch: GlobalBatch, local_indices: Any = None, total: int | None = None) -> StepResult:
+    batch_indices = trainer._indices_of(batch)
+    trainer._batch, trainer._result = (batch_indices, batch), None
     try:
-        trainer.step(own if mine is None else mine, batch.samples if total is None else total)
+        trainer.step(
+            batch_indices if local_indices is None else local_indices, batch.samples if total is None else total
+        )
     finally:
         trainer._batch = None
     result: StepResult = trainer._result or StepResult(batch.samples)

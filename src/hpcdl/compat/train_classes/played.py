@@ -14,12 +14,12 @@ from hpcdl.sgd.server.worker import Loss
 from hpcdl.train.progress import StepResult
 
 
-def stop_flag(trainer: Any, teller: Any) -> AbstractContextManager[Any]:
+def stop_flag(trainer: Any, reporter: Any) -> AbstractContextManager[Any]:
     """Return a context that catches signals if the teller has a folder for checkpoints."""
-    return trainer.strategy.stop_flag() if getattr(teller, "folder", None) else nullcontext()
+    return trainer.strategy.stop_flag() if getattr(reporter, "folder", None) else nullcontext()
 
 
-def run_by_play(trainer: Any, teller: Any) -> int:
+def run_by_play(trainer: Any, reporter: Any) -> int:
     """Call the trainer's `play` once, report to the teller on rank 0, and return the exit status that it gives."""
     strategy, run = trainer.strategy, trainer._run
     progress = run.progress
@@ -28,23 +28,34 @@ def run_by_play(trainer: Any, teller: Any) -> int:
     first_step = strategy._first_step = progress.step
     strategy._first_samples = progress.samples
 
-    def on_pass(passed: Passed) -> bool:
-        sums = {"loss": passed.loss * passed.samples, "counted": passed.samples} if passed.samples else {}
-        sums |= {"seen": passed.samples, "seconds": passed.seconds, "worked_s": 1.0, "waited_s": passed.waited}
-        steps = first_step + passed.updates - progress.step
-        run.count(StepResult(passed.samples, sums, steps, passed.late, not passed.stops, passed.number))
-        run.last_lr = passed.lr
-        if passed.stops:
-            return bool(teller.halt(strategy._signals.reason))
-        if hasattr(teller, "seen"):
-            teller.seen(passed.samples)
-        return bool(teller.epoch(run._end_epoch(passed.number)))
+    def on_pass(pass_result: Passed) -> bool:
+        sums = (
+            {"loss": pass_result.loss * pass_result.samples, "counted": pass_result.samples}
+            if pass_result.samples
+            else {}
+        )
+        sums |= {
+            "seen": pass_result.samples,
+            "seconds": pass_result.seconds,
+            "worked_s": 1.0,
+            "waited_s": pass_result.waited,
+        }
+        steps = first_step + pass_result.updates - progress.step
+        run.count(
+            StepResult(pass_result.samples, sums, steps, pass_result.late, not pass_result.stops, pass_result.number)
+        )
+        run.last_lr = pass_result.lr
+        if pass_result.stops:
+            return bool(reporter.halt(strategy._signals.reason))
+        if hasattr(reporter, "seen"):
+            reporter.seen(pass_result.samples)
+        return bool(reporter.epoch(run._end_epoch(pass_result.number)))
 
     def judge(report: Report) -> int:
         strategy._report = report
-        return int(teller.end())
+        return int(reporter.end())
 
-    with stop_flag(trainer, teller):
+    with stop_flag(trainer, reporter):
         report: Report = trainer.play(_loss(trainer), seen=progress.samples, on_pass=on_pass, judge=judge)
     if report.absent:  # MPI_Finalize would wait for them for ever
         wait_until_read()

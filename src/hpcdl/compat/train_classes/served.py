@@ -46,12 +46,12 @@ class Served(Trainer):
         while last is None or progress.epoch < last:
             known, stopped = len(self.epochs) - run.ends_inside_epoch, list[bool]()
 
-            def asked(samples: int, stopped: list[bool] = stopped) -> bool:
+            def should_stop(samples: int, stopped: list[bool] = stopped) -> bool:
                 stopped[:] = [True] * bool(on_step(samples))
                 return bool(stopped)
 
             with self.strategy.guarded():
-                figures = [*super().train(progress.epoch + 1, asked)]
+                figures = [*super().train(progress.epoch + 1, should_stop)]
             ends = stopped or run.is_stopping or not figures or progress.step == progress.max_steps
             result = self._finish(stopped_by="the end" if ends else None)
             yield from self.epochs[known:]
@@ -82,10 +82,10 @@ class Served(Trainer):
         result: Result = self.strategy.finish(Result(self._run.model, self.epochs, **fields))
         return result
 
-    def play(self, loss: Loss, **how: Any) -> Report:
+    def play(self, loss: Loss, **options: Any) -> Report:
         """Train with this mode's options on a custom loss, as `hpcdl.sgd.parameter_server` does."""
         length = len(self.task.train)
-        order, serving = self.strategy.roles(**{"samples": length * self.recipe.epochs, "every": length} | how)
+        order, serving = self.strategy.roles(**{"samples": length * self.recipe.epochs, "every": length} | options)
         return play(self.model, loss, self.optimizer_of, self.comm, order, serving)
 
     @property
@@ -102,7 +102,7 @@ class ParameterServer(Served):
 
     def __init__(
         self,
-        *given: Any,
+        *args: Any,
         servers: int = 1,
         fetch_every: int = 1,
         push_every: int = 1,
@@ -127,7 +127,7 @@ class ParameterServer(Served):
             compensation=compensation or None,
             worker_timeout=worker_timeout,
         )
-        super().__init__(*given, mode=mode, **options)
+        super().__init__(*args, mode=mode, **options)
 
 
 class BackupWorkers(Served):
@@ -139,5 +139,5 @@ class BackupWorkers(Served):
 
     backups: Any = OfStrategy("backups")
 
-    def __init__(self, *given: Any, backups: int = 1, worker_timeout: float = 60.0, **options: Any) -> None:
-        super().__init__(*given, mode=BackupWorkersConfig(backups=backups, worker_timeout=worker_timeout), **options)
+    def __init__(self, *args: Any, backups: int = 1, worker_timeout: float = 60.0, **options: Any) -> None:
+        super().__init__(*args, mode=BackupWorkersConfig(backups=backups, worker_timeout=worker_timeout), **options)

@@ -129,9 +129,9 @@ class Trainer(Learner):
         self._result: StepResult | None = None
         self._is_ahead = False
         """Whether steps were taken outside the loop, which the batches do not know of."""
-        self._between = _Between()
+        self._step_callback = _StepCallback()
         connect(self, Trainer)
-        self._run = run = Run(task, config, model=model, callbacks=[*callbacks, self._between], strategy=strategy)
+        self._run = run = Run(task, config, model=model, callbacks=[*callbacks, self._step_callback], strategy=strategy)
         self.task, self.device, self.epochs, self.stepping = run.task, run.device, run.history, run.optimizer_summary
 
     def _make_strategy(self, comm: MPI.Intracomm) -> Any:
@@ -160,14 +160,14 @@ class Trainer(Learner):
     def _train(self, epochs: int | None, on_step: Callable[[int], bool | None]) -> Generator[Figures, None, None]:
         run = self._run
         self._catch_up()
-        limit, self._between.call = run.progress.epochs, on_step
+        limit, self._step_callback.call = run.progress.epochs, on_step
         run.progress.epochs = limit if epochs is None else epochs
         try:
             yield from run.train()
         finally:
-            run.progress.epochs, self._between.call = limit, None
-            if self._between.has_stopped:
-                run.is_interrupted, run.stopped_by, self._between.has_stopped = False, None, False
+            run.progress.epochs, self._step_callback.call = limit, None
+            if self._step_callback.has_stopped:
+                run.is_interrupted, run.stopped_by, self._step_callback.has_stopped = False, None, False
 
     def run(self, teller: Teller) -> int:
         """Train, report each step and epoch to `teller`, and return the exit status from `teller.end()`."""
@@ -188,11 +188,11 @@ class Trainer(Learner):
             self._run.count(result)
             self._is_ahead = True
 
-    def _batch_of(self, mine: Numbers, total: int) -> GlobalBatch:
-        batch: GlobalBatch = self.strategy.batches.batch_of(mine, total)
-        if not (len(mine) and is_overridden(self, Trainer, "pieces")):
+    def _batch_of(self, local_indices: Numbers, total: int) -> GlobalBatch:
+        batch: GlobalBatch = self.strategy.batches.batch_of(local_indices, total)
+        if not (len(local_indices) and is_overridden(self, Trainer, "pieces")):
             return batch
-        pieces = self.pieces(mine)
+        pieces = self.pieces(local_indices)
         sizes = [*map(len, pieces), *batch.sizes[len(batch.own) :]]
         cut: dict[str, Any] = {"sizes": sizes, "own": range(len(pieces)), "indices": np.concatenate(pieces)}
         return replace(batch, load=lambda number: self.task.train(pieces[number]), **cut)
@@ -255,9 +255,9 @@ class Trainer(Learner):
 
     # ---- figures -------------------------------------------------------------------------------------------------
 
-    def add(self, **more: float) -> None:
+    def add(self, **values: float) -> None:
         """Add values to this rank's sums for the epoch, under the names that `StepResult.sums` uses."""
-        self._run.meter.add(more)
+        self._run.meter.add(values)
 
     def summed(self, mine: Mapping[str, float]) -> Any:
         """Return the sums over the ranks by name (a collective call)."""
@@ -365,7 +365,7 @@ class _Epochs(Generator[Figures, None, None]):
             warnings.warn(message, RuntimeWarning, stacklevel=2)
 
 
-class _Between(Callback):
+class _StepCallback(Callback):
     """Calls the `on_step` of `Trainer.train`."""
 
     call: Callable[[int], bool | None] | None = None

@@ -11,7 +11,7 @@ import numpy as np
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.vector import new_like, shape_of
 from hpcdl.comm.channel import Channel
-from hpcdl.errors import MismatchError, in_step, shown
+from hpcdl.errors import MismatchError, format_by_rank, in_step
 from hpcdl.runtime.arguments import Bound, bind, checked_counts, checked_root
 from hpcdl.runtime.compile.signature import check_root
 from hpcdl.runtime.counts.parts import displaced_parts
@@ -89,7 +89,7 @@ class Rooted(Pieces):
             ranges = zip(lowest[:ROW_SIZE], highest[:ROW_SIZE], strict=True)
             table = [f"{high} rows" if low == high else f"{low} rows or {high}" for low, high in ranges]
             what = "counts and arrays" if highest[ROW_SHAPE] == lowest[ROW_SHAPE] else "shapes of a row of x"
-            raise in_step(MismatchError(f"the ranks' {what} disagree in {self._name}:\n{shown(table)}", table))
+            raise in_step(MismatchError(f"the ranks' {what} disagree in {self._name}:\n{format_by_rank(table)}", table))
         self._rows = tuple(highest[:ROW_SIZE])
         return tuple(rows * highest[ROW_SIZE] for rows in self._rows)
 

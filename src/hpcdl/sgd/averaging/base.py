@@ -40,9 +40,9 @@ def parameters_in(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     return {name: tensor for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)}
 
 
-def difference(one: Tensor, other: Tensor) -> Tensor:
+def difference(minuend: Tensor, subtrahend: Tensor) -> Tensor:
     """Return one - other, in at least float32."""
-    return one.detach().to(torch.promote_types(one.dtype, torch.float32)) - other
+    return minuend.detach().to(torch.promote_types(minuend.dtype, torch.float32)) - subtrahend
 
 
 class Averaging:
@@ -112,11 +112,11 @@ class Averaging:
         finish(agree(self._channel, f"{call} (names, types and shapes: {digest:08x})"), self._wait)
         return tensors
 
-    def _wait(self, awaited: Waitable) -> None:
+    def _wait(self, request: Waitable) -> None:
         """Block until the check's request completes. A subclass may do other work meanwhile."""
         from hpcdl.runtime.plan import wait
 
-        wait(awaited)
+        wait(request)
 
     def step(self) -> bool:
         """Count an optimiser step, and average if that is due. Return whether it was. All ranks must call it."""

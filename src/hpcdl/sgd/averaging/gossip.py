@@ -177,7 +177,7 @@ class Gossip(CompressedAveraging):
             for tensor, piece in zip(group, pieces, strict=True):
                 tensor.copy_(piece.view(tensor.shape))
 
-    def _wait(self, awaited: Waitable) -> None:
+    def _wait(self, request: Waitable) -> None:
         """Wait for the check. Meanwhile answer gossip with an invalid header, so that its sender joins the check."""
         from mpi4py import MPI
 
@@ -189,7 +189,7 @@ class Gossip(CompressedAveraging):
                 self._exchange(status.source, [torch.tensor([-1, -1], device=HOST.name)])
             return has_request
 
-        poll_until(awaited.Test, answer_gossip)
+        poll_until(request.Test, answer_gossip)
 
     def _exchange(self, partner: int, outgoing: list[Tensor]) -> list[Tensor]:
         """Send tensors to `partner`, and return its matching tensors. Raise RankEndedError if it has ended."""
@@ -227,8 +227,8 @@ def _byte_chunks(tensor: Tensor) -> list[np.ndarray[tuple[int, ...], np.dtype[np
     return [data[start : start + MAX_MESSAGE_BYTES] for start in range(0, len(data), MAX_MESSAGE_BYTES)]
 
 
-def _pair_mean(one: Tensor, other: Tensor) -> Tensor:
+def _pair_mean(first: Tensor, second: Tensor) -> Tensor:
     """Return the mean, with the same bits on both partners. 16-bit values are added in float32, against overflow."""
-    if one.itemsize == 2:
-        return (one.float() + other.float()).div_(2)
-    return (one + other).div_(2)
+    if first.itemsize == 2:
+        return (first.float() + second.float()).div_(2)
+    return (first + second).div_(2)

@@ -32,7 +32,7 @@ class Fragments:
                 assigned += tensor.numel()
             self.numbers[name] = fragment
 
-    def due(self, step: int) -> int | None:
+    def fragment_after(self, step: int) -> int | None:
         """Return the fragment to send after a step, counted from 1. They are spread evenly over the interval."""
         step_in_interval = (step - 1) % self.every + 1
         fragment = -(-step_in_interval * self.count // self.every)

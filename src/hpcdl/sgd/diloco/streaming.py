@@ -135,7 +135,7 @@ class DiLoCo(Averaging):
         self.steps += 1
         self._consensus = None
         has_merged = self._merge_due()
-        if (fragment := self._fragments.due(self.steps)) is not None:
+        if (fragment := self._fragments.fragment_after(self.steps)) is not None:
             with _outside_autograd():
                 self._send_fragment(fragment)
         return self._merge_due() or has_merged

@@ -16,7 +16,7 @@ Numbers: TypeAlias = NDArray[np.int64]
 
 DEFAULT_SKEWS = {"sizes": 1.0, "labels": 0.3, "sorted": 2.0}
 """The default parameter of each kind of skew."""
-DEAL, ASK, DROP = 1, 2, 3
+PARTITION_STREAM, SELECTION_STREAM, DROP_OUT_STREAM = 1, 2, 3
 """Seed components that give each purpose a separate random stream."""
 
 
@@ -56,7 +56,7 @@ def deal(labels: Sequence[int] | Numbers, clients: int, *, skew: str = "none", s
     n = len(label_array)
     if not 1 <= clients <= n:
         raise ValueError(f"clients must be from 1 to the number of samples ({n}), got {clients}")
-    generator = np.random.default_rng([seed, DEAL])
+    generator = np.random.default_rng([seed, PARTITION_STREAM])
     order = generator.permutation(n)
     if kind == "none":
         return [order[part(n, client, clients)] for client in range(clients)]
@@ -86,12 +86,12 @@ def deal(labels: Sequence[int] | Numbers, clients: int, *, skew: str = "none", s
 def asked(clients: int, fraction: float, number: int, seed: int = 0) -> list[int]:
     """Return the clients sampled for round `number`: `fraction` of all, but at least one, uniformly at random."""
     count = max(1, round(fraction * clients))
-    return sorted(np.random.default_rng([seed, ASK, number]).permutation(clients)[:count].tolist())
+    return sorted(np.random.default_rng([seed, SELECTION_STREAM, number]).permutation(clients)[:count].tolist())
 
 
 def dropped(chosen: Sequence[int], drop_out: float, number: int, seed: int = 0) -> list[int]:
     """Return the sampled clients that drop out of this round, each with the probability `drop_out`."""
-    draws = np.random.default_rng([seed, DROP, number]).random(len(chosen))
+    draws = np.random.default_rng([seed, DROP_OUT_STREAM, number]).random(len(chosen))
     return [client for client, draw in zip(chosen, draws, strict=True) if draw < drop_out]
 
 

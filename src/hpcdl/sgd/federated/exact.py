@@ -21,7 +21,7 @@ from hpcdl.sgd.models import whole_tensors_of
 from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.exact.audit import audited_parts, auditors, faulty_ranks
 from hpcdl.torch.exact.binned import MOST_TERMS, BinnedSums
-from hpcdl.torch.exact.members import Among, Everybody, try_gather
+from hpcdl.torch.exact.members import AllRanks, Among, try_gather
 from hpcdl.torch.private import version
 from hpcdl.torch.random_states import keeping_random_states, seed_all
 
@@ -64,7 +64,7 @@ class ExactFederatedAveraging(FederatedAveraging):
             raise ValueError(f"audit must be a fraction from 0 to 1, such as 0.01, got {audit}")
         if len(clients) > MOST_TERMS:
             raise ValueError(f"exact sums have room for {MOST_TERMS} clients, got {len(clients)}")
-        self.audit, self._among, self.rank = audit, among, among.rank if among else self.rank
+        self.audit, self._group, self.rank = audit, among, among.rank if among else self.rank
         self.outcomes: dict[int, tuple[float, ...]] = {}
         """The result of `train` for each client of the last round, on all ranks."""
 
@@ -73,21 +73,21 @@ class ExactFederatedAveraging(FederatedAveraging):
 
         If a rank fails or is found faulty, the survivors retrain its clients, until the sum completes.
         """
-        among, sums = self._among or Everybody(self._ranks, self.algorithm), BinnedSums(changes)
+        group, sums = self._group or AllRanks(self._ranks, self.algorithm), BinnedSums(changes)
         clients, owners = [*work.client_sizes], dict[int, int]()
         audited = [clients[index] for index in audited_parts(self.audit, len(clients), self.seed, work.number)]
         local_outcomes, checksums = dict[int, tuple[float, ...]](), dict[int, list[int]]()
         if self.uploads:
             self.uploads.begin(clients)
         while True:
-            members = among.members
+            members = group.members
             untrained = {client: work.client_sizes[client] for client in clients if owners.get(client) not in members}
             assigned = assign_clients(untrained, len(members))
-            if self.uploads and not self._among:  # a client stays with its residual
+            if self.uploads and not self._group:  # a client stays with its residual
                 assigned = self.uploads.clients_by_rank
             for member, member_clients in zip(members, assigned, strict=True):
                 owners |= dict.fromkeys(member_clients, member)
-            local_clients = assigned[members.index(among.rank)]
+            local_clients = assigned[members.index(group.rank)]
             with self._shared_errors(), self.around(local_clients):
                 for client in local_clients:
                     with self._lend_model(work, client):
@@ -98,15 +98,15 @@ class ExactFederatedAveraging(FederatedAveraging):
                 self._done_at = perf_counter()
             if (
                 all(
-                    self._audit_passes(work, among, client, owners[client], checksums.get(client), changes)
+                    self._audit_passes(work, group, client, owners[client], checksums.get(client), changes)
                     for client in audited
                 )
-                and self._share_residuals(among, owners)
-                and (gathered := try_gather(among, (local_outcomes, sums.tops))) is not None
+                and self._share_residuals(group, owners)
+                and (gathered := try_gather(group, (local_outcomes, sums.tops))) is not None
             ):
                 for _, tops in gathered:
                     sums.align(tops)
-                if among.reduce(sums.words, "sum"):
+                if group.reduce(sums.words, "sum"):
                     break
         for name, change in changes.items():
             sums.total(name, change)
@@ -117,10 +117,10 @@ class ExactFederatedAveraging(FederatedAveraging):
 
     def _shared_errors(self) -> AbstractContextManager[None]:
         """Return a context that raises a client's error on all ranks, unless the group is fault-tolerant."""
-        return nullcontext() if self._among else raise_on_all_ranks(self._wire, HpcdlError)
+        return nullcontext() if self._group else raise_on_all_ranks(self._wire, HpcdlError)
 
     def _error_context(self, work: Work, client: int) -> AbstractContextManager[None]:
-        return nullcontext() if self._among else super()._error_context(work, client)
+        return nullcontext() if self._group else super()._error_context(work, client)
 
     @contextmanager
     def _lend_model(self, work: Work, client: int) -> Iterator[None]:
@@ -153,13 +153,13 @@ class ExactFederatedAveraging(FederatedAveraging):
         for name, change in changes.items():
             sums.add(name, change, weight / max(1, work.total_samples))
 
-    def _share_residuals(self, among: Among, owners: Mapping[int, int]) -> bool:
+    def _share_residuals(self, group: Among, owners: Mapping[int, int]) -> bool:
         """In a fault-tolerant group, send each client's new residual to all ranks. Return False if a rank was lost."""
-        if not (self.uploads and self._among):
+        if not (self.uploads and self._group):
             return True
         for client, owner in sorted(owners.items()):
             new_states = self.uploads.new_states
-            gathered = try_gather(among, new_states.get(client) if owner == among.rank else None)
+            gathered = try_gather(group, new_states.get(client) if owner == group.rank else None)
             if gathered is None:
                 return False
             new_states.update((client, state) for state in gathered if state)
@@ -174,7 +174,7 @@ class ExactFederatedAveraging(FederatedAveraging):
     def _audit_passes(
         self,
         work: Work,
-        among: Among,
+        group: Among,
         client: int,
         owner: int,
         owner_checksums: list[int] | None,
@@ -185,7 +185,7 @@ class ExactFederatedAveraging(FederatedAveraging):
         If they differ, all ranks retrain it, and the faulty ones leave with FaultyRankError. A lost rank also gives
         False.
         """
-        members = among.members
+        members = group.members
 
         def gather_checksums(trains: bool, checksums: list[int] | None) -> dict[int, list[int]] | None:
             """Retrain the client here if `trains`. Return the checksums by rank, or None if a rank was lost."""
@@ -194,10 +194,10 @@ class ExactFederatedAveraging(FederatedAveraging):
                     with self._lend_model(work, client):
                         work.train(client)
                         checksums = self._checksums(names)
-            gathered = try_gather(among, checksums)
+            gathered = try_gather(group, checksums)
             return None if gathered is None else {rank: row for rank, row in zip(members, gathered, strict=True) if row}
 
-        is_auditor = members.index(among.rank) in auditors(members.index(owner), len(members), work.number)
+        is_auditor = members.index(group.rank) in auditors(members.index(owner), len(members), work.number)
         pair = gather_checksums(is_auditor, owner_checksums)
         if pair is None:
             return False
@@ -206,11 +206,11 @@ class ExactFederatedAveraging(FederatedAveraging):
         if (from_all := gather_checksums(True, None)) is None:
             return False
         faulty, error = faulty_ranks(pair, from_all), None
-        if among.rank in faulty:
+        if group.rank in faulty:
             others = "" if len(faulty) < len(from_all) else ", or another one,"
             error = FaultyRankError(
-                f"rank {among.rank} on {gethostname()}{others} has silent data corruption: in round {work.number + 1} "
-                f"{[*names][faulty[among.rank]]} of client {client} differed"
+                f"rank {group.rank} on {gethostname()}{others} has silent data corruption: in round {work.number + 1} "
+                f"{[*names][faulty[group.rank]]} of client {client} differed"
             )
-        among.part(error)
+        group.part(error)
         return False

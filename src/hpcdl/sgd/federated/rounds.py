@@ -324,11 +324,11 @@ def _naming_client_in_errors(work: Work, client: int) -> Iterator[None]:
         ) from error
 
 
-def change_of(current: Tensor, before: Tensor) -> Tensor:
+def change_of(current: Tensor, initial: Tensor) -> Tensor:
     """Return `current - before`. A buffer's unchanged elements give 0, even if they are infinite, as in a mask."""
     if isinstance(current, nn.Parameter):
-        return current - before
-    return torch.where(current == before, 0, current - before)
+        return current - initial
+    return torch.where(current == initial, 0, current - initial)
 
 
 def _check_arguments(

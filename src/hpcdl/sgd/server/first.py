@@ -75,7 +75,7 @@ class First(Server):
         self._buffers = self._gathered_buffers = flat.read_buffers()
         self._unreported = Updates()
         """The updates that `advance` has not returned yet."""
-        self._last_totals = (0, self._began, 0.0, 0.0)
+        self._last_totals = (0, self._start_time, 0.0, 0.0)
         """The late gradients, the time, and the workers' time and waits, at the last update."""
         self._is_gathered = False
         self._pause_if: Callable[[Updates], bool] = lambda updates: True
@@ -234,5 +234,5 @@ class First(Server):
         """Return the server's statistics up to the last update, without the CPU time of the caller's work."""
         self._end_pause()
         report = super().report()
-        seconds = self._last_totals[1] - self._began if self.policy.version else report.seconds
+        seconds = self._last_totals[1] - self._start_time if self.policy.version else report.seconds
         return report._replace(seconds=seconds, cpu_s=report.cpu_s - self._paused_cpu_s)

@@ -20,7 +20,7 @@ class Flat:
     With `whole`, no parameter is split between two servers.
     """
 
-    def __init__(self, model: nn.Module, *, whole: bool = False) -> None:
+    def __init__(self, model: nn.Module, *, whole_parameters: bool = False) -> None:
         trainable = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
         if not trainable:
             raise ValueError("the model has no parameter that requires a gradient: there is nothing to train")
@@ -36,7 +36,7 @@ class Flat:
         require_unwrapped(model)
         self.model, self.names, self.parameters = model, list(trainable), list(trainable.values())
         self.shapes = [parameter.shape for parameter in self.parameters]
-        self._whole_parameters = whole
+        self._whole_parameters = whole_parameters
         self._offsets = [*accumulate((shape.numel() for shape in self.shapes), initial=0)]
         self.values = torch.cat([parameter.detach().flatten() for parameter in self.parameters])
         saved = model.state_dict().keys()
@@ -65,9 +65,9 @@ class Flat:
             boundaries.append(min(candidates, key=lambda index: abs(offsets[index] - even_slice.start)))
         return [slice(offsets[first], offsets[last]) for first, last in pairwise([*boundaries, -1])]
 
-    def named(self, shard: Tensor, span: slice, used: Tensor | None = None) -> dict[str, Tensor]:
-        """Return views by name of the whole parameters in `shard`, which is `span` of the vector; only `used` ones."""
-        flags = [1] * len(self.names) if used is None else used.tolist()
+    def views_by_name(self, shard: Tensor, span: slice, gradient_mask: Tensor | None = None) -> dict[str, Tensor]:
+        """Return views of the whole parameters in `shard`, which is `span` of the vector; only those in the mask."""
+        flags = [1] * len(self.names) if gradient_mask is None else gradient_mask.tolist()
         views = {}
         for name, shape, (start, stop), flag in zip(
             self.names, self.shapes, pairwise(self._offsets), flags, strict=True
@@ -99,7 +99,7 @@ class Flat:
         ]
         return torch.cat([gradient.flatten() for gradient in gradients])
 
-    def used(self) -> Tensor:
+    def gradient_mask(self) -> Tensor:
         """Return one byte for each parameter, on the host: whether it has a gradient."""
         has_gradient = [parameter.grad is not None for parameter in self.parameters]
         return torch.tensor(has_gradient, dtype=torch.uint8, device=HOST.name)

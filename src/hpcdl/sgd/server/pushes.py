@@ -22,13 +22,13 @@ class Pushes:
         self._unanswered: list[tuple[Tensor, list[Tensor]]] = []
         """For each push since the last reply, its mask of used parameters and its messages."""
 
-    def encode(self, gradient: Tensor, used: Tensor) -> tuple[list[Tensor], dict[str, Any]]:
-        """Return each server's message of the parameters that `used` marks, and the header's compression statistics."""
+    def encode(self, gradient: Tensor, gradient_mask: Tensor) -> tuple[list[Tensor], dict[str, Any]]:
+        """Return each server's message of the parameters in the mask, and the header's compression statistics."""
         compression, seconds = self.compression, self.compression.seconds
         self._state_before_push = compression.state_dict()
-        shards = [self._flat.named(gradient[span], span, used) for span in self._spans]
+        shards = [self._flat.views_by_name(gradient[span], span, gradient_mask) for span in self._spans]
         messages = [compression.encode(shard, sender=self._rank) for shard in shards]
-        self._unanswered.append((used, messages))
+        self._unanswered.append((gradient_mask, messages))
         sent_bytes, dense_bytes = sum(map(len, messages)), gradient.nbytes
         compression.sent_bytes += sent_bytes
         compression.dense_bytes += dense_bytes
@@ -54,7 +54,7 @@ class Pushes:
         residuals = dict(self._state_before_push["residuals"])
         for used, messages in self._unanswered[-unapplied:-1]:
             for span, message in zip(self._spans, messages, strict=True):
-                decoded = self._flat.named(torch.zeros_like(self._flat.values[span]), span, used)
+                decoded = self._flat.views_by_name(torch.zeros_like(self._flat.values[span]), span, used)
                 self.compression.add(message, decoded)
                 residuals |= {
                     name: values + residuals.get(name, values.new_zeros(())) for name, values in decoded.items()

@@ -66,7 +66,7 @@ class Server:
         """The workers that have failed or sent their last message."""
         self._deadline: float | None = None
         """The time at which `collect` stops waiting. Its first call sets it."""
-        self._began, self._cpu_s = perf_counter(), process_time()
+        self._start_time, self._cpu_s = perf_counter(), process_time()
 
     def now(self) -> float:
         """Return the current time on the clock that is used for worker time-outs."""
@@ -134,7 +134,9 @@ class Server:
         used, buffers = extra[: len(self.flat.parameters)], extra[len(self.flat.parameters) :]
         if self.shard.compression:
             values = torch.zeros_like(values)
-            named = self.flat.named(values, self.shard.span, used * bool(header.weight))  # views to decompress into
+            named = self.flat.views_by_name(
+                values, self.shard.span, used * bool(header.weight)
+            )  # views to decompress into
             self.shard.compression.add(link.received_packed, named)
         if self.shard.compensate:  # the worker computed it from the last parameters that it was sent
             values = self.shard.compensate(values, self.shard.to_vector(), link.sent)
@@ -210,7 +212,7 @@ class Server:
         return Report(
             policy.version,
             self.accepted_samples,
-            perf_counter() - self._began,
+            perf_counter() - self._start_time,
             process_time() - self._cpu_s,
             staleness=dict(sorted(policy.staleness.items())),
             late=dict(sorted(policy.late.items())),
@@ -233,7 +235,7 @@ class Server:
         return self.links.keys() - self._disconnected
 
 
-class Further(Server):
+class SecondaryServer(Server):
     """A secondary server. The first server fetches its shard, notifies it of dropped workers, and ends its run."""
 
     def __init__(
@@ -273,15 +275,15 @@ class Further(Server):
             self._request = None
         return progressed
 
-    def _has_caught_up(self, request: Header, since: float) -> bool:
-        """Return whether to answer the first server's request for this shard, which arrived at the time `since`.
+    def _has_caught_up(self, request: Header, arrival_time: float) -> bool:
+        """Return whether to answer the first server's request for this shard.
 
         To keep the shards consistent, wait until this server has received as many gradients as the first one had
         (`request.number`), unless a worker was dropped or the request has timed out.
         """
         # A shard of a failed or silent worker's last gradient may never arrive.
         has_dropped_worker = any(reason != FINISHED for reason in self.left.values())
-        return self.received >= request.number or has_dropped_worker or self.now() - since > self.timeout_s
+        return self.received >= request.number or has_dropped_worker or self.now() - arrival_time > self.timeout_s
 
     def run(self) -> tuple[Report, Header]:
         """Serve until the first server ends the run. Return this server's statistics, and that last message."""

@@ -18,7 +18,7 @@ from hpcdl.sgd.server.first import First
 from hpcdl.sgd.server.flat import Flat
 from hpcdl.sgd.server.messages import Attendance, Header, Kind, Link, broadcast, server_lost
 from hpcdl.sgd.server.scheduling import Order
-from hpcdl.sgd.server.servers import Further
+from hpcdl.sgd.server.servers import SecondaryServer
 from hpcdl.sgd.server.serving import Report, Serving
 from hpcdl.sgd.server.shard import Pieces, Shard
 from hpcdl.sgd.server.worker import Compute, Worker
@@ -49,7 +49,7 @@ class Session:
         with raise_on_all_ranks(comm, ValueError):
             serving.check(comm.size)
             compression = UpdateCompression.of(serving.compress, serving.wire_dtype)
-            self._flat = flat = Flat(model, whole=serving.whole_parameters or compression is not None)
+            self._flat = flat = Flat(model, whole_parameters=serving.whole_parameters or compression is not None)
             slices, policy = flat.slices(serving.servers), order(workers, rank == 0)
         frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
         other_tensors = [tensor for tensor in (*frozen, *model.buffers()) if tensor.layout == torch.strided]
@@ -74,14 +74,14 @@ class Session:
             # A gradient comes with a byte for each parameter, and for the first server with the buffers.
             extra = len(flat.parameters) + (flat.buffer_bytes if server == 0 else 0)
             span = slices[server]
-            packed = compression.max_nbytes(flat.named(flat.values[span], span)) if compression else 0
+            packed = compression.max_nbytes(flat.views_by_name(flat.values[span], span)) if compression else 0
             role = "a worker" if peer in workers else "a server"
             length = span.stop - span.start
             link = Link(self._private_comm, peer, length, flat.values.dtype, extra, packed, job=comm, role=role)
             self._links.append(link)
             return link
 
-        self.role: First | Further | Worker
+        self.role: First | SecondaryServer | Worker
         if rank in workers:
             shard_links = [(connect(server, server), span) for server, span in enumerate(slices)]
             self.role = Worker(flat, shard_links, rank, serving, compression)
@@ -92,7 +92,7 @@ class Session:
         else:
             first_link = connect(0, rank)
             worker_links = [connect(worker, rank) for worker in workers]
-            self.role = Further(flat, shard, policy, worker_links, first_link, serving.timeout_s)
+            self.role = SecondaryServer(flat, shard, policy, worker_links, first_link, serving.timeout_s)
 
     @property
     def first(self) -> First:
@@ -148,7 +148,7 @@ class Session:
         flat.values.copy_(torch.from_numpy(values).view(flat.values.dtype))
         flat.write_buffers(torch.from_numpy(buffers))
         flat.bind_parameters()
-        if isinstance(role, Further):
+        if isinstance(role, SecondaryServer):
             role.collect()
         if isinstance(role, Worker):
             for link in self._links:

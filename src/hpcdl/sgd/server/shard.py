@@ -82,7 +82,7 @@ class Gradient(NamedTuple):
     values: Tensor
     weight: float  # what the loss is the mean over: the number of samples, or of their valid targets
     staleness: int = 0
-    used: Tensor | None = None  # for each parameter, whether it had a gradient; None: all had
+    gradient_mask: Tensor | None = None  # for each parameter, whether it had a gradient; None: all had
 
 
 class Shard(Learner):
@@ -137,7 +137,7 @@ class Shard(Learner):
             total.add_(gradient.values, alpha=weight)
         if count > 1:
             total.div_(count)
-        masks = [None if gradient.used is None else gradient.used.tolist() for gradient in gradients]
+        masks = [None if gradient.gradient_mask is None else gradient.gradient_mask.tolist() for gradient in gradients]
         values = torch.split(total, [part.numel() for part in self._pieces.parts])
         for (index, piece), value in zip(self._indexed_pieces(), values, strict=True):
             used = any(mask is None or mask[index] for mask in masks)

@@ -69,10 +69,10 @@ class Worker:
         self.lr = self.waited_s = 0.0
         self.versions = [0] * len(links)
         """For each server, the version of the parameters that were fetched from it."""
-        self._began, self._cpu_s = perf_counter(), process_time()
+        self._start_time, self._cpu_s = perf_counter(), process_time()
         self._accumulated: Tensor | None = None
         """The sum of the gradients that are not pushed yet."""
-        self._used, self._base_versions, self._sums = flat.used(), self.versions, Computed()
+        self._gradient_mask, self._base_versions, self._sums = flat.gradient_mask(), self.versions, Computed()
         """For that sum: the mask of used parameters, the versions that it started from, and its statistics."""
 
     def run(self, compute: Compute) -> tuple[Report, Header]:
@@ -93,7 +93,9 @@ class Worker:
         first_link, _ = self.links[0]
         last_header = self._wait_for_reply(first_link)
         first_link.post_receive()
-        return Report(self.steps, self.samples, perf_counter() - self._began, process_time() - self._cpu_s), last_header
+        return Report(
+            self.steps, self.samples, perf_counter() - self._start_time, process_time() - self._cpu_s
+        ), last_header
 
     def _accumulate_gradient(self, compute: Compute, step: int) -> bool:
         """Compute one gradient and add it to the sum for the next push. Return False if the data has ended."""
@@ -109,10 +111,14 @@ class Worker:
             nn.utils.clip_grad_norm_(self.flat.model.parameters(), self.serving.clip_norm)
         gradient, sums = self.flat.gradient(), self._sums
         if self._accumulated is None:
-            self._accumulated, self._used, self._base_versions = gradient, self.flat.used(), list(self.versions)
+            self._accumulated, self._gradient_mask, self._base_versions = (
+                gradient,
+                self.flat.gradient_mask(),
+                list(self.versions),
+            )
         else:
             self._accumulated += gradient
-            self._used |= self.flat.used()
+            self._gradient_mask |= self.flat.gradient_mask()
         self.steps += 1
         self.samples += computed.samples
         added = {
@@ -135,14 +141,16 @@ class Worker:
         """
         lengths: list[int | None] = [None] * len(self.links)
         if self._pushes:  # at weight 0 send nothing: whatever left the residual would be lost
-            messages, fields = self._pushes.encode(gradient, self._used * bool(header.weight))
+            messages, fields = self._pushes.encode(gradient, self._gradient_mask * bool(header.weight))
             header, lengths = header._replace(**fields), [*map(len, messages)]
         for server, (link, span) in enumerate(self.links):
             if self._pushes:
                 link.sent_packed[: lengths[server]].copy_(messages[server])
             else:
                 link.sent.copy_(gradient[span])
-            link.sent_extra.copy_(self._used if server else torch.cat([self._used, self.flat.read_buffers()]))
+            link.sent_extra.copy_(
+                self._gradient_mask if server else torch.cat([self._gradient_mask, self.flat.read_buffers()])
+            )
         return header, lengths
 
     def _send(self, kind: Kind, *, fetch: bool = False) -> None:
@@ -151,7 +159,7 @@ class Worker:
             link.wait(link.can_send, self._answer_state_request)
         if self.serving.stop():
             kind |= Kind.STOP
-        header = Header(seconds=perf_counter() - self._began, waited_s=self.waited_s)
+        header = Header(seconds=perf_counter() - self._start_time, waited_s=self.waited_s)
         lengths: list[int | None] = [None] * len(self.links)
         if kind & Kind.PUSH and self._accumulated is not None:
             header, lengths = self._encode(self._accumulated, header._replace(has_payload=1, **self._sums._asdict()))

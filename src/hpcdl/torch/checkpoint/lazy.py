@@ -272,10 +272,10 @@ def chunks_of(extent: Extent, dtype: torch.dtype) -> Iterator[Extent]:
         yield Extent(extent.file, offset, start, min(start + step, extent.stop))
 
 
-def _read_bytes(path: Path, offset: int, into: NDArray[np.uint8]) -> None:
+def _read_bytes(path: Path, offset: int, out: NDArray[np.uint8]) -> None:
     with open(path, "rb") as file:
         file.seek(offset)
-        if file.readinto(into.data) != len(into):
+        if file.readinto(out.data) != len(out):
             raise CheckpointError(f"{path} was truncated while it was being read")
 
 

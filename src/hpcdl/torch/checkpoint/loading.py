@@ -38,7 +38,7 @@ from hpcdl.torch.checkpoint.files import (
 from hpcdl.torch.checkpoint.folder import checkpoint_path, complete_numbers_in, names_checkpoint, numbers_in
 from hpcdl.torch.checkpoint.integrity import CorruptCheckpointError, manifest_of, replicated_files, verify_files
 from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, allocated, fill, mapped, open_tensors, saved_tensors_in
-from hpcdl.torch.checkpoint.parts import Several, named_parts, role_of
+from hpcdl.torch.checkpoint.parts import OneOrMany, named_parts, role_of
 from hpcdl.torch.checkpoint.retention import record_named
 from hpcdl.torch.checkpoint.shards import is_sharded, with_shards
 from hpcdl.torch.optimizer_state import load_state
@@ -75,9 +75,9 @@ def load_checkpoint(
     folder: str | Path,
     *,
     model: nn.Module,
-    optimizer: Several = None,
-    scheduler: Several = None,
-    scaler: Several = None,
+    optimizer: OneOrMany = None,
+    scheduler: OneOrMany = None,
+    scaler: OneOrMany = None,
     per_rank: bool | None = True,
     comm: MPI.Comm | None = None,
 ) -> Checkpoint | None:

@@ -8,17 +8,17 @@ from typing import Any
 from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.states import Stateful
 
-Several = Stateful | Sequence[Stateful | None] | Mapping[str, Stateful | None] | None
+OneOrMany = Stateful | Sequence[Stateful | None] | Mapping[str, Stateful | None] | None
 """One optimizer or scheduler, or several in a list or a dict."""
 
 
-def named_parts(given: Mapping[str, Any]) -> dict[str, Any]:
+def named_parts(objects: Mapping[str, Any]) -> dict[str, Any]:
     """Return each object under a unique name, such as "optimizer[1]". A list's first keeps the plain name.
 
     Raise CheckpointError for an object that has no state.
     """
     parts = {}
-    for name, value in given.items():
+    for name, value in objects.items():
         if hasattr(value, "state_dict") or name == "model" or not isinstance(value, list | tuple | Mapping):
             parts[name] = value
         elif isinstance(value, Mapping):

@@ -35,7 +35,7 @@ from hpcdl.torch.checkpoint.files import (
 from hpcdl.torch.checkpoint.folder import folder_of, is_checkpoint
 from hpcdl.torch.checkpoint.frozen import FrozenWeights
 from hpcdl.torch.checkpoint.kinds import describe_parts
-from hpcdl.torch.checkpoint.parts import Several, named_parts, role_of
+from hpcdl.torch.checkpoint.parts import OneOrMany, named_parts, role_of
 from hpcdl.torch.checkpoint.pending import PendingCheckpoint
 from hpcdl.torch.checkpoint.retention import record_named
 from hpcdl.torch.checkpoint.shards import ShardWriter, is_sharded
@@ -56,9 +56,9 @@ def save_checkpoint(
     folder: str | Path,
     *,
     model: nn.Module,
-    optimizer: Several = None,
-    scheduler: Several = None,
-    scaler: Several = None,
+    optimizer: OneOrMany = None,
+    scheduler: OneOrMany = None,
+    scaler: OneOrMany = None,
     step: int = 0,
     sampler: Any = None,
     extra: Any = None,
@@ -100,9 +100,9 @@ def start_checkpoint(
     folder: str | Path,
     *,
     model: nn.Module,
-    optimizer: Several = None,
-    scheduler: Several = None,
-    scaler: Several = None,
+    optimizer: OneOrMany = None,
+    scheduler: OneOrMany = None,
+    scaler: OneOrMany = None,
     step: int = 0,
     sampler: Any = None,
     extra: Any = None,

@@ -26,7 +26,7 @@ class Snapshot:
         owner = next(model.children(), model)  # a sharded or staged model gets a new wrapper each time
         self._owner = weakref.ref(owner)
         self._free: Buffers = _released.pop(owner, defaultdict(list))
-        self._used: Buffers = defaultdict(list)
+        self._in_use: Buffers = defaultdict(list)
 
     def copy(self, state: Any) -> Any:
         """Return a copy of a state, which training does not change. Tied tensors stay tied."""
@@ -35,8 +35,8 @@ class Snapshot:
     def release(self) -> None:
         """Leave the memory to the model's next snapshot. The copies must not be read afterwards."""
         if (owner := self._owner()) is not None:
-            _released[owner] = self._used
-        self._free, self._used = defaultdict(list), defaultdict(list)
+            _released[owner] = self._in_use
+        self._free, self._in_use = defaultdict(list), defaultdict(list)
 
     def _copied(self, value: Any, copies: dict[object, Tensor]) -> Any:
         """Return a recursive copy. `copies` has the tensors copied so far, so that aliases share one copy."""
@@ -63,5 +63,5 @@ class Snapshot:
         kind = tensor.shape, tensor.stride(), tensor.dtype
         with torch.inference_mode(False):  # or a later save could not write into the buffer
             free = self._free[kind]
-            self._used[kind].append(free.pop().copy_(tensor) if free else tensor.to(HOST.name, copy=True))
-        return self._used[kind][-1]
+            self._in_use[kind].append(free.pop().copy_(tensor) if free else tensor.to(HOST.name, copy=True))
+        return self._in_use[kind][-1]

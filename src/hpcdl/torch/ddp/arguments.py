@@ -13,7 +13,7 @@ from hpcdl.arrays.device import device_of
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.launch import under_launcher
 from hpcdl.errors import HpcdlError
-from hpcdl.torch.objects import Named
+from hpcdl.torch.objects import NamedTensors
 from hpcdl.torch.optim.scaler import GradScaler
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def ignored(module: nn.Module, ignore: tuple[str, ...]) -> frozenset[str]:
     return frozenset((*ignore, *getattr(module, "_ddp_params_and_buffers_to_ignore", ())))
 
 
-def input_device(named: Named, device_ids: list[Any] | None) -> torch.device | None:
+def input_device(named: NamedTensors, device_ids: list[Any] | None) -> torch.device | None:
     """Return the GPU that inputs are moved to, given checked `device_ids`."""
     return named[0][1].device if device_ids and named and not device_of(named[0][1]).is_host else None
 

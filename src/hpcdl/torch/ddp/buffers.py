@@ -16,7 +16,7 @@ from hpcdl.logs import warn
 from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.ddp.changes import Wrapped
 from hpcdl.torch.local_shards import layout_of
-from hpcdl.torch.objects import Named, copy_from_root, kinds_of, tensor_problem
+from hpcdl.torch.objects import NamedTensors, copy_from_root, kinds_of, tensor_problem
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -88,7 +88,7 @@ class Buffers:
 
 
 @contextmanager
-def warning_if_overwritten(named: Named, when: str) -> Iterator[None]:
+def warning_if_overwritten(named: NamedTensors, when: str) -> Iterator[None]:
     """Warn on this rank if the block changes one of these buffers, which the program wants to stay local."""
     named = [(name, each) for name, each in named if not tensor_problem(each) and not layout_of(each)]
     before = read([checksum(each) for _, each in named])

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from hpcdl.torch.objects import Named
+from hpcdl.torch.objects import NamedTensors
 from hpcdl.torch.private import Tree, layout_check
 
 
@@ -18,7 +18,7 @@ class Source(Protocol):
     def parameters(self) -> Iterable[Tensor]:
         """Return the current parameters, some perhaps twice. Called in every step, so it must be fast."""
 
-    def named_parameters(self) -> Named:
+    def named_parameters(self) -> NamedTensors:
         """Return the current parameters with their names."""
 
 
@@ -49,7 +49,7 @@ class Wrapped:
             return [buffer for _, buffer in self.named_buffers()]
         return list({id(buffer): buffer for buffer in self._tree.tensors(self.module, "_buffers")}.values())
 
-    def named_parameters(self) -> Named:
+    def named_parameters(self) -> NamedTensors:
         """Return the module's initialised parameters with their names, except the ignored ones."""
         # torch.func.functional_call puts plain tensors in the parameters' places for one call.
         named = [
@@ -57,7 +57,7 @@ class Wrapped:
         ]
         return [(name, tensor) for name, tensor in named if name not in self._ignored]
 
-    def named_buffers(self) -> Named:
+    def named_buffers(self) -> NamedTensors:
         """Return the module's buffers with their names, except the ignored ones."""
         return [(name, buffer) for name, buffer in self.module.named_buffers() if name not in self._ignored]
 
@@ -73,12 +73,12 @@ class Changes:
     Freezing is no change: the parameter keeps its place, so a GAN that freezes a network in every step pays nothing.
     """
 
-    def __init__(self, source: Source, covered: Named, describe: Callable[[Tensor], object] = layout) -> None:
+    def __init__(self, source: Source, covered: NamedTensors, describe: Callable[[Tensor], object] = layout) -> None:
         self.source = source
         self._describe = describe
         self.cover(covered)
 
-    def cover(self, named: Named) -> None:
+    def cover(self, named: NamedTensors) -> None:
         """Take these parameters, as they are now, for the covered ones."""
         self._covered = named  # alive, so that their ids stay theirs
         self._descriptions = {id(parameter): self._describe(parameter) for _, parameter in named}
@@ -94,7 +94,7 @@ class Changes:
         known = self._descriptions
         return any(parameter.requires_grad for parameter in self.source.parameters() if id(parameter) not in known)
 
-    def find(self) -> Named:
+    def find(self) -> NamedTensors:
         """Return, with their names, the trainable parameters that have no bucket, or whose type or layout has changed.
 
         It runs in every step, so the cheapest checks come first.

@@ -19,11 +19,11 @@ from hpcdl.torch.ddp.kept import can_take_result
 from hpcdl.torch.ddp.reducer import Reducer
 from hpcdl.torch.ddp.steps import listen
 from hpcdl.torch.exact.device_sums import sums_for
-from hpcdl.torch.exact.members import Everybody, host_vector
+from hpcdl.torch.exact.members import AllRanks, host_vector
 from hpcdl.torch.exact.model_state import StateGuard, Summary
 from hpcdl.torch.exact.replay import Replay
 from hpcdl.torch.exact.sums import HostSums
-from hpcdl.torch.objects import Named
+from hpcdl.torch.objects import NamedTensors
 from hpcdl.torch.private import in_backward, version
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class ExactReducer(Reducer):
         self._guard = StateGuard(model, compare=compare_parameters)
         self._steps = 0
         self._replay = Replay(model)
-        self._set_parameters(self._sums.named)
+        self._set_parameters(self._sums.named_parameters)
         self._parameters = [each for _, each in self.named]
         self.extensions.before_exchange.append(_report_all_used)
         self._unstepped: dict[int, int] = {}
@@ -77,7 +77,7 @@ class ExactReducer(Reducer):
         """Whether the running backward pass has reached the outputs of one with the flag on."""
         listen(self)
 
-    def _rebuild(self, changes: Changes, changed: Named) -> None:
+    def _rebuild(self, changes: Changes, changed: NamedTensors) -> None:
         """Refuse a changed layer: the sums have a fixed set of parameters."""
         raise in_step(
             RuntimeError(
@@ -240,7 +240,7 @@ class ExactReducer(Reducer):
         self._reset()  # first, so that all ranks are between steps if the check raises
         summary = Summary(*maxima[: len(Summary._fields)])
         magnitudes = maxima[len(Summary._fields) :]
-        self._guard.check(summary, parts, Everybody(self.comm).reduce, self.comm.rank, self.comm.size)
+        self._guard.check(summary, parts, AllRanks(self.comm).reduce, self.comm.rank, self.comm.size)
         self._steps += 1
         self._sums.fit(magnitudes, parts)
         self._sums.add_up(self._reduce, average=self.average)

@@ -35,7 +35,7 @@ from hpcdl.torch.ddp.steps import listen
 from hpcdl.torch.ddp.sync import SyncState
 from hpcdl.torch.nested import moved
 from hpcdl.torch.norm import synchronise_in_place, unsynchronised_layers
-from hpcdl.torch.objects import Named, broadcast_parameters, copy_from_root
+from hpcdl.torch.objects import NamedTensors, broadcast_parameters, copy_from_root
 from hpcdl.torch.optim.scaler import GradScaler
 from hpcdl.torch.private import in_backward, leaves_in, will_accumulate
 
@@ -202,7 +202,9 @@ class DistributedDataParallel(nn.Module):
             self._connecting_hooks.remove()
             self._connecting_hooks = None
         self._synchronise_norms()
-        parameters: Named = [(name, each) for name, each in module.named_parameters() if name not in self._ignored]
+        parameters: NamedTensors = [
+            (name, each) for name, each in module.named_parameters() if name not in self._ignored
+        ]
         buffers = self._wrapped.named_buffers()
         # torch copies the buffers at the start unless `broadcast_buffers` forbids it, and never for a copy.
         stay_local = not options["broadcast_buffers"] and (self._is_copy or options["forward_sync_buffers"] is None)
@@ -472,7 +474,7 @@ def _connect_on_gradient(reference: weakref.ref[DistributedDataParallel], parame
         wrapper.reducer._on_first_gradient(parameter)
 
 
-def _broadcast_to_copy(parameters: Named, buffers: Named, comm: MPI.Intracomm | None) -> None:
+def _broadcast_to_copy(parameters: NamedTensors, buffers: NamedTensors, comm: MPI.Intracomm | None) -> None:
     """Broadcast as the constructor does, but safely within a backward pass."""
     # Through .data, as the graph may have saved them.
     parameters = [(name, each.data) for name, each in parameters]
@@ -498,7 +500,7 @@ def _tensors(outputs: Any) -> Iterator[Tensor]:
             yield from _tensors([getattr(leaf, field.name, None) for field in fields(leaf)])
 
 
-def _broadcast_new(known: Any, comm: MPI.Intracomm, changed: Named) -> None:
+def _broadcast_new(known: Any, comm: MPI.Intracomm, changed: NamedTensors) -> None:
     """Give all ranks rank 0's values of the parameters that the module did not have before."""
     new = [each for _, each in changed if each not in known]
     known.update(dict.fromkeys(new))

@@ -17,7 +17,7 @@ from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.reducer import Reducer, is_wrapped, reducers_of
 from hpcdl.torch.ddp.skips import Skips
 from hpcdl.torch.ddp.unreduced import UpdateWatch
-from hpcdl.torch.objects import Named
+from hpcdl.torch.objects import NamedTensors
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -28,7 +28,7 @@ class StepReducer(Reducer):
 
     def __init__(
         self,
-        named: Named,
+        named: NamedTensors,
         comm: MPI.Comm | None,
         stays_sparse: Callable[[Tensor], bool],
         *,
@@ -53,7 +53,7 @@ class StepReducer(Reducer):
             self.extensions.before_exchange.append(self.skips.report)
             self.extensions.after_reduction.append(self.skips.compare)
 
-    def _build_buckets(self, named: Named, kept: list[Bucket]) -> None:
+    def _build_buckets(self, named: NamedTensors, kept: list[Bucket]) -> None:
         """Also create the copies that are sent during backward, if they can be."""
         if self._ahead:
             self._ahead.finish(keep=False)

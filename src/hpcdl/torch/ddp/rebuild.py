@@ -10,10 +10,10 @@ from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.changes import Changes
 from hpcdl.torch.ddp.core import BucketReducer
 from hpcdl.torch.ddp.hooks import AllReduce, CommHook
-from hpcdl.torch.objects import Named, compare_kinds, kinds_of
+from hpcdl.torch.objects import NamedTensors, compare_kinds, kinds_of
 
 
-def check_same_changes(reducer: BucketReducer, changed: Named) -> None:
+def check_same_changes(reducer: BucketReducer, changed: NamedTensors) -> None:
     """Raise MismatchError unless the same parameters have changed on all ranks (a collective call)."""
     from hpcdl.comm.channel import channel
 
@@ -40,7 +40,7 @@ def check_changed_on_all_ranks(reducer: BucketReducer, status: Status, global_st
         )
 
 
-def plan_rebuild(reducer: BucketReducer, changes: Changes, changed: Named) -> tuple[Named, list[Bucket]]:
+def plan_rebuild(reducer: BucketReducer, changes: Changes, changed: NamedTensors) -> tuple[NamedTensors, list[Bucket]]:
     """Return the parameters that need new buckets, and the buckets that still fit (a collective call)."""
     reused = {slot.name for slot in reducer.slots} & {name for name, _ in changed}
     if reused and not isinstance(reducer.hook, AllReduce | CommHook):

@@ -24,7 +24,7 @@ from hpcdl.torch.ddp.points import ExtensionPoints
 from hpcdl.torch.ddp.sparse import SparseGradients
 from hpcdl.torch.ddp.tied import TiedEmbeddings
 from hpcdl.torch.local_shards import require_plain
-from hpcdl.torch.objects import Named
+from hpcdl.torch.objects import NamedTensors
 from hpcdl.torch.private import in_backward
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ class Reducer(overflow.ScaledReducer):
         """The reducers of other wrappers of the same parameters, unless one of the wrappers is inside the other."""
         self.changes: Changes | None = None
         self.buffers: Buffers | None = None
-        self.on_change: Callable[[Named], object] = lambda _: None
+        self.on_change: Callable[[NamedTensors], object] = lambda _: None
         """Called with the parameters that were unfrozen, converted or added, once all ranks have the same."""
 
         allreduce = AllReduce(self.comm, algorithm, wire_dtype, average=average)
@@ -129,7 +129,7 @@ class Reducer(overflow.ScaledReducer):
 
     # ---- the buckets ---------------------------------------------------------------------------------------------
 
-    def _build_buckets(self, named: Named, kept: list[Bucket]) -> None:
+    def _build_buckets(self, named: NamedTensors, kept: list[Bucket]) -> None:
         """Make buckets for these parameters, after the kept ones (a collective call)."""
         require_plain(named)
         buckets = fill(named, self._caps(named), self.comm, kept)
@@ -191,7 +191,7 @@ class Reducer(overflow.ScaledReducer):
     def synchronises(self, value: bool) -> None:
         self.sync.enabled = value
 
-    def named_parameters(self) -> Named:
+    def named_parameters(self) -> NamedTensors:
         """Return the parameters whose gradients are reduced, in the module's or optimiser's order."""
         if self.changes is None:
             return []
@@ -251,7 +251,7 @@ class Reducer(overflow.ScaledReducer):
         self.on_change(changed)
         return True
 
-    def _rebuild(self, changes: Changes, changed: Named) -> None:
+    def _rebuild(self, changes: Changes, changed: NamedTensors) -> None:
         """Replace the buckets that the `changed` parameters have made obsolete (a collective call)."""
         self._build_buckets(*rebuild.plan_rebuild(self, changes, changed))
 

@@ -23,7 +23,7 @@ from hpcdl.torch.ddp.sparse import needs_sparse
 from hpcdl.torch.ddp.steps import with_gradients
 from hpcdl.torch.ddp.unreduced import SYNCHRONIZE
 from hpcdl.torch.norm import warn_of_unsynchronised
-from hpcdl.torch.objects import Named, compare_kinds, kinds_of
+from hpcdl.torch.objects import NamedTensors, compare_kinds, kinds_of
 from hpcdl.torch.optim.nonfinite_source import places
 from hpcdl.torch.private import never_traced, run_hooks_around_step, running_steps
 
@@ -43,7 +43,7 @@ class Groups:
     def parameters(self) -> list[Tensor]:
         return [each for group in self.optimizer().param_groups for each in group["params"]]
 
-    def named_parameters(self) -> Named:
+    def named_parameters(self) -> NamedTensors:
         return [(self._names.get(each, place), each) for place, each in places(self.optimizer())]
 
     def names(self) -> list[str | None]:

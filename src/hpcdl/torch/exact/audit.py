@@ -46,6 +46,6 @@ def faulty_ranks(disputed: Mapping[int, Hashes], all_rows: Mapping[int, Hashes])
     return faulty
 
 
-def _first_difference(one: Hashes, other: Hashes) -> int:
+def _first_difference(first: Hashes, second: Hashes) -> int:
     """Return the index of the first hash that differs."""
-    return next(index for index, pair in enumerate(zip(one, other, strict=True)) if pair[0] != pair[1])
+    return next(index for index, pair in enumerate(zip(first, second, strict=True)) if pair[0] != pair[1])

@@ -94,7 +94,7 @@ class DeviceSums(FixedPointSums):
                 torch.mul(total, scale, out=self._total(index))
         return True
 
-    def _may_differ(self, now: Tensor, before: Tensor) -> bool:
+    def _may_differ(self, current: Tensor, previous: Tensor) -> bool:
         return True  # asking would make the host wait, and a change of zero adds nothing
 
     def _order_after_last_stream(self) -> None:

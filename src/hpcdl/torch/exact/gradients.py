@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from hpcdl.errors import FaultyRankError, MismatchError, in_step
 from hpcdl.torch.exact.audit import Hashes, audited_parts, auditors, faulty_ranks
 from hpcdl.torch.exact.device_sums import sums_for
-from hpcdl.torch.exact.members import Among, Everybody, host_vector
+from hpcdl.torch.exact.members import AllRanks, Among, host_vector
 from hpcdl.torch.exact.model_state import DriftError, StateGuard, Summary
 from hpcdl.torch.exact.sums import FixedPointSums, HostSums, host_floats
 from hpcdl.torch.objects import broadcast_parameters
@@ -112,7 +112,7 @@ class ExactGradients:
         self.counted: list[int] = []  # the indices of the micro-batches that this rank has added to the sum
         self.weight = 0.0
         """After a step: the total over all ranks of the counts, such as of tokens, that the user passed to `weigh`."""
-        self._among: Among = among or Everybody(comm, algorithm)
+        self._group: Among = among or AllRanks(comm, algorithm)
         self._guard = self._guard_class(model, compare=compare_parameters)
         if among is None:
             broadcast_parameters(self._guard.broadcastable(), comm)
@@ -140,10 +140,10 @@ class ExactGradients:
         self._guard.begin(self.steps)  # record the model's state, to see what forward changes
         with self._collecting_gradients():
             while not done:
-                members = self._among.members
+                members = self._group.members
                 default_s = min(self._seconds_per_part.values(), default=1.0)
                 owners = allot(len(given), [self._seconds_per_part.get(member, default_s) for member in members])
-                position = members.index(self._among.rank)
+                position = members.index(self._group.rank)
                 self.counted = [part for part, owner in enumerate(owners) if owner == position]
                 to_audit = [
                     part
@@ -154,7 +154,7 @@ class ExactGradients:
                 # If forward changes parameters, an idle rank must run it too, or its model would differ.
                 if not to_compute and self._idle_ranks_run:
                     to_compute = [0]
-                hashes = {part: [0] * len(sums.named) for part in audited if part in to_compute}
+                hashes = {part: [0] * len(sums.named_parameters) for part in audited if part in to_compute}
                 sums.begin(len(given))
                 busy_s = 0.0
                 for part in self.between(to_compute):
@@ -181,7 +181,7 @@ class ExactGradients:
                     self._guard.end_part()
                     busy_s += perf_counter() - began
                 seconds = busy_s / len(to_compute) if to_compute else 0.0
-                done = self._agree_on_scales(len(given), seconds) and sums.add_up(partial(self._among.reduce, op="sum"))
+                done = self._agree_on_scales(len(given), seconds) and sums.add_up(partial(self._group.reduce, op="sum"))
                 done = done and all(
                     self._audit_part(part, members, owners[part], hashes.get(part), disputed) for part in audited
                 )
@@ -227,11 +227,11 @@ class ExactGradients:
         self._seconds_per_part = {**state["seconds"]}
         self._guard.is_first_step = True
 
-    def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Among | None, algorithm: Any) -> FixedPointSums:
+    def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, group: Among | None, algorithm: Any) -> FixedPointSums:
         """Create the fixed-point sums, on the model's device if the all-reduce supports its memory."""
-        # The all-reduce of a fault-tolerant group (`among`) supports only host memory, and MPI's own may too.
-        make = HostSums if among or algorithm == "native" else sums_for
-        return make(model, comm, MAX_DEFERRED, in_memory=among is None and algorithm == "auto")
+        # The all-reduce of a fault-tolerant group supports only host memory, and MPI's own may too.
+        make = HostSums if group or algorithm == "native" else sums_for
+        return make(model, comm, MAX_DEFERRED, in_memory=group is None and algorithm == "auto")
 
     @contextmanager
     def _collecting_gradients(self) -> Iterator[None]:
@@ -240,7 +240,7 @@ class ExactGradients:
         The random generators are restored on exit, or their state would depend on which micro-batches this rank ran.
         """
         with keeping_random_states(), ExitStack() as undo:
-            for index, (_, parameter) in enumerate(self._sums.named):
+            for index, (_, parameter) in enumerate(self._sums.named_parameters):
                 parameter.grad = None
                 if parameter.requires_grad:
                     hook = partial(self._on_gradient, index)
@@ -263,9 +263,9 @@ class ExactGradients:
         micro-batch. Return False if the step must be computed again.
         """
         # One all-reduce with "max" carries it all: `-parts` yields the minimum, and each rank fills only its own time.
-        times = [seconds * (rank == self._among.rank) for rank in range(max(self._among.members) + 1)]
+        times = [seconds * (rank == self._group.rank) for rank in range(max(self._group.members) + 1)]
         message = host_vector([parts, -parts, *self._guard.summary(), *times, *self._sums.largest()])
-        if not self._among.reduce(message, "max"):  # a rank failed during the all-reduce
+        if not self._group.reduce(message, "max"):  # a rank failed during the all-reduce
             return False
         most, fewest, *maxima = message.tolist()
         summary = Summary(*maxima[:SUMMARY_FIELDS])
@@ -289,7 +289,7 @@ class ExactGradients:
         A write to parameters in forward may need one more run, with no rank idle, to show that it is the same
         everywhere. With `audit`, a rank whose model differs from the majority's counts as faulty.
         """
-        among = self._among
+        among = self._group
         if self._guard.needs_repetition(summary, parts) and not self._idle_ranks_run:
             self._idle_ranks_run = True
             return False
@@ -323,10 +323,10 @@ class ExactGradients:
         else:
             ranks = [members[position] for position in sorted({owner, *auditors(owner, len(members), self.steps)})]
         # Gather by summing: each rank that computed it fills its own row with a 1 and its gradients' hashes.
-        table = np.zeros((len(ranks), 1 + len(self._sums.named)), np.int64)
-        if hashes is not None and self._among.rank in ranks:
-            table[ranks.index(self._among.rank)] = [1, *hashes]
-        if not self._among.reduce(torch.from_numpy(table), "sum"):  # a rank failed during the all-reduce
+        table = np.zeros((len(ranks), 1 + len(self._sums.named_parameters)), np.int64)
+        if hashes is not None and self._group.rank in ranks:
+            table[ranks.index(self._group.rank)] = [1, *hashes]
+        if not self._group.reduce(torch.from_numpy(table), "sum"):  # a rank failed during the all-reduce
             return False
         rows: dict[int, Hashes] = {rank: row[1:] for rank, row in zip(ranks, table.tolist(), strict=True) if row[0]}
         if part not in disputed:
@@ -335,12 +335,12 @@ class ExactGradients:
             return part not in disputed
         faulty = faulty_ranks(disputed.pop(part), rows)
         error = None
-        if (index := faulty.get(self._among.rank)) is not None:
+        if (index := faulty.get(self._group.rank)) is not None:
             others = "" if len(faulty) < len(rows) else ", or another one,"
             error = FaultyRankError(
-                f"rank {self._among.rank} on {gethostname()}{others} has silent data corruption: in step "
-                f"{self.steps + 1} gradients of {self._sums.named[index][0]} differed"
+                f"rank {self._group.rank} on {gethostname()}{others} has silent data corruption: in step "
+                f"{self.steps + 1} gradients of {self._sums.named_parameters[index][0]} differed"
             )
         # Exclude a rank with an error if the group can shrink, else raise on all ranks.
-        self._among.part(error)
+        self._group.part(error)
         return not faulty

@@ -34,7 +34,7 @@ class Among(Protocol):
         """Raise any rank's error on all ranks, or exclude the ranks that pass one (a collective call)."""
 
 
-class Everybody:
+class AllRanks:
     """All ranks of a communicator."""
 
     def __init__(self, comm: MPI.Intracomm, algorithm: Any = "auto") -> None:
@@ -55,18 +55,18 @@ class Everybody:
                 raise error
 
 
-def try_gather(among: Among, value: Any) -> list[Any] | None:
+def try_gather(group: Among, value: Any) -> list[Any] | None:
     """All-gather a picklable value, using only all-reduces. Return None on all members if one of them failed."""
     pickled = np.frombuffer(pickle.dumps(value), np.uint8)
-    position = among.members.index(among.rank)
-    lengths = np.zeros(len(among.members), np.int64)
+    position = group.members.index(group.rank)
+    lengths = np.zeros(len(group.members), np.int64)
     lengths[position] = len(pickled)
-    if not among.reduce(torch.from_numpy(lengths), "sum"):
+    if not group.reduce(torch.from_numpy(lengths), "sum"):
         return None
     ends = lengths.cumsum()
     all_bytes = np.zeros(ends[-1], np.uint8)
     all_bytes[ends[position] - len(pickled) : ends[position]] = pickled
-    if not among.reduce(torch.from_numpy(all_bytes), "max"):
+    if not group.reduce(torch.from_numpy(all_bytes), "max"):
         return None
     return [pickle.loads(of_rank.tobytes()) for of_rank in np.split(all_bytes, ends[:-1])]
 

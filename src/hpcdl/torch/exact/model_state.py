@@ -410,15 +410,15 @@ class StateGuard:
         raise in_step(error)
 
 
-def _count_differences(now: Tensor, before: Tensor) -> Tensor:
-    if now.shape != before.shape:  # a sparse buffer with other entries
-        return now.new_ones((), dtype=torch.int64)
-    return torch.count_nonzero(now != before.to(now.device))
+def _count_differences(current: Tensor, previous: Tensor) -> Tensor:
+    if current.shape != previous.shape:  # a sparse buffer with other entries
+        return current.new_ones((), dtype=torch.int64)
+    return torch.count_nonzero(current != previous.to(current.device))
 
 
-def _hashes(named: Iterable[tuple[str, Tensor]]) -> dict[str, str]:
+def _hashes(named_tensors: Iterable[tuple[str, Tensor]]) -> dict[str, str]:
     """Return each tensor's shape and checksum as a string, by name."""
-    tensors = dict(named)
+    tensors = dict(named_tensors)
     values = read([checksum(tensor) for tensor in tensors.values()])
     return {name: f"{[*tensor.shape]} {value}" for (name, tensor), value in zip(tensors.items(), values, strict=True)}
 

@@ -40,7 +40,7 @@ class ShardSums(HostSums):
         super().__init__(model, MPI.COMM_SELF, MAX_DEFERRED, in_memory=False)
         self._comm = comm
         self._unsent: dict[int, list[NDArray[np.float32]]] = {
-            index: [] for index, (_, parameter) in enumerate(self.named) if isinstance(parameter, DTensor)
+            index: [] for index, (_, parameter) in enumerate(self.named_parameters) if isinstance(parameter, DTensor)
         }
 
     def add(self, index: int, tensor: Tensor) -> None:
@@ -63,7 +63,7 @@ class ShardSums(HostSums):
         Each message begins with a flag for each term, since a rank may have no gradient of a parameter.
         """
         size = self._comm.size
-        shapes = [self.named[index][1].shape for index in indices]
+        shapes = [self.named_parameters[index][1].shape for index in indices]
         widths = [-(-shape[0] // size) * shape[1:].numel() for shape in shapes]
         starts = np.cumsum([len(indices), *widths]).tolist()
         messages = np.zeros((size, starts[-1]), np.float32)
@@ -129,7 +129,7 @@ class ShardGradients(ExactGradients):
         self._model = model
         self._comm = comm
         self._idle = idle
-        self._indices = {name: index for index, (name, _) in enumerate(self._sums.named)}
+        self._indices = {name: index for index, (name, _) in enumerate(self._sums.named_parameters)}
         self.exchange = self._sums.exchange
 
     def parts(self, given: Sequence[Part]) -> Iterator[Part]:
@@ -148,11 +148,11 @@ class ShardGradients(ExactGradients):
 
     def take(self, name: str, gathered: Tensor) -> None:
         """Move the gradient of a parameter's gathered copy into the sums."""
-        if name in self._indices and self._sums.named[self._indices[name]][1].requires_grad:
+        if name in self._indices and self._sums.named_parameters[self._indices[name]][1].requires_grad:
             self._on_gradient(self._indices[name], gathered)
         gathered.grad = None
 
-    def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, among: Any, algorithm: Any) -> ShardSums:
+    def _make_sums(self, model: nn.Module, comm: MPI.Intracomm, group: Any, algorithm: Any) -> ShardSums:
         return ShardSums(model, comm)
 
     def _agree_on_scales(self, parts: int, seconds: float) -> bool:

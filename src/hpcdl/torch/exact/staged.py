@@ -69,7 +69,7 @@ class StageGradients(ExactGradients):
                 sums.begin(count)
                 yield self.counted or ([0] if self._idle_ranks_run else [])
                 done = self._agree_on_all_stages(count)
-            sums.add_up(partial(self._among.reduce, op="sum"))
+            sums.add_up(partial(self._group.reduce, op="sum"))
         sums.hand_over()
         self.weight = sums.weight()
         self.steps += 1
@@ -114,7 +114,7 @@ class StageGradients(ExactGradients):
         As for an unsplit model, one tensor whose scale does not fit gives new scales to all, so on all stages.
         """
         message = host_vector([*self._guard.summary(), *self._sums.largest()])
-        self._among.reduce(message, "max")
+        self._group.reduce(message, "max")
         maxima = message.tolist()
         with raise_on_all_ranks(self._all_stages):
             is_checked = self._check_state(Summary(*maxima[:SUMMARY_FIELDS]), count)

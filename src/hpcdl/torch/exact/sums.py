@@ -52,22 +52,26 @@ class FixedPointSums(ABC):
     takes_shards = False
 
     def __init__(self, model: nn.Module, max_deferred: float) -> None:
-        self.named = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
+        self.named_parameters = [
+            (name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad
+        ]
         if not self.takes_shards:
-            require_plain(self.named)
-        if complex_names := [name for name, parameter in self.named if parameter.is_complex()]:
+            require_plain(self.named_parameters)
+        if complex_names := [name for name, parameter in self.named_parameters if parameter.is_complex()]:
             raise TypeError(
                 f"{complex_names[0]} is complex, and exact sums require real numbers: store it with torch.view_as_real"
             )
         # Every buffer has an index, and so a grid in checkpoints.
-        self._buffer_indices = {name: index for index, (name, _) in enumerate(model.named_buffers(), len(self.named))}
+        self._buffer_indices = {
+            name: index for index, (name, _) in enumerate(model.named_buffers(), len(self.named_parameters))
+        }
         self._owners = {self._buffer_indices[name]: owner for name, owner in summable_buffers(model).items()}
         self._statistics = [index for index, owner in self._owners.items() if is_averaged(*owner)]
-        lengths = [self._length(parameter) for _, parameter in self.named] + [0] * len(self._buffer_indices)
+        lengths = [self._length(parameter) for _, parameter in self.named_parameters] + [0] * len(self._buffer_indices)
         for index, buffer in self._buffers(self._owners).items():
             lengths[index] = buffer.numel()
         self._lengths = lengths
-        self._is_deferred = [parameter.numel() <= max_deferred for _, parameter in self.named]
+        self._is_deferred = [parameter.numel() <= max_deferred for _, parameter in self.named_parameters]
         self._is_deferred += [True] * len(self._buffer_indices)
         self._counts = np.zeros(len(lengths) + DIGITS + 1, np.int32)
         """The number of terms in each sum, then the weight's digits and the number of invalid weights."""
@@ -174,7 +178,7 @@ class FixedPointSums(ABC):
     @torch.no_grad()
     def hand_over(self) -> None:
         """Set each parameter's `.grad` to its sum, and add to each buffer its mean change."""
-        for index, (_, parameter) in enumerate(self.named):
+        for index, (_, parameter) in enumerate(self.named_parameters):
             parameter.grad = None
             if self._counts[index]:
                 parameter.grad = self._gradient(parameter, self._total(index))
@@ -196,8 +200,8 @@ class FixedPointSums(ABC):
     def _record_magnitude(self, index: int, magnitude: float) -> None:
         self._largest[index] = max(self._largest[index], magnitude) if magnitude < HUGE else inf
 
-    def _may_differ(self, now: Tensor, before: Tensor) -> bool:
-        return not torch.equal(now, before)
+    def _may_differ(self, current: Tensor, previous: Tensor) -> bool:
+        return not torch.equal(current, previous)
 
     def _conversion_arguments(self, index: int, count: int, average: bool) -> tuple[tuple[int, int], float, float]:
         """Return the arguments of `fixed_to_floats` for a sum of `count` terms.
@@ -213,7 +217,7 @@ class FixedPointSums(ABC):
         # Each term has also added the bit pattern of its rounding constant, modulo 2**32.
         bits = np.array(self._rounding_constants(index), np.float32).view(np.int32).tolist()
         high, low = ((count * pattern + 2**31) % 2**32 - 2**31 for pattern in bits)
-        divisor = self._parts if average or index >= len(self.named) else 1
+        divisor = self._parts if average or index >= len(self.named_parameters) else 1
         scale = float(np.float32(unit / divisor)) if finite else nan
         return (high, low), 2.0**-low_bits, scale
 
@@ -304,8 +308,8 @@ def host_floats(tensor: Tensor) -> NDArray[np.float32]:
     return dense(tensor).float().numpy(force=True).ravel()
 
 
-def _change(before: Tensor, now: Tensor) -> Tensor:
-    return torch.where(now == before, 0.0, now.double() - _finite_base(before))
+def _change(previous: Tensor, current: Tensor) -> Tensor:
+    return torch.where(current == previous, 0.0, current.double() - _finite_base(previous))
 
 
 def _finite_base(buffer: Tensor) -> Tensor:

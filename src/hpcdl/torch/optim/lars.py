@@ -124,7 +124,7 @@ class LARS(Optimizer):
             for each in group["params"] if expected else ():
                 if each in expected and each.grad is not None:
                     self._finish(each, expected[each], group)
-            for parameters in _alike([each for each in group["params"] if each not in expected]):
+            for parameters in _group_by_device_and_dtype([each for each in group["params"] if each not in expected]):
                 # Without momentum what is added up is the weight itself.
                 buffers = [self._buffer(each) for each in parameters] if group["momentum"] else parameters
                 _move(parameters, [each.grad for each in parameters], buffers, group)  # type: ignore[misc]
@@ -167,33 +167,35 @@ def _check(group: dict[str, Any]) -> None:
 
 
 def _cut(
-    whole: dict[str, Any], exclude: Callable[[Tensor], bool], exclude_lr: float | None
+    group: dict[str, Any], exclude: Callable[[Tensor], bool], exclude_lr: float | None
 ) -> Iterator[dict[str, Any]]:
     """The adapted and the excluded part of a group."""
-    if whole["trust_coefficient"] is None or not whole["params"]:
-        yield whole
+    if group["trust_coefficient"] is None or not group["params"]:
+        yield group
         return
-    out = [bool(exclude(each)) for each in whole["params"]]
-    plain: dict[str, Any] = {"weight_decay": 0, "trust_coefficient": None}
+    is_excluded = [bool(exclude(each)) for each in group["params"]]
+    excluded_options: dict[str, Any] = {"weight_decay": 0, "trust_coefficient": None}
     for name in ("lr", "initial_lr"):  # which a scheduler that resumes takes in place of lr
-        if name in whole:
-            plain[name] = whole[name] / 100 if exclude_lr is None else exclude_lr
-    for excluded, differs in (False, {}), (True, plain):
-        if excluded in out:
-            part = {**whole, **differs}
+        if name in group:
+            excluded_options[name] = group[name] / 100 if exclude_lr is None else exclude_lr
+    for excluded, differs in (False, {}), (True, excluded_options):
+        if excluded in is_excluded:
+            part = {**group, **differs}
             for name in ("params", "param_names"):
-                if name in whole:
-                    part[name] = [each for each, is_out in zip(whole[name], out, strict=True) if is_out == excluded]
+                if name in group:
+                    part[name] = [
+                        each for each, is_out in zip(group[name], is_excluded, strict=True) if is_out == excluded
+                    ]
             yield part
 
 
-def _alike(parameters: Sequence[Tensor]) -> list[list[Tensor]]:
+def _group_by_device_and_dtype(parameters: Sequence[Tensor]) -> list[list[Tensor]]:
     """Those that have a gradient, in lists of one device and of one type."""
-    found: dict[tuple[torch.device, torch.dtype, torch.dtype], list[Tensor]] = {}
+    groups: dict[tuple[torch.device, torch.dtype, torch.dtype], list[Tensor]] = {}
     for each in parameters:
         if each.grad is not None:
-            found.setdefault((each.device, each.dtype, each.grad.dtype), []).append(each)
-    return list(found.values())
+            groups.setdefault((each.device, each.dtype, each.grad.dtype), []).append(each)
+    return list(groups.values())
 
 
 def _move(weights: list[Tensor], gradients: list[Tensor], buffers: list[Tensor], group: dict[str, Any]) -> None:

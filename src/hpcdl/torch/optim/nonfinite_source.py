@@ -16,13 +16,13 @@ from hpcdl.torch.finite import is_finite as is_finite
 
 if TYPE_CHECKING:
     from hpcdl.arrays.device import Device
-    from hpcdl.torch.objects import Named
+    from hpcdl.torch.objects import NamedTensors
 
 
 class Source(Protocol):
     """The owner of the gradients that a `Witness` sees, such as a reducer."""
 
-    def named_parameters(self) -> Named:
+    def named_parameters(self) -> NamedTensors:
         """Return the current parameters with their names."""
 
 
@@ -52,7 +52,7 @@ class Culprit(NamedTuple):
 class Evidence(NamedTuple):
     """The first non-finite gradient of each kind on one rank."""
 
-    own: tuple[int, int, str] | None
+    local: tuple[int, int, str] | None
     """Seen before a reduction: the reduction's number in the step, the parameter's position, and its name."""
     reduced: str | None
     """Among the gradients that were checked before their reduction."""
@@ -65,14 +65,14 @@ class Witness:
 
     def __init__(self) -> None:
         self._reductions = 0
-        self._seen: list[tuple[int, int, str]] = []
+        self._observations: list[tuple[int, int, str]] = []
         self._watched: WeakSet[Source] = WeakSet()
         self._unread: list[tuple[Source, int, list[str], Tensor]] = []
         """For buckets on a GPU: the reduction, and the gradients' names and largest magnitudes, still on the device."""
 
-    def look(self, source: Source, buckets: Iterable[Bucket], others: Named) -> None:
+    def check_gradients(self, source: Source, buckets: Iterable[Bucket], other_parameters: NamedTensors) -> None:
         """Check these buckets, and the gradients of these other parameters."""
-        names = {name for name, each in others if not _has_finite_gradient(each)}
+        names = {name for name, each in other_parameters if not _has_finite_gradient(each)}
         for bucket in buckets:
             if not bucket.device.is_host:
                 self._measure(source, bucket)
@@ -98,7 +98,7 @@ class Witness:
     def end_reduction(self) -> bool:
         """Return whether any gradient of this reduction was not finite."""
         self._reductions += 1
-        return any(reduction == self._reductions - 1 for reduction, _, _ in self._seen)
+        return any(reduction == self._reductions - 1 for reduction, _, _ in self._observations)
 
     def evidence(self, optimizer: Optimizer) -> Evidence:
         """Return what is known about the optimiser's gradients."""
@@ -106,7 +106,7 @@ class Witness:
         names = {id(each): name for source in self._watched for name, each in source.named_parameters()}
         bad = [(place, each) for place, each in places(optimizer) if not _has_finite_gradient(each)]
         return Evidence(
-            min(self._seen, default=None),
+            min(self._observations, default=None),
             next((names[id(each)] for _, each in bad if id(each) in names), None),
             next((place for place, each in bad if id(each) not in names), None),
         )
@@ -114,25 +114,27 @@ class Witness:
     def _keep(self, source: Source, reduction: int, names: Collection[str]) -> None:
         if names:
             order = enumerate(name for name, _ in source.named_parameters())
-            self._seen += [(reduction, place, name) for place, name in order if name in names]
+            self._observations += [(reduction, place, name) for place, name in order if name in names]
 
 
-def blame(step: int, everybody: list[Evidence | None]) -> tuple[Culprit, str]:
+def blame(step: int, evidence_by_rank: list[Evidence | None]) -> tuple[Culprit, str]:
     """Return the culprit and a sentence about it, from the evidence of the ranks that found a non-finite gradient."""
-    found = [(rank, each) for rank, each in enumerate(everybody) if each]
+    found = [(rank, each) for rank, each in enumerate(evidence_by_rank) if each]
     # The first reduction counts: after it, all ranks see the value in their own gradients.
-    own = min([(each.own[0], rank, each.own[2]) for rank, each in found if each.own], default=None)
+    first_local = min([(each.local[0], rank, each.local[2]) for rank, each in found if each.local], default=None)
     summed = next((each.reduced for _, each in found if each.reduced), None)
     others = [(rank, each.other) for rank, each in found if each.other]
-    if own or (others and (len(others) < len(everybody) or len(everybody) == 1)):  # else it looks reduced
-        rank, name = own[1:] if own else others[0]
+    if first_local or (
+        others and (len(others) < len(evidence_by_rank) or len(evidence_by_rank) == 1)
+    ):  # else it looks reduced
+        rank, name = first_local[1:] if first_local else others[0]
         return Culprit(step, rank, name), f"rank {rank} had a non-finite gradient of {name}"
     name = summed or (others[0][1] if others else "an unknown parameter")
     if summed:
-        why = ", which came from the sum over the ranks (or its 16 bits): each rank's own was finite"
+        explanation = ", which came from the sum over the ranks (or its 16 bits): each rank's own was finite"
     else:
-        why = " on all ranks (DistributedDataParallel(..., scaler=scaler) tells where it began)"
-    return Culprit(step, None, name), f"the gradient of {name} is not finite{why}"
+        explanation = " on all ranks (DistributedDataParallel(..., scaler=scaler) tells where it began)"
+    return Culprit(step, None, name), f"the gradient of {name} is not finite{explanation}"
 
 
 def places(optimizer: Optimizer) -> Iterator[tuple[str, Tensor]]:

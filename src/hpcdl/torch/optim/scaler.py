@@ -29,7 +29,7 @@ from hpcdl.torch.private import create_scale, drop_scale, found_inf, has_scale, 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.torch.objects import Named
+    from hpcdl.torch.objects import NamedTensors
 
 
 class GradScaler(TorchGradScaler):
@@ -108,7 +108,7 @@ class GradScaler(TorchGradScaler):
         scalars = [scale_of(self), *found.values()]
         scale, *overflows = [each.item() for each in scalars] if scalars[0].is_cpu else read(scalars)
         self.announce()
-        verdict = self._ask(optimizer if any(overflows) else None, scale if had_loss else None)
+        verdict = self._agree_on_overflow(optimizer if any(overflows) else None, scale if had_loss else None)
         found.clear()
         found[_HOST] = torch.full((), verdict, dtype=torch.float32, device=_HOST)  # where step() reads it with no wait
 
@@ -145,13 +145,15 @@ class GradScaler(TorchGradScaler):
         self._steps += 1
         self._witness, self._reason = Witness(), ""
 
-    def _log(self, before: float) -> None:
-        at_floor = before <= self._min_scale and not self._warned
+    def _log(self, previous_scale: float) -> None:
+        at_floor = previous_scale <= self._min_scale and not self._warned
         self._warned |= at_floor
         if hpcdl.rank(self._comm):
             return
-        now = self.get_scale()
-        logger.info("step %d was skipped: %s; the loss scale was %g and is %g", self._steps, self._reason, before, now)
+        scale = self.get_scale()
+        logger.info(
+            "step %d was skipped: %s; the loss scale was %g and is %g", self._steps, self._reason, previous_scale, scale
+        )
         if at_floor:
             logger.warning(
                 "the loss scale is at min_scale=%g and steps are still skipped, %d in a row. In the first of them, "
@@ -166,14 +168,14 @@ class GradScaler(TorchGradScaler):
 
     def take_part(self) -> None:
         """Join the other ranks' overflow check from a rank that has run out of data (a collective call)."""
-        self._ask(None, None)
+        self._agree_on_overflow(None, None)
 
-    def _ask(self, overflowed: Optimizer | None, scale: float | None) -> bool:
+    def _agree_on_overflow(self, overflowed: Optimizer | None, scale: float | None) -> bool:
         """Return whether any rank has an optimiser whose gradients overflowed. A rank without a loss has no scale."""
         # 2 asks for the culprit, which all ranks find together: also those that only take part.
-        says = 0 if overflowed is None else 1 if self._reason else 2
-        said = [says, *((-math.inf, -math.inf) if scale is None else (scale, -scale))]
-        says, largest, smallest = hpcdl.allreduce(np.array(said, np.float64), self._comm, op="max").tolist()
+        vote = 0 if overflowed is None else 1 if self._reason else 2
+        message = [vote, *((-math.inf, -math.inf) if scale is None else (scale, -scale))]
+        vote, largest, smallest = hpcdl.allreduce(np.array(message, np.float64), self._comm, op="max").tolist()
         if largest == -math.inf:
             drop_scale(self)
             raise in_step(RuntimeError("no rank has scaled a loss: call scaler.scale(loss).backward()"))
@@ -184,23 +186,25 @@ class GradScaler(TorchGradScaler):
                     "on all ranks, and call update() identically on all"
                 )
             )
-        if says == 2:
+        if vote == 2:
             from hpcdl.comm.channel import channel
 
             evidence = None if overflowed is None else self._witness.evidence(overflowed)
             self.culprit, self._reason = blame(self._steps, channel(self._comm).wire.allgather(evidence))
-        return bool(says)
+        return bool(vote)
 
     def look(self, reducer: Source, buckets: Iterable[Bucket]) -> None:
         """Record which of this rank's gradients in these buckets are not finite, before they are reduced."""
-        self._witness.look(reducer, buckets, [])
+        self._witness.check_gradients(reducer, buckets, [])
 
-    def look_at_rest(self, reducer: Source, buckets: Iterable[Bucket], sparse: Named, *, waits: bool = True) -> bool:
+    def look_at_rest(
+        self, reducer: Source, buckets: Iterable[Bucket], sparse: NamedTensors, *, waits: bool = True
+    ) -> bool:
         """Check a reduction's last buckets and its sparse gradients as `look` does. Return whether it had inf or NaN.
 
         If `waits` is False, the result ignores buckets on a GPU.
         """
-        self._witness.look(reducer, buckets, sparse)
+        self._witness.check_gradients(reducer, buckets, sparse)
         if waits:
             self._witness.read_back()
         return self._witness.end_reduction()

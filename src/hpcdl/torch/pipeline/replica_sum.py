@@ -24,7 +24,7 @@ from hpcdl.torch.finite import is_finite
 _NONE, _SPARSE, _DENSE = range(3)
 
 
-def own(tensor: Tensor) -> Tensor:
+def local_part(tensor: Tensor) -> Tensor:
     """This rank's part of what may be split among several."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
@@ -58,7 +58,7 @@ class ReplicaSum:
         named = self._stage.named_parameters()
         self._names: dict[Tensor, str] = {each: name for name, each in named if each.requires_grad}
         loose = [each for each in self._names if each not in self._tied]
-        numbers = group([*map(own, loose)], self._bucket_bytes)
+        numbers = group([*map(local_part, loose)], self._bucket_bytes)
         self._planned = [[loose[number] for number in sorted(each)] for each in numbers]
         self._started: list[Bucket] = []
         self._kinds: dict[Tensor, int] = {}
@@ -66,7 +66,7 @@ class ReplicaSum:
         self._works: list[Any] = []
         self._loss_scale, self._is_finite = loss_scale, True
         if self._compression:
-            self._before = self._compression.state_dict()
+            self._saved_compression_state = self._compression.state_dict()
             if self._wire is None or self._wire.algorithm != self._replicas.algorithm("allreduce"):
                 self._wire = Wire(self._replicas.channel.other("updates"), self._replicas.algorithm("allreduce"))
 
@@ -105,7 +105,7 @@ class ReplicaSum:
             if self._compression and bucketed == _SPARSE:
                 self._send(views[each])
             if rest:
-                terms.append(self._take(each, torch.empty_like(own(each))))
+                terms.append(self._take(each, torch.empty_like(local_part(each))))
                 self._send(terms[-1])
             sums.append((each, max(bucketed, rest), terms))
         for work in self._works:
@@ -115,14 +115,14 @@ class ReplicaSum:
                 total = sum(terms[1:], terms[0])
                 each.grad = total.to_sparse(1) if kind == _SPARSE else self._as_gradient(total, each)
         if self._compression and not self._is_finite:
-            self._compression.restore(self._before)
-        self._started, self._works, self._before = [], [], {}
+            self._compression.restore(self._saved_compression_state)
+        self._started, self._works, self._saved_compression_state = [], [], {}
 
     @torch.no_grad()
     def _start_next(self) -> None:
         index = len(self._started)
         members = self._planned[index]
-        parts = [*map(own, members)]
+        parts = [*map(local_part, members)]
         flat, slots, start = parts[0].new_empty(sum(each.numel() for each in parts)), [], 0
         for each, part in zip(members, parts, strict=True):
             # Fused optimisers take for granted that a gradient lies as its parameter does.
@@ -138,12 +138,12 @@ class ReplicaSum:
         else:
             self._send(flat)
 
-    def _take(self, parameter: Tensor, into: Tensor) -> Tensor:
+    def _take(self, parameter: Tensor, out: Tensor) -> Tensor:
         """Move this rank's part of a parameter's gradient into a dense tensor; zeros if it has none."""
         gradient, parameter.grad = parameter.grad, None
         if isinstance(gradient, DTensor):
             self._placements[parameter] = gradient.placements
-        return into.zero_() if gradient is None else into.copy_(own(gradient).to_dense())
+        return out.zero_() if gradient is None else out.copy_(local_part(gradient).to_dense())
 
     def _as_gradient(self, total: Tensor, parameter: Tensor) -> Tensor:
         if not isinstance(parameter, DTensor):

@@ -23,7 +23,7 @@ from hpcdl.torch.ddp.buckets import MIB
 from hpcdl.torch.meshes import group_mesh
 from hpcdl.torch.pipeline.link import Link, Message, Packed, pack
 from hpcdl.torch.pipeline.replica_sum import ReplicaSum
-from hpcdl.torch.pipeline.replica_sum import own as own
+from hpcdl.torch.pipeline.replica_sum import local_part as local_part
 
 SCHEDULES = ("gpipe", "1f1b")
 ELEMENTWISE = (nn.ReLU, nn.GELU, nn.Tanh, nn.Sigmoid, nn.Dropout, nn.Identity)
@@ -62,8 +62,8 @@ def mesh_of(stages: int, split: int = 1) -> Mesh:
     mesh = init_device_mesh(
         HOST.type, (size // (stages * split), stages, split), mesh_dim_names=("data", "stage", "part")
     )
-    replica, stage, own = mesh.get_coordinate() or [0, 0, 0]
-    return Mesh(mesh, replica, stage, own)
+    replica, stage, part = mesh.get_coordinate() or [0, 0, 0]
+    return Mesh(mesh, replica, stage, part)
 
 
 # ---- stages ------------------------------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ def split_plan(module: nn.Module, parts: int, tied: Collection[Tensor] = frozens
                     if waiting is not None and waiting[1].out_features % parts == 0:
                         plan[waiting[0]], plan[path], waiting = ColwiseParallel(), RowwiseParallel(), None
                     else:
-                        plan[path], waiting = _alone(path, layer, parts), (path, layer)
+                        plan[path], waiting = _unpaired_style(path, layer, parts), (path, layer)
                 elif not isinstance(layer, ELEMENTWISE):
                     waiting = None
     if not plan:
@@ -147,7 +147,7 @@ def split_plan(module: nn.Module, parts: int, tied: Collection[Tensor] = frozens
     return plan
 
 
-def _alone(path: str, layer: nn.Linear, parts: int) -> ParallelStyle:
+def _unpaired_style(path: str, layer: nn.Linear, parts: int) -> ParallelStyle:
     if layer.out_features % parts == 0:
         return ColwiseParallel(output_layouts=Replicate())
     if layer.in_features % parts == 0:

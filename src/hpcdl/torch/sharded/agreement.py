@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.errors import MismatchError, in_step, shown
+from hpcdl.errors import MismatchError, format_by_rank, in_step
 from hpcdl.torch.checksums import checksum
 
 if TYPE_CHECKING:
@@ -48,7 +48,9 @@ def combine(
     is_same_call, *are_equal = (differing_bits == 0).tolist()
     if not is_same_call:
         calls = wire.allgather(call)
-        problem = f"the ranks are in different calls of a ShardedOptimizer:\n{shown(calls)}\n{_SAME_CALLS_ADVICE}"
+        problem = (
+            f"the ranks are in different calls of a ShardedOptimizer:\n{format_by_rank(calls)}\n{_SAME_CALLS_ADVICE}"
+        )
         raise in_step(MismatchError(problem, calls))
     return Combined(union[2 * len(words) :].tolist(), are_equal)
 

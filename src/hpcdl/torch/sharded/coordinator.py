@@ -42,7 +42,7 @@ _open_coordinators: weakref.WeakSet[Coordinator] = weakref.WeakSet()
 class Status(NamedTuple):
     """What all ranks know after the exchange that begins a call."""
 
-    used: dict[Entry, None]
+    used_entries: dict[Entry, None]
     """The parameters that have a gradient on any rank, in order."""
     partly_used: list[Entry]
     """Those of them that lack one on some rank."""
@@ -57,7 +57,7 @@ class Status(NamedTuple):
     @property
     def blocks(self) -> list[Block]:
         """The blocks of the used parameters."""
-        return [*dict.fromkeys(entry.block for entry in self.used if entry.block)]
+        return [*dict.fromkeys(entry.block for entry in self.used_entries if entry.block)]
 
 
 def sharded_parameters() -> set[Tensor]:
@@ -133,7 +133,7 @@ class Coordinator:
             if self.buffers:
                 self.buffers.broadcast(same_layout=status.has_same_buffer_layout)
             if self._independence:
-                self._independence.before_step(self.shards, [*status.used], options or {}, self.steps + 1)
+                self._independence.before_step(self.shards, [*status.used_entries], options or {}, self.steps + 1)
             try:
                 yield status
             except BaseException as error:
@@ -287,7 +287,7 @@ class Coordinator:
             for block in status.blocks:
                 if not block.topology.overlap_comms:
                     block.reduce_scatter()
-            self.gradients.mark_scattered([*status.used])
+            self.gradients.mark_scattered([*status.used_entries])
 
     def finish_early_reductions(self, status: Status) -> list[Block]:
         """Complete the `mean` of each used block that is reduced early, and return those blocks."""

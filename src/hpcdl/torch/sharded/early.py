@@ -157,23 +157,23 @@ class EarlyReduction:
         self._complete_reductions(flags, ())
         self.mark_reduced(())
 
-    def finish(self, flags: dict[Block, int], used: Collection[Block]) -> None:
+    def finish(self, flags: dict[Block, int], used_blocks: Collection[Block]) -> None:
         """Complete the `mean` of the used blocks, and take this step's order and counts as the guess for the next."""
-        if used and not self._is_ordered:
+        if used_blocks and not self._is_ordered:
             numbers = {block: number for number, block in enumerate(self.order)}
             rank_0_order = self._wire.bcast([numbers[block] for block in self._change_counts])
             completed = [self.order[number] for number in rank_0_order]
             self.order = [*dict.fromkeys(completed + self.order)]
             self._is_ordered = bool(rank_0_order)
-        used = [block for block in self.order if block in used]
-        self._complete_reductions(flags, used)
-        if self.tied and self.tied in used and self.tied.can_reduce_rows:
+        used_blocks = [block for block in self.order if block in used_blocks]
+        self._complete_reductions(flags, used_blocks)
+        if self.tied and self.tied in used_blocks and self.tied.can_reduce_rows:
             self._late_steps = self._late_steps + 1 if flags[self.tied] & LATE else 0
             if self._late_steps < MOST_MISSES:  # one step may be late, as after an evaluation
-                used.sort(key=lambda block: block is not self.tied)
+                used_blocks.sort(key=lambda block: block is not self.tied)
         if self._change_counts:  # else this rank was idle
             self._expected_counts, self._change_counts = self._change_counts, Counter()
-        self._schedule = used or self._schedule
+        self._schedule = used_blocks or self._schedule
         self.mark_reduced(())
 
     def mark_reduced(self, blocks: Iterable[Block]) -> None:
@@ -183,13 +183,13 @@ class EarlyReduction:
         self._awaits_rest = False
         self._changed_rows = None
 
-    def _complete_reductions(self, flags: dict[Block, int], used: Sequence[Block]) -> None:
+    def _complete_reductions(self, flags: dict[Block, int], used_blocks: Sequence[Block]) -> None:
         """Start what other ranks have started, reduce the used blocks that are missing or stale, and wait for all."""
         started_by_any = [block for block in self._schedule if flags[block] & STARTED]
         for block in started_by_any:
             if block not in self._started_versions:
                 self.start(block)
-        for block in used:
+        for block in used_blocks:
             if flags[block] & (STARTED | CHANGED) != STARTED:
                 self.start(block)
             elif flags[block] & PARTIAL:

@@ -93,13 +93,13 @@ class TableArrival(Arrival):
                 self._row_ticket = self._table.queue.add(self._exchange_rows(wanted), wanted)
         return may_request
 
-    def _exchange_rows(self, wanted: Tensor) -> Calls[None]:
-        """Yield the calls that give all ranks the rows that any has marked in `wanted`, unless there are too many."""
+    def _exchange_rows(self, row_mask: Tensor) -> Calls[None]:
+        """Yield the calls that give all ranks the rows that any has marked in `row_mask`, unless there are too many."""
         block = self._table.block
         rail = self._table.rail
-        yield call("allreduce", wanted, rail, op="max")
-        rows = wanted.nonzero()[:, 0]
-        if not 0 < len(rows) <= MOST_ROWS * len(wanted):
+        yield call("allreduce", row_mask, rail, op="max")
+        rows = row_mask.nonzero()[:, 0]
+        if not 0 < len(rows) <= MOST_ROWS * len(row_mask):
             return
         offsets = block.offsets_of_rows(rows)
         values = block.values.new_zeros(len(rows) + padding(len(rows)), self._entry.shape[1])

@@ -301,11 +301,11 @@ class Gradients:
                         entry.block.make_local(entry.span)
         self.stage = Stage.LOCAL
 
-    def mark_scattered(self, used: Sequence[Entry]) -> None:
+    def mark_scattered(self, used_entries: Sequence[Entry]) -> None:
         """Record that the blocks are reduced, and give a `.grad` to each parameter that only other ranks used."""
         self.stage = Stage.SCATTERED
         self._add_pre_hooks()
-        for entry in used:
+        for entry in used_entries:
             if entry.parameter.grad is None:
                 self._set_grad(entry, self._create_view(entry))
 

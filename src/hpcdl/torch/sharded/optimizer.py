@@ -260,11 +260,11 @@ class ShardedOptimizer(Optimizer):
                 self._coordinator.reduce_scatter(status)
             with self._coordinator.updating():
                 try:
-                    self._coordinator.shards.update(status.used, options, uses_block_means=uses_block_means)
+                    self._coordinator.shards.update(status.used_entries, options, uses_block_means=uses_block_means)
                 finally:  # the copies stay equal, whatever the optimiser raises
                     # An optimiser that gets whole tensors may also move those without a gradient.
                     parameters = self._coordinator.parameters
-                    parameters.mark_updated(status.used)
+                    parameters.mark_updated(status.used_entries)
                     parameters.allgather(status.blocks if self._coordinator.shards.elementwise else parameters.blocks)
             has_new_state = len(self.state) > states_before
         self._coordinator.end_step(has_new_state=has_new_state)
@@ -316,8 +316,12 @@ class ShardedOptimizer(Optimizer):
         """Average the gradients. Return the used parameters if each `.grad` is complete, and None if it is sharded."""
         if self._coordinator.shards.is_replicated:
             self._coordinator.gather_gradients(status)
-        if self._coordinator.gradients is None or self._coordinator.is_at_stage(Stage.GATHERED) or not status.used:
-            used = {entry.parameter: None for entry in status.used}
+        if (
+            self._coordinator.gradients is None
+            or self._coordinator.is_at_stage(Stage.GATHERED)
+            or not status.used_entries
+        ):
+            used = {entry.parameter: None for entry in status.used_entries}
             # In the model's order, which decides how the norm is rounded.
             in_model = () if self._model is None else self._model.parameters()
             return [*(dict.fromkeys(parameter for parameter in in_model if parameter in used) | used)]
@@ -327,7 +331,7 @@ class ShardedOptimizer(Optimizer):
     def _norm_of_shards(self, status: Any, norm_type: float) -> float:
         """Return the global norm of the sharded gradients (a collective call)."""
         norms = np.zeros(self._wire.size)
-        norms[self._wire.rank] = self._coordinator.shards.gradient_norm(status.used, norm_type)
+        norms[self._wire.rank] = self._coordinator.shards.gradient_norm(status.used_entries, norm_type)
         return float(np.linalg.norm(hpcdl.allreduce(norms, self._comm), norm_type))
 
     def synchronize(self) -> None:

@@ -246,9 +246,9 @@ class Parameters:
         self.external = [entry for entry in placed if entry.is_external]
         return _describe_aliasing([*self.entries.values()]) if moved else None
 
-    def mark_updated(self, used: Iterable[Entry]) -> None:
+    def mark_updated(self, used_entries: Iterable[Entry]) -> None:
         """Increment the used parameters' version counters, as an update in place does, and record all counters."""
-        torch.autograd.graph.increment_version([entry.parameter for entry in used])
+        torch.autograd.graph.increment_version([entry.parameter for entry in used_entries])
         for entry in self.entries.values():
             entry.version = version(entry.parameter)
 
@@ -287,12 +287,12 @@ class Parameters:
         hpcdl.barrier(self.comm)
 
 
-def _check_shardable(new: Sequence[Entry], known: Sequence[Entry]) -> None:
+def _check_shardable(new: Sequence[Entry], existing: Sequence[Entry]) -> None:
     """Refuse parameters that cannot move into a flat buffer."""
     for entry in new:
         if is_dtensor(entry.parameter):
             raise TypeError(f"{entry.name} is a DTensor, which is sharded already: use the optimiser unwrapped")
-    if problem := _describe_aliasing([*known, *new]):
+    if problem := _describe_aliasing([*existing, *new]):
         raise ValueError(problem)
 
 

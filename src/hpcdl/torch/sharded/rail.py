@@ -39,7 +39,7 @@ class Rail(NamedTuple):
             yield from self._reduce_scatter_narrow(flat, shards)
             return
         if _are_equal(shards):
-            yield call("reduce_scatter", flat[_whole(shards)], self.comm, op="mean", algorithm=self.algorithm)
+            yield call("reduce_scatter", flat[_covering_slice(shards)], self.comm, op="mean", algorithm=self.algorithm)
             return
         for parts in _common(flat, shards):
             staged = torch.stack(parts)
@@ -74,7 +74,7 @@ class Rail(NamedTuple):
         if self.comm.size == 1:
             return
         if _are_equal(shards):
-            yield call("allgather", flat[_whole(shards)], self.comm, algorithm=self.algorithm, is_last=is_last)
+            yield call("allgather", flat[_covering_slice(shards)], self.comm, algorithm=self.algorithm, is_last=is_last)
             return
         for parts in _common(flat, shards):
             staged = flat.new_empty(len(parts), len(parts[0]))
@@ -85,7 +85,7 @@ class Rail(NamedTuple):
             yield call("broadcast", rest, self.comm, root=owner, algorithm=preferred("tree", self.algorithm))
 
 
-def _whole(shards: Sequence[slice]) -> slice:
+def _covering_slice(shards: Sequence[slice]) -> slice:
     return slice(shards[0].start, shards[-1].stop)
 
 

@@ -94,7 +94,7 @@ class Shards:
             return Piece(entry, span, values, view(masters[shifted(span, block.shard.start)]).requires_grad_())
         return Piece(entry, span, values, values if self.elementwise else entry.parameter)
 
-    def update(self, used: Collection[Entry], options: dict[str, Any], *, uses_block_means: bool) -> None:
+    def update(self, used_entries: Collection[Entry], options: dict[str, Any], *, uses_block_means: bool) -> None:
         """Step the pieces of the used parameters. `options` go to the step of an optimiser that gets whole tensors.
 
         With `uses_block_means` the mean gradients come from `Block.prepare_means`, and `.grad` stays local.
@@ -112,12 +112,15 @@ class Shards:
                 for piece in owned
                 if piece.entry.parameter in group_of_parameter
             ]
-            gradients = [self._mean_gradient(piece) if piece.entry in used else None for piece in pieces]
+            gradients = [self._mean_gradient(piece) if piece.entry in used_entries else None for piece in pieces]
             self._step_whole_tensors(pieces, gradients, options)
             return
-        tiles = [(block, tile, [piece for piece in owned if piece.entry in used]) for block, tile, owned in self._tiles]
+        tiles = [
+            (block, tile, [piece for piece in owned if piece.entry in used_entries])
+            for block, tile, owned in self._tiles
+        ]
         tiles = [(block, tile, pieces) for block, tile, pieces in tiles if pieces]
-        group_of_entry = {entry: group_of_parameter[entry.parameter] for entry in used if self.pieces[entry]}
+        group_of_entry = {entry: group_of_parameter[entry.parameter] for entry in used_entries if self.pieces[entry]}
         means = _prepare_means(tiles) if uses_block_means else None
         if not self._step_fused(tiles, means, group_of_entry):
             self._step_tiles(tiles, means, group_of_entry)
@@ -224,13 +227,13 @@ class Shards:
             gradient = gradient.to_sparse(1)
         return gradient if gradient.dtype == piece.tensor.dtype else gradient.to(piece.tensor.dtype)
 
-    def gradient_norm(self, used: Collection[Entry], order: float) -> float:
+    def gradient_norm(self, used_entries: Collection[Entry], order: float) -> float:
         """Return the norm of the used parameters' gradients in this rank's shards, once they are reduced."""
         norms = [
             torch.linalg.vector_norm(block.gradients[tile], order, dtype=block.sum_dtype).double()
             for block, _, pieces in self._tiles
             for piece in pieces
-            if piece.entry in used
+            if piece.entry in used_entries
             for tile in block.tiles(piece.span)
         ]
         norms = [norm.to(norms[0].device) for norm in norms]

@@ -156,7 +156,7 @@ class ServedStrategy(Strategy):
     def start(self) -> None:
         """Refuse options that servers cannot support. From here on, rank 0 evaluates and saves alone."""
         self._whole_parameters = bool(self.compression) or isinstance(self.learner.optimizer, LARS)
-        Flat(self.model, whole=self._whole_parameters).slices(self.servers)
+        Flat(self.model, whole_parameters=self._whole_parameters).slices(self.servers)
         if len(self._trainable_names()) < self.servers:  # rounded messages hold whole parameters
             self._rounding = None
         self.summary = summary_with_compression(self.summary, self.compression or self._rounding)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any
 
-from hpcdl.compress.updates import KEPT, UpdateCompression
+from hpcdl.compress.updates import TENSOR_KEYS, UpdateCompression
 from hpcdl.preemption import SIGNALS, Preemption
 from hpcdl.sgd.server.worker import Computed
 from hpcdl.torch.learner import Learner, Scheduler
@@ -132,7 +132,7 @@ def redistribute_worker_states(
     merged = dict(next((state for state in saved if state), {}))
     if "compression" in merged:
         merged["compression"] = dict(merged["compression"])
-        for kind in KEPT:
+        for kind in TENSOR_KEYS:
             sums: dict[str, Any] = {}
             merged["compression"][kind] = sums
             for state in filter(None, saved):

@@ -145,11 +145,11 @@ class StateAccess:
             [*map(id, self.view.local)], {entry: self._first_piece_state(entry) for entry in self.view.full}
         )
 
-    def is_stale(self, before: Snapshot) -> bool:
+    def is_stale(self, snapshot: Snapshot) -> bool:
         """Return whether this rank needs `after_step`."""
-        return bool(self.view.full) or before.keys != [*map(id, self.view.local)]
+        return bool(self.view.full) or snapshot.keys != [*map(id, self.view.local)]
 
-    def after_step(self, before: Snapshot) -> None:
+    def after_step(self, snapshot: Snapshot) -> None:
         """Refresh the view's keys, and the full states that the program refers to (a collective call)."""
         view = self.view
         self.refresh_keys()
@@ -162,7 +162,7 @@ class StateAccess:
             replaced_here = [
                 key
                 for key, value in self._first_piece_state(entry).items()
-                if value is not before.items[entry].get(key)
+                if value is not snapshot.items[entry].get(key)
             ]
             replaced = {key for of_rank in self._wire.allgather(replaced_here) for key in of_rank}
             new, old = self._state.gather(entry), view.full[entry]

@@ -138,40 +138,42 @@ def describe_randomness(outcome: Outcome, repeat: Callable[[], Outcome]) -> str 
     return None
 
 
-def describe_difference(one: Outcome, other: Outcome, parameters: Sequence[Tensor]) -> str | None:
+def describe_difference(first: Outcome, second: Outcome, parameters: Sequence[Tensor]) -> str | None:
     """Return a message if two outcomes differ in these parameters or in the shared state; else None."""
     for parameter in parameters:
-        has_states = parameter in one.states and parameter in other.states
-        if not _is_close(one.values[parameter], other.values[parameter]) or (
-            has_states and not _is_close(one.states[parameter], other.states[parameter])
+        has_states = parameter in first.states and parameter in second.states
+        if not _is_close(first.values[parameter], second.values[parameter]) or (
+            has_states and not _is_close(first.states[parameter], second.states[parameter])
         ):
             return "the update of one tensor depends on the others, on its position, on the loss or on random numbers"
-    for name in one.shared | other.shared:
-        if not _is_close(one.shared.get(name), other.shared.get(name)):
+    for name in first.shared | second.shared:
+        if not _is_close(first.shared.get(name), second.shared.get(name)):
             return f"its {name} depends on all tensors"
     return None
 
 
-def _is_close(one: Any, other: Any, ancestors: tuple[int, ...] = ()) -> bool:
+def _is_close(first: Any, second: Any, ancestors: tuple[int, ...] = ()) -> bool:
     """Compare tensors up to rounding, and containers and other objects by their contents."""
-    if one is other or id(one) in ancestors:
+    if first is second or id(first) in ancestors:
         return True
-    ancestors += (id(one),)
-    if type(one) is not type(other):
+    ancestors += (id(first),)
+    if type(first) is not type(second):
         return False
-    if isinstance(one, Tensor):
-        has_same_type = (one.shape, one.dtype) == (other.shape, other.dtype)
-        return has_same_type and torch.allclose(one.to_dense(), other.to_dense(), rtol=1e-6, atol=1e-12, equal_nan=True)
-    if isinstance(one, torch.Generator):
-        return one.get_state().equal(other.get_state())
-    if type(one) in (random.Random, np.random.Generator, np.random.RandomState):
-        return pickle.dumps(one) == pickle.dumps(other)
-    if isinstance(one, dict):
-        return len(one) == len(other) and all(
-            key in other and _is_close(one[key], other[key], ancestors) for key in one
+    if isinstance(first, Tensor):
+        has_same_type = (first.shape, first.dtype) == (second.shape, second.dtype)
+        return has_same_type and torch.allclose(
+            first.to_dense(), second.to_dense(), rtol=1e-6, atol=1e-12, equal_nan=True
         )
-    if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(_is_close(a, b, ancestors) for a, b in zip(one, other, strict=True))
-    if isinstance(one, int | float | str | set):
-        return one == other or repr(one) == repr(other)  # a NaN too
-    return _is_close(getattr(one, "__dict__", None), getattr(other, "__dict__", None), ancestors)
+    if isinstance(first, torch.Generator):
+        return first.get_state().equal(second.get_state())
+    if type(first) in (random.Random, np.random.Generator, np.random.RandomState):
+        return pickle.dumps(first) == pickle.dumps(second)
+    if isinstance(first, dict):
+        return len(first) == len(second) and all(
+            key in second and _is_close(first[key], second[key], ancestors) for key in first
+        )
+    if isinstance(first, list | tuple):
+        return len(first) == len(second) and all(_is_close(a, b, ancestors) for a, b in zip(first, second, strict=True))
+    if isinstance(first, int | float | str | set):
+        return first == second or repr(first) == repr(second)  # a NaN too
+    return _is_close(getattr(first, "__dict__", None), getattr(second, "__dict__", None), ancestors)

@@ -80,13 +80,13 @@ class IndependenceTest:
             )
         return not problem
 
-    def before_step(self, shards: Shards, used: Sequence[Entry], options: Mapping[str, Any], step: int) -> None:
+    def before_step(self, shards: Shards, used_entries: Sequence[Entry], options: Mapping[str, Any], step: int) -> None:
         """Raise RuntimeError on all ranks if this step needs other ranks' tensors (a collective call)."""
         if self._is_known or self._wire.size == 1:
             return
-        owned = {entry.parameter: piece.tensor for entry in used for piece in shards.pieces[entry]}
-        others = [entry.parameter for entry in used if entry.parameter not in owned]
-        probe = Probe(self._optimizer, owned, others, options, step)
+        owned = {entry.parameter: piece.tensor for entry in used_entries for piece in shards.pieces[entry]}
+        remote = [entry.parameter for entry in used_entries if entry.parameter not in owned]
+        probe = Probe(self._optimizer, owned, remote, options, step)
         name = type(self._optimizer).__name__
         problem = None
         try:

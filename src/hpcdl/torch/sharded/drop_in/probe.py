@@ -51,7 +51,7 @@ class Probe(NamedTuple):
     optimizer: Optimizer
     owned: Mapping[Tensor, Tensor]
     """For each owned parameter, the tensor that the optimiser updates: itself, or its master weights."""
-    others: Sequence[Tensor]
+    remote_parameters: Sequence[Tensor]
     options: Mapping[str, Any]
     seed: int
 
@@ -64,7 +64,7 @@ class Probe(NamedTuple):
         cropped, or without `crops` left out. With `borrows_state` the others get a state like that of an owned tensor.
         """
         owned = [parameter for parameter in self.owned if crops or parameter.numel() <= max_elements]
-        others = [parameter for parameter in self.others if crops or parameter.numel() <= max_elements]
+        others = [parameter for parameter in self.remote_parameters if crops or parameter.numel() <= max_elements]
         if not (owned and others):
             return None
         largest = max(owned, key=Tensor.numel)
@@ -100,12 +100,12 @@ class Probe(NamedTuple):
             return None
         return problem
 
-    def _partner(self, subject: Tensor, others: Sequence[Tensor]) -> Tensor:
+    def _partner(self, subject: Tensor, candidates: Sequence[Tensor]) -> Tensor:
         """Return the other tensor that the optimiser is most likely to treat together with this one."""
         groups = ({*group["params"]} for group in self.optimizer.param_groups)
         group = next(members for members in groups if subject in members)
         return min(
-            others,
+            candidates,
             key=lambda other: (other not in group, other.ndim != subject.ndim, abs(other.numel() - subject.numel())),
         )
 

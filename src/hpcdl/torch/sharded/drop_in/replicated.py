@@ -49,7 +49,7 @@ def step(coordinator: Coordinator, closure: Callable[[], Any] | None, options: d
             for entry in block.entries:
                 block.store(entry)
             block.allgather()  # the optimiser may have drawn other random numbers on each rank
-        parameters.mark_updated(status.used)
+        parameters.mark_updated(status.used_entries)
         parameters.end_update()
     coordinator.end_step(has_new_state=False)
     return next((local for local, mean in losses if result is mean or result is None), result)

@@ -15,7 +15,7 @@ from torch.distributed.tensor.experimental import implicit_replication
 import hpcdl
 from hpcdl.torch.gradients import Gradients, Reduced, squared_norms, stored_values
 from hpcdl.torch.optim.scaler import GradScaler
-from hpcdl.torch.pipeline.stages import Pipeline, own
+from hpcdl.torch.pipeline.stages import Pipeline, local_part
 from hpcdl.train.ranks.placement import sum_losses
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class StageGradients(Gradients):
 
     def named(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the stage's gradients as plain tensors."""
-        return ((name, own(gradient)) for name, gradient in super().named())
+        return ((name, local_part(gradient)) for name, gradient in super().named())
 
     def reduced(self) -> AbstractContextManager[Reduced]:
         """Return the gradients, with the norm over all stages."""
@@ -46,7 +46,7 @@ class StageGradients(Gradients):
     def _norm(self) -> Tensor | float:
         """Return the norm of the whole model's gradient (a collective call)."""
         counted = [
-            own(parameter.grad)
+            local_part(parameter.grad)
             for parameter in self.model.parameters()
             if parameter.grad is not None and self._counts_in_norm(parameter)
         ]

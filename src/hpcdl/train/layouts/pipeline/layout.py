@@ -29,7 +29,7 @@ from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.gradients import Gradients
 from hpcdl.torch.learner import autocast
 from hpcdl.torch.pipeline.link import pack
-from hpcdl.torch.pipeline.stages import Mesh, Pipeline, mesh_of, own
+from hpcdl.torch.pipeline.stages import Mesh, Pipeline, local_part, mesh_of
 from hpcdl.torch.random_states import keeping_random_states, seed_all
 from hpcdl.train.config import PipelineConfig
 from hpcdl.train.config.fields import changed, flag
@@ -290,7 +290,7 @@ class PipelineLayout(Layout):
     def spread(self) -> float:
         """Return the largest difference of a parameter between replicas."""
         values = nn.ParameterList(
-            nn.Parameter(own(parameter.detach()), False) for parameter in self.strategy.module.parameters()
+            nn.Parameter(local_part(parameter.detach()), False) for parameter in self.strategy.module.parameters()
         )
         return max(self.strategy.group.gather(spread(values, self.replicas_comm)))
 

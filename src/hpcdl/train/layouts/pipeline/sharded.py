@@ -18,7 +18,7 @@ from hpcdl.torch.checkpoint import SavedTensor, Shard, read_into
 from hpcdl.torch.checkpoint.lazy import leaves, mapped
 from hpcdl.torch.objects import allgather_object
 from hpcdl.torch.optimizer_state import MASTER_WEIGHTS, parameters_of
-from hpcdl.torch.pipeline.stages import is_split, own
+from hpcdl.torch.pipeline.stages import is_split, local_part
 from hpcdl.torch.private import local_tensor
 from hpcdl.torch.sharded import ShardedOptimizer
 from hpcdl.torch.sharded.wrapped import is_elementwise
@@ -63,7 +63,7 @@ class ShardedStageOptimizer:
             if parameter.is_meta:
                 optimizer.state.pop(parameter, None)
             elif parameter in self._local_tensors and parameter in optimizer.state:  # Adagrad starts with some
-                optimizer.state[self._local_tensors[parameter]] = mapped(optimizer.state.pop(parameter), own)
+                optimizer.state[self._local_tensors[parameter]] = mapped(optimizer.state.pop(parameter), local_part)
         for group in optimizer.param_groups:
             if "param_names" in group:
                 named = zip(group["param_names"], group["params"], strict=True)
@@ -92,7 +92,7 @@ class ShardedStageOptimizer:
             if parameter.grad is not None:
                 if parameter.grad.placements != parameter.placements:
                     parameter.grad = parameter.grad.redistribute(placements=parameter.placements)
-                local.grad = own(parameter.grad)
+                local.grad = local_part(parameter.grad)
 
     def sharded_state_dict(self) -> dict[str, Any]:
         """Return the groups, and this rank's shard of the state."""
@@ -112,10 +112,10 @@ class ShardedStageOptimizer:
         def local_placeholder(parameter: DTensor, saved: Any) -> Any:
             """Return a placeholder for this rank's part of a saved tensor, which collects the destinations to fill."""
             if isinstance(saved, DTensor):  # a tensor that was read at once is split already
-                return own(saved)
+                return local_part(saved)
             if not (isinstance(saved, SavedTensor | Tensor) and is_split(parameter) and saved.shape == parameter.shape):
                 return saved
-            part = SavedTensor(own(parameter).shape, saved.dtype, (), range(saved.ndim))
+            part = SavedTensor(local_part(parameter).shape, saved.dtype, (), range(saved.ndim))
             pending_reads.append((part, saved, parameter))
             return part
 
@@ -170,10 +170,10 @@ def _as_global_shards(entry: Any, parameter: DTensor, replicas: MPI.Comm) -> Any
     def reshard_by_rows(value: Any) -> Any:
         if not isinstance(value, Shard):
             return value
-        flat = value.values.new_empty(own(parameter).numel(), device=parameter.device)
+        flat = value.values.new_empty(local_part(parameter).numel(), device=parameter.device)
         for shard in next(shards):
             flat[shard.start : shard.start + len(shard.values)] = shard.values
-        columns = flat.view(own(parameter).shape)
+        columns = flat.view(local_part(parameter).shape)
         rows = as_shard(DTensor.from_local(columns, parameter.device_mesh, parameter.placements, run_check=False))
         start, stop = (rows.values.numel() * rank // replicas.size for rank in (replicas.rank, replicas.rank + 1))
         return Shard(rows.values.reshape(-1)[start:stop].clone(), rows.start + start, rows.shape)
@@ -193,7 +193,7 @@ def _read_local(saved: SavedTensor | Tensor, parameter: DTensor, flat: Tensor, s
     if parameter.placements[0].is_shard(0):
         read_into(saved, flat, start_of_rows(parameter) + start)
         return
-    width, stop = own(parameter).shape[1], start + len(flat)
+    width, stop = local_part(parameter).shape[1], start + len(flat)
     first_column = parameter.device_mesh.get_local_rank() * width
     for row in range(start // width, -(-stop // width)):
         low, high = max(start, row * width), min(stop, (row + 1) * width)

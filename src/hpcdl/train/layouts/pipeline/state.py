@@ -19,7 +19,7 @@ from hpcdl.torch.checkpoint import SavedTensor, Shard, read_into
 from hpcdl.torch.checkpoint.lazy import allocated, mapped
 from hpcdl.torch.optimizer_state import load_state, parameters_of
 from hpcdl.torch.pipeline.link import pack
-from hpcdl.torch.pipeline.stages import Pipeline, is_split, own
+from hpcdl.torch.pipeline.stages import Pipeline, is_split, local_part
 
 
 def skeleton(model: nn.Module, stage: nn.Module) -> nn.Module:
@@ -137,7 +137,7 @@ def load_stage_optimizer(optimizer: torch.optim.Optimizer, saved: dict[str, Any]
 
 def _split_like(value: Any, like: Tensor) -> Any:
     """Wrap a local tensor as a DTensor with the placement of `like`, if it has the shape of that one's local part."""
-    if not isinstance(like, DTensor) or not isinstance(value, Tensor) or value.shape != own(like).shape:
+    if not isinstance(like, DTensor) or not isinstance(value, Tensor) or value.shape != local_part(like).shape:
         return value
     return DTensor.from_local(value.to(like.device), like.device_mesh, like.placements, run_check=False)
 
@@ -160,9 +160,9 @@ def start_of_rows(value: DTensor) -> int:
 
 def read_local_part(saved: SavedTensor | Tensor, destination: Tensor) -> None:
     """Read a saved tensor into `destination`; if that is split, only this rank's part."""
-    local = own(destination.detach())
+    local = local_part(destination.detach())
     if isinstance(saved, DTensor):  # a tensor that was read at once is split already
-        local.copy_(own(saved))
+        local.copy_(local_part(saved))
     elif not isinstance(destination, DTensor) or not is_split(destination):
         read_into(saved, local)
     elif destination.placements[0].is_shard(0):
