@@ -183,7 +183,8 @@ def _resolved(name: str) -> tuple[str, str]:
     if outer in HIERARCHICAL:
         flat = ALIASES.get(inner, inner) if colon else BETWEEN_NODES.name
     else:
-        outer, flat = "", ALIASES.get(name, name)
+        outer = ""
+        flat = ALIASES.get(name, name)
     if flat not in FLAT:
         raise ValueError(_why_refused(name))
     return outer, flat
@@ -262,7 +263,8 @@ def with_shares(algorithm: Algorithm, shares: tuple[int, ...], nodes: Nodes | No
     outer, flat = resolve(algorithm.name)
     if outer:
         return _bound(outer, flat, nodes, shares)
-    reduce_scatter, cost = partial(stream, shares=shares), partial(stream_cost, shares=shares)
+    reduce_scatter = partial(stream, shares=shares)
+    cost = partial(stream_cost, shares=shares)
     return replace(algorithm, gather=reduce_scatter, cost=cost, in_order=False, owners=None)
 
 
@@ -345,11 +347,8 @@ def names(size: int = 1, collective: str = "allreduce", nodes: Nodes | None = No
 
 def _supported_names(size: int, collective: str) -> list[str]:
     """The flat algorithms that serve."""
-    return [
-        algorithm.name
-        for algorithm in FLAT.values()
-        if _supports_size(algorithm, size) and (collective == "allreduce" or not algorithm.whole)
-    ]
+    algorithms = [algorithm for algorithm in FLAT.values() if _supports_size(algorithm, size)]
+    return [algorithm.name for algorithm in algorithms if collective == "allreduce" or not algorithm.whole]
 
 
 def _supports_size(algorithm: Algorithm, size: int) -> bool:

@@ -172,7 +172,8 @@ class Schedule:
 
     def program(self, rank: int) -> RankSchedule:
         """Return the rank's `RankSchedule`."""
-        place, root = list(self.group).index(rank), list(self.group).index(self.root)
+        place = list(self.group).index(rank)
+        root = list(self.group).index(self.root)
         return program(self.collective, self.algorithm, self.group, place, Span(0, self.n), root, self.edges)
 
     def rounds(self, rank: int) -> list[Round]:

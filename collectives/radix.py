@@ -42,7 +42,8 @@ def parts_of(nodes: Span) -> list[Span]:
 
 def exchanges(nodes: int, me: int) -> list[Exchange]:
     """Return the rounds of node `me`. Parts differ by one node at most, so it sends to two nodes of a part at most."""
-    rounds, group = [], Span(0, nodes)
+    rounds = []
+    group = Span(0, nodes)
     while group.size > 1:
         parts = parts_of(group)
         at = next(at for at, part in enumerate(parts) if me < part.hi)
@@ -83,7 +84,8 @@ class RadixSchedule(Schedule):
         reduces, (node, _) = self.collective in REDUCING, self._node(rank)
         outputs = self.output_spans(node) if reduces and rank == node[0] else []
         finished = Span(outputs[0].lo, outputs[-1].hi) if outputs else Span(0, 0)
-        rounds, last = [steps for steps in rounds if steps], [steps for steps in [self.outward(rank)] if steps]
+        rounds = [steps for steps in rounds if steps]
+        last = [steps for steps in [self.outward(rank)] if steps]
         return RankSchedule(rounds, finished, last) if reduces else RankSchedule([], finished, rounds + last)
 
     def inward(self, rank: int) -> Round:
@@ -98,7 +100,8 @@ class RadixSchedule(Schedule):
         nodes, (node, number) = self._nodes, self._node(rank)
         rounds = exchanges(len(nodes), number) if rank == node[0] else []
         for exchange in rounds:
-            is_last, available = exchange is rounds[-1], self.input_spans(chain(*nodes[slice(*exchange.part)]))
+            is_last = exchange is rounds[-1]
+            available = self.input_spans(chain(*nodes[slice(*exchange.part)]))
             steps: list[Step] = []
             for target in exchange.targets:
                 spans = common(available, self.output_spans(nodes[target])) if is_last else available
@@ -170,8 +173,12 @@ def radix_schedule(
     """
     if collective not in COLLECTIVES:
         raise ValueError(f"no collective is called {collective!r}; there are {', '.join(COLLECTIVES)}")
-    if collective == "alltoall" and size > 0 and (n := 2 * size**2 if n is None else n) % size**2:
-        raise ValueError(f"n must be a multiple of {size**2}, for a piece from each of {size} ranks to each, got {n}")
+    if collective == "alltoall" and size > 0:
+        n = 2 * size**2 if n is None else n
+        if n % size**2:
+            raise ValueError(
+                f"n must be a multiple of {size**2}, for a piece from each of {size} ranks to each, got {n}"
+            )
     like = "allgather" if collective in ("gather", "scatter") else collective
     checked = schedule("direct", size, n, nodes=nodes, collective=like, root=root, counts=counts)
     ordered = checked.nodes and tuple(sorted(tuple(sorted(node)) for node in checked.nodes))

@@ -63,8 +63,11 @@ def route(algorithm: Algorithm, size: int, rank: int, *, to_all: bool) -> list[l
 def _routes(algorithm: Algorithm, size: int, to_all: bool) -> tuple[list[list[list[_Message]]], list[int]]:
     """Return the messages of each rank's rounds, and the target whose parcels follow each element."""
     programs = [program("allreduce", algorithm, range(size), rank, Span(0, size)) for rank in range(size)]
-    targets, all_ranks = _targets(programs), (1 << size) - 1
-    sources = [[1 << rank if not to_all or target == rank else 0 for target in targets] for rank in range(size)]
+    targets = _targets(programs)
+    all_ranks = (1 << size) - 1
+    sources = []
+    for rank in range(size):
+        sources.append([1 << rank if not to_all or target == rank else 0 for target in targets])
     needed = [[1 << target if to_all else all_ranks * (target == rank) for target in targets] for rank in range(size)]
     rounds, arrivals = _flood(programs, sources)
     if any(need & ~has for rank in range(size) for need, has in zip(needed[rank], sources[rank], strict=True)):
@@ -115,7 +118,8 @@ def _flood(
                 while not under_way[peer, rank]:
                     yield moved
                     moved = False
-                message, moved = under_way[peer, rank].popleft(), True
+                message = under_way[peer, rank].popleft()
+                moved = True
                 for element in message.sources:
                     message.sources[element] &= ~local_sources[element]
                     local_sources[element] |= message.sources[element]

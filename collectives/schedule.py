@@ -129,7 +129,8 @@ def mirror(rounds: Iterable[Round]) -> list[Round]:
     for steps in reversed(list(rounds)):
         # Steps compare as (peer, span), whatever their type.
         reduced: set[Step] = {step for step in steps if isinstance(step, Reduce)}
-        if exchanged := reduced and {step for step in steps if isinstance(step, Send) and step in reduced}:
+        if reduced:
+            exchanged = {step for step in steps if isinstance(step, Send) and step in reduced}
             steps = tuple([step for step in steps if step not in exchanged])
         mirrored.append(tuple([opposite[type(step)](*step) for step in steps]))
     return [steps for steps in mirrored if steps]

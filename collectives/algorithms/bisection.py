@@ -52,7 +52,8 @@ def two_way_ring(group: Sequence[int], me: int, span: Span) -> Rounds:
 
 
 def _bisect(group: Sequence[int], me: int, span: Span, leaf: ReduceScatter, max_leaf_size: int) -> Rounds:
-    size, half = len(group), (len(group) + 1) // 2
+    size = len(group)
+    half = (len(group) + 1) // 2
     if size <= max_leaf_size:
         for steps in leaf(group, me, Span(0, size)):  # in which element k stands for piece k
             yield tuple(type(step)(step.peer, _piece(span, size, step.span.lo)) for step in steps)
@@ -79,7 +80,8 @@ def _piece(span: Span, parts: int, number: int) -> Span:
 @lru_cache(maxsize=64)
 def _places(size: int, max_leaf_size: int) -> list[int]:
     """Return the place that ends with each piece: even pieces go to the first half, odd ones to the second."""
-    places, half = [*range(size)], (size + 1) // 2
+    places = [*range(size)]
+    half = (size + 1) // 2
     if size > max_leaf_size:
         places[::2], places[1::2] = (
             _places(half, max_leaf_size),

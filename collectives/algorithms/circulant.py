@@ -37,7 +37,8 @@ def circulant_cost(size: int, n: float) -> Cost:
     Each round somebody's blocks go round the end, as two messages; but not where a single one is sent, of two or three.
     """
     share = n * (size - 1) / size
-    rounds, in_two = len(bits(size)), len(bits(-(-size // 3)))
+    rounds = len(bits(size))
+    in_two = len(bits(-(-size // 3)))
     return Cost(messages=2 * (rounds + in_two), sent=2 * share, added=share)
 
 

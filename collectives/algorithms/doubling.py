@@ -16,7 +16,8 @@ def doubling(group: Sequence[int], me: int, span: Span) -> Rounds:
     No distribution phase is needed. Every rank computes the sum itself, so all must add in the same order to get the
     same bits. The group is therefore sorted by rank, and the lower rank's term is always the left operand.
     """
-    rank, group = group[me], sorted(group)
+    rank = group[me]
+    group = sorted(group)
     core, place = yield from fold(group, group.index(rank), span)
     if place is None:
         return Span(span.lo, span.lo)
@@ -28,7 +29,8 @@ def doubling(group: Sequence[int], me: int, span: Span) -> Rounds:
 def doubling_cost(size: int, n: float) -> Cost:
     """An all-reduce's, along its longest chain: the fewest rounds there can be, each with the whole vector."""
     core = power_of_two(size)
-    rounds, surplus = len(bits(core)), 0 if core == size else 1
+    rounds = len(bits(core))
+    surplus = 0 if core == size else 1
     return Cost(messages=rounds + 2 * surplus, sent=n * (rounds + 2 * surplus), added=n * (rounds + surplus))
 
 

@@ -82,7 +82,9 @@ class Drawing:
     @property
     def summary(self) -> str:
         """How many rounds, messages and blocks."""
-        count, sent, last = len(self.rounds), sum(map(len, self.rounds)), len(self.blocks) - 1
+        count = len(self.rounds)
+        sent = sum(map(len, self.rounds))
+        last = len(self.blocks) - 1
         rounds = f"{count} round{'s' * (count != 1)}, {sent} message{'s' * (sent != 1)}"
         n = self.schedule.n
         blocks = f"in the blocks A to {block_name(last)}" if last > 0 else "in one block, A" if last == 0 else ""
@@ -94,7 +96,8 @@ def block_name(number: int) -> str:
     name = ""
     while number >= 0:
         number, letter = divmod(number, 26)
-        name, number = chr(ord("A") + letter) + name, number - 1
+        name = chr(ord("A") + letter) + name
+        number = number - 1
     return name
 
 
@@ -137,28 +140,25 @@ def in_rounds(schedule: Schedule) -> list[list[Message]]:
     rounds: list[list[Message]] = []
     while unfinished := {rank for rank in schedule.group if next_round[rank] < len(rounds_by_rank[rank])}:
         ready = unfinished
-        while absent := {
-            rank
-            for rank in ready
-            if any(
-                peer not in ready or next_round[peer] != number for peer, number in peer_rounds[rank][next_round[rank]]
-            )
-        }:
+        while absent := {rank for rank in ready if not _peers_are_ready(peer_rounds[rank], rank, ready, next_round)}:
             ready = ready - absent
         if not ready:
             raise ScheduleError(f"{schedule}: the ranks {sorted(unfinished)} have no round in common")
-        rounds.append(
-            [
-                Message(step.peer, rank, step.span, isinstance(step, Reduce))
-                for rank in schedule.group
-                if rank in ready
-                for step in rounds_by_rank[rank][next_round[rank]]
-                if not isinstance(step, Send)
-            ]
-        )
+        steps = [
+            (rank, step) for rank in schedule.group if rank in ready for step in rounds_by_rank[rank][next_round[rank]]
+        ]
+        receives = [(rank, step) for rank, step in steps if not isinstance(step, Send)]
+        rounds.append([Message(step.peer, rank, step.span, isinstance(step, Reduce)) for rank, step in receives])
         for rank in ready:
             next_round[rank] += 1
     return rounds
+
+
+def _peers_are_ready(
+    peer_rounds: list[set[tuple[int, int]]], rank: int, ready: set[int], next_round: dict[int, int]
+) -> bool:
+    """Return whether all peers of a rank's next round are ready, and have reached the matching round."""
+    return all(peer in ready and next_round[peer] == number for peer, number in peer_rounds[next_round[rank]])
 
 
 def _meetings(schedule: Schedule, rank: int) -> list[Round]:

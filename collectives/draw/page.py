@@ -58,14 +58,15 @@ def _families(requested: Schedule, max_ranks: int) -> Iterator[Family]:
     flat = [name for name, algorithm in FLAT.items() if requested.collective == "allreduce" or not algorithm.whole]
     for name, node in [*((name, 0) for name in flat), *((name, node) for name in HIERARCHICAL for node in NODES)]:
         any_size = find(name).any_size
-        sizes = [size for size in range(1, max_ranks + 1) if size > node and (any_size or not size & (size - 1))]
+        sizes = [size for size in range(node + 1, max_ranks + 1) if any_size or not size & (size - 1)]
         note = f"{node} ranks a node" if node else ""
         packed = _deflated([_example_schedule(name, size, node, requested) for size in sizes])
         yield Family(find(name).name, note, node, sizes, packed)
 
 
 def _example_schedule(name: str, size: int, node: int, requested: Schedule) -> Schedule:
-    nodes, root = _filled(size, node), min(requested.root, size - 1)
+    nodes = _filled(size, node)
+    root = min(requested.root, size - 1)
     return schedule(name, size, divisible(size, nodes), nodes=nodes, collective=requested.collective, root=root)
 
 

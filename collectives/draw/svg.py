@@ -108,7 +108,8 @@ def svg(drawing: Drawing) -> str:
 
 
 def _layout(drawing: Drawing) -> _Layout:
-    size, blocks = drawing.schedule.size, len(drawing.blocks)
+    size = drawing.schedule.size
+    blocks = len(drawing.blocks)
     height = 17 if blocks <= MOST_NAMED else max(4, 320 // blocks)
     if size > MOST_SUMS:
         return _Layout(drawing, width=40, spacing=10, height=height, gap=80, top=104)
@@ -145,8 +146,10 @@ def _caption(drawing: Drawing) -> str:
 
 def _strip(layout: _Layout, number: int) -> list[str]:
     """All ranks' boxes ahead of a round, or after the last one."""
-    drawing, top = layout.drawing, layout.row(number)
-    blocks, last = len(drawing.blocks), number == len(drawing.rounds)
+    drawing = layout.drawing
+    top = layout.row(number)
+    blocks = len(drawing.blocks)
+    last = number == len(drawing.rounds)
     parts = []
     if blocks <= MOST_NAMED:
         for block in range(blocks):
@@ -155,7 +158,8 @@ def _strip(layout: _Layout, number: int) -> list[str]:
     if last or not number:
         parts.append(_text("name", MARGIN, top + layout.height / 2 + 4, "end" if number else "start"))
     for rank, row in drawing.held[number].items():
-        left, before = layout.left(rank), drawing.held[max(0, number - 1)][rank]
+        left = layout.left(rank)
+        before = drawing.held[max(0, number - 1)][rank]
         parts.append(_box("box", left, top, layout.width, layout.strip))
         for block, held in enumerate(row):
             parts += _cell(layout, left, top + block * layout.height, rank, held, held != before[block])
@@ -164,7 +168,8 @@ def _strip(layout: _Layout, number: int) -> list[str]:
         parts.append(_box("edge", left, top, layout.width, layout.strip))
     for one in [] if last else drawing.rounds[number]:
         inside = [block for block, span in enumerate(drawing.blocks) if one.span.lo <= span.lo < one.span.hi]
-        lo, height = top + inside[0] * layout.height, len(inside) * layout.height
+        lo = top + inside[0] * layout.height
+        height = len(inside) * layout.height
         parts.append(_box("adds" if one.adds else "copies", layout.left(one.source), lo, layout.width, height))
     return list(filter(None, parts))
 
@@ -172,8 +177,10 @@ def _strip(layout: _Layout, number: int) -> list[str]:
 def _cell(layout: _Layout, left: float, top: float, rank: int, partial_sum: Held | None, changed: bool) -> list[str]:
     if partial_sum is None:
         return []
-    term_count, complete_count = len(partial_sum.ranks), layout.drawing.needed
-    bar, fill = layout.width * term_count / complete_count, colour(min(term_count, complete_count - 1), complete_count)
+    term_count = len(partial_sum.ranks)
+    complete_count = layout.drawing.needed
+    bar = layout.width * term_count / complete_count
+    fill = colour(min(term_count, complete_count - 1), complete_count)
     fill = COMPLETE if layout.drawing.is_complete(rank, partial_sum) else fill
     parts = [f'<rect x="{left:.1f}" y="{top:.1f}" width="{bar:.1f}" height="{layout.height:g}" fill="{fill}"/>']
     if len(layout.drawing.blocks) <= MOST_NAMED:
@@ -192,13 +199,17 @@ def colour(term_count: int, complete_count: int) -> str:
 def _arrows(layout: _Layout, number: int, messages: list[Message]) -> list[str]:
     """From below the sources' boxes to above the targets' next ones, side by side where a rank has several."""
     drawing = layout.drawing
-    start, end = layout.row(number) + layout.strip + 3, layout.row(number + 1) - 4
-    parts, labels = [_text("name", MARGIN, (start + end) / 2 + 4, f"round {number + 1}")], []
+    start = layout.row(number) + layout.strip + 3
+    end = layout.row(number + 1) - 4
+    parts = [_text("name", MARGIN, (start + end) / 2 + 4, f"round {number + 1}")]
+    labels = []
     begins = _ports(layout, ((one.source, one.target, one) for one in messages))
     ends = _ports(layout, ((one.target, one.source, one) for one in messages))
     sent = Counter(one.source for one in messages)
     for one in messages:
-        kind, x, way = "adds" if one.adds else "copies", begins[one], ends[one] - begins[one]
+        kind = "adds" if one.adds else "copies"
+        x = begins[one]
+        way = ends[one] - begins[one]
         parts.append(
             f'<line class="arrow {kind}" x1="{x:.1f}" y1="{start:.1f}" x2="{ends[one]:.1f}" y2="{end:.1f}" '
             f'marker-end="url(#{kind})"/>'
@@ -227,7 +238,8 @@ def _ports(layout: _Layout, ends: Iterable[tuple[int, int, Message]]) -> dict[Me
 
 def _legend(top: float) -> list[str]:
     """What arrows and colours mean."""
-    parts, left = [], float(MARGIN)
+    parts = []
+    left = float(MARGIN)
     for kind, says in (("adds", "+ added to the receiver's block"), ("copies", "= put in its place")):
         parts.append(f'<path class="arrow {kind}" d="M{left:g} {top:g} h34" marker-end="url(#{kind})"/>')
         parts.append(_text("", left + 46, top + 4, says))
@@ -251,5 +263,6 @@ def _box(kind: str, left: float, top: float, width: float, height: float) -> str
 
 
 def _text(kind: str, left: float, base: float, words: str, ink: str = "") -> str:
-    kinds, inked = f' class="{kind}"' if kind else "", f' style="fill: {ink}"' if ink else ""
+    kinds = f' class="{kind}"' if kind else ""
+    inked = f' style="fill: {ink}"' if ink else ""
     return f'<text{kinds} x="{left:.1f}" y="{base:.1f}"{inked}>{escape(words)}</text>'

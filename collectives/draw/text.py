@@ -52,7 +52,8 @@ def _round(drawing: Drawing, number: int, tables: bool, width: int) -> str:
     held = drawing.held[number]
     if not tables:
         done = [sum(drawing.is_complete(rank, one) for one in row) for rank, row in held.items()]
-        few, many = min(done), max(done)
+        few = min(done)
+        many = max(done)
         complete = str(few) if few == many else f"{few} to {many}"
         return "\n".join([*lines, f"   complete on each rank: {complete} of {len(drawing.blocks)} blocks"])
     before = drawing.held[max(number - 1, 0)]

@@ -46,7 +46,9 @@ def predicted(
 def parts(name: str, sizes: tuple[int, ...]) -> tuple[Cost, Cost]:
     """Return an all-reduce's costs for n = 1, inside nodes and between them; the latter includes link contention."""
     outer, flat = resolve(name)
-    size, count, largest = sum(sizes), len(sizes), max(sizes)
+    size = sum(sizes)
+    count = len(sizes)
+    largest = max(sizes)
     found = find(name, size, nodes=numbered(sizes))  # refuses what cannot be served
     cost = FLAT[flat].cost
     if outer:

@@ -40,7 +40,8 @@ def counted_stages(algorithm: Algorithm, size: int) -> list[Stage]:
 
 
 def _stage(messages: Sequence[Message], size: int, n: int) -> Stage:
-    elements, counts = Counter[tuple[str, int]](), Counter[tuple[str, int]]()
+    elements = Counter[tuple[str, int]]()
+    counts = Counter[tuple[str, int]]()
     changes = [0] * size, [0] * size  # of the elements that pass between a rank and the next, in either direction
     for message in messages:
         source, target, length = message.source, message.target, message.span.size
@@ -49,7 +50,8 @@ def _stage(messages: Sequence[Message], size: int, n: int) -> Stage:
             counts[port] += 1
         changes[target > source][min(source, target)] += length
         changes[target > source][max(source, target)] -= length
-    passing, busiest = [*map(max, *map(accumulate, changes))], max(elements.values())
+    passing = [*map(max, *map(accumulate, changes))]
+    busiest = max(elements.values())
     block = next(block for block in range(1, size + 1) if not any(passing[block - 1 :: block]))
     distance = max(abs(message.target - message.source) for message in messages)
     return Stage(1, max(counts.values()), busiest / n, distance, max(1, round(max(passing) / busiest)), block)
@@ -78,7 +80,8 @@ def _by_nodes(algorithm: str | Function, sizes: tuple[int, ...]) -> tuple[list[S
     """Return the stages that stay inside nodes, and the others as stages of whole nodes."""
     outer, flat = ("", None) if callable(algorithm) else resolve(algorithm)
     each, size = (1, len(sizes)) if outer else (max(sizes), sum(sizes))
-    stages, is_even = stages_of(FLAT[flat] if flat else find(algorithm), size), each * len(sizes) == size
+    stages = stages_of(FLAT[flat] if flat else find(algorithm), size)
+    is_even = each * len(sizes) == size
     if each == 1:
         return [], stages
     inside, between = [], []

@@ -135,14 +135,19 @@ class Clock:
     ) -> tuple[list[float], list[float]]:
         """When each rank finishes, and when each message begins."""
         kinds = len(self._rounds)
-        group, nodes = self.schedule.group, len(self.schedule.nodes or ())
+        group = self.schedule.group
+        nodes = len(self.schedule.nodes or ())
         sender_free: list[float] = [late.get(group[kind], 0) for kind in range(kinds)]
-        receiver_free, last_arrival, round_index = list(sender_free), list(sender_free), [-1] * kinds
+        receiver_free = list(sender_free)
+        last_arrival = list(sender_free)
+        round_index = [-1] * kinds
         leaving: list[float] = [0] * nodes
         entering: list[float] = [0] * nodes
         messages, rounds = self._messages, self._rounds
         begins: list[float] = [0] * len(messages)
-        sent, received, posted_ends = [0] * kinds, [0] * kinds, bytearray(len(messages))
+        sent = [0] * kinds
+        received = [0] * kinds
+        posted_ends = bytearray(len(messages))
         ready: list[tuple[float, tuple[int, int, int], int]] = []
 
         def post(number: int) -> None:
@@ -245,7 +250,8 @@ class Clock:
         place = {rank: place for place, rank in enumerate(whole.group)}
         node = {rank: number for number, ranks in enumerate(whole.nodes or ()) for rank in ranks}
         member = {rank: number for ranks in whole.nodes or () for number, rank in enumerate(ranks)}
-        slow, random = dict(trouble.slow), Random(trouble.seed)
+        slow = dict(trouble.slow)
+        random = Random(trouble.seed)
         links = {frozenset(ends): factor for *ends, factor in trouble.links}
         each, apart = (whole.size, _nowhere) if same is None else same
         numbers: defaultdict[tuple[int, int, int], list[int]] = defaultdict(list)

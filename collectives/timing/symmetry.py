@@ -26,9 +26,11 @@ def symmetry(schedule: Schedule) -> Symmetry | None:
     In a ring, and where each rank sends to all others, the nodes may be rotated. With partners 1, 2, 4, ... apart, each
     may swap with the node that far away. The pieces must have one length, and the nodes one size.
     """
-    size, nodes = schedule.size, schedule.nodes or ()
+    size = schedule.size
+    nodes = schedule.nodes or ()
     sizes = [len(node) for node in nodes] if len(nodes) > 1 else [1] * size
-    count, each = len(sizes), sizes[0]
+    count = len(sizes)
+    each = sizes[0]
     ranks = [*range(size)]
     regular = [*schedule.group] == ranks == [rank for node in nodes or (ranks,) for rank in node]
     if schedule.algorithm.own or schedule.collective != "allreduce":
@@ -38,7 +40,8 @@ def symmetry(schedule: Schedule) -> Symmetry | None:
     algorithm = schedule.algorithm
     pattern, is_hierarchical = algorithm.flat.pattern, algorithm.between is not None
     if is_hierarchical and len(nodes) < 2:  # only its step inside the node is left
-        pattern, is_hierarchical = Pattern.ALL if algorithm.all_lanes else Pattern.TREE, False
+        pattern = Pattern.ALL if algorithm.all_lanes else Pattern.TREE
+        is_hierarchical = False
     if pattern in (Pattern.RING, Pattern.ALL):
         return Symmetry(each, lambda node, other: (other - node) % count)
     in_pairs = pattern in (Pattern.PAIRS, Pattern.BLOCKS)
@@ -49,5 +52,6 @@ def symmetry(schedule: Schedule) -> Symmetry | None:
 
 def even(size: int, sizes: Sequence[int]) -> int:
     """The fewest elements that every algorithm cuts into pieces of one length, on nodes of these sizes."""
-    lanes, count = min(sizes), len(sizes)
+    lanes = min(sizes)
+    count = len(sizes)
     return lcm(size, power_of_two(size), lanes * count, lanes * power_of_two(count))

@@ -89,7 +89,8 @@ class Dragonfly(Topology):
     def route(self, stage: Stage, count: int) -> Route:
         """Routing is minimal: all messages between two groups meet at one router of each."""
         row = self.nodes * self.routers
-        router, chassis = stage.leaving(self.nodes, count), stage.leaving(row, count)
+        router = stage.leaving(self.nodes, count)
+        chassis = stage.leaving(row, count)
         group = stage.leaving(row * self.chassis, count)
         cables = 2 + bool(router) + (bool(chassis) and self.chassis > 1) + 2 * bool(group)
         to_gateway = min(group, row) / self.chassis_cables if self.chassis > 1 else 0
@@ -112,7 +113,10 @@ class Torus(Topology):
 
     def route(self, stage: Stage, count: int) -> Route:
         """Routing is by dimension: where all nodes send k steps along a side, k messages share each cable."""
-        steps, rest, stride, sides = [], stage.distance, 1, self.sides_for(count)
+        steps = []
+        rest = stage.distance
+        stride = 1
+        sides = self.sides_for(count)
         for side in sides:
             rest, step = divmod(rest, side)
             # Some messages cross the end of a row, and so go one step further along the next side.
@@ -168,7 +172,8 @@ def topology(text: str) -> Topology:
         return kind()
     if kind is Torus:
         return Torus(tuple(_number("a side of a torus such as torus:8x8x4", side) for side in rest.split("x")))
-    known, values = [field.name for field in fields(kind)], {}
+    known = [field.name for field in fields(kind)]
+    values = {}
     for key, _, value in (each.partition("=") for each in rest.split(",")):
         if key not in known or key in values:
             takes = f"each of {', '.join(known)} at most once, as in {kind()}" if known else "no parameters"

@@ -43,7 +43,8 @@ LIMITS = f"up to {MOST_RANKS:,} ranks on {MOST_NODES:,} nodes"
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options that describe a cluster's nodes, links and topology to the parser."""
     group = parser.add_argument_group("the cluster", f"{LIMITS}; give times {SECONDS}, and bandwidths {RATES}")
-    option, either = group.add_argument, group.add_mutually_exclusive_group().add_argument
+    option = group.add_argument
+    either = group.add_mutually_exclusive_group().add_argument
     either("--nodes", type=list_of(parse_nodes), metavar="NxN,N+N",
            help="the node layout: 64x4 is 64 nodes of 4 ranks, 3+1 is a node of 3 and a node of 1; separate several "
            "clusters with commas")  # fmt: skip

@@ -87,7 +87,8 @@ def main() -> int:
     """Take a GPU, sum by each algorithm, and report on rank 0. Return the exit status."""
     from mpi4py import MPI
 
-    comm, local_rank = watched(MPI.COMM_WORLD), hpcdl.local_rank()
+    comm = watched(MPI.COMM_WORLD)
+    local_rank = hpcdl.local_rank()
     gpu, errors = take_gpu(local_rank)
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     wanted = local_rank % len(visible.split(",")) if visible else local_rank
@@ -104,9 +105,8 @@ def main() -> int:
         say(f"error: {problem}\n{REMEDY}", sys.stderr)
         comm.Barrier()  # a launcher may end rank 0 at the first failure
         return 1
-    if passed_over := any_problem(
-        comm, errors[0] if gpu.model and errors and "ModuleNotFound" not in errors[0] else None
-    ):
+    has_failed_library = gpu.model and errors and "ModuleNotFound" not in errors[0]
+    if passed_over := any_problem(comm, errors[0] if has_failed_library else None):
         say(f"note: torch is used, as this has failed: {passed_over}")
     models = comm.allgather(gpu.model)
     if not all(models):

@@ -65,9 +65,8 @@ def sbatch_options(arguments: argparse.Namespace, source: str) -> dict[str, obje
     matching = [
         each for each in all_partitions if arguments.partition in (None, each.name) and each.has(arguments.constraint)
     ]
-    gpu = arguments.device == "gpu" or (
-        not arguments.device and uses_gpus(source) and any(each.gpus for each in matching)
-    )
+    suggests_gpus = not arguments.device and uses_gpus(source) and any(each.gpus for each in matching)
+    gpu = arguments.device == "gpu" or suggests_gpus
     match = next((each for each in matching if each.gpus or not gpu), None)
     if all_partitions and not match:
         available = ", ".join(f"{each.name} ({each.gpus} GPUs a node)" for each in all_partitions)
@@ -94,20 +93,24 @@ def sbatch_options(arguments: argparse.Namespace, source: str) -> dict[str, obje
     note(description if match else "sinfo shows no partition here, so the sizes are not checked")
     note(f"the job has --nodes {len(sizes)}x{sizes[0]} (nodes x ranks{', a GPU each' * gpu}), {seconds / 60:g}min")
     cores, has_threads = usable_cores(partition) if gpu else (0, False)
+    needs_no_name = site_picks_partition or partition.is_default
     # None and False keep the template's line as it is. A GPU job gives each rank one GPU's share of the cores.
     options: dict[str, object] = {
         "account": arguments.account,
-        "partition": arguments.partition if site_picks_partition or partition.is_default else partition.name,
+        "partition": arguments.partition if needs_no_name else partition.name,
         "qos": arguments.qos,
         "constraint": arguments.constraint,
         "nodes": len(sizes),
         "ntasks-per-node": sizes[0],
-        "cpus-per-task": gpu and max(1, cores // max(partition.gpus, sizes[0])),
+        "cpus-per-task": False,
         "threads-per-core": has_threads and 1,  # else --cpus-per-task counts hardware threads
         "mem": arguments.mem,
-        "gpus-per-node": gpu and sizes[0],
+        "gpus-per-node": False,
         "time": f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}",
     }
+    if gpu:
+        options["cpus-per-task"] = max(1, cores // max(partition.gpus, sizes[0]))
+        options["gpus-per-node"] = sizes[0]
     return accepted(options, match.name) if match else options
 
 
@@ -182,7 +185,8 @@ def filled(template: str, options: Mapping[str, object], program: Path | None) -
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the SLURM job script, run.sbatch, filled in for this cluster and the optional program. Return 0."""
-    program, template = arguments.program, files("hpcdl.cli").joinpath("run.sbatch").read_text()
+    program = arguments.program
+    template = files("hpcdl.cli").joinpath("run.sbatch").read_text()
     # `more` holds the words that argparse did not recognise.
     if arguments.more:
         words = shlex.join([str(program), *arguments.more]) if program and program.is_file() else "my.py ARGUMENTS"

@@ -120,7 +120,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = Parser("hpcdl", description="Distributed deep-learning training over MPI.", allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"hpcdl {hpcdl.__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    named, active_parser = next((word for word in argv if not word.startswith("-")), None), parser
+    named = next((word for word in argv if not word.startswith("-")), None)
+    active_parser = parser
     for name, purpose in COMMANDS.items():
         command = commands.add_parser(name, help=purpose, allow_abbrev=False)
         if name == named:
@@ -204,7 +205,8 @@ def die(error: BaseException) -> int:
     elif isinstance(error, VariableError):
         text, status = f"hpcdl: {error}", 2
     else:
-        text, status = "".join(traceback.format_exception(error)), 1
+        text = "".join(traceback.format_exception(error))
+        status = 1
     # In one write, each line with its rank and host in front: other ranks may be printing theirs.
     report("".join(f"{prefix}{line}\n" for line in text.splitlines()))
     if comm and comm.size > 1:

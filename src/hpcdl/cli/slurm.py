@@ -52,6 +52,9 @@ def partitions() -> list[Partition]:
         gpus = sum(map(int, re.findall(r"gpu(?::[^:,(]+)?:(\d+)", resources)))
         old = found.get(name, Partition(name, 0, int(cpus), gpus, 0, most_cpus=0))
         first_node = re.sub(r"\[(\w+)[^]]*]", r"\1", names).partition(",")[0]  # of a list such as gpu[01-16,20],big1
+        all_features = frozenset(features.split(",")).union(old.features or ()) if features else None
+        prefers_this_node = not old.node or (gpus and not old.gpus)
+        most_cpus = math.inf if more else max(old.most_cpus, int(cpus))
         found[name] = Partition(
             name=name.rstrip("*"),
             nodes=old.nodes + int(nodes),
@@ -59,10 +62,10 @@ def partitions() -> list[Partition]:
             gpus=min(old.gpus, gpus) or max(old.gpus, gpus),
             limit_s=seconds_of(limit) or math.inf,
             is_default=name.endswith("*"),
-            most_cpus=math.inf if more else max(old.most_cpus, int(cpus)),
+            most_cpus=most_cpus,
             most_gpus=max(old.most_gpus, gpus),
-            features=frozenset(features.split(",")).union(old.features or ()) if features else None,
-            node=first_node if not old.node or (gpus and not old.gpus) else old.node,
+            features=all_features,
+            node=first_node if prefers_this_node else old.node,
         )
     return sorted(found.values(), key=lambda partition: not partition.is_default)
 

@@ -58,7 +58,8 @@ def summarise(trace: Trace) -> Row:
         lateness.add(parts)
     begin = min((each.start for each in events), default=0)
     end = max((each.end for each in events), default=0)
-    blocking, in_background = defaultdict[int, list[Event]](list), defaultdict[int, list[Event]](list)
+    blocking = defaultdict[int, list[Event]](list)
+    in_background = defaultdict[int, list[Event]](list)
     for each in events:
         (in_background if each.in_background else blocking)[each.rank].append(each)
     rows = []
@@ -166,21 +167,23 @@ def totals_by_kind(events: Sequence[Event]) -> list[Row]:
     by_kind: defaultdict[tuple[str, str, int], list[Event]] = defaultdict(list)
     for each in events:
         by_kind[each.kind].append(each)
-    rows = [
-        {
-            "collective": name,
-            "algorithm": algorithm,
-            "up_to_bytes": size,
-            "calls": len(calls),
-            "total_us": sum(each.end - each.start for each in calls),
-            "waiting_us": sum(each.waited for each in calls),
-            "size": f"up to {show_bytes(size)}",
-            "bytes": sum(each.nbytes for each in calls),
-            "median_us": median(each.end - each.start for each in calls),
-            "worst_us": max(each.end - each.start for each in calls),
-        }
-        for (name, algorithm, size), calls in by_kind.items()
-    ]
+    rows: list[Row] = []
+    for (name, algorithm, size), calls in by_kind.items():
+        durations = [call.end - call.start for call in calls]
+        rows.append(
+            {
+                "collective": name,
+                "algorithm": algorithm,
+                "up_to_bytes": size,
+                "calls": len(calls),
+                "total_us": sum(durations),
+                "waiting_us": sum(call.waited for call in calls),
+                "size": f"up to {show_bytes(size)}",
+                "bytes": sum(call.nbytes for call in calls),
+                "median_us": median(durations),
+                "worst_us": max(durations),
+            }
+        )
     return sorted(rows, key=lambda row: -row["total_us"])
 
 

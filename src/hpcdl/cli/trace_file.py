@@ -101,9 +101,9 @@ def trace_of(entries: list[Any]) -> Trace:
     main_threads: dict[int, int] = {}
     spans = [each for each in entries if each["ph"] == "X"]
     # Use the spans of the category "collective" or, if there are none, those without a category.
-    collectives = [each for each in spans if each.get("cat") == "collective"] or [
-        each for each in spans if "cat" not in each
-    ]
+    collectives = [span for span in spans if span.get("cat") == "collective"]
+    if not collectives:
+        collectives = [span for span in spans if "cat" not in span]
     if spans and not collectives:
         raise ValueError(f"none of its {len(spans)} events is a collective of hpcdl")
     events = [_event(each, main_threads) for each in collectives]

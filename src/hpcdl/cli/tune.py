@@ -136,7 +136,8 @@ def run(arguments: argparse.Namespace) -> int:
     shape = world_channel.shape  # the ranks per node, and whether they can share memory
     cluster.check_topology(arguments.topology, [shape.sizes])
     requested_kinds = HOST if arguments.buffers in (None, "both") else (arguments.buffers,)
-    kinds = [kind for kind in HOST if kind in requested_kinds and (kind == "private" or shape.memory)]
+    usable_kinds = HOST if shape.memory else ("private",)
+    kinds = [kind for kind in HOST if kind in requested_kinds and kind in usable_kinds]
     log = print if comm.rank == 0 else lambda *_, **__: None
     gpu = gpu_to_tune(comm, arguments)
 

@@ -88,7 +88,8 @@ class Backoff:
             os.sched_yield()
             return
         pump()
-        shares_core, idle_s = self._shares_core or is_oversubscribed(), self._idle_nap_s(now_s)
+        shares_core = self._shares_core or is_oversubscribed()
+        idle_s = self._idle_nap_s(now_s)
         if now_s >= _awake_until and (shares_core or not ends_job()):
             self._nap(max(SHORTEST_NAP_S, idle_s))
         elif shares_core or now_s - self._yielded_at >= YIELD_INTERVAL_S:

@@ -139,7 +139,8 @@ class Channel(watch.ChannelCounts):
         )
         self.key = f"{self.peers[0].rank}.{self.peers[0].serial}"
         self.node = next(ranks for ranks in self.nodes if self.rank in ranks)
-        shares_memory, native = not self.no_memory, all(introduction.has_kernel[rank] for rank in self.node)
+        shares_memory = not self.no_memory
+        native = all(introduction.has_kernel[rank] for rank in self.node)
         self.position = Position(
             self.rank,
             self.nodes,
@@ -320,10 +321,10 @@ class Channel(watch.ChannelCounts):
 
     def _free_after_calls(self) -> None:
         """Free the channel as soon as its calls in flight and its set-up have ended."""
-        if not self.interrupted and (calls := [call for call, owner in in_flight.copy().items() if owner is self]):
-            DeferredAction(
-                calls, self._free_after_calls
-            )  # a call that waits for the set-up leaves another in its place
+        calls = [] if self.interrupted else [call for call, owner in in_flight.copy().items() if owner is self]
+        if calls:
+            # A call that waits for the set-up leaves another in its place.
+            DeferredAction(calls, self._free_after_calls)
         elif self.opening is None:
             self._free()
         elif not self.interrupted:  # else MPI may still be at work on the duplicate
@@ -335,7 +336,8 @@ class Channel(watch.ChannelCounts):
         if not self.key:  # the set-up has failed
             return
         watch.retire(self)
-        if self.queues and not (self.interrupted or self.no_memory or self.verdict) and self.port.is_idle():
+        is_reusable = not (self.interrupted or self.no_memory or self.verdict)
+        if self.queues and is_reusable and self.port.is_idle():
             queues.keep([queues.Spare(f"{self.key}.{self.begun}", self.members, self.queues)])
         self.port = _ClosedPort(self.begun)  # type: ignore[assignment]
         self.board = self.queues = None
@@ -374,7 +376,8 @@ def _calls_in_flight(channel_reference: Callable[[], Channel | None]) -> list[in
     operations = (
         getattr(work, "_operation", None) for work, work_channel in in_flight.copy().items() if work_channel is owner
     )
-    return [operation[NUMBER] for operation in operations if operation and operation[NUMBER] and not operation[RUN]]
+    numbered = [operation for operation in operations if operation and operation[NUMBER]]
+    return [operation[NUMBER] for operation in numbered if not operation[RUN]]
 
 
 _channels: weakref.WeakSet[Channel] = weakref.WeakSet()

@@ -64,10 +64,12 @@ class Check:
         self._shares_node = len(node) > 1
         self.capacity_bytes = max(room_bytes(len(nodes)), EAGER_BYTES if len(nodes) <= MAX_RADIX else 0)
         """The most data in one message."""
-        self._rounds = [
-            ([nodes[source][0] for source, _ in exchange.sources], [nodes[target][0] for target in exchange.targets])
-            for exchange in (exchanges(len(nodes), node_index) if rank == node[0] else ())
-        ]
+        self._rounds: list[tuple[list[int], list[int]]] = []
+        if rank == node[0]:
+            for exchange in exchanges(len(nodes), node_index):
+                senders = [nodes[source][0] for source, _ in exchange.sources]
+                receivers = [nodes[target][0] for target in exchange.targets]
+                self._rounds.append((senders, receivers))
         sources = [source for sources, _ in self._rounds for source in sources]
         self.inboxes = {
             peer: MARGIN_BYTES + index * (MARGIN_BYTES + self.capacity_bytes) for index, peer in enumerate(sources)
@@ -128,7 +130,8 @@ class Check:
 
         Return the lines before any wait, each peer's message number, the waits for `first`, and the remaining lines.
         """
-        lines, count = self.lines(), len(self.inboxes)
+        lines = self.lines()
+        count = len(self.inboxes)
         first_wait = next(number for number, line in enumerate(lines) if isinstance(line, Wait))
         lines_by_peer = {
             peer: lines[first_wait + 2 * number : first_wait + 2 * number + 2]
@@ -136,10 +139,8 @@ class Check:
         }
         waits = (line.messages[0] for line in lines[first_wait:] if isinstance(line, Wait))
         receives = dict(zip(self.inboxes, waits, strict=False))
-        first_lines, other_lines = (
-            [line for peer in lines_by_peer if (peer in first) == is_first for line in lines_by_peer[peer]]
-            for is_first in (1, 0)
-        )
+        first_lines = [line for peer in lines_by_peer if peer in first for line in lines_by_peer[peer]]
+        other_lines = [line for peer in lines_by_peer if peer not in first for line in lines_by_peer[peer]]
         return lines[:first_wait], receives, first_lines, other_lines + lines[first_wait + 2 * count :]
 
     def skipped(self, *, holds_node: bool = False) -> list[Line]:

@@ -35,7 +35,8 @@ def creation_steps(call: Callable[[], Result], check_errors: Callable[[], object
 
 def duplicate_by_group(comm: MPI.Intracomm) -> MPI.Intracomm:
     """Duplicate an Open MPI communicator with messages that neither its collectives nor its receives can match."""
-    group, handle = comm.Get_group(), ctypes.c_void_p()
+    group = comm.Get_group()
+    handle = ctypes.c_void_p()
     failed = open_mpi_library().ompi_comm_create_group(
         ctypes.c_void_p(comm.handle), ctypes.c_void_p(group.handle), HIDDEN_TAG, ctypes.byref(handle)
     )
@@ -58,7 +59,9 @@ def open_mpi_library() -> Any:
 def _call_while_lifting_ban(call: Callable[[], Result], create_and_free: Callable[..., object]) -> Result:
     """Call `call` while a thread keeps creating and freeing a communicator of this rank alone."""
     self_comm = duplicate_by_group(MPI.COMM_SELF)  # without our attributes, whose callbacks would need the GIL
-    group, stop_flag, entered = self_comm.Get_group(), bytearray(1), threading.Lock()
+    group = self_comm.Get_group()
+    stop_flag = bytearray(1)
+    entered = threading.Lock()
     creation = _function_address(open_mpi_library().ompi_comm_create_group), self_comm.handle, group.handle, HIDDEN_TAG
     arguments = creation, _function_address(open_mpi_library().MPI_Comm_free), entered.release, stop_flag
     thread = threading.Thread(target=create_and_free, args=arguments, name="hpcdl set-up", daemon=True)

@@ -52,9 +52,9 @@ def require_equal(comm: MPI.Comm, label: str, value: object, kind: type[Exceptio
 def _gather_errors(comm: MPI.Comm, error: Exception | None) -> tuple[type[Exception], str | None]:
     """Return the class and message of the lowest failed rank's error; no message if none failed (a collective call)."""
     errors = watched(comm).allgather(error and (_portable_class(error), _message(error)))
-    return next((entry[0] for entry in errors if entry), HpcdlError), _summarise(
-        [entry and entry[1] for entry in errors]
-    )
+    error_class = next((entry[0] for entry in errors if entry), HpcdlError)
+    messages = [entry and entry[1] for entry in errors]
+    return error_class, _summarise(messages)
 
 
 def _summarise(problems: Sequence[str | None]) -> str | None:

@@ -16,7 +16,8 @@ WRITE_AT_END_OF_INPUT = 'exec 3<&0; (read -r line <&3; echo "$1" >> "$2") &'
 @contextmanager
 def report_exit() -> Iterator[None]:
     """Wrap a main function: if it fails, the file $HPCDL_EXITED gets a line with the status after the process ends."""
-    file, pid = os.environ.pop("HPCDL_EXITED", None), os.getpid()  # a child that fails does not end the job
+    file = os.environ.pop("HPCDL_EXITED", None)
+    pid = os.getpid()  # a child that fails does not end the job
     status = 0
     try:
         yield

@@ -59,13 +59,15 @@ def classify(environ: Mapping[str, str] = os.environ) -> Launch:
     if "OMPI_COMM_WORLD_RANK" in environ:
         return Launch(OPEN_MPI, first_integer("OMPI_COMM_WORLD_SIZE"), first_integer("OMPI_COMM_WORLD_RANK"), "pmix")
     if "PMI_RANK" in environ:
-        size, rank = first_integer("PMI_SIZE"), first_integer("PMI_RANK")
+        size = first_integer("PMI_SIZE")
+        rank = first_integer("PMI_RANK")
         # MPICH's and Intel's mpiexec (Hydra) set MPI_LOCALNRANKS; srun's pmi2 plugin does not.
         if "PMI_JOBID" in environ and "MPI_LOCALNRANKS" not in environ:
             return Launch(SRUN, size, rank, "pmi2")
         is_intel = any(name.startswith(("I_MPI_HYDRA_", "HYDRA_BSTRAP_")) for name in environ)
         return Launch(INTEL if is_intel else HYDRA, size, rank, "pmi1")
-    step, size = first_integer("SLURM_STEP_ID"), first_integer("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
+    step = first_integer("SLURM_STEP_ID")
+    size = first_integer("SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
     if step is not None and step not in RESERVED_STEP_IDS:
         return Launch(SRUN, size, first_integer("SLURM_PROCID"), "pmix" if "PMIX_RANK" in environ else "")
     if "PMIX_RANK" in environ:  # PRRTE, on which Open MPI's mpiexec is built
@@ -160,7 +162,8 @@ def _count_node_cores(comm: MPI.Comm) -> tuple[int, int, int]:
     """Return this node's number of ranks, the cores that they may use together, and this rank's cores."""
     from mpi4py import MPI
 
-    allowed, quota = allowed_cores(), cpu_quota()
+    allowed = allowed_cores()
+    quota = cpu_quota()
     node = watched(comm).Split_type(MPI.COMM_TYPE_SHARED)
     gathered = node.allgather((allowed, quota))
     node.Free()

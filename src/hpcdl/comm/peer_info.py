@@ -79,7 +79,8 @@ def introduce(wire: MPI.Intracomm, local_info: str, *, wants_queues: bool) -> Ge
         topology, order = racks.network(addresses, nodes, tuning_table.topology if tuning_table else None)
         tuning_table = table.with_topology(tuning_table, topology)
     can_share = all(labels[rank] == labels[node[0]] for node in nodes for rank in node)
-    peers, has_kernel = watch.parse_all(watchdog_infos), [rank_flags[0] == "1" for rank_flags in flags]
+    peers = watch.parse_all(watchdog_infos)
+    has_kernel = [rank_flags[0] == "1" for rank_flags in flags]
     over_tcp = any(rank_flags[1] == "0" for rank_flags in flags)
     return Introduction(members, peers, has_kernel, over_tcp, nodes, can_share, tuning_table, reused_queues, order)
 

@@ -28,7 +28,8 @@ class Slots:
 
     def reserve(self, nbytes: int) -> str:
         """Give the first `nbytes` of each slot their pages. Return why that failed, or "". It needs no other rank."""
-        reserved, wanted = self._reserved, min(nbytes, self._slot_bytes)
+        reserved = self._reserved
+        wanted = min(nbytes, self._slot_bytes)
         if wanted > reserved:
             try:
                 self._memory.reserve([(start + reserved, wanted - reserved) for start in self._starts])

@@ -159,7 +159,8 @@ def _watched_class() -> type[Any]:
 def _watch_derived(comm: MPI.Intracomm, parent: MPI.Intracomm) -> MPI.Intracomm:
     """Return a new communicator watched, with its peers taken from its parent's."""
     if (parent_counts := counts_of(parent)).key:
-        group, parent_group = comm.Get_group(), parent.Get_group()
+        group = comm.Get_group()
+        parent_group = parent.Get_group()
         ranks = group.Translate_ranks(None, parent_group)
         group.Free()
         parent_group.Free()

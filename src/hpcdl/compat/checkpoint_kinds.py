@@ -14,7 +14,8 @@ from hpcdl.torch.checkpoint.kinds import CUSTOM, core, type_names, type_of
 
 def type_from_class_name(name: str, part: Any) -> str:
     """Return the type id of a saved class name; `part` is the object that is to take the state."""
-    known, ours = type_names().values(), type(part).__name__
+    known = type_names().values()
+    ours = type(part).__name__
     if name == ours or (name not in known and ours not in known):  # a user's class, which may have been renamed
         return type_of(part)
     return name.lower() if name in known else CUSTOM

@@ -109,7 +109,8 @@ def _check(line: CommandLine) -> None:
     given = {name: typed_value(option, line.flags[name]) for name, option in FLAGS.items() if name in line.flags}
     if given.get("accumulate") == 1:
         del given["accumulate"], line.flags["accumulate"]
-    mode, method = _text(line, "mode", "sync"), _text(line, "compress")
+    mode = _text(line, "mode", "sync")
+    method = _text(line, "compress")
     needs = {
         "accumulate": (
             "--mode sync, elastic, gossip or local",
@@ -129,11 +130,12 @@ def _check(line: CommandLine) -> None:
 
 def _imply_text(line: CommandLine) -> None:
     """Name the task `text` where --data or --model implies it. A line that only 8368694 took keeps its defaults."""
-    flags, source = line.flags, _text(line, "data")
+    flags = line.flags
+    source = _text(line, "data")
     is_transformer = _text(line, "model") == "transformer"
-    implied = line.task is None and (
-        is_transformer or source == "bible" or source.endswith(".txt") or Path(source).is_file()
-    )
+    implied = False
+    if line.task is None:
+        implied = is_transformer or source == "bible" or source.endswith(".txt") or Path(source).is_file()
     if implied:
         line.task = "text"
         if is_transformer:
@@ -171,7 +173,8 @@ def translate(line: CommandLine, ranks: Callable[[], int]) -> None:
         config = provisional(line).config
     except ConfigError:  # the command reports it
         return
-    batch, mode = config.batch_size or OLD_BATCH, config.mode
+    batch = config.batch_size or OLD_BATCH
+    mode = config.mode
     if isinstance(mode, PipelineConfig):
         rows = math.ceil(batch / max(1, ranks() // (mode.stages * mode.split)))
         size = math.ceil(rows / pieces)

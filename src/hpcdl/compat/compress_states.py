@@ -24,7 +24,8 @@ def from_version_1(state: dict[str, Any], nodes: list[list[int]]) -> dict[str, A
     Release 8368694 did not record them, and cut its buckets at other places. ValueError: it is of the other exchange.
     """
     if "nodes" not in state:
-        keys = [key for each in state.values() if isinstance(each, dict) for key in each if key != "state"]
+        memories = [each for each in state.values() if isinstance(each, dict)]
+        keys = [key for memory in memories for key in memory if key != "state"]
         if keys and (by_node := any(SLICE.search(str(key)) for key in keys)) != bool(nodes):
             raise ValueError(f'the state is of exchange="{"by_node" if by_node else "flat"}": resume with that one')
     return {"nodes": nodes, **state, "recut": bool(nodes)}

@@ -8,7 +8,8 @@ from typing import Any
 
 def with_optional_stops(tuple_class: Any) -> Any:
     """Decorate that class, since a NamedTuple cannot define `__new__` itself."""
-    stops, new = tuple_class._fields.index("stops"), tuple_class.__new__
+    stops = tuple_class._fields.index("stops")
+    new = tuple_class.__new__
 
     @wraps(new)
     def make(cls: type, *fields: Any, **kwargs: Any) -> Any:

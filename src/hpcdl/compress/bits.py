@@ -36,7 +36,8 @@ def unpack(packed: Tensor, n: int, bits: int) -> Tensor:
     _check_width(bits)
     if bits == 8:
         return packed[..., :n].clone()
-    per_byte, nbytes = 8 // bits, packed_bytes(n, bits)
+    per_byte = 8 // bits
+    nbytes = packed_bytes(n, bits)
     planes = packed.new_empty(*packed.shape[:-1], per_byte, nbytes)
     for plane in range(per_byte):
         torch.bitwise_right_shift(packed[..., :nbytes], plane * bits, out=planes[..., plane, :])

@@ -43,7 +43,8 @@ class Layout(NamedTuple):
     @property
     def field_widths(self) -> list[int]:
         """The fields into which an element's low bits, level and sign are split, as `pack` takes only a few widths."""
-        remaining, widths = self.low_bits + self.bits, list[int]()
+        remaining = self.low_bits + self.bits
+        widths = list[int]()
         while remaining:
             widths.append(max(width for width in WIDTHS if width <= remaining))
             remaining -= widths[-1]
@@ -86,7 +87,8 @@ class Chunks(NamedTuple):
         chunks = padded.view(rows, length)
         index = _top_k_indices(chunks.abs(), k)
         values = chunks.gather(1, index)
-        magnitudes, level = values.abs(), torch.zeros_like(index)
+        magnitudes = values.abs()
+        level = torch.zeros_like(index)
         for depth in range(bits - 1):  # split each group of magnitudes at its mean
             level = 2 * level + (magnitudes > _group_means(magnitudes, level, 2**depth).gather(1, level))
         bitmap = torch.zeros(rows, layout.bitmap_bits, dtype=torch.uint8, device=x.device)
@@ -101,13 +103,15 @@ class Chunks(NamedTuple):
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: object = None) -> None:
         """Decode a payload of `encode`, and add `weight` times its elements to the contiguous tensor `total`."""
-        n, device = total.numel(), total.device
+        n = total.numel()
+        device = total.device
         rows, length, k, bits = layout = self.layout(n)
         levels, bitmap, *fields = payload.to(device).split_with_sizes(layout.section_bytes)
         code = torch.zeros(rows * k, dtype=torch.int32, device=device)
         for field, width in reversed([*zip(fields, layout.field_widths, strict=True)]):
             code = code << width | unpack(field, len(code), width)
-        code, row = code.view(rows, k), torch.arange(rows, device=device)[:, None]
+        code = code.view(rows, k)
+        row = torch.arange(rows, device=device)[:, None]
         set_bits = _nonzero_indices(unpack(bitmap, rows * layout.bitmap_bits, 1)).view(rows, k)
         index = set_bits.sub_(row * layout.bitmap_bits).sub_(torch.arange(k, device=device)) << layout.low_bits
         index.add_(code >> bits).add_(row * length)
@@ -180,7 +184,8 @@ class ChunkedTopK(Sparsifier):
         matrices = [piece for piece in pieces if piece.is_matrix and piece.values.numel()]
         if not matrices:
             return
-        encoding, local_payloads = self.encoding(), []
+        encoding = self.encoding()
+        local_payloads = []
         for piece in matrices:
             residual = self.unsent.of(piece).mul_(self.decay).add_(piece.values)
             local_payloads.append(encoding.encode(residual))

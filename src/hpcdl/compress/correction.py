@@ -38,7 +38,8 @@ def correction_for(method: Method, optimizer: Optimizer | None) -> Correction:
     if optimizer is None or not isinstance(method, DGC):
         return Correction()
     inner = getattr(optimizer, "optimizer", optimizer)  # of a ShardedOptimizer
-    name, first_group = type(inner).__name__, optimizer.param_groups[0]
+    name = type(inner).__name__
+    first_group = optimizer.param_groups[0]
     is_linear = isinstance(inner, SGD | LARS)
     optimizer_momentum = first_group["betas"][0] if "betas" in first_group else first_group.get("momentum", 0.0)
     is_explicit = method.momentum != MOMENTUM

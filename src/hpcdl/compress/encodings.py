@@ -161,7 +161,8 @@ class LowRank:
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Return the left and right factors that power iteration finds from a random start."""
-        matrix, generator = x.flatten(1), torch.Generator().manual_seed(draw.own)
+        matrix = x.flatten(1)
+        generator = torch.Generator().manual_seed(draw.own)
         right = torch.randn(matrix.shape[1], self.rank, generator=generator, device=generator.device).to(x.device)
         for _ in range(POWER_ITERATIONS):
             column_max = right.abs().amax(0).clamp_(min=torch.finfo(right.dtype).tiny)  # products might overflow
@@ -199,7 +200,8 @@ class Blocks:
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Pad the tensor with zeros to whole blocks, and quantise it."""
-        block, blocks = self.codec.block, self._block_count(x.numel())
+        block = self.codec.block
+        blocks = self._block_count(x.numel())
         valid_counts = x.new_full((1, blocks), block)
         padding = blocks * block - x.numel()
         valid_counts[0, -1] -= padding
@@ -237,7 +239,8 @@ class Ternary:
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Clip, and round stochastically. Return the scale, followed by two bits per element."""
-        noise, x = Noise(draw.own), self._clip(x.view(-1))
+        noise = Noise(draw.own)
+        x = self._clip(x.view(-1))
         noise.begin(0, x.device)
         scale = float(x.abs().amax())
         codes = x.sign().mul_(noise.like(x) * scale < x.abs()).add_(1).to(torch.uint8)
@@ -264,11 +267,13 @@ class Shrunk:
 
     def encode(self, x: Tensor, draw: Draw) -> Tensor:
         """Encode, and fit the factor by least squares."""
-        payload, decoded = self.unbiased.encode(x, draw).cpu(), torch.zeros_like(x)
+        payload = self.unbiased.encode(x, draw).cpu()
+        decoded = torch.zeros_like(x)
         self.unbiased.add(payload, decoded, 1.0, draw)
         largest = decoded.abs().amax().clamp_(min=torch.finfo(x.dtype).tiny)  # squares might overflow
         decoded /= largest
-        product, squared_norm = float((decoded * (x / largest)).sum()), float(decoded.square().sum())
+        product = float((decoded * (x / largest)).sum())
+        squared_norm = float(decoded.square().sum())
         return concat_aligned(_scale_tensor(product / squared_norm if squared_norm else 0.0), payload)
 
     def add(self, payload: Tensor, total: Tensor, weight: float, draw: Draw) -> None:

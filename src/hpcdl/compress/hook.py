@@ -315,6 +315,7 @@ def _shard_pieces(bucket: Bucket, shard: slice) -> Iterator[Piece]:
     """Yield the part of each parameter's gradient that lies in this rank's shard of the bucket."""
     for name, parameter, gradient in bucket.slots:
         start = gradient.storage_offset() - bucket.flat.storage_offset()
-        low, high = max(start, shard.start), min(start + gradient.numel(), shard.stop)
+        low = max(start, shard.start)
+        high = min(start + gradient.numel(), shard.stop)
         if low < high:
             yield Piece(f"{name}[{low - start}:{high - start}]", bucket.flat[low:high], parameter.ndim > 1)

@@ -57,7 +57,8 @@ class Layout:
 
     def local_range(self, index: int, piece: Piece) -> slice:
         """Return the range of a piece's elements that lies in this rank's part."""
-        start, n = self.starts[index], piece.values.numel()
+        start = self.starts[index]
+        n = piece.values.numel()
         return slice(min(max(self.mine.start - start, 0), n), min(max(self.mine.stop - start, 0), n))
 
 
@@ -78,7 +79,8 @@ class PackedSum:
         """Replace each piece by the quantised sum, with the same bits on all ranks (a collective call)."""
         if not any(piece.values.numel() for piece in pieces):
             return
-        layout, codec = self._layout(pieces, wire), self.codec
+        layout = self._layout(pieces, wire)
+        codec = self.codec
         flat = self._flatten(pieces, layout, wire)
         rows = flat.view(wire.size, layout.part)
         payloads = codec.encode(rows, layout.real)
@@ -136,7 +138,8 @@ class PackedSum:
         last_summed, last_range = self._settled.get(piece.key, (None, local_range))
         if last_summed is summed and last_range == local_range:
             return
-        gradient_residual, sum_residual = self.own.of(piece).view(-1), summed.view(-1)
+        gradient_residual = self.own.of(piece).view(-1)
+        sum_residual = summed.view(-1)
         for outside in (slice(0, local_range.start), slice(local_range.stop, None)):
             gradient_residual[outside] += sum_residual[outside]
             sum_residual[outside] = 0

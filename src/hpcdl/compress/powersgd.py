@@ -79,7 +79,8 @@ class PowerSGD(Method):
             generator = torch.Generator().manual_seed(crc32(f"{self.seed} {key}".encode()))
             columns = torch.randn(m, self.rank, generator=generator, device=generator.device)
             self._drawn[key, m] = columns.to(matrix.device)
-        random_columns, previous = self._drawn[key, m], self.right.kept.get(key)
+        random_columns = self._drawn[key, m]
+        previous = self.right.kept.get(key)
         if previous is None or previous.shape != random_columns.shape:
             return random_columns
         previous = previous.to(matrix.device)  # a loaded state is on the host

@@ -65,7 +65,8 @@ def _indices_above(x: Tensor, threshold: float) -> Tensor:
 def _row_search(x: Tensor) -> Callable[[float], Tensor]:
     """Return a faster `_indices_above(x, threshold)` for high thresholds, which skips rows with a smaller maximum."""
     rows_end = len(x) // ROW_LENGTH * ROW_LENGTH
-    rows, tail = x[:rows_end].view(-1, ROW_LENGTH), x[rows_end:]
+    rows = x[:rows_end].view(-1, ROW_LENGTH)
+    tail = x[rows_end:]
     row_max = torch.maximum(rows.amax(1), rows.amin(1).neg_())
 
     def find(threshold: float) -> Tensor:

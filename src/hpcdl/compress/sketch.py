@@ -26,7 +26,8 @@ class Sketch:
             generator = torch.Generator().manual_seed(self._seed)
             random_bits = torch.randint(2, x.shape, generator=generator, dtype=torch.int8, device=generator.device)
             self._signs = random_bits.mul_(2).sub_(1).to(x.device)
-        signed, rows_end = x * self._signs, len(x) // bins * bins
+        signed = x * self._signs
+        rows_end = len(x) // bins * bins
         sketch = signed[:rows_end].view(-1, bins).sum(0)
         sketch[: len(x) - rows_end] += signed[rows_end:]
         return sketch

@@ -38,16 +38,19 @@ def exchange(
     Up to `counts[i]` elements are taken out of the vector `residuals[i]`. The error of rounding them to `value_type`
     stays in it. This is a collective call.
     """
-    total, piece_count = sum(counts), len(counts)
+    total = sum(counts)
+    piece_count = len(counts)
     payload = torch.zeros(payload_bytes(counts, value_type), dtype=torch.uint8, device=residuals[0].device)
     indices, scales, entries = _split_payload(payload, total, piece_count, value_type)
-    sent_indices, starts = [], [*accumulate(counts, initial=0)]
+    sent_indices = []
+    starts = [*accumulate(counts, initial=0)]
     for piece_index, (residual, budget, start) in enumerate(zip(residuals, counts, starts, strict=False)):
         chosen = select_largest(residual, budget)
         sent_indices.append(chosen)
         if not len(chosen):
             continue
-        selected, span = residual[chosen], slice(start, start + len(chosen))
+        selected = residual[chosen]
+        span = slice(start, start + len(chosen))
         indices[span] = chosen
         scales[piece_index] = _power_of_two_scale(selected)
         entries[span] = selected / scales[piece_index]

@@ -41,10 +41,14 @@ def register_hooks(ddp: Any, first_step_hook: Hook, hook: Hook) -> None:
         nonlocal active_hook
         if torch_bucket.index() == 0:
             pending.clear()  # a backward pass that raised may have left some
-        flat, parameters, gradients = torch_bucket.buffer(), torch_bucket.parameters(), torch_bucket.gradients()
+        flat = torch_bucket.buffer()
+        parameters = torch_bucket.parameters()
+        gradients = torch_bucket.gradients()
         if flat.is_sparse:
             dist.all_reduce(flat, dist.ReduceOp.AVG, ddp.process_group)
-            flat, parameters, gradients = torch.empty(0), [], []
+            flat = torch.empty(0)
+            parameters = []
+            gradients = []
         slots = [
             Slot(names[parameter], parameter, gradient)
             for parameter, gradient in zip(parameters, gradients, strict=True)

@@ -172,7 +172,8 @@ class UpdateCompression:
     @torch.no_grad()
     def add(self, message: Tensor, totals: Tensors, weight: float = 1.0) -> None:
         """Decode a message and add it, times `weight`, to `totals`, which has the updates' names and shapes."""
-        start, header = perf_counter(), _header_of(message)
+        start = perf_counter()
+        header = _header_of(message)
         for name, total, encoding, span in self._message_layout(totals, header):
             work = total.to(_work_dtype(total)).contiguous()
             if header.is_finite:
@@ -198,7 +199,8 @@ class UpdateCompression:
 
         If any rank's updates are not finite, all results are NaN, and no rank's state changes.
         """
-        saved_state, size = self._state(), wire.size
+        saved_state = self._state()
+        size = wire.size
         sliced_header = self._header(updates, uses_method=is_elementwise(self._encoding(self._header())))
         # A gather sends a whole message to each other rank, the sliced exchange two slices.
         if size * self.nbytes(updates) <= 2 * self._nbytes(updates, sliced_header):

@@ -39,7 +39,8 @@ def addresses(*, ipv6: bool = True) -> list[str]:
             f"HPCDL_INTERFACE={settings.INTERFACE} must name a network interface with an address; "
             f"{socket.gethostname()} has: {known}"
         )
-    return [address for address in selected if ipv6 or ":" not in address] or ["127.0.0.1"]
+    usable = [address for address in selected if ipv6 or ":" not in address]
+    return usable or ["127.0.0.1"]
 
 
 def spans_nodes(ranks: int, environ: Mapping[str, str] = os.environ) -> bool:

@@ -169,7 +169,8 @@ def _connect(connection: socket.socket, address: str, port: int) -> Task:
 
 
 def _send_and_receive(connection: socket.socket, message: bytes, wait_s: float) -> Task:
-    unsent, line = memoryview(message), bytearray()
+    unsent = memoryview(message)
+    line = bytearray()
     while unsent:
         try:
             unsent = unsent[connection.send(unsent) :]

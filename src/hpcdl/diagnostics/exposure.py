@@ -57,7 +57,9 @@ class Meter:
 
     def read(self, seconds: float) -> Exposure:
         """Return the seconds of this thread's communication in the step that has just taken so long."""
-        end, recent, thread = now(), self._open, get_ident()
+        end = now()
+        recent = self._open
+        thread = get_ident()
         for operation in reversed(copied(operations)):
             if operation[STARTED] < self._read_at:
                 break

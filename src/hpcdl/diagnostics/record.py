@@ -201,7 +201,8 @@ def thread_frames() -> dict[int, FrameType]:
 
 def whereabouts(frame: FrameType) -> str:
     """Describe where a thread is: its innermost frame, and the nearest frame of the user's code."""
-    inner, user = frame, _user_frame(frame)
+    inner = frame
+    user = _user_frame(frame)
     text = f"in {inner.f_code.co_name} at {place(inner.f_code, inner.f_lasti)}"
     if user is not inner and not _is_library(user.f_code.co_filename):
         text += f", from {user.f_code.co_name} at {place(user.f_code, user.f_lasti)}"

@@ -82,7 +82,8 @@ class Tracer:
         """Have written what has ended since, a line of JSON each; at the last what has not, too."""
         waiting = self._open + [self._pending.popleft() for _ in range(len(self._pending))]
         self._open = [each for each in waiting if not each[ENDED]]
-        self._unsent += [self._line(each) for each in waiting if (last or each[ENDED]) and each[NUMBER]]
+        reportable = [each for each in waiting if last or each[ENDED]]
+        self._unsent += [self._line(each) for each in reportable if each[NUMBER]]
         self._unsent += [self._instant(spared.changes.popleft()) for _ in range(len(spared.changes))]
         if (saved := record.traffic.saved_bytes) != self._saved_bytes:
             self._saved_bytes = saved
@@ -91,7 +92,8 @@ class Tracer:
         del self._unsent[:-MOST_PENDING]
         more = True
         while more:
-            lines, more = self._unsent[:BATCH], len(self._unsent) > BATCH
+            lines = self._unsent[:BATCH]
+            more = len(self._unsent) > BATCH
             if isinstance(write(lines=lines, rank=self.rank, last=last and not more, first=self._first_unsent), str):
                 return  # rank 0 cannot be reached: they are sent with the next
             self._first_unsent += len(lines)
@@ -108,7 +110,9 @@ class Tracer:
         return json.dumps(event | {"ts": (now() + self._offset - self.start) / 1e3, "args": {"bytes": saved_bytes}})
 
     def _line(self, operation: Operation) -> str:
-        about, began, ended = operation[ABOUT], operation[STARTED], operation[ENDED] or now()
+        about = operation[ABOUT]
+        began = operation[STARTED]
+        ended = operation[ENDED] or now()
         thread = self._threads.setdefault(operation[THREAD], len(self._threads))
         name, call, algorithm, comm = _words(about.call, about.algorithm, about.comm)
         more = f',"waited_us":{(operation[CHECKED] - began) / 1e3:.3f}' if operation[CHECKED] else ""

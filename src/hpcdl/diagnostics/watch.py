@@ -177,9 +177,10 @@ class Watch:
         recorded = [each for each in snapshot() if each[ABOUT].comm == key]
         matching = [each for each in recorded if each[NUMBER] == number and each[RUN] == run]
         main_frame = thread_frames().get(threading.main_thread().ident or 0)
+        is_done = entered and bool(matching and matching[-1][ENDED])
         return {
             "came": entered,
-            "done": entered and bool(matching and matching[-1][ENDED]),
+            "done": is_done,
             "last": describe(recorded[-1]) if recorded else "",
             "now": whereabouts(main_frame) if main_frame and threading.main_thread().is_alive() else "",
         }

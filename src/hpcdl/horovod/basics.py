@@ -42,8 +42,10 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
 
     if _values_by_name:
         return
-    own, local = channel(comm), hpcdl.local_rank(comm)
-    cross, even = [node[local] for node in own.nodes if local < len(node)], len({*map(len, own.nodes)}) == 1
+    own = channel(comm)
+    local = hpcdl.local_rank(comm)
+    cross = [node[local] for node in own.nodes if local < len(node)]
+    even = len({*map(len, own.nodes)}) == 1
     numbers = own.rank, own.size, local, len(own.node), cross.index(own.rank), len(cross)
     _values_by_name.update(zip(_NAMES, (*numbers, even, own.other("horovod")), strict=True))
     WORLD.ranks, WORLD.stand_ins = [*range(own.size)], {Sum: ops.with_zeros, Average: ops.with_zeros}

@@ -115,7 +115,8 @@ def allreduce(
     """Start an all-reduce of the tensors: the mean over the ranks, unless `op` names another operation."""
     if op and average is not None:
         raise ValueError(f"op={op!r} and average={average} were both given: leave out average")
-    op, factors = op or ("mean" if average is None or average else "sum"), (prescale_factor, postscale_factor)
+    op = op or ("mean" if average is None or average else "sum")
+    factors = (prescale_factor, postscale_factor)
     handle = _reduction("allreduce", tensors, name, op, process_set, *factors)
     return handle, lambda gradients: allreduce(gradients, None, None, op, *factors, process_set)[0]()
 
@@ -131,14 +132,16 @@ def reducescatter(
     """Start a reduce-scatter of the tensors' rows. If they do not divide evenly, the first ranks get one more."""
     _kinds(tensors, rows=True)
     kwargs |= zip(("prescale_factor", "postscale_factor"), factors, strict=False)
-    handle, size = _reduction("reducescatter", tensors, name, op or "mean", process_set, **kwargs), process_set.size()
+    handle = _reduction("reducescatter", tensors, name, op or "mean", process_set, **kwargs)
+    size = process_set.size()
     factor = kwargs.get("prescale_factor", 1) * kwargs.get("postscale_factor", 1) * (size if op == "sum" else 1)
     return handle, lambda gradients: allgather([factor * each for each in gradients], None, process_set)[0]()
 
 
 def _exchanged(x: Tensor, sent: Sequence[int] | None, received: Sequence[int], comm: Any) -> Tensor:
     """Send `sent[r]` rows of x to rank r, or all rows to all ranks if it is None, and return the rows received."""
-    out, row = x.new_empty(sum(received), *x.shape[1:]), x.shape[1:].numel() * x.element_size()
+    out = x.new_empty(sum(received), *x.shape[1:])
+    row = x.shape[1:].numel() * x.element_size()
     if sent is None:
         hpcdl.allgatherv(as_bytes(x), comm, counts=[row * each for each in received], out=as_bytes(out))
     else:
@@ -148,7 +151,8 @@ def _exchanged(x: Tensor, sent: Sequence[int] | None, received: Sequence[int], c
 
 def allgather(tensors: Tensors, name: str | None = None, process_set: Any = WORLD) -> Started:
     """Start concatenating all ranks' tensors along the first dimension, whose length may differ between ranks."""
-    tensors, rows = [each.detach().reshape(each.shape or 1) for each in tensors], list[Any]()
+    tensors = [each.detach().reshape(each.shape or 1) for each in tensors]
+    rows = list[Any]()
 
     def run(lengths: list[Any]) -> Tensors:
         rows.extend(zip(*lengths, strict=True))
@@ -163,7 +167,8 @@ def allgather(tensors: Tensors, name: str | None = None, process_set: Any = WORL
 
 def broadcast(tensors: Tensors, root_rank: int, name: str | None = None, process_set: Any = WORLD) -> Started:
     """Start a broadcast from `root_rank`, which is a global rank, not an index in the process set."""
-    work, mine = [*map(_copy, tensors)], WORLD.rank() == root_rank
+    work = [*map(_copy, tensors)]
+    mine = WORLD.rank() == root_rank
 
     def run(_: Any) -> Tensors:
         if root_rank not in process_set.ranks:
@@ -179,7 +184,8 @@ def alltoall(tensors: Tensors, splits: Any = None, name: str | None = None, proc
     """Start sending rows to each rank, evenly or by `splits`. With `splits` it also returns the received counts."""
     (x,), kinds, size, came = tensors, _kinds(tensors, rows=True), process_set.size(), list[int]()
     sent = [len(x) // size] * size if splits is None else torch.as_tensor(splits, device=HOST.name).tolist()
-    if len(sent) != size or sum(sent) != len(x) or not all(type(each) is int and each >= 0 for each in sent):
+    fits_tensor = len(sent) == size and sum(sent) == len(x)
+    if not (fits_tensor and all(type(each) is int and each >= 0 for each in sent)):
         raise ValueError(f"splits must be {size} integers that add up to the tensor's {len(x)} rows, got {sent}")
 
     def run(every: list[Any]) -> Tensors:

@@ -37,7 +37,8 @@ def DistributedOptimizer(
     if op not in (Average, Sum) or compression not in (Compression.none, Compression.fp16):
         served = f"op must be Average or Sum, and compression one of hvd.Compression, got {op} and {compression}"
         raise NotImplementedError(ops.NO_ADASUM if op == Adasum else served)
-    named, learnt = [*(named_parameters or ())], {p for group in optimizer.param_groups for p in group["params"]}
+    named = [*(named_parameters or ())]
+    learnt = {p for group in optimizer.param_groups for p in group["params"]}
     if named and (unnamed := learnt - {*dict(named).values()}):
         raise ValueError(f"named_parameters has no unique name for {len(unnamed)} of the optimiser's parameters")
     _set_passes(optimizer, backward_passes_per_step)

@@ -116,7 +116,9 @@ class ProcessSet:
     def _round(self) -> None:
         """Exchange the names of the pending collectives, and run those that all active ranks have submitted."""
         hpcdl.barrier(self.comm)  # unlike MPI's own calls, it notices a rank that has ended or does not come
-        waits, seen, mine = any(each.has_waiter for each in [*self._pending]), Counter[str](), {}
+        waits = any(each.has_waiter for each in [*self._pending])
+        seen = Counter[str]()
+        mine = {}
         for each in [*self._pending]:
             mine[each.name, seen[each.name]] = each
             seen[each.name] += 1
@@ -131,7 +133,9 @@ class ProcessSet:
             )
         time.sleep(0 if ready else 1e-3)
         for key in ready:
-            handle, result, error = mine.get(key), None, None
+            handle = mine.get(key)
+            result = None
+            error = None
             try:
                 result = self._run(key[0], handle, mine.get(("join", 0)), [said.get(key) for said in every])
             except (MismatchError, TypeError, ValueError) as refusal:  # on all ranks alike

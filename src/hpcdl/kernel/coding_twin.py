@@ -38,7 +38,8 @@ _REVERSED = np.packbits(np.unpackbits(np.arange(256, dtype=np.uint8)), bitorder=
 
 def pack(dtype: str, raw: Any) -> bytes | None:
     """Return the code of a buffer, or None if it does not shrink. Give up as soon as the blocks so far have not."""
-    coded, done = bytearray(), 0
+    coded = bytearray()
+    done = 0
     for block in _blocks(dtype, raw):
         coded += b"".join(_put_block(block))
         done += block.nbytes
@@ -49,7 +50,8 @@ def pack(dtype: str, raw: Any) -> bytes | None:
 
 def unpack(dtype: str, coded: Any, raw: Any) -> None:
     """Decode into the buffer `raw`. Raise ValueError unless `coded` is a code of exactly that length."""
-    reader, blocks = _Reader(np.frombuffer(coded, np.uint8)), _blocks(dtype, raw)
+    reader = _Reader(np.frombuffer(coded, np.uint8))
+    blocks = _blocks(dtype, raw)
     try:
         for block in blocks:
             block[:] = _take_block(reader, len(block), block.itemsize)
@@ -89,7 +91,8 @@ def _put_block(words: NDArray[Any]) -> Iterator[bytes]:
 
 
 def _put_bytes(values: NDArray[Any]) -> Iterator[bytes]:
-    n, count = len(values), np.count_nonzero(values)
+    n = len(values)
+    count = np.count_nonzero(values)
     dense = 8 * count > 5 * n  # from about here on, a Rice code gains by one more plain bit
     if not count:
         yield bytes([ZEROS])

@@ -28,7 +28,8 @@ def add_fixed(
 
     Return their largest magnitude, which is NaN if one of them is.
     """
-    scratch, ends = np.empty(min(AT_ONCE, len(values)), np.float32), list[Any]()
+    scratch = np.empty(min(AT_ONCE, len(values)), np.float32)
+    ends = list[Any]()
     for start in range(0, len(values), AT_ONCE):
         some, upper, lower = (each[start : start + AT_ONCE] for each in (values, high, low))
         work = scratch[: len(some)]

@@ -27,7 +27,8 @@ class NodeRoutine(NamedTuple):
 
     def written_bytes(self) -> int:
         """Return how far into a slot it writes. A `direct` routine writes only addresses, at the start."""
-        moves = (each for each in self.instructions if isinstance(each, Move) and each.length and each.target[0] < 0)
+        all_moves = (each for each in self.instructions if isinstance(each, Move))
+        moves = (move for move in all_moves if move.length and move.target[0] < 0)
         itemsize = stored_as(self.dtype).itemsize
         return max(
             (move.target[1] + min(move.length, self.chunk) * (4 if move.target[2] else itemsize) for move in moves),

@@ -42,7 +42,8 @@ from hpcdl.locks import TryLock
 KEPT_MESSAGES = 64
 """A longer program keeps no requests unless it is persistent: MPICH 4 has 2**18 in all."""
 PROBE_NS, FOLLOW_NS, CROWDED_NS, SLICE_NS = 2_000, 150_000, 4_000, 50_000_000
-HEADER, CLOCK = Struct("QQ"), Struct("q")
+HEADER = Struct("QQ")
+CLOCK = Struct("q")
 
 _unfinished: set[Transfer] = set()
 """If one never ends, MPI may still use its buffers."""
@@ -111,11 +112,15 @@ class Transfer:
 
     def _execute(self, port: Port, program: Program, buffers: tuple[Any, ...], tag: int, number: int) -> Iterator[bool]:
         self._buffers_and_requests = buffers, (requests := list[Any]())
-        persistent, wire, gate, moved = None if program.closed else program.persistent_requests, port.wire, -1, False
+        persistent = None if program.closed else program.persistent_requests
+        wire = port.wire
+        gate = -1
+        moved = False
         views: dict[int, memoryview] = {}
         runs: list[tuple[Queue, Run]] = []
         program.busy = persistent is not None
-        running, lines = program, enumerate(program.lines, 1)
+        running = program
+        lines = enumerate(program.lines, 1)
         while (line := next(lines, None)) is not None:
             following, (kind, what, lo, hi, peer, *floats) = line
             if self._awaits_tag and kind in (SEND, RECEIVE) and len(requests) >= program.checks:
@@ -192,7 +197,9 @@ class Transfer:
                     yield moved
                     moved = False
                 if isinstance(answer, Program):
-                    running, lines, persistent = answer, enumerate(answer.lines[following:], following + 1), None
+                    running = answer
+                    lines = enumerate(answer.lines[following:], following + 1)
+                    persistent = None
             else:
                 self.met_ns = perf_counter_ns()
                 if self.lowest != self.highest:
@@ -284,14 +291,17 @@ class Port:
         result, began, since, self._crowded = False, 0, 0, False
         while started.state == PENDING:
             if isinstance(started, Transfer):
-                moved, listening = started.step(patience_ns), started.listening
+                moved = started.step(patience_ns)
+                listening = started.listening
             else:
-                moved, listening = _work_on(self.queues[INWARD], started, patience_ns), False
+                moved = _work_on(self.queues[INWARD], started, patience_ns)
+                listening = False
             result |= moved
             if patience_ns <= 0 or started.state != PENDING:
                 break
             time = perf_counter_ns()
-            began, since = began or time, time if moved else since or time
+            began = began or time
+            since = time if moved else since or time
             if time - since >= patience_ns or time - began >= SLICE_NS:
                 break
             if not listening:
@@ -329,9 +339,8 @@ class _CodableReceive:
 
 
 def _has_ended(requests: list[Any], message: int, more_tests: int = 0) -> bool:
-    if (request := requests[message]) is not None and (
-        request.Test() or any(request.Test() for _ in range(more_tests))
-    ):
+    request = requests[message]
+    if request is not None and (request.Test() or any(request.Test() for _ in range(more_tests))):
         requests[message] = None
     return requests[message] is None
 

@@ -93,7 +93,9 @@ class Routine:
 
     def _move(self, move: Move, first: int, buffers: tuple[Any, ...], queue: Any) -> None:
         target, sources, length, divisor, _ = move
-        length, stored, views = min(self._chunk, length - first), self._stored, []
+        length = min(self._chunk, length - first)
+        stored = self._stored
+        views = []
         slots = queue and queue.slots[queue.turn]
         for buffer, offset, wide in (target, *sources):
             kind = FLOAT32 if wide else stored

@@ -83,13 +83,8 @@ def steps_of(
         check_value = call_hash | (MOVABLE if move_to_shared else location)
         tag = PLAIN_TAG if form == BLOCKING else BY_NUMBER
         check = start_check(channel, operation, check_value, program, buffers, tag, patience_ns)
-        is_kernel_only = (
-            arrays is None
-            and execution is None
-            and move_to_shared is None
-            and location != NO_ROOM
-            and not compiled.contest
-        )
+        has_no_python_step = arrays is None and execution is None and move_to_shared is None
+        is_kernel_only = has_no_python_step and location != NO_ROOM and not compiled.contest
         if check.state == DONE and is_kernel_only:
             operation[CHECKED] = check.met_ns
             return mark_modified(result)

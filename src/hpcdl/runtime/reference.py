@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 def execute(schedule: Schedule, x: Any, comm: MPI.Comm) -> None:
     """Run this rank's rounds in place on x, a flat NumPy or CuPy array of `schedule.n` elements, adding by +."""
-    rank, on_gpu = comm.rank, not isinstance(x, np.ndarray)
+    rank = comm.rank
+    on_gpu = not isinstance(x, np.ndarray)
     for steps in schedule.rounds(rank):
         requests, received = [], []
         for step in steps:
@@ -34,13 +35,14 @@ def execute(schedule: Schedule, x: Any, comm: MPI.Comm) -> None:
 
         terms: dict[Any, list[tuple[int, Any]]] = {}
         for step, arrived in received:
-            part, theirs = x[step.span.lo : step.span.hi], np.asarray(arrived, like=x)  # on the GPU, if x is
+            part = x[step.span.lo : step.span.hi]
+            peer_part = np.asarray(arrived, like=x)  # on the GPU, if x is
             if isinstance(step, Copy):
-                part[...] = theirs
+                part[...] = peer_part
             elif schedule.ordered or schedule.algorithm.ordered:  # added below, in rank order
-                terms.setdefault(step.span, [(rank, part)]).append((step.peer, theirs))
+                terms.setdefault(step.span, [(rank, part)]).append((step.peer, peer_part))
             else:  # the lower rank's first, so that two ranks that exchange get the same bits
-                part[...] = theirs + part if step.peer < rank else part + theirs
+                part[...] = peer_part + part if step.peer < rank else part + peer_part
         for (lo, hi), by_rank in terms.items():
             first, *others = (term for _, term in sorted(by_rank, key=lambda each: each[0]))
             x[lo:hi] = sum(others, first)

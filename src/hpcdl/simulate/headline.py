@@ -97,7 +97,8 @@ RUNS = (
 
 def predict(run: Run) -> tuple[float, float, float]:
     """Return the minutes, images a second and efficiency, with buckets of 25 MiB and the quickest all-reduce."""
-    model, fusion = MODELS[run.model](), Fusion(run.itemsize, 25 * MIB, 25 * MIB)
+    model = MODELS[run.model]()
+    fusion = Fusion(run.itemsize, 25 * MIB, 25 * MIB)
 
     def seconds(devices: int) -> float:
         where = on_nodes(devices, run.node), run.intra_node, run.inter_node

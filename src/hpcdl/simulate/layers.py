@@ -97,7 +97,8 @@ def _csv_rows(text: str) -> Iterator[tuple[str, Any]]:
 
 
 def _layer(place: str, row: Any) -> Layer:
-    if missing := [column for column in COLUMNS if not isinstance(row, dict) or column not in row]:
+    missing = [column for column in COLUMNS if not isinstance(row, dict) or column not in row]
+    if missing:
         raise ValueError(f"{place} has no {missing[0]}; a row is as in conv1,9408+64,118013952")
     name, parameters, work = (row[column] for column in COLUMNS)
     parts = parameters if isinstance(parameters, list) else str(parameters if parameters is not None else "").split("+")

@@ -103,7 +103,9 @@ def _layout(topology: Topology, count: int) -> tuple[int, str]:
         hosts, kind, shape = groups * topology.group, "DRAGONFLY", f"{groups},{topology.uplinks};{inner}"
     elif isinstance(topology, Torus):
         sides = topology.sides_for(count)
-        hosts, kind, shape = prod(sides), "TORUS", ",".join(map(str, sides))
+        hosts = prod(sides)
+        kind = "TORUS"
+        shape = ",".join(map(str, sides))
     else:
         return count, ""
     return hosts, f'topology="{kind}" topo_parameters="{shape}"'
@@ -128,7 +130,8 @@ def _actions(schedule: Schedule, rank: int, gamma: float) -> Iterator[str]:
             yield f"{'isend' if isinstance(step, Send) else 'irecv'} {step.peer} 0 {ITEMSIZE * step.span.size} {BYTE}"
         if steps:
             yield "waitall"
-        if gamma and (added := sum(step.span.size for step in steps if isinstance(step, Reduce))):
+        added = sum(step.span.size for step in steps if isinstance(step, Reduce))
+        if gamma and added:
             yield f"sleep {ITEMSIZE * added * gamma:.9g}"
 
 

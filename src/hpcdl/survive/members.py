@@ -161,7 +161,8 @@ class Members:
 
         Point-to-point messages let the consensus be polled meanwhile. Raise MPI.Exception if a member fails.
         """
-        data, me = pickle.dumps(value), self.data_comm.rank
+        data = pickle.dumps(value)
+        me = self.data_comm.rank
         others = [comm_rank for comm_rank in range(len(self.ranks)) if comm_rank != me]
         sends = [PendingSend(self.data_comm, data, comm_rank, ALLGATHER_TAG) for comm_rank in others]
         receives = {comm_rank: PendingReceive(self.data_comm, comm_rank, ALLGATHER_TAG) for comm_rank in others}
@@ -223,7 +224,8 @@ class Members:
         # Each round ends with an agreement, because a rank still inside Shrink crashes if the result is revoked.
         while True:
             self.revoke()
-            old_group, old_ranks = self.data_comm.Get_group(), self.ranks
+            old_group = self.data_comm.Get_group()
+            old_ranks = self.ranks
             self.data_comm = self._shrink()
             self._last_poll = time.monotonic()
             self.generation += 1
@@ -254,7 +256,8 @@ class Members:
         Return True if every member saw the commit, and False if a further failure requires another recovery. Raise
         RankFailedError on all members if any has lost the quorum.
         """
-        node, members = self._control.node, set(self.ranks)
+        node = self._control.node
+        members = set(self.ranks)
         flags = QUORUM_POSSIBLE
         # Stop waiting if a current member has since been removed or has failed.
         while not members & (node.former | self._control.failed):

@@ -467,11 +467,14 @@ class Node:
         A follower forwards the report to a live leader. If the leader is gone or no quorum remains, the lowest live
         rank starts an election at once. So does a leader without a quorum, to check for a later commit.
         """
-        failed, joining = set(failed) - self._failed - {self.rank}, set(joining) - self._joining
+        failed = set(failed) - self._failed - {self.rank}
+        joining = set(joining) - self._joining
         self._failed |= failed
         self._lagging -= failed
         self._joining |= joining
-        if self.lost_quorum or self.excluded or not (failed or joining) or not self._view.is_voter:
+        if not (failed or joining):
+            return
+        if self.lost_quorum or self.excluded or not self._view.is_voter:
             return
         if self.role == "leader" and self._view.quorum_impossible:
             self._start_election()
@@ -550,7 +553,8 @@ class Node:
             for peer in sorted(self._view.peers - self._votes.keys()):
                 self._send(peer, RequestVote(self.term, self._last_index, self._log[-1].term))
         elif self.leader is not None and self.leader not in self._failed:
-            target, latest = set(self._desired_members()), set(self._latest.members)
+            target = set(self._desired_members())
+            latest = set(self._latest.members)
             if target != latest:
                 self._send(self.leader, Report(tuple(sorted(latest - target)), tuple(sorted(target - latest))))
 

@@ -29,7 +29,8 @@ def bits(tensor: Tensor) -> Tensor:
 
 def checksum(tensor: Tensor) -> Tensor:
     """Return a 64-bit hash of the elements and their order, as a scalar on the tensor's device."""
-    values, weights = bits(tensor), _weights(tensor.device)
+    values = bits(tensor)
+    weights = _weights(tensor.device)
     total = (values[:CHUNK] * weights[: len(values)]).sum()
     for start in range(CHUNK, len(values), CHUNK):
         chunk = values[start : start + CHUNK]

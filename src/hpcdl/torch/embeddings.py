@@ -24,13 +24,15 @@ def embeddings_of(module: nn.Module) -> dict[Tensor, bool]:
     """Return the weights of the module's embeddings, each with whether it is tied: another layer has it too."""
     owned = [(part, each) for part in module.modules() for _, each in nn.Module.named_parameters(part, "", False)]
     owners = Counter(id(each) for _, each in owned)
-    tables = [each for part, each in owned if isinstance(part, nn.Embedding) and each.ndim == 2 and each.numel()]
+    weights = [each for part, each in owned if isinstance(part, nn.Embedding)]
+    tables = [weight for weight in weights if weight.ndim == 2 and weight.numel()]
     return {each: owners[id(each)] > 1 for each in tables}
 
 
 def changed_rows(new: Tensor, old: Tensor) -> Tensor:
     """Return 1 for each row whose bits differ."""
-    changed, count = np.zeros(len(old), np.uint8), max(1, COMPARED_BYTES // old[0].nbytes)
+    changed = np.zeros(len(old), np.uint8)
+    count = max(1, COMPARED_BYTES // old[0].nbytes)
     a, b = (each.detach().view(INTEGERS[each.element_size()]).numpy() for each in (new, old))
     for first in () if new is old else range(0, len(old), count):
         rows = slice(first, first + count)

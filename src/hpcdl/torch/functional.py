@@ -53,7 +53,9 @@ def sum_on_host(x: Tensor, comm: MPI.Comm, local: Tensor | None = None) -> tuple
 
     Return the sum on the device of x, and on the host followed by `local`, a vector that is only downloaded.
     """
-    device, place, length = device_of(x), x.device, len(x)
+    device = device_of(x)
+    place = x.device
+    length = len(x)
     downloaded: list[Tensor] = []
 
     def reduced(x: Tensor, local: Tensor | None = None) -> Tensor:
@@ -96,7 +98,8 @@ def all_to_all(x: Tensor, comm: MPI.Comm | None = None, *, counts: Sequence[int]
     _check(x, comm)
     if counts is None:
         return _linear(x, partial(hpcdl.alltoall, comm=comm), partial(hpcdl.alltoall, comm=comm))
-    sent, received = copy.deepcopy(counts), list[int]()
+    sent = copy.deepcopy(counts)
+    received = list[int]()
 
     def forward(x: Tensor) -> Any:
         result, received[:] = hpcdl.alltoallv(x, sent, comm)
@@ -140,7 +143,8 @@ def scatter(x: Tensor, comm: MPI.Comm | None = None, *, root: int = 0) -> Tensor
 
 def reduce_rows(x: Tensor, counts: Sequence[int], comm: MPI.Comm | None, op: str = "sum") -> Tensor:
     """Reduce the x of all ranks, of which rank r gets the next `counts[r]` rows in a new tensor."""
-    rank, mine = hpcdl.rank(comm), x.new_empty(counts[hpcdl.rank(comm)], *x.shape[1:])
+    rank = hpcdl.rank(comm)
+    mine = x.new_empty(counts[hpcdl.rank(comm)], *x.shape[1:])
     if len(set(counts)) == 1:
         hpcdl.reduce_scatter(x, comm, op=op, out=mine)
         return mine

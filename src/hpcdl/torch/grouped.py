@@ -61,7 +61,8 @@ def grouped_iallreduce(
     from hpcdl.runtime.device.turn import Turn
     from hpcdl.runtime.plan import Work
 
-    own, tensors = channel(comm, False), list(tensors)
+    own = channel(comm, False)
+    tensors = list(tensors)
     named = [(f"tensor {number}", each) for number, each in enumerate(tensors)]
     problem = next((f"{name!r} is {found}" for name, each in named if (found := tensor_problem(each))), None)
     kinds = "" if problem else ", ".join([*(kind for _, kind in kinds_of(named)), *filter(None, map(part_of, tensors))])

@@ -161,7 +161,8 @@ def _divided(tensor: Any) -> list[int]:
 
 def _replica(tensor: Any) -> int | None:
     """Return the first of the ranks that, with this one, hold one whole copy of the tensor."""
-    place, divided = tensor.device_mesh.get_coordinate(), _divided(tensor)
+    place = tensor.device_mesh.get_coordinate()
+    divided = _divided(tensor)
     if place is None:
         return None
     return int(tensor.device_mesh.mesh[tuple(0 if at in divided else each for at, each in enumerate(place))])

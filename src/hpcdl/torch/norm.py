@@ -117,7 +117,8 @@ class SyncBatchNorm(_BatchNorm):
         Those come to the host with the count, which saves a wait for the GPU.
         """
         x = input.to(torch.promote_types(input.dtype, torch.float32))
-        shape, others = [1, -1] + [1] * (x.dim() - 2), [0, *range(2, x.dim())]
+        shape = [1, -1] + [1] * (x.dim() - 2)
+        others = [0, *range(2, x.dim())]
 
         def summed(values: Tensor, local: Tensor | None = None) -> tuple[Tensor, Tensor]:
             # Also where this rank needs no gradient of x: another one may, and waits.
@@ -231,14 +232,17 @@ def unsynchronised_layers(module: nn.Module) -> dict[str, nn.SyncBatchNorm]:
     """
     dist = torch.distributed
     has_group = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
-    return {
-        path: layer
-        for path, layer in module.named_modules()
-        if isinstance(layer, nn.SyncBatchNorm)
-        and not isinstance(layer, SyncBatchNorm)
-        and layer.process_group is None
-        and (not has_group or any(each.is_cpu for each in (*layer.parameters(), *layer.buffers())))
-    }
+    layers = {}
+    for path, layer in module.named_modules():
+        if (
+            not isinstance(layer, nn.SyncBatchNorm)
+            or isinstance(layer, SyncBatchNorm)
+            or layer.process_group is not None
+        ):
+            continue
+        if not has_group or any(each.is_cpu for each in (*layer.parameters(), *layer.buffers())):
+            layers[path] = layer
+    return layers
 
 
 def warn_of_unsynchronised(parameters: Set[Tensor]) -> None:
@@ -293,7 +297,8 @@ def _synchronised(kind: Any) -> Any:
     def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
         if not self.training and not self._is_probe:
             return super(result, self).forward(*args, **kwargs)
-        if not (self._is_probe or in_backward() or in_transform() or in_trace() or torch.is_inference_mode_enabled()):
+        is_replay = self._is_probe or in_backward()
+        if not (is_replay or in_transform() or in_trace() or torch.is_inference_mode_enabled()):
             passes = vars(self)["_passes"] = vars(self).get("_passes", -1) + 1
             if passes in _PROBED_PASSES:
                 _probe(self, forward, args, kwargs, is_first=not passes)

@@ -228,7 +228,8 @@ def _first_difference(
 ) -> str | None:
     if local_kinds == root_kinds:
         return None
-    names, root_names = dict(local_kinds), dict(root_kinds)
+    names = dict(local_kinds)
+    root_names = dict(root_kinds)
     for name in root_names:
         if name not in names:
             return f"{name!r} is missing on rank {rank}, but rank {root} has it"

@@ -48,7 +48,8 @@ class Shape(NamedTuple):
         return numbered(tuple(self.sizes))
 
     def __str__(self) -> str:
-        ranks, count = f"{self.size} ranks" if self.size > 1 else "1 rank", len(self.sizes)
+        ranks = f"{self.size} ranks" if self.size > 1 else "1 rank"
+        count = len(self.sizes)
         if count == 1:
             return f"{ranks} on one node"
         if len(set(self.sizes)) == 1:
@@ -158,7 +159,8 @@ def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, li
     dealt_bytes = nbytes / shape.size
     if collective == "broadcast" and len(shape.sizes) > 1:
         # The root's link carries the pieces of all other nodes. A tree and a chain pass on the whole vector.
-        dealt, dealt_bytes = not entry.forwards, nbytes * (1 - min(shape.sizes) / shape.size)
+        dealt = not entry.forwards
+        dealt_bytes = nbytes * (1 - min(shape.sizes) / shape.size)
     deal = link.alpha * (2 if is_even else (shape.size - 1) ** 0.5) + link.beta * dealt_bytes
     return allreduce / 2 + (deal if dealt else 0)
 

@@ -43,7 +43,8 @@ class Vote(NamedTuple):
 
 def late_places(entered_ns: Mapping[int, int], now_ns: int, spared: Container[int]) -> int:
     """Return a vote's `late`, from the times of the other places' first messages."""
-    usual, late = median_low(entered_ns.values()), 0
+    usual = median_low(entered_ns.values())
+    late = 0
     for place, entered in entered_ns.items():
         if entered - usual > max(1000 * NOISE_US, (now_ns - entered) * (STILL_LATE if place in spared else LATE)):
             late |= 1 << place
@@ -62,7 +63,8 @@ class Tally:
         """Take one call's votes, by the places of its owners. At most a quarter of the nodes is spared, or one."""
         reasons = {} if any(each.veto for each in votes.values()) else self._reasons(votes)
         for place in range(self._size):
-            reason, is_spared = reasons.get(place), place in self.spared
+            reason = reasons.get(place)
+            is_spared = place in self.spared
             self._streaks[place] = self._streaks[place] + 1 if bool(reason) != is_spared else 0
             if is_spared and reason and place not in votes:
                 self.spared[place], self._required_streaks[place] = reason, CALLS
@@ -79,7 +81,8 @@ class Tally:
 
     def _reasons(self, votes: Mapping[int, Vote]) -> dict[int, str]:
         """Return the places that were slow or late in one call."""
-        reasons, narrow = {}, all(each.narrow for each in votes.values())
+        reasons = {}
+        narrow = all(each.narrow for each in votes.values())
         # TCP shares a link unevenly between its connections, so only the mean over a sender's receivers says much.
         totals = [sum(column) for column in zip(*(each.took_us for each in votes.values()), strict=True)]
         for place, total in enumerate(totals):

@@ -19,7 +19,8 @@ def streamed_choice(collective: str, nbytes: int, shape: Shape, kind: str) -> st
     """Return the algorithm for a long reduction or broadcast on few nodes, and None for any other call."""
     name = {"allreduce": "stream", "reduce_scatter": "stream", "broadcast": "chain"}.get(collective)
     nodes = len(shape.sizes)
-    if name is None or kind not in HOST or not (nodes in NODES or (nodes == 2 and collective != "broadcast")):
+    suits_node_count = nodes in NODES or (nodes == 2 and collective != "broadcast")
+    if name is None or kind not in HOST or not suits_node_count:
         return None
     if (nodes == 2 or collective == "reduce_scatter") and nbytes < PAIR_BYTES:
         return None

@@ -301,7 +301,8 @@ def _check_nodes(label: str, nodes: Any) -> None:
 
     `label` names the table's entry in the message.
     """
-    if not (nodes and all(type(ranks) is int and ranks > 0 for ranks in nodes) and sum(nodes) <= MAX_RANKS):
+    has_valid_counts = nodes and all(type(ranks) is int and ranks > 0 for ranks in nodes)
+    if not (has_valid_counts and sum(nodes) <= MAX_RANKS):
         raise ValueError(f"{label}: nodes must be numbers of ranks such as [2, 2]")
 
 
@@ -343,7 +344,8 @@ def fit(samples: Iterable[tuple[Cost, float]]) -> Link:
     most negative one is fixed at 0 and the others are fitted again.
     """
     rows = np.array([[value / spent for value in cost] for cost, spent in samples])
-    found, free_columns = np.zeros(3), [0, 1, 2]
+    found = np.zeros(3)
+    free_columns = [0, 1, 2]
     while free_columns:
         part = np.linalg.lstsq(rows[:, free_columns], np.ones(len(rows)), rcond=None)[0]
         if part.min() >= 0:
@@ -383,7 +385,8 @@ def ipc_pays(by_messages: Measured, by_ipc: Measured) -> bool:
 
     The fastest algorithm of each transport is compared at every size that was measured for both.
     """
-    before, after = _best_times(by_messages), _best_times(by_ipc)
+    before = _best_times(by_messages)
+    after = _best_times(by_ipc)
     gains = [before[nbytes] / after[nbytes] for nbytes in sorted(before.keys() & after.keys())]
     return bool(gains) and geometric_mean(gains) > MIN_SPEEDUP and gains[-1] >= 1
 

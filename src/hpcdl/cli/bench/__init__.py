@@ -157,7 +157,8 @@ def names(text: str) -> list[str]:
 def bounds(text: str) -> tuple[int, int]:
     """Parse MIN:MAX, two positive integers, or a single one that is used for both."""
     low_text, _, high_text = text.partition(":")
-    low, high = count(low_text), count(high_text or low_text)
+    low = count(low_text)
+    high = count(high_text or low_text)
     if low > high:
         raise argparse.ArgumentTypeError(f"MIN must not exceed MAX, got {text}")
     if low > MOST_ITERATIONS:
@@ -367,6 +368,7 @@ def surroundings(comm: MPI.Intracomm) -> Row:
 
     placements = watched(comm).allgather((platform.node(), allowed_cores()))
     levels = {MPI.THREAD_SINGLE: "single", MPI.THREAD_FUNNELED: "funneled", MPI.THREAD_SERIALIZED: "serialized"}
+    usable_cores = {(host, core) for host, cores in placements for core in cores}
     return {
         "date": time.strftime("%Y-%m-%d %H:%M"),
         "mpi": mpi(),
@@ -375,7 +377,7 @@ def surroundings(comm: MPI.Intracomm) -> Row:
         "machine": platform.machine(),
         "ranks": comm.size,
         "ranks_per_host": dict(Counter(host for host, _ in placements)),
-        "cores": len({(host, core) for host, cores in placements for core in cores}),
+        "cores": len(usable_cores),
         "cores_per_rank": min(len(cores) for _, cores in placements),
     }
 

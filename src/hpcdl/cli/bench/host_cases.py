@@ -62,10 +62,12 @@ class Name(NamedTuple):
     buffers: str = "private"
 
 
-NATIVE, OUT_OF_PLACE = Name("native"), Name("native, out of place")
-"""mpi4py's Allreduce, called directly, in place and out of place. The faster of the two is reported."""
-WORK, BARRIERS = Name("work"), Name("barriers")
-"""The two measurements from which --floor is computed."""
+NATIVE = Name("native")
+OUT_OF_PLACE = Name("native, out of place")
+"""NATIVE is mpi4py's Allreduce, called directly in place, and this is it out of place. The faster is reported."""
+WORK = Name("work")
+BARRIERS = Name("barriers")
+"""--floor is computed from this measurement and WORK."""
 
 
 def compete_at(

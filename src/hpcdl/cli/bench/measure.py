@@ -76,7 +76,8 @@ def timed(
     fastest_s = min(timing.seconds[0] for timing in pilot.values())
     contenders = {key: each for key, each in competitors.items() if pilot[key].seconds[0] <= hopeless * fastest_s}
     # Aim for blocks of BLOCK_S seconds, or shorter if the fewest rounds would not fit into `seconds`.
-    block_s, max_repeat = min(BLOCK_S, seconds / fewest / len(contenders)), min(most_calls, MOST_CALLS)
+    block_s = min(BLOCK_S, seconds / fewest / len(contenders))
+    max_repeat = min(most_calls, MOST_CALLS)
     repeat = {key: int(max(1, min(max_repeat, block_s / max(pilot[key].seconds[0], 1e-9)))) for key in contenders}
     round_s += sum((calls - 1) * pilot[key].seconds[0] for key, calls in repeat.items())
     times = measure(comm, contenders, int(max(fewest, min(most_rounds, seconds / round_s))), repeat, warm_up=1)

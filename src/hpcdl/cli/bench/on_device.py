@@ -123,7 +123,8 @@ def compete_on_device(
     # Suppress the warning about staging through host memory: the header already reports the route.
     routes.stay_quiet()
     contents = Contents(comm, nbytes, options.dtype, options.op)
-    x, second = Mirrored(gpu, contents), Mirrored(gpu, contents)
+    x = Mirrored(gpu, contents)
+    second = Mirrored(gpu, contents)
     out = x if options.in_place else second
     checked_competitor = partial(competitor, gpu, contents, x)
     competitors: dict[Name, Competitor] = {}

@@ -58,10 +58,12 @@ def _overlap(comm: MPI.Intracomm, options: BenchOptions, contents: Contents, nam
     start: Callable[[], Any] = partial(
         hpcdl.iallreduce, x, comm, op=options.op, algorithm=load_algorithm(name.algorithm)
     )
-    poll, wait = methodcaller("is_completed"), methodcaller("wait")
+    poll = methodcaller("is_completed")
+    wait = methodcaller("wait")
     if name.algorithm == "native":
         start = partial(comm.Iallreduce, MPI.IN_PLACE, x, getattr(MPI, options.op.upper()))
-        poll, wait = methodcaller("Test"), methodcaller("Wait")
+        poll = methodcaller("Test")
+        wait = methodcaller("Wait")
 
     def compute_during_allreduce(polling: bool) -> None:
         """Start the all-reduce, compute (and poll its request, if `polling`), and then wait for it."""

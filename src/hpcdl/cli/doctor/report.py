@@ -59,9 +59,9 @@ def merged(findings: Iterable[Finding], host_count: int) -> list[Finding]:
     hosts_by_finding: dict[Finding, dict[str, None]] = {}
     for finding in findings:
         hosts_by_finding.setdefault(finding._replace(host=""), {})[finding.host] = None
-    named_hosts = {
-        finding: [host for host in seen_on if host and host_count > 1] for finding, seen_on in hosts_by_finding.items()
-    }
+    named_hosts = {}
+    for finding, hosts in hosts_by_finding.items():
+        named_hosts[finding] = [host for host in hosts if host and host_count > 1]
     return [
         finding._replace(host="all hosts" if len(hosts) == host_count else _join_first_few(hosts))
         for finding, hosts in named_hosts.items()

@@ -113,7 +113,8 @@ def run(arguments: argparse.Namespace) -> int:
         settings.STALL_S = min(settings.STALL_S, arguments.limit / 2)
     init_command(comm)
     require_same_arguments(comm, arguments)
-    if long := [word for word in words if word.isdecimal() and len(word) > MOST_DIGITS]:
+    long = [word for word in words if word.isdecimal() and len(word) > MOST_DIGITS]
+    if long:
         raise Refused(f"--only: a length must have at most {MOST_DIGITS} digits, got {long[0]}")
     here = survey_ranks(comm, words)
     pending = deque(cases.cases(here, words))
@@ -337,7 +338,8 @@ def table(job: JobProperties, counts: Mapping[tuple[str, str, str], int]) -> str
 
     There is a row for each all-reduce algorithm and for each other collective. A "!" marks a cell with failures.
     """
-    dtypes = [dtype for dtype in TYPES if any(dtype == each for _, each, outcome in counts if outcome != REFUSED)]
+    tested_dtypes = {dtype for _, dtype, outcome in counts if outcome != REFUSED}
+    dtypes = [dtype for dtype in TYPES if dtype in tested_dtypes]
     lines = [["passes", *map(short, dtypes), REFUSED]]
     for name in (*job.algorithms, *cases.OTHER_COLLECTIVES):
         outcome = {key[1:]: n for key, n in counts.items() if key[0] == name}

@@ -269,5 +269,6 @@ def plot(rows_by_shape: Mapping[Shape, Sequence[Row]], file: str) -> None:
             panel.set(ylabel="time (s)", yscale="log" if any(row.seconds for row in shape_rows) else "linear")
             panel.set_title(str(shape), fontsize=10)
             for index, name in enumerate(names):
-                if times := [row.seconds for row in shape_rows if row.algorithm == name and not row.note]:
+                times = [row.seconds for row in shape_rows if row.algorithm == name and not row.note]
+                if times:
                     panel.plot(PLOTTED, times, ("-", "--", ":")[index // 10 % 3], color=f"C{index % 10}", label=name)

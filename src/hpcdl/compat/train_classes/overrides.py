@@ -64,7 +64,8 @@ def connect(trainer: Any, base: type) -> None:
 
 
 def _setup(trainer: Any, make_model: Callable[[], nn.Module], device: object) -> nn.Module:
-    strategy, made = trainer.strategy, list[nn.Module]()
+    strategy = trainer.strategy
+    made = list[nn.Module]()
     default = trainer._default
 
     def noted(name: str, *arguments: Any) -> Any:

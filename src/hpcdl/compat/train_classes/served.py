@@ -44,7 +44,8 @@ class Served(Trainer):
         progress, run = self._run.progress, self._run
         last = progress.epochs if epochs is None else epochs
         while last is None or progress.epoch < last:
-            known, stopped = len(self.epochs) - run.ends_inside_epoch, list[bool]()
+            known = len(self.epochs) - run.ends_inside_epoch
+            stopped = list[bool]()
 
             def should_stop(samples: int, stopped: list[bool] = stopped) -> bool:
                 stopped[:] = [True] * bool(on_step(samples))

@@ -107,11 +107,14 @@ class Trainer(Learner):
         if recipe and not recipe.max_steps:  # its default number of epochs holds, not the task's
             recipe = replace(recipe, epochs=int(recipe.epochs))
         self.task, self.seed, self.pace = task, seed, pace or Pace()
+        recipe = recipe or Recipe()
+        mode = mode or CustomConfig(Strategy)
+        batch_size = BATCH_SIZE if batch_size is None else batch_size
         self.config = config = TrainConfig(
-            recipe=recipe or Recipe(),
-            mode=mode or CustomConfig(Strategy),
+            recipe=recipe,
+            mode=mode,
             pace=self.pace,
-            batch_size=BATCH_SIZE if batch_size is None else batch_size,
+            batch_size=batch_size,
             micro_batch=micro_batch or None,
             seed=seed,
             precision=precision,

@@ -135,7 +135,8 @@ def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSch
 
     An all-to-all has a row of that vector for each rank, and a scan becomes an all-gather and a local sum.
     """
-    size, itemsize = sum(map(len, nodes)), ITEMSIZES[call.dtype]
+    size = sum(map(len, nodes))
+    itemsize = ITEMSIZES[call.dtype]
     collective, length, part_length = _as_global_vector(call, n, size)
     if collective in SCANS:
         collective, length = "allgather", size * n

@@ -76,7 +76,8 @@ def write_streamed(
     pacing: Pacing,
 ) -> None:
     """Append a two-level reduction by messages only: within each node, streamed between the nodes, and back."""
-    size, whole = sum(map(len, nodes)), Span(0, vectors.n)
+    size = sum(map(len, nodes))
+    whole = Span(0, vectors.n)
     inter_node, ranks = _inter_node_stage(algorithm, nodes, call.root, rank, None, pacing)
     lanes = _lane_count(algorithm, nodes)
     uses_all_lanes = algorithm.all_lanes

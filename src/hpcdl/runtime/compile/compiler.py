@@ -340,7 +340,8 @@ def _pacing(code: Code) -> Pacing:
     segment_bytes = None
     coded_peers = set[int]()
     if len(position.nodes) > 1 and call.kind in HOST:
-        nodes, nbytes = len(position.nodes), _lane_bytes(code)
+        nodes = len(position.nodes)
+        nbytes = _lane_bytes(code)
         segment_bytes = segment_between_nodes(call.collective, code.algorithm, nodes, nbytes, tcp=position.over_tcp)
         if code.is_sent_in_halves:
             segment_bytes = TCP_EAGER_BYTES

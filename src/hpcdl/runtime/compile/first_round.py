@@ -56,7 +56,8 @@ def opening_of(code: Code) -> Opening:
         return {}
     if not isinstance(algorithm, Algorithm) or algorithm.writer is not Writer.MESSAGES or position.size > MOST_RANKS:
         return {}
-    nodes, slot_size = check.nodes, slot_bytes(len(check.nodes))
+    nodes = check.nodes
+    slot_size = slot_bytes(len(check.nodes))
     # The vector must be too short to be reduced in stripes, and a node's inputs must fit its slots.
     max_bytes = message_writer.SEGMENT_BYTES
     if position.has_queues:
@@ -89,7 +90,8 @@ def with_opening(code: Code, opening: Opening) -> tuple[list[Line], int]:
     check = code.position.check
     rank = code.position.rank
     builder = _CargoBuilder(code, opening)
-    cargo, scratch_offset = builder.cargo(), builder.script.scratch_bytes
+    cargo = builder.cargo()
+    scratch_offset = builder.script.scratch_bytes
     piggybacked = defaultdict[tuple[type, int], deque[Operand | None]](deque)
     for message in (message for messages in opening.values() for message in messages if message.sender == rank):
         piggybacked[Isend, message.receiver].append(None)
@@ -137,7 +139,8 @@ def _messages_leaving_node(node: Sequence[int], rounds_of: Callable[[int], Round
                         yield
                     terms += (unread[step.peer, rank].popleft(),)
 
-    players, previous_count = [*map(run_rank, node)], -1
+    players = [*map(run_rank, node)]
+    previous_count = -1
     while previous_count < len(sent):
         previous_count = len(sent)
         for player in players:
@@ -185,7 +188,8 @@ class _CargoBuilder:
 
     def _pack(self) -> tuple[list[Move], dict[int, Span]]:
         """Return the moves that form this node's messages, and their bytes in the scratch by the receiving node."""
-        moves, sent = list[Move](), {}
+        moves = list[Move]()
+        sent = {}
         for (source, target), messages in self._opening.items():
             if source == self._rank:
                 self.script.scratch_bytes += MARGIN_BYTES
@@ -208,7 +212,8 @@ class _CargoBuilder:
                 if term.terms:
                     term_region = self.script.reserve(part.size, first=part.lo, wide=self._wide)
                     yield from self._sum_moves(term, part, term_region)
-                local, remote = target.at(part.lo), term_region.at(part.lo)
+                local = target.at(part.lo)
+                remote = term_region.at(part.lo)
                 yield Move(local, (remote, local) if term.sender < message.sender else (local, remote), part.size)
 
     def _distribute(self) -> list[Move]:

@@ -52,7 +52,8 @@ def with_aligned_messages(groups: list[Group], script: Script, addresses: Sequen
     scratch_bytes = script.scratch_bytes
     arrived = list[Move]()
     for moves, messages in groups:
-        group, arrived = Group([*arrived, *moves], []), []
+        group = Group([*arrived, *moves], [])
+        arrived = []
         end = whole_lines(script.scratch_bytes)
         copies = dict[tuple[type, int, int, int], int]()
         for post in messages:

@@ -107,8 +107,10 @@ class NodeWriter:
         Two ranks with long spans also get a variant that copies straight between their arrays.
         """
         (lo, hi), lengths = spans[self.me], [hi - lo for lo, hi in spans]
-        longest, mine = max(lengths), source.at(lo)
-        copy_mode, direct = self._copy_mode(longest), None
+        longest = max(lengths)
+        mine = source.at(lo)
+        copy_mode = self._copy_mode(longest)
+        direct = None
         local = [Move(target.at(lo), (mine,), hi - lo, 1, copy_mode)] if source != target else []
         moves: list[Instruction] = [Move((~self.me, 0, NOT_WIDENED), (mine,), hi - lo, 1, copy_mode), BARRIER, *local]
         for rank in self._peers():

@@ -165,7 +165,8 @@ def write_pairwise(
         return
     # Sends count the distance upwards and receives downwards, so both ends of a message see the same.
     upwards = [*range(rank + 1, size), *range(rank)]
-    targets, sources = [rank, *upwards], [rank, *reversed(upwards)]
+    targets = [rank, *upwards]
+    sources = [rank, *reversed(upwards)]
     for first_distance in range(0, size, PEERS):
         batch = slice(max(1, first_distance), first_distance + PEERS)
         sends = [(peer, sent[peer]) for peer in targets[batch] if peer in sent]

@@ -16,7 +16,8 @@ def node_writer(call: Signature, position: Position) -> NodeWriter:
     """Return this rank's cached writer of shared-memory routines for the call's type and reduction."""
     writer: NodeWriter | None = position.node_writers.get((call.dtype, call.op))
     if writer is None:
-        me, size = position.node.index(position.rank), len(position.node)
+        me = position.node.index(position.rank)
+        size = len(position.node)
         writer = NodeWriter(me, size, position.slot_bytes, call.dtype, call.op, native=position.native)
         position.node_writers[call.dtype, call.op] = writer
     return writer
@@ -29,7 +30,8 @@ def routine_of(call: Signature, position: Position, n: int) -> NodeRoutine:
     size = position.size
     node = node_writer(call, position)
     if collective == "allgatherv":
-        spans, itemsize = call.shares(n, size), ITEMSIZES[call.dtype]
+        spans = call.shares(n, size)
+        itemsize = ITEMSIZES[call.dtype]
         return node.allgather(spans, Region(X, -spans[rank].lo * itemsize, itemsize), Region(OUT, 0, itemsize))
     if collective in PAIRWISE:
         return node.pairwise(*pieces_of(call, n, rank, size), push=collective in ("gather", "gatherv"))

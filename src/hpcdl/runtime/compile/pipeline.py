@@ -82,7 +82,8 @@ def _pipeline_section(
     The messages are renumbered after those of the check and of earlier sections.
     """
     fixed_lines, starts = _earliest_starts(script, section, earlier_messages)
-    lines, waits = list[Line](), dict[int, Line]()
+    lines = list[Line]()
+    waits = dict[int, Line]()
 
     def start(messages: Iterable[tuple[int, Post]]) -> None:
         """Append these sends and receives, numbered in their new order, and prepare their waits and arrival timers."""

@@ -242,7 +242,8 @@ class CargoBuilder:
 
     def _pack_layout(self, spans: Iterable[Span], buffer: int, lo: int, *, wide: bool) -> list[tuple[Span, Region]]:
         """Lay the spans out one after the other from byte `lo` of a buffer, and return each with its region."""
-        itemsize, places = 4 if wide else self._script.itemsize, []
+        itemsize = 4 if wide else self._script.itemsize
+        places = []
         for span in spans:
             places.append((span, Region(buffer, lo - span.lo * itemsize, itemsize, wide)))
             lo += span.size * itemsize

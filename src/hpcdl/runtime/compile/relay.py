@@ -65,7 +65,8 @@ def _write_reduction(script: Script, collective: str, algorithm: Algorithm, n: i
         # The terms of one span are added in one move, and so rounded once.
         arrivals = zip(receives, (place for _, (place, _) in received), strict=True)
         for (kind, span), group in groupby(arrivals, lambda arrival: (type(arrival[0]), arrival[0].span)):
-            local, remote = x.at(span.lo), [place for _, place in group]
+            local = x.at(span.lo)
+            remote = [place for _, place in group]
             script.move(local, (remote[-1],) if kind is Copy else (local, *remote), span.size)
     for steps in distributing:
         script.wait(post_round(script, pieces_of_x(steps, Send), pieces_of_x(steps, Copy)))
@@ -87,7 +88,8 @@ def _write_forwarding(script: Script, algorithm: Algorithm, length: int, rank: i
         return [(first[0], first[1] + number * nbytes, NOT_WIDENED) for number in range(count)]
 
     for hops in route(algorithm, size, rank, to_all=to_all):
-        sent, received = list[tuple[int, Piece]](), list[tuple[int, Piece]]()
+        sent = list[tuple[int, Piece]]()
+        received = list[tuple[int, Piece]]()
         for sends, peer, parcels in hops:
             places = [*map((current if sends else final).get, parcels)]
             if (first := places[0]) is None or places != consecutive(first, len(parcels)):

@@ -77,11 +77,11 @@ def write(
         script.move(vectors.target.at(kept.lo), (final.at(kept.lo),), kept.size)
     for steps in schedule.handing:
         script.begin_round()
+        receives = [(Irecv, vectors.target, step) for step in steps if not isinstance(step, Send)]
+        sends = [(Isend, final, step) for step in steps if isinstance(step, Send)]
         posted = [
             message
-            for kind, region in ((Irecv, vectors.target), (Isend, final))
-            for step in steps
-            if isinstance(step, Send) == (kind is Isend)
+            for kind, region, step in (*receives, *sends)
             for piece in segments(step.span, max(1, longest // script.itemsize))
             for message in _post_aligned(script, kind, region, piece, step.peer, alignment)
         ]
@@ -109,12 +109,11 @@ def write_pairwise(
     if rank in sent:
         script.move(received[rank][0], (sent[rank][0],), sent[rank][1])
     script.begin_round()
-    posted = [
-        script.post(kind, place, length, peer)
-        for kind, pieces in ((Irecv, received), (Isend, sent))
-        for peer, (place, length) in sorted(pieces.items(), key=lambda item: (item[0] - rank) % size)
-        if length and peer != rank
-    ]
+    posted = []
+    for kind, pieces in ((Irecv, received), (Isend, sent)):
+        for peer, (place, length) in sorted(pieces.items(), key=lambda item: (item[0] - rank) % size):
+            if length and peer != rank:
+                posted.append(script.post(kind, place, length, peer))
     script.wait(posted)
 
 
@@ -252,7 +251,8 @@ class WholeRoundWriter(ReductionWriter[Region]):
 
     def _allocate(self, piece: Span, *, wide: bool) -> Region:
         """Return scratch for a piece, as float32 if `wide`: the shortest free range that fits, or a new one."""
-        script, itemsize = self._script, 4 if wide else self._script.itemsize
+        script = self._script
+        itemsize = 4 if wide else self._script.itemsize
         offset = piece.lo * itemsize % self._alignment  # an element is aligned here if it is in the vector
         fitting = [span for span in self._free if span.size >= offset + piece.size * itemsize]
         if fitting:

@@ -19,8 +19,10 @@ from hpcdl.kernel.lines import Callback, Irecv, Isend, Post
 from hpcdl.runtime.compile.script import NOT_WIDENED, Region, Script, whole_lines
 from hpcdl.tuning.sparing import Vote, late_places
 
-NODES, LEAST_BYTES = range(3, 65), 64 << 10
-"""Shares move among this many nodes, if each has this much: a vote has 64 bits, and a rate takes two segments."""
+NODES = range(3, 65)
+"""Shares move among this many nodes: a vote has 64 bits."""
+LEAST_BYTES = 64 << 10
+"""Shares move only if each node has this much: a rate takes two segments."""
 SAMPLES = 8
 """The most segments of a peer that are timed after its first. From fewer segments than this no rate is inferred."""
 TIMES = Struct("qq" * (2 + SAMPLES))

@@ -52,10 +52,12 @@ def run(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Any:
         channel.interrupt(error, arguments)
         raise
     if started is ...:
-        operation, named = begin(NAMELESS, number=0, run=0, depth=2), Arguments._make(arguments)
+        operation = begin(NAMELESS, number=0, run=0, depth=2)
+        named = Arguments._make(arguments)
         steps = two_step.steps(channel, operation, KINDS[named.collective], named)
     elif type(started) is Exchange:
-        operation, steps = started.begun[2], _steps_after_start(channel, "", started)
+        operation = started.begun[2]
+        steps = _steps_after_start(channel, "", started)
     else:
         return started
     try:
@@ -86,7 +88,8 @@ def start(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Work:
 
 def plan(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Plan:
     """Return a persistent plan, whose lengths the ranks exchange here. `arguments` has the fields of `Arguments`."""
-    channel, given = channel_of(comm), Arguments._make(arguments)
+    channel = channel_of(comm)
+    given = Arguments._make(arguments)
     operation = begin(NAMELESS, number=0, run=0, depth=2)
     try:
         pieces, counts = finish(two_step.exchange_lengths(channel, operation, "plan_", KINDS[given.collective], given))

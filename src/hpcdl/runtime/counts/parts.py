@@ -118,7 +118,8 @@ class ArrayList:
     def parts(self, like: Array) -> Parts:
         """Allocate one byte buffer for all the arrays, on the device of `like`, and pair each with its view of it."""
         library = family(like)[0]
-        packed, pairs = library.empty(like, sum(self.lengths), "uint8"), []
+        packed = library.empty(like, sum(self.lengths), "uint8")
+        pairs = []
         for array, start, nbytes in zip(self.arrays, accumulate(self.lengths, initial=0), self.nbytes, strict=False):
             if array is not None and nbytes:
                 if family(array)[0] is not library or is_on_device(array) != is_on_device(like):

@@ -206,7 +206,8 @@ def _nonblocking_transfer(
     channel: Channel, operation: Operation, pieces: Pieces, get_arrays: Callable[[], Arrays]
 ) -> Steps:
     """Move the data under the tag of the exchange of lengths, by NCCL if all ranks can use it. Return the result."""
-    counts, number = pieces.agreed_counts(), operation[NUMBER]
+    counts = pieces.agreed_counts()
+    number = operation[NUMBER]
 
     def prepare() -> tuple[Arrays, Execution]:
         """Check the arguments against the exchanged lengths, and set up the transfer, by NCCL if this rank can."""

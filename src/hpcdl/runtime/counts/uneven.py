@@ -83,7 +83,8 @@ class Alltoallv(Pieces):
         """Validate the arrays, counts and displacements of alltoallv, and prepare the exchange of the counts."""
         super().__init__(channel, form, "alltoallv", arguments.x, arguments.algorithm)
         self.refuse_shared("alltoallv")
-        size, shape = channel.size, shape_of(arguments.x)
+        size = channel.size
+        shape = shape_of(arguments.x)
         self._sent = checked_counts(arguments.counts, size)
         self._row = shape[1:]
         self._out = arguments.out
@@ -102,7 +103,8 @@ class Alltoallv(Pieces):
 
     def agreed_counts(self) -> Counts:
         """Return how many elements this rank sends to and receives from each rank, after the exchange."""
-        rows, size = self._lengths.counts(), prod(self._row)
+        rows = self._lengths.counts()
+        size = prod(self._row)
         self.received = [*rows.received]
         sent, received = (tuple(count * size for count in counts) for counts in (rows.sent, rows.received))
         return Counts(sent, received, rows.longest * size)

@@ -141,7 +141,8 @@ class _Programs:
         assert code.ballot is not None
         switch = [Callback(self._switch)]  # all variants have the same lines up to here
         listing = without_check(code.script, switch) if code.persistent else with_check(code, switch=switch)
-        enter, leave = Callback(self._enter, code.script.scratch_bytes), Callback(partial(self._leave, code.ballot))
+        enter = Callback(self._enter, code.script.scratch_bytes)
+        leave = Callback(partial(self._leave, code.ballot))
         return listing._replace(lines=[enter, *listing.lines, leave]).load(persistent=keeps_requests)
 
     def _compile_variant(self, spared: frozenset[tuple[int, str]]) -> Program:

@@ -92,7 +92,8 @@ def signatures_of(template: Signature, size: int, *, has_out: bool) -> list[Sign
     template = template._replace(op=template.op if collective in (*REDUCING, *SCANS) else None)
     signatures = []
     for rank in range(size):
-        x, out = n, n if has_out else None
+        x = n
+        out = n if has_out else None
         call_counts: Any = None
         if collective == "reduce_scatter" and has_out:
             out = share(n, rank, size).size

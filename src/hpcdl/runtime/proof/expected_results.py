@@ -39,7 +39,8 @@ def promises(codes: Sequence[Code], algebra: Algebra) -> list[list[Promised] | N
             by_rank.append(None)
             continue
         wanted = call.share(codes[0].n, rank, size) if call.collective == "reduce_scatter" else Span(0, codes[0].n)
-        start, promised = 0 if call.out is None else wanted.lo, []
+        start = 0 if call.out is None else wanted.lo
+        promised = []
         for span, total in sums[rank]:
             if (part := overlap(span, wanted)).size:
                 value = algebra.divide(total, total.ranks.bit_count()) if call.op == "mean" else total
@@ -51,7 +52,8 @@ def promises(codes: Sequence[Code], algebra: Algebra) -> list[list[Promised] | N
 
 def _expected_copies(calls: Sequence[Signature], rank: int, algebra: Algebra) -> list[Promised] | None:
     """Return the expected contents of a rank's result in a collective that only moves data; None if it gets none."""
-    call, size = calls[rank], len(calls)
+    call = calls[rank]
+    size = len(calls)
     # The result is made of pieces, each given as its source rank, its first element there, and its length.
     if call.collective == "broadcast":
         pieces = [(call.root, 0, call.shape[0])]

@@ -117,7 +117,8 @@ class RankMemory:
         Each of `terms` is one operand, as {start of a run of elements: (their expression, offset)}: element i of the
         run was computed from element i + offset of the ranks' inputs. Raises ProofError if added runs differ in offset.
         """
-        algebra, current = self._memory.algebra, [term[0] for term in terms]
+        algebra = self._memory.algebra
+        current = [term[0] for term in terms]
         for lo, hi in pairwise([*sorted({edge for term in terms for edge in term}), length]):
             current = [term.get(lo, before) for term, before in zip(terms, current, strict=True)]
             (total, first), *others = current
@@ -127,7 +128,8 @@ class RankMemory:
                         f"it adds element {other_first + lo} of {value.text} to {first + lo} of {total.text}"
                     )
                 total = algebra.add(total, value)
-            total, size = algebra.divide(total, divisor), target.itemsize
+            total = algebra.divide(total, divisor)
+            size = target.itemsize
             total = algebra.round(total) if self._memory.rounds and size == 2 else total
             yield Extent(target.lo + lo * size, target.lo + hi * size, total, target.lo - first * size, size)
 

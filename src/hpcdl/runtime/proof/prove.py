@@ -54,7 +54,8 @@ def prove(signatures: Sequence[Signature], positions: Sequence[Position]) -> lis
         raise ValueError(f"{signatures[0].algorithm} is another library's collective, so there is no script to prove")
     codes = [*map(compile_call, signatures, positions)]
     call, name = codes[0].call, codes[0].algorithm.name
-    algebra, played = Algebra(), []
+    algebra = Algebra()
+    played = []
     promised = promises(codes, algebra)
     for form in forms_of(codes):
         try:
@@ -120,7 +121,8 @@ def _listing(script: Script, lines: Sequence[Line]) -> Listing:
 def _as_groups(script: Script, address: int) -> Listing:
     """Return a script as NCCL runs it on arrays at `address`: in groups of messages that start and end together."""
     groups, scratch_bytes = with_aligned_messages(groups_of(script), script, [address, address])
-    lines, posted = list[Line](), 0
+    lines = list[Line]()
+    posted = 0
     for moves, messages in groups:
         lines += [*moves, *messages, Wait(range(posted, posted + len(messages)))]
         posted += len(messages)

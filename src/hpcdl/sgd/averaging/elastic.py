@@ -100,7 +100,8 @@ class ElasticAveraging(CompressedAveraging):
                 tensors[name].sub_(moves[name] - self.compression.residuals.pop(name, 0))
                 centre.add_(means[name], alpha=self.size)
             return
-        parameters, centres = [tensors[name] for name in self.centre], list(self.centre.values())
+        parameters = [tensors[name] for name in self.centre]
+        centres = list(self.centre.values())
         distances = list(torch._foreach_sub(parameters, centres))
         torch._foreach_mul_(distances, self.alpha)
         torch._foreach_sub_(parameters, distances)

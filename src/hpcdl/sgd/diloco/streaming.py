@@ -143,12 +143,14 @@ class DiLoCo(Averaging):
     def _send_fragment(self, fragment: int) -> None:
         """Copy a fragment's tensors to the host and start their exchange, in the background unless `delay` is 0."""
         self._drop_replaced()
-        tensors, digest = self._track_tensors(), self._averaged_tensors()[1]
+        tensors = self._track_tensors()
+        digest = self._averaged_tensors()[1]
         members = {name: tensor for name, tensor in tensors.items() if self._fragments.numbers[name] == fragment}
+        parameters = {name: tensor for name, tensor in members.items() if isinstance(tensor, nn.Parameter)}
         trained = {
             name: tensor.dtype
-            for name, tensor in members.items()
-            if isinstance(tensor, nn.Parameter) and tensor.requires_grad and name in self._outer.values
+            for name, tensor in parameters.items()
+            if tensor.requires_grad and name in self._outer.values
         }
         call = f"{type(self).__name__}: fragment {fragment} after {self.steps} steps, with {len(trained)} trained of "
         call += f"{len(tensors)} tensors (names, types and shapes: {digest:08x})"
@@ -198,7 +200,8 @@ class DiLoCo(Averaging):
         for name, sent in exchange.sent.items():
             tensor = tensors[name]
             with torch.inference_mode(tensor.is_inference()), torch.no_grad():
-                value, outer_value = tensor.detach().to(sent.dtype), self._outer.values[name].to(tensor.device)
+                value = tensor.detach().to(sent.dtype)
+                outer_value = self._outer.values[name].to(tensor.device)
                 if not isinstance(tensor, nn.Parameter):
                     value = _merged_buffer(value, sent.to(tensor.device), outer_value)
                 elif self.mixing is None:
@@ -318,7 +321,8 @@ class DiLoCo(Averaging):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a `state_dict()`. Raise ValueError if it has a newer format, another model or other fragments."""
         version_of(state, "the state of DiLoCo")
-        tensors, local_state = tensors_of(self.model), state.get("own")
+        tensors = tensors_of(self.model)
+        local_state = state.get("own")
         self._check_state(state, tensors)
         self.wait()
         self._clear_pending()

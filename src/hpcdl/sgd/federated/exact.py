@@ -73,10 +73,13 @@ class ExactFederatedAveraging(FederatedAveraging):
 
         If a rank fails or is found faulty, the survivors retrain its clients, until the sum completes.
         """
-        group, sums = self._group or AllRanks(self._ranks, self.algorithm), BinnedSums(changes)
-        clients, owners = [*work.client_sizes], dict[int, int]()
+        group = self._group or AllRanks(self._ranks, self.algorithm)
+        sums = BinnedSums(changes)
+        clients = [*work.client_sizes]
+        owners = dict[int, int]()
         audited = [clients[index] for index in audited_parts(self.audit, len(clients), self.seed, work.number)]
-        local_outcomes, checksums = dict[int, tuple[float, ...]](), dict[int, list[int]]()
+        local_outcomes = dict[int, tuple[float, ...]]()
+        checksums = dict[int, list[int]]()
         if self.uploads:
             self.uploads.begin(clients)
         while True:
@@ -96,14 +99,14 @@ class ExactFederatedAveraging(FederatedAveraging):
                             checksums[client] = self._checksums(changes)
                         self._add_change(work, client, local_outcomes[client][1], changes, sums)
                 self._done_at = perf_counter()
-            if (
-                all(
-                    self._audit_passes(work, group, client, owners[client], checksums.get(client), changes)
-                    for client in audited
-                )
-                and self._share_residuals(group, owners)
-                and (gathered := try_gather(group, (local_outcomes, sums.tops))) is not None
-            ):
+            passes_audits = all(
+                self._audit_passes(work, group, client, owners[client], checksums.get(client), changes)
+                for client in audited
+            )
+            gathered = None
+            if passes_audits and self._share_residuals(group, owners):
+                gathered = try_gather(group, (local_outcomes, sums.tops))
+            if gathered is not None:
                 for _, tops in gathered:
                     sums.align(tops)
                 if group.reduce(sums.words, "sum"):
@@ -144,10 +147,12 @@ class ExactFederatedAveraging(FederatedAveraging):
 
     def _add_change(self, work: Work, client: int, weight: float, like: Mapping[str, Tensor], sums: BinnedSums) -> None:
         """Add a client's weighted change of the model to `sums`, after compression if there is any."""
-        tensors, uploads = tensors_of(self.model), self.uploads
+        tensors = tensors_of(self.model)
+        uploads = self.uploads
         with torch.no_grad():
             changes = {name: change_of(tensors[name], work.initial[name]) for name in like}
-            if uploads and (uploaded := {name: changes.pop(name) for name in work.compressed_names}) and weight:
+            uploaded = {name: changes.pop(name) for name in work.compressed_names} if uploads else {}
+            if uploads and uploaded and weight:
                 uploads.send(client, uploaded)
                 changes |= uploads.received(client, uploaded)
         for name, change in changes.items():
@@ -205,7 +210,8 @@ class ExactFederatedAveraging(FederatedAveraging):
             return True
         if (from_all := gather_checksums(True, None)) is None:
             return False
-        faulty, error = faulty_ranks(pair, from_all), None
+        faulty = faulty_ranks(pair, from_all)
+        error = None
         if group.rank in faulty:
             others = "" if len(faulty) < len(from_all) else ", or another one,"
             error = FaultyRankError(

@@ -44,7 +44,8 @@ class Uploads:
 
     def send(self, client: int, changes: Mapping[str, Tensor]) -> None:
         """Encode a client's changes with its residual, and keep the message and its new state until the round ends."""
-        sender, counters = self.compression.another(), self.compression
+        sender = self.compression.another()
+        counters = self.compression
         if client in self.states:
             sender.restore(self.states[client])
         self._messages[client] = message = sender.encode(changes, sender=client)
@@ -64,8 +65,11 @@ class Uploads:
 
         They are gathered and added in the order of the clients, unless a sum of dense vectors sends fewer bytes.
         """
-        comm, compression, nbytes = self._comm, self.compression, self.compression.nbytes(totals)
-        max_clients, messages = max(map(len, self.clients_by_rank)), self._messages
+        comm = self._comm
+        compression = self.compression
+        nbytes = self.compression.nbytes(totals)
+        max_clients = max(map(len, self.clients_by_rank))
+        messages = self._messages
         use_gather = comm.size * max_clients * nbytes <= 2 * sum(total.nbytes for total in totals.values())
         with closing(Wire(comm, algorithm)) as wire:
             if use_gather and max_clients:

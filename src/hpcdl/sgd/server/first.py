@@ -168,7 +168,8 @@ class First(Server):
         """Fetch all servers' parameters into `flat.values`, and with `states` their optimiser states too."""
         for link in self.server_links:
             link.send(Header(Kind.FETCH | (Kind.STATE if states else Kind(0)), number=self.received))
-        slices, values = self.flat.slices(1 + len(self.server_links)), self.flat.values
+        slices = self.flat.slices(1 + len(self.server_links))
+        values = self.flat.values
         values[slices[0]].copy_(self.shard.to_vector())
         shards = [self.shard.states()] if states else []
         for link, span in zip(self.server_links, slices[1:], strict=True):
@@ -221,7 +222,8 @@ class First(Server):
             updates.dense_bytes += push.header.dense_bytes
             updates.compressing_s += push.header.compressing_s
         worked_s, waited_s = map(sum, zip(*self.times.values(), strict=True))
-        late, now = sum(self.policy.late.values()), perf_counter()
+        late = sum(self.policy.late.values())
+        now = perf_counter()
         last_late, last_time, last_worked_s, last_waited_s = self._last_totals
         self._last_totals = late, now, worked_s, waited_s
         updates.late += late - last_late

@@ -54,7 +54,8 @@ class Flat:
         even = [part(len(self.values), server, count) for server in range(count)]
         if not self._whole_parameters:
             return even
-        offsets, boundaries = sorted(set(self._offsets)), [0]
+        offsets = sorted(set(self._offsets))
+        boundaries = [0]
         if count >= len(offsets):
             raise ValueError(
                 f"servers must be at most the number of parameter tensors ({len(offsets) - 1}), as compression and "

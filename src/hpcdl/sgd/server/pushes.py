@@ -29,7 +29,8 @@ class Pushes:
         shards = [self._flat.views_by_name(gradient[span], span, gradient_mask) for span in self._spans]
         messages = [compression.encode(shard, sender=self._rank) for shard in shards]
         self._unanswered.append((gradient_mask, messages))
-        sent_bytes, dense_bytes = sum(map(len, messages)), gradient.nbytes
+        sent_bytes = sum(map(len, messages))
+        dense_bytes = gradient.nbytes
         compression.sent_bytes += sent_bytes
         compression.dense_bytes += dense_bytes
         return messages, {

@@ -77,7 +77,8 @@ class Server:
 
         When the run is stopping, answer all of them. Return whether any message was read or sent.
         """
-        progressed, now = False, self.now()
+        progressed = False
+        now = self.now()
         for _ in range(len(self._round_robin)):
             if self.paused:
                 return progressed
@@ -129,9 +130,12 @@ class Server:
 
         Decompress it and apply delay compensation, if these are configured.
         """
-        values, header, extra = link.received, link.header, link.received_extra.clone()
+        values = link.received
+        header = link.header
+        extra = link.received_extra.clone()
         # The extra bytes are one flag per parameter (whether it has a gradient), followed by the model's buffers.
-        used, buffers = extra[: len(self.flat.parameters)], extra[len(self.flat.parameters) :]
+        used = extra[: len(self.flat.parameters)]
+        buffers = extra[len(self.flat.parameters) :]
         if self.shard.compression:
             values = torch.zeros_like(values)
             named = self.flat.views_by_name(

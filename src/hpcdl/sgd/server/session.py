@@ -45,12 +45,14 @@ class Session:
         order: Callable[[range, bool], Order],
         serving: Serving,
     ) -> None:
-        rank, workers = comm.rank, range(serving.servers, comm.size)
+        rank = comm.rank
+        workers = range(serving.servers, comm.size)
         with raise_on_all_ranks(comm, ValueError):
             serving.check(comm.size)
             compression = UpdateCompression.of(serving.compress, serving.wire_dtype)
             self._flat = flat = Flat(model, whole_parameters=serving.whole_parameters or compression is not None)
-            slices, policy = flat.slices(serving.servers), order(workers, rank == 0)
+            slices = flat.slices(serving.servers)
+            policy = order(workers, rank == 0)
         frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
         other_tensors = [tensor for tensor in (*frozen, *model.buffers()) if tensor.layout == torch.strided]
         sizes = f"{len(flat.values)} parameters of {flat.values.dtype}"

@@ -35,7 +35,8 @@ class Pieces(nn.Module):
         lo = 0
         for index, shape in enumerate(flat.shapes):
             hi = lo + shape.numel()
-            start, stop = max(lo, span.start), min(hi, span.stop)
+            start = max(lo, span.start)
+            stop = min(hi, span.stop)
             if start < stop:
                 piece_shape = shape if stop - start == hi - lo else (*(1,) * (len(shape) - 1), stop - start)
                 self.parts.append(nn.Parameter(flat.values[start:stop].to(HOST.name, copy=True).view(piece_shape)))
@@ -44,7 +45,8 @@ class Pieces(nn.Module):
 
     def restrict(self, optimizer: Optimizer) -> Optimizer:
         """Convert an optimiser of the whole model, with its groups and state, into one of these pieces. Return it."""
-        pieces, states = {}, dict(optimizer.state)
+        pieces = {}
+        states = dict(optimizer.state)
         optimizer.state.clear()
         for piece, (index, elements) in zip(self.parts, self.origins, strict=True):
             parameter = self._model_parameters[index]
@@ -123,7 +125,8 @@ class Shard(Learner):
         With `rate`, stale gradients weigh less in the mean, and the learning rate is multiplied by the mean of their
         factors. Weights are normalised to a mean of 1, so equal ones add no rounding error.
         """
-        count, total_weight = len(gradients), sum(gradient.weight for gradient in gradients)
+        count = len(gradients)
+        total_weight = sum(gradient.weight for gradient in gradients)
         weights = [gradient.weight * count / (total_weight or 1) for gradient in gradients]
         rate_factor = 1.0
         if self.rate and total_weight:

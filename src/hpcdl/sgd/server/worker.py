@@ -109,7 +109,8 @@ class Worker:
             self.serving.pace.wait(self.rank, step, began)
         if self.serving.clip_norm:
             nn.utils.clip_grad_norm_(self.flat.model.parameters(), self.serving.clip_norm)
-        gradient, sums = self.flat.gradient(), self._sums
+        gradient = self.flat.gradient()
+        sums = self._sums
         if self._accumulated is None:
             self._accumulated, self._gradient_mask, self._base_versions = (
                 gradient,
@@ -142,7 +143,8 @@ class Worker:
         lengths: list[int | None] = [None] * len(self.links)
         if self._pushes:  # at weight 0 send nothing: whatever left the residual would be lost
             messages, fields = self._pushes.encode(gradient, self._gradient_mask * bool(header.weight))
-            header, lengths = header._replace(**fields), [*map(len, messages)]
+            header = header._replace(**fields)
+            lengths = [*map(len, messages)]
         for server, (link, span) in enumerate(self.links):
             if self._pushes:
                 link.sent_packed[: lengths[server]].copy_(messages[server])

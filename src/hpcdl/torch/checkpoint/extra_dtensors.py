@@ -98,7 +98,8 @@ def _local_shard(tensor: Any) -> Shard:
     ranks = _ranks_of(tensor)
     full = tensor.full_tensor().reshape(-1)
     position = ranks.index(dist.get_rank())
-    start, stop = len(full) * position // len(ranks), len(full) * (position + 1) // len(ranks)
+    start = len(full) * position // len(ranks)
+    stop = len(full) * (position + 1) // len(ranks)
     return Shard(full[start:stop].clone(), start, tensor.shape)
 
 

@@ -89,12 +89,11 @@ def _frozen_names(model: nn.Module, state: dict[str, Any]) -> list[str]:
     variables = model.state_dict(keep_vars=True)
     # A meta tensor stands for a DTensor, which torch.distributed.checkpoint saves.
     dtensor_names = {name for name, tensor in state.items() if isinstance(tensor, Tensor) and tensor.is_meta}
-    frozen = {
-        name: tensor
-        for name, tensor in variables.items()
-        if isinstance(tensor, nn.Parameter) and not (tensor.requires_grad or nn.parameter.is_lazy(tensor))
-        if name not in dtensor_names
-    }
+    parameters = {name: tensor for name, tensor in variables.items() if isinstance(tensor, nn.Parameter)}
+    frozen = {}
+    for name, tensor in parameters.items():
+        if not (tensor.requires_grad or nn.parameter.is_lazy(tensor) or name in dtensor_names):
+            frozen[name] = tensor
     return [*frozen] if sum(tensor.numel() * tensor.element_size() for tensor in frozen.values()) >= MIN_BYTES else []
 
 

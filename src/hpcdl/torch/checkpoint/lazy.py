@@ -174,7 +174,8 @@ def _is_dense(tensor: Tensor) -> bool:
     """Return whether the tensor is plain data without gaps, so that its bytes can be read directly."""
     if type(tensor) is not Tensor or tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized:
         return False
-    is_special = tensor.is_meta or tensor.requires_grad or tensor.is_conj() or tensor.is_neg() or not tensor.numel()
+    is_lazy_view = tensor.is_conj() or tensor.is_neg()
+    is_special = tensor.is_meta or tensor.requires_grad or is_lazy_view or not tensor.numel()
     return not is_special and tensor.permute(_axis_order(tensor)).is_contiguous()
 
 
@@ -247,13 +248,15 @@ Chunks = Iterator[tuple[int, Tensor]]
 
 def _needed_extents(saved: SavedTensor) -> list[Extent]:
     """Return the extents, cut to the range that the destinations span."""
-    low, high = 0, saved.numel()
+    low = 0
+    high = saved.numel()
     if _in_c_order(saved):
         low = min(start for _, start in saved.destinations)
         high = max(start + tensor.numel() for tensor, start in saved.destinations)
     needed = []
     for extent in saved.extents:
-        start, stop = max(extent.start, low), min(extent.stop, high)
+        start = max(extent.start, low)
+        stop = min(extent.stop, high)
         if start < stop:
             offset = extent.offset + (start - extent.start) * saved.dtype.itemsize
             needed.append(Extent(extent.file, offset, start, stop))
@@ -321,7 +324,8 @@ def _copy_to_destinations(saved: SavedTensor, chunks: Chunks) -> None:
         direct.append((full.permute([*saved.order]).view(-1), 0))
     for chunk_start, values in chunks:
         for flat, start in direct:
-            low, high = max(chunk_start, start), min(chunk_start + len(values), start + len(flat))
+            low = max(chunk_start, start)
+            high = min(chunk_start + len(values), start + len(flat))
             if low < high:
                 flat[low - start : high - start].copy_(values[low - chunk_start : high - chunk_start])
     for tensor, start in indirect:

@@ -172,7 +172,8 @@ def _start_saving(
         rank_state["random"] = random_states(model)
         packed = None if is_root else _packed(rank_state)
     contents: dict[str, Any] = {rank_file(wire.rank): rank_state} if packed is None else {}
-    if gathered := {rank: data for rank, data in enumerate(wire.gather(packed) or ()) if data}:
+    gathered = {rank: data for rank, data in enumerate(wire.gather(packed) or ()) if data}
+    if gathered:
         contents[RANKS_FILE] = {rank: torch.frombuffer(data, dtype=torch.uint8) for rank, data in gathered.items()}
     if is_root:
         contents[MODEL_FILE] = states | shards.states
@@ -281,11 +282,10 @@ def _collect_states(
     # ZeroRedundancyOptimizer has its whole state on one rank, where it was consolidated.
     consolidated = {name for name, part in parts.items() if hasattr(part, "consolidate_state_dict")}
     dtensors: dict[str, Tensor] = {}
-    states = {
-        name: _state_of(name, part, dtensors, table)
-        for name, part in parts.items()
-        if not is_sharded(part) and (is_root or name not in consolidated)
-    }
+    states = {}
+    for name, part in parts.items():
+        if not is_sharded(part) and (is_root or name not in consolidated):
+            states[name] = _state_of(name, part, dtensors, table)
     states["kinds"] = describe_parts(parts)
     compared = {name: state for name, state in states.items() if name not in consolidated}
     if "model" in states:

@@ -131,13 +131,13 @@ class StateGuard:
 
     def broadcastable(self) -> dict[str, Tensor]:
         """Return the tensors that must be equal on all ranks and that a broadcast can write to, by name."""
-        return {
-            name: tensor
-            for name, tensor in (self._tensors("_parameters") | self._tensors("_buffers")).items()
-            if tensor.layout == torch.strided
-            and not tensor.is_quantized
-            and all(stride or length < 2 for stride, length in zip(tensor.stride(), tensor.shape, strict=True))
-        }
+        tensors = {}
+        for name, tensor in (self._tensors("_parameters") | self._tensors("_buffers")).items():
+            if tensor.layout != torch.strided or tensor.is_quantized:
+                continue
+            if all(stride or length < 2 for stride, length in zip(tensor.stride(), tensor.shape, strict=True)):
+                tensors[name] = tensor
+        return tensors
 
     def forbid_changes(self, buffers: Iterable[str]) -> None:
         """Refuse a forward pass that changes these buffers, even if they are moving averages."""
@@ -221,7 +221,8 @@ class StateGuard:
         write_hashes = [
             inf if ACCUMULATES in writes.values() else _digest(writes) for writes in self.custom_buffers.write_hashes
         ]
-        high, low = max(write_hashes, default=-inf), min(write_hashes, default=inf)
+        high = max(write_hashes, default=-inf)
+        low = min(write_hashes, default=inf)
         return Summary(
             sample_hash=sample,
             negated_sample_hash=-sample,
@@ -277,12 +278,12 @@ class StateGuard:
 
     def _tensors(self, kind: str) -> dict[str, Tensor]:
         """Return the model's "_parameters" or "_buffers" by name, without those declared local."""
-        return {
-            prefix + name: tensor
-            for prefix, module, rules in self._modules
-            for name, tensor in getattr(module, kind).items()
-            if tensor is not None and not (rules and rules.get(name) == "local")
-        }
+        tensors = {}
+        for prefix, module, rules in self._modules:
+            for name, tensor in getattr(module, kind).items():
+                if tensor is not None and not (rules and rules.get(name) == "local"):
+                    tensors[prefix + name] = tensor
+        return tensors
 
     def _snapshot(self, name: str, buffer: Tensor) -> tuple[torch.Size, torch.dtype, Tensor | None]:
         """Return a buffer's shape and dtype, and a copy of its bits unless its changes are averaged."""

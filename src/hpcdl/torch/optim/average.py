@@ -29,7 +29,8 @@ class MovingAverage(Optimizer):
         for each in parameters_of(self):
             if each.is_meta or torch.nn.parameter.is_lazy(each):  # of another stage, or not used so far
                 continue
-            state, dtype = self.state[each], torch.promote_types(each.dtype, torch.float32)
+            state = self.state[each]
+            dtype = torch.promote_types(each.dtype, torch.float32)
             if "average" in state:
                 state["average"].lerp_(each.to(dtype), weight)
             else:

@@ -32,7 +32,8 @@ def decay_groups(
         raise ValueError(f"weight_decay must be a non-negative number, got {weight_decay}")
     given = model_or_named_parameters
     named = list(given.named_parameters() if isinstance(given, nn.Module) else given)
-    if strange := [each for each in named if not (isinstance(each, tuple) and len(each) == 2)]:
+    strange = [each for each in named if not (isinstance(each, tuple) and len(each) == 2)]
+    if strange:
         raise TypeError(
             f"decay_groups takes a module or (name, parameter) pairs, not {type(strange[0]).__name__}s: "
             "give the model or model.named_parameters()"
@@ -40,7 +41,6 @@ def decay_groups(
     trained = [parameter for _, parameter in named if parameter.requires_grad]
     if not trained:
         raise ValueError(f"none of the {len(named)} parameters has requires_grad: there is nothing to train")
-    return [
-        {"params": [each for each in trained if not one_dimensional(each)], "weight_decay": weight_decay},
-        {"params": [each for each in trained if one_dimensional(each)], "weight_decay": 0.0},
-    ]
+    decayed = [each for each in trained if not one_dimensional(each)]
+    exempt = [each for each in trained if one_dimensional(each)]
+    return [{"params": decayed, "weight_decay": weight_decay}, {"params": exempt, "weight_decay": 0.0}]

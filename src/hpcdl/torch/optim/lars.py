@@ -228,7 +228,8 @@ def layer_rates(weights: list[Tensor], gradient_norms: Callable[[], Tensor], gro
     """Return what each gradient is multiplied by, as 0-dimensional tensors: nothing waits for the device."""
     if group["trust_coefficient"] is None:
         return [weights[0].new_full((), group["lr"])] * len(weights)
-    of_weights, of_gradients = _norms(weights), gradient_norms()
+    of_weights = _norms(weights)
+    of_gradients = gradient_norms()
     both = of_gradients + group["weight_decay"] * of_weights + group["eps"]
     ratios = torch.where((of_weights > 0) & (of_gradients > 0), group["trust_coefficient"] * of_weights / both, 1.0)
     rates: Tensor = group["lr"] * ratios

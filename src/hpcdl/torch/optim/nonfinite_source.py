@@ -105,11 +105,9 @@ class Witness:
         self.read_back()
         names = {id(each): name for source in self._watched for name, each in source.named_parameters()}
         bad = [(place, each) for place, each in places(optimizer) if not _has_finite_gradient(each)]
-        return Evidence(
-            min(self._observations, default=None),
-            next((names[id(each)] for _, each in bad if id(each) in names), None),
-            next((place for place, each in bad if id(each) not in names), None),
-        )
+        first_reduced = next((names[id(each)] for _, each in bad if id(each) in names), None)
+        first_other = next((place for place, each in bad if id(each) not in names), None)
+        return Evidence(min(self._observations, default=None), first_reduced, first_other)
 
     def _keep(self, source: Source, reduction: int, names: Collection[str]) -> None:
         if names:

@@ -79,7 +79,8 @@ class _Restrided(torch.autograd.Function):
 
     @staticmethod
     def forward(context: Any, tensor: Tensor, strides: tuple[int, ...]) -> Tensor:
-        copy, once = tensor.new_empty_strided(tensor.shape, strides), tuple(slice(None if n else 1) for n in strides)
+        copy = tensor.new_empty_strided(tensor.shape, strides)
+        once = tuple(slice(None if n else 1) for n in strides)
         copy[once] = tensor[once]
         return copy
 

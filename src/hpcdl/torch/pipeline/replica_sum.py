@@ -123,7 +123,9 @@ class ReplicaSum:
         index = len(self._started)
         members = self._planned[index]
         parts = [*map(local_part, members)]
-        flat, slots, start = parts[0].new_empty(sum(each.numel() for each in parts)), [], 0
+        flat = parts[0].new_empty(sum(each.numel() for each in parts))
+        slots = []
+        start = 0
         for each, part in zip(members, parts, strict=True):
             # Fused optimisers take for granted that a gradient lies as its parameter does.
             view = flat.as_strided(part.shape, torch.empty_like(part, device="meta").stride(), start)

@@ -160,7 +160,8 @@ def _unpaired_style(path: str, layer: nn.Linear, parts: int) -> ParallelStyle:
 
 def split(module: nn.Module, mesh: DeviceMesh, tied: Collection[Tensor] = frozenset()) -> None:
     """Shard a module's linear layers among the ranks of a one-dimensional mesh, in place (tensor parallelism)."""
-    plan, device = split_plan(module, mesh.size(), tied), _device(module)
+    plan = split_plan(module, mesh.size(), tied)
+    device = _device(module)
     if not device.is_host and mesh.device_type != device.type:  # torch would move the layers to the mesh's device
         mesh = group_mesh(mesh.get_group(), device.type)
     with device.on(device.current_stream()):
@@ -264,7 +265,8 @@ class Pipeline:
         """The seconds that this rank has spent computing; it spent the rest of its steps waiting for others."""
         self.between: Callable[[range], Iterator[int]] = iter
         """Creates an iterator that is advanced whenever no message is in flight, so stages may synchronise or raise."""
-        cuts, tied = cut(layers(model), stages), shared([model])
+        cuts = cut(layers(model), stages)
+        tied = shared([model])
         _check_whole(model, cuts)
         for each in cuts if parts > 1 else ():  # so that all ranks refuse what one of them would have to
             split_plan(each, parts, tied)
@@ -273,11 +275,10 @@ class Pipeline:
         """The stage of each layer."""
         held = [set(each.parameters()) for each in cuts]
         names = {each: name for name, each in self.stage.named_parameters()}
-        holders = {
-            names[each]: [number for number, its in enumerate(held) if each in its]
-            for each in model.parameters()  # in one order on all stages, or their messages would cross
-            if each in tied and each in names
-        }
+        holders = {}
+        for parameter in model.parameters():  # in one order on all stages, or their messages would cross
+            if parameter in tied and parameter in names:
+                holders[names[parameter]] = [number for number, of_stage in enumerate(held) if parameter in of_stage]
         if device is not None:
             self.stage.to(device)
         self._tied: dict[Tensor, list[int]] = {self.stage.get_parameter(name): its for name, its in holders.items()}
@@ -342,7 +343,8 @@ class Pipeline:
         hooks: PassHooks,
     ) -> list[Tensor]:
         """Run the forward and backward passes of `run`, each inside these hooks, without reducing the gradients."""
-        count, here = len(inputs), self.mesh.stage
+        count = len(inputs)
+        here = self.mesh.stage
         ahead = count if self._schedule == "gpipe" else min(count, self.mesh.shape[1] - here - 1)
         pending: deque[tuple[int, list[Tensor], list[Tensor]]] = deque()  # what each forward pass got and gave
         losses: list[Tensor] = []

@@ -57,12 +57,12 @@ def combine(
 
 def numeric_options(groups: Sequence[dict[str, Any]]) -> dict[str, str]:
     """Return the groups' numeric options as text, by name. Reading one on a GPU would block, so it is skipped."""
-    return {
-        f"{key} of group {index}": repr(value.tolist() if isinstance(value, Tensor) else value)
-        for index, group in enumerate(groups)
-        for key, value in group.items()
-        if _is_number(value) or (isinstance(value, tuple) and all(map(_is_number, value)))
-    }
+    options = {}
+    for index, group in enumerate(groups):
+        for key, value in group.items():
+            if _is_number(value) or (isinstance(value, tuple) and all(map(_is_number, value))):
+                options[f"{key} of group {index}"] = repr(value.tolist() if isinstance(value, Tensor) else value)
+    return options
 
 
 def options_mismatch(wire: MPI.Intracomm, options: dict[str, str]) -> MismatchError:

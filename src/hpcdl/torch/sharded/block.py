@@ -228,7 +228,9 @@ class Block:
             end_page = -(-span.stop // per_page)
             return bool(pages.searchsorted(first_page) < pages.searchsorted(end_page))
 
-        return [entry for entry in self.entries if entry.has_moved() or (len(pages) and has_written_page(entry.span))]
+        if not len(pages):
+            return [entry for entry in self.entries if entry.has_moved()]
+        return [entry for entry in self.entries if entry.has_moved() or has_written_page(entry.span)]
 
     def discard_writes(self) -> None:
         """Drop this rank's copy-on-write pages. All written parameters must have been stored."""
@@ -287,7 +289,8 @@ class Block:
         """Return the offsets in shared memory between which the uncopied gradients would lie."""
         origin = memory.stride * (1 + self.topology.lane)
         itemsize = self.dtype.itemsize
-        start, stop = min(entry.span.start for entry in self.uncopied), max(entry.span.stop for entry in self.uncopied)
+        start = min(entry.span.start for entry in self.uncopied)
+        stop = max(entry.span.stop for entry in self.uncopied)
         return origin + start * itemsize, origin + stop * itemsize
 
     def prepare_means(self, tiles: Sequence[tuple[slice, TileParts]]) -> list[TileMean]:

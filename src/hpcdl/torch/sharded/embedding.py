@@ -194,9 +194,6 @@ def _on_partial_gradient(
     _: object,
 ) -> None:
     """Pass on a node's gradient of the table, if this backward pass will accumulate it into `.grad`."""
-    if (
-        (receive := receive_partial())
-        and (gradient := gradients[input_index]) is not None
-        and will_accumulate(accumulator)
-    ):
+    receive = receive_partial()
+    if receive and (gradient := gradients[input_index]) is not None and will_accumulate(accumulator):
         receive(entry, gradient)

@@ -28,11 +28,9 @@ class Operand(NamedTuple):
 
 def is_plain_fused_adam(optimizer: Optimizer) -> bool:
     """Return whether the optimiser's step does nothing but count and call its kernel, once it has its state."""
-    return (
-        class_of(optimizer) in (optim.Adam, optim.AdamW)
-        and not {"grad_scale", "found_inf"} & vars(optimizer).keys()
-        and all(group["fused"] and not any(map(torch.is_tensor, group["betas"])) for group in optimizer.param_groups)
-    )
+    if class_of(optimizer) not in (optim.Adam, optim.AdamW) or {"grad_scale", "found_inf"} & vars(optimizer).keys():
+        return False
+    return all(group["fused"] and not any(map(torch.is_tensor, group["betas"])) for group in optimizer.param_groups)
 
 
 def begin_step(optimizer: Optimizer, tiles: Sequence[Sequence[Operand]]) -> list[list[Callable[[], None]]] | None:

@@ -200,7 +200,9 @@ class Gradients:
 
     def on_access(self, slot: Slot) -> None:
         """Tell the early reduction that the program may change this local gradient."""
-        if self._early and self.stage is Stage.LOCAL and (block := slot.block and slot.block()):
+        if not self._early or self.stage is not Stage.LOCAL:
+            return
+        if block := slot.block and slot.block():
             self._early.on_access(block)
 
     def receive(self, entry: Entry) -> None:

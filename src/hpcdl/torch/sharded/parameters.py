@@ -298,12 +298,14 @@ def _check_shardable(new: Sequence[Entry], existing: Sequence[Entry]) -> None:
 
 def _describe_aliasing(entries: Sequence[Entry]) -> str | None:
     """Return an error message if two of the parameters overlap in memory."""
-    spans = [
-        (str(parameter.device), parameter.data_ptr(), parameter.data_ptr() + parameter.nbytes, entry.name)
-        for entry in entries
-        if type(parameter := entry.parameter) in (Tensor, nn.Parameter) and parameter.layout == torch.strided
-        if parameter.data_ptr() and parameter.numel() and layout.dense_strides(parameter) == parameter.stride()
-    ]
+    spans = []
+    for entry in entries:
+        parameter = entry.parameter
+        if type(parameter) not in (Tensor, nn.Parameter) or parameter.layout != torch.strided:
+            continue
+        address = parameter.data_ptr()
+        if address and parameter.numel() and layout.dense_strides(parameter) == parameter.stride():
+            spans.append((str(parameter.device), address, address + parameter.nbytes, entry.name))
     for (device, _, stop, name), (next_device, start, _, next_name) in pairwise(sorted(spans)):
         if device == next_device and start < stop:
             return (

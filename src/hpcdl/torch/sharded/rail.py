@@ -53,7 +53,8 @@ class Rail(NamedTuple):
         if _are_equal(shards) and not self._is_narrow(flat):
             yield call("reduce_scatter", flat, self.comm, op="mean", algorithm=self.algorithm, out=out, is_last=True)
             return
-        flat, shards = flat.clone() if keep else flat, [shifted(each, shards[0].start) for each in shards]
+        flat = flat.clone() if keep else flat
+        shards = [shifted(each, shards[0].start) for each in shards]
         yield from self.reduce_scatter(flat, shards)
         out.copy_(flat[shards[self.comm.rank]])
 
@@ -61,7 +62,8 @@ class Rail(NamedTuple):
         return bool(self.dtype) and flat.dtype in (torch.float32, torch.float64)
 
     def _reduce_scatter_narrow(self, flat: Tensor, shards: Sequence[slice]) -> Calls[None]:
-        wire, size = NarrowSums(self.comm, self.algorithm, self.dtype), self.comm.size
+        wire = NarrowSums(self.comm, self.algorithm, self.dtype)
+        size = self.comm.size
         for parts in _common(flat, shards):
             total = yield from wire.summing_to_shares(torch.cat(parts))
             parts[self.comm.rank].copy_(total.div_(size))
@@ -98,7 +100,8 @@ def _are_equal(shards: Sequence[slice]) -> bool:
 
 
 def _common(flat: Tensor, shards: Sequence[slice]) -> Iterator[list[Tensor]]:
-    shortest, step = min(_lengths(shards)), max(1, STAGED_BYTES // flat.itemsize // len(shards))
+    shortest = min(_lengths(shards))
+    step = max(1, STAGED_BYTES // flat.itemsize // len(shards))
     for start in range(0, shortest, step):
         yield [flat[each][start : min(start + step, shortest)] for each in shards]
 

@@ -143,11 +143,10 @@ class State:
         """All-gather the ranks' `local` states, and return each parameter's full state by its index."""
         all_ranks = allgather_object(mapped(local, _host_copy), self._parameters.comm)
         keys = dict.fromkeys(key for of_rank in all_ranks for key in of_rank)
-        full = {
-            key: next(of_rank[key] for of_rank in all_ranks if key in of_rank)
-            for key in keys
-            if not isinstance(key, int)
-        }
+        full = {}
+        for key in keys:
+            if not isinstance(key, int):
+                full[key] = next(of_rank[key] for of_rank in all_ranks if key in of_rank)
         for index in sorted(key for key in keys if isinstance(key, int)):
             full[index] = _assembled([of_rank.pop(index) for of_rank in all_ranks if index in of_rank], entries[index])
         return full

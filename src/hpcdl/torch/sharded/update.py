@@ -229,12 +229,13 @@ class Shards:
 
     def gradient_norm(self, used_entries: Collection[Entry], order: float) -> float:
         """Return the norm of the used parameters' gradients in this rank's shards, once they are reduced."""
+        spans = [
+            (block, piece.span) for block, _, pieces in self._tiles for piece in pieces if piece.entry in used_entries
+        ]
         norms = [
             torch.linalg.vector_norm(block.gradients[tile], order, dtype=block.sum_dtype).double()
-            for block, _, pieces in self._tiles
-            for piece in pieces
-            if piece.entry in used_entries
-            for tile in block.tiles(piece.span)
+            for block, span in spans
+            for tile in block.tiles(span)
         ]
         norms = [norm.to(norms[0].device) for norm in norms]
         return float(torch.linalg.vector_norm(torch.stack(norms), order)) if norms else 0.0

@@ -165,7 +165,8 @@ class StateAccess:
                 if value is not snapshot.items[entry].get(key)
             ]
             replaced = {key for of_rank in self._wire.allgather(replaced_here) for key in of_rank}
-            new, old = self._state.gather(entry), view.full[entry]
+            new = self._state.gather(entry)
+            old = view.full[entry]
             if isinstance(old, dict):
                 old.update(dict.fromkeys(replaced))
             view.full[entry] = overwritten(old, new)

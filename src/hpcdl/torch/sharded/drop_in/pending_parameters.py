@@ -145,7 +145,9 @@ class Incoming(nn.Parameter):
 
 
 def _arrivals_of(values: Iterable[Any]) -> list[Arrival]:
-    return [*dict.fromkeys(arrival for value in values if (arrival := _arrivals.get(id(value))))] if _arrivals else []
+    if not _arrivals:
+        return []
+    return [*dict.fromkeys(arrival for value in values if (arrival := _arrivals.get(id(value))))]
 
 
 def wait_for(values: Iterable[Any]) -> None:
