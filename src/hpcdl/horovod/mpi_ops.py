@@ -148,7 +148,7 @@ def sparse_allreduce_async(tensor: Any, name: str, op: str, process_set: Process
     """Start the sum or the mean of sparse tensors, and return a function that returns the result."""
     mine = tensor.coalesce() / process_set.size() if op == Average else tensor.coalesce()
     handle, _ = ops.allgather([mine.indices().t(), mine.values()], name, process_set)
-    handle.convert = lambda every: torch.sparse_coo_tensor(
+    handle.then = lambda every: torch.sparse_coo_tensor(
         every[0].t(), every[1], tensor.shape, device=tensor.device, check_invariants=True
     )
     return handle

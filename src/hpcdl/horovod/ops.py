@@ -228,8 +228,8 @@ def forms(start: Callable[..., Started], *, grouped: bool = False) -> list[Calla
 
         if waits:
             return finish(handle() if in_place else _DifferentiableWait.apply((handle, back), *sent))  # type: ignore[no-untyped-call]
-        previous_convert = handle.convert
-        handle.convert = lambda results: finish(previous_convert(results))
+        previous_then = handle.then
+        handle.then = lambda results: finish(previous_then(results))
         return handle
 
     return [partial(call, waits, in_place) for in_place in (False, True) for waits in (True, False)]

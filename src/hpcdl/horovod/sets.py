@@ -18,23 +18,21 @@ from hpcdl.errors import MismatchError, format_by_rank, in_step
 class Handle(Future[Any]):
     """A collective in progress. `alike` must be equal on all ranks; `run` receives the list of all ranks' `own`."""
 
-    def __init__(
-        self, name: str, run: Callable[[list[Any]], Any], signature: Any, local_value: Any, tensors: Any = ()
-    ) -> None:
+    def __init__(self, name: str, run: Callable[[list[Any]], Any], alike: Any, own: Any, tensors: Any = ()) -> None:
         """`run` is ordered after the caller's kernels on `tensors`, and returns the tensors that it has allocated."""
         super().__init__()
         self.handoff = Handoff(tensors)
         self._delivered: list[tuple[Device, Event]] = []
-        self.name, self.run, self.announcement, self.has_waiter = name, run, (signature, local_value), False
-        self.convert: Callable[[Any], Any] = lambda result: result
+        self.name, self.run, self.said, self.awaited = name, run, (alike, own), False
+        self.then: Callable[[Any], Any] = lambda result: result
 
     @cached_property
     def value(self) -> Any:
-        """The result, after `convert` has converted it or copied it into the caller's tensors."""
-        self.has_waiter = True
+        """The result, after `then` has converted it or copied it into the caller's tensors."""
+        self.awaited = True
         result = self.result()
         self.handoff.join(result)
-        value = self.convert(result)
+        value = self.then(result)
         self._delivered = [(device, device.record(device.current_stream())) for device in self.handoff.devices]
         return value
 
@@ -116,13 +114,13 @@ class ProcessSet:
     def _round(self) -> None:
         """Exchange the names of the pending collectives, and run those that all active ranks have submitted."""
         hpcdl.barrier(self.comm)  # unlike MPI's own calls, it notices a rank that has ended or does not come
-        waits = any(each.has_waiter for each in [*self._pending])
+        waits = any(each.awaited for each in [*self._pending])
         seen = Counter[str]()
         mine = {}
         for each in [*self._pending]:
             mine[each.name, seen[each.name]] = each
             seen[each.name] += 1
-        waiting, every = zip(*self.comm.allgather((waits, {key: mine[key].announcement for key in mine})), strict=True)
+        waiting, every = zip(*self.comm.allgather((waits, {key: mine[key].said for key in mine})), strict=True)
         active = [rank for rank, said in enumerate(every) if ("join", 0) not in said]
         self.last = max(active, default=self.last)
         ready = [key for key in every[self.last] if all(key in every[rank] for rank in active)]

@@ -106,9 +106,9 @@ class Serving:
     """The minimum duration of the workers' steps, to simulate stragglers."""
     stop: Callable[[], bool] = lambda: False
     """Polled on all ranks. If it returns True on any of them, training ends after the next update."""
-    on_pass: Callable[[Passed], object] = lambda pass_result: None
+    on_pass: Callable[[Passed], object] = lambda passed: None
     """Called on rank 0 with a progress report, while the model holds the matching parameters. True stops training."""
-    on_leave: Callable[[int, str], object] = lambda worker, reason: None
+    on_leave: Callable[[int, str], object] = lambda worker, why: None
     """Called on rank 0 with the worker's rank and the reason when a worker is dropped."""
     judge: Callable[[Report], int] = lambda report: 0
     """Called on rank 0 at the end, while the model holds the final parameters. Its result is `Report.status` on all
