@@ -29,7 +29,7 @@ from hpcdl.tuning.units import show_bytes
 RESULTS = Path(__file__).resolve().with_name("results")
 README = RESULTS.parents[1] / "README.md"
 WIDTH, LINE = 880, 22  # pixels; a README shows this width unscaled
-LEFT, RIGHT, MEAN, SLOWER, WORST = 230, 530, 556, 616, 672
+LEFT, RIGHT, MEAN, SLOWER, WORST = 244, 530, 556, 616, 672
 TICKS = (0.125, 0.25, 0.5, 1, 2, 4, 8)
 LOWEST, HIGHEST = 0.1, 10
 LEGEND = (
@@ -37,7 +37,7 @@ LEGEND = (
     "Named: ring, halving and binary blocks."
 )
 BLUE, ORANGE = "#2b7bba", "#e8590c"
-NAMED = {name: f"{name.replace('_', ' ')} all-reduce" for name in speed.NAMED_ALGORITHMS}
+NAMED = {name: name.replace("_", " ") for name in speed.NAMED_ALGORITHMS}
 """The calls that name an algorithm, in words."""
 CALLS = dict.fromkeys(("allreduce", "iallreduce", "planned", "fresh", "torch", "float16", "bfloat16"), "all-reduce")
 CALLS |= {"allgather": "all-gather", "alltoall": "all-to-all"}
@@ -107,7 +107,9 @@ def condition(entry: Entry) -> str:
         return f"{len(sizes_of(entry['ranks']))} nodes at {entry['variant']}"
     if entry["variant"] not in ("", "TCP"):
         return "added latency"
-    return "2 ranks" if entry["ranks"] in ("2", "2x1") else "more ranks than cores"
+    if entry["ranks"] in ("2", "2x1"):
+        return "2 ranks"
+    return "more nodes than cores" if entry["ranks"].endswith("x1") else "more ranks than cores"
 
 
 def collectives(title: str, entries: Sequence[Entry]) -> Panel:
@@ -127,7 +129,7 @@ def cell_of(result: Entry) -> Cell:
     """Return one timing of a collective, with its call and size in words."""
     call = speed.call_of(result)
     words = NAMED.get(call) or CALLS.get(call) or call.replace("_", "-")
-    return Cell(result["ratio"], call if call == "barrier" else f"{words} of {show_bytes(result['size'])}")
+    return Cell(result["ratio"], call if call == "barrier" else f"{words}, {show_bytes(result['size'])}")
 
 
 def scripts(parts: dict[str, Any]) -> Panel:
