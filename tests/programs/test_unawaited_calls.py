@@ -30,41 +30,32 @@ if dist.get_rank() == 0:
     assert end != "raises"
     from hpcdl.torch.backend import ending
 
-    ending.PATIENCE_S = 1 if end == "unseen_status" else 1e6
-    if end == "clean":
-        with contextlib.suppress(SystemExit):
-            sys.exit(2)  # as argparse does
-        raise SystemExit
-    if end.startswith("unseen_status"):
-        raise SystemExit(3)
-    try:
-        sys.exit("this one is replaced")
-    finally:
-        (exit if end == "builtin_exit" else sys.exit)(3 if end in ("exits", "builtin_exit") else 0)
-elif end == "unseen_status_awaited":
+    ending.PATIENCE_S = 1 if end == "idle_peer" else 1e6
+    sys.exit(0 if end in ("clean", "gives_up", "alone") else 3)
+elif end == "waiting_peer":
     with contextlib.suppress(RuntimeError):
         dist.recv(y, 0)
     print("got", x[0].item(), y[0].item())
 elif end != "alone":
     from hpcdl.diagnostics.watch import watch
 
-    while not ((folder / "exiting").exists() if end.startswith("clean") else watch().exits.any_absent):
+    while not ((folder / "exiting").exists() if end in ("clean", "status") else watch().exits.any_absent):
         time.sleep(0.01)
-    if end.startswith("clean"):
+    if end in ("clean", "status"):
         time.sleep(1.5)  # longer than a rank lingers
         dist.broadcast(x, 0), dist.broadcast(y, 0)
     print("got", x[0].item(), y[0].item())
 """
 
 
-STATUS = {"clean": 0, "clean_exit": 0, "gives_up": 0, "alone": 0, "raises": 1}
-STATUS |= dict.fromkeys(["exits", "builtin_exit", "unseen_status", "unseen_status_awaited"], 3)
+STATUS = {"clean": 0, "gives_up": 0, "alone": 0, "raises": 1, "status": 3, "idle_peer": 3, "waiting_peer": 3}
+PRINTED = {"clean": "got 5.0 5.0\n", "status": "got 5.0 5.0\n", "alone": ""}
 
 
 @pytest.mark.parametrize("end", STATUS)
-@pytest.mark.exhaustive(only=["gives_up", "builtin_exit"])
-def test_only_a_clean_exit_completes_them_and_never_waits_for_a_rank_that_has_ended(tmp_path, end):
-    """Unless the exit is clean, rank 1 never enters the collectives, and runs until rank 0 has ended."""
+@pytest.mark.exhaustive(only="gives_up")
+def test_an_exit_with_any_status_completes_them_and_its_wait_is_bounded(tmp_path, end):
+    """Except for "clean" and "status", rank 1 never enters the collectives."""
     pytest.importorskip("torch")
     command, env = [sys.executable, "-c", PROGRAM, end, tmp_path], environment()
     ranks = [subprocess.Popen([*command, str(rank)], env=env, stdout=subprocess.PIPE, text=True) for rank in (0, 1)]
@@ -74,7 +65,7 @@ def test_only_a_clean_exit_completes_them_and_never_waits_for_a_rank_that_has_en
         for each in ranks:
             each.kill()
     assert [each.returncode for each in ranks] == [STATUS[end], 0]
-    assert printed[1] == ("got 5.0 5.0\n" if end.startswith("clean") else "" if end == "alone" else "got 0.0 0.0\n")
+    assert printed[1] == PRINTED.get(end, "got 0.0 0.0\n")
 
 
 @pytest.mark.parametrize("end", ["clean", "alone"])

@@ -5,19 +5,15 @@ Nothing here starts MPI. If a rank raises before MPI is initialised, its launche
 
 from __future__ import annotations
 
-import builtins
 import fcntl
 import os
 import sys
 import termios
-import threading
 import time
 from array import array
-from collections.abc import Callable
 from contextlib import redirect_stderr, suppress
-from functools import wraps
 from io import StringIO
-from types import FrameType, TracebackType
+from types import TracebackType
 from typing import Any
 
 from hpcdl.errors import RankEndedError
@@ -73,45 +69,13 @@ def install_abort_hook() -> None:
         sys.excepthook = _Abort(sys.excepthook)
 
 
-def record_exit_status() -> None:
-    """Wrap `sys.exit` and `exit`, since Python does not tell exit handlers the status."""
-
-    def recording(function: Callable[..., object]) -> Callable[..., object]:
-        @wraps(function, updated=())
-        def call(*arguments: object, **keywords: object) -> object:
-            _held_by_the_traceback = _Exit(*arguments, **keywords)
-            return function(*arguments, **keywords)
-
-        return call
-
-    for module in (sys, builtins):
-        if "exit" in vars(module):
-            vars(module)["exit"] = recording(module.exit)
-
-
 def has_failed() -> bool:
-    """Return whether the exiting program is known to have raised, or to have a status other than 0.
+    """Return whether the exiting program is known to have failed.
 
-    The status is unknown after `raise SystemExit`, and if the program got `exit` before `record_exit_status`.
+    Python shows exit handlers an uncaught exception, but not the status of `sys.exit`.
     """
     error = sys.exc_info()[1]  # a worker of multiprocessing runs its hooks in a `finally`
-    return bool(error.code if isinstance(error, SystemExit) else error) or hasattr(sys, "last_value") or _Exit.is_fatal
-
-
-class _Exit:
-    """A call of `exit`. It has ended the program if its traceback is freed when no Python code is running."""
-
-    is_fatal = False
-    _latest: object = None
-
-    def __init__(self, code: object = None, *_: object, **__: object) -> None:
-        self._is_failure, self._token = bool(code) if isinstance(code, int) else code is not None, object()
-        if threading.current_thread() is threading.main_thread():
-            _Exit._latest = self._token
-
-    def __del__(self, own_frame: Callable[[], FrameType] = sys._getframe) -> None:  # globals may be gone by then
-        if self._token is self._latest and own_frame().f_back is None:
-            type(self).is_fatal = self._is_failure
+    return bool(error.code if isinstance(error, SystemExit) else error) or hasattr(sys, "last_value")
 
 
 def wait_until_read(*extra_descriptors: int) -> None:

@@ -1,4 +1,4 @@
-"""At a clean exit, complete the collectives that nobody has waited for, as gloo does."""
+"""At an exit without an exception, complete the collectives that nobody has waited for, as gloo does."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from multiprocessing import util
 from mpi4py import MPI
 
 from hpcdl.comm.progress import engine, in_flight
-from hpcdl.diagnostics.job_abort import has_failed, record_exit_status
+from hpcdl.diagnostics.job_abort import has_failed
 from hpcdl.diagnostics.record import NUMBER
 from hpcdl.diagnostics.watch import watch
 from hpcdl.torch.backend.posted import MessageTask
@@ -23,7 +23,6 @@ CHECK_S, PATIENCE_S = 0.5, 30.0
 @cache
 def finish_at_exit() -> None:
     """Register the hooks. They run before those that MPI's start has registered, which announce the exit."""
-    record_exit_status()
     engine.unfinished[__name__] = finish = partial(_finish, os.getpid())  # for the program's own MPI.Finalize
     atexit.register(finish)
     util.Finalize(None, finish, exitpriority=1)  # multiprocessing's forked workers run no exit handlers
