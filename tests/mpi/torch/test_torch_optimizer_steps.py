@@ -241,9 +241,25 @@ def test_updates_without_any_step_warn_once_within_four_passes(comm, wrap, messa
     for step in range(8):
         model.zero_grad(set_to_none)
         loss_of(model, data(step, comm.rank)).backward()
-        assert ["no gradient is reduced" in each for each in messages()] == [True] * (step >= 3)
+        assert ["were not reduced" in each for each in messages()] == [True] * (step >= 3)
         for p in model.parameters():
             p.data.sub_(0.05 * p.grad)
+
+
+def test_the_warning_is_true_of_local_steps_before_the_first_outer_step(comm, wrap, messages):
+    model = network()
+    inner, outer = SGD(model.parameters(), 0.05), wrap(SGD(model.parameters(), 0.5))
+    initial = copy.deepcopy(model)
+    train(model, lambda step: data(step, comm.rank), lambda _: inner.step(), steps=5)
+    for parameter, start in zip(model.parameters(), initial.parameters(), strict=True):
+        parameter.grad = start.detach() - parameter.detach()
+        parameter.data.copy_(start)
+    outer.step()
+    assert len({str(each) for each in comm.allgather([p.tolist() for p in model.parameters()])}) == 1
+    (message,) = messages()
+    observation, _, conditions = message.partition(". That is right if")
+    assert "has changed 2 times" in observation and "drift" not in observation
+    assert "If none follows, the ranks' models drift apart" in conditions
 
 
 def test_accumulation_evaluation_and_other_phases_are_quiet(comm, wrap, messages):

@@ -66,8 +66,10 @@ class UpdateWatch:
         if updates >= MOST_UPDATES:
             self.limit = self._usual = inf
             warn(
-                f"{name} keeps being updated between backward passes, but the step() of its DistributedOptimizer is "
-                f"not called, so no gradient is reduced and each rank trains its own model: {SYNCHRONIZE}"
+                f"{name} has changed {updates} times between backward passes without a step() of its "
+                "DistributedOptimizer, so the gradients of those passes were not reduced. That is right if these are "
+                "local steps and a step() follows, as in Reptile. If none follows, the ranks' models drift apart: "
+                f"{SYNCHRONIZE}"
             )
 
     def before_update(self, _: Optimizer) -> None:
