@@ -18,16 +18,7 @@ from torch.overrides import TorchFunctionMode
 from hpcdl.comm.communicators import own_communicator
 from hpcdl.logs import warn
 from hpcdl.torch.functional import refuse, sum_on_host
-from hpcdl.torch.norm_probe import mixes_samples
-from hpcdl.torch.private import (
-    checkpoint_state,
-    in_backward,
-    in_trace,
-    in_transform,
-    never_compiled,
-    next_node_number,
-    nodes_since,
-)
+from hpcdl.torch.private import checkpoint_state, never_compiled, next_node_number, nodes_since
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -64,9 +55,6 @@ class SyncBatchNorm(_BatchNorm):
     where the mean is large.
     """
 
-    _is_probe = False
-    """True in the copy on which a subclass is tested. It does not normalise, and so does not communicate."""
-
     def __init__(
         self,
         num_features: int,
@@ -85,8 +73,6 @@ class SyncBatchNorm(_BatchNorm):
         """Normalise; in training a collective call."""
         if not self.training:
             return super().forward(input)
-        if self._is_probe:
-            return input.clone()
         # The gradients' checks use this communicator too, so a rank that skips this layer is noticed.
         comm = own_communicator(self.comm)
         if (error := self._refusal(input)) is not None:
@@ -191,8 +177,6 @@ def _update(
 # ---- conversion --------------------------------------------------------------------------------------------------
 
 _TORCH_CLASSES = (_BatchNorm, nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
-_PROBED_PASSES = {0, *(16**power for power in range(1, 8))}
-"""The forward passes in training in which a subclass is tested: a schedule may turn its own statistics on later."""
 
 
 def convert_sync_batchnorm(module: nn.Module, comm: MPI.Comm | None = None) -> nn.Module:
@@ -202,11 +186,11 @@ def convert_sync_batchnorm(module: nn.Module, comm: MPI.Comm | None = None) -> n
     of other kinds are left alone. An optimiser created earlier keeps working. Not a collective call.
 
     A subclass, such as timm's BatchNormAct2d, keeps its methods and its forward pass, in which `super().forward` and
-    `F.batch_norm` use the global batch. Statistics that it computes in another way would stay local. So its first
-    forward pass in training also runs on copies, without those normalisations, and raises a ValueError that names the
-    layer if one sample's output or gradient still depends on others. That test is repeated after 16, 256, ... passes,
-    with a warning; it can miss a dependence that those batches do not show. The conversion itself raises ValueError for
-    a lazy BatchNorm that has seen no batch, and for a layer whose `forward` was replaced on the instance.
+    `F.batch_norm` use the global batch. Statistics that it computes in another way stay local. hpcdl cannot tell
+    whether it does, so a subclass that overrides `forward` gets a RuntimeWarning that names the class. Its forward pass
+    raises ValueError if it passes `F.batch_norm` another number of channels, as ghost normalisation does. The
+    conversion itself raises ValueError for a lazy BatchNorm that has seen no batch, and for a layer whose `forward` was
+    replaced on the instance.
     """
     found = list(module.named_modules(remove_duplicate=False))  # one that is used twice has two names
     converted: dict[nn.Module, nn.Module] = {}
@@ -217,6 +201,8 @@ def convert_sync_batchnorm(module: nn.Module, comm: MPI.Comm | None = None) -> n
             kind = SyncBatchNorm if kind in _TORCH_CLASSES else _synchronised(kind)
             converted[layer] = _converted(layer, kind, comm)
             vars(converted[layer]).update(_path=path)
+    for kind in dict.fromkeys(map(type, converted)):
+        _warn_of_custom_forward(kind)
     result = converted.get(module, module)
     for path, layer in found:
         if path and layer in converted:
@@ -262,6 +248,7 @@ def synchronise_in_place(path: str, layer: nn.SyncBatchNorm, comm: MPI.Comm | No
     """Make a layer of torch's use the batches of all ranks of `comm`. It stays an instance of its class."""
     _check_convertible(path, layer)
     kind: Any = type(layer)
+    _warn_of_custom_forward(kind)
     layer.__class__ = _synchronised(kind)
     vars(layer).update(comm=comm, _path=path)
 
@@ -271,6 +258,16 @@ def _check_convertible(path: str, layer: _BatchNorm) -> None:
         raise ValueError(f"{path!r} does not know its number of features yet: run one batch through it first")
     if "forward" in vars(layer):
         raise ValueError(f"{path!r} cannot be synchronised, as its forward was replaced: convert the module first")
+
+
+def _warn_of_custom_forward(kind: type[nn.Module]) -> None:
+    """Warn if a class that is converted for the first time has a forward that is not torch's."""
+    if not issubclass(kind, SyncBatchNorm) and kind.forward not in (_BatchNorm.forward, nn.SyncBatchNorm.forward):
+        warn(
+            f"{kind.__name__} overrides BatchNorm's forward. Its calls of super().forward and F.batch_norm are "
+            "synchronised. If it also computes statistics in another way, those are of this rank's local batch; if it "
+            "only adds an activation or dropout, as timm's layers do, ignore this warning"
+        )
 
 
 def _converted(layer: nn.Module, kind: type[SyncBatchNorm], comm: MPI.Comm | None) -> SyncBatchNorm:
@@ -295,13 +292,8 @@ def _synchronised(kind: Any) -> Any:
         return kind
 
     def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if not self.training and not self._is_probe:
+        if not self.training:
             return super(result, self).forward(*args, **kwargs)
-        is_replay = self._is_probe or in_backward()
-        if not (is_replay or in_transform() or in_trace() or torch.is_inference_mode_enabled()):
-            passes = vars(self)["_passes"] = vars(self).get("_passes", -1) + 1
-            if passes in _PROBED_PASSES:
-                _probe(self, forward, args, kwargs, is_first=not passes)
         first_node = next_node_number()
         with _GlobalStatistics(self) as mode:
             output = super(result, self).forward(*args, **kwargs)
@@ -335,41 +327,11 @@ def _leave(mode: TorchFunctionMode, *_: object) -> None:
     mode.__exit__(None, None, None)  # type: ignore[no-untyped-call]
 
 
-def _probe(layer: SyncBatchNorm, forward: Callable[..., Any], args: Any, kwargs: Any, *, is_first: bool) -> None:
-    """Refuse a converted subclass that takes statistics of the local batch. Once it has trained, only warn."""
-
-    def make_copy() -> SyncBatchNorm:
-        twin = copy.deepcopy(layer)
-        for each in twin.modules():
-            vars(each)["_is_probe"] = True
-        return twin
-
-    try:
-        is_local = mixes_samples(make_copy, forward, args, kwargs)
-    except Exception as error:
-        if is_first:
-            warn(
-                f"{_described(layer)} could not be tested on a copy ({type(error).__name__}: {error}). If it takes "
-                "statistics other than by super().forward or F.batch_norm, they are those of this rank's batch"
-            )
-        return
-    problem = "takes statistics of the local batch other than by super().forward or F.batch_norm"
-    if is_local and is_first:
-        del vars(layer)["_passes"]  # so that it is refused again
-        _refuse(layer, problem)
-    if is_local:
-        warn(f"{_described(layer)} is only partly synchronised, as its forward now {problem}")
-
-
-def _described(layer: SyncBatchNorm) -> str:
-    return f"{vars(layer).get('_path', '')!r} ({type(layer).__name__})"
-
-
 def _refuse(layer: SyncBatchNorm, problem: str) -> NoReturn:
     """Raise ValueError on all ranks."""
     error = ValueError(
-        f"the statistics of {_described(layer)} cannot be synchronised, as its forward {problem}: normalise by "
-        "super().forward, or convert only the module's other layers"
+        f"the statistics of {vars(layer).get('_path', '')!r} ({type(layer).__name__}) cannot be synchronised, as its "
+        f"forward {problem}: normalise by super().forward, or convert only the module's other layers"
     )
     refuse(error, own_communicator(layer.comm))
 
@@ -408,8 +370,6 @@ class _GlobalStatistics(TorchFunctionMode):
         if not training:
             return nn.functional.batch_norm(input, running_mean, running_var, weight, bias, training, momentum, eps)
         self.is_checkpointed |= checkpoint_state() != self._outside
-        if layer._is_probe:
-            return input.clone()
         # Ghost and instance normalisation fold samples into the channels, which then mean other things on each rank.
         if (error := layer._refusal(input)) is not None:
             _refuse(layer, f"passes F.batch_norm another input than its own ({error})")

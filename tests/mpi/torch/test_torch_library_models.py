@@ -15,7 +15,8 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer, SyncBatchNorm, convert_sync_batchnorm  # noqa: E402
 
-pytestmark = pytest.mark.ranks(2)
+CUSTOM_FORWARD = r"\w+ overrides BatchNorm's forward"
+pytestmark = [pytest.mark.ranks(2), pytest.mark.filterwarnings(f"ignore:{CUSTOM_FORWARD}:RuntimeWarning")]
 
 
 class Activated(nn.BatchNorm2d):
@@ -74,31 +75,6 @@ class ByHand(nn.BatchNorm2d):
 class Renormalised(nn.BatchNorm2d):
     def forward(self, x):
         return super().forward(x) + x.detach().mean(dim=(0, 2, 3)).view(-1, 1, 1)
-
-
-class Transposed(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x) * x.detach().transpose(0, 1).flatten(1).var(-1).sqrt().clamp(0.3, 3).view(-1, 1, 1)
-
-
-class Summed(nn.BatchNorm2d):
-    def forward(self, x):
-        return super().forward(x - torch.einsum("nchw->c", x).view(-1, 1, 1) / x[:, 0].numel())
-
-
-class Streaming(nn.BatchNorm2d):
-    """It subtracts the mean of earlier batches."""
-
-    def forward(self, x):
-        y = x - self.running_mean.view(-1, 1, 1)
-        self.running_mean = self.running_mean.lerp(x.detach().sum(axis=(0, 2, 3)) / x[:, 0].numel(), 0.1)
-        return y
-
-
-class OnlyInBackward(nn.BatchNorm2d):
-    def forward(self, x):
-        mean = x.mean(-4)
-        return super().forward(x) + (mean - mean.detach())
 
 
 class FrozenByHand(nn.BatchNorm2d):
@@ -172,45 +148,41 @@ def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
     assert_trains_as_one_process(model, plain, comm)
 
 
-@pytest.mark.parametrize("kind", [ByHand, Renormalised, Ghost, Transposed, Summed, Streaming, OnlyInBackward])
-def test_a_subclass_that_cannot_be_synchronised_is_refused_by_name(comm, kind):
-    model = convert_sync_batchnorm(network(kind), comm)
-    for rows in 4, 1:
-        with pytest.raises(ValueError, match=rf"'1' \(Sync{kind.__name__}\) cannot be synchronised"):
-            model(batch(0, comm)[1][: 4 if kind is Ghost else rows])
+@pytest.mark.parametrize("kind", [ByHand, Renormalised, TorchsActivated])
+def test_a_subclass_with_a_forward_of_its_own_gets_one_warning_by_name(comm, kind):
+    class Renamed(nn.BatchNorm2d):
+        pass
+
+    model = network(kind, kind, Renamed, NeverTrains, nn.BatchNorm2d)
+    with pytest.warns(RuntimeWarning, match=CUSTOM_FORWARD) as caught:
+        convert_sync_batchnorm(convert_sync_batchnorm(model), comm)(batch(0, comm)[1])
+    assert [str(each.message).split()[0] for each in caught] == [kind.__name__]
+
+
+def test_the_wrapper_warns_of_a_subclass_of_torchs_sync_batch_norm(comm):
+    with pytest.warns(RuntimeWarning, match="TorchsActivated overrides"):
+        DistributedDataParallel(network(TorchsActivated), comm)
+
+
+def test_a_subclass_that_cannot_be_synchronised_is_refused_by_name(comm):
+    with pytest.raises(ValueError, match=r"'1' \(SyncGhost\) cannot be synchronised"):
+        convert_sync_batchnorm(network(Ghost), comm)(batch(0, comm)[1])
     patched = network(nn.BatchNorm2d)
     patched[1].forward = patched[1].forward
     with pytest.raises(ValueError, match="'1' cannot be synchronised"):
         convert_sync_batchnorm(patched, comm)
 
 
-def test_the_test_of_a_subclass_leaves_no_trace_and_allows_dropout(comm):
-    class Dropping(Logging):
-        def forward(self, x):
-            return functional.dropout(super().forward(x), 0.5)
-
-    plain = network(Dropping)
-    states = []
-    for model in convert_sync_batchnorm(copy.deepcopy(plain), comm), plain:
-        torch.manual_seed(0)
-        model(batch(0, comm)[1])
-        states.append((len(model[1].means), int(model[1].num_batches_tracked), torch.rand(1)))
-    assert states[0] == states[1]
-
-
-def test_a_subclass_that_begins_to_take_its_own_statistics_or_cannot_be_copied_warns(comm):
-    class Scheduled(nn.BatchNorm2d):
-        def forward(self, x):
-            return super().forward(x) + (self.num_batches_tracked > 5) * x.mean(0)
-
-    model, x = convert_sync_batchnorm(network(Scheduled, Activated), comm), batch(0, comm)[1]
-    model[3].lock = threading.Lock()
-    with pytest.warns(RuntimeWarning, match=r"'3' \(SyncActivated\) could not be tested"):
-        model(x)
-    for _ in range(15):
-        model(x)
-    with pytest.warns(RuntimeWarning, match=r"'1' \(SyncScheduled\) is only partly synchronised"):
-        model(x)
+@pytest.mark.parametrize("activation", [nn.RReLU, nn.Dropout, nn.ReLU])
+def test_a_subclass_and_its_hooks_run_once_in_each_pass(comm, activation):
+    model = convert_sync_batchnorm(network(Activated), comm)
+    model[1].act = activation()
+    model[1].lock = threading.Lock()  # so that it cannot be copied
+    called = []
+    with nn.modules.module.register_module_forward_hook(lambda module, *_: called.append(module)):
+        for step in range(2):
+            model(batch(step, comm)[1])
+    assert called == [model[0], model[1].act, model[1], model] * 2
 
 
 @pytest.mark.parametrize("when", ["before wrapping", "after wrapping", "beside a process group"])
