@@ -3,7 +3,8 @@
 A stop is a place where CPython can change threads or run a signal handler: a function's start, the end of a call into
 C, a loop's jump. The first runs of a scenario list rank 0's stops. Each later run holds one thread there while the
 others go on, or sends a signal whose handler raises. A second round takes a later visit of each stop, and also holds
-the thread that runs on. No run may give a wrong result, hang, or raise anything unexpected.
+the thread that runs on. After an interrupt in a blocking collective the program overwrites its array. No run may give a
+wrong result, hang, or raise anything unexpected.
 
 The seed fixes the choices and the order of the stops, but not the system's scheduler. Pauses only vary the order of
 events: no result depends on them.
@@ -64,6 +65,8 @@ def on_call(frame, *_):
 
 class Run:
     """One run of a scenario. `both` makes the same choices on both ranks."""
+
+    is_strict = has_met_limit = False
 
     def __init__(self, rank, seed, stop=None, visit=1, second=0):
         self.rank, self.both, self._own = rank, Random(seed), Random(f"{seed} {rank}")
@@ -131,6 +134,7 @@ def plans(seen, hit, options):
 def explore(name, scenarios, options):
     global run
     seen, hit, count = {}, set(), 0
+    limited = 0
     chosen = plans(seen, hit, options)
     part, parts = map(int, options.part.split("/"))
     while plan := scenarios.from_rank_0(None if scenarios.RANK else next(chosen, None)):
@@ -140,6 +144,7 @@ def explore(name, scenarios, options):
         run, count = Run(scenarios.RANK, *plan), count + 1
         getattr(scenarios, name)(run)
         scenarios.check_at_rest()
+        limited += run.has_met_limit
         for stop, visits in run.visits.items() if count > 1 else ():  # the first run sets up, which no other does
             if re.search(options.only, "{} {}:{}".format(*stop)) and crc32(repr(stop).encode()) % parts == part:
                 seen[stop] = plan[0], visits
@@ -147,6 +152,8 @@ def explore(name, scenarios, options):
             hit.add(plan[1])
     if not scenarios.RANK:
         print(f"{name}: {count} runs, {len(hit)} of {len(seen)} stops hit", flush=True)
+        if limited:
+            print(f"  in {limited} of them a transfer was broken off, and the write reached rank 1", flush=True)
 
 
 def main():
@@ -157,7 +164,9 @@ def main():
     parser.add_argument("--runs", type=int, default=10**6, help="at most this many for each scenario")
     parser.add_argument("--only", default="", help="a pattern for 'thread file:line'")
     parser.add_argument("--part", default="0/1", help="a share of the stops: interrupts use up communicators")
+    parser.add_argument("--strict", action="store_true", help="fail at the documented limit of interrupts too")
     options = parser.parse_args()
+    Run.is_strict = options.strict
     import scenarios
 
     signal.signal(signal.SIGUSR2, interrupt)

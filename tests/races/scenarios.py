@@ -368,12 +368,29 @@ def _interrupted(run, action):
     return False
 
 
-def _sums(run, add, add_later=None, add_on_peer=None, give_up=lambda: None):
-    """Rank 0 adds 1, then 2 and 3. Rank 1 adds 1000 until it has seen the 3, or its call fails."""
-    n, last = run.both.choice([4, 50_000]), 1000
+def _check_writes(run, results, is_broken_off):
+    """Fail if rank 1 has got what rank 0 wrote after its interrupt, unless that broke off a transfer.
+
+    That exception is the limit in docs/how-to/failures.md. The explorer counts such runs, and `--strict` fails them.
+    """
+    is_excused = from_rank_0(run.hit.is_set() and is_broken_off())
+    if world.allreduce(any(np.isnan(np.asarray(each)).any() for each in results)):
+        assert is_excused and not run.is_strict, "rank 1 has got values that rank 0 wrote after the interrupt"
+        run.has_met_limit = True
+
+
+def _sums(run, add, is_broken_off, add_later=None, add_on_peer=None, give_up=lambda: None, *, is_blocking=True):
+    """Rank 0 adds 1, then 2 and 3. Rank 1 adds 1000 until it has seen the 3, or its call fails.
+
+    After an interrupt in a blocking call, rank 0 overwrites the array.
+    """
+    n, last, results = run.both.choice([4, 50_000]), 1000, []
     if RANK == 0:
         x = np.ones(n)
-        _interrupted(run, lambda: add(x)) or check(x, 1001)
+        if not _interrupted(run, lambda: add(x)):
+            check(x, 1001)
+        elif is_blocking:
+            x.fill(np.nan)
         try:
             (add_later or add)(y := np.full(n, 2.0)), check(y, 1002)
             add(y := np.full(n, 3.0)), check(y, 1003)
@@ -385,11 +402,13 @@ def _sums(run, add, add_later=None, add_on_peer=None, give_up=lambda: None):
             while last < 1003:
                 with suppress(ValueError):  # rank 0 has refused the call
                     (add_on_peer or add)(x := np.full(n, 1000.0))
-                    check(x, last := min(max(x[0], last + 1), 1003))
-    barrier()
+                    results.append(x)
+                    if not np.isnan(x).any():
+                        check(x, last := min(max(x[0], last + 1), 1003))
+    _check_writes(run, results, is_broken_off)
 
 
-def _own_sums(run, make_add):
+def _own_sums(run, make_add, *, is_blocking=False):
     comm = world.Dup()
     state = channel(comm)
 
@@ -399,12 +418,12 @@ def _own_sums(run, make_add):
 
     add = make_add(comm, run.both.choice(["auto", "ring"]))
     barrier()  # both watchdogs know the communicator
-    _sums(run, add, give_up=give_up)
+    _sums(run, add, lambda: state.interrupted, give_up=give_up, is_blocking=is_blocking)
     comm.Free()
 
 
 def interrupted_allreduce(run):
-    _own_sums(run, lambda comm, algorithm: lambda x: hpcdl.allreduce(x, comm, algorithm=algorithm))
+    _own_sums(run, lambda comm, algorithm: partial(hpcdl.allreduce, comm=comm, algorithm=algorithm), is_blocking=True)
 
 
 def interrupted_iallreduce(run):
@@ -463,7 +482,7 @@ def interrupted_sharding_queue(run):
     check_sums(xs)
 
 
-def _group_sums(run, add):
+def _group_sums(run, add, *, is_blocking=False):
     group = new_group()
 
     def add_on_peer(x):
@@ -483,7 +502,10 @@ def _group_sums(run, add):
     def give_up():
         gave_up.append(side.isend(None, 1))
 
-    _sums(run, lambda x: add(torch.from_numpy(x), group), add_later, add_on_peer, give_up)
+    def add_first(x):
+        add(torch.from_numpy(x), group)
+
+    _sums(run, add_first, lambda: bool(group.broken), add_later, add_on_peer, give_up, is_blocking=is_blocking)
     if from_rank_0(bool(gave_up)):
         side.recv(source=0) if RANK else gave_up[0].wait()
         group.abort()
@@ -491,7 +513,7 @@ def _group_sums(run, add):
 
 
 def interrupted_all_reduce(run):
-    _group_sums(run, lambda x, group: dist.all_reduce(x, group=group))
+    _group_sums(run, lambda x, group: dist.all_reduce(x, group=group), is_blocking=True)
 
 
 def interrupted_future(run):
