@@ -73,6 +73,9 @@ class Queued:
 
     moved = False
     """Whether the last test made progress."""
+    can_test_again = True
+    """Whether the call can go on after an exception in a test. The C kernel runs signal handlers only where it can
+    resume, but the Python code that it calls, and its twin in Python, may have been stopped anywhere."""
 
     def __init__(self, port: Port, started: Started, progress_mpi: Callable[[], object]) -> None:
         self._port = port
@@ -82,7 +85,11 @@ class Queued:
     def Test(self, patience_ns: int = 0) -> bool:
         """Advance the call until nothing has moved for `patience_ns`, and return whether it has ended."""
         started = self._started
-        self.moved = self._port.advance(started, patience_ns)
+        try:
+            self.moved = self._port.advance(started, patience_ns)
+        except BaseException as error:
+            self.can_test_again = not _came_from_hpcdl(error)
+            raise
         if started.state != PENDING:
             return True
         self._progress_mpi()
@@ -96,6 +103,12 @@ class Queued:
         while not self.Test(0 if backoff.is_long else KERNEL_WAIT_NS):
             in_memory = not getattr(self._started, "listening", False)
             backoff.pause(self.moved, is_contended=in_memory and self._port.is_crowded())
+
+
+def _came_from_hpcdl(error: BaseException) -> bool:
+    """Return whether the frame that has caught the error got it from a Python function of hpcdl's."""
+    callee = error.__traceback__ and error.__traceback__.tb_next
+    return callee is not None and callee.tb_frame.f_globals.get("__name__", "").startswith("hpcdl.")
 
 
 @cache

@@ -382,6 +382,15 @@ def called_by_ddp() -> bool:
     return frame is not None and frame.f_globals.get("__name__") == "torch.autograd.graph"
 
 
+def called_by_c10d() -> bool:
+    """Return whether a function of torch.distributed has called our caller, as `send` and `recv` call `Work.wait`.
+
+    A process group gets the same calls for them as for `isend` and `irecv`.
+    """
+    frame = sys._getframe(1).f_back
+    return frame is not None and frame.f_globals.get("__name__") == "torch.distributed.distributed_c10d"
+
+
 def moved(storage: Any) -> tuple[int, int]:
     """Move a storage to a file in /dev/shm, under all tensors that show it: its descriptor, and the new address.
 

@@ -124,6 +124,8 @@ class ProcessGroupHpcdl(NamedGroup):
             if any(isinstance(each, Task) and each.operation is operation for each in lane.entries.copy()):
                 task.was_awaited = True
                 lane.start(at_once=True)
+                if not is_async:
+                    lane.finish_interrupted(task)
             else:
                 operation[ENDED] = operation[ENDED] or now()
             raise

@@ -24,7 +24,10 @@ class MessageTask(Task):
     is_send: bool
     turn: Turn | None = None
     _pending: PendingMessage | None = None
-    _can_test_again = True
+
+    def can_resume(self) -> bool:
+        """Return True, since every test of a message's requests can be repeated."""
+        return True
 
     def end(self) -> None:
         """Let later messages be posted, and publish the outcome."""

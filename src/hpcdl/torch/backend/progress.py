@@ -19,6 +19,7 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any
 
+from mpi4py import MPI
 from torch.distributed import DistBackendError
 
 from hpcdl.arrays.device import Device
@@ -27,8 +28,8 @@ from hpcdl.comm.channel import Channel, interrupted_buffers
 from hpcdl.comm.progress import NEGLECTED_NS, drive_all, engine, in_flight
 from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS, Queued, Waitable
 from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, STARTED, WAITS, Operation, now
-from hpcdl.diagnostics.watch import watch
-from hpcdl.errors import RankEndedError, UnsupportedArrayError
+from hpcdl.diagnostics.watch import retire, watch
+from hpcdl.errors import HpcdlError, RankEndedError, UnsupportedArrayError
 from hpcdl.locks import TryLock
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.private import dispatch_modes, without_dispatch_modes
@@ -52,6 +53,14 @@ class Health:
         self.broken = self.broken or f"this process group cannot be used any more, {why}"
 
 
+def _is_interrupt(error: BaseException) -> bool:
+    """Return whether a signal handler may have raised this error, which is not one of a failed request."""
+    if not isinstance(error, Exception):
+        return True
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    return is_main_thread and not isinstance(error, HpcdlError | DistBackendError | MPI.Exception)
+
+
 class Task:
     """A collective from its start to its end: its steps, the request that they wait for, and its outcome.
 
@@ -62,8 +71,6 @@ class Task:
     """The GPUs of its tensors."""
     deadline = math.inf
     was_awaited = False
-    _can_test_again = False
-    """Whether an interrupted test of a request can be repeated. The kernel's tests move data, and cannot."""
 
     def __init__(self, lane: Lane, steps: Steps, operation: Operation, timeout_s: float, options: Any = None) -> None:
         """`operation` is its entry in the flight recorder. A timeout in torch's `options` overrides `timeout_s`."""
@@ -99,16 +106,22 @@ class Task:
                 if self._awaited is None:
                     return self.end()
         except BaseException as error:
-            if isinstance(error, Exception) or self._is_in_step or not (self._can_test_again or self._awaited is None):
-                self.error = error
-                self._steps.close()  # the error may have come from a request, outside the steps
-                self.end()
+            if _is_interrupt(error) and not self._is_in_step and self.can_resume():
+                raise
+            self.error = error
+            self._steps.close()  # the error may have come from a request, outside the steps
+            self.end()
             if not isinstance(error, Exception):
                 raise  # the user's Ctrl-C
             return None
         if not (self.error or self.done):
             self.error = self.overdue()
         return None if self.error is None else self.end()
+
+    def can_resume(self) -> bool:
+        """Return whether the task can go on after an interrupt between two steps."""
+        awaited = self._awaited
+        return awaited is None or (isinstance(awaited, Queued) and awaited.can_test_again)
 
     def end(self) -> None:
         """Publish the outcome. An error that leaves the operation half done makes the group unusable."""
@@ -339,6 +352,23 @@ class Lane:
             self._waiting = 0  # any other waiting thread sets it again
             if caller is not None:
                 caller.awaits = ()
+
+    def finish_interrupted(self, task: Task) -> None:
+        """Wait for a blocking call in which a signal handler has raised, since the program may now reuse its tensors.
+
+        A second interrupt ends this wait too. It aborts the group, so the ranks that wait for this one raise.
+        """
+        if self._lock.is_mine():  # the call is a signal handler's, and the lane cannot advance before that returns
+            return
+        try:
+            self.wait(task)
+        except BaseException as interrupt:
+            if not task.done:
+                self.health.fail(interrupt)
+                self.health.channel.interrupt(interrupt)
+                self.abort(self.health.broken)
+                retire(self.health.channel, is_destroyed=True)
+            raise
 
     def _unblock(self) -> None:
         """Let the entries for which the first callback waits overtake what is in their way."""

@@ -23,6 +23,7 @@ from hpcdl.torch.backend.futures import future_of
 from hpcdl.torch.backend.progress import NO_LIMIT, Callback, Task, current
 from hpcdl.torch.private import (
     at_the_end_of_backward,
+    called_by_c10d,
     called_by_ddp,
     in_backward,
     never_compiled,
@@ -96,10 +97,16 @@ class GroupWork(Work):
         """
         task = self._task
         if not task.done or self._callbacks:
-            limit_s = timeout.total_seconds() if timeout > NO_LIMIT else None
-            need(task.operation)
-            task.was_awaited = True
-            if not (task.done or task.lane.wait(task, limit_s)):
+            try:
+                limit_s = timeout.total_seconds() if timeout > NO_LIMIT else None
+                need(task.operation)
+                task.was_awaited = True
+                is_done = task.done or task.lane.wait(task, limit_s)
+            except BaseException:
+                if called_by_c10d():  # as by `dist.send`, whose caller has no work to wait for again
+                    task.lane.finish_interrupted(task)
+                raise
+            if not is_done:
                 task.left()
                 raise DistBackendError(f"not complete after {limit_s:g} s, and still running: {task.waits_for()}")
             if self._callbacks:
