@@ -196,12 +196,12 @@ def _why_refused(name: str) -> str:
         return f"{name!r} is for command lines: in Python, import the function and pass it"
     if name in NAMES:
         return f"{name} cannot be used here: choose one of the schedules {', '.join(ALGORITHMS)}"
-    known = [*NAMES, *ALIASES]
+    known_names = [*NAMES, *ALIASES]
     hierarchical = [f"{outer}:{flat}" for outer in HIERARCHICAL for flat in FLAT]
-    close = get_close_matches(name.lower(), [*known, *hierarchical], 1)
+    close = get_close_matches(name.lower(), [*known_names, *hierarchical], 1)
     return (
         f"no algorithm is called {name!r}; {f'did you mean {close[0]}? There' if close else 'there'} are "
-        f"{', '.join(known)}, and {' and '.join(f'{outer}:X' for outer in HIERARCHICAL)} with X one of "
+        f"{', '.join(known_names)}, and {' and '.join(f'{outer}:X' for outer in HIERARCHICAL)} with X one of "
         f"{', '.join(FLAT)}"
     )
 
@@ -219,29 +219,33 @@ def _bound(outer: str, flat: str, nodes: Nodes | None, shares: tuple[int, ...] |
     if nodes is not None:
         _check_nodes(nodes)
     run, parts = HIERARCHICAL[outer]
-    between = FLAT[flat] if shares is None else with_shares(FLAT[flat], shares)
+    inter_node = FLAT[flat] if shares is None else with_shares(FLAT[flat], shares)
 
     def reduce_scatter(group: Sequence[int], me: int, span: Span) -> Rounds:
-        return run(group, me, span, nodes or (group,), between.reduce_scatter)
+        return run(group, me, span, nodes or (group,), inter_node.reduce_scatter)
 
     def cost(size: int, n: float) -> Cost:
         sizes = [len(node) for node in nodes] if nodes else [size]
-        near, far = parts(sizes, n, between.cost)
-        return Cost(near.messages + far.messages, near.sent + far.sent, near.added + far.added)
+        intra_cost, inter_cost = parts(sizes, n, inter_node.cost)
+        return Cost(
+            intra_cost.messages + inter_cost.messages,
+            intra_cost.sent + inter_cost.sent,
+            intra_cost.added + inter_cost.added,
+        )
 
     def owners(group: Sequence[int], span: Span, part: Span) -> Iterable[tuple[int, Span]]:
-        assert between.owners is not None
+        assert inter_node.owners is not None
         where = nodes or (tuple(group),)
-        return lane_owners(group, span, part, where, min(map(len, where)) if run is by_node else 1, between.owners)
+        return lane_owners(group, span, part, where, min(map(len, where)) if run is by_node else 1, inter_node.owners)
 
-    known = owners if between.owners else None
+    bound_owners = owners if inter_node.owners else None
     return Algorithm(
         f"{outer}:{flat}",
         reduce_scatter,
         cost,
-        whole=between.whole,
-        owners=known,
-        ordered=between.ordered,
+        whole=inter_node.whole,
+        owners=bound_owners,
+        ordered=inter_node.ordered,
         writer=Writer.HIERARCHY,
         between=FLAT[flat],
         all_lanes=run is by_node,
@@ -284,13 +288,13 @@ def _user_algorithm(function: Function) -> Algorithm:
 @lru_cache(maxsize=256)
 def _check_owners(algorithm: Algorithm, size: int, collective: str) -> None:
     """ScheduleError unless each element ends with one owner, from which it can be dealt to whoever wants it."""
-    whole = Span(0, 2 * size + 1)
-    owned = [drain(algorithm.reduce_scatter(range(size), place, whole))[1] for place in range(size)]
-    found = sorted(element for span in owned for element in range(*span))
-    if found != [*range(*whole)]:
+    vector = Span(0, 2 * size + 1)
+    owned = [drain(algorithm.reduce_scatter(range(size), place, vector))[1] for place in range(size)]
+    elements = sorted(element for span in owned for element in range(*span))
+    if elements != [*range(*vector)]:
         raise ScheduleError(
             f"{algorithm.name} supports allreduce only: {collective} requires that each element ends up reduced on "
-            f"exactly one rank, but of {whole} the ranks return "
+            f"exactly one rank, but of {vector} the ranks return "
             f"{', '.join(f'{span.lo}-{span.hi}' for span in owned)}"
         )
 
@@ -316,19 +320,19 @@ def find(
     name = algorithm
     # A hierarchical algorithm runs a flat one between the nodes, so the limits on size apply to the number of nodes.
     hierarchy, flat = resolve(algorithm)
-    found = FLAT[flat]
+    entry = FLAT[flat]
     participants = size
     if hierarchy:
-        found = _bound(hierarchy, flat, nodes)
+        entry = _bound(hierarchy, flat, nodes)
         participants = len(nodes) if nodes is not None else 1
         if nodes is not None and sum(map(len, nodes)) != size:
             raise ValueError(f"the nodes {nodes} hold {sum(map(len, nodes))} ranks, but {name} is to run on {size}")
     if not _supports_size(FLAT[flat], participants):
         raise ValueError(size_error(name, participants, hierarchy))
-    if found.whole and collective != "allreduce":
+    if entry.whole and collective != "allreduce":
         alternatives = ", ".join(names(size, collective))
         raise ValueError(f"{name} exchanges whole vectors and supports allreduce only; {collective} has {alternatives}")
-    return found
+    return entry
 
 
 def names(size: int = 1, collective: str = "allreduce", nodes: Nodes | None = None) -> list[str]:
@@ -337,11 +341,11 @@ def names(size: int = 1, collective: str = "allreduce", nodes: Nodes | None = No
         return [*PREFIX]
     if collective in PAIRWISE:
         return [algorithm.name for algorithm in FLAT.values() if algorithm.pairwise]
-    between = [] if nodes is None else _supported_names(len(nodes), collective)
+    inter_node_names = [] if nodes is None else _supported_names(len(nodes), collective)
     return [
         *_supported_names(size, collective),
         *HIERARCHICAL,
-        *(f"{outer}:{flat}" for outer in HIERARCHICAL for flat in between if FLAT[flat] is not BETWEEN_NODES),
+        *(f"{outer}:{flat}" for outer in HIERARCHICAL for flat in inter_node_names if FLAT[flat] is not BETWEEN_NODES),
     ]
 
 

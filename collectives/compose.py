@@ -125,13 +125,15 @@ def _redistribution_round(
     """Return the round that sends the reduced spans to the first `takers` ranks of the group, one block each."""
     nothing = Span(span.hi, span.hi)
     if algorithm.owners is None:
-        wanted = blocks(span.hi, takers, edges) if edges else cut(span, takers) + [nothing] * (len(group) - takers)
-        return deal(group, me, _owned(algorithm, tuple(group), span), wanted)
+        target_spans = (
+            blocks(span.hi, takers, edges) if edges else cut(span, takers) + [nothing] * (len(group) - takers)
+        )
+        return deal(group, me, _owned(algorithm, tuple(group), span), target_spans)
     targets = edge_owners(edges, finished) if edges else block_owners(range(takers), span, finished)
-    mine = Span(*edges[me : me + 2]) if edges else block(span, takers, me) if me < takers else nothing
-    sources = sorted(algorithm.owners(group, span, mine)) if mine.size else []
-    sends = [Send(group[you], piece) for you, piece in targets if you != me]
-    return (*sends, *[Copy(group[you], piece) for you, piece in sources if you != me])
+    target_span = Span(*edges[me : me + 2]) if edges else block(span, takers, me) if me < takers else nothing
+    sources = sorted(algorithm.owners(group, span, target_span)) if target_span.size else []
+    sends = [Send(group[peer], piece) for peer, piece in targets if peer != me]
+    return (*sends, *[Copy(group[peer], piece) for peer, piece in sources if peer != me])
 
 
 @lru_cache(maxsize=64)
@@ -161,9 +163,9 @@ class Schedule:
     """Whether a round adds all its terms, including the receiver's, in rank order."""
 
     def __post_init__(self) -> None:
-        given: Algorithm | str = self.algorithm  # a name, as in release 8368694
-        if isinstance(given, str):
-            object.__setattr__(self, "algorithm", find(given, self.size, self.collective, self.nodes))
+        algorithm: Algorithm | str = self.algorithm  # a name, as in release 8368694
+        if isinstance(algorithm, str):
+            object.__setattr__(self, "algorithm", find(algorithm, self.size, self.collective, self.nodes))
 
     @property
     def size(self) -> int:
@@ -224,22 +226,22 @@ def schedule(
     if root is not None and root not in ranks:
         raise ValueError(f"root {root} is not one of the ranks {ranks}")
     grouped = None if nodes is None else _grouped(nodes, ranks)
-    found = find(algorithm, size, collective, grouped)
+    entry = find(algorithm, size, collective, grouped)
     if shares is not None:
-        owners = len(grouped or (ranks,)) if found.between else size
-        found = with_shares(found, _shares(shares, found, owners, collective), grouped)
+        owners = len(grouped or (ranks,)) if entry.between else size
+        entry = with_shares(entry, _shares(shares, entry, owners, collective), grouped)
     edges = None if counts is None else _edges(counts, size, n, collective)
     elements = edges[-1] if edges else 2 * size + 1 if n is None else n
     if not isinstance(elements, Integral) or elements < 0:
         raise ValueError(f"n must be a non-negative number of elements, got {n}")
-    return Schedule(collective, found, ranks, elements, ranks[0] if root is None else root, grouped, edges)
+    return Schedule(collective, entry, ranks, elements, ranks[0] if root is None else root, grouped, edges)
 
 
 def _shares(shares: Sequence[int], algorithm: Algorithm, owners: int, collective: str) -> tuple[int, ...]:
     if not algorithm.ordered or collective != "allreduce":
         raise ValueError(f"only an allreduce by stream takes shares, not {collective} by {algorithm.name}")
-    whole = all(isinstance(share, Integral) and share >= 0 for share in shares)
-    if len(shares) != owners or not whole or not any(shares):
+    are_integers = all(isinstance(share, Integral) and share >= 0 for share in shares)
+    if len(shares) != owners or not are_integers or not any(shares):
         raise ValueError(f"shares must be {owners} non-negative integers, not all 0, got {shares!r}")
     return tuple(shares)
 
@@ -257,11 +259,11 @@ def _edges(counts: Sequence[int], size: int, n: int | None, collective: str) -> 
 def _grouped(nodes: Sequence[int] | Sequence[Sequence[int]], group: Sequence[int]) -> Nodes:
     """The nodes by their ranks, whichever way they were given."""
     sizes = [node for node in nodes if isinstance(node, int)]
-    listed = tuple(tuple(node) for node in nodes if not isinstance(node, int))
-    grouped = packed(sizes, group) + listed
-    held = sum(sizes) + sum(map(len, listed))
-    if held != len(group) or {rank for node in grouped for rank in node} != set(group):
-        raise ValueError(f"the nodes {nodes} hold {held} ranks, not each of the {len(group)} ranks {group} once")
-    if min([*sizes, *map(len, listed)]) < 1:
+    rank_lists = tuple(tuple(node) for node in nodes if not isinstance(node, int))
+    grouped = packed(sizes, group) + rank_lists
+    rank_count = sum(sizes) + sum(map(len, rank_lists))
+    if rank_count != len(group) or {rank for node in grouped for rank in node} != set(group):
+        raise ValueError(f"the nodes {nodes} hold {rank_count} ranks, not each of the {len(group)} ranks {group} once")
+    if min([*sizes, *map(len, rank_lists)]) < 1:
         raise ValueError(f"every node must hold at least one rank, got {nodes}")
     return grouped

@@ -46,10 +46,13 @@ def exchanges(nodes: int, me: int) -> list[Exchange]:
     group = Span(0, nodes)
     while group.size > 1:
         parts = parts_of(group)
-        at = next(at for at, part in enumerate(parts) if me < part.hi)
-        group, others = parts[at], parts[at + 1 :] + parts[:at]  # the next part first, so that none is everyone's first
-        sources = [(part.lo + (me - group.lo) % part.size, part) for part in sorted(others)]
-        targets = [node for part in others for node in range(part.lo + me - group.lo, part.hi, group.size)]
+        index = next(index for index, part in enumerate(parts) if me < part.hi)
+        group, other_parts = (
+            parts[index],
+            parts[index + 1 :] + parts[:index],
+        )  # the next part first, so that none is everyone's first
+        sources = [(part.lo + (me - group.lo) % part.size, part) for part in sorted(other_parts)]
+        targets = [node for part in other_parts for node in range(part.lo + me - group.lo, part.hi, group.size)]
         rounds.append(Exchange(group, sources, targets))
     return rounds[::-1]
 
@@ -90,10 +93,10 @@ class RadixSchedule(Schedule):
 
     def inward(self, rank: int) -> Round:
         """Return the round in which a node's ranks hand their data to its first rank."""
-        (first, *others), _ = self._node(rank)
+        (first, *members), _ = self._node(rank)
         if rank != first:
             return tuple(Send(first, span) for span in self.input_spans([rank]))
-        return tuple(self._take(other, span) for other in others for span in self.input_spans([other]))
+        return tuple(self._take(other, span) for other in members for span in self.input_spans([other]))
 
     def inter_node(self, rank: int) -> Iterator[Round]:
         """Yield a round for each of the node's `exchanges`. The last one carries only what its receiver wants."""
@@ -114,10 +117,10 @@ class RadixSchedule(Schedule):
 
     def outward(self, rank: int) -> Round:
         """Return the round in which a node's first rank hands out the result."""
-        (first, *others), _ = self._node(rank)
+        (first, *members), _ = self._node(rank)
         if rank != first:
             return tuple(Copy(first, span) for span in self.output_spans([rank]))
-        return tuple(Send(other, span) for other in others for span in self.output_spans([other]))
+        return tuple(Send(other, span) for other in members for span in self.output_spans([other]))
 
     def input_spans(self, ranks: Iterable[int]) -> list[Span]:
         """Return the elements that these ranks begin with."""

@@ -46,17 +46,19 @@ def route(algorithm: Algorithm, size: int, rank: int, *, to_all: bool) -> list[l
     Raise ScheduleError if the algorithm is not a correct all-reduce of `size` elements.
     """
     rounds, targets = _routes(algorithm, size, to_all)
-    found = []
+    result = []
     for messages in rounds[rank]:
         hops = []
         for each in messages:
             sends = each.sender == rank
-            parcels = [Parcel(source, targets[at]) for at, mask in each.sources.items() for source in _ranks(mask)]
+            parcels = [
+                Parcel(source, targets[element]) for element, mask in each.sources.items() for source in _ranks(mask)
+            ]
             if parcels:
                 hops.append(Hop(sends, each.receiver if sends else each.sender, sorted(parcels)))
         if hops:
-            found.append(hops)
-    return found
+            result.append(hops)
+    return result
 
 
 @lru_cache(maxsize=4)
@@ -68,27 +70,38 @@ def _routes(algorithm: Algorithm, size: int, to_all: bool) -> tuple[list[list[li
     sources = []
     for rank in range(size):
         sources.append([1 << rank if not to_all or target == rank else 0 for target in targets])
-    needed = [[1 << target if to_all else all_ranks * (target == rank) for target in targets] for rank in range(size)]
+    required_sources = [
+        [1 << target if to_all else all_ranks * (target == rank) for target in targets] for rank in range(size)
+    ]
     rounds, arrivals = _flood(programs, sources)
-    if any(need & ~has for rank in range(size) for need, has in zip(needed[rank], sources[rank], strict=True)):
+    if any(
+        need & ~has for rank in range(size) for need, has in zip(required_sources[rank], sources[rank], strict=True)
+    ):
         raise ScheduleError(f"{algorithm.name} is not an all-reduce of {size} elements on {size} ranks")
     for message in reversed(arrivals):
-        for at in message.sources:
-            message.sources[at] &= needed[message.receiver][at]
-            needed[message.sender][at] |= message.sources[at]
+        for element in message.sources:
+            message.sources[element] &= required_sources[message.receiver][element]
+            required_sources[message.sender][element] |= message.sources[element]
     return rounds, targets
 
 
 def _targets(programs: Sequence[RankSchedule]) -> list[int]:
     """Give each rank an element, if possible one that is reduced on it: its parcels then travel only one half."""
-    chosen: dict[int, int] = {}
-    others = deque[int]()
-    for rank, own in enumerate(programs):
-        if (at := next((at for at in range(*own.finished) if at not in chosen), None)) is None:
-            others.append(rank)
+    target_by_element: dict[int, int] = {}
+    spare_ranks = deque[int]()
+    for rank, rank_schedule in enumerate(programs):
+        if (
+            element := next(
+                (element for element in range(*rank_schedule.finished) if element not in target_by_element), None
+            )
+        ) is None:
+            spare_ranks.append(rank)
         else:
-            chosen[at] = rank
-    return [chosen[at] if at in chosen else others.popleft() for at in range(len(programs))]
+            target_by_element[element] = rank
+    return [
+        target_by_element[element] if element in target_by_element else spare_ranks.popleft()
+        for element in range(len(programs))
+    ]
 
 
 def _flood(

@@ -160,9 +160,9 @@ def deal(group: Sequence[int], me: int, owned: Sequence[Span], wanted: Sequence[
     `owned[i]` is the span that index i of the group has, and `wanted[i]` the span it needs. Owned spans must not
     overlap.
     """
-    others = [place for place in range(len(group)) if place != me]
-    steps: list[Step] = [Send(group[you], overlap(owned[me], wanted[you])) for you in others]
-    steps += [Copy(group[you], overlap(owned[you], wanted[me])) for you in others]
+    peers = [place for place in range(len(group)) if place != me]
+    steps: list[Step] = [Send(group[peer], overlap(owned[me], wanted[peer])) for peer in peers]
+    steps += [Copy(group[peer], overlap(owned[peer], wanted[me])) for peer in peers]
     return tuple(step for step in steps if step.span.size)
 
 

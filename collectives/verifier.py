@@ -128,14 +128,16 @@ def play(
             order = add_lower_ranks(player, order)
         for index in order:
             step = player.steps[index]
-            mine, theirs = player.vector[step.span.lo : step.span.hi], player.received[index]
+            local, incoming = player.vector[step.span.lo : step.span.hi], player.received[index]
             if isinstance(step, Reduce):
-                pairs = zip(theirs, mine, strict=True) if step.peer < player.rank else zip(mine, theirs, strict=True)
+                pairs = (
+                    zip(incoming, local, strict=True) if step.peer < player.rank else zip(local, incoming, strict=True)
+                )
                 try:
-                    theirs = [add(low, high) for low, high in pairs]
+                    incoming = [add(low, high) for low, high in pairs]
                 except ValueError as error:
                     raise step_error(player, step, str(error)) from None
-            player.vector[step.span.lo : step.span.hi] = theirs
+            player.vector[step.span.lo : step.span.hi] = incoming
 
     ready: deque[_Player] = deque()
     for player in players.values():
@@ -160,9 +162,9 @@ def _clash(steps: Sequence[Step]) -> tuple[Step, Step] | None:
     last: Step | None = None
     last_copy: Step | None = None
     for step in sorted(steps, key=lambda step: step.span):
-        before = last if isinstance(step, Copy) else last_copy
-        if before and before.span.hi > step.span.lo:
-            return before, step
+        earlier_step = last if isinstance(step, Copy) else last_copy
+        if earlier_step and earlier_step.span.hi > step.span.lo:
+            return earlier_step, step
         if not last or step.span.hi > last.span.hi:
             last = step
         if isinstance(step, Copy):
@@ -182,7 +184,7 @@ def verify(schedule: Schedule) -> None:
       different sum.
     """
     bit = {rank: 1 << place for place, rank in enumerate(schedule.group)}
-    everybody = sum(bit.values())
+    all_ranks = sum(bit.values())
     done = 1 << schedule.size  # beside the ranks: the value is finished
     parts = blocks(schedule.n, schedule.size, schedule.edges)
     owners = [rank for rank, block in zip(schedule.group, parts, strict=True) for _ in range(block.size)]
@@ -197,8 +199,8 @@ def verify(schedule: Schedule) -> None:
         if (low[0] | high[0]) & done:
             raise ValueError("it adds to a sum that was returned as complete")
         if low[0] & high[0]:
-            twice = [rank for rank in schedule.group if bit[rank] & low[0] & high[0]]
-            raise ValueError(f"it counts the ranks {twice} twice")
+            duplicates = [rank for rank in schedule.group if bit[rank] & low[0] & high[0]]
+            raise ValueError(f"it counts the ranks {duplicates} twice")
         return low[0] | high[0], brackets.setdefault((low[1], high[1]), len(brackets) + schedule.size)
 
     def finish(value: tuple[int, int]) -> tuple[int, int]:
@@ -223,7 +225,7 @@ def verify(schedule: Schedule) -> None:
             return (bit[rank] << (schedule.collective == "scan")) - 1 | done
         if from_owners:
             return bit[owners[element]]
-        return bit[schedule.root] if from_root else everybody | done
+        return bit[schedule.root] if from_root else all_ranks | done
 
     start = {
         rank: [(bit[rank], place) if has(rank, element) else (0, -1) for element in range(schedule.n)]
@@ -232,18 +234,18 @@ def verify(schedule: Schedule) -> None:
     brackets_of: dict[tuple[int, int], int] = {}
     for rank, vector in play(schedule, start, add, finish).items():
         for element in (element for element in range(schedule.n) if wants(rank, element)):
-            (counted, bracket), right = vector[element], promised(rank, element)
-            if counted == right and brackets_of.setdefault((element, right), bracket) == bracket:
+            (term_ranks, bracket), expected = vector[element], promised(rank, element)
+            if term_ranks == expected and brackets_of.setdefault((element, expected), bracket) == bracket:
                 continue
-            lacking = [other for other in schedule.group if bit[other] & right & ~counted]
-            foreign = [other for other in schedule.group if bit[other] & counted & ~right]
-            what = f"lacks the ranks {lacking}, has the foreign ranks {foreign}"
-            if counted == right:
-                what = "was added in another order than on the ranks before it: the bits may differ"
-            elif counted | done == right:
-                what = "is complete, but in no span that a rank returned"
+            lacking = [other for other in schedule.group if bit[other] & expected & ~term_ranks]
+            foreign = [other for other in schedule.group if bit[other] & term_ranks & ~expected]
+            problem = f"lacks the ranks {lacking}, has the foreign ranks {foreign}"
+            if term_ranks == expected:
+                problem = "was added in another order than on the ranks before it: the bits may differ"
+            elif term_ranks | done == expected:
+                problem = "is complete, but in no span that a rank returned"
             last = len(schedule.rounds(rank))
-            raise ScheduleError(f"{schedule}: after round {last}, rank {rank}, {Span(element, element + 1)}: {what}")
+            raise ScheduleError(f"{schedule}: after round {last}, rank {rank}, {Span(element, element + 1)}: {problem}")
 
 
 @lru_cache(maxsize=256)

@@ -107,13 +107,13 @@ def _with_note(make_group: Any, error: Exception) -> Any:
         import torch
 
         is_default = not torch.distributed.is_initialized()
-        made = make_group(*arguments, **kwargs)
+        created = make_group(*arguments, **kwargs)
         with suppress(Exception):
-            rank = made[0].rank() if made else torch.distributed.get_rank()
+            rank = created[0].rank() if created else torch.distributed.get_rank()
             if is_default and rank == 0 and os.environ.get(REPLACE_GLOO):
                 note = f"this process group stays with gloo in spite of {REPLACE_GLOO}"
                 print(f"hpcdl: {note}: {error!r} with torch {torch.__version__}", file=sys.stderr, flush=True)
-        return made
+        return created
 
     return wrapper
 
@@ -183,10 +183,10 @@ def _with_our_groups(set_pg_timeout: Any, c10d: Any) -> Any:
 
     @wraps(set_pg_timeout)
     def wrapper(timeout: Any, group: Any = None) -> None:
-        chosen = c10d.group.WORLD if group is None else group
+        target_group = c10d.group.WORLD if group is None else group
         kwargs = sys.modules.get("hpcdl.torch.backend.named")
-        if kwargs and isinstance(chosen, kwargs.NamedGroup):
-            chosen.set_timeout(timeout)
+        if kwargs and isinstance(target_group, kwargs.NamedGroup):
+            target_group.set_timeout(timeout)
         else:
             set_pg_timeout(timeout, group)
 

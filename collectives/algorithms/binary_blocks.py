@@ -34,8 +34,10 @@ def binary_blocks(group: Sequence[int], me: int, span: Span) -> Rounds:
     pieces of its span, because their indices have the same low bits and so their first halvings were the same.
     """
     blocks = blocks_of(len(group))
-    mine = next(number for number, block in enumerate(blocks) if me in block)
-    block, larger, smaller = blocks[mine], blocks[mine - 1 : mine], blocks[mine + 1 : mine + 2]
+    block_index = next(number for number, block in enumerate(blocks) if me in block)
+    block = blocks[block_index]
+    larger = blocks[block_index - 1 : block_index]
+    smaller = blocks[block_index + 1 : block_index + 2]
     member = me - block.start
     span = yield from halving(group[block.start : block.stop], member, span)
     for small in smaller:
@@ -59,9 +61,9 @@ def binary_blocks_cost(size: int, n: float) -> Cost:
     lengths = [len(block) for block in reversed(blocks_of(size))]
     messages, sent, added = halving_cost(lengths[0], n)
     for small, large in pairwise(lengths):
-        own = halving_cost(large, n)
-        messages = max(messages, own.messages) + 2 * large // small
-        sent = max(sent, own.sent) + 2 * n / small
+        block_cost = halving_cost(large, n)
+        messages = max(messages, block_cost.messages) + 2 * large // small
+        sent = max(sent, block_cost.sent) + 2 * n / small
         added = n
     return Cost(messages, sent, added)
 

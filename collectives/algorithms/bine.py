@@ -23,8 +23,8 @@ def bine(group: Sequence[int], me: int, span: Span) -> Rounds:
     for bit in bits(size):
         peer = core[(place - _distance(bit) if place % 2 else place + _distance(bit)) % size]
         low, high = cut(span, 2)
-        span, theirs = (high, low) if halves & bit else (low, high)
-        yield Send(peer, theirs), Reduce(peer, span)
+        span, peer_half = (high, low) if halves & bit else (low, high)
+        yield Send(peer, peer_half), Reduce(peer, span)
     return span
 
 
@@ -54,4 +54,6 @@ def bine_owners(group: Sequence[int], span: Span, part: Span) -> list[tuple[int,
 def bine_stages(size: int) -> list[Stage]:
     """An all-reduce's."""
     distances = {bit: abs(_distance(bit)) for bit in bits(power_of_two(size))}
-    return with_fold(size, [Stage(2, 2, 1 / bit, far, far, 2 * (bit == 1)) for bit, far in distances.items()])
+    return with_fold(
+        size, [Stage(2, 2, 1 / bit, distance, distance, 2 * (bit == 1)) for bit, distance in distances.items()]
+    )

@@ -43,11 +43,11 @@ def two_way_ring(group: Sequence[int], me: int, span: Span) -> Rounds:
     size = len(group)
     circle = [*range(0, size, 2), *reversed(range(1, size, 2))]
     start = circle.index(me)
-    ahead = circle[start:] + circle[:start]  # ahead[-1] is behind me
+    rotated = circle[start:] + circle[:start]  # rotated[-1] is behind me
     for rest in range(size // 2, 0, -1):
         ways = (1, -1) if 2 * rest < size else (1,)
-        sends = [Send(group[ahead[way]], block(span, size, ahead[way * rest])) for way in ways]
-        yield *sends, *(Reduce(group[ahead[-way]], block(span, size, ahead[way * (rest - 1)])) for way in ways)
+        sends = [Send(group[rotated[way]], block(span, size, rotated[way * rest])) for way in ways]
+        yield *sends, *(Reduce(group[rotated[-way]], block(span, size, rotated[way * (rest - 1)])) for way in ways)
     return block(span, size, me)
 
 

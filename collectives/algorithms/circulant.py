@@ -14,13 +14,13 @@ def circulant(group: Sequence[int], me: int, span: Span) -> Rounds:
 
     At first I hold all, in order from my own on and round the end of the vector; in the end my own alone, complete.
     """
-    size = held = len(group)
-    while held > 1:
-        skip = (held + 1) // 2
+    size = block_count = len(group)
+    while block_count > 1:
+        skip = (block_count + 1) // 2
         right, left = (me + skip) % size, (me - skip) % size
-        sends = [Send(group[right], part) for part in _joined(span, size, right, held - skip)]
-        yield (*sends, *(Reduce(group[left], part) for part in _joined(span, size, me, held - skip)))
-        held = skip
+        sends = [Send(group[right], part) for part in _joined(span, size, right, block_count - skip)]
+        yield (*sends, *(Reduce(group[left], part) for part in _joined(span, size, me, block_count - skip)))
+        block_count = skip
     return block(span, size, me)
 
 
@@ -44,9 +44,11 @@ def circulant_cost(size: int, n: float) -> Cost:
 
 def circulant_stages(size: int) -> list[Stage]:
     """An all-reduce's: the longest messages travel farthest."""
-    stages, held = [], size
-    while held > 1:
-        skip = (held + 1) // 2
-        stages.append(Stage(2, 4 if held - skip > 1 else 2, 2 * (held - skip) / size, skip, min(skip, size - skip)))
-        held = skip
+    stages, block_count = [], size
+    while block_count > 1:
+        skip = (block_count + 1) // 2
+        stages.append(
+            Stage(2, 4 if block_count - skip > 1 else 2, 2 * (block_count - skip) / size, skip, min(skip, size - skip))
+        )
+        block_count = skip
     return stages

@@ -18,13 +18,13 @@ def direct(group: Sequence[int], me: int, span: Span, owners: int | None = None)
     """
     owners = owners or len(group)
     pieces = cut(span, owners)
-    others = [(me + distance) % len(group) for distance in range(1, len(group))]
-    sends = [Send(group[you], pieces[you]) for you in others if you < owners]
+    peers = [(me + distance) % len(group) for distance in range(1, len(group))]
+    sends = [Send(group[peer], pieces[peer]) for peer in peers if peer < owners]
     if me >= owners:
         yield tuple(sends)
         return Span(span.lo, span.lo)
-    if others:
-        yield (*sends, *(Reduce(group[you], pieces[me]) for you in reversed(others)))
+    if peers:
+        yield (*sends, *(Reduce(group[peer], pieces[me]) for peer in reversed(peers)))
     return pieces[me]
 
 

@@ -24,8 +24,8 @@ def halving(group: Sequence[int], me: int, span: Span) -> Rounds:
         raise ValueError(size_error("halving", len(group)))
     for bit in bits(len(group)):
         low, high = cut(span, 2)
-        span, theirs = (high, low) if me & bit else (low, high)
-        yield Send(group[me ^ bit], theirs), Reduce(group[me ^ bit], span)
+        span, peer_half = (high, low) if me & bit else (low, high)
+        yield Send(group[me ^ bit], peer_half), Reduce(group[me ^ bit], span)
     return span
 
 
@@ -50,17 +50,17 @@ def halving_owners(group: Sequence[int], span: Span, part: Span) -> list[tuple[i
     Only the halves that overlap `part` are subdivided, so a small part takes logarithmic time.
     """
     first, last = part
-    held = [(0, span.lo, span.hi)] if first < last else []
+    pieces = [(0, span.lo, span.hi)] if first < last else []
     for bit in bits(power_of_two(len(group))):
         halves = []
-        for place, lo, hi in held:
+        for place, lo, hi in pieces:
             middle = (lo + hi + 1) // 2
             if first < middle:
                 halves.append((place, lo, middle))
             if middle < hi and middle < last:
                 halves.append((place | bit, middle, hi))
-        held = halves
-    return [(place, Span(max(lo, first), min(hi, last))) for place, lo, hi in held]
+        pieces = halves
+    return [(place, Span(max(lo, first), min(hi, last))) for place, lo, hi in pieces]
 
 
 def fold(group: Sequence[int], me: int, span: Span) -> Generator[Round, None, tuple[Sequence[int], int | None]]:

@@ -15,9 +15,9 @@ from ..timing.cost import Cost
 def stream(group: Sequence[int], me: int, span: Span, shares: Sequence[int] | None = None) -> Rounds:
     """Send every owner my terms of its part, the next neighbour first, and add up everybody's terms of my own."""
     parts = cut(span, len(group)) if shares is None else weighted(span, shares)
-    others = [(me + distance) % len(group) for distance in range(1, len(group))]
-    sends = [Send(group[you], parts[you]) for you in others if parts[you].size]
-    receives = [Reduce(group[you], parts[me]) for you in reversed(others) if parts[me].size]
+    peers = [(me + distance) % len(group) for distance in range(1, len(group))]
+    sends = [Send(group[peer], parts[peer]) for peer in peers if parts[peer].size]
+    receives = [Reduce(group[peer], parts[me]) for peer in reversed(peers) if parts[me].size]
     if sends or receives:
         yield (*sends, *receives)
     return parts[me]
@@ -26,7 +26,7 @@ def stream(group: Sequence[int], me: int, span: Span, shares: Sequence[int] | No
 def weighted(span: Span, shares: Sequence[int]) -> list[Span]:
     """Cut a span in proportion to the shares."""
     total = sum(shares)
-    edges = [span.lo + span.size * before // total for before in accumulate(shares, initial=0)]
+    edges = [span.lo + span.size * cumulative // total for cumulative in accumulate(shares, initial=0)]
     return [Span(lo, hi) for lo, hi in pairwise(edges)]
 
 

@@ -74,10 +74,10 @@ class Drawing:
     @property
     def title(self) -> str:
         """Which collective by which algorithm on how many ranks."""
-        asked, size = self.schedule, self.schedule.size
-        nodes = "" if asked.nodes is None else f", nodes of {'+'.join(str(len(node)) for node in asked.nodes)}"
-        root = f", root {asked.root}" if asked.collective in ("reduce", "broadcast") else ""
-        return f"{asked.collective} by {asked.algorithm.name} on {size} rank{'s' * (size > 1)}{nodes}{root}"
+        schedule, size = self.schedule, self.schedule.size
+        nodes = "" if schedule.nodes is None else f", nodes of {'+'.join(str(len(node)) for node in schedule.nodes)}"
+        root = f", root {schedule.root}" if schedule.collective in ("reduce", "broadcast") else ""
+        return f"{schedule.collective} by {schedule.algorithm.name} on {size} rank{'s' * (size > 1)}{nodes}{root}"
 
     @property
     def summary(self) -> str:
@@ -123,8 +123,8 @@ def evenly(
     """
     # A size that cannot be is refused by schedule().
     n = divisible(size, nodes) if size > 0 else 1
-    found = schedule(algorithm, size, n, nodes=nodes, collective=collective, root=root)
-    return replace(found, n=n // gcd(*edges(found, in_rounds(found))))
+    trial = schedule(algorithm, size, n, nodes=nodes, collective=collective, root=root)
+    return replace(trial, n=n // gcd(*edges(trial, in_rounds(trial))))
 
 
 def in_rounds(schedule: Schedule) -> list[list[Message]]:
@@ -207,24 +207,24 @@ def drawn(schedule: Schedule) -> Drawing:
     rounds = in_rounds(schedule)
     blocks = [Span(lo, hi) for lo, hi in pairwise(edges(schedule, rounds))]
     number_at = {block.lo: number for number, block in enumerate(blocks)} | {schedule.n: len(blocks)}
-    held = [_start(schedule, blocks)]
+    rows = [_start(schedule, blocks)]
     for messages in rounds:
-        before = held[-1]
-        after = {rank: list(row) for rank, row in before.items()}
+        previous = rows[-1]
+        after = {rank: list(row) for rank, row in previous.items()}
         terms = defaultdict[tuple[int, int], list[int]](list)
         for source, target, span, adds in messages:
             for number in range(number_at[span.lo], number_at[span.hi]):
-                theirs, mine = before[source][number], after[target][number]
+                incoming, current = previous[source][number], after[target][number]
                 if adds and schedule.algorithm.ordered:
                     terms[target, number].append(source)
                     continue
                 after[target][number] = (
-                    _added(*((theirs, mine) if source < target else (mine, theirs))) if adds else theirs
+                    _added(*((incoming, current) if source < target else (current, incoming))) if adds else incoming
                 )
         for (target, number), sources in terms.items():
-            after[target][number] = reduce(_added, [before[rank][number] for rank in sorted([*sources, target])])
-        held.append(after)
-    return Drawing(schedule, blocks, rounds, held)
+            after[target][number] = reduce(_added, [previous[rank][number] for rank in sorted([*sources, target])])
+        rows.append(after)
+    return Drawing(schedule, blocks, rounds, rows)
 
 
 def _start(schedule: Schedule, blocks: list[Span]) -> Row:

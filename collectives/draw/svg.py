@@ -114,10 +114,10 @@ def _layout(drawing: Drawing) -> _Layout:
     if size > MOST_SUMS:
         return _Layout(drawing, width=40, spacing=10, height=height, gap=80, top=104)
     longest = max(
-        (len(_cell_text(drawing, one)) for held in drawing.held for row in held.values() for one in row), default=1
+        (len(_cell_text(drawing, cell)) for frame in drawing.held for row in frame.values() for cell in row), default=1
     )
     # An arrow's label needs room beside the next one.
-    ends = [Counter(one[side] for one in messages) for messages in drawing.rounds for side in (0, 1)]
+    ends = [Counter(message[side] for message in messages) for messages in drawing.rounds for side in (0, 1)]
     ports = max((max(end.values()) for end in ends), default=1)
     return _Layout(
         drawing, max(46, longest * LETTER + 12, 32 * (ports + 1)), spacing=18, height=height, gap=62, top=104
@@ -159,18 +159,22 @@ def _strip(layout: _Layout, number: int) -> list[str]:
         parts.append(_text("name", MARGIN, top + layout.height / 2 + 4, "end" if number else "start"))
     for rank, row in drawing.held[number].items():
         left = layout.left(rank)
-        before = drawing.held[max(0, number - 1)][rank]
+        previous_row = drawing.held[max(0, number - 1)][rank]
         parts.append(_box("box", left, top, layout.width, layout.strip))
-        for block, held in enumerate(row):
-            parts += _cell(layout, left, top + block * layout.height, rank, held, held != before[block])
+        for block, partial_sum in enumerate(row):
+            parts += _cell(
+                layout, left, top + block * layout.height, rank, partial_sum, partial_sum != previous_row[block]
+            )
         cuts = "".join(f"M{left:.1f} {top + cut * layout.height:.1f}h{layout.width:.1f}" for cut in range(1, blocks))
         parts.append(f'<path class="cut" d="{cuts}"/>' if cuts else "")
         parts.append(_box("edge", left, top, layout.width, layout.strip))
-    for one in [] if last else drawing.rounds[number]:
-        inside = [block for block, span in enumerate(drawing.blocks) if one.span.lo <= span.lo < one.span.hi]
-        lo = top + inside[0] * layout.height
-        height = len(inside) * layout.height
-        parts.append(_box("adds" if one.adds else "copies", layout.left(one.source), lo, layout.width, height))
+    for message in [] if last else drawing.rounds[number]:
+        sent_blocks = [
+            block for block, span in enumerate(drawing.blocks) if message.span.lo <= span.lo < message.span.hi
+        ]
+        lo = top + sent_blocks[0] * layout.height
+        height = len(sent_blocks) * layout.height
+        parts.append(_box("adds" if message.adds else "copies", layout.left(message.source), lo, layout.width, height))
     return list(filter(None, parts))
 
 
@@ -203,35 +207,35 @@ def _arrows(layout: _Layout, number: int, messages: list[Message]) -> list[str]:
     end = layout.row(number + 1) - 4
     parts = [_text("name", MARGIN, (start + end) / 2 + 4, f"round {number + 1}")]
     labels = []
-    begins = _ports(layout, ((one.source, one.target, one) for one in messages))
-    ends = _ports(layout, ((one.target, one.source, one) for one in messages))
-    sent = Counter(one.source for one in messages)
-    for one in messages:
-        kind = "adds" if one.adds else "copies"
-        x = begins[one]
-        way = ends[one] - begins[one]
+    begins = _ports(layout, ((message.source, message.target, message) for message in messages))
+    ends = _ports(layout, ((message.target, message.source, message) for message in messages))
+    sent = Counter(message.source for message in messages)
+    for message in messages:
+        kind = "adds" if message.adds else "copies"
+        x = begins[message]
+        way = ends[message] - begins[message]
         parts.append(
-            f'<line class="arrow {kind}" x1="{x:.1f}" y1="{start:.1f}" x2="{ends[one]:.1f}" y2="{end:.1f}" '
+            f'<line class="arrow {kind}" x1="{x:.1f}" y1="{start:.1f}" x2="{ends[message]:.1f}" y2="{end:.1f}" '
             f'marker-end="url(#{kind})"/>'
         )
         if drawing.schedule.size <= MOST_SUMS:
             # Near the source, where no other rank's arrows are yet; at it, where it has several of its own.
-            along = 0.05 if sent[one.source] > 1 else min(0.3, 22 / max(1, abs(way)))
-            label = f"{'=+'[one.adds]}{drawing.named(one.span)}"
+            along = 0.05 if sent[message.source] > 1 else min(0.3, 22 / max(1, abs(way)))
+            label = f"{'=+'[message.adds]}{drawing.named(message.span)}"
             base = start + along * (end - start) + 8
-            ink = ADDS if one.adds else COPIES
+            ink = ADDS if message.adds else COPIES
             labels.append(_text("label", x + along * way, base, label, ink))
     return parts + labels
 
 
 def _ports(layout: _Layout, ends: Iterable[tuple[int, int, Message]]) -> dict[Message, float]:
     """Where each message begins or ends, of (rank here, rank there, message): in the order of the ranks there."""
-    at: dict[int, list[Message]] = {}
-    for here, _, message in sorted(ends):
-        at.setdefault(here, []).append(message)
+    messages_by_rank: dict[int, list[Message]] = {}
+    for endpoint, _, message in sorted(ends):
+        messages_by_rank.setdefault(endpoint, []).append(message)
     return {
         message: layout.left(rank) + layout.width * (port + 1) / (len(messages) + 1)
-        for rank, messages in at.items()
+        for rank, messages in messages_by_rank.items()
         for port, message in enumerate(messages)
     }
 

@@ -47,19 +47,19 @@ def _round(drawing: Drawing, number: int, tables: bool, width: int) -> str:
     lines = ["at the start"]
     if number:
         sent = sorted(drawing.rounds[number - 1])
-        words = [f"{one.source}->{one.target}\0{'=+'[one.adds]}{drawing.named(one.span)}" for one in sent]
+        words = [f"{source}->{target}\0{'=+'[adds]}{drawing.named(span)}" for source, target, span, adds in sent]
         lines = [_wrapped(f"round {number}  " + "  ".join(words), width, "   ").replace("\0", " ")]
-    held = drawing.held[number]
+    frame = drawing.held[number]
     if not tables:
-        done = [sum(drawing.is_complete(rank, one) for one in row) for rank, row in held.items()]
-        few = min(done)
-        many = max(done)
-        complete = str(few) if few == many else f"{few} to {many}"
+        done = [sum(drawing.is_complete(rank, cell) for cell in row) for rank, row in frame.items()]
+        min_done = min(done)
+        max_done = max(done)
+        complete = str(min_done) if min_done == max_done else f"{min_done} to {max_done}"
         return "\n".join([*lines, f"   complete on each rank: {complete} of {len(drawing.blocks)} blocks"])
-    before = drawing.held[max(number - 1, 0)]
+    previous_frame = drawing.held[max(number - 1, 0)]
     columns = [
-        (f"rank {rank}", [_cell(drawing, one, old) for one, old in zip(row, before[rank], strict=True)])
-        for rank, row in held.items()
+        (f"rank {rank}", [_cell(drawing, cell, old) for cell, old in zip(row, previous_frame[rank], strict=True)])
+        for rank, row in frame.items()
     ]
     return "\n".join([*lines, _table([block_name(number) for number in range(len(drawing.blocks))], columns, width)])
 
@@ -74,22 +74,26 @@ def _cell(drawing: Drawing, partial_sum: Held | None, previous: Held | None) -> 
 
 def _sums(drawing: Drawing) -> list[str]:
     """The bracketings of the finished blocks, those alike together; none where nothing is added."""
-    found: dict[str, list[int]] = {}
+    blocks_by_sum: dict[str, list[int]] = {}
     for number in range(len(drawing.blocks)):
         sums = {row[number] for row in drawing.held[-1].values()}
-        longest = max((one for one in sums if one), key=lambda one: len(one.ranks), default=None)
+        longest = max(
+            (partial_sum for partial_sum in sums if partial_sum),
+            key=lambda partial_sum: len(partial_sum.ranks),
+            default=None,
+        )
         if longest and len(longest.ranks) > 1:
-            found.setdefault(longest.sum, []).append(number)
-    return [f"   {', '.join(map(block_name, numbers))}: {total}" for total, numbers in found.items()]
+            blocks_by_sum.setdefault(longest.sum, []).append(number)
+    return [f"   {', '.join(map(block_name, numbers))}: {total}" for total, numbers in blocks_by_sum.items()]
 
 
 def _costs(drawing: Drawing, width: int) -> str:
-    asked = drawing.schedule
-    n = asked.n or 1
+    schedule = drawing.schedule
+    n = schedule.n or 1
     columns = [
         (f"rank {rank}", [str(cost.messages), f"{cost.sent / n:.3g}n", f"{cost.added / n:.3g}n"])
-        for rank in asked.group
-        for cost in [counts(asked, rank)]
+        for rank in schedule.group
+        for cost in [counts(schedule, rank)]
     ]
     return "messages sent, elements sent and added, of a vector of n\n" + _table(
         ["msgs", "sent", "adds"], columns, width
@@ -102,8 +106,8 @@ def _table(labels: Sequence[str], columns: Sequence[tuple[str, Sequence[str]]], 
     wide = max(len(cell) for head, cells in columns for cell in (head, *cells)) + 1
     fit = max(1, (width - first + 1) // wide)
     lines = []
-    for at in range(0, len(columns), fit):
-        group = columns[at : at + fit]
+    for start in range(0, len(columns), fit):
+        group = columns[start : start + fit]
         lines.append(" " * first + "".join(head.ljust(wide) for head, _ in group))
         for number, label in enumerate(labels):
             lines.append(f"  {label}".ljust(first) + "".join(cells[number].ljust(wide) for _, cells in group))

@@ -21,8 +21,8 @@ class Wire(NamedTuple):
 
     def at(self, nbytes: float) -> Link:
         """Return the costs of a message of this length."""
-        for most, link in self.pieces:
-            if nbytes <= most:
+        for max_bytes, link in self.pieces:
+            if nbytes <= max_bytes:
                 return link
         return self.pieces[-1][1]
 

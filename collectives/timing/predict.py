@@ -37,9 +37,13 @@ def predicted(
     With a topology, `between` describes the link between two neighbouring nodes, the prediction accounts for longer
     routes and shared cables, and `name` may be your own function.
     """
-    near, far = parts(name, sizes) if topology is None else _routed_parts(name, sizes, topology)
-    a_byte = near.sent * inside.beta + far.sent * between.beta + (near.added + far.added) * inside.gamma
-    return near.messages * inside.alpha + far.messages * between.alpha + nbytes * a_byte
+    intra_node, inter_node = parts(name, sizes) if topology is None else _routed_parts(name, sizes, topology)
+    a_byte = (
+        intra_node.sent * inside.beta
+        + inter_node.sent * between.beta
+        + (intra_node.added + inter_node.added) * inside.gamma
+    )
+    return intra_node.messages * inside.alpha + inter_node.messages * between.alpha + nbytes * a_byte
 
 
 @lru_cache(maxsize=4096)
@@ -49,12 +53,12 @@ def parts(name: str, sizes: tuple[int, ...]) -> tuple[Cost, Cost]:
     size = sum(sizes)
     count = len(sizes)
     largest = max(sizes)
-    found = find(name, size, nodes=numbered(sizes))  # refuses what cannot be served
+    entry = find(name, size, nodes=numbered(sizes))  # refuses what cannot be served
     cost = FLAT[flat].cost
     if outer:
-        near, far = HIERARCHICAL[outer][1](sizes, 1, cost)
+        intra_node, inter_node = HIERARCHICAL[outer][1](sizes, 1, cost)
         # Each owner of a lane is on the network, or only the master.
-        return near, _crowded(far, min(sizes) if found.all_lanes else 1)
+        return intra_node, _crowded(inter_node, min(sizes) if entry.all_lanes else 1)
     if count == 1:
         return cost(size, 1), NOTHING
     return _flat_parts(flat, size, count, largest, aligned=largest == min(sizes) and not largest & (largest - 1))
@@ -62,12 +66,14 @@ def parts(name: str, sizes: tuple[int, ...]) -> tuple[Cost, Cost]:
 
 @lru_cache(maxsize=4096)
 def _routed_parts(name: str | Function, sizes: tuple[int, ...], topology: Topology) -> tuple[Cost, Cost]:
-    near, far = weighted(name, sizes, topology)
+    intra_node, inter_node = weighted(name, sizes, topology)
     if callable(name):
-        return near._replace(added=find(name).cost(sum(sizes), 1).added), far
-    inside, between = parts(name, sizes)
-    near = inside if resolve(name)[0] else Cost(near.messages, near.sent, inside.added)
-    return near, Cost(far.messages, far.sent, between.added)
+        return intra_node._replace(added=find(name).cost(sum(sizes), 1).added), inter_node
+    intra_unrouted, inter_unrouted = parts(name, sizes)
+    intra_node = (
+        intra_unrouted if resolve(name)[0] else Cost(intra_node.messages, intra_node.sent, intra_unrouted.added)
+    )
+    return intra_node, Cost(inter_node.messages, inter_node.sent, inter_unrouted.added)
 
 
 def _flat_parts(flat: str, size: int, count: int, largest: int, aligned: bool) -> tuple[Cost, Cost]:

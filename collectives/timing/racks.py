@@ -35,8 +35,8 @@ def stages_of(algorithm: Algorithm, size: int) -> list[Stage]:
 
 def counted_stages(algorithm: Algorithm, size: int) -> list[Stage]:
     """Return a stage for each round of an all-reduce, counted from the messages of all ranks."""
-    whole = Schedule("allreduce", algorithm, range(size), size << 10)
-    return [_stage(messages, size, whole.n) for messages in in_rounds(whole) if messages]
+    allreduce = Schedule("allreduce", algorithm, range(size), size << 10)
+    return [_stage(messages, size, allreduce.n) for messages in in_rounds(allreduce) if messages]
 
 
 def _stage(messages: Sequence[Message], size: int, n: int) -> Stage:
@@ -62,9 +62,9 @@ def weighted(algorithm: str | Function, sizes: tuple[int, ...], topology: Topolo
 
     Of by_node and by_master these are only the stages between nodes, in which a node acts as one rank.
     """
-    (inside, between), count = _by_nodes(algorithm, sizes), len(sizes)
-    routes = [DIRECT] * len(between) if topology is SWITCH else [topology.route(each, count) for each in between]
-    return _cost(inside, [DIRECT] * len(inside)), _cost(between, routes)
+    (intra_node, inter_node), count = _by_nodes(algorithm, sizes), len(sizes)
+    routes = [DIRECT] * len(inter_node) if topology is SWITCH else [topology.route(each, count) for each in inter_node]
+    return _cost(intra_node, [DIRECT] * len(intra_node)), _cost(inter_node, routes)
 
 
 def _cost(stages: Sequence[Stage], routes: Sequence[Route]) -> Cost:
@@ -84,13 +84,13 @@ def _by_nodes(algorithm: str | Function, sizes: tuple[int, ...]) -> tuple[list[S
     is_even = each * len(sizes) == size
     if each == 1:
         return [], stages
-    inside, between = [], []
+    intra_node, inter_node = [], []
     for stage in stages:
         if is_even and not stage.leaving(each, size):
-            inside.append(stage)
+            intra_node.append(stage)
             continue
         rounds, messages, sent, distance, flows, block = stage
         sent *= min(flows, each, size - each)  # so many of a node's ranks use its link
         block = block // each if is_even and block % each == 0 else 0
-        between.append(Stage(rounds, messages, sent, -(-distance // each), -(-flows // each), block))
-    return inside, between
+        inter_node.append(Stage(rounds, messages, sent, -(-distance // each), -(-flows // each), block))
+    return intra_node, inter_node

@@ -122,8 +122,8 @@ class Clock:
         """How many messages are under way at the time of each, if all take the same time."""
         every = [1] * len(self._messages)
         _, begins = self._simulate(every, [0] * len(every), every, lambda kind, elements: 0, {})
-        together = Counter(begins)
-        return [together[begin] * self.schedule.size // len(self._rounds) for begin in begins]
+        count_by_begin = Counter(begins)
+        return [count_by_begin[begin] * self.schedule.size // len(self._rounds) for begin in begins]
 
     def _simulate(
         self,
@@ -226,16 +226,18 @@ class Clock:
 
     def _check(self) -> None:
         """Refuse what would take too long, and ranks that are not there."""
-        whole, trouble = self.schedule, self.trouble
-        named = {rank for rank, _ in (*trouble.late, *trouble.slow)} | {r for a, b, _ in trouble.links for r in (a, b)}
-        if strangers := named - set(whole.group):
-            raise ValueError(f"trouble names the ranks {sorted(strangers)}, which are not among {whole.group}")
-        if whole.algorithm.own:
-            self._refuse(whole.size - 1)  # the others are counted while the rounds are built
-            proved(whole.algorithm, whole.size, whole.collective)
+        schedule, trouble = self.schedule, self.trouble
+        affected_ranks = {rank for rank, _ in (*trouble.late, *trouble.slow)} | {
+            r for a, b, _ in trouble.links for r in (a, b)
+        }
+        if unknown_ranks := affected_ranks - set(schedule.group):
+            raise ValueError(f"trouble names the ranks {sorted(unknown_ranks)}, which are not among {schedule.group}")
+        if schedule.algorithm.own:
+            self._refuse(schedule.size - 1)  # the others are counted while the rounds are built
+            proved(schedule.algorithm, schedule.size, schedule.collective)
         else:
-            played = self._same.each if self._same else whole.size
-            self._refuse(played * whole.algorithm.cost(whole.size, 1).messages)
+            played = self._same.each if self._same else schedule.size
+            self._refuse(played * schedule.algorithm.cost(schedule.size, 1).messages)
 
     def _refuse(self, messages: int) -> None:
         if messages > MOST_MESSAGES:
@@ -246,20 +248,24 @@ class Clock:
 
     def _build(self) -> None:
         """The rounds of every rank, or of those that stand for all; what is sent and received is matched in order."""
-        whole, same, trouble = self.schedule, self._same, self.trouble
-        place = {rank: place for place, rank in enumerate(whole.group)}
-        node = {rank: number for number, ranks in enumerate(whole.nodes or ()) for rank in ranks}
-        member = {rank: number for ranks in whole.nodes or () for number, rank in enumerate(ranks)}
+        schedule, same, trouble = self.schedule, self._same, self.trouble
+        place = {rank: place for place, rank in enumerate(schedule.group)}
+        node = {rank: number for number, ranks in enumerate(schedule.nodes or ()) for rank in ranks}
+        member = {rank: number for ranks in schedule.nodes or () for number, rank in enumerate(ranks)}
         slow = dict(trouble.slow)
         random = Random(trouble.seed)
         links = {frozenset(ends): factor for *ends, factor in trouble.links}
-        each, apart = (whole.size, _nowhere) if same is None else same
+        node_size, distance = (schedule.size, _nowhere) if same is None else same
         numbers: defaultdict[tuple[int, int, int], list[int]] = defaultdict(list)
 
         def number(source: int, target: int, counter: defaultdict[tuple[int, int, int], int]) -> int:
             """Of the next message between two ranks, whichever of them asks first."""
-            one, other = place[source], place[target]
-            key = one % each, other % each, apart(one // each, other // each)
+            source_place, target_place = place[source], place[target]
+            key = (
+                source_place % node_size,
+                target_place % node_size,
+                distance(source_place // node_size, target_place // node_size),
+            )
             counter[key] += 1
             if counter[key] > len(numbers[key]):
                 numbers[key].append(len(self._messages))
@@ -268,31 +274,31 @@ class Clock:
 
         sent: defaultdict[tuple[int, int, int], int] = defaultdict(int)
         received: defaultdict[tuple[int, int, int], int] = defaultdict(int)
-        for kind, rank in enumerate(whole.group[:each]):
+        for kind, rank in enumerate(schedule.group[:node_size]):
             rounds = []
-            for steps in whole.rounds(rank):
-                mine = _Round()
+            for steps in schedule.rounds(rank):
+                new_round = _Round()
                 for step in steps:
                     peer, elements = step.peer, step.span.hi - step.span.lo
                     if not elements:
                         continue
                     if not isinstance(step, Send):
-                        mine.receives.append(number(peer, rank, received))
-                        mine.added += elements if isinstance(step, Reduce) else 0
+                        new_round.receives.append(number(peer, rank, received))
+                        new_round.added += elements if isinstance(step, Reduce) else 0
                         continue
-                    mine.sends.append(number(rank, peer, sent))
-                    message = self._messages[mine.sends[-1]]
-                    message.source, message.target, message.elements = kind, place[peer] % each, elements
-                    message.order = len(mine.sends), member.get(rank, 0), rank
+                    new_round.sends.append(number(rank, peer, sent))
+                    message = self._messages[new_round.sends[-1]]
+                    message.source, message.target, message.elements = kind, place[peer] % node_size, elements
+                    message.order = len(new_round.sends), member.get(rank, 0), rank
                     if node and node[rank] != node[peer]:
                         # All that are played are on the first node; what enters another enters this one, too.
                         message.across = (0, 0) if same else (node[rank], node[peer])
                     message.factor = max(slow.get(rank, 1), slow.get(peer, 1), links.get(frozenset((rank, peer)), 1))
                     message.delay = trouble.jitter * random.expovariate(1) if trouble.jitter else 0
-                if mine.sends or mine.receives:
-                    rounds.append(mine)
+                if new_round.sends or new_round.receives:
+                    rounds.append(new_round)
             self._rounds.append(rounds)
-            self._refuse(len(self._messages) if whole.algorithm.own else 0)
+            self._refuse(len(self._messages) if schedule.algorithm.own else 0)
 
 
 def _nowhere(node: int, other: int) -> int:

@@ -172,11 +172,11 @@ def topology(text: str) -> Topology:
         return kind()
     if kind is Torus:
         return Torus(tuple(_number("a side of a torus such as torus:8x8x4", side) for side in rest.split("x")))
-    known = [field.name for field in fields(kind)]
+    field_names = [field.name for field in fields(kind)]
     values = {}
     for key, _, value in (each.partition("=") for each in rest.split(",")):
-        if key not in known or key in values:
-            takes = f"each of {', '.join(known)} at most once, as in {kind()}" if known else "no parameters"
+        if key not in field_names or key in values:
+            takes = f"each of {', '.join(field_names)} at most once, as in {kind()}" if field_names else "no parameters"
             raise ValueError(f"{kind.kind} takes {takes}, got {text!r}")
         values[key] = _number(f"{key} of {kind.kind}", value)
     return kind(**values)

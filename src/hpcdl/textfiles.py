@@ -37,9 +37,9 @@ def read_bytes(file: str | PathLike[str], max_bytes: int | None = None) -> bytes
         data = opened.read(-1 if max_bytes is None else max_bytes + 1)
     if max_bytes is not None and len(data) > max_bytes:
         raise ValueError(f"{file} has more than {max_bytes >> 20} MiB, or no end: is it the right file?")
-    for magic, what in _UNSUPPORTED.items():
+    for magic, description in _UNSUPPORTED.items():
         if data.startswith(magic):
-            raise ValueError(f"{file} is {what}: unpack it first")
+            raise ValueError(f"{file} is {description}: unpack it first")
     for name, magic in _COMPRESSED.items():
         if re.match(magic, data):
             module = import_module(name)  # Python may have been built without bz2 or lzma

@@ -48,7 +48,7 @@ def one_call(name, node, xs, outs, root):
     if name == "alltoall":
         each = n // node.size
         right[: each * node.size] = xs[:, me * each : (me + 1) * each].ravel()
-        pieces = ([(region.at(rank * each), each) for rank in range(node.size)] for region in (SOURCE, TARGET))
+        pieces = ([(region.operand(rank * each), each) for rank in range(node.size)] for region in (SOURCE, TARGET))
         return node.pairwise(*pieces, each), buffers, right
     return None, (), right
 

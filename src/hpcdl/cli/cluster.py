@@ -90,17 +90,17 @@ def described(arguments: argparse.Namespace) -> tuple[list[Shape], Table | None]
     """
     clusters = shapes(arguments.nodes)
     check_topology(arguments.topology, arguments.nodes)
-    given = [getattr(arguments, name) for name in LINKS]
-    if all(value is None for value in given):
+    link_options = [getattr(arguments, name) for name in LINKS]
+    if all(value is None for value in link_options):
         return clusters, tuning.with_topology(_tuned(), arguments.topology)
     # alpha is the latency, beta the seconds per byte sent, and gamma per byte added; "near" is inside a node.
-    alpha, beta, near_alpha, near_beta, gamma = given
-    between = Link(*map(_or_default, (alpha, beta, gamma), BUILT_IN.between))
-    links = {"between": between}
+    alpha, beta, near_alpha, near_beta, gamma = link_options
+    inter_node = Link(*map(_or_default, (alpha, beta, gamma), BUILT_IN.between))
+    links = {"between": inter_node}
     # Messages and shared memory inside a node default to at least NEARER times faster than between nodes.
     for name, link in (("inside", BUILT_IN.inside), ("memory", BUILT_IN.memory)):
-        alpha = _or_default(near_alpha, min(link.alpha, between.alpha / NEARER))
-        beta = _or_default(near_beta, min(link.beta, between.beta / NEARER))
+        alpha = _or_default(near_alpha, min(link.alpha, inter_node.alpha / NEARER))
+        beta = _or_default(near_beta, min(link.beta, inter_node.beta / NEARER))
         links[name] = Link(alpha, beta, _or_default(gamma, link.gamma))
     return clusters, Table(links, topology=arguments.topology)
 
@@ -111,8 +111,8 @@ def gpu_links(arguments: argparse.Namespace) -> tuple[Link, Link]:
     Each has a latency, and times per byte sent and per byte added. Values that are not given default to GPU_LINK
     between nodes, and inside a node to those between nodes.
     """
-    between = Link(*map(_or_default, (arguments.latency, arguments.bandwidth, arguments.sum_rate), GPU_LINK))
-    return Link(*map(_or_default, (arguments.node_latency, arguments.node_bandwidth, None), between)), between
+    inter_node = Link(*map(_or_default, (arguments.latency, arguments.bandwidth, arguments.sum_rate), GPU_LINK))
+    return Link(*map(_or_default, (arguments.node_latency, arguments.node_bandwidth, None), inter_node)), inter_node
 
 
 def shapes(clusters: Sequence[tuple[int, ...]]) -> list[Shape]:

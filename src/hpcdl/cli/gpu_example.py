@@ -91,8 +91,8 @@ def main() -> int:
     local_rank = hpcdl.local_rank()
     gpu, errors = take_gpu(local_rank)
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    wanted = local_rank % len(visible.split(",")) if visible else local_rank
-    takes = f"takes cuda:{gpu.number} ({gpu.model})" if gpu.model else f"would take cuda:{wanted}"
+    gpu_number = local_rank % len(visible.split(",")) if visible else local_rank
+    takes = f"takes cuda:{gpu.number} ({gpu.model})" if gpu.model else f"would take cuda:{gpu_number}"
     line = f"rank {comm.rank} on {MPI.Get_processor_name()}: local rank {local_rank}, CUDA_VISIBLE_DEVICES {visible}"
 
     def say(text: str, file: Any = None) -> None:

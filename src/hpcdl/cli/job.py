@@ -18,7 +18,7 @@ from hpcdl.cli.arguments import parse_nodes, quantity, time_limit
 from hpcdl.cli.collective_errors import Refused
 from hpcdl.cli.slurm import Partition, partitions, refusal_of, usable_cores
 
-MEBIBYTES = {"": 1} | {f"{unit}{end}": 1024**at for at, unit in enumerate("MGT") for end in ("", "B", "IB")}
+MEBIBYTES = {"": 1} | {f"{unit}{end}": 1024**power for power, unit in enumerate("MGT") for end in ("", "B", "IB")}
 """The units of sbatch's --mem, which are all powers of 1024."""
 
 

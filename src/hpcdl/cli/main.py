@@ -120,11 +120,11 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = Parser("hpcdl", description="Distributed deep-learning training over MPI.", allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"hpcdl {hpcdl.__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    named = next((word for word in argv if not word.startswith("-")), None)
+    command_name = next((word for word in argv if not word.startswith("-")), None)
     active_parser = parser
     for name, purpose in COMMANDS.items():
         command = commands.add_parser(name, help=purpose, allow_abbrev=False)
-        if name == named:
+        if name == command_name:
             module = import_module(f"hpcdl.cli.{name}")
             module.add_arguments(command)
             command.set_defaults(run=partial(run, name))

@@ -41,21 +41,21 @@ def partitions() -> list[Partition]:
     sinfo prints a line for each kind of node, and these are merged. `cpus` and `gpus` are the smallest numbers per node
     (ignoring nodes without GPUs for the latter), and `most_cpus` and `most_gpus` the largest.
     """
-    found: dict[str, Partition] = {}
+    by_name: dict[str, Partition] = {}
     # The columns: name (* marks the default), nodes, CPUs (+ means "or more"), limit, GRES, features, node names.
     lines = re.findall(
         r"^(\S+) (\d+) (\d+)(\+?) (\S+) (\S+)(?: (\S+) (\S+))?",
         output_of("sinfo", "-h", "-o", "%P %D %c %l %G %f %N"),
         re.MULTILINE,
     )
-    for name, nodes, cpus, more, limit, resources, features, names in lines:  # one for each kind of node
+    for name, nodes, cpus, may_have_more, limit, resources, features, names in lines:  # one for each kind of node
         gpus = sum(map(int, re.findall(r"gpu(?::[^:,(]+)?:(\d+)", resources)))
-        old = found.get(name, Partition(name, 0, int(cpus), gpus, 0, most_cpus=0))
+        old = by_name.get(name, Partition(name, 0, int(cpus), gpus, 0, most_cpus=0))
         first_node = re.sub(r"\[(\w+)[^]]*]", r"\1", names).partition(",")[0]  # of a list such as gpu[01-16,20],big1
         all_features = frozenset(features.split(",")).union(old.features or ()) if features else None
         prefers_this_node = not old.node or (gpus and not old.gpus)
-        most_cpus = math.inf if more else max(old.most_cpus, int(cpus))
-        found[name] = Partition(
+        most_cpus = math.inf if may_have_more else max(old.most_cpus, int(cpus))
+        by_name[name] = Partition(
             name=name.rstrip("*"),
             nodes=old.nodes + int(nodes),
             cpus=min(old.cpus, int(cpus)),
@@ -67,7 +67,7 @@ def partitions() -> list[Partition]:
             features=all_features,
             node=first_node if prefers_this_node else old.node,
         )
-    return sorted(found.values(), key=lambda partition: not partition.is_default)
+    return sorted(by_name.values(), key=lambda partition: not partition.is_default)
 
 
 def usable_cores(partition: Partition) -> tuple[int, bool]:

@@ -133,9 +133,9 @@ class Lateness:
         last = max(parts, key=lambda each: each.start)
         self.times[last.rank] += 1
         for event in parts:
-            until = min(last.start, event.end)
-            event.waited = max(event.waited, until - event.start)
-            self._waits[last.rank, last.call_site].append((event.rank, (event.start, until)))
+            wait_end = min(last.start, event.end)
+            event.waited = max(event.waited, wait_end - event.start)
+            self._waits[last.rank, last.call_site].append((event.rank, (event.start, wait_end)))
 
     def blame(self, rank: int, call_site: str | None = None) -> float:
         """Return how long the other ranks waited for `rank` on average, in microseconds.

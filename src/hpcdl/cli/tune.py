@@ -151,7 +151,7 @@ def run(arguments: argparse.Namespace) -> int:
     log()
     log(COLUMNS.format("array", "bytes", "fastest", "time", "MPI_Allreduce", "ratio"), flush=True)
     measured: dict[str, dict[str, list[tuple[int, float]]]] = {kind: {} for kind in kinds}
-    wrong: dict[str, str] = {}
+    failures: dict[str, str] = {}
     steps = list(product(sizes(arguments.min, arguments.max, FACTOR), kinds))
     with progress(1 + len(steps), enabled=comm.rank == 0) as advance:
         advance("the links")
@@ -178,21 +178,21 @@ def run(arguments: argparse.Namespace) -> int:
             with switched(comm, kind == "ipc"), routes.switched(comm, by_nccl):
                 rows = compete_on_device(comm, options, nbytes, on_gpu) if on_gpu else compete_at(comm, options, nbytes)
             for name in (each["algorithm"] for each in rows if each["wrong"] and each["algorithm"] != "native"):
-                wrong.setdefault(kind, f"{name} gave a wrong result on {kind} arrays of {show_bytes(nbytes)}")
+                failures.setdefault(kind, f"{name} gave a wrong result on {kind} arrays of {show_bytes(nbytes)}")
             times = seconds_of(rows)
             for name, seconds in times.items():
                 measured[kind].setdefault(name, []).append((nbytes, seconds))
             log(format_row(kind, nbytes, times), flush=True)
 
     # Turn the timings into one rule for each kind of array whose results were all correct.
-    ipc = {shape.sizes: tuning.Ipc(judge_ipc(measured, wrong), gpu.model)} if gpu and tries_ipc else {}
+    ipc = {shape.sizes: tuning.Ipc(judge_ipc(measured, failures), gpu.model)} if gpu and tries_ipc else {}
     by_ipc = measured.pop("ipc", {})
     if ipc and ipc[shape.sizes].verdict == "faster":  # the rule is for the path that calls will take
         measured["device"] = by_ipc
     rules = [
         tuning.Rule("allreduce", shape.sizes, dtype, kind, tuning.sizes_of(timings), timings)
         for kind, timings in measured.items()
-        if kind not in wrong
+        if kind not in failures
     ]
     if comm.rank == 0:
         provenance = {"date": time.strftime("%Y-%m-%d"), "host": platform.node(), "mpi": tuning.mpi(), **versions()}
@@ -203,9 +203,9 @@ def run(arguments: argparse.Namespace) -> int:
     log(f"\nwritten to {file}", flush=True)
     if tuning.path() != file:
         log(f"set HPCDL_TUNING={file} to use it", flush=True)
-    for line in wrong.values():
+    for line in failures.values():
         complain(comm, f"{line}; run hpcdl selftest for details")
-    return 1 if wrong else 0
+    return 1 if failures else 0
 
 
 def gpu_to_tune(comm: MPI.Intracomm, arguments: argparse.Namespace) -> Gpu | None:

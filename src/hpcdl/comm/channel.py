@@ -413,7 +413,7 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
 
     Without `waits` it may still be `opening`. Raise HpcdlError if it was interrupted.
     """
-    found: Any
+    attached: Any
     recent = last_lookup.recent
     if (pair := recent.get(id(comm))) and not pair[1].interrupted:
         last_lookup.comm_and_channel = pair
@@ -425,18 +425,18 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
         raise ValueError("comm is MPI.COMM_NULL: this rank is not in the communicator, so it must not call")
     if not isinstance(comm, MPI.Intracomm):
         raise TypeError(f"comm must be an mpi4py intracommunicator, got {comm!r}")
-    found = None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)
-    if found is None:
-        found = attach_channel(comm, blocking=waits)
-    if waits and found.opening is not None:
-        found.wait_until_open()
-    if found.interrupted:
-        raise_interrupted(found.failure)
-    if found.opening is None:
+    attached = None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)
+    if attached is None:
+        attached = attach_channel(comm, blocking=waits)
+    if waits and attached.opening is not None:
+        attached.wait_until_open()
+    if attached.interrupted:
+        raise_interrupted(attached.failure)
+    if attached.opening is None:
         if len(recent) >= _RECENT_COMMUNICATORS:
             recent.clear()
-        last_lookup.comm_and_channel = recent[id(original_comm)] = original_comm, found
-    return found  # type: ignore[no-any-return]
+        last_lookup.comm_and_channel = recent[id(original_comm)] = original_comm, attached
+    return attached  # type: ignore[no-any-return]
 
 
 def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
@@ -444,10 +444,10 @@ def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
     with _attach_lock:
         if _keyval == MPI.KEYVAL_INVALID:
             _set_up_process()
-        found: Any = comm.Get_attr(_keyval)
-        if found is None:
-            comm.Set_attr(_keyval, found := Channel(comm, blocking=blocking))
-    return found  # type: ignore[no-any-return]
+        attached: Any = comm.Get_attr(_keyval)
+        if attached is None:
+            comm.Set_attr(_keyval, attached := Channel(comm, blocking=blocking))
+    return attached  # type: ignore[no-any-return]
 
 
 def raise_interrupted(failure: HpcdlError | None = None) -> NoReturn:
@@ -473,8 +473,8 @@ def _set_up_process() -> None:
     atexit.register(_at_exit)
     if MPI.COMM_WORLD.rank == 0:
         raise_open_file_limit(MPI.COMM_WORLD.size)
-    if wrong := world_size_warning(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0]):
-        warn(wrong)
+    if warning := world_size_warning(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0]):
+        warn(warning)
 
 
 def _on_finalize() -> None:

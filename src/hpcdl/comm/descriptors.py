@@ -13,6 +13,6 @@ def raise_open_file_limit(ranks: int) -> None:
     """Raise the soft limit if it is too low for a connection from every rank, as torch's store needs."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < ranks + RESERVED_DESCRIPTORS:
-        wanted = soft + 2 * ranks
+        new_limit = soft + 2 * ranks
         with suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted if hard < 0 else min(wanted, hard), hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit if hard < 0 else min(new_limit, hard), hard))

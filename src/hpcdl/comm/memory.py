@@ -87,8 +87,8 @@ def label() -> str:
 
 def unsupported() -> str:
     """Return why this operating system cannot provide the shared memory, or "" if it can."""
-    needed = (os, "O_TMPFILE"), (os, "posix_fallocate"), (mmap, "MAP_POPULATE")
-    missing = [f"{module.__name__}.{name}" for module, name in needed if not hasattr(module, name)]
+    requirements = (os, "O_TMPFILE"), (os, "posix_fallocate"), (mmap, "MAP_POPULATE")
+    missing = [f"{module.__name__}.{name}" for module, name in requirements if not hasattr(module, name)]
     return f"shared memory needs Linux, and this system has no {', '.join(missing)}" if missing else ""
 
 

@@ -29,13 +29,13 @@ class Slots:
     def reserve(self, nbytes: int) -> str:
         """Give the first `nbytes` of each slot their pages. Return why that failed, or "". It needs no other rank."""
         reserved = self._reserved
-        wanted = min(nbytes, self._slot_bytes)
-        if wanted > reserved:
+        requested_bytes = min(nbytes, self._slot_bytes)
+        if requested_bytes > reserved:
             try:
-                self._memory.reserve([(start + reserved, wanted - reserved) for start in self._starts])
+                self._memory.reserve([(start + reserved, requested_bytes - reserved) for start in self._starts])
             except OSError as error:
-                return f"{len(self._starts) * wanted:,} bytes in /dev/shm: {error}"
-            self._reserved = wanted
+                return f"{len(self._starts) * requested_bytes:,} bytes in /dev/shm: {error}"
+            self._reserved = requested_bytes
         return ""
 
 

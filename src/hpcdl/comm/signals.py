@@ -34,8 +34,10 @@ def signals_postponed() -> Iterator[None]:
     arrived: dict[int, tuple[float, FrameType | None]] = {}
 
     def record(number: int, frame: FrameType | None) -> None:
-        since, _ = arrived.setdefault(number, (time.monotonic(), frame))
-        if record not in _postponing or (number == _signal.SIGINT and time.monotonic() > since + SECOND_INTERRUPT_S):
+        arrival_time, _ = arrived.setdefault(number, (time.monotonic(), frame))
+        if record not in _postponing or (
+            number == _signal.SIGINT and time.monotonic() > arrival_time + SECOND_INTERRUPT_S
+        ):
             del arrived[number]
             handlers[number](number, frame)
 

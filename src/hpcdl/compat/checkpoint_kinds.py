@@ -14,11 +14,13 @@ from hpcdl.torch.checkpoint.kinds import CUSTOM, core, type_names, type_of
 
 def type_from_class_name(name: str, part: Any) -> str:
     """Return the type id of a saved class name; `part` is the object that is to take the state."""
-    known = type_names().values()
-    ours = type(part).__name__
-    if name == ours or (name not in known and ours not in known):  # a user's class, which may have been renamed
+    known_names = type_names().values()
+    part_class_name = type(part).__name__
+    if name == part_class_name or (
+        name not in known_names and part_class_name not in known_names
+    ):  # a user's class, which may have been renamed
         return type_of(part)
-    return name.lower() if name in known else CUSTOM
+    return name.lower() if name in known_names else CUSTOM
 
 
 def kinds_from_version_1(saved: dict[str, list[str]], parts: dict[str, Any]) -> dict[str, dict[str, Any]]:

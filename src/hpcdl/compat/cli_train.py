@@ -106,9 +106,9 @@ def _unit_added(text: str) -> str:
 
 def _check(line: CommandLine) -> None:
     """Raise ConfigError if an old flag has a wrong value, or does not go with the others."""
-    given = {name: typed_value(option, line.flags[name]) for name, option in FLAGS.items() if name in line.flags}
-    if given.get("accumulate") == 1:
-        del given["accumulate"], line.flags["accumulate"]
+    values = {name: typed_value(option, line.flags[name]) for name, option in FLAGS.items() if name in line.flags}
+    if values.get("accumulate") == 1:
+        del values["accumulate"], line.flags["accumulate"]
     mode = _text(line, "mode", "sync")
     method = _text(line, "compress")
     needs = {
@@ -121,10 +121,10 @@ def _check(line: CommandLine) -> None:
         "max_batch_size": ("--grow-batch", "grow_batch" in line.flags),
         "micro_batches": ("--mode pipeline", mode == "pipeline"),
     }
-    for name, (what, fits) in needs.items():
-        if name in given and not fits:
-            raise ConfigError(f"{flag(name)} requires {what}")
-        if name in given and (other := RENAMED.get(name, "micro_batch")) in line.flags:
+    for name, (requirement, fits) in needs.items():
+        if name in values and not fits:
+            raise ConfigError(f"{flag(name)} requires {requirement}")
+        if name in values and (other := RENAMED.get(name, "micro_batch")) in line.flags:
             raise ConfigError(f"{flag(name)} and {flag(other)} set the same thing: give one of them")
 
 
@@ -166,7 +166,7 @@ def translate(line: CommandLine, ranks: Callable[[], int]) -> None:
     names = ("accumulate", "max_batch_size", "micro_batches")
     if not (_is_built_in(line) and line.flags.keys() & names):
         return
-    passes, most, pieces = (
+    passes, max_micro_batch, pieces = (
         typed_value(FLAGS[name], line.flags.pop(name)) if name in line.flags else 0 for name in names
     )
     try:
@@ -185,4 +185,4 @@ def translate(line: CommandLine, ranks: Callable[[], int]) -> None:
     each = math.ceil(batch / (MICRO_BATCHES if isinstance(mode, SameResultConfig) else ranks()))
     line.flags["batch_size"] = _words(batch * (passes or 1))
     # Ranks are dealt whole micro-batches, so one must not be larger than a rank's share of the first batch.
-    line.flags["micro_batch"] = _words(math.ceil(each / math.ceil(each / most)) if most else each)
+    line.flags["micro_batch"] = _words(math.ceil(each / math.ceil(each / max_micro_batch)) if max_micro_batch else each)

@@ -45,16 +45,16 @@ def exchange(
     sent_indices = []
     starts = [*accumulate(counts, initial=0)]
     for piece_index, (residual, budget, start) in enumerate(zip(residuals, counts, starts, strict=False)):
-        chosen = select_largest(residual, budget)
-        sent_indices.append(chosen)
-        if not len(chosen):
+        top_indices = select_largest(residual, budget)
+        sent_indices.append(top_indices)
+        if not len(top_indices):
             continue
-        selected = residual[chosen]
-        span = slice(start, start + len(chosen))
-        indices[span] = chosen
+        selected = residual[top_indices]
+        span = slice(start, start + len(top_indices))
+        indices[span] = top_indices
         scales[piece_index] = _power_of_two_scale(selected)
         entries[span] = selected / scales[piece_index]
-        residual.index_add_(0, chosen, entries[span].to(residual.dtype) * scales[piece_index], alpha=-1)
+        residual.index_add_(0, top_indices, entries[span].to(residual.dtype) * scales[piece_index], alpha=-1)
     gathered = wire.gather(pieces[0].key, payload)
     lengths = torch.tensor(counts, device=payload.device)
     for piece in pieces:

@@ -24,20 +24,20 @@ def addresses(*, ipv6: bool = True) -> list[str]:
 
     Raise VariableError if HPCDL_INTERFACE names interfaces and none of them has an address.
     """
-    chosen = [name.strip() for name in settings.INTERFACE.split(",") if name.strip()]
+    requested_names = [name.strip() for name in settings.INTERFACE.split(",") if name.strip()]
 
     def select(interfaces: Iterator[tuple[str, str]]) -> list[str]:
         pairs = list(interfaces)
-        if chosen:
-            return [address for requested_name in chosen for name, address in pairs if name == requested_name]
+        if requested_names:
+            return [address for requested_name in requested_names for name, address in pairs if name == requested_name]
         return [address for _, address in pairs if not address.startswith("127.")]
 
     selected = select(_ipv4())[:MOST_IPV4] or select(_ipv6())[:MOST_IPV6]
-    if chosen and not selected:
-        known = ", ".join(dict.fromkeys(name for name, _ in (*_ipv4(), *_ipv6()))) or "none"
+    if requested_names and not selected:
+        known_names = ", ".join(dict.fromkeys(name for name, _ in (*_ipv4(), *_ipv6()))) or "none"
         raise VariableError(
             f"HPCDL_INTERFACE={settings.INTERFACE} must name a network interface with an address; "
-            f"{socket.gethostname()} has: {known}"
+            f"{socket.gethostname()} has: {known_names}"
         )
     usable = [address for address in selected if ipv6 or ":" not in address]
     return usable or ["127.0.0.1"]

@@ -64,10 +64,10 @@ class Client:
         **fields: Any,
     ) -> list[Answer | str]:
         """Return each rank's answer to the same question, or why there is none."""
-        began = time.monotonic()
+        start_time = time.monotonic()
         deadline_s = deadline_s or DEADLINE_S
         message = encode({"ask": question, "host": self.host, **fields})
-        usable = self._usable_addresses(peers, began + deadline_s / 2)
+        usable = self._usable_addresses(peers, start_time + deadline_s / 2)
         answers: list[Answer | str] = [NOT_ASKED] * len(peers)
 
         def query_peer(index: int, peer: Peer) -> Task:
@@ -75,7 +75,7 @@ class Client:
             with suppress(TimeoutError):
                 answers[index] = yield from self._exchange(peer, usable[host_of(peer)], message, wait_s or ASK_S)
 
-        _run((query_peer(index, peer) for index, peer in enumerate(peers)), began + deadline_s)
+        _run((query_peer(index, peer) for index, peer in enumerate(peers)), start_time + deadline_s)
         return answers
 
     def connect_all(self, peers: Sequence[Peer], question: str) -> list[tuple[Peer, socket.socket]]:
@@ -176,12 +176,12 @@ def _send_and_receive(connection: socket.socket, message: bytes, wait_s: float) 
             unsent = unsent[connection.send(unsent) :]
         except BlockingIOError:
             yield connection, selectors.EVENT_WRITE, time.monotonic() + ASK_S
-    until = time.monotonic() + wait_s
+    deadline = time.monotonic() + wait_s
     while not line.endswith(b"\n") and len(line) < MOST_ANSWERED:
-        yield connection, selectors.EVENT_READ, until
-        if not (more := connection.recv(1 << 16)):
+        yield connection, selectors.EVENT_READ, deadline
+        if not (chunk := connection.recv(1 << 16)):
             break
-        line += more
+        line += chunk
     return decode(line)
 
 

@@ -105,11 +105,11 @@ def steady_order(channel: ChannelCounts) -> dict[int, int]:
     read until two readings agree. The result is empty if they keep changing, or if this rank was interrupted, which is
     reported separately.
     """
-    before = channel.order()
+    previous = channel.order()
     for _ in range(10):
-        if (order := channel.order()) == before:
+        if (order := channel.order()) == previous:
             return {} if channel.interrupted else order
-        before = order
+        previous = order
     return {}
 
 

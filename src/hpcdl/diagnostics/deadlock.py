@@ -53,6 +53,6 @@ def fail(channel: ChannelCounts, reason: Answer) -> None:
 
 
 def _fail_all(client: Client, channel: ChannelCounts, reason: Answer) -> None:
-    others = [peer for rank, peer in enumerate(channel.peers) if rank != channel.rank]
-    client.query_all(others, "fail", deadline_s=TELL_S, comm=channel.key, reason=reason)
+    other_peers = [peer for rank, peer in enumerate(channel.peers) if rank != channel.rank]
+    client.query_all(other_peers, "fail", deadline_s=TELL_S, comm=channel.key, reason=reason)
     fail(channel, reason)

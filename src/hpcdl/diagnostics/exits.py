@@ -88,11 +88,11 @@ class Exits:
 
         Each does the same once, so all n learn of it by fewer than n log2(n) messages, most of them in several ways.
         """
-        everybody = self._world.peers if self._world else ()
-        if (size := len(everybody)) > NOTIFIED + 1:
+        all_peers = self._world.peers if self._world else ()
+        if (size := len(all_peers)) > NOTIFIED + 1:
             steps = [1 << bit for bit in reversed(range(((ended - self.rank - 1) % size).bit_length()))]
             ranks = {*self.notices, *self.disconnected}
-            peers = [everybody[rank] for step in steps if (rank := (self.rank + step) % size) not in ranks]
+            peers = [all_peers[rank] for step in steps if (rank := (self.rank + step) % size) not in ranks]
             self._client.query_all(peers, "left", notices={ended: self.notices.get(ended)})
 
     def note_ends(self, *, lost: Iterable[int] = ()) -> None:
@@ -111,8 +111,8 @@ class Exits:
 
     def announce(self, channels: list[ChannelCounts]) -> None:
         """Send this rank's final counts, and the latest notices that it has received, to its successors."""
-        mine = {channel.key: channel.final() for channel in channels} | self.freed
-        notices = dict(islice(reversed(self.notices.copy().items()), NOTIFIED)) | {self.rank: mine}
+        final_counts = {channel.key: channel.final() for channel in channels} | self.freed
+        notices = dict(islice(reversed(self.notices.copy().items()), NOTIFIED)) | {self.rank: final_counts}
         self._client.query_all(self.running_successors(), "left", notices=notices)
 
     def running_successors(self) -> list[Peer]:
@@ -200,8 +200,8 @@ class Exits:
         is_refusing = self._refusals[peer.token] >= 2 and host_of(peer) in self.callers
         if not is_refusing and peer.rank not in self.disconnected:
             return False
-        others = [channel.peers[each] for each in neighbours(channel, rank, 1) if each != channel.rank]
-        for heard in self._client.query_all(others, "notice", of=peer.rank):
+        witnesses = [channel.peers[each] for each in neighbours(channel, rank, 1) if each != channel.rank]
+        for heard in self._client.query_all(witnesses, "notice", of=peer.rank):
             if isinstance(heard, dict):
                 self.take(heard["notices"])
         if has_died := peer.rank not in self.notices:

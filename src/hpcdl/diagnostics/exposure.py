@@ -67,9 +67,9 @@ class Meter:
         self._read_at, self._open = end, [each for each in recent if not each[ENDED]]
         start, calls = end - seconds * 1e9, []
         for each in recent:
-            needed = each[STARTED] if each[THREAD] == thread else end
+            wait_started = each[STARTED] if each[THREAD] == thread else end
             if len(each) > WAIT_STARTED:
-                needed = each[WAIT_STARTED] or end
+                wait_started = each[WAIT_STARTED] or end
             if (ended := min(each[ENDED] or end, end)) > start:
-                calls.append(Call(max(start, each[STARTED]) / 1e9, needed / 1e9, ended / 1e9, each[ABOUT].nbytes))
+                calls.append(Call(max(start, each[STARTED]) / 1e9, wait_started / 1e9, ended / 1e9, each[ABOUT].nbytes))
         return exposure(calls)

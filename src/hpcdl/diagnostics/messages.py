@@ -45,8 +45,8 @@ class PendingMessage:
                 return DIED
             if not (final := exits.final_counts(channel, rank, answer)):
                 return ""
-        theirs, mine = (final.received, channel.sent) if self._is_send else (final.sent, channel.received)
+        peer_counts, local_counts = (final.received, channel.sent) if self._is_send else (final.sent, channel.received)
         self._deadline = self._deadline or time.monotonic() + IN_TRANSIT_S
-        if theirs.get(str(channel.rank), 0) > mine[rank] and time.monotonic() < self._deadline:
+        if peer_counts.get(str(channel.rank), 0) > local_counts[rank] and time.monotonic() < self._deadline:
             return ""
         return DESTROYED if final.is_destroyed else ENDED_PROGRAM

@@ -48,11 +48,11 @@ def stalls(watch: Watch) -> list[str]:
         if wait.is_reported or not time.monotonic() - wait.start_time >= settings.STALL_S > 0:
             continue
         wait.is_reported, ranks = True, wait.ranks
-        named = ", ".join(map(str, ranks[:MOST_NAMED])) + ", ..." * (len(ranks) > MOST_NAMED)
-        whom = f"for rank{'s' * (len(ranks) > 1)} {named}, {wait.description}"
+        rank_list = ", ".join(map(str, ranks[:MOST_NAMED])) + ", ..." * (len(ranks) > MOST_NAMED)
+        whom = f"for rank{'s' * (len(ranks) > 1)} {rank_list}, {wait.description}"
         if watch.reporter(f"{wait.counts.key} {whom}") == watch.rank or settings.STALL_ABORT:
-            then = "the job is ended (HPCDL_STALL_ABORT=1)" if settings.STALL_ABORT else "it keeps waiting"
+            consequence = "the job is ended (HPCDL_STALL_ABORT=1)" if settings.STALL_ABORT else "it keeps waiting"
             lines = watch.activity_lines(wait.counts, ranks[:MOST_NAMED]) if wait.counts.key else []
-            first = f"rank {wait.counts.rank} ({watch.host}) has waited {settings.STALL_S:g} s {whom}; {then}"
+            first = f"rank {wait.counts.rank} ({watch.host}) has waited {settings.STALL_S:g} s {whom}; {consequence}"
             reports.append("\n".join([first + ":" * bool(lines), *lines]))
     return reports

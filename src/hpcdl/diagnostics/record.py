@@ -150,8 +150,8 @@ def in_flight() -> Iterator[Operation]:
 
 def snapshot() -> list[Operation]:
     """Return all recorded operations, including the C kernel's, the oldest first."""
-    others = [operation for read in other_records for operation in read()]
-    return sorted(copied(operations) + others, key=lambda operation: operation[STARTED])[-LENGTH:]
+    other_operations = [operation for read in other_records for operation in read()]
+    return sorted(copied(operations) + other_operations, key=lambda operation: operation[STARTED])[-LENGTH:]
 
 
 def copied(things: Iterable[Thing]) -> list[Thing]:

@@ -114,20 +114,20 @@ class Server:
 
     def _serve(self, listeners: Sequence[socket.socket]) -> None:
         with selectors.PollSelector() as selector:
-            strangers = _UnauthenticatedConnections(selector, self.token.encode(), self._start_handler)
+            unauthenticated = _UnauthenticatedConnections(selector, self.token.encode(), self._start_handler)
             with suppress(ValueError):  # closed already
                 for listener in listeners:
                     selector.register(listener, selectors.EVENT_READ, listener)
             while self._sockets:
-                ready = [key.data for key, _ in selector.select(strangers.seconds_left())]
+                ready = [key.data for key, _ in selector.select(unauthenticated.seconds_left())]
                 for each in ready:
                     if each not in listeners:
-                        strangers.read(each)
-                strangers.close_expired()
+                        unauthenticated.read(each)
+                unauthenticated.close_expired()
                 for each in ready:
                     if each in listeners:
-                        strangers.accept(each)
-            strangers.close_all()
+                        unauthenticated.accept(each)
+            unauthenticated.close_all()
 
     def _start_handler(self, connection: socket.socket) -> None:
         if not self.try_thread(self._handle, connection):  # a thread each, since some questions take seconds

@@ -39,13 +39,15 @@ def delegate(client: Client, channel: ChannelCounts, level: int) -> int:
     else:
         # Spread out, since a whole rack may be down. All hosts have the same candidates, and so choose the same.
         groups = list(hosts.values()) if len(hosts) > 1 else []
-        chosen = [ranks for place, ranks in enumerate(groups) if place < 4 or place & (place - 1) == 0]
-        candidates = [rank for ranks in chosen for rank in ranks[:2]]
+        sampled_groups = [ranks for place, ranks in enumerate(groups) if place < 4 or place & (place - 1) == 0]
+        candidates = [rank for ranks in sampled_groups for rank in ranks[:2]]
     if channel.rank in candidates:
         del candidates[candidates.index(channel.rank) :]
     answers = client.query_all([peers[rank] for rank in candidates], "member", comm=channel.key)
-    able = (rank for rank, answer in zip(candidates, answers, strict=True) if isinstance(answer, dict) and answer["is"])
-    return next(able, channel.rank)
+    responsive = (
+        rank for rank, answer in zip(candidates, answers, strict=True) if isinstance(answer, dict) and answer["is"]
+    )
+    return next(responsive, channel.rank)
 
 
 class Surveys:
@@ -91,8 +93,8 @@ class Surveys:
             else:
                 missing.setdefault(state_text(answer, self._has_ended(channel.peers[rank].rank)), []).append(rank)
         lines = [f"  {_names(channel, those)} {text}" for text, those in list(missing.items())[:MOST_LINES]]
-        if more := sum(len(those) for those in list(missing.values())[MOST_LINES:]):
-            lines.append(f"  {more} more ranks have not entered it either")
+        if omitted_count := sum(len(those) for those in list(missing.values())[MOST_LINES:]):
+            lines.append(f"  {omitted_count} more ranks have not entered it either")
         if not lines:
             lines.append("  all ranks have entered it; its data has not arrived")
         if waiting or done:

@@ -90,11 +90,13 @@ class Tracer:
             self._unsent.append(self._counter(saved))
         self._first_unsent += max(0, len(self._unsent) - MOST_PENDING)
         del self._unsent[:-MOST_PENDING]
-        more = True
-        while more:
+        has_more = True
+        while has_more:
             lines = self._unsent[:BATCH]
-            more = len(self._unsent) > BATCH
-            if isinstance(write(lines=lines, rank=self.rank, last=last and not more, first=self._first_unsent), str):
+            has_more = len(self._unsent) > BATCH
+            if isinstance(
+                write(lines=lines, rank=self.rank, last=last and not has_more, first=self._first_unsent), str
+            ):
                 return  # rank 0 cannot be reached: they are sent with the next
             self._first_unsent += len(lines)
             del self._unsent[:BATCH]
@@ -111,23 +113,23 @@ class Tracer:
 
     def _line(self, operation: Operation) -> str:
         about = operation[ABOUT]
-        began = operation[STARTED]
+        started = operation[STARTED]
         ended = operation[ENDED] or now()
         thread = self._threads.setdefault(operation[THREAD], len(self._threads))
         name, call, algorithm, comm = _words(about.call, about.algorithm, about.comm)
-        more = f',"waited_us":{(operation[CHECKED] - began) / 1e3:.3f}' if operation[CHECKED] else ""
-        more += f',"run":{operation[RUN]}' if operation[RUN] else ""
-        more += f',"bucket":{about.bucket}' if about.bucket is not None else ""
-        more += f',"route":"{about.route}"' if about.route else ""
+        extra_fields = f',"waited_us":{(operation[CHECKED] - started) / 1e3:.3f}' if operation[CHECKED] else ""
+        extra_fields += f',"run":{operation[RUN]}' if operation[RUN] else ""
+        extra_fields += f',"bucket":{about.bucket}' if about.bucket is not None else ""
+        extra_fields += f',"route":"{about.route}"' if about.route else ""
         if len(operation) > WAIT_STARTED:  # it was not a blocking call
-            exposed = max(0, ended - max(began, operation[WAIT_STARTED] or ended))
-            more += f',"started":true,"exposed_us":{exposed / 1e3:.3f}'
-        more += "" if operation[ENDED] else ',"unfinished":true'
+            exposed = max(0, ended - max(started, operation[WAIT_STARTED] or ended))
+            extra_fields += f',"started":true,"exposed_us":{exposed / 1e3:.3f}'
+        extra_fields += "" if operation[ENDED] else ',"unfinished":true'
         return (
-            f'{{"ph":"X","name":{name},"cat":"collective","ts":{(began + self._offset - self.start) / 1e3:.3f},'
-            f'"dur":{(ended - began) / 1e3:.3f},"pid":{self.rank},"tid":{thread},"args":{{"call":{call},'
+            f'{{"ph":"X","name":{name},"cat":"collective","ts":{(started + self._offset - self.start) / 1e3:.3f},'
+            f'"dur":{(ended - started) / 1e3:.3f},"pid":{self.rank},"tid":{thread},"args":{{"call":{call},'
             f'"number":{operation[NUMBER]},"bytes":{about.nbytes},"algorithm":{algorithm},"comm":{comm},'
-            f'"at":{_place(operation[CODE], operation[INSTRUCTION])}{more}}}}}'
+            f'"at":{_place(operation[CODE], operation[INSTRUCTION])}{extra_fields}}}}}'
         )
 
     # ---- clocks --------------------------------------------------------------------------------------------------

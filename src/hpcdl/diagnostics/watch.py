@@ -289,11 +289,11 @@ class Watch:
             if channel.verdict is None and not operation[ENDED]:  # no error has been set for these waits yet
                 text = f"{name_of(channel, rank)} {event} {describe(operation)}"
                 deadlock.report_lost(self.client, channel, text, [*self.exits.lost])
-            since = self._stuck_since.setdefault(channel.key, time.monotonic())
+            stuck_since = self._stuck_since.setdefault(channel.key, time.monotonic())
             # Only a wait that polls can notice the error; a blocking MPI call cannot. If the peer has died, even a
             # polling wait may hang inside MPI, where libfabric keeps retrying a send to it.
             may_be_stuck = not channel.polls or channel.peers[rank].rank in self.exits.lost
-            if not may_be_stuck or time.monotonic() < since + STUCK_S:
+            if not may_be_stuck or time.monotonic() < stuck_since + STUCK_S:
                 return
         reason = f"{name_of(channel, rank)} {event} {describe(operation)}"
         self._end_wait(channel, operation, f"{reason}: all ranks must call the same collectives equally often")
@@ -317,14 +317,14 @@ class Watch:
         """
         # The communicator, the operation's sequence number, and which run it is of a persistent plan, or 0.
         identity = (operation[ABOUT].comm, operation[NUMBER], operation[RUN])
-        what = describe(operation)
+        description = describe(operation)
         if channel is not None:
-            self._report({"operation": identity, "what": what, "waited_s": settings.STALL_S}, RANK)
+            self._report({"operation": identity, "what": description, "waited_s": settings.STALL_S}, RANK)
         elif self._is_new(RANK, identity):  # the ranks have not exchanged their addresses yet
             ends = ", and ends the job" if settings.STALL_ABORT else ""
             self._say(
                 f"rank {self.rank} ({self.host}) has waited {settings.STALL_S:g} s for the other ranks to enter "
-                f"{what}; before that they cannot be asked{ends}"
+                f"{description}; before that they cannot be asked{ends}"
             )
             if settings.STALL_ABORT:
                 end_job()
@@ -391,8 +391,8 @@ class Watch:
         # On a large communicator, one rank queries all and shares the answers. Otherwise this rank asks each directly.
         if ranks is None and len(channel.peers) > NOTIFIED:
             return self.surveys.shared(channel, (channel.key, NEVER, 0))
-        others = [rank for rank in range(len(channel.peers)) if rank != channel.rank]
-        return self.surveys.query_ranks(channel, others if ranks is None else ranks, (channel.key, NEVER, 0))
+        other_ranks = [rank for rank in range(len(channel.peers)) if rank != channel.rank]
+        return self.surveys.query_ranks(channel, other_ranks if ranks is None else ranks, (channel.key, NEVER, 0))
 
     @staticmethod
     def _say(text: str) -> None:

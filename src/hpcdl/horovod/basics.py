@@ -42,13 +42,20 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
 
     if _values_by_name:
         return
-    own = channel(comm)
+    world_channel = channel(comm)
     local = hpcdl.local_rank(comm)
-    cross = [node[local] for node in own.nodes if local < len(node)]
-    even = len({*map(len, own.nodes)}) == 1
-    numbers = own.rank, own.size, local, len(own.node), cross.index(own.rank), len(cross)
-    _values_by_name.update(zip(_NAMES, (*numbers, even, own.other("horovod")), strict=True))
-    WORLD.ranks, WORLD.stand_ins = [*range(own.size)], {Sum: ops.with_zeros, Average: ops.with_zeros}
+    cross = [node[local] for node in world_channel.nodes if local < len(node)]
+    even = len({*map(len, world_channel.nodes)}) == 1
+    numbers = (
+        world_channel.rank,
+        world_channel.size,
+        local,
+        len(world_channel.node),
+        cross.index(world_channel.rank),
+        len(cross),
+    )
+    _values_by_name.update(zip(_NAMES, (*numbers, even, world_channel.other("horovod")), strict=True))
+    WORLD.ranks, WORLD.stand_ins = [*range(world_channel.size)], {Sum: ops.with_zeros, Average: ops.with_zeros}
     for each in (WORLD, *(() if process_sets in (None, "dynamic") else process_sets)):
         add_process_set(each)
     atexit.register(shutdown)

@@ -168,7 +168,7 @@ def allgather(tensors: Tensors, name: str | None = None, process_set: Any = WORL
 def broadcast(tensors: Tensors, root_rank: int, name: str | None = None, process_set: Any = WORLD) -> Started:
     """Start a broadcast from `root_rank`, which is a global rank, not an index in the process set."""
     work = [*map(_copy, tensors)]
-    mine = WORLD.rank() == root_rank
+    is_root = WORLD.rank() == root_rank
 
     def run(_: Any) -> Tensors:
         if root_rank not in process_set.ranks:
@@ -177,25 +177,25 @@ def broadcast(tensors: Tensors, root_rank: int, name: str | None = None, process
         return work
 
     handle = process_set.submit("broadcast", name, run, (f"from {root_rank}", _kinds(work)), tensors=work)
-    return handle, lambda gradients: [mine * each for each in allreduce(gradients, process_set=process_set)[0]()]
+    return handle, lambda gradients: [is_root * each for each in allreduce(gradients, process_set=process_set)[0]()]
 
 
 def alltoall(tensors: Tensors, splits: Any = None, name: str | None = None, process_set: Any = WORLD) -> Started:
     """Start sending rows to each rank, evenly or by `splits`. With `splits` it also returns the received counts."""
-    (x,), kinds, size, came = tensors, _kinds(tensors, rows=True), process_set.size(), list[int]()
+    (x,), kinds, size, received_counts = tensors, _kinds(tensors, rows=True), process_set.size(), list[int]()
     sent = [len(x) // size] * size if splits is None else torch.as_tensor(splits, device=HOST.name).tolist()
     fits_tensor = len(sent) == size and sum(sent) == len(x)
     if not (fits_tensor and all(type(each) is int and each >= 0 for each in sent)):
         raise ValueError(f"splits must be {size} integers that add up to the tensor's {len(x)} rows, got {sent}")
 
     def run(every: list[Any]) -> Tensors:
-        came.extend(each[process_set.rank()] for each in every)
-        rows = _exchanged(x, sent, came, process_set.comm)
-        kind = torch.int32 if max(came) <= torch.iinfo(torch.int32).max else torch.int64
-        return [rows] if splits is None else [rows, torch.tensor(came, dtype=kind, device=HOST.name)]
+        received_counts.extend(each[process_set.rank()] for each in every)
+        rows = _exchanged(x, sent, received_counts, process_set.comm)
+        kind = torch.int32 if max(received_counts) <= torch.iinfo(torch.int32).max else torch.int64
+        return [rows] if splits is None else [rows, torch.tensor(received_counts, dtype=kind, device=HOST.name)]
 
     handle = process_set.submit("alltoall", name, run, kinds, sent, x)
-    return handle, lambda gradients: alltoall(gradients[:1], came, None, process_set)[0]()[:1]
+    return handle, lambda gradients: alltoall(gradients[:1], received_counts, None, process_set)[0]()[:1]
 
 
 class _DifferentiableWait(torch.autograd.Function):

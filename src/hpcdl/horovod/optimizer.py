@@ -37,9 +37,9 @@ def DistributedOptimizer(
     if op not in (Average, Sum) or compression not in (Compression.none, Compression.fp16):
         served = f"op must be Average or Sum, and compression one of hvd.Compression, got {op} and {compression}"
         raise NotImplementedError(ops.NO_ADASUM if op == Adasum else served)
-    named = [*(named_parameters or ())]
+    name_pairs = [*(named_parameters or ())]
     learnt = {p for group in optimizer.param_groups for p in group["params"]}
-    if named and (unnamed := learnt - {*dict(named).values()}):
+    if name_pairs and (unnamed := learnt - {*dict(name_pairs).values()}):
         raise ValueError(f"named_parameters has no unique name for {len(unnamed)} of the optimiser's parameters")
     _set_passes(optimizer, backward_passes_per_step)
     optimizer.set_backward_passes_per_step = partial(_set_passes, optimizer)
@@ -49,7 +49,7 @@ def DistributedOptimizer(
     options: dict[str, Any] = {"average": op == Average, "gradient_as_bucket_view": bool(gradient_as_bucket_view)}
     options |= {"compare_parameters": False, "keep_sparse": True, "compares_skips": True}
     options["wire_dtype"] = torch.float16 if compression is Compression.fp16 else None
-    InOrder(optimizer, named, process_set, passes_per_step=backward_passes_per_step, **options).start()
+    InOrder(optimizer, name_pairs, process_set, passes_per_step=backward_passes_per_step, **options).start()
     return optimizer
 
 

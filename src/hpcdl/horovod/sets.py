@@ -115,27 +115,29 @@ class ProcessSet:
         """Exchange the names of the pending collectives, and run those that all active ranks have submitted."""
         hpcdl.barrier(self.comm)  # unlike MPI's own calls, it notices a rank that has ended or does not come
         waits = any(each.awaited for each in [*self._pending])
-        seen = Counter[str]()
-        mine = {}
+        name_counts = Counter[str]()
+        handles = {}
         for each in [*self._pending]:
-            mine[each.name, seen[each.name]] = each
-            seen[each.name] += 1
-        waiting, every = zip(*self.comm.allgather((waits, {key: mine[key].said for key in mine})), strict=True)
-        active = [rank for rank, said in enumerate(every) if ("join", 0) not in said]
+            handles[each.name, name_counts[each.name]] = each
+            name_counts[each.name] += 1
+        waiting, every = zip(*self.comm.allgather((waits, {key: handles[key].said for key in handles})), strict=True)
+        active = [rank for rank, announcements in enumerate(every) if ("join", 0) not in announcements]
         self.last = max(active, default=self.last)
         ready = [key for key in every[self.last] if all(key in every[rank] for rank in active)]
         if not ready and all(waiting):
-            table = [", ".join(name for name, _ in said) for said in every]
+            table = [", ".join(name for name, _ in announcements) for announcements in every]
             raise in_step(
                 MismatchError(f"all ranks wait, each for what another has not submitted:\n{format_by_rank(table)}")
             )
         time.sleep(0 if ready else 1e-3)
         for key in ready:
-            handle = mine.get(key)
+            handle = handles.get(key)
             result = None
             error = None
             try:
-                result = self._run(key[0], handle, mine.get(("join", 0)), [said.get(key) for said in every])
+                result = self._run(
+                    key[0], handle, handles.get(("join", 0)), [announcements.get(key) for announcements in every]
+                )
             except (MismatchError, TypeError, ValueError) as refusal:  # on all ranks alike
                 error = refusal
             if handle:

@@ -31,17 +31,17 @@ def add_fixed(
     scratch = np.empty(min(AT_ONCE, len(values)), np.float32)
     ends = list[Any]()
     for start in range(0, len(values), AT_ONCE):
-        some, upper, lower = (each[start : start + AT_ONCE] for each in (values, high, low))
-        work = scratch[: len(some)]
-        rounded = np.add(some, np.float32(coarse), upper.view(np.float32) if first else work)
+        chunk, upper, lower = (each[start : start + AT_ONCE] for each in (values, high, low))
+        work = scratch[: len(chunk)]
+        rounded = np.add(chunk, np.float32(coarse), upper.view(np.float32) if first else work)
         if not first:
             np.add(upper, work.view(np.int32), upper)
         with np.errstate(invalid="ignore"):
             np.subtract(rounded, np.float32(coarse + fine), work)
-            np.subtract(some, work, lower.view(np.float32) if first else work)
+            np.subtract(chunk, work, lower.view(np.float32) if first else work)
         if not first:
             np.add(lower, work.view(np.int32), lower)
-        ends += np.maximum.reduce(some), -np.minimum.reduce(some)
+        ends += np.maximum.reduce(chunk), -np.minimum.reduce(chunk)
     return float(np.maximum.reduce(ends)) if ends else 0.0
 
 

@@ -122,7 +122,7 @@ class Transfer:
         running = program
         lines = enumerate(program.lines, 1)
         while (line := next(lines, None)) is not None:
-            following, (kind, what, lo, hi, peer, *floats) = line
+            following, (kind, operand, lo, hi, peer, *floats) = line
             if self._awaits_tag and kind in (SEND, RECEIVE) and len(requests) >= program.checks:
                 while port.is_tag_free and not port.is_tag_free(number):
                     yield moved
@@ -130,7 +130,7 @@ class Transfer:
                 self._awaits_tag = False
             if kind == WAIT:
                 self.listening = True
-                while not _has_ended(requests, what, 0 if self.patience_ns else lo):
+                while not _has_ended(requests, operand, 0 if self.patience_ns else lo):
                     self._look_at_watched(WATCH_NS)
                     yield moved
                     moved = False
@@ -140,7 +140,7 @@ class Transfer:
             elif kind in (SEND, RECEIVE) and self.lowest != self.highest and len(requests) >= program.checks:
                 requests.append(None)
             elif floats:
-                segment = memoryview(buffers[what]).cast("B")[lo:hi]
+                segment = memoryview(buffers[operand]).cast("B")[lo:hi]
                 if kind == RECEIVE:
                     requests.append(_CodableReceive(wire.Irecv(segment, peer, tag), port.coder, segment, *floats))
                 elif port.coder.is_on:
@@ -150,10 +150,10 @@ class Transfer:
             elif kind in (SEND, RECEIVE):
                 line_number = len(requests)
                 if persistent is None or line_number not in persistent:
-                    if what not in views:
-                        views[what] = memoryview(buffers[what]).cast("B")
+                    if operand not in views:
+                        views[operand] = memoryview(buffers[operand]).cast("B")
                     arguments = (
-                        (views[what][lo:hi], port.byte),
+                        (views[operand][lo:hi], port.byte),
                         peer,
                         CHECK_TAG if line_number < program.checks else tag,
                     )
@@ -165,9 +165,9 @@ class Transfer:
                     requests.append(persistent[line_number])
                     persistent[line_number].Start()
             elif kind == MOVE:
-                what.run(buffers)
+                operand.run(buffers)
             elif kind == NODE:
-                runs.append((port.queues[lo], port.queues[lo].append(self.lowest, self.highest, what, buffers, 0)))
+                runs.append((port.queues[lo], port.queues[lo].append(self.lowest, self.highest, operand, buffers, 0)))
             elif kind == JOIN:
                 for queue, run in runs:
                     while run.state == PENDING:
@@ -178,22 +178,22 @@ class Transfer:
                     self._note(run.lowest, run.highest)
                 runs.clear()
             elif kind == ENTER:
-                while port.gates[what] + 1 != number:
+                while port.gates[operand] + 1 != number:
                     yield moved
                     moved = False
-                gate = what
+                gate = operand
             elif kind == LEAVE:
                 port.gates[gate], gate = number, -1
             elif kind == STAMP:
-                HEADER.pack_into(buffers[what], lo, self.lowest, self.highest)
+                HEADER.pack_into(buffers[operand], lo, self.lowest, self.highest)
             elif kind == MERGE:
-                self._note(*HEADER.unpack_from(buffers[what], lo))
+                self._note(*HEADER.unpack_from(buffers[operand], lo))
             elif kind == WATCH:
                 CLOCK.pack_into(buffers[SCRATCH], lo, perf_counter_ns())
-                self._watched[what] = lo + CLOCK.size
+                self._watched[operand] = lo + CLOCK.size
             elif kind == CALL:
                 self._look_at_watched(0)
-                while not (answer := what(self, buffers)):
+                while not (answer := operand(self, buffers)):
                     yield moved
                     moved = False
                 if isinstance(answer, Program):
@@ -288,7 +288,7 @@ class Port:
 
     def advance(self, started: Transfer | Run, patience_ns: int, /) -> bool:
         """Work until it has ended or nothing has moved for `patience_ns`. Return whether anything moved."""
-        result, began, since, self._crowded = False, 0, 0, False
+        result, start_ns, idle_since_ns, self._crowded = False, 0, 0, False
         while started.state == PENDING:
             if isinstance(started, Transfer):
                 moved = started.step(patience_ns)
@@ -300,15 +300,15 @@ class Port:
             if patience_ns <= 0 or started.state != PENDING:
                 break
             time = perf_counter_ns()
-            began = began or time
-            since = time if moved else since or time
-            if time - since >= patience_ns or time - began >= SLICE_NS:
+            start_ns = start_ns or time
+            idle_since_ns = time if moved else idle_since_ns or time
+            if time - idle_since_ns >= patience_ns or time - start_ns >= SLICE_NS:
                 break
             if not listening:
                 if not self.wire or self._probe is None:
                     break
                 self._probe()
-            if self._crowded or time - since > SPIN_NS:
+            if self._crowded or time - idle_since_ns > SPIN_NS:
                 time = perf_counter_ns()
                 os.sched_yield()
                 self._crowded |= perf_counter_ns() - time > CROWDED_NS

@@ -135,12 +135,12 @@ class Queue:
     _broken = False
 
     def __init__(self, memory: Any, rank: int, size: int, part_bytes: int, slot_bytes: int, /) -> None:
-        whole = memoryview(memory)
-        self._words = whole.cast("Q")
+        all_bytes = memoryview(memory)
+        self._words = all_bytes.cast("Q")
         self._local_offset = rank * part_bytes // WORD
         self._peer_offsets = [other * part_bytes // WORD for other in range(size) if other != rank]
         self.slots = [
-            [whole[other * part_bytes + SLOTS + turn * slot_bytes :][:slot_bytes] for other in range(size)]
+            [all_bytes[other * part_bytes + SLOTS + turn * slot_bytes :][:slot_bytes] for other in range(size)]
             for turn in (0, 1)
         ]
         self.slots += [slots[::-1] if size == 2 else slots for slots in self.slots]

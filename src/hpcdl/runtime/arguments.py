@@ -200,8 +200,8 @@ def checked_counts(values: Any, size: int, name: str = "counts") -> tuple[int, .
 
 def with_counts(binder: Callable[..., Any], channel: Channel, *arguments: Any) -> Any:
     """Call `bind` or one of its relatives, after validating the last argument: a reduce-scatter's counts, or None."""
-    *others, counts = arguments
-    return binder(channel, *others, None if counts is None else checked_counts(counts, channel.size))
+    *other_arguments, counts = arguments
+    return binder(channel, *other_arguments, None if counts is None else checked_counts(counts, channel.size))
 
 
 def _check_options(collective: str, op: Any, algorithm: Any) -> str | None:
@@ -335,10 +335,10 @@ class Arrays:
         if result is not None:
             self.target.unpack()
         if self._share is not None:
-            whole = self.x.array
-            if isinstance(whole, ndarray):
-                whole = np.asarray(whole)  # a matrix would stay two-dimensional
-            result = whole.reshape(-1)[self._share]
+            full_array = self.x.array
+            if isinstance(full_array, ndarray):
+                full_array = np.asarray(full_array)  # a matrix would stay two-dimensional
+            result = full_array.reshape(-1)[self._share]
         return result
 
     def result_getter(self) -> Callable[[], Any]:

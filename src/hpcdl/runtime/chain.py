@@ -20,12 +20,12 @@ class Chain:
         """Register the chain as in flight. Starting a plan already sends, so even the first is left to `drive`."""
         self._plans, self._lock = plans, TryLock()
         self._plan: Plan | None = next(plans)
-        ground = self._plan.ground
+        owner = self._plan.ground
         try:
-            in_flight[self] = ground
+            in_flight[self] = owner
             engine.wake() if engine.is_polled() else engine.alert()
         except BaseException as interrupt:  # the caller gets no chain to wait for
-            ground.interrupt(interrupt, self)
+            owner.interrupt(interrupt, self)
             in_flight.pop(self, None)
             raise
 

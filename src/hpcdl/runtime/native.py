@@ -142,7 +142,7 @@ def _op_from_ufunc(ufunc: str, dtype: str) -> MPI.Op:
     """Return an MPI.Op that calls a NumPy ufunc. It keeps rank order, on which the minimum of 0 and -0 depends."""
 
     def combine(low: Any, high: Any, _: MPI.Datatype) -> None:
-        mine = np.frombuffer(high, dtype)
-        getattr(np, ufunc)(np.frombuffer(low, dtype), mine, out=mine)
+        accumulator = np.frombuffer(high, dtype)
+        getattr(np, ufunc)(np.frombuffer(low, dtype), accumulator, out=accumulator)
 
     return MPI.Op.Create(combine, commute=False)

@@ -106,6 +106,6 @@ def predict(run: Run) -> tuple[float, float, float]:
             model, run.batch, run.single_device_speed[0], lambda nbytes: quickest(nbytes, *where)[0], fusion
         ).step
 
-    together = seconds(run.devices)
-    images = run.devices * run.batch / together
-    return run.epochs * IMAGES / images / 60, images, seconds(run.against) / together
+    step_s = seconds(run.devices)
+    images = run.devices * run.batch / step_s
+    return run.epochs * IMAGES / images / 60, images, seconds(run.against) / step_s

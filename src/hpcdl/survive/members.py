@@ -163,9 +163,9 @@ class Members:
         """
         data = pickle.dumps(value)
         me = self.data_comm.rank
-        others = [comm_rank for comm_rank in range(len(self.ranks)) if comm_rank != me]
-        sends = [PendingSend(self.data_comm, data, comm_rank, ALLGATHER_TAG) for comm_rank in others]
-        receives = {comm_rank: PendingReceive(self.data_comm, comm_rank, ALLGATHER_TAG) for comm_rank in others}
+        peers = [comm_rank for comm_rank in range(len(self.ranks)) if comm_rank != me]
+        sends = [PendingSend(self.data_comm, data, comm_rank, ALLGATHER_TAG) for comm_rank in peers]
+        receives = {comm_rank: PendingReceive(self.data_comm, comm_rank, ALLGATHER_TAG) for comm_rank in peers}
         requests: list[Testable] = [*receives.values(), *sends]
         try:
             for each in requests:

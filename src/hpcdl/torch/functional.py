@@ -144,13 +144,13 @@ def scatter(x: Tensor, comm: MPI.Comm | None = None, *, root: int = 0) -> Tensor
 def reduce_rows(x: Tensor, counts: Sequence[int], comm: MPI.Comm | None, op: str = "sum") -> Tensor:
     """Reduce the x of all ranks, of which rank r gets the next `counts[r]` rows in a new tensor."""
     rank = hpcdl.rank(comm)
-    mine = x.new_empty(counts[hpcdl.rank(comm)], *x.shape[1:])
+    local_rows = x.new_empty(counts[hpcdl.rank(comm)], *x.shape[1:])
     if len(set(counts)) == 1:
-        hpcdl.reduce_scatter(x, comm, op=op, out=mine)
-        return mine
+        hpcdl.reduce_scatter(x, comm, op=op, out=local_rows)
+        return local_rows
     # The shares of a reduce-scatter are equal; padding to the longest piece could multiply the data by the ranks.
-    whole: Tensor = hpcdl.allreduce(x, comm, op=op, out=x.new_empty(x.shape))
-    return mine.copy_(whole.narrow(0, sum(counts[:rank]), counts[rank]))
+    all_rows: Tensor = hpcdl.allreduce(x, comm, op=op, out=x.new_empty(x.shape))
+    return local_rows.copy_(all_rows.narrow(0, sum(counts[:rank]), counts[rank]))
 
 
 def _gather_and_sum(

@@ -20,7 +20,7 @@ class Reduced(NamedTuple):
     """Returns the 2-norm of all parts (a collective call). Clipping rounds its factor in the type of the norm."""
 
     @classmethod
-    def whole(cls, gradients: Sequence[Tensor]) -> Reduced:
+    def unsharded(cls, gradients: Sequence[Tensor]) -> Reduced:
         """Return gradients that are all on this rank, with the norm that torch's `clip_grad_norm_` takes."""
         return cls(gradients, partial(_total_norm, gradients))
 
@@ -42,7 +42,7 @@ class Gradients:
 
     def reduced(self) -> AbstractContextManager[Reduced]:
         """Return a context in which the summed gradient can be measured and changed (a collective call)."""
-        return nullcontext(Reduced.whole([each for _, each in self.named()]))
+        return nullcontext(Reduced.unsharded([each for _, each in self.named()]))
 
     def updating(self) -> AbstractContextManager[object]:
         """Return the context of an update, from unscaling to the optimiser's step."""

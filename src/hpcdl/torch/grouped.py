@@ -61,11 +61,15 @@ def grouped_iallreduce(
     from hpcdl.runtime.device.turn import Turn
     from hpcdl.runtime.plan import Work
 
-    own = channel(comm, False)
+    comm_channel = channel(comm, False)
     tensors = list(tensors)
-    named = [(f"tensor {number}", each) for number, each in enumerate(tensors)]
-    problem = next((f"{name!r} is {found}" for name, each in named if (found := tensor_problem(each))), None)
-    kinds = "" if problem else ", ".join([*(kind for _, kind in kinds_of(named)), *filter(None, map(part_of, tensors))])
+    named_tensors = [(f"tensor {number}", each) for number, each in enumerate(tensors)]
+    problem = next((f"{name!r} is {fault}" for name, each in named_tensors if (fault := tensor_problem(each))), None)
+    kinds = (
+        ""
+        if problem
+        else ", ".join([*(kind for _, kind in kinds_of(named_tensors)), *filter(None, map(part_of, tensors))])
+    )
     call = f"grouped_iallreduce {op if isinstance(op, str) else 'with an MPI.Op'} by {algorithm} of {kinds}"
 
     # The tensors are packed later, under whichever stream is current then.
@@ -79,26 +83,30 @@ def grouped_iallreduce(
 
     def steps(operation: Operation, earlier: Work | None) -> Steps:
         try:
-            yield from agree(own, call, UnsupportedArrayError(problem) if problem else None, operation)
+            yield from agree(comm_channel, call, UnsupportedArrayError(problem) if problem else None, operation)
         except Exception:
             yield from _completion(earlier)  # the next group waits only for this one
             raise
         yield from _completion(earlier)
         # The all-reduces start once the ranks have agreed, which is at another moment on each. On a communicator of
         # their own, one group after the other, they still start in the same order.
-        rest = reductions((yield from own.other_steps("grouped")))
+        rest = reductions((yield from comm_channel.other_steps("grouped")))
         for turn in turns:
-            rest = turn.run(rest, own.check_errors)
+            rest = turn.run(rest, comm_channel.check_errors)
         yield from rest
         return tensors
 
     def start() -> Work:
-        operation = begin(About("grouped_iallreduce", own.key), 0, 0, None)
-        work = Work(steps(operation, _latest[own]() if own in _latest else None), operation, ground=own)
-        _latest[own] = weakref.ref(work)
+        operation = begin(About("grouped_iallreduce", comm_channel.key), 0, 0, None)
+        work = Work(
+            steps(operation, _latest[comm_channel]() if comm_channel in _latest else None),
+            operation,
+            ground=comm_channel,
+        )
+        _latest[comm_channel] = weakref.ref(work)
         return work
 
-    return when_open(own, start)
+    return when_open(comm_channel, start)
 
 
 def poll(work: Work) -> bool:

@@ -165,4 +165,4 @@ def _replica(tensor: Any) -> int | None:
     divided = _divided(tensor)
     if place is None:
         return None
-    return int(tensor.device_mesh.mesh[tuple(0 if at in divided else each for at, each in enumerate(place))])
+    return int(tensor.device_mesh.mesh[tuple(0 if axis in divided else each for axis, each in enumerate(place))])

@@ -104,15 +104,17 @@ class SyncBatchNorm(_BatchNorm):
         """
         x = input.to(torch.promote_types(input.dtype, torch.float32))
         shape = [1, -1] + [1] * (x.dim() - 2)
-        others = [0, *range(2, x.dim())]
+        reduced_axes = [0, *range(2, x.dim())]
 
         def summed(values: Tensor, local: Tensor | None = None) -> tuple[Tensor, Tensor]:
             # Also where this rank needs no gradient of x: another one may, and waits.
             return sum_on_host(values if values.requires_grad else values.requires_grad_(), comm, local)
 
-        own = slice(0 if self in _left_out else None)
-        mine = x.new_full((1,), x[own].numel() / max(1, self.num_features), dtype=torch.float64)
-        both, on_host = summed(torch.cat([x[own].sum(others, dtype=torch.float64), mine]), download)
+        counted_rows = slice(0 if self in _left_out else None)
+        local_count = x.new_full((1,), x[counted_rows].numel() / max(1, self.num_features), dtype=torch.float64)
+        sums_and_count, on_host = summed(
+            torch.cat([x[counted_rows].sum(reduced_axes, dtype=torch.float64), local_count]), download
+        )
         count, *downloaded = on_host[self.num_features :].tolist()
         n = int(count)
         if n == 1:
@@ -120,9 +122,9 @@ class SyncBatchNorm(_BatchNorm):
                 "training needs more than 1 value per channel, but the inputs of all ranks together hold 1: this "
                 f"rank's is of shape {tuple(input.shape)}"
             )
-        mean = both[:-1] / max(n, 1)
+        mean = sums_and_count[:-1] / max(n, 1)
         centred = x - mean.to(x.dtype).view(shape)
-        variance = summed(centred[own].square().sum(others, dtype=torch.float64))[0] / max(n, 1)
+        variance = summed(centred[counted_rows].square().sum(reduced_axes, dtype=torch.float64))[0] / max(n, 1)
         output = centred * (variance + eps).rsqrt().to(x.dtype).view(shape)
         if weight is not None:
             output = output * weight.view(shape)

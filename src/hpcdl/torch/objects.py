@@ -159,11 +159,11 @@ def _describe_first_unequal(names: list[str], all_hashes: list[list[tuple[str, b
 def checked(comm_channel: Channel, parameters: Parameters, error: type[TypeError] = TypeError) -> NamedTensors:
     """Return the named tensors. Raise `error` on all ranks if any rank has one that cannot be sent."""
     with raise_on_all_ranks(comm_channel.wire, error):
-        named = list(_named_tensors(parameters))
-        for name, tensor in named:
+        named_tensors = list(_named_tensors(parameters))
+        for name, tensor in named_tensors:
             if problem := tensor_problem(tensor):
                 raise TypeError(f"{name!r} is {problem}")
-    return named
+    return named_tensors
 
 
 def _named_tensors(parameters: Any) -> Iterator[tuple[str, Any]]:

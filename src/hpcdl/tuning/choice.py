@@ -258,25 +258,27 @@ def _reason(
     in_halves: bool,
 ) -> str:
     is_short = entry_of(algorithm).writer is Writer.RADIX
-    how = "it is short, so its data is sent in the messages by which the ranks compare their calls" if is_short else ""
+    explanation = (
+        "it is short, so its data is sent in the messages by which the ranks compare their calls" if is_short else ""
+    )
     if in_halves:
-        how = "over TCP, MPI sends half of it at once, but would wait for the receiver before sending all of it"
+        explanation = "over TCP, MPI sends half of it at once, but would wait for the receiver before sending all of it"
     if streamed:
-        how = "it is long and there are few nodes, so it travels in a pipeline, which the predictions leave out"
-    how = "it uses the links between all GPUs of the node at once" if on_gpus else how
-    if is_guessing and not how:
-        how = (
+        explanation = "it is long and there are few nodes, so it travels in a pipeline, which the predictions leave out"
+    explanation = "it uses the links between all GPUs of the node at once" if on_gpus else explanation
+    if is_guessing and not explanation:
+        explanation = (
             f"the topology is unknown, so the times are for one switch. Of the algorithms within {PREMIUM - 1:.0%} of "
             "the fastest there, it loses least on a fat tree, a dragonfly or a torus"
         )
     if table is None:
-        return f"There is no tuning table; {how or 'by the built-in costs it takes the least time'}"
+        return f"There is no tuning table; {explanation or 'by the built-in costs it takes the least time'}"
     if not table.made:
-        return how[:1].upper() + how[1:] or "On these links it takes the least time"
+        return explanation[:1].upper() + explanation[1:] or "On these links it takes the least time"
     ruled = tuned.algorithm(nbytes) if tuned else None
     if tuned is None or ruled is None:
-        return f"{table} has no rule for this; {how or 'by the costs of its links it takes the least time'}"
+        return f"{table} has no rule for this; {explanation or 'by the costs of its links it takes the least time'}"
     if ruled != algorithm:
-        how = how or "by the costs of its links this takes the least time"
-        return f"{table} says {ruled}, which cannot be used here; {how}"
+        explanation = explanation or "by the costs of its links this takes the least time"
+        return f"{table} says {ruled}, which cannot be used here; {explanation}"
     return f"{table} says so for {tuned.dtype}"

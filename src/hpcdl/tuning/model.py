@@ -161,8 +161,8 @@ def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, li
         # The root's link carries the pieces of all other nodes. A tree and a chain pass on the whole vector.
         dealt = not entry.forwards
         dealt_bytes = nbytes * (1 - min(shape.sizes) / shape.size)
-    deal = link.alpha * (2 if is_even else (shape.size - 1) ** 0.5) + link.beta * dealt_bytes
-    return allreduce / 2 + (deal if dealt else 0)
+    redistribution_s = link.alpha * (2 if is_even else (shape.size - 1) ** 0.5) + link.beta * dealt_bytes
+    return allreduce / 2 + (redistribution_s if dealt else 0)
 
 
 def predict_by_nccl(name: str, collective: str, nbytes: int, shape: Shape) -> float:

@@ -43,10 +43,10 @@ class Vote(NamedTuple):
 
 def late_places(entered_ns: Mapping[int, int], now_ns: int, spared: Container[int]) -> int:
     """Return a vote's `late`, from the times of the other places' first messages."""
-    usual = median_low(entered_ns.values())
+    typical = median_low(entered_ns.values())
     late = 0
     for place, entered in entered_ns.items():
-        if entered - usual > max(1000 * NOISE_US, (now_ns - entered) * (STILL_LATE if place in spared else LATE)):
+        if entered - typical > max(1000 * NOISE_US, (now_ns - entered) * (STILL_LATE if place in spared else LATE)):
             late |= 1 << place
     return late
 
@@ -91,9 +91,11 @@ class Tally:
                 reasons[place] = "late"
             elif total > NOISE_US * voters and voters > 1:
                 # A slow node also receives slowly, so its own view is left out.
-                own = votes[place].took_us if place in votes else [0] * self._size
-                usual = median([totals[other] - own[other] for other in votes if other != place]) / (voters - 1)
+                place_times_us = votes[place].took_us if place in votes else [0] * self._size
+                typical = median([totals[other] - place_times_us[other] for other in votes if other != place]) / (
+                    voters - 1
+                )
                 factor = STILL_SLOW if place not in votes else BEHIND if narrow else SLOW
-                if total / voters > max(factor * usual, usual + NOISE_US):
+                if total / voters > max(factor * typical, typical + NOISE_US):
                     reasons[place] = "slow"
         return reasons

@@ -344,15 +344,15 @@ def fit(samples: Iterable[tuple[Cost, float]]) -> Link:
     most negative one is fixed at 0 and the others are fitted again.
     """
     rows = np.array([[value / spent for value in cost] for cost, spent in samples])
-    found = np.zeros(3)
+    coefficients = np.zeros(3)
     free_columns = [0, 1, 2]
     while free_columns:
         part = np.linalg.lstsq(rows[:, free_columns], np.ones(len(rows)), rcond=None)[0]
         if part.min() >= 0:
-            found[free_columns] = part
+            coefficients[free_columns] = part
             break
         del free_columns[int(part.argmin())]
-    return Link(*map(float, found))
+    return Link(*map(float, coefficients))
 
 
 FOR_COMPARISON = {name for name, entry in UNSCHEDULED.items() if entry.writer is Writer.NATIVE}
@@ -385,9 +385,9 @@ def ipc_pays(by_messages: Measured, by_ipc: Measured) -> bool:
 
     The fastest algorithm of each transport is compared at every size that was measured for both.
     """
-    before = _best_times(by_messages)
-    after = _best_times(by_ipc)
-    gains = [before[nbytes] / after[nbytes] for nbytes in sorted(before.keys() & after.keys())]
+    message_times = _best_times(by_messages)
+    ipc_times = _best_times(by_ipc)
+    gains = [message_times[nbytes] / ipc_times[nbytes] for nbytes in sorted(message_times.keys() & ipc_times.keys())]
     return bool(gains) and geometric_mean(gains) > MIN_SPEEDUP and gains[-1] >= 1
 
 

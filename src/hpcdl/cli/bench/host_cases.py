@@ -157,9 +157,9 @@ def rows(contents: Contents, times: Mapping[Name, Timed]) -> list[Row]:
     times = dict(times)
     native = None
     if key := next((name for name in times if name.algorithm == NATIVE.algorithm), None):
-        both = times[key], times.pop(OUT_OF_PLACE._replace(buffers=key.buffers))
-        best = min(both, key=lambda timing: median(timing.seconds))
-        native = times[key] = Timed(best.seconds, max(timing.error_count for timing in both))
+        timings = times[key], times.pop(OUT_OF_PLACE._replace(buffers=key.buffers))
+        best = min(timings, key=lambda timing: median(timing.seconds))
+        native = times[key] = Timed(best.seconds, max(timing.error_count for timing in timings))
     return [row(contents, name, timing, native) for name, timing in times.items()]
 
 

@@ -68,11 +68,11 @@ def timed(
     `rounds`). A competitor that is more than `hopeless` times slower than the fastest keeps its pilot timing, and is
     not run again.
     """
-    began = perf_counter()
+    start_time = perf_counter()
     fewest, most_rounds = rounds
     pilot = measure(comm, competitors, rounds=1, repeat=1, warm_up=1)
     # The pilot ran two rounds, counting its warm-up.
-    round_s = max(watched(comm).allgather(perf_counter() - began)) / 2
+    round_s = max(watched(comm).allgather(perf_counter() - start_time)) / 2
     fastest_s = min(timing.seconds[0] for timing in pilot.values())
     contenders = {key: each for key, each in competitors.items() if pilot[key].seconds[0] <= hopeless * fastest_s}
     # Aim for blocks of BLOCK_S seconds, or shorter if the fewest rounds would not fit into `seconds`.
@@ -104,7 +104,7 @@ def measure(
     from hpcdl.comm import coding
 
     seconds = np.zeros((len(competitors), warm_up + rounds))
-    wrong = np.zeros_like(seconds, np.int64)
+    error_counts = np.zeros_like(seconds, np.int64)
     for number in range(warm_up + rounds):
         for row, (key, competitor) in enumerate(competitors.items()):
             call = competitor.call
@@ -115,15 +115,17 @@ def measure(
             # messages is paused, since it would shrink this artificial data unrealistically well.
             with waiting(comm, f"a block of {calls} calls of {key}"), coding.paused():
                 comm.Barrier()
-                began = clock()
+                start_time = clock()
                 for _ in range(calls):
                     call()
-                seconds[row, number] = (clock() - began) / calls
-            wrong[row, number] = competitor.count_errors(calls)
+                seconds[row, number] = (clock() - start_time) / calls
+            error_counts[row, number] = competitor.count_errors(calls)
     with waiting(comm, "Allreduce"):
         comm.Allreduce(MPI.IN_PLACE, seconds, MPI.MAX)
-        comm.Allreduce(MPI.IN_PLACE, wrong, MPI.SUM)
-    return {key: Timed(seconds[row, warm_up:].tolist(), int(wrong[row].max())) for row, key in enumerate(competitors)}
+        comm.Allreduce(MPI.IN_PLACE, error_counts, MPI.SUM)
+    return {
+        key: Timed(seconds[row, warm_up:].tolist(), int(error_counts[row].max())) for row, key in enumerate(competitors)
+    }
 
 
 # ---- test data with exact results ------------------------------------------------------------------------------------

@@ -71,13 +71,13 @@ def _overlap(comm: MPI.Intracomm, options: BenchOptions, contents: Contents, nam
         compute(units, *([partial(poll, work)] if polling else []))
         wait(work)
 
-    alone = contents.competitor(lambda: wait(start()), x)
+    communication = contents.competitor(lambda: wait(start()), x)
     # Find how many units of computation take as long as the all-reduce.
-    calibration = {"alone": alone, "hundred": Competitor(partial(compute, 100))}
+    calibration = {"alone": communication, "hundred": Competitor(partial(compute, 100))}
     times = timed(comm, calibration, options.seconds, contents.exact_calls(), rounds=options.iterations)
     units = max(1, round(100 * median(times["alone"].seconds) / median(times["hundred"].seconds)))
     competitors = {
-        "communication": alone,
+        "communication": communication,
         "computation": Competitor(partial(compute, units)),
         "unasked": contents.competitor(partial(compute_during_allreduce, False), x),
         "asked": contents.competitor(partial(compute_during_allreduce, True), x),

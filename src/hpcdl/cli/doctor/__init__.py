@@ -81,7 +81,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
 
     Each phase is announced through `child`, so that the parent process can say where a crash or hang occurred.
     """
-    began = time.monotonic()
+    start_time = time.monotonic()
     findings = list(settings.refused(os.environ))
     child.report_phase("starting MPI")
     try:
@@ -182,9 +182,11 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     all_findings = merged(chain.from_iterable(watched(comm).gather(findings) or []), len(hosts))
     if file and not (isolated and launcher.rank):
         has_gpus = bool(size > 1 and memory and usable)
-        all_findings += bug_report.write(comm, Path(file), all_findings, device_facts, child, began, has_gpus=has_gpus)
+        all_findings += bug_report.write(
+            comm, Path(file), all_findings, device_facts, child, start_time, has_gpus=has_gpus
+        )
     outcome = status(all_findings)
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - start_time
     if isolated and launcher.rank:
         outcome = 0  # the processes are not connected, so only the launcher's rank 0 reports and fails
     elif comm.rank == 0 and as_json_object:

@@ -72,8 +72,10 @@ def write(
     if has_gpus:
         for rows, notes in _measure(comm, child, start_time):
             save(*(anonymous(note, names) for note in notes), *routes.table(rows))
-    wrong = ", ".join(dict.fromkeys(row["route"] for row in rows if row["wrong"]))
-    errors = [Finding(ERROR, "GPU route", f"sums are wrong by: {wrong}", "See the report")] if wrong else []
+    failed_routes = ", ".join(dict.fromkeys(row["route"] for row in rows if row["wrong"]))
+    errors = (
+        [Finding(ERROR, "GPU route", f"sums are wrong by: {failed_routes}", "See the report")] if failed_routes else []
+    )
     return [*errors, Finding(NOTE, "report", f"written to {file}")]
 
 

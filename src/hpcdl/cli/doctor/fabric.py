@@ -53,17 +53,19 @@ def about_fabric(nodes: int, speed: float | None) -> Iterator[Finding]:
     from hpcdl.comm.rdma import PROCESS, transport
     from hpcdl.tuning.table import current_table
 
-    used = transport()
+    mpi_transport = transport()
     adapter = fastest_adapter()
-    yield about_transport(used, adapter if nodes > 1 else None, speed)
-    if used.is_rdma or adapter:
+    yield about_transport(mpi_transport, adapter if nodes > 1 else None, speed)
+    if mpi_transport.is_rdma or adapter:
         yield about_locked_memory()
-    if used.is_rdma:
+    if mpi_transport.is_rdma:
         yield from about_forks((PROCESS / "smaps").read_text(errors="replace"), platform.release())
     # `known` is the table from hpcdl tune, by which algorithm="auto" chooses; None if there is none.
-    if (used.is_rdma or (speed or 0) > FAST_GBIT * GBIT) and not current_table():
-        seen = "without a table, auto chooses its algorithms as for 1 Gbit/s, and this network is faster"
-        yield Finding(NOTE, "tuning", seen, "Measure once, on the nodes and ranks of your jobs", "mpiexec hpcdl tune")
+    if (mpi_transport.is_rdma or (speed or 0) > FAST_GBIT * GBIT) and not current_table():
+        observation = "without a table, auto chooses its algorithms as for 1 Gbit/s, and this network is faster"
+        yield Finding(
+            NOTE, "tuning", observation, "Measure once, on the nodes and ranks of your jobs", "mpiexec hpcdl tune"
+        )
 
 
 def about_transport(transport: Transport, adapter: Adapter | None, speed: float | None) -> Finding:

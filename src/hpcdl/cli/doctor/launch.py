@@ -54,11 +54,11 @@ def about_launcher(launch: Launch, size: int, vendor: str, mpiexec: tuple[str, s
         yield Finding(NOTE, "launcher", "HPCDL_DETECT=0: the variables of launchers and SLURM are ignored")
         return
     started = f"{pluralise(size, 'rank')}, started by {launch.by}" + (f" with {launch.pmi}" if launch.pmi else "")
-    if wrong := check_world_size(launch, size, vendor):
-        yield wrong
+    if mismatch := check_world_size(launch, size, vendor):
+        yield mismatch
     elif launch.by in LAUNCHERS and launch.size not in (None, size):
-        do = "A launcher's variables may have been passed on: start from a fresh shell"
-        yield Finding(WARNING, "launcher", f"{started}, but that says {launch.size}: MPI's ranks count", do)
+        remedy = "A launcher's variables may have been passed on: start from a fresh shell"
+        yield Finding(WARNING, "launcher", f"{started}, but that says {launch.size}: MPI's ranks count", remedy)
     else:
         yield Finding(OK, "launcher", started)
     path, mpiexec_vendor = mpiexec
@@ -142,23 +142,25 @@ def about_cores(
     cores = len(set().union(*ranks))
     cores_per_rank = min(map(len, ranks))
     if hint := crowded(rank_count, cores, vendor, environ):
-        do = f"The node has {cpus} cores: {widen(launch, 1)}" if cpus >= rank_count else "Start fewer ranks a node"
-        yield Finding(WARNING, "cores", hint, do)
+        remedy = f"The node has {cpus} cores: {widen(launch, 1)}" if cpus >= rank_count else "Start fewer ranks a node"
+        yield Finding(WARNING, "cores", hint, remedy)
     else:
         bound = f"each bound to {cores_per_rank}" if cores_per_rank < cores else "not bound"
         yield Finding(OK, "cores", f"{pluralise(rank_count, 'rank')} on {cores} of {cpus} cores, {bound}")
     variable = environ.get("OMP_NUM_THREADS", "").partition(",")[0]  # in "4,2", the 2 is for nested regions
     threads = int(variable) if variable.isdecimal() else 0
     if threads > cores_per_rank:
-        seen = f"OMP_NUM_THREADS asks for {threads} threads, and a rank may use {pluralise(cores_per_rank, 'core')}"
-        do = widen(launch, threads) if threads * rank_count <= cpus else "Ask for fewer threads"
-        yield Finding(WARNING, "threads", seen, do, f"export OMP_NUM_THREADS={cores_per_rank}")
+        observation = (
+            f"OMP_NUM_THREADS asks for {threads} threads, and a rank may use {pluralise(cores_per_rank, 'core')}"
+        )
+        remedy = widen(launch, threads) if threads * rank_count <= cpus else "Ask for fewer threads"
+        yield Finding(WARNING, "threads", observation, remedy, f"export OMP_NUM_THREADS={cores_per_rank}")
     elif not threads and cores_per_rank * rank_count > cores:
-        seen = (
+        observation = (
             f"OMP_NUM_THREADS is not set: NumPy and torch of each rank start {cores_per_rank} threads on the same cores"
         )
-        do = "hpcdl train divides the cores among the ranks itself; for a script of your own, set it"
-        yield Finding(NOTE, "threads", seen, do, f"export OMP_NUM_THREADS={max(1, cores // rank_count)}")
+        remedy = "hpcdl train divides the cores among the ranks itself; for a script of your own, set it"
+        yield Finding(NOTE, "threads", observation, remedy, f"export OMP_NUM_THREADS={max(1, cores // rank_count)}")
 
 
 def widen(launch: Launch, cores: int) -> str:

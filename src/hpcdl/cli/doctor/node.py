@@ -44,11 +44,11 @@ def about_room(total: int, free: int) -> Finding:
 
 def about_stale(files: Mapping[str, int]) -> Finding:
     """Return a warning about leftover MPI files in /dev/shm, given their sizes by name, and how to remove them."""
-    many = pluralise(len(files), "file")
+    file_count = pluralise(len(files), "file")
     nbytes = sum(files.values())
-    seen = f"killed jobs have left {many} of MPI's in {SHM}, {nbytes / MIB:,.0f} MiB in all"
+    observation = f"killed jobs have left {file_count} of MPI's in {SHM}, {nbytes / MIB:,.0f} MiB in all"
     command = f"cd {SHM} && rm -f -- {shlex.join(files)}"
-    return Finding(WARNING, "left over", seen, "No process of this host maps them", command)
+    return Finding(WARNING, "left over", observation, "No process of this host maps them", command)
 
 
 def stale(folder: Path) -> dict[str, int]:
@@ -127,8 +127,8 @@ def about_devices(probe_results: Mapping[str, Any], gpus: int, ranks: int) -> It
         elif "error" in library:
             yield Finding(WARNING, name, f"{name} cannot be used: {library['error']}")
         elif "broken" in library:
-            do = "It needs a build for this GPU and driver; CuPy also CUDA's own libraries: 'cupy-cuda12x[ctk]'"
-            yield Finding(WARNING, name, f"{sees}, but cannot add there: {library['broken']}", do)
+            remedy = "It needs a build for this GPU and driver; CuPy also CUDA's own libraries: 'cupy-cuda12x[ctk]'"
+            yield Finding(WARNING, name, f"{sees}, but cannot add there: {library['broken']}", remedy)
         elif library and gpus and not devices:
             yield Finding(WARNING, name, sees, "The driver is there: this build is for CPUs, or for a newer driver")
         elif library:
@@ -155,14 +155,17 @@ def about_aware_mpi(mpi: Mapping[str, Any], gpus: int) -> Finding:
         return Finding(ERROR, "CUDA-aware", f"MPI could not be asked: {mpi['error']}")
     if not gpus:
         return Finding(OK, "CUDA-aware", "no GPU here")
-    why = f" ({mpi['reason']})" if "reason" in mpi else ""
+    reason = f" ({mpi['reason']})" if "reason" in mpi else ""
     if not mpi["aware"]:
-        seen = "MPI does not read device memory: "
-        seen += f"without NCCL hpcdl stages arrays of GPUs through pinned host memory{why}"
+        observation = "MPI does not read device memory: "
+        observation += f"without NCCL hpcdl stages arrays of GPUs through pinned host memory{reason}"
         return Finding(
-            NOTE, "CUDA-aware", seen, "With NCCL, leave it so. Otherwise an MPI built with CUDA spares the copies"
+            NOTE,
+            "CUDA-aware",
+            observation,
+            "With NCCL, leave it so. Otherwise an MPI built with CUDA spares the copies",
         )
     if mpi.get("tried", "right") != "right":
-        do = "Set HPCDL_CUDA_AWARE=0 to stage through host memory, or set up the CUDA support of this MPI"
-        return Finding(ERROR, "CUDA-aware", f"MPI says it reads device memory, but {mpi['tried']}", do)
-    return Finding(OK, "CUDA-aware", f"MPI reads device memory{why}")
+        remedy = "Set HPCDL_CUDA_AWARE=0 to stage through host memory, or set up the CUDA support of this MPI"
+        return Finding(ERROR, "CUDA-aware", f"MPI says it reads device memory, but {mpi['tried']}", remedy)
+    return Finding(OK, "CUDA-aware", f"MPI reads device memory{reason}")

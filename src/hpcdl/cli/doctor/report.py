@@ -76,8 +76,8 @@ def as_text(findings: Sequence[Finding], head: str) -> str:
         lines += _wrapped(f"{finding.topic}{where}: {finding.observation}", f"  {finding.level:<9}")
         lines += _wrapped(finding.remedy, f"{INDENT}-> ") if finding.remedy else []
         lines += [f"{INDENT}$ {finding.command}"] if finding.command else []
-    wrong = {level: sum(finding.level == level for finding in findings) for level in (ERROR, WARNING)}
-    counts = " and ".join(pluralise(number, level) for level, number in wrong.items() if number)
+    count_by_level = {level: sum(finding.level == level for finding in findings) for level in (ERROR, WARNING)}
+    counts = " and ".join(pluralise(number, level) for level, number in count_by_level.items() if number)
     return "\n".join([*lines, f"{counts or 'Nothing is wrong'}."])
 
 

@@ -77,8 +77,8 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
     findings = []
     x = gpu.empty(LENGTH, "float32")
     values = np.arange(LENGTH, dtype="float32") % 251
-    for route, algorithm, do in ((routes.NCCL, "auto", "Set HPCDL_NCCL=0"), (routes.POINTERS, "ring", NO_POINTERS)):
-        child.report_phase(f"sending GPU memory between the ranks by {route}", do=do)
+    for route, algorithm, remedy in ((routes.NCCL, "auto", "Set HPCDL_NCCL=0"), (routes.POINTERS, "ring", NO_POINTERS)):
+        child.report_phase(f"sending GPU memory between the ranks by {route}", do=remedy)
         put(x, values)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
@@ -90,17 +90,21 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
                 findings.append(Finding(level, "NCCL", plan, SLOW))
             continue
         with plan:
-            right = all(watched(comm).allgather(np.array_equal(read(plan()), values * comm.size)))
-        seen = f"a sum of {library} arrays on all ranks by {route} is {'right' if right else 'wrong'}"
-        findings.append(Finding(OK, "GPU route", seen) if right else Finding(ERROR, "GPU route", seen, do))
+            is_correct = all(watched(comm).allgather(np.array_equal(read(plan()), values * comm.size)))
+        observation = f"a sum of {library} arrays on all ranks by {route} is {'right' if is_correct else 'wrong'}"
+        findings.append(
+            Finding(OK, "GPU route", observation) if is_correct else Finding(ERROR, "GPU route", observation, remedy)
+        )
     # The result of setting up NCCL for this communicator, if that was tried.
     outcome = channel(comm).nccl and channel(comm).nccl.outcome
     if outcome and outcome.slowness:
         findings.append(Finding(WARNING, "NCCL", outcome.slowness))
     if outcome and outcome.communicator and mpi_reads_devices():
-        seen = "MPI reads device memory beside NCCL. If both move data at once, as in a pipeline, they can deadlock"
+        observation = (
+            "MPI reads device memory beside NCCL. If both move data at once, as in a pipeline, they can deadlock"
+        )
         findings.append(
-            Finding(NOTE, "NCCL", seen, "Set HPCDL_CUDA_AWARE=0, and on a Cray MPICH_GPU_SUPPORT_ENABLED=0")
+            Finding(NOTE, "NCCL", observation, "Set HPCDL_CUDA_AWARE=0, and on a Cray MPICH_GPU_SUPPORT_ENABLED=0")
         )
     child.report_phase("describing the GPUs' route", do="")
     findings.append(Finding(OK, "GPU route", f"with auto, GPU arrays travel {routes.describe(comm, gpu.device)}"))

@@ -74,25 +74,25 @@ def explain(end: End, launch: Launch) -> Finding:
     made mpi4py "unusable", and advice for its last phase ("do"). `launch` describes the launcher.
     """
     if STARTED in end.facts:
-        seen = f"this rank {end.description} while it was at: {end.phase}"
-        do = "If it concerns messages: is a firewall between the hosts, which interface does MPI use?"
-        return Finding(ERROR, "doctor", seen, end.facts.get("do") or do)
+        observation = f"this rank {end.description} while it was at: {end.phase}"
+        remedy = "If it concerns messages: is a firewall between the hosts, which interface does MPI use?"
+        return Finding(ERROR, "doctor", observation, end.facts.get("do") or remedy)
     if "unusable" in end.facts:
         return unusable(end.facts["unusable"])
     vendor = end.facts.get("vendor", "")
-    seen = f"{vendor or 'MPI'} {end.description} in its start"
+    observation = f"{vendor or 'MPI'} {end.description} in its start"
     # Open MPI needs a launcher that speaks PMIx, and the other MPIs usually need PMI-1 or PMI-2.
     if launch.by in LAUNCHERS and vendor and (launch.pmi == "pmix") != (vendor == "Open MPI"):
-        seen = f"{launch.by} ({launch.pmi or 'no PMI'}) has started processes of {vendor}. {seen}"
-        return Finding(ERROR, "launcher", seen, launcher_for(vendor))
+        observation = f"{launch.by} ({launch.pmi or 'no PMI'}) has started processes of {vendor}. {observation}"
+        return Finding(ERROR, "launcher", observation, launcher_for(vendor))
     full = end.status == -signal.SIGBUS  # SIGBUS means that a page mapped in /dev/shm could not be allocated
     with suppress(OSError):
         full |= shutil.disk_usage(SHM).free < MIB
     if full:
-        do = f"{SHM} seems to be full: MPI needs 1 MiB (MPICH) to 16 MiB (Open MPI) of it a rank. {MORE_SHM}"
+        remedy = f"{SHM} seems to be full: MPI needs 1 MiB (MPICH) to 16 MiB (Open MPI) of it a rank. {MORE_SHM}"
     else:
-        do = f"Does mpiexec -n 1 hostname run, and does it for two hosts? {launcher_for(vendor)}"
-    return Finding(ERROR, "MPI", seen, do)
+        remedy = f"Does mpiexec -n 1 hostname run, and does it for two hosts? {launcher_for(vendor)}"
+    return Finding(ERROR, "MPI", observation, remedy)
 
 
 def unusable(error: str) -> Finding:

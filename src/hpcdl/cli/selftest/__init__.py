@@ -116,19 +116,19 @@ def run(arguments: argparse.Namespace) -> int:
     long = [word for word in words if word.isdecimal() and len(word) > MOST_DIGITS]
     if long:
         raise Refused(f"--only: a length must have at most {MOST_DIGITS} digits, got {long[0]}")
-    here = survey_ranks(comm, words)
-    pending = deque(cases.cases(here, words))
+    job = survey_ranks(comm, words)
+    pending = deque(cases.cases(job, words))
     if not pending:
-        available = "; ".join(f"{kind} {', '.join(summary)}" for kind, summary in cases.known_words(here).items())
+        available = "; ".join(f"{kind} {', '.join(summary)}" for kind, summary in cases.known_words(job).items())
         raise Refused(
             f"--only {','.join(words)}: there is no case with all of these here; there are {available}; lengths"
         )
     longest = max(pending, key=nbytes)
     check_memory(f"a case of {longest.length} {longest.dtype}", COPIES * nbytes(longest), "use a shorter length", comm)
-    head = surroundings(comm) | {"nodes": here.nodes, "layouts": here.layouts}
+    head = surroundings(comm) | {"nodes": job.nodes, "layouts": job.layouts}
     if comm.rank == 0 and not arguments.json:
-        where = f"{comm.size} rank{'s' * (comm.size > 1)} on {here.nodes} node{'s' * (here.nodes > 1)}"
-        print(f"hpcdl selftest: {where}, {head['mpi']}; arrays: {', '.join(here.layouts)}\n", flush=True)
+        where = f"{comm.size} rank{'s' * (comm.size > 1)} on {job.nodes} node{'s' * (job.nodes > 1)}"
+        print(f"hpcdl selftest: {where}, {head['mpi']}; arrays: {', '.join(job.layouts)}\n", flush=True)
     connect_nccl(comm, pending)
     counts, failures, seconds = check_all(comm, pending, arguments.seconds, arguments.limit)
     if comm.rank == 0 and arguments.json:
@@ -136,10 +136,10 @@ def run(arguments: argparse.Namespace) -> int:
             {"of": name, "type": dtype, "came": outcome, "cases": n} for (name, dtype, outcome), n in counts.items()
         ]
         summary = {"left_out": len(pending), "seconds": round(seconds, 3), "results": results}
-        summary |= totals(counts) | {"layouts": here.layouts}
+        summary |= totals(counts) | {"layouts": job.layouts}
         print(json.dumps({"header": head, **summary, "failures": [each._asdict() for each in failures]}), flush=True)
     elif comm.rank == 0:
-        print(table(here, counts), *failure_lines(failures), total(counts, len(pending), seconds), sep="\n", flush=True)
+        print(table(job, counts), *failure_lines(failures), total(counts, len(pending), seconds), sep="\n", flush=True)
     return 1 if failures else 0
 
 
@@ -205,7 +205,7 @@ def check_all(
     At least one case runs, and one that exceeds `limit_s` aborts the job. Return the number of cases by (table row,
     type, outcome), the failures, and the elapsed seconds. Cases that did not run stay in `pending`.
     """
-    began = time.monotonic()
+    start_time = time.monotonic()
     clock_s = 0.0
     counts = Counter[tuple[str, str, str]]()
     failures = list[Failure]()
@@ -222,7 +222,7 @@ def check_all(
             finding = cases.check(case, shelf)
             timer.problem = finding.problem
             # All ranks get the same verdict and rank 0's clock, so that they leave the loop together.
-            is_ok, clock_s = exchange(comm, finding, time.monotonic() - began)
+            is_ok, clock_s = exchange(comm, finding, time.monotonic() - start_time)
             outcome = FAILED if not is_ok else REFUSED if finding.refused else PASSED
             counts[row(case), case.dtype, outcome] += 1
             if not is_ok:
@@ -310,11 +310,9 @@ class CaseTimer(threading.Thread):
             case = self.case
             # `patience_s` is the limit, plus a little on ranks other than 0, so that normally only rank 0 reports.
             if time.monotonic() - self.start_time > (self.limit_s * 0.8 if problem else self.patience_s):
-                what = problem or f"took longer than {self.limit_s:g} s"
-                line = (
-                    f"hpcdl: {self.rank_name}: {case}: {what}; the job is ended. To repeat it: hpcdl selftest --only "
-                )
-                sys.stderr.write(f"{line}{case.words()}\n")
+                description = problem or f"took longer than {self.limit_s:g} s"
+                line = f"hpcdl: {self.rank_name}: {case}: {description}; the job is ended."
+                sys.stderr.write(f"{line} To repeat it: hpcdl selftest --only {case.words()}\n")
                 sys.stderr.flush()
                 from hpcdl.diagnostics.watch import end_job
 
@@ -345,7 +343,9 @@ def table(job: JobProperties, counts: Mapping[tuple[str, str, str], int]) -> str
         outcome = {key[1:]: n for key, n in counts.items() if key[0] == name}
         if outcome:
             cells = [f"{outcome.get((dtype, PASSED), '-')}{'!' * ((dtype, FAILED) in outcome)}" for dtype in dtypes]
-            lines.append([name, *cells, str(sum(n for (_, how), n in outcome.items() if how == REFUSED) or "-")])
+            lines.append(
+                [name, *cells, str(sum(n for (_, verdict), n in outcome.items() if verdict == REFUSED) or "-")]
+            )
     return "\n".join([*columns(lines), ""])
 
 

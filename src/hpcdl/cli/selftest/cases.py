@@ -132,8 +132,8 @@ def cases(job: JobProperties, words: Sequence[str]) -> list[Case]:
             continue  # the other collectives reuse the all-reduce's phases, so an eighth of them is enough
         *short, long = lengths(job.ranks, dtype)
         choices = [*short, *short, long]  # the long array is slow, so choose it less often
-        chosen = choices[seed % len(choices)] if length is None else length
-        selected.append(Case(*row, chosen, forms[seed // len(choices) % len(forms)]))
+        case_length = choices[seed % len(choices)] if length is None else length
+        selected.append(Case(*row, case_length, forms[seed // len(choices) % len(forms)]))
     Random(0).shuffle(selected)  # the same on all ranks
     return [*(Case("barrier", form=form) for form in forms if required <= {"barrier"} and length is None), *selected]
 
@@ -238,8 +238,8 @@ class Arranged:
 
     def untouched(self) -> bool:
         """Return whether all guard elements around the array still have their value."""
-        kept = read(self.base)[self._guard_mask]
-        return bool((kept == np.asarray(GUARD).astype(kept.dtype)).all())
+        guards = read(self.base)[self._guard_mask]
+        return bool((guards == np.asarray(GUARD).astype(guards.dtype)).all())
 
 
 class Shelf:
@@ -421,11 +421,11 @@ def judge_result(case: Case, expected: Expectation, x: Arranged, out: Arranged |
     values = read(result)
     if values.size != expected.result.size:
         return Finding(problem=f"has {values.size} elements, not {expected.result.size}")
-    wrong = values != expected.result
-    if case.layout != "random" and wrong.any():  # random data is only compared between the ranks
-        index = int(np.flatnonzero(wrong)[0])
-        many = f"{np.count_nonzero(wrong)} of {wrong.size} are wrong"
-        return Finding(problem=f"element {index} is {values[index]}, not {expected.result[index]} ({many})")
+    mismatches = values != expected.result
+    if case.layout != "random" and mismatches.any():  # random data is only compared between the ranks
+        index = int(np.flatnonzero(mismatches)[0])
+        summary = f"{np.count_nonzero(mismatches)} of {mismatches.size} are wrong"
+        return Finding(problem=f"element {index} is {values[index]}, not {expected.result[index]} ({summary})")
     # In a reduce or reduce-scatter the ranks' results differ, and MPI_Allreduce does not guarantee equal bits.
     must_match = case.collective not in ("reduce", "reduce_scatter") and case.algorithm != "native"
     return Finding(bits=crc32(values.tobytes()) if must_match else 0)

@@ -48,7 +48,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def scaling(arguments: argparse.Namespace) -> Iterator[str]:
     """Yield the report of --model: the assumptions, then the predicted step time and efficiency of each cluster."""
     clusters = clusters_of(arguments)
-    inside, between = cluster.gpu_links(arguments)
+    intra_node, inter_node = cluster.gpu_links(arguments)
     cluster.check_topology(arguments.topology, clusters)
     model = find_model(arguments.model)
     speed, source = speed_of(arguments)
@@ -56,13 +56,13 @@ def scaling(arguments: argparse.Namespace) -> Iterator[str]:
     if batch > MOST_BATCH:
         raise Refused(f"--batch must be at most {MOST_BATCH:g}, got {batch}")
     # The bytes per gradient element and the two bucket sizes, where given, override the defaults.
-    given = arguments.bits and arguments.bits // 8, arguments.bucket, arguments.first_bucket
+    fusion_options = arguments.bits and arguments.bits // 8, arguments.bucket, arguments.first_bucket
     fusion = Fusion(
-        *(default if value is None else value for value, default in zip(given, DEFAULT_FUSION, strict=True))
+        *(default if value is None else value for value, default in zip(fusion_options, DEFAULT_FUSION, strict=True))
     )
     rows = [("GPUs", "step", "efficiency", "samples/s", "all-reduces", "not hidden", "algorithm")]
     for sizes in clusters:
-        allreduce = allreduce_on(sizes, inside, between, arguments.algorithms, arguments.topology)
+        allreduce = allreduce_on(sizes, intra_node, inter_node, arguments.algorithms, arguments.topology)
         gpus = sum(sizes)
         step = train_step(model, batch, speed, lambda nbytes: allreduce(nbytes)[0], fusion)  # noqa: B023
         # The time of all all-reduces, and the part that computation does not hide: the step minus that of a lone GPU.
@@ -72,7 +72,7 @@ def scaling(arguments: argparse.Namespace) -> Iterator[str]:
         rows.append((str(gpus), show_seconds(step.step), *rates, *times, algorithms))  # type: ignore[arg-type]
     yield f"{model.name}: {model.parameters:,} parameters, {model.work / 1e9:.2f} G multiply-adds forward"
     yield f"One GPU alone: {speed:g} samples/s ({source}), {show_seconds(step.compute)} for a batch of {batch}"
-    yield f"{cluster.show_links(inside, between)}; sums at {cluster.show_rate(inside.gamma)}"
+    yield f"{cluster.show_links(intra_node, inter_node)}; sums at {cluster.show_rate(intra_node.gamma)}"
     if arguments.topology:
         yield f"The topology is {arguments.topology}"
     caps = f"up to {show_bytes(fusion.cap_bytes)}, the first up to {show_bytes(fusion.first_bytes)}"

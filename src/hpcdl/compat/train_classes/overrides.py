@@ -65,19 +65,19 @@ def connect(trainer: Any, base: type) -> None:
 
 def _setup(trainer: Any, make_model: Callable[[], nn.Module], device: object) -> nn.Module:
     strategy = trainer.strategy
-    made = list[nn.Module]()
+    wrappers = list[nn.Module]()
     default = trainer._default
 
     def noted(name: str, *arguments: Any) -> Any:
-        made.append(default(name, *arguments))
-        return made[-1]
+        wrappers.append(default(name, *arguments))
+        return wrappers[-1]
 
     trainer._default = noted
     try:
         module: nn.Module = trainer.wrap(make_model())
     finally:
         del trainer._default
-    if not any(module is each for each in made):  # a wrapper of its own, through which the task must call the model
+    if not any(module is each for each in wrappers):  # a wrapper of its own, through which the task must call the model
         strategy.model = module
     return module
 

@@ -44,7 +44,7 @@ class Served(Trainer):
         progress, run = self._run.progress, self._run
         last = progress.epochs if epochs is None else epochs
         while last is None or progress.epoch < last:
-            known = len(self.epochs) - run.ends_inside_epoch
+            finished_epochs = len(self.epochs) - run.ends_inside_epoch
             stopped = list[bool]()
 
             def should_stop(samples: int, stopped: list[bool] = stopped) -> bool:
@@ -55,7 +55,7 @@ class Served(Trainer):
                 figures = [*super().train(progress.epoch + 1, should_stop)]
             ends = stopped or run.is_stopping or not figures or progress.step == progress.max_steps
             result = self._finish(stopped_by="the end" if ends else None)
-            yield from self.epochs[known:]
+            yield from self.epochs[finished_epochs:]
             if result.stopped_by:
                 return
 

@@ -37,10 +37,10 @@ def vectors_of(call: Signature, n: int, rank: int, size: int) -> Vectors:
     """Return the regions of this rank's input and output, and the span of sums that the output has room for."""
     # In an exclusive scan rank r computes the sum over ranks 0 to r for rank r+1, and receives its own result from r-1.
     keeps_result = call.collective != "exscan" and (call.collective != "reduce" or rank == call.root)
-    held = Span(0, n if keeps_result else 0)
+    target_span = Span(0, n if keeps_result else 0)
     if call.collective == "reduce_scatter" and call.out is not None:
-        held = call.share(n, rank, size)
-    return Vectors(n, *regions_of(call, n, rank, size), held)
+        target_span = call.share(n, rank, size)
+    return Vectors(n, *regions_of(call, n, rank, size), target_span)
 
 
 def scan_term_count(call: Signature, rank: int) -> int:
@@ -149,18 +149,20 @@ def as_radix(call: Signature, n: int, rank: int, nodes: Nodes) -> tuple[RadixSch
 
     if collective == "alltoall":
         sent, received, longest = pieces_of(call, n, rank, size)
-        given = [place(piece, rank * part_length + peer * longest) for peer, piece in enumerate(sent)]
-        wanted = [place(piece, peer * part_length + rank * longest) for peer, piece in enumerate(received)]
+        inputs = [place(piece, rank * part_length + peer * longest) for peer, piece in enumerate(sent)]
+        outputs = [place(piece, peer * part_length + rank * longest) for peer, piece in enumerate(received)]
         if call.collective == "alltoall":  # its pieces are adjacent
-            given = [place(((X, 0, NOT_WIDENED), n), rank * n)]
-        return schedule, Placement(given, wanted)
+            inputs = [place(((X, 0, NOT_WIDENED), n), rank * n)]
+        return schedule, Placement(inputs, outputs)
     if call.collective in SCANS:
         prefix = Prefix(scan_term_count(call, rank), n, regions_of(call, n, rank, size)[1])
         return schedule, Placement([place(((X, 0, NOT_WIDENED), n), rank * n)], [], prefix)
     given_spans = schedule.input_spans([rank])
     wanted_spans = schedule.output_spans([rank])
     if call.collective in (*_ROOTED, "allgatherv"):
-        given = [place(((X, 0, NOT_WIDENED), span.size), span.lo) for span in given_spans]
-        return schedule, Placement(given, [place(((OUT, 0, NOT_WIDENED), span.size), span.lo) for span in wanted_spans])
+        inputs = [place(((X, 0, NOT_WIDENED), span.size), span.lo) for span in given_spans]
+        return schedule, Placement(
+            inputs, [place(((OUT, 0, NOT_WIDENED), span.size), span.lo) for span in wanted_spans]
+        )
     source, target = regions_of(call, n, rank, size)
     return schedule, Placement([(span, source) for span in given_spans], [(span, target) for span in wanted_spans])

@@ -40,10 +40,10 @@ def write(
     result, each node's ranks exchange their lanes.
     """
     size = sum(map(len, nodes))
-    whole = Span(0, vectors.n)
+    full_span = Span(0, vectors.n)
     target = vectors.target
     inter_node, ranks = _inter_node_stage(algorithm, nodes, call.root, rank, order, pacing)
-    slices = cut(whole, min(map(len, nodes)))
+    slices = cut(full_span, min(map(len, nodes)))
     lane_indices = sorted(range(len(ranks)), key=ranks.__getitem__)
     lanes = [slices[index] if index < len(slices) else Span(0, 0) for index in lane_indices]
     my_lane, in_place = lanes[node.me], call.kind == "shared"
@@ -54,7 +54,7 @@ def write(
         script.in_node(
             node.in_place(my_lane, node_sum, copy=False) if in_place else node.reduce_scatter(lanes, source, node_sum)
         )
-    schedule = collectives.program(call.collective, inter_node, range(size), rank, whole, call.root, call.edges)
+    schedule = collectives.program(call.collective, inter_node, range(size), rank, full_span, call.root, call.edges)
     messages.write(script, schedule, inter_node, vectors, rank, size, size if call.op == "mean" else 1, pacing)
     if call.collective not in ("reduce", "reduce_scatter"):
         script.in_node(node.in_place(my_lane, target, add=False) if in_place else node.allgather(lanes, target, target))
@@ -77,17 +77,17 @@ def write_streamed(
 ) -> None:
     """Append a two-level reduction by messages only: within each node, streamed between the nodes, and back."""
     size = sum(map(len, nodes))
-    whole = Span(0, vectors.n)
+    full_span = Span(0, vectors.n)
     inter_node, ranks = _inter_node_stage(algorithm, nodes, call.root, rank, None, pacing)
     lanes = _lane_count(algorithm, nodes)
     uses_all_lanes = algorithm.all_lanes
     intra_node = replace(FLAT["stream"], gather=partial(direct, owners=lanes)) if uses_all_lanes else FLAT["tree"]
-    rounds, my_lane = drain(intra_node.reduce_scatter(ranks, ranks.index(rank), whole))
+    rounds, my_lane = drain(intra_node.reduce_scatter(ranks, ranks.index(rank), full_span))
     node_sum = _node_sum_region(script, vectors, my_lane)
     pacing_in_node = pacing._replace(mirrored=False, ballot=None)
     node_vectors = vectors._replace(target=node_sum, target_span=my_lane)
     messages.write(script, RankSchedule(rounds, my_lane, []), intra_node, node_vectors, rank, size, 1, pacing_in_node)
-    schedule = collectives.program(call.collective, inter_node, range(size), rank, whole, call.root, call.edges)
+    schedule = collectives.program(call.collective, inter_node, range(size), rank, full_span, call.root, call.edges)
     summed = vectors._replace(source=node_sum, summed=True)
     messages.write(script, schedule, inter_node, summed, rank, size, divisor, pacing)
     if call.collective == "allreduce":

@@ -217,7 +217,7 @@ def _sends_unpacked(code: Code) -> bool:
 def write_native(code: Code) -> None:
     """Write the copy of x to the result, on which MPI's own all-reduce then works in place."""
     vectors = vectors_of(code.call, code.n, code.position.rank, code.position.size)
-    code.script.move(vectors.target.at(0), (vectors.source.at(0),), code.n)
+    code.script.move(vectors.target.operand(0), (vectors.source.operand(0),), code.n)
 
 
 def write_nccl(code: Code) -> None:
@@ -255,8 +255,8 @@ def _rank_schedule(code: Code) -> RankSchedule:
     if code.ballot and code.ballot.shares:
         algorithm = with_shares(algorithm, code.ballot.shares)
     ranks = range(position.size)
-    whole = Span(0, code.n)
-    return collectives.program(call.collective, algorithm, ranks, position.rank, whole, call.root, call.edges)
+    full_span = Span(0, code.n)
+    return collectives.program(call.collective, algorithm, ranks, position.rank, full_span, call.root, call.edges)
 
 
 def _write_rounds(code: Code, vectors: Vectors) -> None:
@@ -310,7 +310,7 @@ def _copy_input_to_result(code: Code) -> Vectors:
     vectors = vectors_of(call, n, rank, size)
     if call.collective == "allgather" or (call.collective, call.root) == ("broadcast", rank):
         lo, hi = call.share(n, rank, size) if call.collective == "allgather" else (0, n)
-        code.script.move(vectors.target.at(lo), (vectors.source.at(lo),), hi - lo)
+        code.script.move(vectors.target.operand(lo), (vectors.source.operand(lo),), hi - lo)
     return vectors
 
 

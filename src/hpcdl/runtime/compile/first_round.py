@@ -64,7 +64,7 @@ def opening_of(code: Code) -> Opening:
         max_bytes = min(max_bytes, slot_size) if position.memory else 0
     if len(nodes) == 1 or code.n * code.script.itemsize > max_bytes:
         return {}
-    room = min(check.capacity_bytes, TCP_EAGER_BYTES if code.is_sent_in_halves else EAGER_BYTES)
+    capacity_bytes = min(check.capacity_bytes, TCP_EAGER_BYTES if code.is_sent_in_halves else EAGER_BYTES)
     reduce_scatter = reordered(algorithm, position.switch_order).reduce_scatter
     ranks = range(position.size)
     leader_of = {rank: node[0] for node in nodes for rank in node}
@@ -80,7 +80,7 @@ def opening_of(code: Code) -> Opening:
             pair_bytes[pair] += nbytes
             if message.receiver != target:
                 forwarded_bytes[target] += nbytes
-            if target not in targets or pair_bytes[pair] > room or forwarded_bytes[target] > slot_size:
+            if target not in targets or pair_bytes[pair] > capacity_bytes or forwarded_bytes[target] > slot_size:
                 return {}
     return opening
 
@@ -183,7 +183,7 @@ class _CargoBuilder:
             return Cargo(legs=[Leg(packing, sent, {}), *later_legs[1:]])
         if self._rank == self._node[0]:
             return Cargo(self._routine([BARRIER, *packing]), later_legs, self._routine([*distributing, BARRIER]))
-        copy_to_slot = Move(self._input_region(self._rank).at(0), ((X, 0, NOT_WIDENED),), self._n)
+        copy_to_slot = Move(self._input_region(self._rank).operand(0), ((X, 0, NOT_WIDENED),), self._n)
         return Cargo(self._routine([copy_to_slot, BARRIER]), (), self._routine([BARRIER, *distributing]))
 
     def _pack(self) -> tuple[list[Move], dict[int, Span]]:
@@ -205,15 +205,15 @@ class _CargoBuilder:
 
     def _sum_moves(self, message: ScheduledSend, span: Span, target: Region) -> Iterator[Move]:
         """Yield the moves that write a part of a message, with its sender's order of terms: the lower rank's first."""
-        yield Move(target.at(span.lo), (self._input_region(message.sender).at(span.lo),), span.size)
+        yield Move(target.operand(span.lo), (self._input_region(message.sender).operand(span.lo),), span.size)
         for term in message.terms:
             if (part := overlap(term.span, span)).size:
                 term_region = self._input_region(term.sender)
                 if term.terms:
                     term_region = self.script.reserve(part.size, first=part.lo, wide=self._wide)
                     yield from self._sum_moves(term, part, term_region)
-                local = target.at(part.lo)
-                remote = term_region.at(part.lo)
+                local = target.operand(part.lo)
+                remote = term_region.operand(part.lo)
                 yield Move(local, (remote, local) if term.sender < message.sender else (local, remote), part.size)
 
     def _distribute(self) -> list[Move]:
@@ -231,8 +231,8 @@ class _CargoBuilder:
                 elif self._rank == leader:
                     moves.append(Move(slot, (inbox,), span.size))
                 elif receiver == self._rank:
-                    self.arrived.append((sender, kept := self.script.reserve(span.size, wide=self._wide).at(0)))
-                    moves.append(Move(kept, (slot,), span.size))
+                    self.arrived.append((sender, stored := self.script.reserve(span.size, wide=self._wide).operand(0)))
+                    moves.append(Move(stored, (slot,), span.size))
                 inbox_offset += span.size * self._itemsize
                 if receiver != leader:
                     slot_offset += span.size * self._itemsize

@@ -77,9 +77,9 @@ class NodeWriter:
         """
         if self._should_split(n):
             return self._split_reduction(n, source, target, divisor)
-        mine = source.at(0)
-        terms = (*self._lower_slots, mine, *self._higher_slots)
-        moves = Move(self._slot, (mine,), n), BARRIER, Move(target.at(0), terms, n, divisor)
+        local_input = source.operand(0)
+        terms = (*self._lower_slots, local_input, *self._higher_slots)
+        moves = Move(self._slot, (local_input,), n), BARRIER, Move(target.operand(0), terms, n, divisor)
         return self._routine(moves, self._chunk, n)
 
     def reduce(self, n: int, root: int, source: Region, target: Region, divisor: int) -> NodeRoutine:
@@ -90,15 +90,15 @@ class NodeWriter:
 
     def reduce_scatter(self, spans: Sequence[Span], source: Region, target: Region, divisor: int = 1) -> NodeRoutine:
         """Return the routine after which each rank r has the sum of `spans[r]` over all ranks."""
-        moves = self._reduce_scatter_moves(spans, source, target.at(spans[self.me].lo), divisor)
+        moves = self._reduce_scatter_moves(spans, source, target.operand(spans[self.me].lo), divisor)
         return self._routine(moves, self._per_rank_chunk, max([hi - lo for lo, hi in spans]))
 
     def scan(self, n: int, term_count: int, source: Region, target: Region, divisor: int) -> NodeRoutine:
         """Return the routine of a scan, in which this rank reduces the inputs of the first `term_count` ranks."""
-        mine = source.at(0)
-        moves: list[Instruction] = [Move(self._slot, (mine,), n if self._higher_slots else 0), BARRIER]
+        local_input = source.operand(0)
+        moves: list[Instruction] = [Move(self._slot, (local_input,), n if self._higher_slots else 0), BARRIER]
         if term_count:
-            moves.append(Move(target.at(0), (*self._lower_slots, mine)[:term_count], n, divisor))
+            moves.append(Move(target.operand(0), (*self._lower_slots, local_input)[:term_count], n, divisor))
         return self._routine(moves, self._chunk, n)
 
     def allgather(self, spans: Sequence[Span], source: Region, target: Region) -> NodeRoutine:
@@ -108,23 +108,31 @@ class NodeWriter:
         """
         (lo, hi), lengths = spans[self.me], [hi - lo for lo, hi in spans]
         longest = max(lengths)
-        mine = source.at(lo)
+        local_input = source.operand(lo)
         copy_mode = self._copy_mode(longest)
         direct = None
-        local = [Move(target.at(lo), (mine,), hi - lo, 1, copy_mode)] if source != target else []
-        moves: list[Instruction] = [Move((~self.me, 0, NOT_WIDENED), (mine,), hi - lo, 1, copy_mode), BARRIER, *local]
+        local = [Move(target.operand(lo), (local_input,), hi - lo, 1, copy_mode)] if source != target else []
+        moves: list[Instruction] = [
+            Move((~self.me, 0, NOT_WIDENED), (local_input,), hi - lo, 1, copy_mode),
+            BARRIER,
+            *local,
+        ]
         for rank in self._peers():
             if lengths[rank]:
-                moves.append(Move(target.at(spans[rank].lo), ((~rank, 0, NOT_WIDENED),), lengths[rank], 1, copy_mode))
+                moves.append(
+                    Move(target.operand(spans[rank].lo), ((~rank, 0, NOT_WIDENED),), lengths[rank], 1, copy_mode)
+                )
         if (
             self.size == 2
             and longest * self._itemsize >= DIRECT_BYTES
             and min(lengths) * self._itemsize < UNCACHED_BYTES
         ):
-            theirs = spans[1 - self.me]
+            peer_span = spans[1 - self.me]
             pushed = (longest - min(lengths)) // 2  # of the longer span, so that both ranks copy as much
             pushes = (pushed, 0) if hi - lo == longest else (0, pushed)
-            direct = self._direct_copy((mine, hi - lo), (target.at(theirs.lo), theirs.size), *pushes, local, longest)
+            direct = self._direct_copy(
+                (local_input, hi - lo), (target.operand(peer_span.lo), peer_span.size), *pushes, local, longest
+            )
         return self._routine(moves, self._chunk, longest, direct)
 
     def pairwise(
@@ -166,7 +174,7 @@ class NodeWriter:
         """
         arrays = tuple((FIRST_EXTRA_BUFFER + rank, span.lo * self._itemsize, NOT_WIDENED) for rank in range(self.size))
         tile = TILE_BYTES * (1 if self._native else 32) // self._itemsize
-        place = total.at(span.lo)
+        place = total.operand(span.lo)
         moves: list[Instruction] = [Barrier(0), Move(place, arrays, span.size, divisor)] if add else []
         if copy:
             moves += [Move(arrays[rank], (place,), span.size) for rank in self._peers()]
@@ -189,7 +197,7 @@ class NodeWriter:
         moves = [*self._reduce_scatter_moves(spans, source, (~self.me, 0, NOT_WIDENED), divisor), BARRIER]
         if target is not None:
             for rank in (self.me, *self._peers()):
-                moves.append(Move(target.at(spans[rank].lo), ((~rank, 0, NOT_WIDENED),), spans[rank].size))
+                moves.append(Move(target.operand(spans[rank].lo), ((~rank, 0, NOT_WIDENED),), spans[rank].size))
         return self._routine(moves, self._per_rank_chunk, spans[0].size)
 
     def _reduce_scatter_moves(
@@ -199,10 +207,10 @@ class NodeWriter:
         me = self.me
         cell_bytes = self._cell_bytes(max([hi - lo for lo, hi in spans]))
         moves = [
-            Move((~me, peer * cell_bytes, NOT_WIDENED), (source.at(spans[peer].lo),), spans[peer].size)
+            Move((~me, peer * cell_bytes, NOT_WIDENED), (source.operand(spans[peer].lo),), spans[peer].size)
             for peer in self._peers()
         ]
-        terms = self._ordered_terms(source.at(spans[me].lo), me * cell_bytes)
+        terms = self._ordered_terms(source.operand(spans[me].lo), me * cell_bytes)
         return [*moves, BARRIER, Move(total, terms, spans[me].size, divisor)]
 
     def _direct_copy(
@@ -222,12 +230,18 @@ class NodeWriter:
         my_slot, peer_slot = ~self.me, ~(1 - self.me)
         source, target = (Region(*place[:2], self._itemsize) for place, _ in (sent, received))
         moves: list[Instruction] = [
-            Move((my_slot, 0, NOT_WIDENED), (source.at(push_length),), sent[1] - push_length, 1, EXPOSE),
-            Move((my_slot, LINE_BYTES, NOT_WIDENED), (target.at(0),), peer_push_length, 1, EXPOSE),
+            Move((my_slot, 0, NOT_WIDENED), (source.operand(push_length),), sent[1] - push_length, 1, EXPOSE),
+            Move((my_slot, LINE_BYTES, NOT_WIDENED), (target.operand(0),), peer_push_length, 1, EXPOSE),
             BARRIER,
             *local_moves,
-            Move(target.at(peer_push_length), ((peer_slot, 0, NOT_WIDENED),), received[1] - peer_push_length, 1, PULL),
-            Move((peer_slot, LINE_BYTES, NOT_WIDENED), (source.at(0),), push_length, 1, PUSH),
+            Move(
+                target.operand(peer_push_length),
+                ((peer_slot, 0, NOT_WIDENED),),
+                received[1] - peer_push_length,
+                1,
+                PULL,
+            ),
+            Move((peer_slot, LINE_BYTES, NOT_WIDENED), (source.operand(0),), push_length, 1, PUSH),
             BARRIER,
         ]
         return self._routine(moves, longest, longest)

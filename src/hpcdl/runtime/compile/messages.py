@@ -85,8 +85,8 @@ def write(
         distributing = _in_batches(schedule.handing, rank, size) if mirrored else schedule.handing
         schedule = RankSchedule(_in_batches(schedule.reducing, rank, size), finished, distributing)
     if script.op is not None:
-        kept = overlap(finished, vectors.target_span)  # those of its sums that belong in this rank's own output
-        if kept.size < finished.size:  # the result has no room for all of this rank's sums: use scratch
+        output_span = overlap(finished, vectors.target_span)  # those of its sums that belong in this rank's own output
+        if output_span.size < finished.size:  # the result has no room for all of this rank's sums: use scratch
             sums_region = script.reserve(finished.size, first=finished.lo)
         segment_bytes = MESSAGE_BYTES if pacing.devices else SEGMENT_BYTES
         if is_streamed:
@@ -97,7 +97,7 @@ def write(
                 script, algorithm, vectors, sums_region, rank, size, divisor, segment_bytes, max_message_bytes
             )
             windowed.write(schedule)
-        script.move(vectors.target.at(kept.lo), (sums_region.at(kept.lo),), kept.size)
+        script.move(vectors.target.operand(output_span.lo), (sums_region.operand(output_span.lo),), output_span.size)
     if mirrored:
         return
     for whole_round in schedule.handing:
@@ -107,8 +107,8 @@ def write(
             for steps in batches:
                 sends = [step for step in steps if isinstance(step, Send)]
                 copies = [step for step in steps if not isinstance(step, Send)]
-                sent = ((peer, (sums_region.at(lo), hi - lo)) for peer, (lo, hi) in sends)
-                received = ((peer, (vectors.target.at(lo), hi - lo)) for peer, (lo, hi) in copies)
+                sent = ((peer, (sums_region.operand(lo), hi - lo)) for peer, (lo, hi) in sends)
+                received = ((peer, (vectors.target.operand(lo), hi - lo)) for peer, (lo, hi) in copies)
                 script.wait(post_round(script, sent, received, max_message_bytes))
 
 

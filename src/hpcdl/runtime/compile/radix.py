@@ -101,12 +101,14 @@ class CargoBuilder:
             peer, span = step
             if isinstance(step, Send):
                 (entry,) = self._contents_within(span)
-                sent.append((peer, (entry.terms[0].at(span.lo), span.size)))
+                sent.append((peer, (entry.terms[0].operand(span.lo), span.size)))
             elif self._is_reduction:
                 arrivals[peer] = [(span, script.reserve(span.size, first=span.lo))]
             else:
-                arrivals[peer] = [(span, region) for wanted, region in self._output_spans if overlap(wanted, span).size]
-        received = [(peer, (region.at(span.lo), span.size)) for peer, ((span, region),) in arrivals.items()]
+                arrivals[peer] = [
+                    (span, region) for output_span, region in self._output_spans if overlap(output_span, span).size
+                ]
+        received = [(peer, (region.operand(span.lo), span.size)) for peer, ((span, region),) in arrivals.items()]
         script.begin_round()
         script.post_all(Isend, sent, MESSAGE_BYTES)  # first, so that the rest is done while they travel
         script.post_all(Irecv, received, MESSAGE_BYTES)
@@ -188,8 +190,8 @@ class CargoBuilder:
             self._sum_into_scratch([Span(0, term_count * n)]) if self._inboxes is None and len(self._node) == 1 else []
         )
         spans = (Span(lo, lo + n) for lo in range(0, term_count * n, n))
-        terms = tuple(entry.terms[0].at(span.lo) for span in spans for entry in self._contents_within(span))
-        return [*moves, Move(target.at(0), terms, n, term_count if self._script.op == "mean" else 1)]
+        terms = tuple(entry.terms[0].operand(span.lo) for span in spans for entry in self._contents_within(span))
+        return [*moves, Move(target.operand(0), terms, n, term_count if self._script.op == "mean" else 1)]
 
     def _record_arrivals(self, arrivals: Mapping[int, list[tuple[Span, Region]]]) -> None:
         """Record where the peers' data has arrived: as new spans or, in a reduction, as terms yet to be added."""
@@ -221,13 +223,15 @@ class CargoBuilder:
         entries = [*self._contents_within(spans[0])] if len(spans) == 1 else []
         if len(entries) != 1 or entries[0].span != spans[0]:
             return None
-        buffer, lo, _ = entries[0].terms[0].at(spans[0].lo)
+        buffer, lo, _ = entries[0].terms[0].operand(spans[0].lo)
         return lo if buffer == SCRATCH and lo in self._message_offsets else None
 
     def _moves_into(self, places: Iterable[tuple[Span, Region]], divisor: int = 1) -> list[Move]:
         """Return the moves that write this rank's data for each span to its region, adding up pending terms."""
         moves = [
-            Move(region.at(piece.lo), tuple(term.at(piece.lo) for term in terms), piece.size, divisor, PREFETCH)
+            Move(
+                region.operand(piece.lo), tuple(term.operand(piece.lo) for term in terms), piece.size, divisor, PREFETCH
+            )
             for span, region in places
             for piece, terms in self._contents_within(span)
         ]

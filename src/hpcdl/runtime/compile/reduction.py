@@ -73,7 +73,7 @@ class ReductionWriter(ABC, Generic[Storage]):
             for run, storage, _ in self._uniform_runs(piece):
                 if storage is not None:
                     self._script.move(
-                        self._final.at(run.lo), (self._operand(storage, run.lo),), run.size, self._divisor
+                        self._final.operand(run.lo), (self._operand(storage, run.lo),), run.size, self._divisor
                     )
 
     @abstractmethod

@@ -54,18 +54,18 @@ def _write_reduction(script: Script, collective: str, algorithm: Algorithm, n: i
 
     def pieces_of_x(steps: Sequence[collectives.Step], kind: type) -> list[tuple[int, Piece]]:
         """Return the peer and the piece of x for each step of this kind."""
-        return [(step.peer, (x.at(step.span.lo), step.span.size)) for step in steps if isinstance(step, kind)]
+        return [(step.peer, (x.operand(step.span.lo), step.span.size)) for step in steps if isinstance(step, kind)]
 
     for steps, receives in zip(reducing, arriving, strict=True):
-        received, used = [], 0
+        received, inbox_length = [], 0
         for step in receives:
-            received.append((step.peer, (inbox.at(used), step.span.size)))
-            used += step.span.size
+            received.append((step.peer, (inbox.operand(inbox_length), step.span.size)))
+            inbox_length += step.span.size
         script.wait(post_round(script, pieces_of_x(steps, Send), received))
         # The terms of one span are added in one move, and so rounded once.
         arrivals = zip(receives, (place for _, (place, _) in received), strict=True)
         for (kind, span), group in groupby(arrivals, lambda arrival: (type(arrival[0]), arrival[0].span)):
-            local = x.at(span.lo)
+            local = x.operand(span.lo)
             remote = [place for _, place in group]
             script.move(local, (remote[-1],) if kind is Copy else (local, *remote), span.size)
     for steps in distributing:
@@ -80,8 +80,8 @@ def _write_forwarding(script: Script, algorithm: Algorithm, length: int, rank: i
     nbytes = length * script.itemsize
     source_region = Region(X, 0, nbytes)
     result = Region(X if to_all else OUT, 0, nbytes)
-    current = {Parcel(rank, target): source_region.at(target) for target in ([rank] if to_all else range(size))}
-    final = {Parcel(source, source if to_all else rank): result.at(source) for source in range(size)}
+    current = {Parcel(rank, target): source_region.operand(target) for target in ([rank] if to_all else range(size))}
+    final = {Parcel(source, source if to_all else rank): result.operand(source) for source in range(size)}
 
     def consecutive(first: Operand, count: int) -> list[Operand]:
         """Return the places of `count` parcels that lie one after the other from `first` on."""
@@ -93,7 +93,7 @@ def _write_forwarding(script: Script, algorithm: Algorithm, length: int, rank: i
         for sends, peer, parcels in hops:
             places = [*map((current if sends else final).get, parcels)]
             if (first := places[0]) is None or places != consecutive(first, len(parcels)):
-                first = script.reserve(len(parcels) * length).at(0)
+                first = script.reserve(len(parcels) * length).operand(0)
             for parcel, place in zip(parcels, consecutive(first, len(parcels)), strict=True):
                 if sends:
                     script.move(place, (current[parcel],), length)

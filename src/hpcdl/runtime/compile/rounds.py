@@ -49,8 +49,8 @@ def write(
     longest = message_bytes or max(1, 4 * script.itemsize * vectors.n)
     alignment = 1 if message_bytes else groups.MESSAGE_ALIGNMENT
     if script.op is not None:
-        kept = overlap(finished, vectors.target_span)
-        if kept.size < finished.size:
+        output_span = overlap(finished, vectors.target_span)
+        if output_span.size < finished.size:
             first = finished.lo - finished.lo % alignment
             final = script.reserve(finished.hi - first, first=first)
         # These peers exchange only their own terms, which need not be widened to travel.
@@ -74,7 +74,7 @@ def write(
             stripe = Stripe(number, stripes, -(-vectors.n // (size * stripes)), max(1, longest // writer.itemsize))
             writer.write_stripe(schedule.reducing, finished, stripe)
             writer.release_all()
-        script.move(vectors.target.at(kept.lo), (final.at(kept.lo),), kept.size)
+        script.move(vectors.target.operand(output_span.lo), (final.operand(output_span.lo),), output_span.size)
     for steps in schedule.handing:
         script.begin_round()
         receives = [(Irecv, vectors.target, step) for step in steps if not isinstance(step, Send)]
@@ -99,7 +99,7 @@ def _post_aligned(
     head = -piece.lo * region.itemsize % alignment // region.itemsize
     cut = piece.lo + (head if piece.size * region.itemsize >= groups.LEAST_ALIGNED_BYTES else 0)
     parts = Span(piece.lo, cut), Span(cut, piece.hi)
-    return [script.post(kind, region.at(part.lo), part.size, peer) for part in parts if part.size]
+    return [script.post(kind, region.operand(part.lo), part.size, peer) for part in parts if part.size]
 
 
 def write_pairwise(
@@ -157,7 +157,7 @@ class WholeRoundWriter(ReductionWriter[Region]):
         self._release([*self._allocated])
 
     def _operand(self, storage: Region, element: int) -> Operand:
-        return storage.at(element)
+        return storage.operand(element)
 
     def _write_round(self, steps: CutRound) -> None:
         """Post all receives and sends, add the terms of each piece when they are there, and free unused scratch."""
@@ -186,8 +186,8 @@ class WholeRoundWriter(ReductionWriter[Region]):
                     assert kind is Copy
                     self._record_use(piece, terms[-1].region, len(terms))
         script.wait(sends)
-        needed = set(self._storage)
-        self._release([region for region in self._allocated if region not in needed])
+        live_regions = set(self._storage)
+        self._release([region for region in self._allocated if region not in live_regions])
 
     def _receive(self, peer: int, piece: Span) -> _Term:
         """Append the receive of a peer's piece into scratch; as float32 if it is a partial sum of 16-bit floats."""
@@ -206,7 +206,7 @@ class WholeRoundWriter(ReductionWriter[Region]):
             place = self._result_as_scratch or self._allocate(piece, wide=wide)
             for run, region, _ in runs:
                 assert region is not None and region.wide <= wide
-                self._script.move(place.at(run.lo), (region.at(run.lo),), run.size)
+                self._script.move(place.operand(run.lo), (region.operand(run.lo),), run.size)
         self._record_use(piece, place, 1)
         return _post_aligned(self._script, Isend, place, piece, peer, self._alignment)
 
@@ -223,14 +223,14 @@ class WholeRoundWriter(ReductionWriter[Region]):
             if ordered:
                 ranked_terms.sort(key=lambda pair: pair[0])
             if ordered and is_final and len(ranked_terms) <= PIECES:
-                operands = tuple(region.at(run.lo) for _, region in ranked_terms)
-                script.move(self._final.at(run.lo), operands, run.size, self._divisor)
+                operands = tuple(region.operand(run.lo) for _, region in ranked_terms)
+                script.move(self._final.operand(run.lo), operands, run.size, self._divisor)
                 self._record_use(run, None, len(terms))
                 continue
-            (_, total), *others = ranked_terms
+            (_, total), *other_terms = ranked_terms
             allocated = []
-            for number, (peer, term) in enumerate(others, 1):
-                is_last = number == len(others)
+            for number, (peer, term) in enumerate(other_terms, 1):
+                is_last = number == len(other_terms)
                 first, second = (term, total) if peer < self._rank and not ordered else (total, term)
                 # A partial sum overwrites one of its terms, if that is scratch of its type.
                 usable = (
@@ -243,9 +243,9 @@ class WholeRoundWriter(ReductionWriter[Region]):
                 elif (total := next(usable, self._source)) is self._source:
                     allocated.append(total := self._allocate(run, wide=self._adds_in_float32))
                 divisor = self._divisor if is_last and is_final else 1
-                script.move(total.at(run.lo), (first.at(run.lo), second.at(run.lo)), run.size, divisor)
+                script.move(total.operand(run.lo), (first.operand(run.lo), second.operand(run.lo)), run.size, divisor)
             if is_final:
-                script.move(self._final.at(run.lo), (total.at(run.lo),), run.size)
+                script.move(self._final.operand(run.lo), (total.operand(run.lo),), run.size)
                 self._release(allocated)
             self._record_use(run, None if is_final else total, len(terms))
 

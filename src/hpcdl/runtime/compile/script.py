@@ -30,7 +30,7 @@ class Region(NamedTuple):
     wide: bool = False
     """Whether it holds float32 sums of 16-bit floats."""
 
-    def at(self, element: int) -> Operand:
+    def operand(self, element: int) -> Operand:
         """Return the operand for an element of the vector: (buffer, byte offset, wide)."""
         return self.buffer, self.origin + element * self.itemsize, self.wide
 

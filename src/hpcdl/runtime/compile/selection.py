@@ -100,8 +100,8 @@ def _check_shared(call: Signature, position: Position) -> None:
 def _check_native(call: Signature, position: Position) -> None:
     """Raise unless MPI's own all-reduce (`native`) can serve the call: it must be one, and not of 16-bit floats."""
     if call.collective != "allreduce":
-        others = ", ".join(collectives.names(position.size, call.collective))
-        raise ValueError(f"native supports allreduce only; for {call.collective} use one of {others}")
+        alternatives = ", ".join(collectives.names(position.size, call.collective))
+        raise ValueError(f"native supports allreduce only; for {call.collective} use one of {alternatives}")
     if call.dtype in HALVES:
         raise UnsupportedArrayError(f"MPI has no {call.dtype}, so native cannot add it; every other algorithm can")
 

@@ -174,18 +174,18 @@ class Signature(NamedTuple):
             return
         out_size = prod(self.out)
         if collective in ("allgather", "reduce_scatter"):
-            part_name, part, whole_name, whole = (
+            part_name, part, total_name, total = (
                 ("x", x_size, "out", out_size) if collective == "allgather" else ("out", out_size, "x", x_size)
             )
-            if part != (length := self.share(whole, rank, size).size):
-                raise ValueError(f"{part_name} has {part} elements; this rank's share of {whole_name} has {length}")
+            if part != (length := self.share(total, rank, size).size):
+                raise ValueError(f"{part_name} has {part} elements; this rank's share of {total_name} has {length}")
         elif collective in ("gather", "scatter"):
-            part_name, part, whole_name, whole = (
+            part_name, part, total_name, total = (
                 ("x", x_size, "out", out_size) if collective == "gather" else ("out", out_size, "x", x_size)
             )
-            if whole != size * part:
+            if total != size * part:
                 raise ValueError(
-                    f"{whole_name} must have {size} ranks times the {part} elements of {part_name}, got {whole}"
+                    f"{total_name} must have {size} ranks times the {part} elements of {part_name}, got {total}"
                 )
         elif collective not in ("allgatherv", "alltoallv") and out_size != x_size:
             raise ValueError(f"out has the shape {tuple(self.out)}, x {tuple(self.shape)}: their sizes must be equal")

@@ -107,12 +107,12 @@ class Ballot:
         if sent and not self._has_voted:
             self._has_voted, piece = True, sent[0][1]
             script.lines.append(Callback(self._cast_vote))
-            script.move(self._last_sum_operand(self._my_place), (final.at(piece.lo),), piece.size)
+            script.move(self._last_sum_operand(self._my_place), (final.operand(piece.lo),), piece.size)
         script.begin_round()
         posted = [post(Irecv, peer, self.group.index(peer), piece) for peer, piece in received]
         script.wait(posted + [post(Isend, peer, self._my_place, piece) for peer, piece in sent])
         for peer, piece in received:
-            script.move(final.at(piece.lo), (self._last_sum_operand(self.group.index(peer)),), piece.size)
+            script.move(final.operand(piece.lo), (self._last_sum_operand(self.group.index(peer)),), piece.size)
 
     def votes(self, scratch: Any) -> dict[int, Vote]:
         """Return each owner's vote, by its place, from a finished call's scratch."""

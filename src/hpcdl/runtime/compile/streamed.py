@@ -51,8 +51,10 @@ def _segment_and_window_bytes(rank_count: int, nbytes: int, pacing: Pacing) -> t
         least = FABRIC_SEGMENT_BYTES if rank_count == 2 else LONGEST_BYTES
         return min(FABRIC_SEGMENT_BYTES, max(least, share)), FABRIC_WINDOW_BYTES
     # Between two ranks one connection has the link to itself, and nobody waits for a third rank's terms.
-    eager, most = (EAGER_BYTES, MOST_EAGER_OF_PAIR) if rank_count == 2 else (min(EAGER_BYTES, share), MOST_EAGER)
-    segment = eager if nbytes <= max(rank_count * MOST_SEGMENTS, most) * eager else LONGEST_BYTES
+    eager, max_eager_segments = (
+        (EAGER_BYTES, MOST_EAGER_OF_PAIR) if rank_count == 2 else (min(EAGER_BYTES, share), MOST_EAGER)
+    )
+    segment = eager if nbytes <= max(rank_count * MOST_SEGMENTS, max_eager_segments) * eager else LONGEST_BYTES
     scatters = pacing.segment_bytes is not None and not pacing.mirrored
     is_polled = rank_count == 2 or scatters or (pacing.ballot and pacing.ballot.polled)
     return segment, POLLED_BYTES if is_polled else 0
@@ -76,7 +78,9 @@ class StreamWriter:
         spans = [my_share, *(step.span for steps in reducing for step in steps if isinstance(step, Send))]
         share_lengths = [span.size for span in spans if span.size]
         if not any(reducing) or not share_lengths:
-            script.move(self._final.at(my_share.lo), (self._source.at(my_share.lo),), my_share.size, self._divisor)
+            script.move(
+                self._final.operand(my_share.lo), (self._source.operand(my_share.lo),), my_share.size, self._divisor
+            )
             return
         senders = sorted(step.peer for steps in reducing for step in steps if not isinstance(step, Send))
         self._senders = {peer: place for place, peer in enumerate(senders)}
@@ -123,7 +127,7 @@ class StreamWriter:
         self._depth = early_window + 1
         self._slots_offset = script.reserve(slots * self._slot_bytes // script.itemsize).origin
         wide = widens(script.dtype, script.op)
-        self._lower_ranks_sum = script.reserve(segment if ballot or len(self._senders) > 1 else 0, wide=wide).at(0)
+        self._lower_ranks_sum = script.reserve(segment if ballot or len(self._senders) > 1 else 0, wide=wide).operand(0)
         return window, early_window
 
     def _slot(self, peer: int, segment: int) -> Operand:
@@ -148,7 +152,7 @@ class StreamWriter:
             if lo < hi and self._ballot and self._ballot.starts_early and self._ballot.is_owner(step.peer):
                 script.early.add(script.messages)
             if isinstance(step, Send) and lo < hi:
-                posted.append(self._post(Isend, self._source.at(lo), hi - lo, step.peer))
+                posted.append(self._post(Isend, self._source.operand(lo), hi - lo, step.peer))
             elif lo < hi:
                 posted.append(self._post(Irecv, self._slot(step.peer, segment), hi - lo, step.peer))
                 if self._ballot:
@@ -161,15 +165,15 @@ class StreamWriter:
         The target may alias this rank's input, so the lower ranks are first summed in scratch, which saves torch an
         accumulator on a GPU. So are terms beyond the PIECES that one move takes.
         """
-        before = [self._slot(peer, segment) for peer in self._senders if peer < self._rank]
+        lower_slots = [self._slot(peer, segment) for peer in self._senders if peer < self._rank]
         after = [self._slot(peer, segment) for peer in self._senders if peer > self._rank]
-        terms = [*before, self._source.at(piece.lo), *after]
-        lower_count = len(before)
+        terms = [*lower_slots, self._source.operand(piece.lo), *after]
+        lower_count = len(lower_slots)
         while lower_count > 1 or len(terms) > PIECES:
             count = min(PIECES, lower_count) if lower_count > 1 else PIECES
             self._script.move(self._lower_ranks_sum, tuple(terms[:count]), piece.size)
             terms[:count], lower_count = [self._lower_ranks_sum], lower_count - count + 1
-        self._script.move(self._final.at(piece.lo), tuple(terms), piece.size, self._divisor)
+        self._script.move(self._final.operand(piece.lo), tuple(terms), piece.size, self._divisor)
 
     def _exchange_sums(self, steps: Round, segment: int) -> None:
         """Append the round that distributes a segment's finished sums. With a ballot, the last carries the votes."""
@@ -181,6 +185,6 @@ class StreamWriter:
             self._ballot.exchange_last_sums(script, final, sent, received, self._post)
             return
         script.begin_round()
-        posted = [self._post(Irecv, final.at(piece.lo), piece.size, peer) for peer, piece in received]
-        posted += [self._post(Isend, final.at(piece.lo), piece.size, peer) for peer, piece in sent]
+        posted = [self._post(Irecv, final.operand(piece.lo), piece.size, peer) for peer, piece in received]
+        posted += [self._post(Isend, final.operand(piece.lo), piece.size, peer) for peer, piece in sent]
         script.wait(posted)

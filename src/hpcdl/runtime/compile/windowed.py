@@ -175,17 +175,17 @@ class WindowedWriter(ReductionWriter[int]):
         Scratch for one stripe of partial sums is reserved at first use.
         """
         if storage != PARTIAL:
-            return (self._source if storage == SOURCE else self._final).at(element)
+            return (self._source if storage == SOURCE else self._final).operand(element)
         period = self._block * self._stripes
         if self._partial_sums is None:
             self._partial_sums = self._script.reserve(-(-self._n // period) * self._block, wide=self._adds_in_float32)
         # A stripe's blocks are `period` elements apart in the vector, and adjacent in the scratch.
-        return self._partial_sums.at(element // period * self._block + element % self._block)
+        return self._partial_sums.operand(element // period * self._block + element % self._block)
 
     def _free_slots(self) -> Iterator[Operand]:
         """Yield slots without end: first those of earlier rounds, which have added all they received, then new ones."""
         yield from [*self._receive_slots]
         while True:
-            slot = self._script.reserve(self._slot_length, wide=self._sends_float32).at(0)
+            slot = self._script.reserve(self._slot_length, wide=self._sends_float32).operand(0)
             self._receive_slots[slot] = None
             yield slot

@@ -53,8 +53,8 @@ def run(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Any:
         raise
     if started is ...:
         operation = begin(NAMELESS, number=0, run=0, depth=2)
-        named = Arguments._make(arguments)
-        steps = two_step.steps(channel, operation, KINDS[named.collective], named)
+        call_arguments = Arguments._make(arguments)
+        steps = two_step.steps(channel, operation, KINDS[call_arguments.collective], call_arguments)
     elif type(started) is Exchange:
         operation = started.begun[2]
         steps = _steps_after_start(channel, "", started)
@@ -89,10 +89,12 @@ def start(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Work:
 def plan(comm: MPI.Comm | None, arguments: tuple[Any, ...]) -> Plan:
     """Return a persistent plan, whose lengths the ranks exchange here. `arguments` has the fields of `Arguments`."""
     channel = channel_of(comm)
-    given = Arguments._make(arguments)
+    call_arguments = Arguments._make(arguments)
     operation = begin(NAMELESS, number=0, run=0, depth=2)
     try:
-        pieces, counts = finish(two_step.exchange_lengths(channel, operation, "plan_", KINDS[given.collective], given))
+        pieces, counts = finish(
+            two_step.exchange_lengths(channel, operation, "plan_", KINDS[call_arguments.collective], call_arguments)
+        )
     finally:
         operation[ENDED] = now()
     new_plan = plan_bound(channel, partial(pieces.bind, bind_any, counts))
@@ -132,8 +134,8 @@ def _steps_after_start(channel: Channel, form: str, exchange: Any, keep_alive: o
             return _exchange_result(exchange)
         arguments = Arguments._make(exchange.given)
         if exchange.is_too_long:
-            counted = arguments._replace(out_counts=exchange.counts) if arguments.out_counts is None else arguments
-            return (yield from two_step.transfer(operation, Allgatherv(channel, form, counted)))
+            with_counts = arguments._replace(out_counts=exchange.counts) if arguments.out_counts is None else arguments
+            return (yield from two_step.transfer(operation, Allgatherv(channel, form, with_counts)))
         result = yield from two_step.resume(operation, KINDS[arguments.collective](channel, form, arguments), check)
         return exchange.out if arguments.collective == "alltoallw" else result  # the caller's list, not its copy
     except BaseException as error:

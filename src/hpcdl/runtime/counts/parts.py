@@ -87,9 +87,9 @@ def displaced_parts(name: str, x: Array, row: Sequence[int], counts: Sequence[in
     for _, end, rank in pieces:
         if end > len(array):
             raise ValueError(f"rank {rank}'s piece ends at row {end}, but {name} has {len(array)} rows")
-    for (_, end, one), (start, _, other) in pairwise(pieces if name == "out" else ()):
+    for (_, end, first_rank), (start, _, next_rank) in pairwise(pieces if name == "out" else ()):
         if start < end:
-            raise ValueError(f"the pieces of ranks {one} and {other} overlap in out, at row {start}")
+            raise ValueError(f"the pieces of ranks {first_rank} and {next_rank} overlap in out, at row {start}")
     packed = new_like(array, (sum(counts), *row))
     edges = [*accumulate(counts, initial=0)]
     return Parts(x, packed, [(array[start:end], packed[edges[rank] : edges[rank + 1]]) for start, end, rank in pieces])

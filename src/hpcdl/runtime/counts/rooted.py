@@ -88,8 +88,10 @@ class Rooted(Pieces):
         if highest != lowest:
             ranges = zip(lowest[:ROW_SIZE], highest[:ROW_SIZE], strict=True)
             table = [f"{high} rows" if low == high else f"{low} rows or {high}" for low, high in ranges]
-            what = "counts and arrays" if highest[ROW_SHAPE] == lowest[ROW_SHAPE] else "shapes of a row of x"
-            raise in_step(MismatchError(f"the ranks' {what} disagree in {self._name}:\n{format_by_rank(table)}", table))
+            subject = "counts and arrays" if highest[ROW_SHAPE] == lowest[ROW_SHAPE] else "shapes of a row of x"
+            raise in_step(
+                MismatchError(f"the ranks' {subject} disagree in {self._name}:\n{format_by_rank(table)}", table)
+            )
         self._rows = tuple(highest[:ROW_SIZE])
         return tuple(rows * highest[ROW_SIZE] for rows in self._rows)
 

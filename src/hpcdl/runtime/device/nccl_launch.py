@@ -134,7 +134,7 @@ def builtin_collective(call: Signature, n: int, rank: int, size: int) -> list[Nc
 
     def operation(function: str, source_index: int, target_index: int, length: int, *root: int) -> list[NcclCall]:
         """Return the call on `length` elements from these indices of x and the result, or none if there are none."""
-        places = source.at(source_index)[:2], target.at(target_index)[:2]
+        places = source.operand(source_index)[:2], target.operand(target_index)[:2]
         return [NcclCall(function, places, (length * items_per_element, datatype, *op, *root))] if length else []
 
     if call.collective == "allreduce":

@@ -82,13 +82,13 @@ class Balance:
         earlier: list[_Call] = []
         for call in [*self._calls.values()]:
             if call.spared is None:
-                due = sorted(
+                effective_calls = sorted(
                     (other for other in earlier if other.effective_from <= call.transfer.number),
                     key=lambda other: other.effective_from,
                 )
-                if any(other.transfer.state == PENDING for other in due):
+                if any(other.transfer.state == PENDING for other in effective_calls):
                     return
-                for other in due:
+                for other in effective_calls:
                     earlier.remove(self._calls.pop(other.transfer))
                     if other.votes is not None:  # else the ranks' calls differed, and others may not know of this one
                         self._count(other.votes)
@@ -97,10 +97,10 @@ class Balance:
 
     def _count(self, votes: dict[int, Vote]) -> None:
         """Tally one call's votes, and log which nodes lose or regain their share."""
-        before = set(self._tally.spared)
+        previously_spared = set(self._tally.spared)
         self._tally.count(votes)
         after = self._tally.spared
-        for place in sorted(before ^ after.keys()):
+        for place in sorted(previously_spared ^ after.keys()):
             spared.changes.append(spared.Change(now(), self.comm, self.nodes[place], after.get(place, "")))
 
 

@@ -38,11 +38,11 @@ def promises(codes: Sequence[Code], algebra: Algebra) -> list[list[Promised] | N
         if (call.collective == "reduce" and rank != call.root) or (call.collective, rank) == ("exscan", 0):
             by_rank.append(None)
             continue
-        wanted = call.share(codes[0].n, rank, size) if call.collective == "reduce_scatter" else Span(0, codes[0].n)
-        start = 0 if call.out is None else wanted.lo
+        output_span = call.share(codes[0].n, rank, size) if call.collective == "reduce_scatter" else Span(0, codes[0].n)
+        start = 0 if call.out is None else output_span.lo
         promised = []
         for span, total in sums[rank]:
-            if (part := overlap(span, wanted)).size:
+            if (part := overlap(span, output_span)).size:
                 value = algebra.divide(total, total.ranks.bit_count()) if call.op == "mean" else total
                 value = algebra.round(value) if widens(call.dtype, call.op) else value
                 promised.append(Promised(Span(part.lo - start, part.hi - start), value, part.lo))
@@ -137,8 +137,10 @@ def _by_intervals(schedule: Schedule) -> tuple[list[Span], Schedule]:
     def renumbered(rounds: list[Round]) -> Iterator[Round]:
         """Yield the rounds without empty messages, and with ranges counted in intervals instead of elements."""
         for steps in rounds:
-            kept = (step for step in steps if step.span.size)
-            yield tuple(type(step)(step.peer, Span(numbers[step.span.lo], numbers[step.span.hi])) for step in kept)
+            nonempty_steps = (step for step in steps if step.span.size)
+            yield tuple(
+                type(step)(step.peer, Span(numbers[step.span.lo], numbers[step.span.hi])) for step in nonempty_steps
+            )
 
     parts = [RankSchedule([*renumbered(part.reducing)], Span(0, 0), [*renumbered(part.handing)]) for part in parts]
     kind = _StoredOrderedSchedule if schedule.ordered else _StoredSchedule

@@ -120,9 +120,9 @@ class RankMemory:
         algebra = self._memory.algebra
         current = [term[0] for term in terms]
         for lo, hi in pairwise([*sorted({edge for term in terms for edge in term}), length]):
-            current = [term.get(lo, before) for term, before in zip(terms, current, strict=True)]
-            (total, first), *others = current
-            for value, other_first in others:
+            current = [term.get(lo, previous) for term, previous in zip(terms, current, strict=True)]
+            (total, first), *other_terms = current
+            for value, other_first in other_terms:
                 if other_first != first:
                     raise ProofError(
                         f"it adds element {other_first + lo} of {value.text} to {first + lo} of {total.text}"

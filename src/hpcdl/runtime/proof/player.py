@@ -107,14 +107,14 @@ class Job:
         """Run the simulated ranks in turn to their end. Raise ProofError for a deadlock, a race or a rank's error."""
         running = {player: player.run() for player in players}
         while running:
-            before = self.progress
+            previous_progress = self.progress
             for player, steps in [*running.items()]:
                 try:
                     if next(steps, True):
                         del running[player]
                 except ProofError as error:
                     raise ProofError(f"{player.where()}: {error}") from None
-            if running and self.progress == before:
+            if running and self.progress == previous_progress:
                 stuck = "; ".join(player.where() for player in [*running][:3])
                 raise ProofError(f"{len(running)} ranks are deadlocked, unless sends are buffered: {stuck}")
         self.memory.check_races()
@@ -267,10 +267,10 @@ class Player:
                 )
             self._memory.read(buffer, line.lo, line.hi)
             return
-        nbytes, room = sent.hi - sent.lo, line.hi - line.lo
+        nbytes, capacity_bytes = sent.hi - sent.lo, line.hi - line.lo
         # A receive of the check has room for the data of any short call.
-        if nbytes > room or (nbytes < room and message >= self._listing.checks):
-            raise ProofError(f"message {message} expects {room} bytes, but rank {line.peer} sends {nbytes}")
+        if nbytes > capacity_bytes or (nbytes < capacity_bytes and message >= self._listing.checks):
+            raise ProofError(f"message {message} expects {capacity_bytes} bytes, but rank {line.peer} sends {nbytes}")
         if line.coded_as != sent.coded_as:
             raise ProofError(f"message {message} is coded differently here and on rank {line.peer}")
         buffer.write([Extent(line.lo, line.hi)])

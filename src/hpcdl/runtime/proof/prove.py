@@ -134,21 +134,27 @@ def _check_form(form: Form, codes: Sequence[Code], algebra: Algebra, promised: S
     call, itemsize = codes[0].call, codes[0].script.itemsize
     job = Job(JobMemory(algebra, rounds=widens(call.dtype, call.op)), call.dtype, call.op)
     arrays = [_symbolic_arrays(code, algebra) for code in codes]
-    listed = [_listed_pieces(code, algebra) for code in codes]
-    job.memory.arrays = {array for buffers_of_rank in (*arrays, *listed) for array in buffers_of_rank}
+    piece_buffers = [_listed_pieces(code, algebra) for code in codes]
+    job.memory.arrays = {array for buffers_of_rank in (*arrays, *piece_buffers) for array in buffers_of_rank}
     job.memory.is_shared = form.direct or call.kind == "shared"
     players = []
     for code, listing, (x, out) in zip(codes, form.listings, arrays, strict=True):
         neighbours = [arrays[rank][0] for rank in code.position.node] if call.kind == "shared" else []
-        buffers = [x, out, Buffer("the scratch", listing.scratch_bytes), *neighbours, *listed[code.position.rank]]
+        buffers = [
+            x,
+            out,
+            Buffer("the scratch", listing.scratch_bytes),
+            *neighbours,
+            *piece_buffers[code.position.rank],
+        ]
         players.append(Player(job, code.position, listing, buffers, checked=form.checked))
     job.run_all(players)
     for rank, ((x, out), pieces) in enumerate(zip(arrays, promised, strict=True)):
         keeps_x = pieces is None or out is not x
-        inputs = listed[rank][: len(codes)] or ([x] if keeps_x else [])
+        inputs = piece_buffers[rank][: len(codes)] or ([x] if keeps_x else [])
         if any(extent.time for buffer in inputs if buffer.nbytes for extent in buffer.read(0, buffer.nbytes)):
             raise ProofError(f"rank {rank} has written to its input")
-        results = [buffer for buffer in listed[rank][len(codes) :] if buffer.nbytes]
+        results = [buffer for buffer in piece_buffers[rank][len(codes) :] if buffer.nbytes]
         for number, piece in enumerate(pieces or ()):
             if results:
                 _check_result(results[number], piece._replace(span=Span(0, piece.span.size)), itemsize)

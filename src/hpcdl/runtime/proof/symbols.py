@@ -36,15 +36,15 @@ class Algebra:
 
     def add(self, left: Expression, right: Expression) -> Expression:
         """Return the sum. Raise ProofError if it would count a rank twice."""
-        if twice := left.ranks & right.ranks:
-            raise ProofError(f"it counts the ranks {members(twice)} twice, by adding {left.text} and {right.text}")
+        if duplicates := left.ranks & right.ranks:
+            raise ProofError(f"it counts the ranks {members(duplicates)} twice, by adding {left.text} and {right.text}")
         key = left, "+", right
         return self._cache.get(key) or self._make(key, left.ranks | right.ranks, f"({left.text}+{right.text})")
 
     def in_order(self, ranks: Iterable[int]) -> Expression:
         """Return the sum of these ranks' inputs, from left to right."""
-        total, *others = map(self.input, ranks)
-        for other in others:
+        total, *other_terms = map(self.input, ranks)
+        for other in other_terms:
             total = self.add(total, other)
         return total
 
@@ -111,9 +111,9 @@ class Buffer:
         lo, hi = extents[0].lo, extents[-1].hi
         first = bisect_right(self._starts, lo) - 1
         end = bisect_left(self._starts, hi)
-        before, after = self._extents[first], self._extents[end - 1]
-        head = [Extent(before.lo, lo, *before[2:])] if before.lo < lo else []
-        tail = [Extent(hi, *after[1:])] if after.hi > hi else []
+        first_extent, last_extent = self._extents[first], self._extents[end - 1]
+        head = [Extent(first_extent.lo, lo, *first_extent[2:])] if first_extent.lo < lo else []
+        tail = [Extent(hi, *last_extent[1:])] if last_extent.hi > hi else []
         self._extents[first:end] = replacement = [*head, *extents, *tail]
         self._starts[first:end] = [extent.lo for extent in replacement]
 

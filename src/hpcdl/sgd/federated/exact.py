@@ -213,9 +213,9 @@ class ExactFederatedAveraging(FederatedAveraging):
         faulty = faulty_ranks(pair, from_all)
         error = None
         if group.rank in faulty:
-            others = "" if len(faulty) < len(from_all) else ", or another one,"
+            caveat = "" if len(faulty) < len(from_all) else ", or another one,"
             error = FaultyRankError(
-                f"rank {group.rank} on {gethostname()}{others} has silent data corruption: in round {work.number + 1} "
+                f"rank {group.rank} on {gethostname()}{caveat} has silent data corruption: in round {work.number + 1} "
                 f"{[*names][faulty[group.rank]]} of client {client} differed"
             )
         group.part(error)

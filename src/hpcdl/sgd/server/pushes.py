@@ -53,9 +53,9 @@ class Pushes:
         if not unapplied or self._state_before_push is None:
             return self.compression.state_dict()
         residuals = dict(self._state_before_push["residuals"])
-        for used, messages in self._unanswered[-unapplied:-1]:
+        for gradient_mask, messages in self._unanswered[-unapplied:-1]:
             for span, message in zip(self._spans, messages, strict=True):
-                decoded = self._flat.views_by_name(torch.zeros_like(self._flat.values[span]), span, used)
+                decoded = self._flat.views_by_name(torch.zeros_like(self._flat.values[span]), span, gradient_mask)
                 self.compression.add(message, decoded)
                 residuals |= {
                     name: values + residuals.get(name, values.new_zeros(())) for name, values in decoded.items()

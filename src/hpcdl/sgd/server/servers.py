@@ -134,17 +134,17 @@ class Server:
         header = link.header
         extra = link.received_extra.clone()
         # The extra bytes are one flag per parameter (whether it has a gradient), followed by the model's buffers.
-        used = extra[: len(self.flat.parameters)]
+        gradient_mask = extra[: len(self.flat.parameters)]
         buffers = extra[len(self.flat.parameters) :]
         if self.shard.compression:
             values = torch.zeros_like(values)
-            named = self.flat.views_by_name(
-                values, self.shard.span, used * bool(header.weight)
+            views = self.flat.views_by_name(
+                values, self.shard.span, gradient_mask * bool(header.weight)
             )  # views to decompress into
-            self.shard.compression.add(link.received_packed, named)
+            self.shard.compression.add(link.received_packed, views)
         if self.shard.compensate:  # the worker computed it from the last parameters that it was sent
             values = self.shard.compensate(values, self.shard.to_vector(), link.sent)
-        return Push(Gradient(link.peer, values, header.weight, staleness, used), header, buffers)
+        return Push(Gradient(link.peer, values, header.weight, staleness, gradient_mask), header, buffers)
 
     def _accept(self, push: Push) -> None:
         """Add a gradient to the pending group, and update the parameters if the group is complete.

@@ -56,10 +56,10 @@ class Pieces(nn.Module):
                     value = value.flatten()[elements].view(piece.shape) if value.shape == parameter.shape else value
                 optimizer.state[piece][name] = _host_copy(value)
         for group in optimizer.param_groups:
-            kept = [position for position, parameter in enumerate(group["params"]) if parameter in pieces]
+            kept_positions = [position for position, parameter in enumerate(group["params"]) if parameter in pieces]
             if "param_names" in group:
-                group["param_names"] = [group["param_names"][position] for position in kept]
-            group["params"] = [pieces[group["params"][position]] for position in kept]
+                group["param_names"] = [group["param_names"][position] for position in kept_positions]
+            group["params"] = [pieces[group["params"][position]] for position in kept_positions]
         return optimizer
 
 
@@ -143,8 +143,8 @@ class Shard(Learner):
         masks = [None if gradient.gradient_mask is None else gradient.gradient_mask.tolist() for gradient in gradients]
         values = torch.split(total, [part.numel() for part in self._pieces.parts])
         for (index, piece), value in zip(self._indexed_pieces(), values, strict=True):
-            used = any(mask is None or mask[index] for mask in masks)
-            piece.grad = value.view(piece.shape) if used else None
+            has_gradient = any(mask is None or mask[index] for mask in masks)
+            piece.grad = value.view(piece.shape) if has_gradient else None
         self.update(0.0, rate=rate_factor)
 
 

@@ -100,13 +100,13 @@ class Worker:
     def _accumulate_gradient(self, compute: Compute, step: int) -> bool:
         """Compute one gradient and add it to the sum for the next push. Return False if the data has ended."""
         self._answer_state_request()
-        began = perf_counter()
+        start_time = perf_counter()
         self.flat.model.zero_grad()
         computed = compute(self.versions[0] if self.serving.by_version else step)
         if computed is None:
             return False
         if self.serving.pace is not None:
-            self.serving.pace.wait(self.rank, step, began)
+            self.serving.pace.wait(self.rank, step, start_time)
         if self.serving.clip_norm:
             nn.utils.clip_grad_norm_(self.flat.model.parameters(), self.serving.clip_norm)
         gradient = self.flat.gradient()

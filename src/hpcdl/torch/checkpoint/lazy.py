@@ -43,7 +43,7 @@ class Shard:
     shape: Sequence[int]
 
     @classmethod
-    def whole(cls, tensor: Tensor) -> Shard:
+    def from_tensor(cls, tensor: Tensor) -> Shard:
         """Return the shard that is all of a tensor."""
         return cls(tensor, 0, tensor.shape)
 
@@ -253,14 +253,14 @@ def _needed_extents(saved: SavedTensor) -> list[Extent]:
     if _in_c_order(saved):
         low = min(start for _, start in saved.destinations)
         high = max(start + tensor.numel() for tensor, start in saved.destinations)
-    needed = []
+    result = []
     for extent in saved.extents:
         start = max(extent.start, low)
         stop = min(extent.stop, high)
         if start < stop:
             offset = extent.offset + (start - extent.start) * saved.dtype.itemsize
-            needed.append(Extent(extent.file, offset, start, stop))
-    return needed
+            result.append(Extent(extent.file, offset, start, stop))
+    return result
 
 
 def _in_c_order(saved: SavedTensor) -> bool:

@@ -89,10 +89,10 @@ def save_checkpoint(
 
     If a rank fails, all raise the same `CheckpointError`, and the newest `keep` earlier checkpoints are unchanged.
     """
-    given = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
+    objects = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
     user_state = {"sampler": sampler, "extra": extra}
     return _start_saving(
-        Path(folder), given, user_state, step, keep, comm, share_frozen=share_frozen, background=False
+        Path(folder), objects, user_state, step, keep, comm, share_frozen=share_frozen, background=False
     ).wait()
 
 
@@ -117,9 +117,11 @@ def start_checkpoint(
     that it writes, and keeps that memory for the next such save as long as the model exists. Shared frozen weights and
     the DTensors of `fully_shard` are saved before this returns.
     """
-    given = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
+    objects = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
     user_state = {"sampler": sampler, "extra": extra}
-    return _start_saving(Path(folder), given, user_state, step, keep, comm, share_frozen=share_frozen, background=True)
+    return _start_saving(
+        Path(folder), objects, user_state, step, keep, comm, share_frozen=share_frozen, background=True
+    )
 
 
 def _start_saving(

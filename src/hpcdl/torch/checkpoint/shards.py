@@ -151,7 +151,7 @@ class ShardWriter:
         if isinstance(value, Tensor):
             if value.layout != torch.strided or not value.ndim:
                 return value.detach().to(HOST.name, copy=True)
-            value = Shard.whole(value)
+            value = Shard.from_tensor(value)
         if not isinstance(value, Shard):
             return value
         self._tensors.append(value.values)

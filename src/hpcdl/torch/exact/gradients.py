@@ -159,7 +159,7 @@ class ExactGradients:
                 busy_s = 0.0
                 for part in self.between(to_compute):
                     seed = self.seed_of(part)
-                    began = perf_counter()
+                    start_time = perf_counter()
                     seed_all(seed)
                     self._hashes = hashes.get(part)
                     self.again = owners[part] != position  # another rank's micro-batch is not added to the sum here
@@ -177,9 +177,9 @@ class ExactGradients:
                         paused = perf_counter()
                         yield given[part]
                         sums.end_part(counts=False)
-                        began += perf_counter() - paused
+                        start_time += perf_counter() - paused
                     self._guard.end_part()
-                    busy_s += perf_counter() - began
+                    busy_s += perf_counter() - start_time
                 seconds = busy_s / len(to_compute) if to_compute else 0.0
                 done = self._agree_on_scales(len(given), seconds) and sums.add_up(partial(self._group.reduce, op="sum"))
                 done = done and all(
@@ -267,11 +267,13 @@ class ExactGradients:
         message = host_vector([parts, -parts, *self._guard.summary(), *times, *self._sums.largest()])
         if not self._group.reduce(message, "max"):  # a rank failed during the all-reduce
             return False
-        most, fewest, *maxima = message.tolist()
+        max_parts, fewest, *maxima = message.tolist()
         summary = Summary(*maxima[:SUMMARY_FIELDS])
         maxima = maxima[SUMMARY_FIELDS:]
-        if most != -fewest:
-            problem = f"the ranks have split the batch of step {self.steps + 1} into {-fewest:.0f} to {most:.0f} parts"
+        if max_parts != -fewest:
+            problem = (
+                f"the ranks have split the batch of step {self.steps + 1} into {-fewest:.0f} to {max_parts:.0f} parts"
+            )
             raise in_step(MismatchError(f"{problem}: all must pass the whole batch, split identically"))
         if not parts:
             raise ValueError("a batch must have at least 1 part, got 0")
@@ -289,20 +291,20 @@ class ExactGradients:
         A write to parameters in forward may need one more run, with no rank idle, to show that it is the same
         everywhere. With `audit`, a rank whose model differs from the majority's counts as faulty.
         """
-        among = self._group
+        group = self._group
         if self._guard.needs_repetition(summary, parts) and not self._idle_ranks_run:
             self._idle_ranks_run = True
             return False
         try:
             # Compare the models. This returns False if a rank fails during one of its all-reduces.
-            return self._guard.check(summary, parts, among.reduce, among.rank, max(among.members) + 1)
+            return self._guard.check(summary, parts, group.reduce, group.rank, max(group.members) + 1)
         except DriftError as error:
             if not self.audit or not error.outvoted:
                 raise
             fault = f"has silent data corruption: in step {self.steps + 1} its {error.tensor} differed"
-            fault_error = FaultyRankError(f"rank {among.rank} on {gethostname()} {fault}")
+            fault_error = FaultyRankError(f"rank {group.rank} on {gethostname()} {fault}")
             # Exclude the faulty ranks if the group can shrink, else raise on all ranks.
-            among.part(fault_error if among.rank in error.outvoted else None)
+            group.part(fault_error if group.rank in error.outvoted else None)
             return False
 
     def _audit_part(
@@ -336,9 +338,9 @@ class ExactGradients:
         faulty = faulty_ranks(disputed.pop(part), rows)
         error = None
         if (index := faulty.get(self._group.rank)) is not None:
-            others = "" if len(faulty) < len(rows) else ", or another one,"
+            caveat = "" if len(faulty) < len(rows) else ", or another one,"
             error = FaultyRankError(
-                f"rank {self._group.rank} on {gethostname()}{others} has silent data corruption: in step "
+                f"rank {self._group.rank} on {gethostname()}{caveat} has silent data corruption: in step "
                 f"{self.steps + 1} gradients of {self._sums.named_parameters[index][0]} differed"
             )
         # Exclude a rank with an error if the group can shrink, else raise on all ranks.

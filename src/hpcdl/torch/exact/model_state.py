@@ -207,13 +207,13 @@ class StateGuard:
             self._record_problem(
                 self.custom_buffers.unrepresentable, "is changed in forward, to values that are too large to be summed"
             )
-        before = {name: next(scalars) for name in self._hashes_before}
+        previous_hashes = {name: next(scalars) for name in self._hashes_before}
         self._changed_parameters = list[str]()
         for name, hashes in self._hashes_after.items():
             after = {next(scalars) for _ in hashes}
             if len(after) > 1:
                 self._record_problem(name, "is changed in forward, from one micro-batch to the next")
-            if after - {before.get(name)}:
+            if after - {previous_hashes.get(name)}:
                 self._written_in_forward.add(name)
                 self._changed_parameters.append(name)
                 self._saw_repetition |= len(hashes) > 1

@@ -30,17 +30,17 @@ def decay_groups(
     """
     if not 0 <= weight_decay < inf:
         raise ValueError(f"weight_decay must be a non-negative number, got {weight_decay}")
-    given = model_or_named_parameters
-    named = list(given.named_parameters() if isinstance(given, nn.Module) else given)
-    strange = [each for each in named if not (isinstance(each, tuple) and len(each) == 2)]
-    if strange:
+    source = model_or_named_parameters
+    pairs = list(source.named_parameters() if isinstance(source, nn.Module) else source)
+    invalid = [each for each in pairs if not (isinstance(each, tuple) and len(each) == 2)]
+    if invalid:
         raise TypeError(
-            f"decay_groups takes a module or (name, parameter) pairs, not {type(strange[0]).__name__}s: "
+            f"decay_groups takes a module or (name, parameter) pairs, not {type(invalid[0]).__name__}s: "
             "give the model or model.named_parameters()"
         )
-    trained = [parameter for _, parameter in named if parameter.requires_grad]
+    trained = [parameter for _, parameter in pairs if parameter.requires_grad]
     if not trained:
-        raise ValueError(f"none of the {len(named)} parameters has requires_grad: there is nothing to train")
+        raise ValueError(f"none of the {len(pairs)} parameters has requires_grad: there is nothing to train")
     decayed = [each for each in trained if not one_dimensional(each)]
     exempt = [each for each in trained if one_dimensional(each)]
     return [{"params": decayed, "weight_decay": weight_decay}, {"params": exempt, "weight_decay": 0.0}]

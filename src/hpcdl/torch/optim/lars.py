@@ -230,8 +230,10 @@ def layer_rates(weights: list[Tensor], gradient_norms: Callable[[], Tensor], gro
         return [weights[0].new_full((), group["lr"])] * len(weights)
     of_weights = _norms(weights)
     of_gradients = gradient_norms()
-    both = of_gradients + group["weight_decay"] * of_weights + group["eps"]
-    ratios = torch.where((of_weights > 0) & (of_gradients > 0), group["trust_coefficient"] * of_weights / both, 1.0)
+    denominator = of_gradients + group["weight_decay"] * of_weights + group["eps"]
+    ratios = torch.where(
+        (of_weights > 0) & (of_gradients > 0), group["trust_coefficient"] * of_weights / denominator, 1.0
+    )
     rates: Tensor = group["lr"] * ratios
     return list(rates.unbind())
 

@@ -117,17 +117,17 @@ class Witness:
 
 def blame(step: int, evidence_by_rank: list[Evidence | None]) -> tuple[Culprit, str]:
     """Return the culprit and a sentence about it, from the evidence of the ranks that found a non-finite gradient."""
-    found = [(rank, each) for rank, each in enumerate(evidence_by_rank) if each]
+    reports = [(rank, each) for rank, each in enumerate(evidence_by_rank) if each]
     # The first reduction counts: after it, all ranks see the value in their own gradients.
-    first_local = min([(each.local[0], rank, each.local[2]) for rank, each in found if each.local], default=None)
-    summed = next((each.reduced for _, each in found if each.reduced), None)
-    others = [(rank, each.other) for rank, each in found if each.other]
+    first_local = min([(each.local[0], rank, each.local[2]) for rank, each in reports if each.local], default=None)
+    summed = next((each.reduced for _, each in reports if each.reduced), None)
+    unreduced = [(rank, each.other) for rank, each in reports if each.other]
     if first_local or (
-        others and (len(others) < len(evidence_by_rank) or len(evidence_by_rank) == 1)
+        unreduced and (len(unreduced) < len(evidence_by_rank) or len(evidence_by_rank) == 1)
     ):  # else it looks reduced
-        rank, name = first_local[1:] if first_local else others[0]
+        rank, name = first_local[1:] if first_local else unreduced[0]
         return Culprit(step, rank, name), f"rank {rank} had a non-finite gradient of {name}"
-    name = summed or (others[0][1] if others else "an unknown parameter")
+    name = summed or (unreduced[0][1] if unreduced else "an unknown parameter")
     if summed:
         explanation = ", which came from the sum over the ranks (or its 16 bits): each rank's own was finite"
     else:

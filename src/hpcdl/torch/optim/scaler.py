@@ -104,13 +104,15 @@ class GradScaler(TorchGradScaler):
             devices = (each.device for group in optimizer.param_groups for each in group["params"])
             create_scale(self, next(devices, _HOST))
         super().unscale_(optimizer)
-        found = found_inf(self, optimizer)
-        scalars = [scale_of(self), *found.values()]
+        inf_flags = found_inf(self, optimizer)
+        scalars = [scale_of(self), *inf_flags.values()]
         scale, *overflows = [each.item() for each in scalars] if scalars[0].is_cpu else read(scalars)
         self.announce()
         verdict = self._agree_on_overflow(optimizer if any(overflows) else None, scale if had_loss else None)
-        found.clear()
-        found[_HOST] = torch.full((), verdict, dtype=torch.float32, device=_HOST)  # where step() reads it with no wait
+        inf_flags.clear()
+        inf_flags[_HOST] = torch.full(
+            (), verdict, dtype=torch.float32, device=_HOST
+        )  # where step() reads it with no wait
 
     def step(self, optimizer: Optimizer, *args: Any, **kwargs: Any) -> float | None:
         """Unscale the gradients if that has not been done, and step the optimiser on all ranks or on none."""

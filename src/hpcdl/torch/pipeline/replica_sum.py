@@ -55,8 +55,8 @@ class ReplicaSum:
     @torch.no_grad()
     def begin(self, loss_scale: float) -> None:
         """Plan the buckets of the parameters that are trainable now."""
-        named = self._stage.named_parameters()
-        self._names: dict[Tensor, str] = {each: name for name, each in named if each.requires_grad}
+        named_parameters = self._stage.named_parameters()
+        self._names: dict[Tensor, str] = {each: name for name, each in named_parameters if each.requires_grad}
         loose = [each for each in self._names if each not in self._tied]
         numbers = group([*map(local_part, loose)], self._bucket_bytes)
         self._planned = [[loose[number] for number in sorted(each)] for each in numbers]
@@ -93,8 +93,8 @@ class ReplicaSum:
         while len(self._started) < len(self._planned):
             self._start_next()
         # What is in .grad now is tied, or came after its bucket had started, as it may with reentrant checkpoints.
-        found = [[self._kinds.get(each, _NONE), _kind(each.grad)] for each in self._names]
-        kinds = torch.tensor([*found, [_NONE, _NONE]], device=HOST.name)
+        local_kinds = [[self._kinds.get(each, _NONE), _kind(each.grad)] for each in self._names]
+        kinds = torch.tensor([*local_kinds, [_NONE, _NONE]], device=HOST.name)
         if self._thread:
             self._thread.wait()
         dist.all_reduce(kinds, dist.ReduceOp.MAX, self._replicas)

@@ -129,13 +129,13 @@ def split_plan(module: nn.Module, parts: int, tied: Collection[Tensor] = frozens
     named in `tied`, stays whole. ValueError: there is none to split, or one cannot be split evenly.
     """
     plan: dict[str, ParallelStyle] = {}
-    whole = {*tied, *shared([module])}
+    unsplit = {*tied, *shared([module])}
     for prefix, part in module.named_modules():
         if isinstance(part, nn.Sequential):
             waiting: tuple[str, nn.Linear] | None = None
             for name, layer in part._modules.items():  # named_children leaves out a layer's second use
                 path = f"{prefix}.{name}" if prefix else name
-                if isinstance(layer, nn.Linear) and whole.isdisjoint(layer.parameters()):
+                if isinstance(layer, nn.Linear) and unsplit.isdisjoint(layer.parameters()):
                     if waiting is not None and waiting[1].out_features % parts == 0:
                         plan[waiting[0]], plan[path], waiting = ColwiseParallel(), RowwiseParallel(), None
                     else:
@@ -273,20 +273,24 @@ class Pipeline:
         self.stage = cuts[mesh.stage]
         self.stage_of = [number for number, each in enumerate(cuts) for _ in each]
         """The stage of each layer."""
-        held = [set(each.parameters()) for each in cuts]
+        parameters_by_stage = [set(each.parameters()) for each in cuts]
         names = {each: name for name, each in self.stage.named_parameters()}
         holders = {}
         for parameter in model.parameters():  # in one order on all stages, or their messages would cross
             if parameter in tied and parameter in names:
-                holders[names[parameter]] = [number for number, of_stage in enumerate(held) if parameter in of_stage]
+                holders[names[parameter]] = [
+                    number for number, of_stage in enumerate(parameters_by_stage) if parameter in of_stage
+                ]
         if device is not None:
             self.stage.to(device)
-        self._tied: dict[Tensor, list[int]] = {self.stage.get_parameter(name): its for name, its in holders.items()}
+        self._tied: dict[Tensor, list[int]] = {
+            self.stage.get_parameter(name): holding_stages for name, holding_stages in holders.items()
+        }
         if parts > 1:
             split(self.stage, group_mesh(mesh.mesh.get_group("part"), HOST.type), self._tied)
         self.link = Link(mesh.mesh.get_group("stage"), torch.device(_device(self.stage).name))
         """The connection to the other stages of this replica."""
-        across = [each for each, its in self._tied.items() if len(its) > 1]
+        across = [each for each, holding_stages in self._tied.items() if len(holding_stages) > 1]
         options: dict[str, Any] = {"bucket_bytes": int(bucket_cap_mb * MIB), "overlap": overlap}
         self._replicas = ReplicaSum(self.stage, data, across, self.compression, **options) if replicas > 1 else None
 
@@ -344,8 +348,8 @@ class Pipeline:
     ) -> list[Tensor]:
         """Run the forward and backward passes of `run`, each inside these hooks, without reducing the gradients."""
         count = len(inputs)
-        here = self.mesh.stage
-        ahead = count if self._schedule == "gpipe" else min(count, self.mesh.shape[1] - here - 1)
+        stage_index = self.mesh.stage
+        warm_up_count = count if self._schedule == "gpipe" else min(count, self.mesh.shape[1] - stage_index - 1)
         pending: deque[tuple[int, list[Tensor], list[Tensor]]] = deque()  # what each forward pass got and gave
         losses: list[Tensor] = []
         # Before each forward pass, and before each backward pass if all stages run those without another between.
@@ -353,7 +357,7 @@ class Pipeline:
 
         def forward(number: int, sending: Packed | None) -> Packed | None:
             next(points)
-            got = Message((inputs[number], {}), []) if self.first else self.link.receive(here - 1, sending)
+            got = Message((inputs[number], {}), []) if self.first else self.link.receive(stage_index - 1, sending)
             value, note = got.value
             with self._computing(1 / 3 / count), within(number), hooks.forward(number, note):
                 output = self.stage(value)
@@ -366,25 +370,27 @@ class Pipeline:
 
         def backward(sending: Packed | None) -> Packed | None:
             number, got, gave = pending.popleft()
-            came = ([*map(torch.ones_like, gave)], {}) if self.last else self.link.receive(here + 1, sending).value
+            came = (
+                ([*map(torch.ones_like, gave)], {}) if self.last else self.link.receive(stage_index + 1, sending).value
+            )
             gradients, note = came
             with self._computing(2 / 3 / count), hooks.backward(number, note, got) as more:
                 if used := [pair for pair in (*zip(gave, gradients, strict=True), *more) if pair[1] is not None]:
                     torch.autograd.backward([each for each, _ in used], [gradient for _, gradient in used])
             return None if self.first else pack(([each.grad for each in got], note))
 
-        for number in range(ahead):
+        for number in range(warm_up_count):
             if output := forward(number, None):
-                self.link.send(here + 1, output)
+                self.link.send(stage_index + 1, output)
         gradient = None
-        for number in range(ahead, count):
+        for number in range(warm_up_count, count):
             gradient = backward(forward(number, gradient))
         if gradient:
-            self.link.send(here - 1, gradient)
-        for _ in range(ahead):
+            self.link.send(stage_index - 1, gradient)
+        for _ in range(warm_up_count):
             next(points, None)
             if gradient := backward(None):
-                self.link.send(here - 1, gradient)
+                self.link.send(stage_index - 1, gradient)
         next(points, None)  # a replica without micro-batches has not begun them
         self._steps += 1
         return losses

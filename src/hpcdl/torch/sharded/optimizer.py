@@ -306,7 +306,7 @@ class ShardedOptimizer(Optimizer):
         """Yield this rank's part of the averaged gradients, to be measured or changed (a collective call)."""
         with self._coordinator.collective_call("reduced_gradients()") as status:
             if (parameters := self._average_gradients(status)) is not None:
-                yield Reduced.whole([parameter.grad for parameter in parameters if parameter.grad is not None])
+                yield Reduced.unsharded([parameter.grad for parameter in parameters if parameter.grad is not None])
             else:
                 yield Reduced(
                     [block.gradients[block.shard] for block in status.blocks], lambda: self._norm_of_shards(status, 2)
@@ -321,10 +321,12 @@ class ShardedOptimizer(Optimizer):
             or self._coordinator.is_at_stage(Stage.GATHERED)
             or not status.used_entries
         ):
-            used = {entry.parameter: None for entry in status.used_entries}
+            used_parameters = {entry.parameter: None for entry in status.used_entries}
             # In the model's order, which decides how the norm is rounded.
             in_model = () if self._model is None else self._model.parameters()
-            return [*(dict.fromkeys(parameter for parameter in in_model if parameter in used) | used)]
+            return [
+                *(dict.fromkeys(parameter for parameter in in_model if parameter in used_parameters) | used_parameters)
+            ]
         self._coordinator.reduce_scatter(status)
         return None
 

@@ -64,15 +64,15 @@ class Probe(NamedTuple):
         cropped, or without `crops` left out. With `borrows_state` the others get a state like that of an owned tensor.
         """
         owned = [parameter for parameter in self.owned if crops or parameter.numel() <= max_elements]
-        others = [parameter for parameter in self.remote_parameters if crops or parameter.numel() <= max_elements]
-        if not (owned and others):
+        candidates = [parameter for parameter in self.remote_parameters if crops or parameter.numel() <= max_elements]
+        if not (owned and candidates):
             return None
         largest = max(owned, key=Tensor.numel)
         rest = [parameter for parameter in owned if parameter is not largest]
         subjects = [largest, *Random(self.seed).sample(rest, 1 if len(owned) > 1 else 0)]
         samples = {subject: self._sample(subject, max_elements) for subject in subjects}
-        pairs = [(subject, self._partner(subject, others)) for subject in subjects]
-        pairs.append((largest, max(others, key=Tensor.numel)))
+        pairs = [(subject, self._partner(subject, candidates)) for subject in subjects]
+        pairs.append((largest, max(candidates, key=Tensor.numel)))
         for subject, partner in pairs:
             if partner not in samples:
                 donor = samples[subject] if borrows_state else samples[subject]._replace(state=None)
@@ -81,12 +81,18 @@ class Probe(NamedTuple):
         if problem or len(subjects) == 1:
             return problem
         # Test whether the tensors' number or position matters. Use owned ones: only they have their true state.
-        both = {subject: self._sample(subject, USUAL_ELEMENTS if crops else max_elements) for subject in subjects}
-        alone = {subjects[1]: both[subjects[1]]}
-        is_batched = both[subjects[0]].values.shape == both[subjects[1]].values.shape  # which may round differently
+        joint_samples = {
+            subject: self._sample(subject, USUAL_ELEMENTS if crops else max_elements) for subject in subjects
+        }
+        single_sample = {subjects[1]: joint_samples[subjects[1]]}
+        is_batched = (
+            joint_samples[subjects[0]].values.shape == joint_samples[subjects[1]].values.shape
+        )  # which may round differently
         if is_batched:
             return None
-        return self._compare_runs([*alone], partial(self._step, both), partial(self._step, alone))
+        return self._compare_runs(
+            [*single_sample], partial(self._step, joint_samples), partial(self._step, single_sample)
+        )
 
     def _compare_runs(
         self, subjects: Sequence[Tensor], run: Callable[[], Outcome], other_run: Callable[[], Outcome]

@@ -155,7 +155,7 @@ def _renumber_state(saved: dict[str, Any], new_indices: dict[int, int], groups: 
 
 def _as_global_shards(entry: Any, parameter: DTensor, replicas: MPI.Comm) -> Any:
     """Return the state of a local tensor as shards of the whole parameter's. Collective if it is split by columns."""
-    entry = mapped(entry, lambda value: Shard.whole(value) if isinstance(value, Tensor) and value.ndim else value)
+    entry = mapped(entry, lambda value: Shard.from_tensor(value) if isinstance(value, Tensor) and value.ndim else value)
     if parameter.placements[0].is_shard(0):
         start, shape = start_of_rows(parameter), parameter.shape
         return mapped(
