@@ -228,7 +228,7 @@ WAITS = [Fault(*row) for row in [
      "pass"),
     ("a group is packed on the stream of whoever waits",
      "torch/grouped.py", "gpu/test_torch_layer",
-     "rest = turn.run(rest, own.check_errors)",
+     "rest = turn.run(rest, comm_channel.check_errors)",
      "pass"),
 
     # ---- the trainer

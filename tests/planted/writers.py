@@ -39,8 +39,8 @@ PLANTED = {
     "a wrong offset in a copy": (
         messages,
         "write",
-        "vectors.target.at(lo), hi - lo",
-        "vectors.target.at(lo - (lo > 0)), hi - lo",
+        "vectors.target.operand(lo), hi - lo",
+        "vectors.target.operand(lo - (lo > 0)), hi - lo",
         "tree 3 --collective allgather --n 9",
         None,
     ),
@@ -201,7 +201,7 @@ PLANTED = {
     "a GPU's scratch that is freed too early": (
         rounds.WholeRoundWriter,
         "_write_round",
-        "if region not in needed",
+        "if region not in live_regions",
         "",
         "ring 4 --n 999",
         None,
@@ -268,8 +268,8 @@ PLANTED = {
     "swapped pieces of a list": (
         buffer_layout,
         "pieces_of",
-        "MORE + number",
-        "MORE + (number ^ 1)",
+        "FIRST_EXTRA_BUFFER + number",
+        "FIRST_EXTRA_BUFFER + (number ^ 1)",
         "auto 2 --collective alltoallv --n 99",
         "piece",
     ),

@@ -166,8 +166,8 @@ class StreamWriter:
         accumulator on a GPU. So are terms beyond the PIECES that one move takes.
         """
         lower_slots = [self._slot(peer, segment) for peer in self._senders if peer < self._rank]
-        after = [self._slot(peer, segment) for peer in self._senders if peer > self._rank]
-        terms = [*lower_slots, self._source.operand(piece.lo), *after]
+        higher_slots = [self._slot(peer, segment) for peer in self._senders if peer > self._rank]
+        terms = [*lower_slots, self._source.operand(piece.lo), *higher_slots]
         lower_count = len(lower_slots)
         while lower_count > 1 or len(terms) > PIECES:
             count = min(PIECES, lower_count) if lower_count > 1 else PIECES
