@@ -197,6 +197,8 @@ check: $(READY) ## check style, format and types, and compile the kernel with wa
 	$(PYTHON) -m ruff check .
 	$(PYTHON) -m ruff format --check .
 	$(PYTHON) -m mypy
+	$(PYTHON) tests/style/vague_names.py
+	$(PYTHON) tests/style/dense_statements.py
 	$(CC) -std=gnu11 -O2 -Wall -Wextra -Werror -shared -fPIC -o /dev/null src/hpcdl/kernel/*.c \
 	  -I"$$($(PYTHON) -c 'import sysconfig; print(sysconfig.get_path("include"))')"
 

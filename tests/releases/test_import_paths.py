@@ -1,6 +1,6 @@
 """The import paths of the releases still work: in `import`, as attributes, and in pickles.
 
-modules.json lists the modules of each package in any release. Run as a program, this file checks them, in a process
+modules.json lists the promised modules of each package. Run as a program, this file checks them, in a process
 of its own, since importing some of them starts MPI.
 """
 
