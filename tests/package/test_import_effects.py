@@ -1,14 +1,19 @@
-"""Importing hpcdl, or torch beside it, changes what docs/reference/imports.md lists and nothing else."""
+"""Importing and using hpcdl changes what docs/reference/imports.md lists and nothing else."""
 
 import json
 import os
+import platform
 import re
 import subprocess
 import sys
+from collections import Counter
+from pathlib import Path
 
 import pages
 import pytest
 from limits import HANG_S
+
+from hpcdl.testing import run_ranks
 
 pytestmark = pytest.mark.real_start
 
@@ -49,11 +54,16 @@ def changes(action, setup="", **variables):
     return {name.replace(C10D, "c10d") for name in json.loads(done.stdout)}
 
 
+def rows(heading):
+    """Return each name in a section's table, with its row's condition."""
+    section = PAGE.read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    cells = [line.split(" | ") for line in section.splitlines() if line.startswith("| `")]
+    return [(name, when) for what, when, _ in cells for name in re.findall("`(.+?)`", what)]
+
+
 def listed(heading, *conditions):
     """Return the names in the rows of a section whose condition begins with one of these."""
-    section = PAGE.read_text().partition(f"## `{heading}`")[2].partition("\n## ")[0]
-    rows = [line.split(" | ") for line in section.splitlines() if line.startswith("| `")]
-    return {name for what, when, _ in rows if when.startswith(conditions) for name in re.findall("`(.+?)`", what)}
+    return {name for name, when in rows(f"`{heading}`") if when.startswith(conditions)}
 
 
 @pytest.mark.parametrize(
@@ -93,3 +103,64 @@ def test_torchs_plugin_changes_what_the_page_lists(has_lightning, tmp_path):
     action = "import hpcdl_backend; hpcdl_backend.register(); assert 'hpcdl' not in sys.modules"
     found = changes(action, setup, path=str(tmp_path), TORCH_DEVICE_BACKEND_AUTOLOAD="0")
     assert found == listed("import torch", *conditions)
+
+
+CONDITIONS_MET = (
+    *("always", "on rank 0", "under an MPI launcher", "in a node's", "with several ranks on a node"),
+    *("with `join()`", "with `overlap`", "on a CPU", "at `hvd.init`"),
+)
+"""How the conditions of the rows begin that apply to process_snapshots.py."""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("way", "stages"), [("library", 6), ("run", 1)])
+def test_each_later_stage_changes_what_the_page_lists(way, stages, tmp_path):
+    pytest.importorskip("torch")
+    done = run_ranks(2, str(Path(__file__).with_name("process_snapshots.py")), way, str(tmp_path), timeout_s=HANG_S)
+    assert done.returncode == 0, done.stderr
+    first, second = (json.loads((tmp_path / f"{rank}.json").read_text()) for rank in (0, 1))
+    assert len(first) == stages
+    for heading in first:
+        found = Counter(first[heading]) | Counter(second[heading])  # each handler has a row of its own
+        expected = Counter(name for name, when in rows(heading) if when.startswith(CONDITIONS_MET))
+        assert found == expected, heading
+
+
+@pytest.mark.thorough
+def test_a_ranks_workers_ignore_the_warning_of_a_time_limit():
+    action = (
+        "import hpcdl\n"
+        "for method in 'spawn', 'forkserver':\n"
+        "    with multiprocessing.get_context(method).Pool(1) as pool:\n"
+        "        assert pool.apply(signal.getsignal, [signal.SIGUSR1]) == signal.SIG_IGN"
+    )
+    assert "signals" not in changes(action, PMI_RANK="0", PMI_SIZE="2")
+
+
+HEAP = """
+import ctypes, resource, sys
+from hpcdl.torch import memory
+
+libc = ctypes.CDLL(None)
+libc.malloc.restype, libc.free.argtypes = ctypes.c_void_p, [ctypes.c_void_p]
+getattr(memory, sys.argv[1])()
+for _ in range(3):
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    blocks = [libc.malloc(1 << 20) for _ in range(int(sys.argv[2]))]
+    for block in blocks:
+        ctypes.memset(block, 1, 1 << 20)
+    for block in blocks:
+        libc.free(block)
+print((resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before) / len(blocks))
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="mallopt is glibc's")
+@pytest.mark.parametrize(("function", "blocks"), [("keep_freed_memory", 100), ("return_freed_memory", 1)])
+def test_mallopt_decides_whether_freed_memory_is_faulted_in_again(function, blocks):
+    """By itself glibc would return 100 blocks of 1 MiB to the system, and keep one."""
+    pytest.importorskip("torch")
+    command = [sys.executable, "-c", HEAP, function, str(blocks)]
+    faults_per_block = float(subprocess.run(command, capture_output=True, check=True, timeout=HANG_S).stdout)
+    assert (faults_per_block < 0.1) == (function == "keep_freed_memory")
