@@ -3,9 +3,10 @@
 import copy
 import threading
 import time
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import cache, partial
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -19,6 +20,7 @@ import hpcdl.torch
 from hpcdl.comm import backoff
 from hpcdl.comm.channel import channel
 from hpcdl.comm.progress import in_flight
+from hpcdl.comm.start_and_wait import Queued
 from hpcdl.diagnostics import deadlock
 from hpcdl.diagnostics.watch import watch
 from hpcdl.runtime.chain import Chain
@@ -368,6 +370,23 @@ def _interrupted(run, action):
     return False
 
 
+@contextmanager
+def _slow_transfers():
+    """Make this rank pause before each poll of the kernel, so that its peer's sends stay pending."""
+    test = Queued.Test
+
+    def slow_test(request, _=0):
+        time.sleep(0.005)
+        return test(request)
+
+    with (
+        patch.object(Queued, "Test", slow_test),
+        patch("hpcdl.runtime.fast_paths.KERNEL_WAIT_NS", 1),
+        patch("hpcdl.runtime.call.KERNEL_WAIT_NS", 1),
+    ):
+        yield
+
+
 def _check_writes(run, results, is_broken_off):
     """Fail if rank 1 has got what rank 0 wrote after its interrupt, unless that broke off a transfer.
 
@@ -384,13 +403,18 @@ def _sums(run, add, is_broken_off, add_later=None, add_on_peer=None, give_up=lam
 
     After an interrupt in a blocking call, rank 0 overwrites the array.
     """
-    n, last, results = run.both.choice([4, 50_000]), 1000, []
+    n = run.both.choice([4, 50_000])
+    is_slow = is_blocking and run.both.random() < 0.5
+    last, results = 1000, []
     if RANK == 0:
         x = np.ones(n)
         if not _interrupted(run, lambda: add(x)):
             check(x, 1001)
         elif is_blocking:
             x.fill(np.nan)
+            for _ in range(30 * is_slow):  # the program calls MPI before the watchdog reports the interrupt
+                side.Iprobe()
+                time.sleep(0.001)
         try:
             (add_later or add)(y := np.full(n, 2.0)), check(y, 1002)
             add(y := np.full(n, 3.0)), check(y, 1003)
@@ -398,7 +422,7 @@ def _sums(run, add, is_broken_off, add_later=None, add_on_peer=None, give_up=lam
             give_up()
     else:
         run.compute()
-        with suppress(RuntimeError, hpcdl.HpcdlError):
+        with suppress(RuntimeError, hpcdl.HpcdlError), _slow_transfers() if is_slow else nullcontext():
             while last < 1003:
                 with suppress(ValueError):  # rank 0 has refused the call
                     (add_on_peer or add)(x := np.full(n, 1000.0))
