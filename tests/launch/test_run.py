@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -179,7 +180,7 @@ def test_a_rank_that_others_wait_for_in_vain_ends_the_job(tmp_path: Path, begin:
 
 @pytest.mark.thorough
 @pytest.mark.skipif(sys.platform != "linux", reason="finds the ranks in /proc")
-def test_ctrl_c_ends_the_job(tmp_path: Path) -> None:
+def test_a_second_ctrl_c_ends_the_job_while_a_rank_waits_for_a_stuck_one(tmp_path: Path) -> None:
     there = tmp_path / "there"
     rest = f"open({str(there)!r} + str(rank), 'w').write(str(os.getpid()))\nif rank == 0:\n    time.sleep(1e6)\n"
     script = write(tmp_path, f"{START}{rest}dist.all_reduce(torch.ones(1))\n")
@@ -190,7 +191,12 @@ def test_ctrl_c_ends_the_job(tmp_path: Path) -> None:
             time.sleep(0.05)
         time.sleep(0.5)
         # One that waits in a collective, where a call of MPI would not let it notice.
-        os.kill(int(Path(f"{there}1").read_text()), signal.SIGINT)
+        with suppress(ProcessLookupError):
+            while job.process.poll() is None:  # two that arrive before the rank runs again count as one
+                assert time.monotonic() < until
+                os.kill(int(Path(f"{there}1").read_text()), signal.SIGINT)
+                with suppress(subprocess.TimeoutExpired):
+                    job.process.wait(3)
         assert job.process.wait(HANG_S) != 0
     assert "KeyboardInterrupt" in (tmp_path / "output").read_text()
 
