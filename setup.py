@@ -24,6 +24,7 @@ log = ["tensorboardX>=2.6"]
 # expecttest is what torch's own distributed tests import; selenium presses keys on the page of hpcdl draw.
 test = [
     "pytest>=7.4",
+    "pluggy>=1.2",
     "pytest-cov>=5.0",
     "pytest-timeout>=2.2",
     "hypothesis>=6.80",
@@ -67,7 +68,7 @@ setup(
     package_dir=package_dir,
     packages=packages,
     ext_modules=[kernel],
-    py_modules=["hpcdl_backend", "hpcdl_pytest", "hpcdl_pytest_marks"],
+    py_modules=["hpcdl_backend", "hpcdl_pytest", "hpcdl_pytest_marks", "hpcdl_pytest_private"],
     package_data={
         "hpcdl.kernel": ["*.h"],
         "hpcdl": [

@@ -5,35 +5,45 @@ This module is outside the package, since importing that would load NumPy into e
 
 from __future__ import annotations
 
-import ast
 import faulthandler
+import inspect
 import os
 import pickle
 import re
 import sys
-from collections.abc import Generator
+from collections import Counter
+from collections.abc import Generator, Sequence
 from contextlib import nullcontext
 from importlib.util import find_spec
 from io import StringIO
 from pathlib import Path
-from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from _pytest.unittest import TestCaseFunction
 
-from hpcdl_pytest_marks import FOLDER, MARK, RANKS_PARAMETER, ROLE, START_LIMIT_S, UNCOLLECTED, ranks_mark, ranks_of
+import hpcdl_pytest_private as private
+from hpcdl_pytest_marks import (
+    FOLDER,
+    MARK,
+    PLACE,
+    RANKS_PARAMETER,
+    ROLE,
+    START_LIMIT_S,
+    UNCOLLECTED,
+    ranks_mark,
+    ranks_of,
+)
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")
 """The variables in which launchers pass a process its rank. Not SLURM_PROCID, which a batch script has too."""
-SIZE = r"(get_)?(world_|comm_|mpi_)?size|n_?(procs|ranks)"
 OTHER_COMM = rb"def comm\(|(?<!usefixtures\()[\"'](\w+, *)*comm[\"',]|import .*\bcomm\b"
 """A file's own `comm`: a fixture that it defines, a name that it parametrizes, or one that it imports."""
-UNPARAMETRIZED = TestCaseFunction, pytest.DoctestItem
-MUTED_OUTPUT = pytest.StashKey[tuple[Any, Any, StringIO]]()
+IS_SUPPORTED = hasattr(pytest, "DoctestItem") and "wrapper" in inspect.signature(pytest.hookimpl).parameters
+"""Whether pytest and pluggy are new enough. With older ones, only the tests that need ranks fail."""
+TOO_OLD = "tests on MPI ranks need pytest 7.4 and pluggy 1.2 or newer: pip install --upgrade pytest pluggy"
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
@@ -47,10 +57,11 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         ("ranks", "numbers of ranks for tests that take comm and have no ranks mark, such as 1 2 3", None, "2"),
         ("ranks_ahead", "start the tests on ranks while the other tests are still running", "bool", False),
         ("ranks_jobs", "with ranks_ahead, how many numbers of ranks are tested at the same time", None, "1"),
+        ("ranks_keep_parameters", "each rank runs the parameter values that it has computed itself", "bool", False),
         ("ranks_timeout", "timeout in seconds of a test on ranks that has no timeout mark (default: 60)", None, ""),
     ]
     for name, text, kind, default in keys:
-        if name not in parser._inidict:
+        if not private.has_setting(parser, name):
             parser.addini(name, text, kind, default)
 
 
@@ -70,7 +81,6 @@ def pytest_load_initial_conftests() -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marks. In a rank, adopt the options of the pytest process that has started it."""
     config.addinivalue_line("markers", MARK)
-    config.stash[UNCOLLECTED] = {}
     arguments = [*map(str, config.invocation_params.args), *os.environ.get("PYTEST_ADDOPTS", "").split()]
     config.option.has_timeout_argument = any(each.partition("=")[0] == "--timeout" for each in arguments)
     if not config.pluginmanager.hasplugin("timeout"):
@@ -90,10 +100,8 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     """
     config = session.config
     is_muted = FOLDER in os.environ or any(os.environ.get(name, "0") != "0" for name in RANK_VARIABLES)
-    if is_muted and config.pluginmanager.hasplugin("terminal"):
-        writer = config.get_terminal_writer()
-        config.stash[MUTED_OUTPUT] = writer, writer._file, StringIO()
-        writer._file = config.stash[MUTED_OUTPUT][2]
+    if is_muted and (writer := private.terminal_writer(config)):
+        config.pluginmanager.register(OutputBuffer(config, writer), "hpcdl-output")
     if FOLDER in os.environ:  # a parent pytest has started this rank, so ranks are needed
         role(config)
 
@@ -113,12 +121,13 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize(RANKS_PARAMETER, counts, ids=[f"np{n}" for n in counts], indirect=True)
 
 
-@pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """Parametrize unittest methods and doctests, which pytest does not, and ask ranks about a doubtful file."""
+    """Parametrize unittest methods and doctests, which pytest does not, and let the starter see each report."""
     config = collector.config
+    if isinstance(collector, pytest.Session):  # it repeats the tests that are named in the arguments
+        return (yield)
     # With --lf a rank skips files by its own cache, which other nodes may lack. All must start MPI, or none.
     skips_files = getattr(config.option, "lf", False) and isinstance(collector, pytest.Module)
     if skips_files and is_rank() and may_use_ranks(collector) and find_spec("mpi4py"):
@@ -130,7 +139,7 @@ def pytest_make_collect_report(
             role(config)
         raise
     if not report.passed and is_rank():
-        config.stash[UNCOLLECTED][str(collector.path)] = report
+        config.stash.setdefault(UNCOLLECTED, {})[str(collector.path)] = report
         # Other ranks may have collected this file and be waiting in MPI_Init, so this one must call it too, as `role`
         # does. A skipped file counts only if mpi4py is installed: its absence may be why it skips.
         if may_use_ranks(collector) and (report.failed or find_spec("mpi4py")):
@@ -138,7 +147,9 @@ def pytest_make_collect_report(
     collected: list[pytest.Item | pytest.Collector] = []
     for node in report.result:
         fixtures = getattr(node, "fixturenames", ())  # a doctest has none before pytest 8
-        if isinstance(node, UNPARAMETRIZED) and (ranks_mark(node) or RANKS_PARAMETER in fixtures):
+        if isinstance(node, private.TestCaseFunction | pytest.DoctestItem) and (
+            ranks_mark(node) or RANKS_PARAMETER in fixtures
+        ):
             counts = role(config).counts(ranks_mark(node))
             from hpcdl.testing.testcase import on_ranks
 
@@ -146,10 +157,13 @@ def pytest_make_collect_report(
         else:
             collected.append(node)
     report.result = collected
-    if type(collector) is pytest.Module and not is_rank() and needs_ranks_to_collect(collector, report):
-        report = role(config).collect_on_ranks(collector, report)
-    if hasattr(starter := config.stash.get(ROLE, None), "collected"):
-        starter.collected(collector, report)
+    if is_rank():
+        number_cases(collected)
+        return report
+    is_candidate = type(collector) is pytest.Module and mentions_ranks(collector)
+    if is_candidate or ROLE in config.stash:
+        number_cases(collected)
+        report = role(config).discovery.complete_report(collector, report, mentions_ranks=is_candidate)
     return report
 
 
@@ -160,6 +174,8 @@ def pytest_runtest_call(item: pytest.Item) -> None:
     That happens if the mark is in a place where collection did not see it, so the test was not parametrized.
     """
     if mark := ranks_mark(item):
+        if not IS_SUPPORTED:
+            pytest.fail(TOO_OLD, pytrace=False)
         from hpcdl.testing.asked import counts
 
         size = ranks_of(item)
@@ -175,23 +191,55 @@ def pytest_runtest_call(item: pytest.Item) -> None:
             )
 
 
-def pytest_collection_finish(session: pytest.Session) -> None:
-    """If no test uses ranks, each process runs independently: print its buffered output, and stop buffering."""
-    # ROLE is stored once a test needs ranks. MUTED_OUTPUT is stored when a rank other than 0 starts buffering.
-    if ROLE not in session.config.stash and (kept := session.config.stash.get(MUTED_OUTPUT, None)):
-        del session.config.stash[MUTED_OUTPUT]
-        writer, file, text = kept
-        writer._file = file
-        writer.write(text.getvalue())
+if IS_SUPPORTED:
+    pytest.hookimpl(wrapper=True)(pytest_make_collect_report)
+else:
+    del pytest_sessionstart, pytest_generate_tests, pytest_make_collect_report
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Print any output that is still buffered because it was not yet known whether a test uses MPI ranks.
+class OutputBuffer:
+    """Holds back what a rank writes to the terminal. If no test uses ranks, each process prints its own after all."""
 
-    This is for a process that never finishes a collection, such as the controller of pytest-xdist.
-    """
-    pytest_collection_finish(session)
+    def __init__(self, config: pytest.Config, writer: Any) -> None:
+        self.config = config
+        self.writer = writer
+        self.buffer = StringIO()
+        self.terminal = private.swap_file(writer, self.buffer)
+
+    def release(self) -> None:
+        """Print the buffer and stop buffering, unless this rank reports through rank 0 or a starter."""
+        if ROLE in self.config.stash:
+            return
+        self.config.pluginmanager.unregister(self)
+        if (file := private.swap_file(self.writer, self.terminal)) is not self.buffer:
+            private.swap_file(self.writer, file)  # the project has redirected the terminal itself
+        self.writer.write(self.buffer.getvalue())
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_collection_finish(self) -> None:
+        """By now it is known whether a test uses ranks."""
+        self.release()
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_internalerror(self) -> None:
+        """Let the terminal show an error, such as that MPI cannot be loaded."""
+        self.release()
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_sessionfinish(self) -> None:
+        """This is for a process that never finishes a collection, such as the controller of pytest-xdist."""
+        self.release()
+
+
+def number_cases(nodes: Sequence[pytest.Item | pytest.Collector]) -> None:
+    """Store the place of each test of a file or a class, before any is deselected or moved."""
+    functions = Counter[tuple[str, int]]()
+    names = Counter[str]()
+    for node in nodes:
+        function = getattr(node, "originalname", node.name), ranks_of(node)
+        node.stash[PLACE] = functions[function], names[node.name]
+        functions[function] += 1
+        names[node.name] += 1
 
 
 def others_provide_comm(plugins: pytest.PytestPluginManager) -> bool:
@@ -200,11 +248,7 @@ def others_provide_comm(plugins: pytest.PytestPluginManager) -> bool:
         if plugin is None or isinstance(plugin, Fixtures):
             continue
         for name, value in [*vars(type(plugin)).items(), *getattr(plugin, "__dict__", {}).items()]:
-            if type(value).__name__ == "FixtureFunctionDefinition":
-                marker = value._fixture_function_marker
-            else:  # before pytest 8.4
-                marker = vars(value).get("_pytestfixturefunction") if isinstance(value, FunctionType) else None
-            if marker and (marker.name or name) == "comm":
+            if private.fixture_name(value, name) == "comm":
                 return True
     return False
 
@@ -221,44 +265,18 @@ def may_use_ranks(collector: pytest.Collector) -> bool:
     return any(os.access(file, os.R_OK) and re.search(pattern, file.read_bytes()) for file in files)
 
 
-def needs_ranks_to_collect(file: pytest.Module, report: pytest.CollectReport) -> bool:
-    """Return whether ranks must collect a file now. Usually it is enough that they do so when its tests run.
+def mentions_ranks(file: pytest.Module) -> bool:
+    """Return whether a file's text has the mark `ranks` or a test that takes our `comm`.
 
-    It is not if this process may lack a test to start them for, or if cases are listed or selected by name.
+    Ranks may collect tests from such a file even if this process finds none in it.
     """
-    config, option = file.config, file.config.option
-    if not report.passed and re.search(r"could not import|(Import|NotFound|Syntax|Usage)Error", str(report.longrepr)):
-        return False
-    names = "collectonly keyword markexpr deselect lf failedfirst stepwise".split()  # noqa: SIM905
-    selects = any(getattr(option, name, False) for name in names) or hasattr(config, "workerinput")
-    named = [*map(str, config.args), *(config.cache.get("cache/lastfailed", ()) if getattr(option, "lf", 0) else ())]
-    named = [each.partition("::")[2] for each in named if f"{file.path.name}::" in each and "[" in each]
-    has_tests = any(ranks_of(node) or isinstance(node, pytest.Collector) for node in report.result)
-    text = file.path.read_bytes()
-    if has_tests and not selects and not named and not has_conditional_mark(text):
-        return False
-    takes_comm = re.search(rb"def test\w*\([^)]*\bcomm\b", text) and not re.search(OTHER_COMM, text)
-    if not any(map(ranks_of, report.result)) and not (b"mark.ranks" in text or takes_comm):
-        return False
-    is_unknown = any("::" not in each and each not in (node.name for node in report.result) for each in named)
-    return (not report.passed or is_unknown or reads_size(ast.parse(text))) and (
-        ROLE in config.stash or (may_use_ranks(file) and bool(find_spec("mpi4py")))
-    )
-
-
-def has_conditional_mark(text: bytes) -> bool:
-    """Return whether a file has a mark `ranks` under an `if`, which may hold only for some numbers of ranks."""
-    if not re.search(rb"(?m)^[ \t]+@[\w.]*mark\.ranks\b", text):  # most files need not be parsed
-        return False
-    return any(isinstance(node, ast.If) and "mark.ranks" in ast.unparse(node) for node in ast.walk(ast.parse(text)))
-
-
-def reads_size(node: ast.AST) -> bool:
-    """Return whether code seems to ask for the number of ranks while it is collected."""
-    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name != "pytest_generate_tests":
-        return any(map(reads_size, node.decorator_list))
-    name = node.attr if isinstance(node, ast.Attribute) else node.name if isinstance(node, ast.alias) else ""
-    return bool(re.fullmatch(SIZE, name, re.IGNORECASE)) or any(map(reads_size, ast.iter_child_nodes(node)))
+    text = file.path.read_bytes() if os.access(file.path, os.R_OK) else b""
+    if not re.search(rb"mark\.ranks\b", text):
+        if not re.search(rb"def test\w*\([^)]*\bcomm\b", text) or re.search(OTHER_COMM, text):
+            return False
+        if others_provide_comm(file.config.pluginmanager):
+            return False
+    return bool(find_spec("mpi4py"))
 
 
 def is_rank() -> bool:
@@ -273,6 +291,8 @@ def role(config: pytest.Config) -> Any:
     A `Rank` runs tests as one rank of an MPI job. A `Starter`, in an ordinary pytest process, launches mpiexec for the
     tests that need ranks.
     """
+    if not IS_SUPPORTED:
+        pytest.fail(TOO_OLD, pytrace=False)
     if ROLE not in config.stash:
         if is_rank():
             # The import starts MPI, which would hang if another rank never does the same. So set a timer that dumps the

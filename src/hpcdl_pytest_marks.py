@@ -17,12 +17,15 @@ START_LIMIT_S = 120
 MARK = "ranks(n, ...): run the test on n MPI ranks, once for each number"
 IMPORT_PATH = [*sys.path]
 """As it was before pytest added the folders of the tests."""
-ROLE = pytest.StashKey[Any]()
-UNCOLLECTED = pytest.StashKey[dict[str, pytest.CollectReport]]()
+_new_key: Any = getattr(pytest, "StashKey", object)  # this file must import under any pytest
+ROLE: pytest.StashKey[Any] = _new_key()
+UNCOLLECTED: pytest.StashKey[dict[str, pytest.CollectReport]] = _new_key()
 """In a rank, by path, the reports of the files and folders that have failed or skipped."""
+PLACE: pytest.StashKey[tuple[int, int]] = _new_key()
+"""On a test: its index among its function's cases for one number of ranks, and among those with its name."""
 
 
-def ranks_mark(item: pytest.Item) -> pytest.Mark | None:
+def ranks_mark(item: pytest.Item | pytest.Collector) -> pytest.Mark | None:
     """Return the test's mark `ranks`, unless the project has registered a mark of that name for another purpose."""
     mark = item.get_closest_marker("ranks")
     if mark and any(re.match(r"ranks\s*([(:]|$)", line) and line != MARK for line in item.config.getini("markers")):

@@ -5,6 +5,7 @@ import os
 import sys
 import threading
 import time
+import unittest
 
 import pytest
 
@@ -95,6 +96,20 @@ def test_fails_before_a_barrier_in_its_teardown(comm, request):
     request.addfinalizer(comm.Barrier)
     assert comm.rank == 0, "rank 1 " + "has a reason"
     comm.Recv(bytearray(8), source=1)
+
+
+class TestUnittest(unittest.TestCase):
+    @pytest.fixture(autouse=True)
+    def take_communicator(self, comm):
+        self.comm = comm
+
+    def tearDown(self):
+        self.comm.Barrier()
+
+    def test_fails_before_a_barrier_in_tear_down(self):
+        set_constants(GRACE_S=0.3)
+        assert self.comm.rank == 0, "rank 1 " + "has a reason"
+        self.comm.Recv(bytearray(8), source=1)
 
 
 def test_fails_while_rank_0_holds_the_interpreter(comm):

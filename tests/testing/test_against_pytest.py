@@ -4,6 +4,8 @@ import re
 from importlib.metadata import entry_points
 
 import pytest
+from testing import projects
+from testing.projects import write
 from testing.table import ACTIONS, ENDING, MODES, ONE, OPTIONS, PHASES, actors, oracle, run, source
 
 pytestmark = pytest.mark.thorough
@@ -72,3 +74,34 @@ def test_an_option_holds_or_is_refused_by_name(name, mode):
     if (name, mode) == ("benchmark", "starter"):  # its table stays in the ranks
         expected = {"it": expected["it"] | {"shown": False}}
     assert cells == expected, output
+
+
+ON_RANKS = "import os, sys, pytest\nif {'PMI_RANK', 'PMIX_RANK'} & os.environ.keys():\n    "
+RAISE = "raise OSError('said-' + 'it!')"
+DEATHS = {
+    # Files that end the ranks before their first test.
+    "import": {"conftest": ON_RANKS + RAISE},
+    "configure": {"conftest": ON_RANKS + f"def pytest_configure(): {RAISE}"},
+    "sessionstart": {"conftest": ON_RANKS + f"def pytest_sessionstart(): {RAISE}"},
+    "late_sessionstart": {
+        "conftest": ON_RANKS + f"@pytest.hookimpl(trylast=True)\n    def pytest_sessionstart(): {RAISE}"
+    },
+    "modifyitems": {"conftest": ON_RANKS + f"def pytest_collection_modifyitems(): {RAISE}"},
+    "collection_finish": {"conftest": ON_RANKS + f"def pytest_collection_finish(): {RAISE}"},
+    "usage": {"conftest": ON_RANKS + "def pytest_collection_modifyitems(): raise pytest.UsageError('said-' + 'it!')"},
+    "exit": {"conftest": ON_RANKS + "def pytest_sessionstart(): pytest.exit('said-' + 'it!')"},
+    "late_exit": {"conftest": ON_RANKS + "def pytest_collection_finish(): pytest.exit('said-' + 'it!')"},
+    "mpi": {"mpi4py": RAISE},
+}
+
+
+@pytest.mark.exhaustive(but=["mpi-starter", "late_sessionstart-starter"])
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("death", DEATHS)
+def test_ranks_that_die_before_their_first_test_show_the_reason(tmp_path, death, mode):
+    """A starter shows it once, as plain pytest does. Under the user's mpiexec each rank may."""
+    write(tmp_path, test_it="def test_a(comm): pass\ndef test_b(comm): pass", **DEATHS[death])
+    ranks = 2 * (mode == "mpiexec")
+    done = projects.run(tmp_path, "-p", "hpcdl", "-rN", ranks=ranks, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+    assert done.status != 0 and "passed" not in done.verdicts.values(), done.output
+    assert done.output.count("said-it!") == 1 or (ranks and "said-it!" in done.output), done.output

@@ -165,7 +165,7 @@ def closure(n):
 def is_same(first, second):
     def case(value):
         callspec = SimpleNamespace(params={"x": value}, _idlist=["x"])
-        return SimpleNamespace(nodeid="", name="", path="", listchain=list, callspec=callspec)
+        return SimpleNamespace(name="", path="", listchain=list, callspec=callspec, stash=pytest.Stash())
 
     one, other = describe([case(first), case(second)])
     return one.parameters["x"].digest == other.parameters["x"].digest

@@ -1,11 +1,11 @@
 """Which tests the plugin sends to ranks, which settings it refuses, and what it leaves to other plugins."""
 
 import sys
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
-from testing.projects import collect, run_here, use_launcher, write
+from testing.projects import collect, run, run_here, use_launcher, write
 
 import hpcdl_pytest
 from hpcdl.testing.asked import counts, time_limit_s
@@ -71,6 +71,26 @@ def test_the_mark_timeout_overrides_the_setting_and_0_is_no_limit(tmp_path):
     assert [*map(time_limit_s, collect(tmp_path, "-o", "ranks_timeout=0").items)] == [none_s, 0.5, 300, none_s]
 
 
+@pytest.mark.parametrize("table", ["tool.pytest.ini_options", "tool.pytest"])
+@pytest.mark.parametrize(("ranks", "sizes"), [("3", [3]), ("[1, 3]", [1, 3]), ("'1 3'", [1, 3]), ("['3']", [3])])
+def test_settings_in_toml_may_be_numbers_lists_or_text(tmp_path, table, ranks, sizes):
+    if table == "tool.pytest" and pytest.version_tuple < (9,):
+        pytest.skip("pytest 9 has introduced this table")
+    settings = f"ranks = {ranks}\nranks_timeout = 300\nranks_jobs = 2\nranks_ahead = true"
+    (tmp_path / "pyproject.toml").write_text(f"[{table}]\n{settings}")
+    write(tmp_path, test_it="def test_it(comm): pass")
+    items = collect(tmp_path, "-Werror").items
+    assert [*map(ranks_of, items)] == sizes and time_limit_s(items[0]) == 300
+    assert time_limit_s(collect(tmp_path, "-o", "ranks_timeout=1.5").items[0]) == 1.5
+
+
+@pytest.mark.parametrize("value", ["5 min", "-1", "nan"])
+def test_a_time_limit_that_is_no_number_of_seconds_is_refused_before_ranks_start(tmp_path, value):
+    write(tmp_path, test_it="def test_it(comm): pass")
+    done = run_here(tmp_path, "-o", f"ranks_timeout={value}")
+    assert done.status == pytest.ExitCode.USAGE_ERROR and f"or 0 for no limit, got {value!r}" in done.output
+
+
 @pytest.mark.parametrize(
     ("words", "seconds"),
     [
@@ -88,7 +108,7 @@ def test_the_limit_of_pytest_timeout_holds_unless_a_more_specific_one_is_given(t
 @pytest.mark.parametrize("given", [(), (0,), (2, -1), ("two",), ([2, 3],)], ids=str)
 def test_counts_that_are_no_positive_numbers_are_refused(given):
     with pytest.raises(pytest.UsageError, match="ranks takes numbers of ranks") as caught:
-        counts(SimpleNamespace(getini=lambda _: "2"), pytest.mark.ranks(*given).mark)
+        counts(None, pytest.mark.ranks(*given).mark)
     assert str(caught.value).endswith(f"got {given or 'nothing'}")
 
 
@@ -241,7 +261,6 @@ NEEDS_NO_MPI = {
     "their fixture": {"test_it": BROKEN + TAKES_COMM},
     "skipped without mpi4py": {"test_it": SKIPPED + TAKES_COMM},
     "readable": {"test_it": "def helper(comm): pass"},
-    "no rank": {"test_it": BROKEN + TAKES_COMM},
 }
 
 
@@ -251,8 +270,7 @@ def test_a_rank_that_cannot_collect_a_file_starts_mpi_only_if_the_others_may_wai
     write(tmp_path / "folder", **(NEEDS_MPI | NEEDS_NO_MPI)[case])
     with monkeypatch.context() as patch:
         patch.setattr(hpcdl_pytest, "role", start := Mock())
-        if case != "no rank":
-            patch.setenv("PMI_RANK", "0")
+        patch.setenv("PMI_RANK", "0")
         if "without mpi4py" in case:
             patch.setitem(sys.modules, "mpi4py", None)
         run_here(tmp_path, plugins=[Provider()] if case == "their fixture" else [])
@@ -269,6 +287,42 @@ def test_a_rank_that_needs_no_others_prints_all_its_output_in_order(tmp_path, mo
     assert output.count("session starts") == 1
     assert output.index("session starts") < output.index("running") < output.index("1 passed")
     assert "session starts" in uncollected
+
+
+MUTING = {
+    "unregisters": "pytest_configure(config): config.pluginmanager.unregister(name='terminalreporter')",
+    "redirects": "pytest_collection(session): session.config.get_terminal_writer()._file = io.StringIO()",
+}
+
+
+@pytest.mark.parametrize("way", MUTING)
+def test_a_rank_that_the_project_mutes_runs_and_stays_muted(tmp_path, monkeypatch, way):
+    conftest = f"import io, pytest\n@pytest.hookimpl(trylast={way == 'unregisters'})\ndef {MUTING[way]}"
+    write(tmp_path, conftest=conftest, test_it="def test_it(): pass")
+    with monkeypatch.context() as patch:
+        patch.setenv("PMI_RANK", "1")
+        done = run_here(tmp_path)
+    assert (done.status, done.verdicts) == (0, {"test_it": "passed"}) and "passed" not in done.output
+
+
+OLD_PLUGGY = """
+import pytest
+def hookimpl(function=None, hookwrapper=False, optionalhook=False, tryfirst=False, trylast=False, specname=None):
+    return real(function, hookwrapper, optionalhook, tryfirst, trylast, specname)
+real, pytest.hookimpl = pytest.hookimpl, hookimpl
+"""
+
+
+@pytest.mark.thorough
+def test_beside_a_pluggy_without_wrappers_only_the_tests_on_ranks_fail(tmp_path):
+    """The decorator has the signature of pluggy 1.0."""
+    tests = (
+        "import pytest\ndef test_plain(): pass\ndef test_comm(comm): pass\n@pytest.mark.ranks(2)\ndef test_it(): pass"
+    )
+    write(tmp_path, old_pluggy=OLD_PLUGGY, test_it=tests)
+    done = run(tmp_path, "-p", "old_pluggy", "-p", "hpcdl", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+    assert done.verdicts == {"test_plain": "passed", "test_comm": "failed", "test_it": "failed"}, done.output
+    assert "pluggy 1.2 or newer" in done.texts["test_comm"] and "pluggy 1.2 or newer" in done.texts["test_it"]
 
 
 SIZED = "import mmap, pytest\nmmap.mmap.size  # reads like the size of a communicator\n"

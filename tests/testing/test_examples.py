@@ -10,7 +10,8 @@ from hypothesis import HealthCheck, Phase, assume, core, given, settings
 from hypothesis import strategies as st
 from hypothesis.internal.conjecture import providers
 
-from hpcdl.testing.examples import Outcome, in_lockstep, seed_examples, uses_hypothesis
+from hpcdl.testing.examples import Outcome, in_lockstep, uses_hypothesis
+from hpcdl_pytest_private import seed_hypothesis
 
 PASSED, REJECTED, FAILED = Outcome.PASSED, Outcome.REJECTED, Outcome.FAILED
 FEW = settings(max_examples=5, database=None, phases=[Phase.generate])
@@ -111,7 +112,7 @@ def test_the_users_seed_takes_precedence(monkeypatch):
     monkeypatch.setattr(providers, "_get_local_constants", providers._get_local_constants)
     for users, used in (None, 7), (0, 0), (5, 5):
         monkeypatch.setattr(core, "global_force_seed", users)
-        assert seed_examples(7) == core.global_force_seed == used
+        assert seed_hypothesis(7) == core.global_force_seed == used
 
 
 def test_a_test_uses_hypothesis_if_that_is_imported_or_the_test_imports_it(monkeypatch):

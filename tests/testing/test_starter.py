@@ -75,12 +75,20 @@ def run(tmp_path, monkeypatch, watcher):
 def test_a_job_that_dies_at_its_start_fails_all_its_tests_with_the_end_of_its_output(run, watcher):
     done = run(r"echo beginning; seq 10000; printf 'odd \377 byte\n'; echo reason $2 >&2; exit 7")
     assert done.status == 1 and watcher.sizes() == [1, 2, 3] and watcher.before["test_second"] == []
-    for name, size in [(f"test_ranked[{n}-np{size}]", size) for n in (1, 2) for size in (1, 2, 3)]:
-        text = done.texts[name]
-        assert done.verdicts[name] == "failed" and "beginning" not in text
-        assert text.startswith(f"The {size} ranks ended before this test began, with status 7.")
+    for size in (1, 2, 3):
+        text = done.texts[f"test_ranked[1-np{size}]"]
+        assert "beginning" not in text and text.startswith(
+            f"The {size} ranks ended before this test began, with status 7."
+        )
         assert "\n9800\n" in text and f"odd \ufffd byte\nreason {size}" in text
+        assert done.texts[f"test_ranked[2-np{size}]"].endswith(f"report of test_it.py::test_ranked[1-np{size}].")
     assert "6 failed, 2 passed in" in done.output
+
+
+def test_a_reason_that_all_ranks_of_all_jobs_print_is_shown_once(run):
+    done = run("for rank in $(seq $2); do printf 'frame\\nframe\\nno library\\n'; done; exit 3", "-k", "not np1")
+    assert "4 failed" in done.output and "".join(done.texts.values()).count("no library") == 1
+    assert done.texts["test_ranked[1-np2]"].strip().endswith("ranks:\nframe\nframe\nno library")
 
 
 def test_a_job_that_never_begins_a_test_is_killed(run, monkeypatch):

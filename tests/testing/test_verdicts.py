@@ -184,7 +184,7 @@ def test_after_a_death_the_remaining_tests_get_new_ranks_and_none_runs_twice(dyi
         r"The 2 ranks ended while this test ran, with status -?[1-9]", failure(dying, "test_rank_1_exits[np2]")
     )
     assert [dying.verdicts[f"test_{name}[np2]"] for name in ("before", "between", "after")] == ["passed"] * 3
-    assert (dying.folder / "runs").read_text().split() == [name.partition("[")[0] for name in dying.verdicts]
+    assert (dying.folder / "runs").read_text().split() == re.findall(r"test_\w+", " ".join(dying.verdicts))
     assert not [*(dying.folder / ".pytest_cache/d/ranks").iterdir()]
 
 
@@ -203,6 +203,11 @@ def test_a_timeout_interrupts_ranks_that_are_not_in_mpi(dying):
 def test_a_stuck_rank_hides_no_failure(dying, name):
     text = failure(dying, f"test_fails_{name}[np2]")
     assert "AssertionError: rank 1 has a reason" in text and "not all ranks finished it" in text
+
+
+def test_a_barrier_in_unittests_tear_down_hides_no_failure(dying):
+    text = failure(dying, "TestUnittest::test_fails_before_a_barrier_in_tear_down[np2]")
+    assert text.count("AssertionError: rank 1 has a reason") == 1 and "not all ranks finished it" in text
 
 
 def test_ranks_that_have_all_failed_finish_a_slow_teardown(dying):

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+import hpcdl_pytest_private as private
 
 PYTESTS: tuple[str, ...] = ("/pluggy/", "/_pytest/", "/pytest/__main__.py", "<frozen runpy>")
 PYTESTS += tuple(f"/hpcdl/testing/{name}.py" for name in ("rank", "sender", "watch"))
@@ -16,7 +19,9 @@ NO_LIMIT_S = 30 * 24 * 3600.0
 
 def counts(config: pytest.Config, mark: pytest.Mark | None) -> tuple[int, ...]:
     """The numbers of ranks that a mark names, or the project's own where there is none."""
-    told: tuple[Any, ...] = mark.args if mark else tuple(config.getini("ranks").replace(",", " ").split())
+    told: tuple[Any, ...] = (
+        mark.args if mark else tuple(private.setting_text(config, "ranks").replace(",", " ").split())
+    )
     try:
         numbers = tuple(map(int, told))
     except (TypeError, ValueError):
@@ -26,19 +31,29 @@ def counts(config: pytest.Config, mark: pytest.Mark | None) -> tuple[int, ...]:
     return numbers
 
 
+def timeout_setting_s(config: pytest.Config) -> float | None:
+    """Return the setting `ranks_timeout`, if the project has it. Raise UsageError if it is invalid."""
+    if not (text := private.setting_text(config, "ranks_timeout")):
+        return None
+    with suppress(ValueError):
+        if float(text) >= 0:
+            return min(float(text), NO_LIMIT_S)
+    raise pytest.UsageError(f"ranks_timeout must be a number of seconds, or 0 for no limit, got {text!r}")
+
+
 def time_limit_s(item: pytest.Item) -> float:
     """Return how long a test may take. The most specific setting holds; as in pytest-timeout, 0 means no limit."""
     config, mark = item.config, item.get_closest_marker("timeout")
-    limits = [mark and (mark.args[0] if mark.args else mark.kwargs.get("timeout")), config.getini("ranks_timeout")]
+    limits = [mark and (mark.args[0] if mark.args else mark.kwargs.get("timeout")), timeout_setting_s(config)]
     # pytest-timeout's limit beats ranks_timeout only if it is given for this run, and not by the project.
-    limits.insert(1 if config.option.has_timeout_argument else 2, getattr(config, "_env_timeout", None))
+    limits.insert(1 if config.option.has_timeout_argument else 2, private.default_timeout_s(config))
     return float(next((each for each in limits if each not in (None, "")), DEFAULT_LIMIT_S)) or NO_LIMIT_S
 
 
 def limits_only_the_call(item: pytest.Item) -> bool:
     """Return pytest-timeout's `func_only`: whether the test's fixtures may take any time."""
     mark = item.get_closest_marker("timeout")
-    default = getattr(item.config, "_env_timeout_func_only", False)
+    default = private.default_timeout_func_only(item.config)
     return bool(mark.kwargs.get("func_only", default) if mark else default)
 
 

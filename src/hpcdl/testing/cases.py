@@ -5,26 +5,29 @@ Test ids do not identify a test across processes: a set has another order in eac
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 import hashlib
 import pickle
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
+from functools import partial
 from numbers import Number
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
 import pytest
 
-from hpcdl_pytest_marks import ranks_of
+import hpcdl_pytest_private as private
+from hpcdl_pytest_marks import PLACE, ranks_of
 
 MAX_DEPTH = 4
 """Of objects inside objects, when parameters are compared. Containers do not count."""
 MAX_NESTING = 32
 Function = tuple[str, ...]
 """A test's file, classes and name without parameters. Node ids of files outside the rootdir depend on the arguments."""
+Key = tuple[Function, str, int]
+"""A case's function and name, and how many earlier cases have that name: pytest allows equal ids."""
 
 
 class Value(NamedTuple):
@@ -37,14 +40,25 @@ class Value(NamedTuple):
 class Case(NamedTuple):
     """A collected test."""
 
-    nodeid: str
     function: Function
     name: str
     ids: tuple[str, ...]
     parameters: dict[str, Value]
     size: int
     """Its number of ranks."""
+    position: int
+    """Its index among the cases of its function for that number."""
+    occurrence: int
     marks: tuple[bytes | None, ...] = ()
+
+    @property
+    def key(self) -> Key:
+        """What identifies it in all processes."""
+        return self.function, self.name, self.occurrence
+
+
+CASE = pytest.StashKey[Case]()
+"""On an item that was made for a case of another process."""
 
 
 def describe(items: Sequence[pytest.Item]) -> list[Case]:
@@ -53,24 +67,53 @@ def describe(items: Sequence[pytest.Item]) -> list[Case]:
     values: dict[int, Value] = {}
     cases = []
     for item in items:
-        if isinstance(case := getattr(item, "case", None), Case):  # it stands in for a test of another process
-            cases.append(case)
+        if CASE in item.stash:
+            cases.append(item.stash[CASE])
             continue
         parameters = _parameters(item)
         for value in parameters.values():
             if id(value) not in values:
                 values[id(value)] = Value(digests.of(value), pickled(value))
-        ids = tuple(item.callspec._idlist) if hasattr(item, "callspec") else ()
+        ids = private.parameter_ids(item)
         described = {name: values[id(value)] for name, value in parameters.items()}
-        cases.append(Case(item.nodeid, function_of(item), item.name, ids, described, ranks_of(item)))
+        cases.append(Case(function_of(item), item.name, ids, described, ranks_of(item), *_place(item)))
     return cases
 
 
-def fingerprint(items: Sequence[pytest.Item]) -> str:
-    """Return a hash of the tests' names and parameters."""
+def fingerprint(items: Sequence[pytest.Item], *, with_values: bool) -> str:
+    """Return a hash of the tests' names, or of their names, their order and their parameters."""
     digests = _Digests()
-    cases = [(item.name, [*map(digests.of, _parameters(item).values())]) for item in items]
-    return hashlib.sha256(ascii(cases).encode()).hexdigest()
+    if with_values:
+        text = ascii([(item.name, [*map(digests.of, _parameters(item).values())]) for item in items])
+    else:
+        text = ascii(sorted(item.name for item in items))
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def with_local_values(cases: Sequence[Case], items: Sequence[pytest.Item]) -> dict[Key, pytest.Item]:
+    """Return for each case this process's item at the same position, if there is one, under the case's name."""
+    by_position = {(function_of(item), _place(item)[0]): item for item in items}
+    counterparts = {}
+    for case in cases:
+        item = by_position.get((case.function, case.position))
+        if item and key_of(item) == case.key:
+            counterparts[case.key] = item
+        elif item and _parameters(item):
+            counterparts[case.key] = _copy(case, item, _parameters(item))
+    return counterparts
+
+
+def replaced_parameters(cases: Sequence[Case], items: Sequence[pytest.Item]) -> dict[Key, list[str]]:
+    """Return for each case the parameters of which `reproduce` would not use this process's value."""
+    digests = _Digests()
+    by_key = {key_of(item): item for item in items}
+    by_position = {(function_of(item), _place(item)[0]): item for item in items}
+    by_function = {function_of(item): item for item in items}
+    replaced = {}
+    for case in (case for case in cases if case.function in by_function):
+        item = by_key.get(case.key) or by_position.get((case.function, case.position), by_function[case.function])
+        replaced[case.key] = _differing(case, item, digests)
+    return replaced
 
 
 def reproduce(cases: Sequence[Case], items: Sequence[pytest.Item]) -> list[pytest.Item | str]:
@@ -79,16 +122,12 @@ def reproduce(cases: Sequence[Case], items: Sequence[pytest.Item]) -> list[pytes
     by_function = defaultdict(list)
     for item in items:
         by_function[function_of(item)].append(item)
-    by_name = {(function_of(item), item.name): item for item in items}
+    by_key = {key_of(item): item for item in items}
     seen = Counter[Function]()
-
-    def differing(case: Case, item: pytest.Item) -> list[str]:
-        mine = _parameters(item)
-        return [name for name, value in case.parameters.items() if digests.of(mine.get(name)) != value.digest]
-
+    differing = partial(_differing, digests=digests)
     found: list[pytest.Item | str] = []
     for case in cases:
-        named, siblings = by_name.get((case.function, case.name)), by_function[case.function]
+        named, siblings = by_key.get(case.key), by_function[case.function]
         if named and not differing(case, named):
             found.append(named)
         elif not siblings or not case.parameters or _parameters(siblings[0]).keys() != case.parameters.keys():
@@ -119,18 +158,35 @@ def _rebuilt(case: Case, item: Any, names: Sequence[str]) -> pytest.Item | str:
         except Exception:
             return (
                 f"the parameter {name!r} has another value here than where it was collected, and cannot be "
-                "pickled: make it the same in every process, or build it in a fixture"
+                "pickled: make it the same in every process, build it in a fixture, or set ranks_keep_parameters = true"
             )
-    callspec = dataclasses.replace(item.callspec, params=parameters, _idlist=list(case.ids))
-    options = {"fixtureinfo": item._fixtureinfo, "originalname": item.originalname, "keywords": {callspec.id: True}}
-    rebuilt: pytest.Item = type(item).from_parent(item.parent, name=case.name, callspec=callspec, **options)
-    return rebuilt
+    return _copy(case, item, parameters)
 
 
-def function_of(node: Any) -> Function:
+def _copy(case: Case, item: pytest.Item, parameters: dict[str, Any]) -> pytest.Item:
+    copy = private.copy_case(item, case.name, case.ids, params=parameters)
+    copy.stash[CASE] = case
+    return copy
+
+
+def _differing(case: Case, item: pytest.Item, digests: _Digests) -> list[str]:
+    values = _parameters(item)
+    return [name for name, value in case.parameters.items() if digests.of(values.get(name)) != value.digest]
+
+
+def _place(node: pytest.Item | pytest.Collector) -> tuple[int, int]:
+    return node.stash.get(PLACE, (0, 0))
+
+
+def key_of(node: pytest.Item | pytest.Collector) -> Key:
+    """Return what identifies a case in all processes."""
+    return node.stash[CASE].key if CASE in node.stash else (function_of(node), node.name, _place(node)[1])
+
+
+def function_of(node: pytest.Item | pytest.Collector) -> Function:
     """Return what the cases of one test function have in common in all processes."""
-    if isinstance(case := getattr(node, "case", None), Case):
-        return case.function
+    if CASE in node.stash:
+        return node.stash[CASE].function
     _, *classes = [each.name for each in node.listchain()[:-1] if each.path == node.path] or [""]
     return str(node.path), *classes, getattr(node, "originalname", node.name)
 

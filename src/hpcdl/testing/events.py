@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
-from _pytest.junitxml import xml_key
 
+import hpcdl_pytest_private as private
 from hpcdl.testing.merge import Event, Report
 
 ENDINGS = {
@@ -37,8 +37,7 @@ def unpack_report(config: pytest.Config, data: Report) -> Any:
     if isinstance(data["longrepr"], list):
         data["longrepr"] = tuple(data["longrepr"])
     report = config.hook.pytest_report_from_serializable(config=config, data=data)
-    if context := data.get("_subtest.context"):  # pytest has quoted the values a second time
-        report.context.kwargs.update(context["kwargs"])
+    private.restore_subtest_arguments(report, data)
     return report
 
 
@@ -48,10 +47,18 @@ def pack_warning(message: warnings.WarningMessage) -> list[Any]:
     return [str(message.message), kind.__module__, kind.__name__, message.filename, message.lineno]
 
 
+def warn(text: str, path: str, line: int = 0) -> None:
+    """Warn during the collection. Under `filterwarnings = error` it stays a warning, and is no internal error."""
+    try:
+        warnings.warn_explicit(text, pytest.PytestWarning, path, line)
+    except pytest.PytestWarning as warning:
+        warnings.showwarning(warning, pytest.PytestWarning, path, line)
+
+
 def pack_record(handler: Any, record: logging.LogRecord) -> dict[str, Any]:
     """Serialize a log record, with the phase of the test by which live logs are headed."""
     handler.format(record)  # fills in exc_text
-    fields = {"msg": record.getMessage(), "args": None, "exc_info": None, "phase": getattr(handler, "_when", None)}
+    fields = {"msg": record.getMessage(), "args": None, "exc_info": None, "phase": private.log_phase(handler)}
     return vars(record) | fields
 
 
@@ -79,16 +86,14 @@ def replay(session: pytest.Session, item: pytest.Item | None, events: Iterable[E
             message = warnings.WarningMessage(text, category, file, line)
             where = {"when": "runtest" if item else "collect", "nodeid": item.nodeid if item else "", "location": None}
             hook.pytest_warning_recorded.call_historic(kwargs={"warning_message": message, **where})
-        elif kind == "log":
-            handler = getattr(config.pluginmanager.getplugin("logging-plugin"), data[0])
-            if data[1]["phase"] and data[1]["phase"] != getattr(handler, "_when", data[1]["phase"]):
-                handler.set_when(data[1]["phase"])
+        elif kind == "log" and (handler := private.log_handlers(config).get(data[0])):
+            private.set_log_phase(handler, data[1]["phase"])
             handler.handle(logging.makeLogRecord(data[1]))
-        elif kind == "text" and config.pluginmanager.hasplugin("terminalreporter"):
-            config.get_terminal_writer().write(data, flush=True)
-        elif kind == "property" and xml_key in config.stash:
-            if tuple(data) not in config.stash[xml_key].global_properties:
-                config.stash[xml_key].add_global_property(*data)
+        elif kind == "text" and (writer := private.terminal_writer(config)):
+            writer.write(data, flush=True)
+        elif kind == "property" and (properties := private.junit_properties(config)) is not None:
+            if tuple(data) not in properties:
+                properties.append(tuple(data))
         elif kind == "stop":
             setattr(session, *data)
         elif kind == "exit":

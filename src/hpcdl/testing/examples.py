@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+import hpcdl_pytest_private as private
+
 
 class Outcome(Enum):
     """How an example has ended on one rank."""
@@ -37,20 +39,6 @@ def uses_hypothesis(item: pytest.Item) -> bool:
     return "hypothesis" in sys.modules or (code is not None and "hypothesis" in code.co_names)
 
 
-def seed_examples(seed: int) -> Any:
-    """Seed the tests that have no seed of their own, as --hypothesis-seed does. Return the seed in effect."""
-    from hypothesis import core
-    from hypothesis.internal.conjecture import providers
-
-    if core.global_force_seed is None:
-        core.global_force_seed = seed  # type: ignore[assignment]
-    # hypothesis also draws constants from the imported modules of the project, which may differ between the ranks.
-    if hasattr(providers, "_local_constants"):
-        none = type(providers._local_constants)()
-        providers._get_local_constants = lambda: none
-    return core.global_force_seed
-
-
 @contextmanager
 def in_lockstep(item: pytest.Item, exchange: Exchange) -> Iterator[None]:
     """Inside, the ranks compare the outcome of each example of a test with `@given`, or of a state machine's TestCase.
@@ -70,7 +58,7 @@ def in_lockstep(item: pytest.Item, exchange: Exchange) -> Iterator[None]:
         stateful: Any = sys.modules.get("hypothesis.stateful")
         if hasattr(test, "hypothesis") and not inspect.iscoroutinefunction(test.hypothesis.inner_test):
             compare_outcomes(test)
-        elif hasattr(test, "_hypothesis_state_machine_class") and hasattr(stateful, "get_state_machine_test"):
+        elif private.is_state_machine(test) and hasattr(stateful, "get_state_machine_test"):
             create = stateful.get_state_machine_test
             patch.setattr(stateful, create.__name__, lambda *args, **kwargs: compare_outcomes(create(*args, **kwargs)))
         try:
@@ -86,12 +74,12 @@ def _adapt_settings(test: Any) -> None:
     """Turn off the checks of hypothesis that would fail a correct test on ranks."""
     from hypothesis import HealthCheck, settings
 
-    current = test._hypothesis_internal_use_settings
+    current = private.hypothesis_settings(test)
     # The time of an example includes waiting for other ranks, so one rank alone might exceed the default deadline.
     deadline = None if current.deadline == settings.get_profile("default").deadline else current.deadline
     # Each case of a parametrized method has its own instance. hypothesis' plugin allows that, but ranks do not load it.
     suppressed = {*current.suppress_health_check, HealthCheck.differing_executors}
-    test._hypothesis_internal_use_settings = settings(current, deadline=deadline, suppress_health_check=suppressed)
+    private.set_hypothesis_settings(test, settings(current, deadline=deadline, suppress_health_check=suppressed))
 
 
 def _exchanging(inner: Callable[..., Any], exchange: Exchange) -> Callable[..., Any]:

@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -37,6 +37,7 @@ class RankJob:
     ) -> None:
         """Start the ranks on these files. `options` override those of pytest."""
         self.size = size
+        self.is_uncaptured = config.option.capture == "no"
         # In pytest's cache folder, since ranks on other hosts see the project but not this host's /tmp.
         parent = config.cache.mkdir("ranks") if hasattr(config, "cache") else None
         self.folder = Path(tempfile.mkdtemp(dir=parent, prefix="start-"))
@@ -48,7 +49,7 @@ class RankJob:
         # Users may set MPI4PY_RC_INITIALIZE=0 to keep a login node from starting MPI. The ranks must start it.
         env = {name: "1" for name in ["MPI4PY_RC_INITIALIZE"] if name in os.environ}
         with open(self.folder / "output", "wb") as file:
-            output = None if config.option.capture == "no" else file
+            output = None if self.is_uncaptured else file
             self.job = Job(
                 size,
                 *(*python_arguments(), "-m", "pytest", *command_line(config), *dict.fromkeys(files)),
@@ -121,7 +122,14 @@ class RankJob:
     def describe_end(self, when: str) -> str:
         """Say how the job has ended, with the stacks and the output of its ranks."""
         text = f"The {self.size} ranks ended {when}, with status {self.wait()}.\n\n{all_stacks(self.folder)}"
-        return f"{text}Output of the ranks:\n{(self.folder / 'output').read_text(errors='replace')[-OUTPUT_TAIL:]}"
+        return f"{text}Output of the ranks:\n{self.output()}"
+
+    def output(self) -> str:
+        """Return the end of what the ranks have printed. If they have begun no test, what all repeat is there once."""
+        if self.is_uncaptured:
+            return "It is printed above, since -s is given."
+        text = (self.folder / "output").read_text(errors="replace")
+        return (text if self.has_begun_a_test else one_copy(text, self.size))[-OUTPUT_TAIL:]
 
     def end_processes(self) -> None:
         """Kill the ranks that are still running, and remove the shared memory that they have mapped."""
@@ -133,3 +141,15 @@ class RankJob:
         """Kill the ranks that are still running, and remove the job's folder."""
         self.end_processes()
         shutil.rmtree(self.folder, ignore_errors=True)
+
+
+def one_copy(output: str, size: int) -> str:
+    """Return the output of `size` ranks without the lines by which they repeat each other."""
+    lines = output.splitlines(keepends=True)
+    remaining = Counter(lines)
+    unique_lines = []
+    for line in lines:
+        if remaining[line] > 0:
+            unique_lines.append(line)
+            remaining[line] -= size
+    return "".join(unique_lines)

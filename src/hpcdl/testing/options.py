@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import pickle
 import shlex
-import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -13,6 +12,7 @@ from typing import Any
 
 import pytest
 
+import hpcdl_pytest_private as private
 from hpcdl.testing.cases import pickled
 from hpcdl_pytest_marks import IMPORT_PATH
 
@@ -48,7 +48,7 @@ def command_line(config: pytest.Config) -> list[str]:
 
 def python_arguments() -> list[str]:
     """Return the interpreter's flags, and what makes coverage measure the ranks too if it measures this process."""
-    words: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    words = private.interpreter_flags()
     words = [word for word in words if word != "-B" or not os.environ.get("PYTHONDONTWRITEBYTECODE")]
     module = sys.modules.get("coverage")
     if not (measuring := module and module.Coverage.current()):
@@ -66,7 +66,7 @@ def write_options(config: pytest.Config, folder: Path, size: int, **overrides: A
     """Write the values of all options, and the arguments from which the ranks parse those that cannot be pickled."""
     option = config.option
     if getattr(option, "basetemp", None):  # a folder for each job, since pytest empties it
-        overrides["basetemp"] = str(config._tmp_path_factory.mktemp(f"np{size}-"))  # type: ignore[attr-defined]
+        overrides["basetemp"] = str(private.new_temporary_folder(config, f"np{size}-"))
     if getattr(option, "xmlpath", None):  # the ranks send what they would write to these files
         overrides["xmlpath"] = os.devnull
     if hasattr(option, "log_file") and (option.log_file or config.getini("log_file")):
@@ -90,7 +90,7 @@ def read_options(config: pytest.Config, folder: Path) -> None:
         try:
             setattr(config.option, name, pickle.loads(value))
         except Exception:  # a function, an open file, or an instance of a class that only the starter has
-            parsed = parsed or config._parser.parse_known_args(arguments)
+            parsed = parsed or private.parse_arguments(config, arguments)
             if hasattr(parsed, name):
                 setattr(config.option, name, getattr(parsed, name))
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 import pickle
+import re
 import secrets
 import sys
+import traceback
+import unittest
 from collections.abc import Generator
 from contextlib import suppress
 from functools import partial
@@ -15,23 +18,24 @@ from typing import Any, NamedTuple
 from warnings import WarningMessage
 
 import pytest
-from _pytest.junitxml import xml_key
-from _pytest.runner import runtestprotocol
 from mpi4py import MPI
 
+import hpcdl_pytest_private as private
 from hpcdl.testing import world
 from hpcdl.testing.asked import NO_LIMIT_S, counts, limits_only_the_call, refuse_debugger, time_limit_s
+from hpcdl.testing.cases import key_of
 from hpcdl.testing.events import pack_exit, pack_report, pack_warning
-from hpcdl.testing.examples import Outcome, in_lockstep, seed_examples, uses_hypothesis
+from hpcdl.testing.examples import Outcome, in_lockstep, uses_hypothesis
 from hpcdl.testing.link import Link
 from hpcdl.testing.probe import BusyProbe
-from hpcdl.testing.selection import Request, agree, exported, key_of, ordered
+from hpcdl.testing.selection import Request, agree, exported, ordered, warn_of_replaced_values
 from hpcdl.testing.sender import REPORTING, Sender
 from hpcdl.testing.watch import Watch, exists, now
 from hpcdl_pytest_marks import FOLDER, ROLE, START_LIMIT_S, UNCOLLECTED, ranks_mark, ranks_of
 
 END_LIMIT_S = 90  # for Python and MPI to finalise, on a busy machine too
 FINISH_S = 2  # how long rank 0 lets the others finish their session first; a collective there may wait for it
+UNITTEST_FRAMES = r"/unittest/case\.py|/hpcdl_pytest_private\.py"
 first = itemgetter(0)
 COMM = pytest.StashKey[MPI.Intracomm]()
 
@@ -69,11 +73,13 @@ class Rank:
                 (self.folder / f"maps-{self.rank}").write_bytes(Path("/proc/self/maps").read_bytes())
 
         self.sender = Sender(config, self.watch, self.open("events") if self.folder else None, terminal)
+        self.sender.only_collects = self.request.only_collects
         self.emit = self.sender.emit
         self.watch.start(self.sender.look, self.sender.give_up)
 
         self.indices: dict[pytest.Item, int] = {}
         self.has_collected = False
+        self.has_ended_a_step = False
         self.is_in_step = True
         """Whether this rank is where the others expect it, if it finishes its session now."""
         self.turns = 0
@@ -98,6 +104,7 @@ class Rank:
     def end_step(self, *, has_more: bool) -> Decision:
         """Wait for the other ranks after the collection or a test, and have rank 0 report it and decide."""
         session, errors = self.sender.session, []
+        self.has_ended_a_step = True
 
         def decide(values: list[Any]) -> object:
             if examples := [each for each in values if isinstance(each, list)]:
@@ -107,9 +114,9 @@ class Rank:
             stops = error or is_asked or session.shouldfail or session.shouldstop or any(each.stops for each in values)
             return Decision(any(each.has_failed for each in values), bool(stops))
 
-        if xml := self.config.stash.get(xml_key, None):
-            while not self.sender.reports and xml.global_properties:
-                self.emit("property", xml.global_properties.pop(0))
+        properties = private.junit_properties(self.config)
+        while properties and not self.sender.reports:
+            self.emit("property", properties.pop(0))
         self.emit("end")
         # After a timeout a starter launches new ranks, whose state is sound.
         mine = Decision(self.sender.has_failed, stops=bool(self.folder and self.watch.has_timed_out))
@@ -131,25 +138,27 @@ class Rank:
             return (yield)
         only_collects = self.request.only_collects
         own = [item for item in items if not self.folder or only_collects or ranks_of(item) == self.size]
-        pool = agree(self.link, session, own, self.request, notes)
+        agreement = agree(self.link, session, own, self.request, notes)
+        pool = agreement.items
         # Before other plugins see the tests: they add marks by name, and act on tests that are not to run here.
         items[:] = pool.values()
         yield
-        keys = [*pool] if only_collects else ordered(self.request, pool, items)
+        keys = ordered(self.request, pool, items)
         items[:] = [pool[key] for key in self.link.meet(keys if self.rank == 0 else None, first)]
         if self.folder and self.rank == 0:
-            further = [item for item in items if self.request.admits(*key_of(item))]
+            further = (
+                [*pool.values()] if only_collects else [item for item in items if self.request.admits(key_of(item))]
+            )
             (self.folder / "plan").write_bytes(pickle.dumps((keys, exported(further))))
+        if self.rank == 0 and not only_collects:
+            warn_of_replaced_values(agreement, keys)
         items[:] = [] if only_collects else items
         self.indices = {item: index for index, item in enumerate(items)}
         for item in items:
             if (mark := ranks_mark(item)) and self.size not in (wanted := counts(self.config, mark)):
                 reason = f"written for {', '.join(map(str, wanted))} ranks, these are {self.size}"
                 item.add_marker(pytest.mark.skip(reason=reason))
-        factory = getattr(self.config, "_tmp_path_factory", None)
-        if factory and factory._given_basetemp and not factory._basetemp:  # each rank empties its folder
-            factory._given_basetemp.mkdir(exist_ok=True)
-            factory._given_basetemp /= f"rank-{self.rank}"
+        private.move_basetemp(self.config, f"rank-{self.rank}")  # each rank empties its folder
         self.sender.divert()
         self.is_in_step = True
         if self.size > 1 and items:
@@ -163,7 +172,8 @@ class Rank:
         self.sender.session, self.has_collected, self.is_in_step = session, True, False
         world.end_collection()
         notes = {
-            path: pack_report(self.config, each, self.rank) for path, each in self.config.stash[UNCOLLECTED].items()
+            path: pack_report(self.config, each, self.rank)
+            for path, each in self.config.stash.get(UNCOLLECTED, {}).items()
         }
         errors = [note for note in notes.values() if note["outcome"] == "failed"]
 
@@ -204,12 +214,14 @@ class Rank:
         """Report the collection. After the tests, let the higher ranks save their coverage data first."""
         if self.folder:
             session.testsfailed = 0  # `report` counts the errors of all ranks
+        if self.request.only_collects:
+            session.testscollected = 1  # else hooks would get the status "no tests collected"
         stops = self.end_step(has_more=True).stops
         session.testsfailed = self.link.meet(session.testsfailed, first)
         if stops and not session.testsfailed:
             raise session.Interrupted("stopped before the first test")
         done = yield
-        if self.config.pluginmanager.hasplugin("_cov"):
+        if private.measures_coverage(self.config):
             self.turns = self.rank
             for _ in range(self.size - 1 - self.rank):
                 self.link.meet(None, len)
@@ -259,7 +271,7 @@ class Rank:
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool:
         """Run the phases. A plugin that reruns failures would do so on some ranks only."""
-        reports = runtestprotocol(item, nextitem=nextitem)
+        reports = private.run_phases(item, nextitem)
         asks_for_reruns = self.config.getoption("reruns", None) or item.get_closest_marker("flaky")
         if asks_for_reruns and any(report.failed for report in reports):
             text = "--reruns and the mark flaky do not apply to tests on ranks: run the failures again with --lf"
@@ -269,7 +281,7 @@ class Rank:
     def tear_down(self, item: pytest.Item, nextitem: pytest.Item | None) -> None:
         """Tear down the fixtures that an interrupted run has left, and report it if that fails."""
         self.pytest_runtest_teardown()
-        call = pytest.CallInfo.from_call(partial(item.session._setupstate.teardown_exact, nextitem), "teardown")
+        call = pytest.CallInfo.from_call(partial(private.tear_down_fixtures, item.session, nextitem), "teardown")
         if call.excinfo:
             self.sender.emit_report(pytest.TestReport.from_item_and_call(item, call))
         self.watch.stage = ""
@@ -287,13 +299,40 @@ class Rank:
         return True
 
     def pytest_internalerror(self, excrepr: object) -> None:
-        """Show an error that this rank's muted terminal would hide."""
+        """Show an error that this rank's muted terminal would hide. Before the first test, let no rank wait for it."""
+        if not self.has_ended_a_step:
+            self.is_in_step = False
+            self.watch.is_running = False
+            self.link.close()
         if not self.sender.reports and not self.is_in_step:
             self.sender.write(f"Internal error on rank {self.rank}:\n{excrepr}\n")
 
     def pytest_enter_pdb(self) -> None:
         """Lift the time limit."""
         self.watch.limit(0, "")
+
+    @pytest.hookimpl(wrapper=True, specname="pytest_runtest_call")
+    def pytest_unittest_call(self, item: pytest.Item) -> Generator[None, None, None]:
+        """Send the error of a unittest method at once: its report follows only after `tearDown`, which may hang."""
+        notes: list[str] = []
+
+        def begin_teardown(error: BaseException | None) -> None:
+            if error:
+                lines = traceback.format_exception(error)
+                frames = "".join(line for line in lines if not re.search(UNITTEST_FRAMES, line.partition("\n")[0]))
+                notes.append(f"Rank {self.rank} raised, before its tearDown and cleanups:\n{frames}")
+                self.sender.problems.append(notes[0])
+                self.emit("note", notes[0])
+                self.watch.expect_others(has_failed=is_unexpected(item, error))
+            self.pytest_runtest_teardown()
+
+        try:
+            with private.before_unittest_teardown(item, begin_teardown):
+                return (yield)
+        finally:
+            if notes:
+                self.sender.problems.remove(notes[0])
+                self.emit("note", "")
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_call(self, item: pytest.Item) -> Generator[None, None, None]:
@@ -303,7 +342,7 @@ class Rank:
         try:
             if not uses_hypothesis(item):
                 return (yield)
-            seed = seed_examples(self.seed)
+            seed = private.seed_hypothesis(self.seed)
             # `uses_hypothesis` holds as soon as the library is imported. Report the seed only for tests with `@given`.
             if hasattr(getattr(item, "obj", None), "hypothesis"):
                 item.add_report_section("call", "seed", f"--hypothesis-seed={seed}")
@@ -364,3 +403,10 @@ class Rank:
     def pytest_unconfigure(self) -> None:
         """Set a time limit for MPI_Finalize."""
         self.watch.limit(END_LIMIT_S, "the end of MPI")
+
+
+def is_unexpected(item: pytest.Item, error: BaseException) -> bool:
+    """Return whether an exception in a unittest method will count as a failure, and not as a skip or an xfail."""
+    if isinstance(error, unittest.SkipTest | pytest.skip.Exception | pytest.xfail.Exception):
+        return False
+    return not item.get_closest_marker("xfail") and not private.expects_failure(item)

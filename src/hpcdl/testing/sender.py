@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import traceback
 from collections.abc import Sequence
@@ -11,9 +12,9 @@ from io import StringIO
 from typing import Any
 
 import pytest
-from _pytest.unittest import TestCaseFunction
 from mpi4py import MPI
 
+import hpcdl_pytest_private as private
 from hpcdl.diagnostics.job_abort import wait_until_read
 from hpcdl.testing.events import pack_record, pack_report, pack_warning, replay
 from hpcdl.testing.merge import FAILED, SKIP_RULE, SKIPPED, XFAILED, merge, severity
@@ -36,8 +37,9 @@ class Sender:
         self.reports = not journal and self.link.rank == 0
         """Whether this is the process that reports."""
         self.output = StringIO()
-        self.call_plugins = config.pluginmanager._inner_hookexec
+        self.call_plugins = private.hook_caller(config)
         self.is_replaying = False
+        self.only_collects = False
         self.begin(None)
 
     def begin(self, item: pytest.Item | None) -> None:
@@ -56,19 +58,18 @@ class Sender:
 
     def divert(self) -> None:
         """From here on, what this process would report becomes events."""
-        config, plugins = self.config, self.config.pluginmanager
-        plugins._inner_hookexec = self.call_hook  # type: ignore[assignment]
+        private.set_hook_caller(self.config, self.call_hook)
         if self.reports:
             return
-        if plugins.hasplugin("terminalreporter"):
-            config.get_terminal_writer()._file = self.output
-        if coverage := plugins.getplugin("_cov"):
-            vars(coverage.options).update(cov_report={}, cov_fail_under=None)
-        if logs := plugins.getplugin("logging-plugin"):
-            has_file = config.option.log_file or config.getini("log_file")
-            for name in ["log_file_handler"] * bool(has_file) + ["log_cli_handler"] * logs._log_cli_enabled():
-                handler = getattr(logs, name)
-                handler.emit = lambda record, h=handler, name=name: self.emit("log", (name, pack_record(h, record)))
+        if writer := private.terminal_writer(self.config):
+            private.swap_file(writer, self.output)
+        private.mute_coverage(self.config)
+        for name, handler in private.log_handlers(self.config).items():
+            vars(handler)["emit"] = partial(self.emit_record, name, handler)
+
+    def emit_record(self, name: str, handler: logging.Handler, record: logging.LogRecord) -> None:
+        """Send a log record in place of this handler."""
+        self.emit("log", (name, pack_record(handler, record)))
 
     def call_hook(self, name: str, hooks: Sequence[Any], arguments: Any, firstresult: bool) -> Any:
         """Stand between pytest and its plugins, so that these learn of a test only once, from the merged events."""
@@ -81,6 +82,8 @@ class Sender:
             return []
         if name == "pytest_sessionfinish" and not self.reports:  # they would overwrite the files of the one that does
             hooks = [each for each in hooks if not is_reporter(each)]
+        if name in ("pytest_collection_finish", "pytest_sessionfinish") and self.only_collects:
+            hooks = [hook for hook in hooks if not is_external(hook)]  # an editor would take this for its own session
         return self.call_plugins(name, hooks, arguments, firstresult)
 
     def emit_report(self, report: pytest.TestReport) -> None:
@@ -89,7 +92,7 @@ class Sender:
             self.emit("text", self.output.getvalue())
         self.output.truncate(self.output.seek(0))
         if is_subtest := type(report) is not pytest.TestReport:
-            self.failed_subtests += report.failed and not isinstance(self.item, TestCaseFunction)
+            self.failed_subtests += report.failed and not isinstance(self.item, private.TestCaseFunction)
         elif report.when == "call" and report.passed and (count := self.failed_subtests):  # pytest's terminal does this
             report.outcome, report.longrepr = "failed", f"contains {count} failed subtest{'s' * (count > 1)}"
         self.emit("report", data := pack_report(self.config, report, self.link.rank))
@@ -167,3 +170,9 @@ class Sender:
 def is_reporter(hook: Any) -> bool:
     """Return whether a hook is of a plugin that follows the tests' reports. A conftest.py does much else besides."""
     return hasattr(hook.plugin, "pytest_runtest_logreport") and not hook.plugin_name.endswith("conftest.py")
+
+
+def is_external(hook: Any) -> bool:
+    """Return whether a hook belongs neither to pytest, nor to hpcdl, nor to a conftest.py."""
+    package = hook.function.__module__.partition(".")[0]
+    return package not in ("_pytest", "hpcdl", "hpcdl_pytest") and not hook.plugin_name.endswith("conftest.py")

@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import re
-import warnings
-from collections import defaultdict
 from collections.abc import Generator
 from functools import partial
 from typing import Any, NoReturn
 
 import pytest
 
-from hpcdl.testing.asked import counts, refuse_debugger
-from hpcdl.testing.cases import Case, Function, describe, function_of
-from hpcdl.testing.events import pack_warning, replay, unpack_report
+import hpcdl_pytest_private as private
+from hpcdl.testing.asked import counts, refuse_debugger, timeout_setting_s
+from hpcdl.testing.cases import function_of, key_of
+from hpcdl.testing.discovery import Discovery, is_worker, only_lists
+from hpcdl.testing.events import pack_warning, replay
 from hpcdl.testing.job import RankJob
 from hpcdl.testing.launch import mpiexec
 from hpcdl.testing.merge import Event, merge
 from hpcdl.testing.options import refuse_plugin_objects
-from hpcdl.testing.selection import Request, StandIn, graft, key_of
+from hpcdl.testing.stand_ins import StandIn
 from hpcdl_pytest_marks import ranks_of
 
 
@@ -35,9 +34,9 @@ class Starter:
         """The test that a job has reported last; None after its collection."""
         self.dead: dict[int, str] = {}
         """Why a job has died before its first test. A new one would, too."""
-        self.known: dict[int, dict[Function, set[str]]] = defaultdict(lambda: defaultdict(set))
-        self.files: dict[pytest.Collector, tuple[list[Case], pytest.CollectReport]] = {}
-        """For the files that ranks have collected: their cases, and this process's report."""
+        self.first_victims: dict[str, str] = {}
+        """For the output of each such job, the test whose report has it."""
+        self.discovery = Discovery(config)
         self.replaced: set[pytest.Item] = set()
         self.warnings: list[list[Any]] = []
         """Those of the collection, which the ranks repeat."""
@@ -45,7 +44,7 @@ class Starter:
         self.most_jobs, self.is_interrupted = 1, False
         # With -s the ranks' output would mix with that of other tests. A worker of pytest-xdist receives its tests
         # one by one, so it cannot start them early.
-        self.ahead = config.getini("ranks_ahead") and config.option.capture != "no" and not self.is_worker()
+        self.ahead = config.getini("ranks_ahead") and config.option.capture != "no" and not is_worker(config)
 
     def counts(self, mark: pytest.Mark | None) -> tuple[int, ...]:
         """Return the numbers of ranks to parametrize a test with."""
@@ -56,74 +55,34 @@ class Starter:
         text = f"{item.name} is not known to need ranks: name comm among its arguments, or mark it ranks(n)"
         pytest.fail(text, pytrace=False)
 
-    def is_worker(self) -> bool:
-        """Return whether this process is a worker of pytest-xdist."""
-        return hasattr(self.config, "workerinput")
-
     # Collection
-
-    def collect_on_ranks(self, file: pytest.Collector, report: pytest.CollectReport) -> pytest.CollectReport:
-        """Let ranks collect a file whose tests may depend on their number. Return the file's new report."""
-        written = re.findall(r"mark\.ranks\(([\d, ]+)\)", file.path.read_text(errors="replace"))
-        sizes = sorted({*map(int, re.findall(r"\d+", " ".join(written)))} - {0}) or [max(self.counts(None))]
-        found: dict[int, list[Case]] = {}
-        for size in sizes:
-            try:
-                found[size] = self.probe(file, size)
-            except OSError as error:  # as on a machine where MPI does not run, which may be why the file skips
-                try:
-                    warnings.warn(f"{size} ranks could not collect {file.nodeid}: {error}", pytest.PytestWarning, 1)
-                except pytest.PytestWarning as warning:  # filterwarnings = error would make it an internal error
-                    warnings.showwarning(warning, pytest.PytestWarning, str(file.path), 0)
-                return report
-            except ImportError as error:
-                return report if report.failed else pytest.CollectReport(report.nodeid, "failed", error.args[0], None)
-            sizes += sorted({case.size for case in found[size]} - {0, *sizes})
-        # Ranks that skip the file have no list. Their cases are taken from others, so that they show as skipped.
-        every = [each for size in sizes for each in found[size] if each.size == size or not found.get(each.size)]
-        cases = [*{(case.function, case.name): case for case in every}.values()]
-        if not any(case.size for case in cases):
-            return report
-        self.files[file] = cases, report
-        return report if report.passed else pytest.CollectReport(report.nodeid, "passed", None, [])
-
-    def probe(self, file: pytest.Collector, size: int) -> list[Case]:
-        """Return the cases that ranks collect. Raise ImportError if a rank fails to, and OSError if their job does."""
-        mpiexec()
-        job = RankJob(self.config, size, [str(file.path)], Request(only_collects=True), doctestmodules=False)
-        try:
-            ranks, is_complete = job.next_step(list)
-            for kind, data in merge(ranks):
-                if kind == "report":
-                    raise ImportError(unpack_report(self.config, data).longrepr)
-            if not is_complete or job.wait() != 0:
-                raise OSError(job.describe_end("before they had done so"))
-            cases: list[Case] = (job.plan() or ((), []))[1]
-            return cases
-        finally:
-            job.end()
-
-    def collected(self, collector: pytest.Collector, report: pytest.CollectReport) -> None:
-        """Put the ranks' cases into a collector's report, if they have collected its file. Note all its cases."""
-        for file in self.files.keys() & collector.listchain() if report.passed else ():
-            report.result = graft(collector, report.result, *self.files[file])
-        for node in report.result:
-            if size := ranks_of(node):
-                self.known[size][function_of(node)].add(node.name)
 
     def pytest_warning_recorded(self, warning_message: Any, when: str) -> None:
         """Remember the warnings of the collection."""
         if when != "runtest":
             self.warnings.append(pack_warning(warning_message))
 
-    @pytest.hookimpl(trylast=True)
-    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        """Put ordinary tests first, and group the others by number of ranks, so that each number needs one mpiexec."""
+    @pytest.hookimpl(wrapper=True)
+    def pytest_collection_modifyitems(
+        self, session: pytest.Session, items: list[pytest.Item]
+    ) -> Generator[None, None, None]:
+        """Put ordinary tests first, and group the others by number of ranks, so that each number needs one mpiexec.
+
+        The other hooks get only tests whose functions exist in this process.
+        """
+        collected = [*items]
+        items[:] = [item for item in collected if not isinstance(item, StandIn)]
+        yield
+        items += self.discovery.select_stand_ins([item for item in collected if isinstance(item, StandIn)])
+        self.discovery.complete_selection(session, collected, items)
         items.sort(key=ranks_of)
+        if not any(map(ranks_of, items)):
+            return
         self.most_jobs = concurrent_jobs(self.config)
+        timeout_setting_s(self.config)
         for item in filter(ranks_of, items):
             refuse_plugin_objects(self.config, item)
-        if items and ranks_of(items[-1]):
+        if not only_lists(self.config):
             try:
                 mpiexec()
             except FileNotFoundError as error:
@@ -151,7 +110,7 @@ class Starter:
                 self.end(size)  # tests are sorted by number of ranks, so smaller jobs are over
                 items = item.session.items
                 rest = [each for each in items[items.index(item) :] if ranks_of(each) == size]
-                self.start([item] if self.is_worker() else [each for each in rest if each not in self.replaced])
+                self.start([item] if is_worker(self.config) else [each for each in rest if each not in self.replaced])
             if size not in self.last:
                 self.adopt_collection(item)
                 continue
@@ -169,18 +128,12 @@ class Starter:
     def start(self, items: list[pytest.Item]) -> None:
         """Start a job for these tests, all of which need the same number of ranks."""
         config, size = self.config, ranks_of(items[0])
-        picks = defaultdict(list)
-        for argument in config.args:
-            name, bracket, ids = str(argument).partition("[")
-            path, *parts = name.split("::")
-            pick = (*parts[:-1], parts[-1] + bracket + ids) if parts else ()
-            picks[os.path.abspath(config.invocation_params.dir / path)].append(pick)
         # The ranks run ahead of this process, so they count the failures that end the run themselves.
         left = [config.option.maxfail - items[0].session.testsfailed] if config.option.maxfail else []
-        if stepwise := config.pluginmanager.getplugin("stepwiseplugin"):
-            left.append(1 + stepwise.skip)
-        request = Request(describe(items), dict(self.known[size]), dict(picks))
-        files = (str(item.path) for item in items)
+        if failures := private.failures_until_stepwise_stops(config):
+            left.append(failures)
+        request = self.discovery.request(items)
+        files = [*(str(item.path) for item in items), *self.discovery.further_files[size]]
         self.jobs[size] = RankJob(config, size, files, request, maxfail=min(left, default=0))
         self.waiting[size] = items
 
@@ -201,17 +154,11 @@ class Starter:
             return
         keys, further = job.plan()
         own = {key_of(item): item for item in self.waiting[size]}
-        if further and self.is_worker():
+        if further and is_worker(self.config):
             names = ", ".join(case.name for case in further)
             self.dead[size] = f"Only the ranks have collected {names}, which pytest-xdist cannot add: run it without -n"
             return
-        files = {str(item.path): item.getparent(pytest.File) for item in own.values()}  # type: ignore[type-abstract]
-        new = {}
-        for case in further:
-            file: Any = files[case.function[0]]
-            nodeid = "::".join([file.nodeid, *case.function[1:-1], case.name])
-            new[case.function, case.name] = StandIn.from_parent(file, nodeid=nodeid, case=case)
-            self.known[size][case.function].add(case.name)
+        new = {case.key: self.discovery.add_item(session, case) for case in further}
         gone = [own[key] for key in own.keys() - {*keys}]
         if without_successor := [item for item in gone if function_of(item) not in {key[0] for key in new}]:
             self.config.hook.pytest_deselected(items=without_successor)
@@ -230,7 +177,7 @@ class Starter:
         job, waiting = self.jobs[size], self.waiting[size]
         if size in self.dead:
             del waiting[0]
-            return merge([], self.dead[size])
+            return merge([], self.explain_death(item))
         ranks, is_complete = job.next_step(partial(replay, item.session, item))
         begins = [data for events in ranks for kind, data in events if kind == "begin"]
         if begins and begins[0]["nodeid"] is None:
@@ -246,6 +193,17 @@ class Starter:
         elif not waiting and job.wait() != 0 and not job.has_failure:  # a failure may explain a bad exit
             problem = job.describe_end("after this test, their last")
         return merge(ranks, problem)
+
+    def explain_death(self, item: pytest.Item) -> str:
+        """Return why the test's job has died at its start, or else the test whose report has that reason already."""
+        size = ranks_of(item)
+        reason = self.dead[size]
+        if is_worker(self.config):  # the first report may be another worker's
+            return reason
+        output = re.sub(r"(?m)^Internal error on rank \d+:\n|^\n", "", self.jobs[size].output())
+        if (first_victim := self.first_victims.setdefault(output or reason, item.nodeid)) == item.nodeid:
+            return reason
+        return f"The {size} ranks ended before this test began. The reason is in the report of {first_victim}."
 
     def run_ahead(self, current: pytest.Item) -> None:
         """Start the jobs of later tests, the smallest first, as many as may run at once."""
@@ -267,7 +225,7 @@ class Starter:
             return (yield)
         finally:
             if nextitem and ranks_of(nextitem):
-                item.session._setupstate.teardown_exact(None)
+                private.tear_down_fixtures(item.session, None)
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_timeout_set_timer(self, item: pytest.Item) -> bool | None:
@@ -307,7 +265,7 @@ class Starter:
 
 def concurrent_jobs(config: pytest.Config) -> int:
     """Return the setting `ranks_jobs`: how many mpiexec jobs may run at once. Raise UsageError if it is invalid."""
-    text = str(config.getini("ranks_jobs"))
+    text = private.setting_text(config, "ranks_jobs")
     if not text.isdecimal() or int(text) < 1:
         raise pytest.UsageError(f"ranks_jobs must be a positive integer, got {text!r}")
     if int(text) > 1 and not config.getini("ranks_ahead"):

@@ -17,6 +17,7 @@ from types import FrameType
 
 import pytest
 
+import hpcdl_pytest_private as private
 from hpcdl.diagnostics.record import thread_frames
 from hpcdl.testing.asked import PYTESTS
 from hpcdl.testing.link import Link
@@ -112,7 +113,7 @@ class Watch:
     def _interrupt(self, _: int, frame: FrameType | None) -> None:
         """Raise in the test. A rank that communicates is left alone: the messages of later tests would not match."""
         __tracebackhide__ = True
-        is_in_phase = any(each.f_code.co_name == "from_call" for each, _ in traceback.walk_stack(frame))
+        is_in_phase = private.is_in_phase(frame)
         if (error := self.pending) and now() >= self.deadline and is_in_phase and not is_communicating(frame):
             self.has_timed_out = True
             self.limit(max(self.seconds, 60), f"the teardown of {self.what}")

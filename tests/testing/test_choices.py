@@ -1,0 +1,201 @@
+"""However tests are chosen, those run that plain pytest runs, and only they start jobs.
+
+The oracle is pytest without the plugin, on the same files, in which `size` is 2 as it is on the ranks.
+"""
+
+import json
+import re
+import shlex
+from importlib.util import find_spec
+
+import pytest
+from testing.projects import run, run_here, use_launcher, write
+
+from hpcdl.testing.launch import environment, mpiexec
+
+HEAD = """
+import os, unittest, pytest
+class World:
+    size = 2 if {"ORACLE", "PMI_RANK", "PMIX_RANK"} & os.environ.keys() else 1
+size = World.size
+"""
+ORDINARY = "def test_ordinary(): pass\n"
+PAIR = "def test_right({0}): assert size == 2\ndef test_wrong({0}): assert size == 1\n".format
+CLASS = "@pytest.mark.ranks(2)\nclass TestIt({}):\n    " + PAIR("self").replace("\ndef", "\n    def")
+KINDS = {
+    "function": (PAIR("").replace("def ", "@pytest.mark.ranks(2)\ndef "), "test_it.py::"),
+    "method": (CLASS.format(""), "test_it.py::TestIt::"),
+    "unittest": (CLASS.format("unittest.TestCase"), "test_it.py::TestIt::"),
+}
+CHOICES = {
+    # The arguments, in which @ is the beginning of the tests' node ids, and the number of jobs.
+    "suite": ("", 1),
+    "file": ("test_it.py", 1),
+    "other_file": ("test_other.py", 0),
+    "class": ("test_it.py::TestIt", 1),
+    "name": ("@test_wrong", 1),
+    "id": ("@test_wrong[np2]", 1),
+    "ordinary_id": ("test_it.py::test_ordinary", 0),
+    "k": ("-k wrong", 1),
+    "k_ordinary": ("-k ordinary", 0),
+    "k_nothing": ("-k mistyped", 0),
+    "m": ("-m ranks", 1),
+    "m_ordinary": ("-m 'not ranks'", 0),
+    "lf": ("--lf @test_wrong[np2]", 1),
+    "lf_ordinary": ("--lf test_it.py::test_ordinary", 0),
+    "list": ("--collect-only", 0),
+    "list_name": ("--collect-only @test_wrong", 0),
+    "xdist": ("-n 1", 3),  # the worker asks for the file's cases, and each test has its own job
+    "xdist_ordinary": ("-n 1 -m 'not ranks'", 0),
+}
+SIZED = """
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("root", [pytest.param(n, marks=[pytest.mark.far] * n) for n in range(size)])
+def test_root(root): assert root == 0
+@pytest.mark.ranks(2)
+class TestIt:
+    @pytest.mark.parametrize("peer", range(1, size))
+    def test_peer(self, peer): pass
+if size > 1:
+    @pytest.mark.ranks(2)
+    def test_further(): pass
+"""
+SIZED_CHOICES = {
+    "suite": ("", 1),
+    "name": ("test_it.py::test_root", 1),
+    "id": ("test_it.py::test_root[1-np2]", 2),
+    "method_id": ("test_it.py::TestIt::test_peer[1-np2]", 2),
+    "conditional_name": ("test_it.py::test_further", 2),
+    "k": ("-k test_root", 1),
+    "k_id": ("-k 'test_root and not 0'", 2),
+    "k_conditional": ("-k 'ordinary or further'", 2),
+    "k_other_file": ("-k 'further or elsewhere'", 1),
+    "k_ordinary": ("-k ordinary", 0),
+    "k_nothing": ("-k mistyped", 0),
+    "m": ("-m far", 2),
+    "m_ordinary": ("-m 'not ranks'", 0),
+    "deselect": ("-k test_root --deselect test_it.py::test_root[0", 2),
+    "lf": ("--lf test_it.py::test_root[0-np2]", 1),
+    "lf_id": ("--lf test_it.py::test_root[1-np2]", 2),
+    "xdist": ("-n 1 -k 'test_root or peer'", 4),
+}
+SKIPS_ALONE = """
+if size < 2:
+    pytest.skip("needs two", allow_module_level=True)
+@pytest.mark.ranks(2)
+class TestIt:
+    def test_right(self): pass
+    def test_wrong(self): assert 0
+"""
+SKIPS_CHOICES = {
+    "suite": ("", 2),
+    "id": ("test_it.py::TestIt::test_wrong[np2]", 2),
+    "k": ("-k wrong", 2),
+    "m_ordinary": ("-m 'not ranks'", 1),
+    "list": ("--collect-only", 1),
+}
+HOOKS = """
+import inspect, pytest
+def check(item):
+    assert isinstance(item, pytest.Function) and item.function.__name__ == item.originalname
+    assert item.module.__file__ == str(item.path) and (item.cls is None) == ("TestIt" not in item.nodeid)
+def pytest_itemcollected(item): check(item)
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_protocol(item):
+    check(item)
+    yield
+def pytest_collection_modifyitems(items):
+    for item in items:
+        assert item.module.size and "def test" in inspect.getsource(item.function)
+"""
+EDITOR = """
+def pytest_sessionfinish(exitstatus):
+    with open("statuses", "a") as file: file.write(f"{int(exitstatus)} ")
+"""
+
+
+def outcome(folder, files, arguments, monkeypatch, *, is_oracle=False):
+    """Return the status, the verdicts and the listed tests of a run, without the ranks' part of the ids."""
+    write(folder, conftest=HOOKS, editor=EDITOR, **{name: HEAD + text for name, text in files.items()})
+    (folder / "pytest.ini").write_text("[pytest]\nmarkers = far\n" + "    ranks\n" * is_oracle)
+    words = shlex.split(without_size(arguments) if is_oracle else arguments)
+    if "--lf" in words:  # what follows is the last run's failure
+        (folder / ".pytest_cache/v/cache").mkdir(parents=True)
+        (folder / ".pytest_cache/v/cache/lastfailed").write_text(json.dumps({words.pop(): True}))
+    with monkeypatch.context() as patch:
+        if is_oracle:
+            patch.setenv("ORACLE", "1")
+            done = run_here(folder, "-q", *words[2 * ("-n" in words) :], load=())
+        elif "-n" in words:
+            done = run(folder, "-q", "-p", "xdist", "-p", "hpcdl", *words, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+        else:
+            done = run_here(folder, "-q", *words, load=["hpcdl_pytest", *["editor"] * ("--collect-only" in words)])
+    verdicts = {without_size(name): verdict for name, verdict in done.verdicts.items()}
+    listed = sorted(re.findall(r"(?m)^test_\w+\.py::\S+$", without_size(done.output)))
+    return (done.status, verdicts, listed), done.output
+
+
+def without_size(text):
+    return text.replace("[np2]", "").replace("-np2]", "]")
+
+
+def compare(folder, monkeypatch, files, arguments, jobs):
+    if "-n" in arguments.split() and not find_spec("xdist"):
+        pytest.skip("pytest-xdist is not installed; make test-oldest has it")
+    launches = folder / "launches"
+    launches.touch()
+    for name, value in environment().items():  # Open MPI's, which a launcher with another name does not get
+        monkeypatch.setenv(name, value)
+    use_launcher(folder, monkeypatch, f'echo "$2" >> "{launches}"\nexec {shlex.join(mpiexec())} "$@"')
+    result, output = outcome(folder / "ours", files, arguments, monkeypatch)
+    expected, _ = outcome(folder / "plain", files, arguments, monkeypatch, is_oracle=True)
+    assert (result, len(launches.read_text().split())) == (expected, jobs), output
+    if "--collect-only" in arguments:
+        assert (folder / "ours/statuses").read_text() == "0 "
+
+
+def cell(*values, jobs, is_in_ci):
+    """Cells without jobs are cheap."""
+    tier = pytest.mark.thorough if is_in_ci or not jobs else pytest.mark.exhaustive
+    return pytest.param(*values, marks=tier, id="-".join(values))
+
+
+@pytest.mark.parametrize(
+    ("kind", "choice"),
+    [
+        cell(kind, choice, jobs=jobs, is_in_ci=(kind, choice) == ("unittest", "name"))
+        for kind in KINDS
+        for choice, (_, jobs) in CHOICES.items()
+        if (kind, choice) != ("function", "class")
+    ],
+)
+def test_tests_that_exist_in_every_process(tmp_path, monkeypatch, kind, choice):
+    tests, prefix = KINDS[kind]
+    arguments, jobs = CHOICES[choice]
+    files = {"test_it": tests + ORDINARY, "test_other": "def test_alone(): pass"}
+    compare(tmp_path, monkeypatch, files, arguments.replace("@", prefix), jobs)
+
+
+@pytest.mark.parametrize(
+    "choice",
+    [cell(choice, jobs=jobs, is_in_ci=choice == "k_other_file") for choice, (_, jobs) in SIZED_CHOICES.items()],
+)
+def test_cases_that_only_the_ranks_have(tmp_path, monkeypatch, choice):
+    files = {"test_it": SIZED + ORDINARY, "test_other": "@pytest.mark.ranks(2)\ndef test_elsewhere(): pass"}
+    compare(tmp_path, monkeypatch, files, *SIZED_CHOICES[choice])
+
+
+@pytest.mark.parametrize(
+    "choice", [cell(choice, jobs=jobs, is_in_ci=choice == "list") for choice, (_, jobs) in SKIPS_CHOICES.items()]
+)
+def test_a_file_that_skips_itself_on_one_process(tmp_path, monkeypatch, choice):
+    compare(tmp_path, monkeypatch, {"test_it": SKIPS_ALONE, "test_other": ORDINARY}, *SKIPS_CHOICES[choice])
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("option", ["--collect-only", "--fixtures"])
+def test_a_listing_starts_no_job_for_cases_that_only_the_ranks_have(tmp_path, monkeypatch, option):
+    write(tmp_path, test_it=HEAD + SIZED.replace("ranks(2)\n    def", "ranks(64)\n    def"))
+    use_launcher(tmp_path, monkeypatch, "touch launched")
+    done = run_here(tmp_path, option, "-o", "markers=far")
+    assert done.status == 0 and not (tmp_path / "launched").exists(), done.output
