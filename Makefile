@@ -144,7 +144,7 @@ test-numpy: TESTS = $(foreach name,against_mpi agreement arrays collectives life
 test-numpy: $(READY)
 	HPCDL_KERNEL=0 $(PYTHON) -m pytest $(TESTS) $(ARGS)
 
-# Test the torch layer with the oldest versions that setup.py promises, in .venv-oldest: minutes
+# Test the torch layer and the pytest plugin with the oldest versions that setup.py promises, in .venv-oldest: minutes
 test-oldest:
 	bash tests/ci/oldest.sh $(ARGS)
 
