@@ -299,13 +299,24 @@ class Rank:
         return True
 
     def pytest_internalerror(self, excrepr: object) -> None:
-        """Show an error that this rank's muted terminal would hide. Before the first test, let no rank wait for it."""
+        """Show an error that this rank's muted terminal would hide."""
         if not self.has_ended_a_step:
-            self.is_in_step = False
-            self.watch.is_running = False
-            self.link.close()
+            self.leave_before_the_tests()
         if not self.sender.reports and not self.is_in_step:
             self.sender.write(f"Internal error on rank {self.rank}:\n{excrepr}\n")
+
+    def pytest_keyboard_interrupt(self, excinfo: pytest.ExceptionInfo[BaseException]) -> None:
+        """Likewise show the reason of a `pytest.exit` that a hook calls before the first test."""
+        if not self.has_ended_a_step:
+            self.leave_before_the_tests()
+            if not self.sender.reports:
+                self.sender.write(f"{excinfo.exconly()}\n")
+
+    def leave_before_the_tests(self) -> None:
+        """Keep the other ranks from waiting for this one."""
+        self.is_in_step = False
+        self.watch.is_running = False
+        self.link.close()
 
     def pytest_enter_pdb(self) -> None:
         """Lift the time limit."""
