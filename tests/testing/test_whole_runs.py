@@ -49,7 +49,7 @@ def test_the_cases_on_which_the_ranks_agree_are_those_that_run_and_can_be_select
     done = run(tmp_path)
     expected = VERDICTS | {"test_ordinary": "skipped", "TestInside::test_two[np2]": "passed"}
     assert (done.status, done.verdicts) == (1, expected), done.output
-    assert "1 failed, 7 passed, 1 skipped in" in done.output and "[100%]" in done.output
+    assert "1 failed, 7 passed, 1 skipped, 1 warning in" in done.output and "[100%]" in done.output
     again = run(tmp_path, "--lf", "test_roots.py")
     assert (again.status, again.verdicts) == (1, {"test_root[1-np2]": "failed"}), again.output
 
