@@ -126,8 +126,6 @@ def pytest_make_collect_report(
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
     """Parametrize unittest methods and doctests, which pytest does not, and let the starter see each report."""
     config = collector.config
-    if isinstance(collector, pytest.Session):  # it repeats the tests that are named in the arguments
-        return (yield)
     # With --lf a rank skips files by its own cache, which other nodes may lack. All must start MPI, or none.
     skips_files = getattr(config.option, "lf", False) and isinstance(collector, pytest.Module)
     if skips_files and is_rank() and may_use_ranks(collector) and find_spec("mpi4py"):
@@ -144,6 +142,8 @@ def pytest_make_collect_report(
         # does. A skipped file counts only if mpi4py is installed: its absence may be why it skips.
         if may_use_ranks(collector) and (report.failed or find_spec("mpi4py")):
             role(config)
+    if isinstance(collector, pytest.Session):  # it repeats the tests that are named in the arguments
+        return report
     collected: list[pytest.Item | pytest.Collector] = []
     for node in report.result:
         fixtures = getattr(node, "fixturenames", ())  # a doctest has none before pytest 8
