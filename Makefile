@@ -123,9 +123,10 @@ check-extras: $(READY)
 	$(PYTHON) tests/gpu/extras.py
 
 # Two jobs at once use the time in which ranks wait. Another launcher may have room for only one.
+# A warning is an error, except with a cluster's own Python, whose libraries may have other versions.
 test: $(READY) ## test the library on 2 and 3 ranks: about three minutes
 	$(PYTHON) tests/testing/test_canary.py
-	$(PYTHON) -m pytest $(if $(filter file,$(origin MPIEXEC)),-o ranks_jobs=2) $(TESTS) $(ARGS)
+	$(PYTHON) -m pytest $(if $(filter file,$(origin MPIEXEC)),-o ranks_jobs=2) $(if $(VENV),--max-warnings=0) $(TESTS) $(ARGS)
 
 test-rest: TIERS = thorough
 # Run the cases that are marked thorough

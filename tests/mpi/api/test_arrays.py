@@ -103,6 +103,7 @@ def test_0_dim_and_empty_arrays_keep_their_shape(comm: MPI.Intracomm) -> None:
                 assert collective != "allreduce" or shape or float(x) == comm.size
 
 
+@pytest.mark.filterwarnings("ignore:the matrix subclass:PendingDeprecationWarning")
 def test_whatever_shows_its_memory_is_an_array(comm: MPI.Intracomm) -> None:
     assert list(hpcdl.allreduce(array.array("d", [1, 2]), comm)) == [2, 4]
     assert bytes(hpcdl.allreduce(bytearray(b"\1\xc8"), comm)) == bytes([2, 2 * 200 % 256])

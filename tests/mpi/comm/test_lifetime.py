@@ -140,6 +140,7 @@ def test_plans_made_thousands_of_operations_apart_are_kept_apart(comm: MPI.Intra
     assert (x == 2).all() and (y == 2).all()
 
 
+@pytest.mark.filterwarnings("ignore:Setting the strides:DeprecationWarning")
 def test_a_kept_plan_notices_that_its_array_has_changed(comm: MPI.Intracomm) -> None:
     torch = pytest.importorskip("torch", reason="torch is not installed")
     x = np.ones(4)

@@ -213,6 +213,7 @@ def test_two_networks_with_two_optimisers(comm: MPI.Intracomm, overlap: bool) ->
     assert_follows(comm, ours, trained(lambda module: module, lambda step: everything(step, comm.size)))
 
 
+@pytest.mark.filterwarnings("ignore:Full backward hook is firing:UserWarning")
 def test_the_users_own_messages_may_be_under_way_beside_a_thread_of_ours(comm: MPI.Intracomm) -> None:
     model = nn.Sequential(*network(), SyncBatchNorm(1, comm=comm).double())
     ddp = DistributedDataParallel(model, comm, overlap=True, **SMALL)
@@ -334,7 +335,8 @@ def test_what_one_rank_uses_has_a_gradient_on_all(comm: MPI.Intracomm, overlap: 
 @pytest.mark.thorough(but="none")
 def test_a_module_without_trainable_parameters_works(comm: MPI.Intracomm, frozen: nn.Module) -> None:
     x = data(0, comm.rank).requires_grad_()
-    DistributedDataParallel(frozen, comm)(x).sum().backward()
+    ddp = DistributedDataParallel(frozen, comm)
+    ddp(x).sum().backward()
     assert x.grad is not None and all(each.grad is None for each in frozen.parameters())
 
 
@@ -509,6 +511,7 @@ def test_the_core_averages_gradients_without_any_extension(comm: MPI.Intracomm) 
 
 
 @pytest.mark.thorough(but="at the end")
+@pytest.mark.filterwarnings("ignore:Full backward hook is firing:UserWarning")
 def test_a_long_gradient_is_moved_at_once_and_short_ones_with_their_bucket(comm, overlap):
     model, seen = nn.Sequential(nn.Linear(WIDTH, 200), nn.Linear(200, 200)).double(), {}
     ddp = DistributedDataParallel(model, comm, overlap=overlap)

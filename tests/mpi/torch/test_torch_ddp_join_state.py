@@ -1,5 +1,7 @@
 """Whose gradients, buffers and optimiser state the ranks have inside join() and after it."""
 
+from contextlib import nullcontext
+
 import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -60,7 +62,8 @@ def test_local_buffers_become_the_last_ranks_at_the_end_unless_join_is_disabled(
     with ddp.join(enable=False):
         gradient(ddp, comm.rank + 1)
     assert ddp.module.last == comm.rank + 1
-    with ddp.join():
+    overwritten = pytest.warns(RuntimeWarning, match="buffers last were overwritten")
+    with nullcontext() if comm.rank else overwritten, ddp.join():
         for _ in range(1 + comm.rank):
             gradient(ddp, comm.rank + 3)
     assert ddp.module.last == 4

@@ -52,7 +52,7 @@ def test_what_one_rank_must_refuse_all_refuse(comm: MPI.Intracomm) -> None:
         (x, "max", ValueError, "op must be one of sum, mean"),
         (np.ones(3), "sum", UnsupportedArrayError, "x must be a torch tensor, got ndarray"),
         (x.detach().to_sparse(), "sum", UnsupportedArrayError, "to_dense"),
-        (x, "mean", MismatchError, ""),
+        (x, "mean", MismatchError, "do not call the same collective"),
     ):
         with pytest.raises(error, match=words):
             all_reduce(odd if comm.rank == 1 else x, comm, op=op if comm.rank == 1 else "sum")

@@ -20,7 +20,8 @@ SIZES = {1: [5], 2: [3, 5], 3: [3, 0, 5]}
 
 def close(ours: Any, theirs: Any, rtol: float = 1e-10) -> None:
     """To 10 of float64's 16 digits, of the largest where some are nearly 0 by cancellation."""
-    torch.testing.assert_close(ours, theirs, rtol=rtol, atol=rtol * float(theirs.abs().max()) if theirs.numel() else 0)
+    largest = float(theirs.detach().abs().max()) if theirs.numel() else 0
+    torch.testing.assert_close(ours, theirs, rtol=rtol, atol=rtol * largest)
 
 
 def mine(whole: Any, comm: MPI.Intracomm) -> Any:

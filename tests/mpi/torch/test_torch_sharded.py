@@ -615,6 +615,7 @@ def test_mistakes_in_the_loop_are_errors_on_all_ranks(comm):
 
 
 @two
+@pytest.mark.filterwarnings("ignore:Failing is not sharded:RuntimeWarning")
 def test_an_error_of_the_optimiser_on_one_rank_is_raised_on_all(comm):
     class Failing(optim.SGD):
         def step(self):

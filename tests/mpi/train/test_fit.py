@@ -143,6 +143,7 @@ def test_exact_sums_of_padded_labels_have_the_same_bits_on_any_ranks(comm):
 
 @pytest.mark.parametrize("mode", ["sync", "overlap"])
 @pytest.mark.thorough(but="sync")
+@pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad:UserWarning")
 def test_a_loss_may_use_attributes_submodules_and_reentrant_checkpoints(comm, mode):
     def loss(model, batch):
         assert isinstance(model, nn.Sequential)

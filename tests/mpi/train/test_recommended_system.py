@@ -123,7 +123,7 @@ def test_a_sparse_step_and_what_waits_add_up_to_the_step_of_dense_lars(comm):
     loss(ddp, comm.rank, 0).backward()
     optimizer.step()
     sent, wanted = (before.weight - ddp.module.weight).detach(), (before.weight - dense.weight).detach()
-    whole = sent + comm.allreduce(method.unsent.kept["weight"].numpy())
+    whole = sent + torch.from_numpy(comm.allreduce(method.unsent.kept["weight"].numpy()))
     assert 80 <= sent.count_nonzero() <= 100 * comm.size and same(comm, sent)
     assert whole.norm() / wanted.norm() == pytest.approx(1, abs=0.27)
     torch.testing.assert_close(whole / whole.norm(), wanted / wanted.norm(), rtol=0, atol=1e-5)
