@@ -26,13 +26,17 @@
 #include <thread>
 #include <vector>
 
+#include "fault_switch.h"
+
 #define API extern "C" __attribute__((visibility("default")))
 #define LOCKED std::lock_guard<std::mutex> guard(mutex)
+#define MAY_FAIL(possible) \
+    if (int status = status_of_call(possible)) return status
 
 namespace {
 
 enum Status { ok = 0, invalid_value = 1, out_of_memory = 2, invalid_image = 200, invalid_handle = 400, not_found = 500,
-              not_ready = 600, not_supported = 801 };
+              not_ready = 600, illegal_address = 700, not_supported = 801 };
 
 const int devices = 2, version = 12090;
 const size_t memory = size_t(1) << 36;  // of each device, in addresses: none is given out twice
@@ -44,8 +48,8 @@ thread_local int current = 0;
 thread_local bool has_chosen = false;  // whether this thread has set its device, or allocated on it
 thread_local int last_error = 0;
 
-enum { waits, kernels, downloads, uploads, bytes_down, bytes_up, pinned_bytes, contexts, kinds };  // as in fakecuda.py
-long counts[kinds];
+enum { waits, kernels, downloads, uploads, bytes_down, bytes_up, pinned_bytes, calls, contexts, kinds };  // as in fakecuda.py
+std::atomic<long> counts[kinds];
 
 [[noreturn]] void die(const char *why) {
     fprintf(stderr, "fakecuda: %s\n", why);
@@ -53,6 +57,12 @@ long counts[kinds];
 }
 
 int fail(int status) { return last_error = status; }
+
+int status_of_call(int possible) {
+    counts[calls]++;
+    int fault = faults.of_call(possible);
+    return !fault ? ok : fail(fault == lasting ? illegal_address : out_of_memory);
+}
 
 // ---------------------------------------------------------------------------------------------------------- memory
 
@@ -147,6 +157,7 @@ struct Event {
     Progress *progress = nullptr;
     int file = -1;
     bool imported = false;
+    int device = current;
 };
 
 // In ipc.h.
@@ -164,13 +175,19 @@ std::vector<Stream *> &streams = *new std::vector<Stream *>{new Stream{0, true, 
 std::deque<Task> &waiting = *new std::deque<Task>;
 
 Stream *stream_of(void *handle) {
-    return reinterpret_cast<size_t>(handle) < 2 ? streams[size_t(current)] : static_cast<Stream *>(handle);
+    enum : size_t { legacy = 1, per_thread = 2 };
+    size_t number = reinterpret_cast<size_t>(handle);
+    if (number <= legacy) return streams[size_t(current)];
+    if (number != per_thread) return static_cast<Stream *>(handle);
+    thread_local Stream *of_this_thread[devices];
+    if (!of_this_thread[current]) streams.push_back(of_this_thread[current] = new Stream{current, true, false});
+    return of_this_thread[current];
 }
 
 // Do so much of it, and of what comes before it, or as much as other processes have made possible.
 void advance(Task last, int most) {
     std::vector<Task> stack;
-    if (last) stack.push_back(last);
+    if (last && !faults.is_lost()) stack.push_back(last);
     while (!stack.empty() && most) {
         Task task = stack.back();
         while (!task->before.empty() && task->before.back()->done) task->before.pop_back();
@@ -189,14 +206,20 @@ void advance(Task last, int most) {
     open_only(0);
 }
 
-void finish(Task last) {
-    // The process that is waited for may first need work of this one.
-    while (advance(last, 1 << 30), last && !last->done) serve(), usleep(50);
+// Other threads may call the runtime during the wait.
+int finish(Task last) {
+    while (advance(last, 1 << 30), last && !last->done && !faults.is_lost()) {
+        serve();  // the process that is waited for may first need work of this one
+        mutex.unlock(), usleep(50), mutex.lock();
+    }
+    return faults.is_lost() ? fail(illegal_address) : ok;
 }
 
-void finish_device(int d) {
-    for (Stream *stream : streams)
-        if (stream->device == d) finish(stream->last);
+int finish_device(int d) {
+    int status = ok;
+    for (Stream *stream : std::vector(streams))
+        if (stream->device == d) status = finish(stream->last);
+    return status;
 }
 
 Task enqueue(Stream *stream, unsigned reach, std::function<void()> action, Task also = nullptr,
@@ -247,13 +270,18 @@ API int cudaGetLastError() {
     return last_error = ok, was;
 }
 API const char *cudaGetErrorName(int status) {
+    if (status == illegal_address) return "cudaErrorIllegalAddress";
     return status == out_of_memory ? "cudaErrorMemoryAllocation" : status == not_supported ? "cudaErrorNotSupported" : "cudaError";
 }
-API const char *cudaGetErrorString(int) { return "an error of the emulated device"; }
+API const char *cudaGetErrorString(int status) {
+    if (status == illegal_address) return "an illegal memory access was encountered";
+    return status == out_of_memory ? "out of memory" : "an error of the emulated device";
+}
 
 API int cudaGetDeviceCount(int *count) { return *count = devices, ok; }
-API int cudaGetDevice(int *device) { return *device = current, ok; }
+API int cudaGetDevice(int *device) { return counts[calls]++, *device = current, ok; }
 API int cudaSetDevice(int device) {
+    counts[calls]++;
     if (device < 0 || device >= devices) return fail(101);
     LOCKED;
     return counts[contexts] |= 1 << device, current = device, has_chosen = true, ok;  // since CUDA 12 it makes a context
@@ -273,17 +301,20 @@ API int cudaGetDeviceProperties_v2(void *properties, int) {
 }
 API int cudaGetDeviceProperties(void *properties, int device) { return cudaGetDeviceProperties_v2(properties, device); }
 API int cudaDeviceSynchronize() {
+    MAY_FAIL(lasting);
     LOCKED;
-    return counts[waits]++, finish_device(current), ok;
+    return counts[waits]++, finish_device(current);
 }
 
 API int cudaMalloc(void **result, size_t size) {
+    MAY_FAIL(lasting | device_memory);
     LOCKED;
     has_chosen = true;
     *result = size ? allocate(current, size) : nullptr;
     return size && !*result ? fail(out_of_memory) : ok;
 }
 API int cudaFree(void *pointer) {
+    MAY_FAIL(lasting);
     LOCKED;
     if (!pointer) return ok;
     before_free(pointer);
@@ -295,6 +326,7 @@ API int cudaFree(void *pointer) {
 }
 API int cudaMemGetInfo(size_t *free, size_t *total) { return *total = *free = memory, ok; }
 API int cudaHostAlloc(void **result, size_t size, unsigned) {
+    MAY_FAIL(lasting | pinned_memory);
     LOCKED;
     *result = malloc(size);
     memset(*result, 0xff, size);
@@ -302,12 +334,14 @@ API int cudaHostAlloc(void **result, size_t size, unsigned) {
     return pinned[static_cast<char *>(*result)] = size, ok;
 }
 API int cudaFreeHost(void *pointer) {
+    MAY_FAIL(lasting);
     LOCKED;
     for (int d = 0; d < devices; d++) finish_device(d);
     pinned.erase(static_cast<char *>(pointer));
     return free(pointer), ok;
 }
 API int cudaPointerGetAttributes(void *result, const void *pointer) {
+    MAY_FAIL(lasting);
     LOCKED;
     struct {
         int type, device;
@@ -319,57 +353,77 @@ API int cudaPointerGetAttributes(void *result, const void *pointer) {
 }
 
 API int cudaMemcpyAsync(void *to, const void *from, size_t size, int, void *stream) {
+    MAY_FAIL(lasting | passing);
     LOCKED;
     return copy(to, from, size, stream_of(stream));
 }
 API int cudaMemcpyPeerAsync(void *to, int, const void *from, int, size_t size, void *stream) {
+    MAY_FAIL(lasting | passing);
     LOCKED;
     return copy(to, from, size, stream_of(stream));
 }
 API int cudaMemsetAsync(void *to, int value, size_t size, void *stream) {
+    MAY_FAIL(lasting | passing);
     LOCKED;
     return enqueue(stream_of(stream), 1u << device_of(to), [=] { memset(to, value, size); }), ok;
 }
 
 API int cudaStreamCreateWithPriority(void **result, unsigned flags, int) {
+    MAY_FAIL(lasting | passing);
     LOCKED;
     return streams.push_back(new Stream{current, flags == 0, false}), *result = streams.back(), ok;
 }
 API int cudaStreamDestroy(void *) { return ok; }  // its work goes on
 API int cudaStreamSynchronize(void *stream) {
+    MAY_FAIL(lasting);
     LOCKED;
-    return counts[waits]++, finish(stream_of(stream)->last), ok;
+    return counts[waits]++, finish(stream_of(stream)->last);
 }
-API int cudaStreamIsCapturing(void *stream, int *status) { return *status = stream_of(stream)->capturing, ok; }
+API int cudaStreamIsCapturing(void *stream, int *result) {
+    MAY_FAIL(lasting);
+    LOCKED;
+    return *result = stream_of(stream)->capturing, ok;
+}
 API int cudaStreamWaitEvent(void *stream, void *event, unsigned) {
+    MAY_FAIL(lasting | passing);
     LOCKED;
     return enqueue(stream_of(stream), 0, nullptr, task_of(event)), ok;
 }
 
-API int cudaEventCreateWithFlags(void **result, unsigned flags) { return *result = new Event{flags}, ok; }
+API int cudaEventCreateWithFlags(void **result, unsigned flags) {
+    MAY_FAIL(lasting | passing);
+    return *result = new Event{flags}, ok;
+}
 API int cudaEventDestroy(Event *event) {
+    MAY_FAIL(lasting);
     LOCKED;
     if (event->progress && !event->imported) event->progress->destroyed = 1;
     return delete event, ok;
 }
 API int cudaEventRecord(Event *event, void *handle) {
+    MAY_FAIL(lasting | passing);
     LOCKED;
     Stream *stream = stream_of(handle);
+    if (event->device != stream->device) return fail(invalid_handle);
     if (event->progress) return event->last = record_exported(*event, stream), ok;
     event->last = enqueue(stream, 0, nullptr);
     if (event->last->before.empty()) advance(event->last, 1);  // on an idle stream
     return ok;
 }
 API int cudaEventSynchronize(void *event) {
+    MAY_FAIL(lasting);
     LOCKED;
-    return counts[waits]++, finish(task_of(event)), ok;
+    return counts[waits]++, finish(task_of(event));
 }
 API int cudaEventQuery(void *event) {
     LOCKED;
     Task task = task_of(event);
-    if (task && !task->done && !task->polled) counts[waits]++, task->polled = true;
+    bool is_first = task && !task->done && !task->polled;
+    if (is_first) counts[waits]++, task->polled = true;
     advance(task, 1);  // who asks often enough sees it end
-    return !task || task->done ? ok : not_ready;
+    bool has_ended = !task || task->done;
+    if (is_first || has_ended || faults.is_lost()) MAY_FAIL(lasting);  // the polls between these do not count as calls
+    return has_ended ? ok : not_ready;
 }
 
 // -------------------------------------------------------------------------------------------------------- driver API
@@ -390,6 +444,7 @@ struct Function {
 API int cuGetErrorName(int status, const char **name) { return *name = cudaGetErrorName(status), ok; }
 API int cuGetErrorString(int status, const char **text) { return *text = cudaGetErrorString(status), ok; }
 API int cuModuleLoadData(void **result, const char *path) {  // nvrtc.cpp gives a path for a "cubin"
+    MAY_FAIL(lasting | device_memory);
     void *library = dlopen(path, RTLD_NOW | RTLD_LOCAL);
     if (!library) return fprintf(stderr, "fakecuda: %s\n", dlerror()), invalid_image;
     return *result = new Module{library, current}, ok;
@@ -402,6 +457,7 @@ API int cuModuleGetFunction(void **result, void *handle, const char *name) {
 }
 API int cuLaunchKernel(void *function, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, void *handle,
                        void **params, void **) {
+    MAY_FAIL(lasting | passing);
     LOCKED;
     Function *known = static_cast<Function *>(function);
     Stream *stream = stream_of(handle);
@@ -413,10 +469,21 @@ API int cuLaunchKernel(void *function, unsigned, unsigned, unsigned, unsigned, u
 
 API long fakecuda_count(int which) { return counts[which]; }
 API void fakecuda_forget_contexts() { counts[contexts] = 0; }
-API void fakecuda_capture(void *stream, int on) { stream_of(stream)->capturing = on; }
+API void fakecuda_capture(void *stream, int on) {
+    LOCKED;
+    stream_of(stream)->capturing = on;
+}
+API void fakecuda_arm(int fault, long n) {
+    LOCKED;
+    for (Task &task : waiting)  // the copies and kernels of a lost device never run: their memory may be gone
+        if (faults.is_lost() && task->reach) task->action = nullptr;
+    faults.arm(fault, n);
+}
+API int fakecuda_has_struck() { return faults.has_struck(); }
 
 // For tests/fakenccl.
 API int fakecuda_get() { return current; }
+API int fakecuda_is_lost() { return faults.is_lost(); }
 API int fakecuda_device_of(const void *address, size_t size) {
     LOCKED;
     int d = device_of(address);

@@ -8,8 +8,10 @@ from functools import cache
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ExtensionFileLoader, PathFinder
 
+from fault_switch import Faults
+
 DEVICES = 2
-COUNTS = ("waits", "kernels", "downloads", "uploads", "bytes_down", "bytes_up", "pinned_bytes")
+COUNTS = ("waits", "kernels", "downloads", "uploads", "bytes_down", "bytes_up", "pinned_bytes", "calls")
 
 
 @cache
@@ -22,6 +24,11 @@ def library():
 def counts(since=None):
     """Return the counts, in all or since an earlier answer. Polling an event until it has passed is one wait."""
     return {name: library().fakecuda_count(n) - (since[name] if since else 0) for n, name in enumerate(COUNTS)}
+
+
+def faults():
+    """Return the switch that makes the n-th call fail."""
+    return Faults(library(), "fakecuda")
 
 
 def contexts():

@@ -106,6 +106,7 @@ API long fakecuda_exports() {
 }
 
 API int cudaIpcGetMemHandle(Handle *handle, void *pointer) {
+    MAY_FAIL(lasting | passing);
     LOCKED;
     int d = device_of(pointer);
     if (broken == "export") return fail(not_supported);
@@ -124,6 +125,7 @@ API int cudaIpcGetMemHandle(Handle *handle, void *pointer) {
 }
 
 API int cudaIpcOpenMemHandle(void **result, Handle handle, unsigned flags) {
+    MAY_FAIL(lasting | passing);
     LOCKED;
     if (handle.process == getpid()) return fail(already_used_context);
     if (flags != 1) return fail(invalid_value);
@@ -140,6 +142,7 @@ API int cudaIpcOpenMemHandle(void **result, Handle handle, unsigned flags) {
 }
 
 API int cudaIpcCloseMemHandle(void *pointer) {
+    MAY_FAIL(lasting);
     LOCKED;
     auto found = imports.find(pointer);
     if (found == imports.end()) return fail(invalid_value);
@@ -153,6 +156,7 @@ API int cudaIpcCloseMemHandle(void *pointer) {
 }
 
 API int cudaIpcGetEventHandle(Handle *handle, Event *event) {
+    MAY_FAIL(lasting | passing);
     LOCKED;
     if ((event->flags & 6) != 6 || event->imported) return fail(invalid_handle);  // Interprocess | DisableTiming
     if (!event->progress) {
@@ -172,6 +176,7 @@ API int cudaIpcGetEventHandle(Handle *handle, Event *event) {
 }
 
 API int cudaIpcOpenEventHandle(Event **result, Handle handle) {
+    MAY_FAIL(lasting | passing);
     LOCKED;
     if (handle.process == getpid()) return fail(already_used_context);
     int file = broken == "event" ? -1 : open_file(handle);

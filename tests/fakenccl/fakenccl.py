@@ -4,6 +4,8 @@ import ctypes
 from contextlib import contextmanager
 from functools import cache
 
+from fault_switch import Faults
+
 COUNTS = ("groups", "messages", "bytes_sent", "collectives", "communicators", "pending_groups")
 COUNTS += ("unaligned_bytes", "spinning")
 
@@ -19,6 +21,11 @@ def library():
 def counts(since=None):
     """Return the counts, in all or since an earlier answer."""
     return {name: library().fakenccl_count(n) - (since[name] if since else 0) for n, name in enumerate(COUNTS)}
+
+
+def faults():
+    """Return the switch that makes the n-th call fail."""
+    return Faults(library(), "fakenccl")
 
 
 @contextmanager

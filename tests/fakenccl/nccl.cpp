@@ -20,7 +20,10 @@
 #include <mutex>
 #include <string>
 #include <thread>
+#include <utility>
 #include <vector>
+
+#include "../fakecuda/fault_switch.h"
 
 #define API extern "C" __attribute__((visibility("default")))
 #define LOCKED std::unique_lock<std::mutex> guard(mutex)
@@ -54,6 +57,7 @@ int fail(int result, const std::string &why) {
 // What an emulator exports for a library that launches work of its own.
 struct Emulator {
     int (*current)();
+    int (*is_lost)();  // whether its device has had a lasting error
     int (*device_of)(const void *address, size_t size);  // -1 unless all the bytes are on one of its devices
     char *(*reach)(const void *address);                 // valid while the work is being tried
     void *(*launch)(void *stream, int device, int (*attempt)(void *), void *work);  // null for another device's stream
@@ -65,7 +69,7 @@ struct Emulator {
             *reinterpret_cast<void **>(&function) = library ? dlsym(library, (prefix + name).c_str()) : nullptr;
         };
         find(current, "get"), find(device_of, "device_of"), find(reach, "reach");
-        find(launch, "launch"), find(advance, "advance");
+        find(launch, "launch"), find(advance, "advance"), find(is_lost, "is_lost");
     }
 };
 
@@ -114,6 +118,16 @@ struct Use {
     static void crash() { fputs("fakenccl: a communicator is used after ncclCommAbort has freed it\n", stderr), abort(); }
 };
 
+std::atomic<bool> was_poll;  // of the last call: repeated polls count as one
+
+// Count a call, and return its result. An asynchronous error is stored in the communicator instead.
+int result_of_call(Comm *comm) {
+    was_poll = false;
+    int fault = faults.of_call(passing | (comm ? asynchronous : no_fault));
+    if (fault == asynchronous) comm->error = fail(remote_error, "the link has gone down");
+    return fault == passing ? fail(system_error, "a system call has failed") : success;
+}
+
 // Wait on the host, where NCCL would spin; false if it does not happen.
 bool await(Comm *comm, const std::function<bool()> &happened) {
     counts[spinning]++;
@@ -161,7 +175,7 @@ struct Group {
 auto &pending = *new std::deque<std::shared_ptr<Group>>;
 auto &more_pending = *new std::condition_variable;
 bool is_wanted_here = false;
-thread_local int depth = 0;
+thread_local int depth = 0, group_error = success;
 thread_local std::shared_ptr<Group> open_group;
 
 void go_on(Message &m, const Emulator &emulator, bool garbles) {
@@ -232,6 +246,7 @@ int launch(std::shared_ptr<Group> group) {
     static std::atomic<bool> busy;
     static int once = (std::thread(serve).detach(), 0);
     (void)once;
+    if (group->emulator->is_lost()) return fail(cuda_error, "Cuda failure 'an illegal memory access was encountered'");
     if (busy.exchange(true)) return fail(invalid_usage, "two threads issue operations at once");
     for (Message &m : group->messages) {
         m.number = m.pipe().issued[m.sends]++;
@@ -261,20 +276,23 @@ int launch(std::shared_ptr<Group> group) {
 API int ncclGroupStart() { return depth++, success; }
 API int ncclGroupEnd() {
     if (!depth) return fail(invalid_usage, "ncclGroupEnd without ncclGroupStart");
-    if (--depth || !open_group) return success;
+    if (--depth) return success;
     std::shared_ptr<Group> group = std::move(open_group);
+    if (group_error || !group) return std::exchange(group_error, success);  // one failed call discards the whole group
     Use use(group->messages[0].comm);
+    if (int result = result_of_call(use.comm)) return result;
     return run(use.comm, [=] { return launch(group); });
 }
 
 namespace {
 
-// Join the open group, or be one, with these bytes of the communicator's device.
-int join(Comm *comm, void *stream, const void *address, size_t size, const std::function<void(Group &)> &add) {
+// Add a call on these bytes of the communicator's device to the open group.
+int add_to_group(Comm *comm, void *stream, const void *address, size_t size, const std::function<void(Group &)> &add) {
     if (!comm) return fail(invalid_argument, "no such communicator");
     Use use(comm);
     if (comm->error == in_progress) return fail(invalid_argument, "the previous operation has not returned ncclSuccess");
     if (comm->error) return comm->error;
+    if (int result = result_of_call(comm)) return result;
     if (is_broken("launch")) return fail(system_error, "the network is down");
     for (int number = 0; number < 2; number++) {
         const Emulator *found = emulator(number);
@@ -284,9 +302,18 @@ int join(Comm *comm, void *stream, const void *address, size_t size, const std::
         if (group.emulator && (group.emulator != found || group.stream != stream))
             return fail(invalid_usage, "a group on several streams is not emulated");
         group.emulator = found, group.stream = stream, group.device = comm->device;
-        return ncclGroupStart(), add(group), ncclGroupEnd();
+        return add(group), success;
     }
     return fail(invalid_argument, "the buffer does not lie on the communicator's device");
+}
+
+// Join the open group, or be one.
+int join(Comm *comm, void *stream, const void *address, size_t size, const std::function<void(Group &)> &add) {
+    ncclGroupStart();
+    int result = add_to_group(comm, stream, address, size, add);
+    if (result) group_error = result;
+    int ended = ncclGroupEnd();
+    return result ? result : ended;
 }
 
 int transfer(bool sends, const void *address, size_t count, unsigned type, int peer, Comm *comm, void *stream) {
@@ -369,6 +396,7 @@ struct Config {  // the start of ncclConfig_t
 
 int meet(Comm *comm, UniqueId id) {
     int size = comm->size;
+    if (int result = result_of_call(nullptr)) return result;
     if (is_broken("init")) return fail(system_error, "no network interface was found");
     if (is_broken("silent")) return await(comm, [] { return false; }), fail(system_error, "timed out");
     size_t nbytes = sizeof(Meeting) + sizeof(Pipe) * size_t(size * size);
@@ -407,7 +435,10 @@ API int ncclAllGather(const void *from, void *to, size_t count, unsigned type, C
 }
 
 API int ncclGetVersion(int *version) { return *version = 22703, success; }
-API int ncclGetUniqueId(UniqueId *id) { return *id = {getpid(), memfd_create("fakenccl", MFD_CLOEXEC), {}}, success; }
+API int ncclGetUniqueId(UniqueId *id) {
+    if (int result = result_of_call(nullptr)) return result;
+    return *id = {getpid(), memfd_create("fakenccl", MFD_CLOEXEC), {}}, success;
+}
 
 API int ncclCommInitRankConfig(Comm **made, int size, UniqueId id, int rank, Config *config) {
     if (config && config->magic != 0xcafebeef) return fail(invalid_argument, "ncclConfig_t argument not initialized");
@@ -428,6 +459,7 @@ API int ncclCommAbort(Comm *comm) {
 }
 API int ncclCommGetAsyncError(Comm *comm, int *error) {
     Use use(comm);
+    if (comm && !was_poll.exchange(true) && faults.of_call(asynchronous)) comm->error = fail(remote_error, "the link has gone down");
     return comm ? (*error = comm->error, success) : fail(invalid_argument, "no such communicator");
 }
 API const char *ncclGetErrorString(unsigned result) {
@@ -447,5 +479,7 @@ API void fakenccl_break(const char *how) {
     LOCKED;
     broken = how;
 }
+API void fakenccl_arm(int fault, long n) { was_poll = false, faults.arm(fault, n); }
+API int fakenccl_has_struck() { return faults.has_struck(); }
 API double fakenccl_slowdown(double factor) { return slowdown.exchange(factor); }
 API double fakenccl_patience(double seconds) { return patience_s.exchange(seconds); }

@@ -3,7 +3,7 @@
 set -e
 here=$(cd "$(dirname "$0")" && pwd -P)
 built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/fakenccl
-libraries=$built/$(cksum <"$here/nccl.cpp" | cut -d' ' -f1)
+libraries=$built/$(cat "$here/nccl.cpp" "$here/../fakecuda/fault_switch.h" | cksum | cut -d' ' -f1)
 mkdir -p "$built"
 (
   flock 9

@@ -10,7 +10,7 @@ fi
 
 # Named after what it is built from, so environments with the same torch share it.
 built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/torchdevice
-library=$built/libtorchdevice-$(cat "$here/device.cpp" "$torch/version.py" | cksum | cut -d' ' -f1).so
+library=$built/libtorchdevice-$(cat "$here/device.cpp" "$here/../fakecuda/fault_switch.h" "$torch/version.py" | cksum | cut -d' ' -f1).so
 mkdir -p "$built"
 [ -e "$library" ] || (
   flock 9
@@ -20,6 +20,6 @@ mkdir -p "$built"
   mv "$library.new" "$library"
 ) 9>"$built/lock"
 
-export TORCHDEVICE_LIBRARY="$library" PYTHONPATH="$here${PYTHONPATH:+:$PYTHONPATH}"
+export TORCHDEVICE_LIBRARY="$library" PYTHONPATH="$here${PYTHONPATH:+:$PYTHONPATH}:$here/../fakecuda"  # for fault_switch.py
 export HPCDL_CUDA_AWARE="${HPCDL_CUDA_AWARE:-${FAKECUDA_AWARE:-0}}"
 exec "$@"

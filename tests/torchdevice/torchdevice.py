@@ -6,17 +6,24 @@ from contextlib import contextmanager
 from importlib.machinery import PathFinder
 from pathlib import Path
 
+from fault_switch import Faults
+
 ctypes.CDLL(str(Path(PathFinder.find_spec("torch").origin).parent / "lib/libtorch_cpu.so"))
 library = ctypes.CDLL(os.environ["TORCHDEVICE_LIBRARY"])
 library.torchdevice_count.restype = library.torchdevice_of_stream.restype = ctypes.c_int64
 
 DEVICES = 2
-COUNTS = ("waits", "kernels", "downloads", "uploads", "bytes_down", "bytes_up", "pinned_bytes")
+COUNTS = ("waits", "kernels", "downloads", "uploads", "bytes_down", "bytes_up", "pinned_bytes", "calls")
 
 
 def counts(since=None):
     """Return the counts, in all or since an earlier answer. Polling an event until it has passed is one wait."""
     return {name: library.torchdevice_count(n) - (since[name] if since else 0) for n, name in enumerate(COUNTS)}
+
+
+def faults():
+    """Return the switch that makes the n-th call fail."""
+    return Faults(library, "torchdevice")
 
 
 def waits_for(stream):

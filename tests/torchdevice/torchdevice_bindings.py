@@ -21,6 +21,11 @@ class Stream(torch.Stream):
         return self.stream_id * DEVICES + self.device_index
 
 
+def _external_stream(stream_ptr, device=None):
+    stream_id, index = divmod(stream_ptr, DEVICES)
+    return Stream(stream_id=stream_id, device_index=index, device_type=1)
+
+
 class Event(torch.Event):
     def __new__(cls, enable_timing=False, blocking=False, interprocess=False):
         return super().__new__(cls, "cuda", enable_timing=enable_timing)
@@ -73,6 +78,7 @@ vars(torch._C).update(
 )
 vars(torch.cuda).update(
     Stream=Stream,
+    ExternalStream=_external_stream,
     Event=Event,
     _cudart=object(),
     _device_count_nvml=lambda: DEVICES,
