@@ -1,16 +1,21 @@
-"""Compile hpcdl's GPU kernels with the real NVRTC, for the architectures given: make test-nvrtc. It needs no GPU.
+"""Compile hpcdl's GPU kernels with the real NVRTC and hipRTC: make test-nvrtc. It needs no GPU.
+
+The arguments name architectures, such as 80 for NVIDIA's and gfx90a for AMD's.
 
 CuPy generates the source for each type, operation, mix of 16- and 32-bit terms and width of index. The status is 1
 unless all compile, the parameters of the widest fit into 4 KiB, no product has a fused multiply-add, and no sum or mean
-of real numbers has one or an approximate division. The kernels of one type share a file, to save time.
+of real numbers has one or an approximate division. For AMD, only the products are searched for fused operations,
+as it divides by them. The kernels of one type share a file, to save time.
 """
 
 import re
 import sys
 import warnings
 from itertools import product
+from unittest.mock import patch
 
 import cupy
+import hiprtc
 import ml_dtypes
 import numpy as np
 from cupy._core import _kernel
@@ -38,10 +43,13 @@ compiler._get_arch = lambda: "80"  # these two would ask the GPU
 compiler._get_arch_for_options_for_nvrtc = lambda arch=None: ("-arch=sm_80", "cubin")
 
 
-def source_of(op, name, flags, short_index=True):
+def source_of(op, name, flags, short_index, *, is_hip):
+    """Return the source that CuPy generates for a kernel, the options that it passes on, and those that hpcdl adds."""
     stored = np.dtype(ml_dtypes.bfloat16 if name == "bfloat16" else name)
     *terms, target = (np.dtype("float32") if flag or name == "float32" else stored for flag in flags)
-    kernel = reduction_kernel(op, name, tuple(each == np.float32 for each in (*terms, target)), divides=op == "mean")
+    is_float32 = tuple(each == np.float32 for each in (*terms, target))
+    with patch.object(cupy.cuda.runtime, "is_hip", is_hip):
+        kernel = reduction_kernel.__wrapped__(op, name, is_float32, divides=op == "mean")
     type_map = kernel._decide_params_type((*terms, None), (target,))[2]
     arrays = [_kernel._ArgInfo(ARRAY, cupy.ndarray, dtype, 1, True, short_index) for dtype in (*terms, target)]
     scalar = _kernel._ArgInfo(SCALAR, cupy._core._scalar.CScalar, np.dtype("float32"), 0, True, True)
@@ -50,9 +58,9 @@ def source_of(op, name, flags, short_index=True):
     generate = _kernel._get_elementwise_kernel_code.__wrapped__  # its cache would ask for the current GPU
     try:
         code = generate(arguments, type_map, kernel.params, kernel.operation, kernel.name, kernel.preamble)
-        cupy._core.core.compile_with_cache(code, kernel.kwargs.get("options", ()))
+        cupy._core.core.compile_with_cache(code, () if is_hip else kernel.kwargs["options"])  # it asks NVRTC first
     except CaughtError as caught:
-        return caught.args
+        return *caught.args, kernel.kwargs["options"]
 
 
 def cases(name):
@@ -73,33 +81,53 @@ def cases(name):
                 yield op, flags, True
 
 
+def file_of(name, *, is_hip):
+    """Return one source with all kernels of a type, their number, all of CuPy's options, and hpcdl's among them."""
+    includes, bodies = {}, []
+    for number, (op, flags, short_index) in enumerate(cases(name)):
+        source, options, hpcdl_options = source_of(op, name, flags, short_index, is_hip=is_hip)
+        includes |= dict.fromkeys(re.findall(r"#include.*", source))
+        body = re.sub(r"(hpcdl_\w+)", rf"\1_{number}", re.sub(r"#include.*", "", source))
+        bodies.append(f"namespace n{number} {{{body}}}")
+    return "\n".join([*includes, *bodies]), len(bodies), options, hpcdl_options
+
+
+def check_for_nvidia(name, arch):
+    """Compile the kernels of a type. Return their number, and whether they pass."""
+    source, count, options, _ = file_of(name, is_hip=False)
+    program = compiler._NVRTCProgram(source, "k.cu", method="cubin")
+    program.compile((*options, f"-arch=sm_{arch}", "--device-as-default-execution-space"))
+    ptx = cupy.cuda.nvrtc.getPTX(program.ptr).decode()
+    widest, fused = 0, set()
+    for kernel, text in re.findall(r"\.entry (\w+)(.*?)\n}\n", ptx, re.DOTALL):
+        widest = max(widest, 8 + sum(map(int, re.findall(r"_param_\d+\[(\d+)\]", text))))
+        if re.search(r"fma\.|div\.(approx|full)", text):
+            fused.add(kernel.split("_")[1])
+    print(f"{name}, sm_{arch}: {count} kernels, parameters {widest} bytes, fused: {sorted(fused)}", flush=True)
+    return count, widest <= 4096 and not fused - ({"mean"} if "complex" in name else set())
+
+
+def check_for_amd(name, arch):
+    """As `check_for_nvidia`."""
+    if name == "bfloat16" and not hiprtc.has_bfloat16():
+        print(f"{name}, {arch}: not compiled, as ROCM_HOME lacks hip_bf16.h", flush=True)
+        return 0, True
+    source, count, _, options = file_of(name, is_hip=True)
+    kernels = hiprtc.assembly_of_kernels(source, options, arch)
+    fused = {kernel.split("_")[1] for kernel, text in kernels.items() if re.search(hiprtc.FUSED, text)}
+    print(f"{name}, {arch}: {len(kernels)} kernels, fused: {sorted(fused)}", flush=True)
+    return count, len(kernels) == count and "prod" not in fused
+
+
 def main():
-    count = wrong = 0
-    for name in TYPES:
-        includes, bodies = {}, []
-        for number, (op, flags, short_index) in enumerate(cases(name)):
-            source, options = source_of(op, name, flags, short_index)
-            includes |= dict.fromkeys(re.findall(r"#include.*", source))
-            body = re.sub(r"(hpcdl_\w+)", rf"\1_{number}", re.sub(r"#include.*", "", source))
-            bodies.append(f"namespace n{number} {{{body}}}")
-        source = "\n".join([*includes, *bodies])
-        for arch in sys.argv[1:] or ["80"]:
-            program = compiler._NVRTCProgram(source, "k.cu", method="cubin")
-            program.compile((*options, f"-arch=sm_{arch}", "--device-as-default-execution-space"))
-            ptx = cupy.cuda.nvrtc.getPTX(program.ptr).decode()
-            widest, fused = 0, set()
-            for kernel, text in re.findall(r"\.entry (\w+)(.*?)\n}\n", ptx, re.DOTALL):
-                widest = max(widest, 8 + sum(map(int, re.findall(r"_param_\d+\[(\d+)\]", text))))
-                if re.search(r"fma\.|div\.(approx|full)", text):
-                    fused.add(kernel.split("_")[1])
-            wrong += widest > 4096 or bool(fused - ({"mean"} if "complex" in name else set()))
-            count += len(bodies)
-            print(
-                f"{name}, sm_{arch}: {len(bodies)} kernels, parameters {widest} bytes, fused: {sorted(fused)}",
-                flush=True,
-            )
-    print(count, "kernels; CuPy", cupy.__version__, "NVRTC", cupy.cuda.nvrtc.getVersion())
-    return int(bool(wrong))
+    total = failures = 0
+    for name, arch in product(TYPES, sys.argv[1:] or ["80", "gfx90a"]):
+        check = check_for_amd if arch.startswith("gfx") else check_for_nvidia
+        count, passes = check(name, arch)
+        total += count
+        failures += not passes
+    print(total, "kernels; CuPy", cupy.__version__)
+    return int(bool(failures))
 
 
 if __name__ == "__main__":

@@ -52,5 +52,5 @@ def reduction_kernel(op: str, dtype: str, is_float32: tuple[bool, ...], *, divid
     terms = ", ".join(f"{name} x{number}" for number, name in enumerate(term_types))
     parameters = f"{terms}, float32 divisor", f"{target_type} target"
     # A fused multiply-add would round a complex product once where the host rounds twice.
-    options = ("--fmad=false",)
+    options = ("-ffp-contract=off",) if cupy.cuda.runtime.is_hip else ("--fmad=false",)
     return cupy.ElementwiseKernel(*parameters, "\n".join(lines), f"hpcdl_{op}_of_{len(term_types)}", options=options)
