@@ -101,7 +101,7 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 
 # An emulator stands in for two GPUs where there is none, and installs what it needs into build/.
 PROGRAM ?= examples/gpu.py
-GPUS     = $(if $(FAKECUDA_ORDER),0,$(shell nvidia-smi -L 2>/dev/null | grep -c '^GPU'))
+GPUS     = $(if $(FAKECUDA_ORDER),0,$(shell tests/gpu/count_gpus.sh))
 GPU_NP   = $(if $(filter file,$(origin NP)),$(if $(filter 0 1,$(GPUS)),2,$(GPUS)),$(NP))
 
 run-gpu: $(READY) ## sum a CuPy array by each algorithm, on the GPUs or, where there is none, on emulated ones
@@ -109,9 +109,14 @@ run-gpu: $(READY) ## sum a CuPy array by each algorithm, on the GPUs or, where t
 	  PYTHON=$(PYTHON) $(if $(filter file,$(origin PROGRAM)),EMULATE=cupy) tests/gpu/run.sh \
 	  $(patsubst $(VENV)/bin/%,$${venv}/bin/%,$(MPIEXEC) -n $(GPU_NP) $(PYTHON)) $(PROGRAM) $(ARGS)
 
-# Compile every kernel that CuPy generates for hpcdl with NVIDIA's own compiler, which needs no GPU; ARGS="80 90"
-test-nvrtc: build/nvrtc/.ready
-	PYTHONPATH=src build/nvrtc/bin/python tests/gpu/compile_kernels.py $(ARGS)
+# Compile every kernel that CuPy generates for hpcdl with NVIDIA's and AMD's compilers, which need no GPU; ARGS="80 gfx942"
+ROCM_HOME ?= $(firstword $(wildcard /opt/rocm) build/rocm)
+test-nvrtc: build/nvrtc/.ready | $(ROCM_HOME)
+	PYTHONPATH=src ROCM_HOME=$(ROCM_HOME) build/nvrtc/bin/python tests/gpu/compile_kernels.py $(ARGS)
+
+build/rocm:
+	@command -v micromamba >/dev/null || { echo "hipRTC is needed: set ROCM_HOME, or install micromamba" >&2; exit 1; }
+	micromamba create --quiet --yes --prefix "$$PWD/$@" --channel conda-forge hip-runtime-amd
 
 build/nvrtc/.ready:
 	python3 -m venv --clear build/nvrtc

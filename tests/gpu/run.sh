@@ -1,7 +1,8 @@
 #!/bin/sh
 # Run a command on the GPU that is here or, where there is none, with CuPy and torch on emulated ones; see README.md.
 set -e
-if [ -z "$FAKECUDA_ORDER" ] && nvidia-smi -L 2>/dev/null | grep GPU; then
+if [ -z "$FAKECUDA_ORDER" ] && [ "$("$(dirname "$0")/count_gpus.sh")" != 0 ]; then
+  nvidia-smi -L
   exec "$@"
 fi
 if [ "$(uname -sm)" != "Linux x86_64" ] || ! command -v "${CXX:-g++}" >/dev/null; then
