@@ -163,7 +163,8 @@ def test_a_kernel_that_one_rank_cannot_load_is_an_error_on_all_before_any_data_m
     monkeypatch.setattr("hpcdl.runtime.device.kernels._loaded", set())
     channel(comm).clear_plan_cache()
     monkeypatch.setattr(on_host, "SHORT_BYTES", 0)
-    hpcdl.allreduce(cupy.ones(9, "float32"), comm, algorithm="ring")
+    # The same moves with another op, whose kernel must not count as this one.
+    call("allreduce", form, cupy.ones((40, 3), dtype)[:, :2], comm, op="max", algorithm="ring")
     values, load, loaded_after = np.full((40, 3), 1 << comm.rank, dtype), compiler._compile_module_with_cache, []
     x = cupy.asarray(values)[:, :2]
     with monkeypatch.context() as patch:

@@ -83,6 +83,13 @@ def test_only_a_failure_reaches_the_launcher_before_all_ranks_have_ended(first, 
     assert collector.record("b", "ended", 0) == collector.record("a", "ended", first) == "ok"
 
 
+def test_a_rank_that_ends_cleanly_after_a_failure_does_not_wait_for_the_third():
+    collector = two_ranks()
+    collector.record("c", "started", 3)
+    assert collector.record("a", "ended", 1) == collector.record("b", "ended", 0) == "ok"
+    assert collector.has_failed
+
+
 def test_a_signal_after_a_stop_is_the_launchers_and_no_request():
     collector = two_ranks()
     collector.record("a", "ended", 75)

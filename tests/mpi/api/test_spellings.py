@@ -134,6 +134,10 @@ def test_a_cached_plan_still_refuses_what_cannot_hold_a_result_or_has_a_mask(com
             hpcdl.allreduce(given, comm, out=out)
     with pytest.raises(hpcdl.UnsupportedArrayError):
         hpcdl.allgatherv(masked, comm)
+    subclassed = masked.view(type("Measurement", (np.ma.MaskedArray,), {}))
+    for source, out in ((subclassed, y), (x, subclassed)):
+        with pytest.raises(hpcdl.UnsupportedArrayError):
+            hpcdl.allreduce(source, comm, out=out)
     hpcdl.reduce_scatter(np.ones(2), comm, counts=[1, 1], out=np.ones(1))
     with pytest.raises(ValueError, match="counts must be"):
         hpcdl.reduce_scatter(np.ones(2), comm, counts=[1.0, 1.0], out=np.ones(1))
