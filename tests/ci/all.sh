@@ -27,6 +27,7 @@ gpus() {  # another transport and order of kernels, for the tests that they can 
     step "${gpu[@]}" MPI=openmpi FAKECUDA_ORDER=random TESTS="$(echo tests/gpu/test_{nccl,layers_by_nccl,compress}.py)"
     step "${gpu[@]}" FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
     step "${gpu[@]}" MPI=openmpi TESTS=tests/gpu/test_collectives.py
+    step env CUPY_CUDA_PER_THREAD_DEFAULT_STREAM=1 make test-gpu TESTS=tests/gpu/test_program_state.py
     step make test-nvrtc
 }
 

@@ -451,9 +451,10 @@ def test_the_best_samples_decide(comm, gpu, nccl, fresh, monkeypatch, between, e
 @pytest.fixture
 def endings(monkeypatch):
     """Collects what the watching thread reports. In place of ending the job, it waits for `go_on` and returns."""
-    found = SimpleNamespace(lines=[], ended=threading.Event(), go_on=threading.Event())
+    found = SimpleNamespace(lines=[], threads=[], ended=threading.Event(), go_on=threading.Event())
 
     def end_job():
+        found.threads.append(threading.current_thread())
         found.ended.set()
         found.go_on.wait()
         sys.exit()  # which ends the thread
@@ -462,6 +463,8 @@ def endings(monkeypatch):
     monkeypatch.setattr(nccl_watch, "watch", SimpleNamespace(end_job=end_job))
     yield found
     found.go_on.set()
+    for thread in found.threads:  # or its SystemExit would be reported in the next test
+        thread.join()
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

@@ -44,8 +44,12 @@ def with_cupy() -> Library | str:
 
     @contextmanager
     def stream() -> Iterator[None]:
-        with cupy.cuda.Stream(non_blocking=True):  # which does not wait for the default stream either
+        previous = cupy.cuda.get_current_stream()
+        cupy.cuda.Stream(non_blocking=True).use()  # which does not wait for the default stream either
+        try:
             yield
+        finally:
+            previous.use()
 
     spin = cupy.RawKernel(SPIN, "spin")
     return Library(

@@ -22,6 +22,9 @@ from hpcdl.errors import UnsupportedArrayError, in_step
 Stream: TypeAlias = Any
 """A torch.cuda.Stream or a cupy.cuda.Stream; None on the host."""
 
+CUDA_SUCCESS, CUDA_NOT_READY = 0, 600
+"""The two results of cudaEventQuery that are not errors. HIP has the same numbers."""
+
 
 class _Thread(threading.local):
     restores_device = True
@@ -97,6 +100,10 @@ class Device:
 
     def current_stream(self) -> Stream:
         """Return this thread's current stream of the device."""
+
+    def for_any_thread(self, stream: Stream) -> Stream:
+        """Return a stream whose work is ordered with that of this thread's `stream`, whichever thread uses it."""
+        return stream
 
     def communication_stream(self) -> Stream:
         """Return the stream for copies and additions of collectives: one for each device, shared by all threads."""
@@ -300,10 +307,14 @@ class CupyEvent(Event):
     def __init__(self, event: Any) -> None:
         """Wrap a recorded `cupy.cuda.Event` in the interface that torch's events have."""
         self._event = event
+        self._runtime = sys.modules["cupy"].cuda.runtime
 
     def query(self) -> bool:
-        """Return whether the stream has reached this CUDA event, without blocking."""
-        return bool(self._event.done)
+        """Return whether the stream has reached this CUDA event, without blocking. Raise the GPU's error."""
+        status: int = self._runtime.eventQuery(self._event.ptr)  # `Event.done` would take an error for "not yet"
+        if status not in (CUDA_SUCCESS, CUDA_NOT_READY):
+            raise self._runtime.CUDARuntimeError(status)
+        return status == CUDA_SUCCESS
 
     def synchronize(self) -> None:
         self._event.synchronize()
@@ -364,8 +375,19 @@ class CupyDevice(Device):
     def current_stream(self) -> Stream:
         """Return the calling thread's current CuPy stream on this GPU."""
         self._release_freed()  # every collective passes here, so this is where freed memory is reclaimed
-        with self._current():
-            return self._cuda.get_current_stream()
+        return self._cuda.get_current_stream(self.index)
+
+    def for_any_thread(self, stream: Stream) -> Stream:
+        """Replace the per-thread default stream, whose handle means another stream in each thread.
+
+        The legacy default stream synchronises with all of those.
+        """
+        runtime = self._cuda.runtime
+        if stream.ptr != runtime.streamPerThread:
+            return stream
+        legacy = self._cuda.Stream(null=True)
+        legacy.ptr = runtime.streamLegacy  # under CUPY_CUDA_PER_THREAD_DEFAULT_STREAM=1, CuPy takes 0 for per-thread
+        return legacy
 
     def _new_stream(self) -> Stream:
         with self._current():
@@ -383,20 +405,24 @@ class CupyDevice(Device):
             return sys.modules["cupy"].empty(nbytes, np.uint8)
 
     def scratch(self, nbytes: int) -> Any:
-        """Allocate a GPU array of `nbytes` bytes for use on the communication stream.
-
-        CuPy reuses freed memory in the order of the stream that allocated it, so that stream is made current.
-        """
-        if self._cuda.runtime.getDevice() != self.index:
-            return super().scratch(nbytes)
-        with self.communication_stream():  # the GPU is already current; `on` would cost several times as much
-            return sys.modules["cupy"].ndarray(nbytes, np.uint8)
+        with self.on(self.communication_stream()):
+            return sys.modules["cupy"].ndarray(nbytes, np.uint8)  # `empty` would ask for the current GPU again
 
     @contextmanager
     def on(self, stream: Stream) -> Iterator[None]:
         """Make this GPU and `stream` the thread's current device and stream inside the block."""
-        with self._current(), stream:
-            yield
+        previous = self._cuda.get_current_stream(self.index)
+        with self._current():
+            if previous is stream:
+                yield
+                return
+            try:
+                with stream:  # not `use`: a `with` of another stream inside the block must return to this one
+                    yield
+            finally:
+                # CuPy has returned to the stream of the enclosing `with`, even if the program chose another by `use`.
+                if self._cuda.get_current_stream(self.index) is not previous:
+                    previous.use()
 
     def record(self, stream: Stream) -> Event:
         """Record and return a CUDA event that follows all work queued on `stream` so far."""
@@ -409,6 +435,7 @@ class CupyDevice(Device):
 
     def protect(self, array: Any, stream: Stream) -> None:
         owner = array if array.base is None else array.base
+        stream = self.for_any_thread(stream)  # any thread may free the array
         if (key := (id(owner), stream.ptr)) not in self._protected:
             self._protected.add(key)
             weakref.finalize(owner, self._hold, key, array.data, stream).atexit = False

@@ -71,6 +71,7 @@ class Handoff:
         self._ready: dict[Device, list[Event]] = {}
         """By device, what the communication stream has yet to wait for."""
         self._done: dict[Device, Event] = {}
+        self._caller = threading.current_thread()
         self.add(*arrays)
 
     @property
@@ -86,10 +87,14 @@ class Handoff:
                 device.protect(array, device.communication_stream())
 
     def run(self, work: Callable[..., Result], *arguments: Any) -> Result:
-        """Do the work on a thread of the library's own, which keeps the device as its current one afterwards."""
+        """Do the work on a thread of the library's own, which keeps the device as its current one afterwards.
+
+        Where MPI allows no second thread, the caller does the work itself, and its current device stays as it was.
+        """
         if not self._ready:
             return work(*arguments)
-        next(iter(self._ready)).use()
+        if threading.current_thread() is not self._caller:
+            next(iter(self._ready)).use()
         with self._claimed() as due:
             due.Wait()
             with self.entered():

@@ -46,7 +46,7 @@ def load() -> Any:
         code = api.get_version()
     except Exception as error:
         missing = isinstance(error, ModuleNotFoundError) and str(error.name).partition(".")[0] == "nccl"
-        raise NcclUnavailable(NOT_INSTALLED if missing else f"NCCL does not load: {_first_line(error)}") from error
+        raise NcclUnavailable(NOT_INSTALLED if missing else f"NCCL does not load: {first_line(error)}") from error
     if _binding_version() < OLDEST_BINDING:
         raise NcclUnavailable(f"nccl4py {installed('nccl4py')} is too old: pip install 'hpcdl[nccl]'")
     if code < OLDEST:
@@ -92,10 +92,11 @@ def explained(error: Exception) -> str:
     """Return an error in one line, with what NCCL has logged about it."""
     api = load()
     logged = api.get_last_error(api.Comm()) if isinstance(error, api.NCCLError) else ""
-    return " ".join(f"{_first_line(error)}{': ' * bool(logged)}{logged}".split())
+    return " ".join(f"{first_line(error)}{': ' * bool(logged)}{logged}".split())
 
 
-def _first_line(error: Exception) -> str:
+def first_line(error: Exception) -> str:
+    """Return the first line of an error's text, or the name of its class if there is none."""
     return str(error).strip().partition("\n")[0] or type(error).__name__
 
 

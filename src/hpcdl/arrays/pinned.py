@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcdl.arrays.device import Device, Event
+from hpcdl.arrays.device_errors import is_lasting
 from hpcdl.logs import warn
 
 SLAB_BYTES, MAX_SLABS = 16 << 20, 8
@@ -49,6 +50,8 @@ class Pool:
                 try:
                     self._slabs.append(device.pinned(SLAB_BYTES))
                 except (MemoryError, RuntimeError) as error:
+                    if is_lasting(error):
+                        raise
                     self._max_slabs = len(self._slabs)
                     warn(f"cannot pin host memory, so copies to and from {device} are slower ({error})")
                 else:

@@ -80,6 +80,17 @@ def lent(flat: Array) -> npt.NDArray[Any]:
     return np.asarray(Lent(flat))
 
 
+def _writable(x: Array) -> Array:
+    """Return x, or for an inference tensor a plain one in the same memory, which any thread and mode may write to."""
+    if not x.is_inference():
+        return x
+    import torch
+
+    with torch.inference_mode(False):
+        plain = torch.empty(0, dtype=x.dtype, device=x.device)
+        return plain.set_(x.untyped_storage(), x.storage_offset(), x.shape, x.stride())
+
+
 class TorchFamily(Family):
     """torch tensors, for whoever has imported torch."""
 
@@ -108,13 +119,9 @@ class TorchFamily(Family):
 
     def writable(self, x: Array) -> Array:
         """What may be written to outside of `torch.inference_mode()`, in the same memory, also if x was made inside."""
-        import torch
-
         if not x.is_inference() or is_dtensor(x):  # which `layout_of` refuses
             return x
-        with torch.inference_mode(False):
-            plain = torch.empty(0, dtype=x.dtype, device=x.device)
-            return plain.set_(x.untyped_storage(), x.storage_offset(), x.shape, x.stride())
+        return _writable(x)
 
     def flat(self, x: Array) -> tuple[Array, bool]:
         import torch
@@ -181,7 +188,9 @@ class TorchMemory:
     def __init__(self, flat: Any) -> None:
         import torch
 
-        self._torch, self._bytes = torch, flat.view(torch.uint8)
+        self._torch = torch
+        # In inference mode, a view of another type is an inference tensor. The progress thread is not in that mode.
+        self._bytes = _writable(flat.view(torch.uint8))
         self.nbytes: int = flat.nbytes
 
     @property
@@ -195,7 +204,7 @@ class TorchMemory:
         return Pointer(self.address + lo, hi - lo, self._bytes)
 
     def view(self, lo: int, hi: int, dtype: str) -> Array:
-        return self._bytes[lo:hi].view(getattr(self._torch, dtype))
+        return _writable(self._bytes[lo:hi].view(getattr(self._torch, dtype)))
 
     def download(self, lo: int, hi: int, host: npt.NDArray[np.uint8]) -> None:
         self._torch.from_numpy(host).copy_(self._bytes[lo:hi], non_blocking=True)

@@ -9,6 +9,7 @@ from typing import Any, NoReturn, TypeVar
 import numpy as np
 from mpi4py import MPI
 
+from hpcdl.arrays.device_errors import is_lasting
 from hpcdl.collectives.schedule import bits
 from hpcdl.comm.channel import Channel, interrupted_buffers
 from hpcdl.comm.memory import ROW_BYTES
@@ -28,7 +29,9 @@ def agree(
 
     A rank with invalid arguments passes its error as `refusal`; then all raise ValueError or TypeError. The
     communicator stays usable. Without an `operation`, the flight recorder gets a new one.
+    A rank whose GPU has failed for good raises that error itself.
     """
+    local_error = refusal
     if refusal is not None:
         refusal = as_argument_error(refusal)
         call = _error_text(refusal)
@@ -44,6 +47,8 @@ def agree(
         return int(entry[NUMBER])
     except BaseException as error:
         channel.interrupt(error, check)
+        if isinstance(error, UnsupportedArrayError):
+            _raise_if_lasting(local_error)
         raise
     finally:
         if entry is not operation:
@@ -71,6 +76,12 @@ def as_argument_error(error: Exception) -> ValueError | TypeError:
     refusal = UnsupportedArrayError(f"{type(error).__name__}: {error}")
     refusal.__cause__ = error
     return refusal
+
+
+def _raise_if_lasting(error: Exception | None) -> None:
+    """Raise a GPU's lasting error as it is. A program may answer UnsupportedArrayError by trying a shorter array."""
+    if error is not None and is_lasting(error):
+        raise in_step(error) from None
 
 
 def _error_text(refusal: Exception) -> str:
@@ -104,15 +115,19 @@ def call_and_compare(
     """Like `call_on_all_ranks`, but also return whether `predicate(result)` is equal on all ranks."""
     failed, is_true, is_false = 1, 2, 4  # flags
     problem = ""
+    local_error = None
     try:
         local_flags = is_true if predicate(result := make()) else is_false
     except Exception as error:
         problem = _error_text(as_argument_error(error))
+        local_error = error
         local_flags = failed
     tag = yield from channel.tag(number)
     all_flags = yield from _or_over_ranks(channel, tag, local_flags)
     if all_flags & failed:
-        _raise_reported_errors((yield from texts_of_all(channel, tag, problem or "is ready")))
+        problems = yield from texts_of_all(channel, tag, problem or "is ready")
+        _raise_if_lasting(local_error)
+        _raise_reported_errors(problems)
     return result, all_flags == local_flags
 
 

@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 from mpi4py import MPI
 
 from hpcdl import settings
+from hpcdl.arrays.device_errors import suppress_lasting_errors
 from hpcdl.arrays.pinned import Pool
 from hpcdl.comm import flush, queues, start_and_wait
 from hpcdl.comm.coding import Coder
@@ -354,9 +355,10 @@ class Channel(watch.ChannelCounts):
         if not MPI.Is_finalized():
             self.check_program.Free()
         if not self.interrupted:  # else a stream may be waiting for a rank that is gone
-            self.pinned.drain()
-            if self.ipc is not None:
-                self.ipc.close()
+            with suppress_lasting_errors():
+                self.pinned.drain()
+                if self.ipc is not None:
+                    self.ipc.close()
 
     def clear_plan_cache(self) -> None:
         """Free the cached plans with their requests, and the spare scratch."""

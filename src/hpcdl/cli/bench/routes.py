@@ -144,9 +144,8 @@ def compete_on_routes(
             communicator = channel(comm).nccl.outcome.communicator
             # Nothing polls the direct calls for NCCL's errors, so `unattended` has a background thread watch them.
             stream = gpu.device.handle(gpu.device.current_stream())
-            plans.enter_context(
-                communicator.unattended(f"on rank {MPI.COMM_WORLD.rank} in a timed all-reduce", gpu.device)
-            )
+            where = f"on rank {MPI.COMM_WORLD.rank} in a timed all-reduce"
+            plans.enter_context(communicator.unattended(where, gpu.device, channel(comm)))
             arguments = (
                 x.address,
                 out.address,

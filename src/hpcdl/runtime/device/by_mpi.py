@@ -67,7 +67,8 @@ class MpiTransfer:
         """Connect the node's other ranks by CUDA IPC at first use, if it is usable. Return whether any link is open."""
         if self._ipc_peers is not None:
             yield from self._ipc_peers.connected()
-            self._ipc_links = self._ipc_peers.links
+            # A rank whose GPU has failed during the set-up could not close its links. Its peers use messages.
+            self._ipc_links = self._ipc_peers.links if self._ipc_peers.usable else {}
         return bool(self._ipc_links)
 
     def run(self, tag: int) -> Steps:

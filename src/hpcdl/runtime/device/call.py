@@ -208,7 +208,8 @@ class DeviceCall:
         if any_failed:
             communicator.check(description)
             raise HpcdlError(f"{nccl.failure(description, 'another rank has had an error')}; {nccl.AFTER_FAILURE}")
-        with communicator.unattended(description, turn.device) if turn.is_stream_ordered else nullcontext():
+        watching = partial(communicator.unattended, description, turn.device, self._channel)
+        with watching() if turn.is_stream_ordered else nullcontext():
             self._nccl_launches.launch(communicator, description)
 
     def _then_download(self, steps: Steps, memory: Any) -> Steps:

@@ -118,6 +118,8 @@ class Peers:
                     for slot in range(SLOTS):
                         sent = _to_gpu(_pattern(channel.rank, peer, slot))
                         self.links[peer].fill(slot, sent.data.ptr, PATTERN_BYTES)
+                # The peers block until these copies have run, which they never do if this GPU fails.
+                self.device.record(stream).synchronize()
             if not (yield from on_any_rank(channel, SETUP_TAG, bool(problems))):
                 with _collecting_errors(problems):
                     self._check_patterns()

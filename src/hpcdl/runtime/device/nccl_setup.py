@@ -100,7 +100,12 @@ class Connection:
         self.is_forced, self.is_required = bool(forced), bool(required)
         if outcome is None or not max_token or max_token != -negated_min_token:
             outcome = yield from self._set_up()
-            outcome = outcomes[key] = yield from self._check_speed(outcome)
+            try:
+                outcome = outcomes[key] = yield from self._check_speed(outcome)
+            except BaseException:
+                if outcome.communicator is not None:
+                    outcome.communicator.abort()  # or a timed exchange could block the communication stream for ever
+                raise
             self._warn(outcome)
         self.outcome = outcome
 

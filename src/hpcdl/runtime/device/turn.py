@@ -16,8 +16,9 @@ class Turn:
     def __init__(self, device: Device) -> None:
         """Record an event on the caller's stream. Call it on the caller's thread: another may run the collective."""
         self.device = device
-        self.caller_stream = device.current_stream()
-        self._ready = device.ready(self.caller_stream)
+        stream = device.current_stream()
+        self._ready = device.ready(stream)
+        self.caller_stream = device.for_any_thread(stream)
         self.is_stream_ordered = is_stream_ordered()
         self.claim = Claim(device, [self._ready])  # its place in the queue for the communication stream
 

@@ -1,0 +1,56 @@
+"""Any call of the CUDA runtime or of NCCL may fail on one rank: it raises, and no rank hangs or gets a wrong sum."""
+
+import re
+from pathlib import Path
+
+import pytest
+from limits import HANG_S
+
+from hpcdl.testing.launch import run_ranks
+
+PROGRAM = str(Path(__file__).parents[1] / "support/gpu_faults.py")
+FORMS = ("first", "blocking", "strided", "non-blocking", "stream-ordered", "plan", "new plan", "counts", "ddp")
+CUDA_FAULTS = ("lasting", "passing", "device memory", "pinned memory")
+NCCL_FAULTS = ("nccl passing", "nccl asynchronous")
+ROUTES = ("nccl", "nccl between nodes", "nccl's own", "staged", "short", "native", "pointers", "ipc")
+
+
+def sweep(library, route, stride, sweeps):
+    """Run the sweeps in one launch. Return for each how often the failing rank has raised."""
+    aware = str(int(route == "pointers"))
+    env = {"FAKECUDA_AWARE": aware, "HPCDL_CUDA_AWARE": aware}
+    done = run_ranks(2, PROGRAM, library.name, route, str(stride), *sweeps, env=env, timeout_s=HANG_S)
+    assert not done.returncode, done.stdout + done.stderr
+    print(done.stdout)
+    raised = {name: int(times) for name, times in re.findall(r"(.*): {.*'raised': (\d+)", done.stdout)}
+    assert [*raised] == sweeps
+    return raised
+
+
+SAMPLES = {
+    "cupy": [("ipc", 4, ["first:lasting"]), ("nccl", 2, ["plan:lasting", "stream-ordered:nccl passing"])],
+    "cuda": [("staged", 9, ["non-blocking:lasting", "blocking:device memory"])],
+}
+
+
+@pytest.mark.thorough
+def test_a_sample_of_calls_can_fail(library, emulator):
+    for route, stride, sweeps in SAMPLES[library.name]:
+        assert all(sweep(library, route, stride, sweeps).values())
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("fault", [*CUDA_FAULTS, *NCCL_FAULTS])
+@pytest.mark.parametrize("route", ROUTES)
+def test_every_call_can_fail(library, emulator, route, fault):
+    if fault in NCCL_FAULTS and "nccl" not in route:
+        pytest.skip("this route does not call NCCL")
+    if route == "ipc" and library.name != "cupy":
+        pytest.skip("CUDA IPC needs CuPy")
+    forms = [form for form in FORMS if form != "ddp" or library.name != "cupy"]
+    if route == "nccl between nodes":
+        forms = ["first", "blocking"]  # it differs in its set-up, which times NCCL
+    if route == "nccl's own":
+        forms.remove("first")  # a failed set-up is refused by name, as test_nccl.py shows
+    raised = sweep(library, route, 1, [f"{form}:{fault}" for form in forms])
+    assert any(raised.values()) or fault == "pinned memory"  # without which calls only get slower
