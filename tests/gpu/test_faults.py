@@ -20,7 +20,8 @@ def sweep(library, route, stride, sweeps):
     aware = str(int(route == "pointers"))
     env = {"FAKECUDA_AWARE": aware, "HPCDL_CUDA_AWARE": aware}
     done = run_ranks(2, PROGRAM, library.name, route, str(stride), *sweeps, env=env, timeout_s=HANG_S)
-    assert not done.returncode, done.stdout + done.stderr
+    # The launcher's status says nothing, as the ranks exit without finalising MPI.
+    assert "all cases have passed" in done.stdout, done.stdout + done.stderr
     print(done.stdout)
     raised = {name: int(times) for name, times in re.findall(r"(.*): {.*'raised': (\d+)", done.stdout)}
     assert [*raised] == sweeps

@@ -389,7 +389,10 @@ def main():
             counts = {ending: endings.count(ending) for ending in ("right", "raised", "job ended")}
             print(f"{form}:{fault}: {counts}", flush=True)
     has_problems = WORLD.allreduce(has_problems)
-    os._exit(int(has_problems))
+    if WORLD.rank == 0:
+        print("some cases have failed" if has_problems else "all cases have passed", flush=True)
+    WORLD.Barrier()
+    os._exit(int(has_problems))  # MPI cannot be finalised with the failed cases' receives pending
 
 
 if __name__ == "__main__":
