@@ -8,7 +8,7 @@ from gpu_training import assert_same, late, network, numbers, train  # noqa: E40
 
 import hpcdl  # noqa: E402
 import hpcdl.horovod as hvd  # noqa: E402
-from hpcdl.torch.ddp.passes import StepReducer  # noqa: E402
+from hpcdl.torch.ddp.optimizer_reducer import StepReducer  # noqa: E402
 
 pytestmark = pytest.mark.thorough
 

@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from hpcdl.torch.ddp.changes import Changes, Wrapped  # noqa: E402
+from hpcdl.torch.ddp.parameter_changes import Changes, Wrapped  # noqa: E402
 from hpcdl.torch.private import LeafHook, layout_check  # noqa: E402
 
 CONVERSIONS = [

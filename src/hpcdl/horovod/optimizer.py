@@ -15,7 +15,7 @@ from hpcdl.horovod.basics import Adasum, Average, Sum, communicator, process_set
 from hpcdl.horovod.compression import Compression
 from hpcdl.horovod.sets import WORLD, ProcessSet
 from hpcdl.torch.ddp.copies import Recipe
-from hpcdl.torch.ddp.passes import StepReducer
+from hpcdl.torch.ddp.optimizer_reducer import StepReducer
 from hpcdl.torch.ddp.synchronizer import Synchronizer
 
 

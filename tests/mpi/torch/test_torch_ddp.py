@@ -28,8 +28,8 @@ from hpcdl.torch import DistributedDataParallel, SyncBatchNorm  # noqa: E402
 from hpcdl.torch.ddp import parallel  # noqa: E402
 from hpcdl.torch.ddp.buckets import Caps, fill  # noqa: E402
 from hpcdl.torch.ddp.core import BucketReducer  # noqa: E402
+from hpcdl.torch.ddp.extension_points import ExtensionPoints  # noqa: E402
 from hpcdl.torch.ddp.hooks import AllReduce  # noqa: E402
-from hpcdl.torch.ddp.points import ExtensionPoints  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 

@@ -27,9 +27,9 @@ from hpcdl.compress import Compression, make  # noqa: E402
 from hpcdl.diagnostics.exposure import Meter  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402
 from hpcdl.torch.ddp import parallel  # noqa: E402
-from hpcdl.torch.ddp.ahead import Ahead  # noqa: E402
 from hpcdl.torch.ddp.buckets import MIB, default_caps, group  # noqa: E402
 from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
+from hpcdl.torch.ddp.optimizer_overlap import Ahead  # noqa: E402
 from hpcdl.train import Recipe, Task, TrainConfig  # noqa: E402
 from hpcdl.train.config import SyncConfig  # noqa: E402
 from hpcdl.train.loop import Run  # noqa: E402

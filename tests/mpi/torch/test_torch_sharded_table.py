@@ -16,7 +16,7 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from hpcdl.torch import ShardedOptimizer, check_consistent  # noqa: E402
 from hpcdl.torch.calls import Call  # noqa: E402
-from hpcdl.torch.ddp.ahead import MOST_MISSES  # noqa: E402
+from hpcdl.torch.ddp.optimizer_overlap import MOST_MISSES  # noqa: E402
 from hpcdl.torch.sharded.block import Block  # noqa: E402
 from hpcdl.torch.sharded.drop_in.pending_parameters import Incoming, wait_for_all  # noqa: E402
 from hpcdl.train import Recipe, Task, TrainConfig, fit  # noqa: E402

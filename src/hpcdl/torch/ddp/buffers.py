@@ -14,7 +14,7 @@ from hpcdl.comm.waits import watched
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import warn
 from hpcdl.torch.checksums import checksum, read
-from hpcdl.torch.ddp.changes import Wrapped
+from hpcdl.torch.ddp.parameter_changes import Wrapped
 from hpcdl.torch.local_shards import layout_of
 from hpcdl.torch.objects import NamedTensors, copy_from_root, kinds_of, tensor_problem
 

@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
+from hpcdl.torch.ddp.extension_points import ExtensionPoints
 from hpcdl.torch.ddp.hooks import AllReduce
 from hpcdl.torch.ddp.overlap import BucketScheduler
 from hpcdl.torch.ddp.parameter_hooks import ParameterHooks
-from hpcdl.torch.ddp.points import ExtensionPoints
 from hpcdl.torch.ddp.reduction import BucketReduction
 from hpcdl.torch.private import at_the_end_of_backward
 

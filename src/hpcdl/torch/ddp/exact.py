@@ -14,10 +14,10 @@ from torch import nn
 import hpcdl
 from hpcdl.errors import in_step
 from hpcdl.torch.ddp.agreement import DENSE, Status
-from hpcdl.torch.ddp.changes import Changes
-from hpcdl.torch.ddp.kept import can_take_result
+from hpcdl.torch.ddp.parameter_changes import Changes
 from hpcdl.torch.ddp.reducer import Reducer
-from hpcdl.torch.ddp.steps import listen
+from hpcdl.torch.ddp.step_hook import listen
+from hpcdl.torch.ddp.user_gradients import can_take_result
 from hpcdl.torch.exact.device_sums import sums_for
 from hpcdl.torch.exact.members import AllRanks, host_vector
 from hpcdl.torch.exact.model_state import StateGuard, Summary

@@ -15,9 +15,9 @@ from torch.optim import Optimizer
 import hpcdl
 from hpcdl.errors import in_step
 from hpcdl.torch.ddp.buffers import Buffers, warning_if_overwritten
-from hpcdl.torch.ddp.changes import Wrapped
+from hpcdl.torch.ddp.parameter_changes import Wrapped
 from hpcdl.torch.ddp.reducer import Reducer
-from hpcdl.torch.ddp.steps import listen
+from hpcdl.torch.ddp.step_hook import listen
 from hpcdl.torch.nested import downloaded, uploaded
 from hpcdl.torch.norm import SyncBatchNorm
 from hpcdl.torch.objects import broadcast_object, copy_from_root, state_like

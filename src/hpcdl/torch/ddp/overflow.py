@@ -8,8 +8,8 @@ import torch
 
 from hpcdl.torch.ddp.agreement import GlobalStatus, Status
 from hpcdl.torch.ddp.buckets import Bucket
-from hpcdl.torch.ddp.changes import Source
 from hpcdl.torch.ddp.core import BucketReducer
+from hpcdl.torch.ddp.parameter_changes import Source
 
 if TYPE_CHECKING:
     from hpcdl.torch.optim.scaler import GradScaler

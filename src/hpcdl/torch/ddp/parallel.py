@@ -23,15 +23,15 @@ from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.ddp import arguments, attributes, copies
 from hpcdl.torch.ddp.agreement import Status
 from hpcdl.torch.ddp.buffers import Buffers, warning_if_overwritten
-from hpcdl.torch.ddp.changes import Changes, Wrapped, layout
 from hpcdl.torch.ddp.exact import ExactReducer
 from hpcdl.torch.ddp.hooks import CommHook, GradBucket, spans_nodes
 from hpcdl.torch.ddp.join import Join, OptimizerStates
 from hpcdl.torch.ddp.ownership import Ownership
+from hpcdl.torch.ddp.parameter_changes import Changes, Wrapped, layout
 from hpcdl.torch.ddp.parameter_hooks import ParameterHooks
 from hpcdl.torch.ddp.reducer import Reducer, is_wrapped
 from hpcdl.torch.ddp.state import holds_hooks, use_plain_keys, with_inner_versions, without_plain_keys
-from hpcdl.torch.ddp.steps import listen
+from hpcdl.torch.ddp.step_hook import listen
 from hpcdl.torch.ddp.sync import SyncState
 from hpcdl.torch.nested import moved
 from hpcdl.torch.norm import synchronise_in_place, unsynchronised_layers

@@ -7,9 +7,9 @@ from hpcdl.comm.waits import watched
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.ddp.agreement import GlobalStatus, Status
 from hpcdl.torch.ddp.buckets import Bucket
-from hpcdl.torch.ddp.changes import Changes
 from hpcdl.torch.ddp.core import BucketReducer
 from hpcdl.torch.ddp.hooks import AllReduce, CommHook
+from hpcdl.torch.ddp.parameter_changes import Changes
 from hpcdl.torch.objects import NamedTensors, compare_kinds, kinds_of
 
 

@@ -17,10 +17,10 @@ from hpcdl.comm.communicators import own_communicator as own_communicator
 from hpcdl.torch.ddp import late, overflow, rebuild, unreduced, unused
 from hpcdl.torch.ddp.agreement import NEW_GRADIENT, GlobalStatus, Status
 from hpcdl.torch.ddp.buckets import FIXED_MB, MIB, Bucket, Caps, default_caps, fill
+from hpcdl.torch.ddp.extension_points import ExtensionPoints
 from hpcdl.torch.ddp.gpu_host import check_host
 from hpcdl.torch.ddp.hooks import AllReduce, CommHook, spans_nodes
 from hpcdl.torch.ddp.overlap import BucketScheduler
-from hpcdl.torch.ddp.points import ExtensionPoints
 from hpcdl.torch.ddp.sparse import SparseGradients
 from hpcdl.torch.ddp.tied import TiedEmbeddings
 from hpcdl.torch.local_shards import require_plain
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.torch.ddp.buffers import Buffers
-    from hpcdl.torch.ddp.changes import Changes
+    from hpcdl.torch.ddp.parameter_changes import Changes
 
 _all: weakref.WeakSet[Reducer] = weakref.WeakSet()
 

@@ -14,11 +14,11 @@ from torch import Tensor
 
 from hpcdl.torch.ddp.agreement import NEW_GRADIENT, GlobalStatus, Status, StatusExchange
 from hpcdl.torch.ddp.buckets import Bucket, SmallGradients
+from hpcdl.torch.ddp.extension_points import ExtensionPoints
 from hpcdl.torch.ddp.hooks import AllReduce, Hook
-from hpcdl.torch.ddp.kept import KeptGradients
 from hpcdl.torch.ddp.overlap import BucketScheduler
-from hpcdl.torch.ddp.points import ExtensionPoints
 from hpcdl.torch.ddp.sync import SyncState
+from hpcdl.torch.ddp.user_gradients import KeptGradients
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -20,8 +20,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 import hpcdl
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.ddp.agreement import GlobalStatus, Status
-from hpcdl.torch.ddp.ahead import MOST_MISSES
 from hpcdl.torch.ddp.buckets import Bucket
+from hpcdl.torch.ddp.optimizer_overlap import MOST_MISSES
 from hpcdl.torch.ddp.overflow import ScaledReducer
 from hpcdl.torch.embeddings import MOST_ROWS, changed_rows, edges_to_leaves, embeddings_of, padding
 from hpcdl.torch.private import running_node, will_accumulate

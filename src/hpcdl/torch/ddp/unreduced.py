@@ -14,7 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from hpcdl.logs import warn
 from hpcdl.torch.checksums import checksum
 from hpcdl.torch.ddp.core import BucketReducer
-from hpcdl.torch.ddp.steps import listen
+from hpcdl.torch.ddp.step_hook import listen
 from hpcdl.torch.private import at_the_end_of_backward
 
 SYNCHRONIZE = (

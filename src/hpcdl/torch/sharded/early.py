@@ -20,7 +20,7 @@ from torch import Tensor
 
 from hpcdl.arrays.device import Stream, device_of
 from hpcdl.torch.calls import CallQueue, Calls, Ticket, call
-from hpcdl.torch.ddp.ahead import MOST_MISSES
+from hpcdl.torch.ddp.optimizer_overlap import MOST_MISSES
 from hpcdl.torch.embeddings import MOST_ROWS
 from hpcdl.torch.private import version
 from hpcdl.torch.sharded.block import Block

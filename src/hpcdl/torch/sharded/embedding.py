@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from hpcdl.comm.signals import signals_postponed
 from hpcdl.torch.calls import CallQueue, Calls, Ticket, call
-from hpcdl.torch.ddp.ahead import MOST_MISSES
+from hpcdl.torch.ddp.optimizer_overlap import MOST_MISSES
 from hpcdl.torch.embeddings import MOST_ROWS, edges_to_leaves, padding
 from hpcdl.torch.private import as_plain_tensors, in_trace, in_transform, outside_modes, will_accumulate
 from hpcdl.torch.sharded.block import Block, Entry, indices_within

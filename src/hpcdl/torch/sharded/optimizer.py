@@ -17,8 +17,8 @@ from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.signals import signals_postponed
 from hpcdl.errors import in_step
 from hpcdl.torch.ddp.buffers import Buffers
-from hpcdl.torch.ddp.changes import Wrapped
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
+from hpcdl.torch.ddp.parameter_changes import Wrapped
 from hpcdl.torch.gradients import Reduced
 from hpcdl.torch.objects import broadcast_parameters
 from hpcdl.torch.optimizer_state import parameters_of

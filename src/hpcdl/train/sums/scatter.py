@@ -11,7 +11,7 @@ import numpy as np
 import hpcdl
 from hpcdl.comm.channel import channel
 from hpcdl.torch.ddp.buffers import Buffers
-from hpcdl.torch.ddp.changes import Wrapped
+from hpcdl.torch.ddp.parameter_changes import Wrapped
 from hpcdl.train.config import SyncConfig
 from hpcdl.train.data import GlobalBatch
 from hpcdl.train.layouts.sharded import ShardedLayout

@@ -12,8 +12,8 @@ import numpy as np
 from torch import Tensor
 
 import hpcdl
-from hpcdl.torch.ddp.ahead import Ahead
 from hpcdl.torch.ddp.buckets import Bucket
+from hpcdl.torch.ddp.optimizer_overlap import Ahead
 from hpcdl.torch.ddp.reducer import Reducer, is_wrapped, reducers_of
 from hpcdl.torch.ddp.skips import Skips
 from hpcdl.torch.ddp.unreduced import UpdateWatch
