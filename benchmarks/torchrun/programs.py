@@ -33,7 +33,7 @@ def weights(model):
 def calls_of(groups):
     """Return how many operations gloo's group and hpcdl's have begun."""
     ours = groups["hpcdl"].channel
-    return groups["gloo"]._get_sequence_number_for_group(), ours.begun + ours.sent.total() + ours.received.total()
+    return groups["gloo"]._get_sequence_number_for_group(), ours.last_number + ours.sent.total() + ours.received.total()
 
 
 def measure(name, groups, seconds):

@@ -290,7 +290,7 @@ def test_one_rank_reports_a_stall_whichever_hosts_are_down(job, black_hole, conn
     job.peers[:down] = [peer._replace(port=black_hole) for peer in job.peers[:down]]
     job.operation[record.NUMBER] = 1
     for channel in job.channels[:-1]:
-        channel.begun = 1
+        channel.last_number = 1
     for rank in range(down, 29)[::-1]:
         job.watches[rank]._stalled(job.channels[rank], job.operation)
     until = time.monotonic() + HANG_S

@@ -55,10 +55,10 @@ def on_gpu(library, values):
 @contextmanager
 def allocations_after_the_check(library, comm):
     """Give a list that gets an entry for each allocation on the GPU, once the communicator's next check has begun."""
-    found, before = [], channel(comm).begun
+    found, before = [], channel(comm).last_number
 
     def note(what):
-        if channel(comm).begun != before:
+        if channel(comm).last_number != before:
             found.append(what)
 
     if library.name == "cupy":
@@ -172,8 +172,8 @@ def test_a_kernel_that_one_rank_cannot_load_is_an_error_on_all_before_any_data_m
             patch.setattr(compiler, "_compile_module_with_cache", Mock(side_effect=RuntimeError("out of memory")))
         with pytest.raises(hpcdl.UnsupportedArrayError, match="out of memory"):
             call("allreduce", form, x, comm, op=op, algorithm="ring")
-    before = channel(comm).begun
-    spy = Mock(side_effect=lambda *a, **k: loaded_after.append(channel(comm).begun - before) or load(*a, **k))
+    before = channel(comm).last_number
+    spy = Mock(side_effect=lambda *a, **k: loaded_after.append(channel(comm).last_number - before) or load(*a, **k))
     monkeypatch.setattr(compiler, "_compile_module_with_cache", spy)
     call("allreduce", form, x, comm, op=op, algorithm="ring")
     assert not any(loaded_after) and (loaded_after or comm.rank == 0)

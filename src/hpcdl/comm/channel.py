@@ -33,7 +33,7 @@ from hpcdl.comm.memory import Place, lent, lent_ranges
 from hpcdl.comm.peer_info import introduce, local_peer_info
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.position import Position
-from hpcdl.comm.progress import DeferredAction, engine, in_flight, stop_before_finalize, until, wait
+from hpcdl.comm.progress import DeferredAction, engine, in_flight, poll_until, stop_before_finalize, wait
 from hpcdl.comm.queues import Queues
 from hpcdl.comm.setup import Opening
 from hpcdl.comm.start_and_wait import Message, Prepared, Queued, Started, code_of, new_port
@@ -196,7 +196,7 @@ class Channel(watch.ChannelCounts):
             operation[ENDED] = now()
 
     @property
-    def begun(self) -> int:  # type: ignore[override]
+    def last_number(self) -> int:  # type: ignore[override]
         """The number of the last operation that was started."""
         return self.port.started
 
@@ -260,7 +260,7 @@ class Channel(watch.ChannelCounts):
 
     def tag(self, number: int) -> Generator[Any, None, int]:
         """Wait until no earlier call has the MPI tag of call `number`, and return it."""
-        yield from until(partial(self.tags.is_free, number), self.check_errors)
+        yield from poll_until(partial(self.tags.is_free, number), self.check_errors)
         return self.tags.of_call(number)
 
     def progress_mpi(self) -> None:
@@ -339,8 +339,8 @@ class Channel(watch.ChannelCounts):
         watch.retire(self)
         is_reusable = not (self.interrupted or self.no_memory or self.verdict)
         if self.queues and is_reusable and self.port.is_idle():
-            queues.keep([queues.Spare(f"{self.key}.{self.begun}", self.members, self.queues)])
-        self.port = _ClosedPort(self.begun)  # type: ignore[assignment]
+            queues.keep([queues.Spare(f"{self.key}.{self.last_number}", self.members, self.queues)])
+        self.port = _ClosedPort(self.last_number)  # type: ignore[assignment]
         self.board = self.queues = None
         self.balances.clear()
         self.contests.clear()

@@ -414,7 +414,7 @@ class Polled:
         self.Test = condition
 
 
-def until(condition: Callable[[], object], check_errors: Callable[[], object]) -> Generator[Any, None, None]:
+def poll_until(condition: Callable[[], object], check_errors: Callable[[], object]) -> Generator[Any, None, None]:
     """Wait, as steps, until `condition()` is true. `check_errors` is called between polls."""
     if not condition():
         yield Message(Polled(condition), check_errors, is_transfer=False)
@@ -438,5 +438,5 @@ def without_blocking(call: Callable[[], Result], check_errors: Callable[[], obje
 
     thread = threading.Thread(target=run, name="hpcdl set-up", daemon=True)
     thread.start()
-    yield from until(is_done, check_errors)
+    yield from poll_until(is_done, check_errors)
     return future.result()

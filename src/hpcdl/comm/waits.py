@@ -65,9 +65,9 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: boo
     counts = counts_of(comm)
     if not counts.key:
         watch.watch()  # no channel has started it yet
-    number = counts.begun + 1
+    number = counts.last_number + 1
     if collective:
-        counts.begun = number
+        counts.last_number = number
     operation = record.begin(record.About(f"{call} in {_caller_name()}", counts.key), number, 0, None)
     try:
         # A blocking call spins, and cannot raise the error about a lost rank. So the ranks meet before it.
@@ -166,7 +166,7 @@ def _watch_derived(comm: MPI.Intracomm, parent: MPI.Intracomm) -> MPI.Intracomm:
         parent_group.Free()
         identify(
             counts_of(comm),
-            f"{parent_counts.key}/{parent_counts.begun}.{ranks[0]}",
+            f"{parent_counts.key}/{parent_counts.last_number}.{ranks[0]}",
             [parent_counts.peers[rank] for rank in ranks],
         )
     return watched(comm)

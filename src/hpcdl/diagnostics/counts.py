@@ -46,7 +46,7 @@ class ChannelCounts:
     """Whether this rank has left a collective half-way."""
     verdict: HpcdlError | None = None
     """The error that the watchdog has set for this rank's waits to raise."""
-    begun = 0
+    last_number = 0
     """The number of the last operation: equal on all ranks, as they start their collectives in one order."""
     unfinished = 0
     """The number of an operation that this rank has given up, if any."""
@@ -78,7 +78,7 @@ class ChannelCounts:
         """
         # `last` is the sequence number of the last collective in which this rank does its part: the latest that it has
         # begun, or the one before number `unfinished`, which it has abandoned (0 if there is none).
-        last = self.unfinished - 1 if self.unfinished else self.begun
+        last = self.unfinished - 1 if self.unfinished else self.last_number
         return Final(last, self.plan_runs(), dict(self.sent), dict(self.received), is_destroyed)
 
     def order(self) -> dict[int, int]:
@@ -89,7 +89,7 @@ class ChannelCounts:
         description (`about`), and those of gradient buckets, which another thread may run at any time.
         """
         plans = [plan for plan in copied(self.plans) if plan.about and plan.about.bucket is None]
-        return {0: self.begun} | {plan.number: plan.runs for plan in plans}
+        return {0: self.last_number} | {plan.number: plan.runs for plan in plans}
 
     def remember(self, number: int, runs: int) -> None:
         """Keep a closed plan's number of runs. If this rank exits, the others must learn that no further run comes."""

@@ -136,7 +136,10 @@ class Watch:
             case "blocked":  # has it long been waiting in any operation, and has it entered this one?
                 is_blocked = any(0 < each[WAITS] < now() - BLOCKED_NS for each in in_flight())
                 channel = self._channel(question["comm"])
-                return {"is": is_blocked, "is_missing": channel is not None and channel.begun < question["number"]}
+                return {
+                    "is": is_blocked,
+                    "is_missing": channel is not None and channel.last_number < question["number"],
+                }
             case "member":  # does it still watch that communicator?
                 return {"is": self._channel(question["comm"]) is not None and not self._stop.is_set()}
             case "order":  # its counts of collectives, to find calls in different orders
@@ -173,7 +176,7 @@ class Watch:
         sequence `number`, and which `run` of a persistent plan it is, or 0.
         """
         channel = self._channel(key)
-        entered = channel is not None and has_entered(channel.begun, channel.plan_runs().get(number), number, run)
+        entered = channel is not None and has_entered(channel.last_number, channel.plan_runs().get(number), number, run)
         recorded = [each for each in snapshot() if each[ABOUT].comm == key]
         matching = [each for each in recorded if each[NUMBER] == number and each[RUN] == run]
         main_frame = thread_frames().get(threading.main_thread().ident or 0)

@@ -136,7 +136,7 @@ class Compiled:
 
         It is `program`, unless this is a blocking call between two nodes whose `contest` now asks for long segments.
         """
-        if self.contest is not None and form == BLOCKING and self.contest.is_long(self._channel.begun + 1):
+        if self.contest is not None and form == BLOCKING and self.contest.is_long(self._channel.last_number + 1):
             return self._long_segment_variant
         return self.program, self.scratch_bytes
 

@@ -12,7 +12,7 @@ from mpi4py import MPI
 from hpcdl.arrays.vector import Vector, segments
 from hpcdl.collectives import Span
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.progress import until
+from hpcdl.comm.progress import poll_until
 from hpcdl.comm.start_and_wait import Message
 from hpcdl.kernel import Routine
 from hpcdl.kernel.arithmetic import UFUNCS
@@ -93,7 +93,7 @@ class Reduction:
         yield from fill_steps
         channel, vector, size = self._channel, self._vector, self._channel.size
         if self.queue_entry is not None:
-            yield from until(lambda: channel.natives[0] is self.queue_entry, channel.check_errors)
+            yield from poll_until(lambda: channel.natives[0] is self.queue_entry, channel.check_errors)
             self._wire = yield from channel.other_steps("native")
         if vector and vector.device:
             vector.device.synchronize()

@@ -31,18 +31,18 @@ class Gradients:
     def __init__(self, model: nn.Module) -> None:
         self.model = model
 
-    def named(self) -> Iterator[tuple[str, Tensor]]:
+    def named_gradients(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the gradients that this rank holds, by parameter name. It is not collective."""
         return ((name, each.grad) for name, each in self.model.named_parameters() if each.grad is not None)
 
     def scale(self, factor: float) -> None:
         """Multiply them by a factor that is the same on all ranks."""
-        for _, each in self.named():
+        for _, each in self.named_gradients():
             each.mul_(factor)
 
     def reduced(self) -> AbstractContextManager[Reduced]:
         """Return a context in which the summed gradient can be measured and changed (a collective call)."""
-        return nullcontext(Reduced.unsharded([each for _, each in self.named()]))
+        return nullcontext(Reduced.unsharded([each for _, each in self.named_gradients()]))
 
     def updating(self) -> AbstractContextManager[object]:
         """Return the context of an update, from unscaling to the optimiser's step."""

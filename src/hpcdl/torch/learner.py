@@ -167,7 +167,7 @@ class Learner:
 
     def gradients(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the gradients that this rank holds, by parameter name."""
-        return self.gradient_view.named()
+        return self.gradient_view.named_gradients()
 
 
 def _clamp(tensors: Sequence[Tensor], limit: float) -> None:

@@ -646,13 +646,13 @@ def test_plain_tensors_go_straight_to_the_kernel_as_one_recorded_call(world, com
     for is_async, delay_s in product((False, True), (0, 0.002 * comm.rank)):
         for call, (output, *others), expected in every_call(comm.rank, comm.size):
             time.sleep(delay_s)
-            version, number, line = output._version, world.channel.begun, sys._getframe().f_lineno + 1
+            version, number, line = output._version, world.channel.last_number, sys._getframe().f_lineno + 1
             work = call(output, *others, async_op=is_async)
             assert not is_async or work.wait()
             is_written = call not in (dist.reduce, dist.broadcast) and call.__name__ != "gather"
             assert same(output, expected) and (output._version > version or not is_written)
             last = record.snapshot()[-1]
-            assert last[record.ENDED] and last[record.NUMBER] == world.channel.begun == number + 1
+            assert last[record.ENDED] and last[record.NUMBER] == world.channel.last_number == number + 1
             assert call.__module__ == __name__ or record.describe(last).endswith(f"test_torch_backend.py:{line}")
 
 
@@ -672,13 +672,13 @@ def test_a_sparse_sum_is_one_call_and_equals_the_dense_sum(begin, comm, monkeypa
     cases += [((5, 4, 3), 2, 9, torch.float64), ((7, 0), 1, 3, torch.float32), ((9000, 64), 1, 4000, torch.float32)]
     for case, is_general in product(cases, (False, comm.rank == 2)):
         with torch.inference_mode(is_general):  # the kernel allocates no inference tensor
-            mine, number = term(comm.rank, *case), world.channel.begun
+            mine, number = term(comm.rank, *case), world.channel.last_number
             dist.all_reduce(mine)
         terms = [term(rank, *case).to_dense() for rank in range(comm.size)]
         assert mine.is_coalesced() and torch.equal(mine.to_dense(), terms[0] + terms[1] + terms[2])
         assert mine.indices().tolist() == mine.clone()._coalesced_(False).coalesce().indices().tolist()
         if case is cases[0] and not comm.allreduce(is_general) and kernel_reads_tensors(world):
-            assert world.channel.begun == number + 1
+            assert world.channel.last_number == number + 1
     with pytest.raises(RuntimeError, match=r"(?s)sparse float32 9.*sparse float32 10"):
         dist.all_reduce(term(0, (9 + comm.rank,), 1, 3, torch.float32))
 

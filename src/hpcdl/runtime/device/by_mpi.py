@@ -13,7 +13,7 @@ from hpcdl.arrays.host import DeviceMemory
 from hpcdl.arrays.vector import Vector
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.cuda import mpi_reads_devices
-from hpcdl.comm.progress import until
+from hpcdl.comm.progress import poll_until
 from hpcdl.diagnostics.record import traffic
 from hpcdl.kernel.instructions import Move
 from hpcdl.kernel.lines import Isend, Post, Wait
@@ -103,8 +103,8 @@ class MpiTransfer:
                 elif isinstance(line, Wait):
                     for number in line.messages:
                         if not messages[number].done:
-                            yield from until(partial(lanes.is_done, messages[number]), channel.check_errors)
-            yield from until(lanes.advance, channel.check_errors)
+                            yield from poll_until(partial(lanes.is_done, messages[number]), channel.check_errors)
+            yield from poll_until(lanes.advance, channel.check_errors)
         except BaseException as error:
             channel.interrupt(error, self, messages, lanes)  # MPI may still use these buffers: keep them alive
             raise

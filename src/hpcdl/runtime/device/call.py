@@ -14,7 +14,7 @@ from hpcdl.arrays import nccl
 from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.cuda import mpi_reads_devices
-from hpcdl.comm.progress import until
+from hpcdl.comm.progress import poll_until
 from hpcdl.errors import HpcdlError, in_step
 from hpcdl.runtime import native
 from hpcdl.runtime.arguments import Arrays
@@ -221,7 +221,7 @@ class DeviceCall:
     def _wait_for_stream(self) -> Steps:
         """Return the steps that wait until the communication stream has finished its current work."""
         device = self._turn.device
-        return until(device.record(device.communication_stream()).query, self._channel.check_errors)
+        return poll_until(device.record(device.communication_stream()).query, self._channel.check_errors)
 
 
 def _bind_launches(channel: Channel, compiled: Compiled, arrays: Arrays, turn: Turn) -> Launches:

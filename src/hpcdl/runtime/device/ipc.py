@@ -17,7 +17,7 @@ from hpcdl.arrays.ipc import HANDLES_BYTES, SLOTS, Inbox, Outbox
 from hpcdl.comm.agreement import on_any_rank
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.channel import channel as channel_of
-from hpcdl.comm.progress import until
+from hpcdl.comm.progress import poll_until
 from hpcdl.comm.start_and_wait import Message, Waitable
 from hpcdl.kernel.instructions import NUMBERED_TAGS
 from hpcdl.logs import warn
@@ -86,7 +86,7 @@ class Peers:
 
     def connected(self) -> Steps:
         """Return a generator that yields until the set-up of CUDA IPC, shared by concurrent calls, has ended."""
-        return until(self._advance_setup, self._channel.check_errors)
+        return poll_until(self._advance_setup, self._channel.check_errors)
 
     def _advance_setup(self) -> bool:
         """Advance the opening and testing of the CUDA IPC buffers without blocking. Return whether that has ended."""

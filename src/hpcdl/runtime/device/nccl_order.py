@@ -18,7 +18,7 @@ from typing import Any
 from hpcdl.arrays.device import Device, Event
 from hpcdl.comm.agreement import max_over_ranks
 from hpcdl.comm.channel import Channel, raise_interrupted
-from hpcdl.comm.progress import engine, in_flight, until
+from hpcdl.comm.progress import engine, in_flight, poll_until
 from hpcdl.comm.start_and_wait import Message, Waitable
 from hpcdl.diagnostics.record import now
 from hpcdl.locks import TryLock
@@ -81,10 +81,10 @@ class Ticket:
                 if contended:
                     order.pending[self] = stamp, channel.key, tag
             if contended:
-                yield from until(self._is_next, channel.check_errors)
+                yield from poll_until(self._is_next, channel.check_errors)
                 yield from max_over_ranks(channel, tag, [False])  # as a barrier
             if order.last_launch is not None and order.last_launch[0] is not device:  # CuPy and torch share no events
-                yield from until(order.last_launch[1].query, channel.check_errors)
+                yield from poll_until(order.last_launch[1].query, channel.check_errors)
             yield from launch(bool(any_failed)) or ()
             order.last_launch = (device, device.record(device.communication_stream())) if device else None
         finally:

@@ -19,7 +19,7 @@ from hpcdl.arrays.nccl import BYTE, ID_BYTES, Communicator
 from hpcdl.arrays.vector import Vector
 from hpcdl.comm.agreement import max_over_ranks, texts_of_all
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.progress import until
+from hpcdl.comm.progress import poll_until
 from hpcdl.kernel.instructions import NUMBERED_TAGS
 from hpcdl.logs import warn
 from hpcdl.runtime.device.nccl_order import Ticket
@@ -175,7 +175,7 @@ class Connection:
         """
         channel = self._channel
         try:
-            yield from until(trial.is_over, channel.check_errors)
+            yield from poll_until(trial.is_over, channel.check_errors)
             problem = trial.problem
             if (yield from max_over_ranks(channel, SETUP_TAG, [bool(problem)]))[0]:
                 return Outcome(None, _summary((yield from texts_of_all(channel, SETUP_TAG, problem))), token)

@@ -10,7 +10,7 @@ from hpcdl.arrays.nccl import Communicator
 from hpcdl.arrays.vector import Vector
 from hpcdl.comm.agreement import max_over_ranks
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.progress import until
+from hpcdl.comm.progress import poll_until
 from hpcdl.diagnostics.record import now
 from hpcdl.kernel.lines import Irecv, Isend
 from hpcdl.runtime.compile.messages import MESSAGE_BYTES
@@ -70,7 +70,7 @@ def speeds_if_slower(
         """Run one exchange to its end on the GPU, and return the slowest rank's time."""
         start_ns = now()
         yield from on_communication_stream(exchange(), device)
-        yield from until(device.record(stream).query, check_errors)
+        yield from poll_until(device.record(stream).query, check_errors)
         return (yield from max_over_ranks(channel, tag, [now() - start_ns]))[
             0
         ]  # which also starts the next one together

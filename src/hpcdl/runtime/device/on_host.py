@@ -14,7 +14,7 @@ from hpcdl.arrays.vector import Vector
 from hpcdl.collectives import Span
 from hpcdl.collectives.radix import merged
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.progress import until
+from hpcdl.comm.progress import poll_until
 from hpcdl.kernel.instructions import Move
 from hpcdl.kernel.lines import Irecv, Post
 from hpcdl.runtime.compile.script import OUT, Script, X, whole_lines
@@ -41,13 +41,13 @@ def run(script: Script, channel: Channel, device: Device, x: Vector, out: Vector
     out_offset = 0 if out is x else whole_lines(x.nbytes)
     channel.pinned.reserve(device, SHORT_BYTES)
     while (pinned := channel.pinned.take(out_offset + out.nbytes, urgent=True)) is None:
-        yield from until(channel.pinned.is_idle, channel.check_errors)
+        yield from poll_until(channel.pinned.is_idle, channel.check_errors)
     host_copies = pinned.host[: x.nbytes], pinned.host[out_offset:]
     memories: list[Any] = [x.device, out.device]
     for buffer, (lo, hi) in downloads:
         memories[buffer].download(lo, hi, host_copies[buffer][lo:hi])
     if downloads:
-        yield from until(device.record(stream).query, channel.check_errors)
+        yield from poll_until(device.record(stream).query, channel.check_errors)
     scratch = programs.take_scratch(channel.spare, script.scratch_bytes)
     yield from programs.run(programs.program_of(script), channel.port, (*host_copies, scratch), tag, channel.waiting)
     for buffer, (lo, hi) in uploads:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from hpcdl.arrays.device import Claim, Device
 from hpcdl.arrays.handoff import is_stream_ordered
-from hpcdl.comm.progress import until
+from hpcdl.comm.progress import poll_until
 from hpcdl.runtime.plan import Steps
 
 
@@ -36,7 +36,7 @@ class Turn:
         # A call made on the communication stream itself adds no wait to it.
         if self.caller_stream != self.device.communication_stream():
             self.claim.enter()
-            yield from until(self.claim.is_due, check_errors)
+            yield from poll_until(self.claim.is_due, check_errors)
 
     def run(self, steps: Steps, check_errors: Callable[[], object]) -> Steps:
         """Run the steps on the communication stream, after the caller's earlier kernels.
@@ -58,7 +58,7 @@ class Turn:
         finally:
             self.claim.leave()
             steps.close()
-        yield from until(ended.query, check_errors)
+        yield from poll_until(ended.query, check_errors)
 
 
 def on_communication_stream(steps: Steps, device: Device) -> Steps:

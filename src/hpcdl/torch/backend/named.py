@@ -106,7 +106,7 @@ class NamedGroup(Base):
         return "hpcdl"
 
     def _get_sequence_number_for_group(self) -> int:
-        return self.channel.begun
+        return self.channel.last_number
 
     # Libraries read and set `options._timeout` of gloo's backend.
     options = property(lambda self: self)

@@ -90,11 +90,11 @@ FLAGS = 2 * len(FIELD_NAMES)
 class StatusExchange:
     """Exchanges the ranks' `Status` for a list of parameters. Create it on all ranks."""
 
-    def __init__(self, named: Sequence[tuple[str, Tensor]], comm: MPI.Intracomm) -> None:
-        self._named = named
+    def __init__(self, named_parameters: Sequence[tuple[str, Tensor]], comm: MPI.Intracomm) -> None:
+        self._named_parameters = named_parameters
         self._comm = comm
         self._count = 0
-        self._message = zeros(FLAGS + len(named), torch.int64, comm)
+        self._message = zeros(FLAGS + len(named_parameters), torch.int64, comm)
         self._values = self._message.numpy()
         self._version: int | None = None
         """The version counter of the parameter that is compared next, as it was at the last exchange."""
@@ -106,7 +106,7 @@ class StatusExchange:
         gradient. `new_gradients` holds the indices of those that got one since the last reduction. Raises MismatchError
         if backward raised on some ranks only, or if a checksum of one parameter's values differs between the ranks.
         """
-        sampled_name = self._sample(status) if compare_parameters and self._named else ""
+        sampled_name = self._sample(status) if compare_parameters and self._named_parameters else ""
         self._count += 1
         # The maximum of the negated fields gives their minimum in the same all-reduce.
         scalars = [getattr(status, name) for name in FIELD_NAMES]
@@ -139,7 +139,7 @@ class StatusExchange:
         enters its number in `updated_by` if it has modified the parameter since the last exchange, and else in
         `kept_by`.
         """
-        name, parameter = self._named[self._count % len(self._named)]
+        name, parameter = self._named_parameters[self._count % len(self._named_parameters)]
         if status.reduces:  # nothing is compared if this exchange only reports a failed backward or a changed layer
             length = min(SAMPLE_ELEMENTS, parameter.numel())
             sample = parameter.detach().as_strided(size=[length], stride=[1])
@@ -148,7 +148,7 @@ class StatusExchange:
                 status.kept_by = self._comm.rank
             elif self._version is not None:
                 status.updated_by = self._comm.rank
-        _, next_parameter = self._named[(self._count + 1) % len(self._named)]
+        _, next_parameter = self._named_parameters[(self._count + 1) % len(self._named_parameters)]
         self._version = version(next_parameter)
         return name
 

@@ -55,9 +55,13 @@ def ignored(module: nn.Module, ignore: tuple[str, ...]) -> frozenset[str]:
     return frozenset((*ignore, *getattr(module, "_ddp_params_and_buffers_to_ignore", ())))
 
 
-def input_device(named: NamedTensors, device_ids: list[Any] | None) -> torch.device | None:
+def input_device(named_parameters: NamedTensors, device_ids: list[Any] | None) -> torch.device | None:
     """Return the GPU that inputs are moved to, given checked `device_ids`."""
-    return named[0][1].device if device_ids and named and not device_of(named[0][1]).is_host else None
+    return (
+        named_parameters[0][1].device
+        if device_ids and named_parameters and not device_of(named_parameters[0][1]).is_host
+        else None
+    )
 
 
 def _check_unknown(unknown: Mapping[str, Any]) -> None:
@@ -66,8 +70,8 @@ def _check_unknown(unknown: Mapping[str, Any]) -> None:
             raise TypeError(f"DistributedDataParallel has no argument {name}")
         if value is not None and not (isinstance(value, int) and value == OF_TORCH[name]):
             is_group = name in ("process_group", "device_mesh")
-            instead = "pass an mpi4py communicator as comm" if is_group else "leave it out"
-            raise ValueError(f"{name}={value!r} is not supported: {instead}")
+            remedy = "pass an mpi4py communicator as comm" if is_group else "leave it out"
+            raise ValueError(f"{name}={value!r} is not supported: {remedy}")
 
 
 def _check_values(options: Mapping[str, Any]) -> None:
@@ -85,22 +89,24 @@ def _check_values(options: Mapping[str, Any]) -> None:
 
 def check_devices(module: nn.Module, options: Mapping[str, Any]) -> None:
     """Raise ValueError unless `device_ids` and `output_device` name the module's only device."""
-    given = [each for each in (*(options["device_ids"] or ()), options["output_device"]) if each is not None]
+    device_arguments = [each for each in (*(options["device_ids"] or ()), options["output_device"]) if each is not None]
     left_out = ignored(module, options["ignore"])
     devices = {each.device for name, each in module.named_parameters() if name not in left_out}
-    if given and len(devices) > 1:
+    if device_arguments and len(devices) > 1:
         raise ValueError(
             f"device_ids and output_device are for a module on one device, got one on "
             f"{', '.join(sorted(map(str, devices)))}: leave them out"
         )
     if not devices:
         return
-    for device in given:
-        named = torch.device("cuda", device) if isinstance(device, int) else torch.device(device)
-        if not any(each.type == named.type and named.index in (None, each.index) for each in devices):
+    for device in device_arguments:
+        requested_device = torch.device("cuda", device) if isinstance(device, int) else torch.device(device)
+        if not any(
+            each.type == requested_device.type and requested_device.index in (None, each.index) for each in devices
+        ):
             raise ValueError(
                 f"device_ids and output_device must be the module's own device, {', '.join(map(str, devices))}, got "
-                f"{named}: move the module there first"
+                f"{requested_device}: move the module there first"
             )
 
 
@@ -108,19 +114,21 @@ def _check_ignored(module: nn.Module, ignore: tuple[str, ...]) -> None:
     if not all(isinstance(name, str) for name in ignore):
         raise TypeError("ignore must hold the names of parameters and buffers, not the tensors or modules")
     layers = dict(module.named_modules())
-    if named := [name for name in ignore if name in layers]:
-        raise ValueError(f"ignore must name parameters and buffers, got the module {named[0]!r}: list its tensors")
+    if module_names := [name for name in ignore if name in layers]:
+        raise ValueError(
+            f"ignore must name parameters and buffers, got the module {module_names[0]!r}: list its tensors"
+        )
 
 
 def _check_same_result(module: nn.Module, options: Mapping[str, Any]) -> None:
     if options["wire_dtype"] or options["overlap"] is True:
         raise ValueError("same_result sums 32-bit integers after backward: leave out wire_dtype and overlap=True")
-    used = {
+    conflicts = {
         "ignore": ignored(module, options["ignore"]),
         "broadcast_buffers=False (or forward_sync_buffers=False)": not options["broadcast_buffers"],
         "scaler=": options["scaler"] is not None,
     }
-    if refused := [name for name, is_used in used.items() if is_used]:
+    if refused := [name for name, is_used in conflicts.items() if is_used]:
         raise ValueError(f"same_result cannot be combined with {' or '.join(refused)}: leave one of them out")
 
 

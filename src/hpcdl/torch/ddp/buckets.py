@@ -154,14 +154,14 @@ class Bucket:
             return
         if copy:
             self.plan_memory.copy_(self.flat)
-        held = [slot for slot in self.slots if slot.holds_gradient()]
+        gradient_slots = [slot for slot in self.slots if slot.holds_gradient()]
         # DLPack gives the same memory a separate storage object, so torch can never move `plan_memory` itself.
         self.flat.data = from_dlpack(self.plan_memory)
         _storages.add(self.flat.untyped_storage())
         for _, _, view in self.slots:
             view.data = self.flat.as_strided(view.shape, view.stride(), view.storage_offset())
         vars(self).pop("_cached_slots", None)  # this cached property holds the old addresses
-        for slot in held:
+        for slot in gradient_slots:
             slot.set_as_gradient()
 
     def copy_gradients(self, store_gradient: Callable[[Slot, bool], object], *, will_reduce: bool) -> None:
@@ -202,7 +202,7 @@ class SmallGradients:
         self.deferrable: set[int] = set()
         self.deferred: dict[int, int] = {}
         """The parameter index of each gradient whose copy is deferred in this pass, by the address of its storage."""
-        self._seen: set[int] = set()
+        self._classified_indices: set[int] = set()
         self._owners: WeakKeyDictionary[torch.UntypedStorage, int] = WeakKeyDictionary()
 
     def defer_copy(self, index: int, gradient: Tensor | None) -> bool:
@@ -223,9 +223,9 @@ class SmallGradients:
         the CPU, and share their memory with no other parameter's gradient, since a write to one would alter both.
         """
         gradient = slot.parameter.grad
-        if index in self._seen or gradient is None:
+        if index in self._classified_indices or gradient is None:
             return
-        self._seen.add(index)
+        self._classified_indices.add(index)
         if gradient.is_cpu and not gradient.is_sparse and gradient.nbytes <= SMALL_BYTES:
             # A `.grad` that is already in the bucket shares the bucket's storage, but overlaps no other gradient.
             owner = index if slot.holds_gradient() else self._owners.setdefault(gradient.untyped_storage(), index)
@@ -236,15 +236,17 @@ class SmallGradients:
 
 
 def fill(
-    named: Sequence[tuple[str, Tensor]],
+    named_parameters: Sequence[tuple[str, Tensor]],
     caps: Caps,
     comm: MPI.Comm,
-    kept: Sequence[Bucket] = (),
+    existing_buckets: Sequence[Bucket] = (),
 ) -> list[Bucket]:
-    """Return the `kept` buckets, followed by new ones for the gradients of these parameters (a collective call)."""
-    groups = group([parameter for _, parameter in named], caps.each, None if kept else caps.first, caps.last)
-    parts = [(each.flat, each.slots, each.plan_memory) for each in kept]
-    parts += [_allocate([named[index] for index in numbers], comm) for numbers in groups]
+    """Return the existing buckets, followed by new ones for these parameters' gradients (a collective call)."""
+    groups = group(
+        [parameter for _, parameter in named_parameters], caps.each, None if existing_buckets else caps.first, caps.last
+    )
+    parts = [(each.flat, each.slots, each.plan_memory) for each in existing_buckets]
+    parts += [_allocate([named_parameters[index] for index in numbers], comm) for numbers in groups]
     return [Bucket(index, index == len(parts) - 1, *part) for index, part in enumerate(parts)]
 
 

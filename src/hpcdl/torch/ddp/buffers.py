@@ -62,9 +62,10 @@ class Buffers:
 
     def _kinds(self) -> dict[str, str]:
         """Return a description of each buffer's shape and type, by name."""
-        named = self._wrapped.named_buffers()
+        named_buffers = self._wrapped.named_buffers()
         return {
-            name: tensor_problem(each) or kind for (name, kind), (_, each) in zip(kinds_of(named), named, strict=True)
+            name: tensor_problem(each) or kind
+            for (name, kind), (_, each) in zip(kinds_of(named_buffers), named_buffers, strict=True)
         }
 
     def _common(self) -> list[Tensor]:
@@ -88,13 +89,15 @@ class Buffers:
 
 
 @contextmanager
-def warning_if_overwritten(named: NamedTensors, when: str) -> Iterator[None]:
+def warning_if_overwritten(named_buffers: NamedTensors, when: str) -> Iterator[None]:
     """Warn on this rank if the block changes one of these buffers, which the program wants to stay local."""
-    named = [(name, each) for name, each in named if not tensor_problem(each) and not layout_of(each)]
-    before = read([checksum(each) for _, each in named])
+    named_buffers = [(name, each) for name, each in named_buffers if not tensor_problem(each) and not layout_of(each)]
+    old_checksums = read([checksum(each) for _, each in named_buffers])
     yield
-    after = read([checksum(each) for _, each in named])
-    if names := [name for (name, _), old, new in zip(named, before, after, strict=True) if old != new]:
+    new_checksums = read([checksum(each) for _, each in named_buffers])
+    if names := [
+        name for (name, _), old, new in zip(named_buffers, old_checksums, new_checksums, strict=True) if old != new
+    ]:
         warn(
             f"{when}, this rank's buffers {', '.join(names[:3])}{', ...' * (len(names) > 3)} were overwritten with "
             "another rank's, which torch's wrapper does not do with broadcast_buffers=False: to keep them local, "

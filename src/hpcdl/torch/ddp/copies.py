@@ -22,12 +22,12 @@ def deep_copies(state: dict[str, Any], memo: dict[int, Any]) -> dict[str, Any]:
     """Return deep copies of a wrapper's attributes. One that cannot be copied, such as a lock, is shared."""
     copies = {"_modules": copy.deepcopy(state["_modules"], memo)} if "_modules" in state else {}
     for name, value in state.items():
-        known = len(memo)
+        memo_length = len(memo)
         try:
             copies[name] = copy.deepcopy(value, memo)
         except Exception:
             copies[name] = value
-            for key in list(memo)[known:]:  # half-made copies
+            for key in list(memo)[memo_length:]:  # half-made copies
                 del memo[key]
     return copies
 
@@ -112,5 +112,5 @@ def _set_state(optimizer: Any, recipe: Recipe, state: Any) -> None:
 
 def _follow(optimizer: Any, recipe: Recipe) -> None:
     parameters = [each for group in optimizer.param_groups for each in group["params"]]
-    named = [(name, each) for name, each in zip(recipe.names, parameters, strict=False) if name is not None]
-    recipe.kind(optimizer, named, recipe.place, **recipe.options).attach()
+    named_parameters = [(name, each) for name, each in zip(recipe.names, parameters, strict=False) if name is not None]
+    recipe.kind(optimizer, named_parameters, recipe.place, **recipe.options).attach()

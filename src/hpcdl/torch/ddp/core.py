@@ -48,10 +48,10 @@ class BucketReducer(BucketReduction):
         # Parameters own their hooks in C++, where the garbage collector cannot see a cycle.
         self.parameter_hooks = ParameterHooks(partial(self._on_gradient, weakref.ref(self)))
 
-    def _set_parameters(self, named: Sequence[tuple[str, Tensor]]) -> None:
+    def _set_parameters(self, named_parameters: Sequence[tuple[str, Tensor]]) -> None:
         """Also register `_on_gradient` on each of the parameters."""
-        super()._set_parameters(named)
-        self.parameter_hooks.add(parameter for _, parameter in named)
+        super()._set_parameters(named_parameters)
+        self.parameter_hooks.add(parameter for _, parameter in named_parameters)
 
     def begin_backward(self, *_: object) -> None:
         """Queue `_end_backward` for the end of the running backward pass. Later calls in the same pass do nothing.
@@ -112,8 +112,8 @@ class BucketReducer(BucketReduction):
 
     def _store_gradient(self, index: int) -> None:
         """Copy the gradient of the parameter with this index to its slot, its place in a bucket."""
-        kept = self.kept
-        if (kept.keeps_all or index in kept.tensors) and kept.keep(index):
+        user_gradients = self.user_gradients
+        if (user_gradients.keeps_all or index in user_gradients.tensors) and user_gradients.keep(index):
             return  # it stays `.grad`, and is copied when its bucket starts
         slot = self.slots[index]
         # If it is small, this parameter's future gradients may be copied with others in one faster call.
@@ -124,10 +124,10 @@ class BucketReducer(BucketReduction):
     def _start_ready_buckets(self, scheduler: BucketScheduler) -> None:
         """Start reducing the buckets that have all their gradients, while backward continues."""
         for bucket in scheduler.ready_buckets(self.hook):
-            if self.kept.tensors:
+            if self.user_gradients.tensors:
                 scheduler.sequential.wait_for_writers(bucket)
                 bucket.copy_gradients(self.extensions.store_gradient, will_reduce=True)
-                self.kept.rebind([self.index_of[id(slot.parameter)] for slot in bucket.slots])
+                self.user_gradients.rebind([self.index_of[id(slot.parameter)] for slot in bucket.slots])
             elif bucket.device.is_host:  # only there are other copies deferred
                 bucket.copy_gradients(self.extensions.store_gradient, will_reduce=True)
             for extension in self.extensions.before_start:
@@ -137,12 +137,12 @@ class BucketReducer(BucketReduction):
     def _end_backward(self, *, will_reduce: bool) -> None:
         """At the end of a backward pass, reduce the gradients, or under `no_sync()` only move them to their buckets."""
         if will_reduce:
-            began = perf_counter()
+            start_time = perf_counter()
             self.reduce()
-            self.waited_s += perf_counter() - began
+            self.waited_s += perf_counter() - start_time
             return
-        if not self.kept.tensors:
+        if not self.user_gradients.tensors:
             for bucket in self.buckets:
                 bucket.copy_gradients(self.extensions.store_gradient, will_reduce=False)
-        self.kept.tensors = {}
+        self.user_gradients.tensors = {}
         self._reset()

@@ -60,14 +60,14 @@ class ExactReducer(Reducer):
         self._steps = 0
         self._replay = Replay(model)
         self._set_parameters(self._sums.named_parameters)
-        self._parameters = [each for _, each in self.named]
+        self._parameters = [each for _, each in self.reduced_parameters]
         self.extensions.before_exchange.append(_report_all_used)
         self._unstepped: dict[int, int] = {}
         """The parameters whose reduced gradient no step has used yet, with their versions."""
         self._carried: dict[int, torch.Tensor] = {}
         """Those gradients, set aside until the next reduction adds to them."""
         self._uses_views = gradient_as_bucket_view
-        self._results: list[torch.Tensor | None] = [None] * len(self.named)
+        self._results: list[torch.Tensor | None] = [None] * len(self.reduced_parameters)
         """The tensors that this reducer or autograd has made `.grad`. Any other is the program's."""
         self._supplied: dict[int, torch.Tensor] = {}
         """The program's, which get the next result."""
@@ -102,7 +102,7 @@ class ExactReducer(Reducer):
         """Drop the gradients that a step has used. With `carry`, set the others aside."""
         if self._unstepped:
             self._forget_manual_step()
-        for index, (_, parameter) in enumerate(self.named):
+        for index, (_, parameter) in enumerate(self.reduced_parameters):
             gradient = parameter.grad
             if gradient is None:
                 continue
@@ -119,7 +119,7 @@ class ExactReducer(Reducer):
     def _forget_manual_step(self) -> None:
         """Detect an update without an optimiser: all parameters that have a gradient were changed in place."""
         for index, before in self._unstepped.items():
-            parameter = self.named[index][1]
+            parameter = self.reduced_parameters[index][1]
             if parameter.grad is not None and version(parameter) == before:
                 return
         self._unstepped = {}
@@ -127,11 +127,13 @@ class ExactReducer(Reducer):
     def run_forward(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Callable[..., None]]:
         """Call the module. Return its outputs, and the method of this class to call when their gradients arrive."""
         # What forward does to a parameter, such as a clamp, is no step.
-        unchanged = [index for index, old in self._unstepped.items() if version(self.named[index][1]) == old]
+        unchanged = [
+            index for index, old in self._unstepped.items() if version(self.reduced_parameters[index][1]) == old
+        ]
         outputs = module(*args, **kwargs)
         for index in unchanged:
             if index in self._unstepped:
-                self._unstepped[index] = version(self.named[index][1])
+                self._unstepped[index] = version(self.reduced_parameters[index][1])
         if not self._micro_batches and torch.is_grad_enabled() and not in_backward():
             now = sum(map(version, self._parameters))
             if now != self._version:  # keep the snapshot of the buffers, which forward has updated too
@@ -153,12 +155,12 @@ class ExactReducer(Reducer):
         """Add the gradients that were set aside to `.grad`, and mark all gradients as not yet used by a step."""
         while self._carried:
             index, earlier = self._carried.popitem()
-            parameter = self.named[index][1]
+            parameter = self.reduced_parameters[index][1]
             if parameter.grad is not None:
                 parameter.grad = earlier + parameter.grad
             elif earlier.any():  # an unused parameter keeps None, also after zero_grad(set_to_none=False)
                 parameter.grad = earlier
-        self._unstepped = {index: version(each) for index, (_, each) in enumerate(self.named)}
+        self._unstepped = {index: version(each) for index, (_, each) in enumerate(self.reduced_parameters)}
         if self._supplied or not self._uses_views:
             self._copy_results()
         else:
@@ -210,7 +212,7 @@ class ExactReducer(Reducer):
         """Move the micro-batch's gradients and buffer changes into the sums, and reduce if this was the last one."""
         will_reduce |= self.sync.enabled and self._reached_request and self._had_local_forward
         self._reached_request = False
-        arrived = [(index, each) for index, (_, each) in enumerate(self.named) if each.grad is not None]
+        arrived = [(index, each) for index, (_, each) in enumerate(self.reduced_parameters) if each.grad is not None]
         for index, parameter in arrived:
             self._sums.add(index, parameter.grad)  # type: ignore[arg-type]
             parameter.grad = None

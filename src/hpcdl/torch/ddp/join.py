@@ -124,13 +124,13 @@ class OptimizerStates:
 
     def __init__(self, wrapped: Wrapped) -> None:
         self._wrapped = wrapped
-        self._seen: WeakSet[Optimizer] = WeakSet()
+        self._optimizers: WeakSet[Optimizer] = WeakSet()
         self._pending: dict[tuple[str, Tensor], tuple[dict[str, Any], int]] = {}
         """The root's state by class of optimiser and parameter, and the version of the parameter that it belongs to."""
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Note the optimiser. On a rank that had no batch at all, its first step is the first that is known of it."""
-        self._seen.add(optimizer)
+        self._optimizers.add(optimizer)
         if not self._pending:
             return
         for group in optimizer.param_groups:
@@ -142,17 +142,19 @@ class OptimizerStates:
 
     def copy_from(self, root: int, comm: Any) -> None:
         """Give all ranks the root's state of the module's parameters (a collective call)."""
-        named = dict(self._wrapped.named_parameters())
-        seen = list(self._seen)
+        parameters = dict(self._wrapped.named_parameters())
+        optimizers = list(self._optimizers)
         self._pending = {}
-        mine = [
+        local_states = [
             (type(optimizer).__qualname__, name, optimizer.state[each])
-            for optimizer in seen
-            for name, each in named.items()
+            for optimizer in optimizers
+            for name, each in parameters.items()
             if each in optimizer.state
         ]
-        states = broadcast_object(downloaded(mine) if comm.rank == root else None, comm, root=root)
+        states = broadcast_object(downloaded(local_states) if comm.rank == root else None, comm, root=root)
         if comm.rank != root:
-            self._pending = {(kind, named[name]): (state, version(named[name])) for kind, name, state in states}
-            for optimizer in seen:
+            self._pending = {
+                (kind, parameters[name]): (state, version(parameters[name])) for kind, name, state in states
+            }
+            for optimizer in optimizers:
                 self.before_update(optimizer)

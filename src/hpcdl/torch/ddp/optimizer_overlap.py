@@ -39,7 +39,7 @@ COLUMNS = 509
 """A prime, so that no row or column of a weight matrix falls into one of them."""
 
 
-class Ahead:
+class EarlyReduction:
     """Reduces copies of buckets in host memory ahead of the optimiser's step. Create it on all ranks."""
 
     def __init__(self, buckets: Sequence[Bucket], allreduce: AllReduce, comm: MPI.Comm, control_comm: MPI.Comm) -> None:
@@ -104,8 +104,8 @@ class Ahead:
         message = np.zeros(len(self._buckets) + 1, np.uint8)
         states = message[:-1]
         message[-1] = self._barrier_work is not None
-        for index, before in self._checksums.items():
-            is_same = keep and torch.equal(_checksums(self._buckets[index].flat), before)
+        for index, old_checksums in self._checksums.items():
+            is_same = keep and torch.equal(_checksums(self._buckets[index].flat), old_checksums)
             states[index] = STARTED if is_same else CHANGED
             self._scheduler.poll()
         hpcdl.allreduce(message, self._control_comm, op="max")
@@ -135,5 +135,5 @@ def _checksums(flat: Tensor) -> Tensor:
     torch's version counter would miss a write through `.data`, and a hash of each element costs ten times as much.
     """
     words = flat.view(torch.int64) if len(flat) else torch.zeros(0, dtype=torch.int64, device=flat.device)
-    whole = len(words) - len(words) % COLUMNS
-    return torch.cat([words[:whole].view(-1, COLUMNS).sum(dim=0), words[whole:]])
+    matrix_words = len(words) - len(words) % COLUMNS
+    return torch.cat([words[:matrix_words].view(-1, COLUMNS).sum(dim=0), words[matrix_words:]])

@@ -13,7 +13,7 @@ from torch import Tensor
 
 import hpcdl
 from hpcdl.torch.ddp.buckets import Bucket
-from hpcdl.torch.ddp.optimizer_overlap import Ahead
+from hpcdl.torch.ddp.optimizer_overlap import EarlyReduction
 from hpcdl.torch.ddp.reducer import Reducer, is_wrapped, reducers_of
 from hpcdl.torch.ddp.skips import Skips
 from hpcdl.torch.ddp.unreduced import UpdateWatch
@@ -28,7 +28,7 @@ class StepReducer(Reducer):
 
     def __init__(
         self,
-        named: NamedTensors,
+        named_parameters: NamedTensors,
         comm: MPI.Comm | None,
         stays_sparse: Callable[[Tensor], bool],
         *,
@@ -45,32 +45,36 @@ class StepReducer(Reducer):
         self._summed: set[int] = set()
         """The ids of the parameters whose gradient contains a sum over the ranks."""
         self._sends_ahead = sends_ahead
-        self._ahead: Ahead | None = None
-        super().__init__(named, comm, **options)
+        self._early_reduction: EarlyReduction | None = None
+        super().__init__(named_parameters, comm, **options)
         self.watch = UpdateWatch(len(self.slots), is_on=self.comm.size > 1)
         self.skips = Skips() if compares_skips else None
         if self.skips:
             self.extensions.before_exchange.append(self.skips.report)
             self.extensions.after_reduction.append(self.skips.compare)
 
-    def _build_buckets(self, named: NamedTensors, kept: list[Bucket]) -> None:
+    def _build_buckets(self, named_parameters: NamedTensors, existing_buckets: list[Bucket]) -> None:
         """Also create the copies that are sent during backward, if they can be."""
-        if self._ahead:
-            self._ahead.finish(keep=False)
-        super()._build_buckets(named, kept)
+        if self._early_reduction:
+            self._early_reduction.finish(keep=False)
+        super()._build_buckets(named_parameters, existing_buckets)
         sends_ahead = self._sends_ahead and self._between_nodes and self.allreduce.any_order
-        self._ahead = Ahead(self.buckets, self.allreduce, self.comm, self.control_comm) if sends_ahead else None
+        self._early_reduction = (
+            EarlyReduction(self.buckets, self.allreduce, self.comm, self.control_comm) if sends_ahead else None
+        )
 
-    def _set_parameters(self, named: Sequence[tuple[str, Tensor]]) -> None:
+    def _set_parameters(self, named_parameters: Sequence[tuple[str, Tensor]]) -> None:
         """Also hook the arrival of gradients: no hook runs when a backward pass begins."""
         self.parameter_hooks.on_arrival = partial(self._on_arrival, weakref.ref(self))
-        self._is_added = [False] * len(named)
+        self._is_added = [False] * len(named_parameters)
         """Whether autograd adds each parameter's newest gradient to the tensor that had the one before."""
-        super()._set_parameters(named)
+        super()._set_parameters(named_parameters)
 
     def _sum_buckets(self, buckets: Sequence[Bucket]) -> None:
         """Take the sums of the copies that are still valid, and reduce the other buckets."""
-        super()._sum_buckets(self._ahead.finish() if self._ahead and self.hook is self.allreduce else buckets)
+        super()._sum_buckets(
+            self._early_reduction.finish() if self._early_reduction and self.hook is self.allreduce else buckets
+        )
 
     @staticmethod
     def _on_arrival(reference: weakref.ref[StepReducer], parameter_id: int, _: Tensor) -> None:
@@ -85,16 +89,16 @@ class StepReducer(Reducer):
         if watch.gradients > watch.limit:
             reductions = sum(each.reductions for each in reducers_of(parameter))
             watch.check(name, parameter, per_pass=len(self._new_gradients or self.slots), reductions=reductions)
-        kept = self.kept
-        if index in kept.tensors:
-            del kept.tensors[index]
+        user_gradients = self.user_gradients
+        if index in user_gradients.tensors:
+            del user_gradients.tensors[index]
         gradient = parameter.grad
-        if gradient is None or gradient.is_sparse or gradient.data_ptr() == kept.addresses[index]:
+        if gradient is None or gradient.is_sparse or gradient.data_ptr() == user_gradients.addresses[index]:
             self._is_added[index] = gradient is not None and not gradient.is_sparse
             return
-        self._is_added[index] = kept.is_remembered(index)
+        self._is_added[index] = user_gradients.is_remembered(index)
         is_due = parameter_id in self._summed or self._arrivals[parameter_id] == self.passes
-        if kept.keep(index) and is_due and not gradient.any():  # the program clears its tensors in place
+        if user_gradients.keep(index) and is_due and not gradient.any():  # the program clears its tensors in place
             self._arrivals[parameter_id] = 0
             self._summed.discard(parameter_id)
 
@@ -109,10 +113,10 @@ class StepReducer(Reducer):
         gradient = slot.parameter.grad
         if gradient is None or (self.changes and not self.changes.is_covered(parameter)):
             return  # a converted parameter gets its new place in the step
-        kept = self.kept
-        is_kept = (kept.keeps_all or index in kept.tensors) and kept.keep(index)
+        user_gradients = self.user_gradients
+        is_kept = (user_gradients.keeps_all or index in user_gradients.tensors) and user_gradients.keep(index)
         if is_kept:
-            kept.remember(index)
+            user_gradients.remember(index)
         if (self.passes or self.sums_once) and not self._is_added[index]:  # the old gradient was set to None
             self._arrivals[id(parameter)] = 0
             self._summed.discard(id(parameter))
@@ -128,8 +132,8 @@ class StepReducer(Reducer):
                     f"{slot.name} has got gradients from more than backward_passes_per_step={self.passes} backward "
                     "passes before step(): pass a larger number, or call optimizer.zero_grad() to start again"
                 )
-        if self._ahead and self.hook is self.allreduce and not is_kept:
-            self._ahead.on_gradient(index)
+        if self._early_reduction and self.hook is self.allreduce and not is_kept:
+            self._early_reduction.on_gradient(index)
 
     def reduce(self) -> None:
         """Reduce all gradients (a collective call)."""
@@ -146,7 +150,7 @@ class StepReducer(Reducer):
         self.forget()
         self.watch.restart()
         if self.sums_once:
-            gradients = [(each, each.grad) for _, each in self.named]
+            gradients = [(each, each.grad) for _, each in self.reduced_parameters]
             self._summed = {id(each) for each, gradient in gradients if gradient is not None and not gradient.is_sparse}
 
     def _holds_sum(self, index: int) -> bool:
@@ -154,7 +158,7 @@ class StepReducer(Reducer):
         slot = self.slots[index]
         if id(slot.parameter) not in self._summed:
             return False
-        return slot.holds_gradient() or (self.kept.is_remembered(index) and bool(slot.parameter.grad.any()))  # type: ignore[union-attr]
+        return slot.holds_gradient() or (self.user_gradients.is_remembered(index) and bool(slot.parameter.grad.any()))  # type: ignore[union-attr]
 
     def unreduced_parameter(self) -> Tensor | None:
         """Return a parameter whose gradient is new on this rank, if there are other ranks and no wrapper reduces it."""

@@ -390,10 +390,10 @@ class DistributedDataParallel(nn.Module):
         options = {"among_active": not divide_by_initial_world_size, "throws": throw_on_early_termination}
         return Join(self._wrapped, self.reducer, self._optimizer_states, **options).block()
 
-    def _refuse_same_result(self, what: str) -> None:
-        """Raise ValueError if the wrapper uses exact sums, which do not support `what`."""
+    def _refuse_same_result(self, feature: str) -> None:
+        """Raise ValueError if the wrapper uses exact sums, which do not support `feature`."""
         if self._options["same_result"]:
-            raise ValueError(f"same_result cannot be combined with {what}: leave one of them out")
+            raise ValueError(f"same_result cannot be combined with {feature}: leave one of them out")
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
         """Load a state dict with the module's keys, or with the prefix "module." that torch's wrapper adds to them."""
@@ -500,10 +500,10 @@ def _tensors(outputs: Any) -> Iterator[Tensor]:
             yield from _tensors([getattr(leaf, field.name, None) for field in fields(leaf)])
 
 
-def _broadcast_new(known: Any, comm: MPI.Intracomm, changed: NamedTensors) -> None:
+def _broadcast_new(old_parameters: Any, comm: MPI.Intracomm, changed: NamedTensors) -> None:
     """Give all ranks rank 0's values of the parameters that the module did not have before."""
-    new = [each for _, each in changed if each not in known]
-    known.update(dict.fromkeys(new))
+    new = [each for _, each in changed if each not in old_parameters]
+    old_parameters.update(dict.fromkeys(new))
     copy_from_root([each.data for each in new], comm, root=0)  # through .data, as a graph may have saved them
 
 
@@ -514,20 +514,20 @@ def _warn_of_unused(warned: set[str], reducer: Reducer, status: Status, _: objec
         warn(f"no rank used these parameters in this step: {', '.join(names)}")
 
 
-def overlap_options(wanted: bool | str, comm: MPI.Intracomm | None) -> dict[str, Any]:
+def overlap_options(overlap: bool | str, comm: MPI.Intracomm | None) -> dict[str, Any]:
     """Return the reducer's options that say when buckets are reduced during backward."""
     from mpi4py import MPI
 
     threads = MPI.Query_thread() == MPI.THREAD_MULTIPLE
-    if wanted is True and not threads:
+    if overlap is True and not threads:
         raise HpcdlError(
             "overlap=True has a thread call MPI beside the main one, so MPI must be started with MPI.THREAD_MULTIPLE, "
             "which mpi4py asks for by default: leave mpi4py.rc.thread_level and mpi4py.rc.threads alone, use an MPI "
             "that has it, or pass overlap=False"
         )
     comm = MPI.COMM_WORLD if comm is None else comm
-    options = {"overlap": bool(wanted) and wanted != "off", "spare_core": cores_per_rank(comm) > 1}
-    if wanted != "auto":
+    options = {"overlap": bool(overlap) and overlap != "off", "spare_core": cores_per_rank(comm) > 1}
+    if overlap != "auto":
         return options | {"overlap": options["overlap"] and threads}
     # Within a node a reduction is computation too: without a core for it, overlap costs more than it hides.
     return options | {"overlap": spans_nodes(comm) or (threads and options["spare_core"]), "overlap_on_gpu": threads}

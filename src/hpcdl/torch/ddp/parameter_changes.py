@@ -52,10 +52,10 @@ class Wrapped:
     def named_parameters(self) -> NamedTensors:
         """Return the module's initialised parameters with their names, except the ignored ones."""
         # torch.func.functional_call puts plain tensors in the parameters' places for one call.
-        named = [
+        leaves = [
             (name, tensor) for name, tensor in self.module.named_parameters() if tensor.is_leaf and not is_lazy(tensor)
         ]
-        return [(name, tensor) for name, tensor in named if name not in self._ignored]
+        return [(name, tensor) for name, tensor in leaves if name not in self._ignored]
 
     def named_buffers(self) -> NamedTensors:
         """Return the module's buffers with their names, except the ignored ones."""
@@ -78,21 +78,23 @@ class Changes:
         self._describe = describe
         self.cover(covered)
 
-    def cover(self, named: NamedTensors) -> None:
+    def cover(self, named_parameters: NamedTensors) -> None:
         """Take these parameters, as they are now, for the covered ones."""
-        self._covered = named  # alive, so that their ids stay theirs
-        self._descriptions = {id(parameter): self._describe(parameter) for _, parameter in named}
-        self._are_unconverted = layout_check([parameter for _, parameter in named])
+        self._covered = named_parameters  # alive, so that their ids stay theirs
+        self._descriptions = {id(parameter): self._describe(parameter) for _, parameter in named_parameters}
+        self._are_unconverted = layout_check([parameter for _, parameter in named_parameters])
 
     def is_covered(self, parameter: Tensor) -> bool:
         """Return whether the parameter is known, and still as it was."""
-        known = self._descriptions.get(id(parameter))
-        return known is not None and known == self._describe(parameter)
+        description = self._descriptions.get(id(parameter))
+        return description is not None and description == self._describe(parameter)
 
     def may_have_new(self) -> bool:
         """Return whether the model has a trainable parameter without a bucket. Unlike `find`, ignore changed types."""
-        known = self._descriptions
-        return any(parameter.requires_grad for parameter in self.source.parameters() if id(parameter) not in known)
+        descriptions = self._descriptions
+        return any(
+            parameter.requires_grad for parameter in self.source.parameters() if id(parameter) not in descriptions
+        )
 
     def find(self) -> NamedTensors:
         """Return, with their names, the trainable parameters that have no bucket, or whose type or layout has changed.
@@ -106,7 +108,9 @@ class Changes:
         # and still the type, shape, strides and device that it had then.
         if all(self.is_covered(parameter) for parameter in self.source.parameters() if parameter.requires_grad):
             return []
-        named = self.source.named_parameters()
+        named_parameters = self.source.named_parameters()
         return [
-            (name, parameter) for name, parameter in named if parameter.requires_grad and not self.is_covered(parameter)
+            (name, parameter)
+            for name, parameter in named_parameters
+            if parameter.requires_grad and not self.is_covered(parameter)
         ]

@@ -26,7 +26,7 @@ class ParameterHooks:
         self.on_arrival: Callable[[int, Tensor], None] | None = None
         """If set before `add`, it is called with `id(parameter)` and each gradient, before that is accumulated."""
         self._hooked: dict[int, tuple[weakref.ref[Tensor], list[Any]]] = {}
-        self._before: dict[int, LeafHook] = {}
+        self._pre_accumulate_hooks: dict[int, LeafHook] = {}
         self._guarded: dict[LeafHook, Tensor] = {}
         self._trainable: set[int] = set()
         _all.add(self)
@@ -42,8 +42,8 @@ class ParameterHooks:
     def add_before(self, parameters: Iterable[Tensor], function: Callable[[int, Tensor], None]) -> None:
         """Until `remove_before`, also call `function(id(parameter), gradient)` before a gradient is accumulated."""
         for parameter in parameters:
-            if (hook := self._before.get(id(parameter))) is None:
-                hook = self._before[id(parameter)] = LeafHook(partial(function, id(parameter)))
+            if (hook := self._pre_accumulate_hooks.get(id(parameter))) is None:
+                hook = self._pre_accumulate_hooks[id(parameter)] = LeafHook(partial(function, id(parameter)))
             hook.attach(parameter)
             self._guarded[hook] = parameter
 

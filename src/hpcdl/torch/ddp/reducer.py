@@ -59,7 +59,7 @@ class Reducer(overflow.ScaledReducer):
 
     def __init__(
         self,
-        named: Iterable[tuple[str, Tensor]],
+        named_parameters: Iterable[tuple[str, Tensor]],
         comm: MPI.Comm | None,
         *,
         bucket_cap_mb: float | None = None,
@@ -96,7 +96,9 @@ class Reducer(overflow.ScaledReducer):
 
         allreduce = AllReduce(self.comm, algorithm, wire_dtype, average=average)
         super().__init__(allreduce, control_comm, self._extension_points(), compare_parameters=compare_parameters)
-        self._build_buckets([(name, each) for name, each in named if each.requires_grad], kept=[])
+        self._build_buckets(
+            [(name, each) for name, each in named_parameters if each.requires_grad], existing_buckets=[]
+        )
         _all.add(self)
 
     def _extension_points(self) -> ExtensionPoints[Reducer]:
@@ -122,17 +124,17 @@ class Reducer(overflow.ScaledReducer):
     def _before_pass(self) -> None:
         """Update the buckets, and find the gradients that the program has supplied."""
         self.refresh()
-        self.kept.find()
+        self.user_gradients.find()
         # A hook on all optimisers slows their steps and the compiler, so only the first passes have it.
         if not self.reductions and self.last_used and self.comm.size > 1 and in_backward():
             unreduced.refuse_steps_in_this_pass(self)
 
     # ---- the buckets ---------------------------------------------------------------------------------------------
 
-    def _build_buckets(self, named: NamedTensors, kept: list[Bucket]) -> None:
-        """Make buckets for these parameters, after the kept ones (a collective call)."""
-        require_plain(named)
-        buckets = fill(named, self._caps(named), self.comm, kept)
+    def _build_buckets(self, named_parameters: NamedTensors, existing_buckets: list[Bucket]) -> None:
+        """Make buckets for these parameters, after the existing ones (a collective call)."""
+        require_plain(named_parameters)
+        buckets = fill(named_parameters, self._caps(named_parameters), self.comm, existing_buckets)
         on_gpu = not all(bucket.device.is_host for bucket in buckets)
         if on_gpu:
             self.overlap |= self._overlaps_on_gpu
@@ -143,24 +145,24 @@ class Reducer(overflow.ScaledReducer):
         self.set_buckets(buckets, scheduler)
         self.tied.find_tables(self)
 
-    def _caps(self, named: Sequence[tuple[str, Tensor]]) -> Caps:
+    def _caps(self, named_parameters: Sequence[tuple[str, Tensor]]) -> Caps:
         """Return the bucket sizes for these parameters: the user's, or else the defaults for this number of nodes."""
         from hpcdl.comm.channel import channel
 
-        caps = default_caps(sum(each.nbytes for _, each in named), len(channel(self.comm).nodes))
+        caps = default_caps(sum(each.nbytes for _, each in named_parameters), len(channel(self.comm).nodes))
         if self.bucket_cap_mb is not None:
             caps = Caps(int(self.bucket_cap_mb * MIB))
         return caps._replace(first=None if self._first_bucket_mb is None else int(self._first_bucket_mb * MIB))
 
     def resize(self, bucket_cap_mb: float | None) -> None:
         """Rebuild the buckets for another size limit, between steps (a collective call). Gradients are kept."""
-        before = self._caps(self.named)
+        before = self._caps(self.reduced_parameters)
         self.bucket_cap_mb = bucket_cap_mb
-        if self._caps(self.named) != before:
+        if self._caps(self.reduced_parameters) != before:
             self.refresh()
-            self._build_buckets(self.named_parameters(), kept=[])
+            self._build_buckets(self.named_parameters(), existing_buckets=[])
             if self.changes:
-                self.changes.cover(list(self.named))
+                self.changes.cover(list(self.reduced_parameters))
 
     def keep_state_by_bucket(self) -> None:
         """Prepare for a hook with state: unless a size was given, use one that does not depend on the nodes.
@@ -199,12 +201,16 @@ class Reducer(overflow.ScaledReducer):
 
     def parameters(self) -> list[Tensor]:
         """Return the parameters that have a place in the reduction, also those frozen since."""
-        return [each for _, each in self.named]
+        return [each for _, each in self.reduced_parameters]
 
     @property
     def unused(self) -> list[str]:
         """The trainable parameters that no rank gave a gradient between the last two reductions."""
-        ids = {id(each) for (_, each), code in zip(self.named, self._usage, strict=False) if code < NEW_GRADIENT}
+        ids = {
+            id(each)
+            for (_, each), code in zip(self.reduced_parameters, self._usage, strict=False)
+            if code < NEW_GRADIENT
+        }
         return [name for name, each in self.named_parameters() if id(each) in ids]
 
     def _on_first_gradient(self, parameter: Tensor) -> bool:
@@ -221,8 +227,8 @@ class Reducer(overflow.ScaledReducer):
             self.begin_backward()
             if parameter.grad is not gradient:
                 parameter.grad = gradient
-            if self.kept.tensors and id(parameter) in self.index_of:
-                self.kept.drop_if_new(self.index_of[id(parameter)])
+            if self.user_gradients.tensors and id(parameter) in self.index_of:
+                self.user_gradients.drop_if_new(self.index_of[id(parameter)])
         return True
 
     def _yields(self, parameter: Tensor) -> bool:
@@ -247,7 +253,7 @@ class Reducer(overflow.ScaledReducer):
         rebuild.check_same_changes(self, changed)
         self._rebuild(self.changes, changed)
         # Record the new state as the one to compare with, and notify the wrapper.
-        self.changes.cover(list(self.named))
+        self.changes.cover(list(self.reduced_parameters))
         self.on_change(changed)
         return True
 
@@ -258,14 +264,14 @@ class Reducer(overflow.ScaledReducer):
     def reduce_zeros(self) -> None:
         """Take part in the other ranks' next rebuild or reduction, with zeros as gradients (a collective call)."""
         if not self.refresh():
-            with self.kept.set_aside():
+            with self.user_gradients.set_aside():
                 self.drop_gradients()
                 self.reduce_buckets(Status())
                 self.drop_gradients()
 
     def drop_gradients(self) -> None:
         """Set all gradients to None."""
-        for _, parameter in self.named:
+        for _, parameter in self.reduced_parameters:
             parameter.grad = None
 
 

@@ -18,7 +18,7 @@ from hpcdl.torch.ddp.extension_points import ExtensionPoints
 from hpcdl.torch.ddp.hooks import AllReduce, Hook
 from hpcdl.torch.ddp.overlap import BucketScheduler
 from hpcdl.torch.ddp.sync import SyncState
-from hpcdl.torch.ddp.user_gradients import KeptGradients
+from hpcdl.torch.ddp.user_gradients import UserGradients
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -56,16 +56,18 @@ class BucketReduction:
         self._small_gradients = SmallGradients()
         self.allreduce.bind(buckets)
         self.slots = [slot for bucket in buckets for slot in bucket.slots]
-        self.kept = KeptGradients(self.slots, keeps_all=not self.gradient_as_bucket_view)
+        self.user_gradients = UserGradients(self.slots, keeps_all=not self.gradient_as_bucket_view)
         self._set_parameters([(slot.name, slot.parameter) for slot in self.slots])
         self._reset()
 
-    def _set_parameters(self, named: Sequence[tuple[str, Tensor]]) -> None:
+    def _set_parameters(self, named_parameters: Sequence[tuple[str, Tensor]]) -> None:
         """Set the parameters whose gradients are reduced. A parameter's index is its position in this list."""
-        self.named = named
-        self.index_of = {id(parameter): index for index, (_, parameter) in enumerate(named)}
-        self._status_exchange = StatusExchange(named, self.control_comm)
-        self._new_gradients = {index for index, (_, parameter) in enumerate(named) if parameter.grad is not None}
+        self.reduced_parameters = named_parameters
+        self.index_of = {id(parameter): index for index, (_, parameter) in enumerate(named_parameters)}
+        self._status_exchange = StatusExchange(named_parameters, self.control_comm)
+        self._new_gradients = {
+            index for index, (_, parameter) in enumerate(named_parameters) if parameter.grad is not None
+        }
         """The indices of the parameters that have received a gradient since the last reduction."""
         self._usage: list[int] = []
         """`GlobalStatus.usage` of the last reduction."""
@@ -116,8 +118,8 @@ class BucketReduction:
             is_reduced = True
             self._finish_reduction(status, global_status)
         finally:
-            if self.kept.tensors or self.kept.keeps_all:
-                self.kept.hand_back(is_reduced=is_reduced)
+            if self.user_gradients.tensors or self.user_gradients.keeps_all:
+                self.user_gradients.hand_back(is_reduced=is_reduced)
 
     def _finish_reduction(self, status: Status, global_status: GlobalStatus) -> None:
         """Make the sums the parameters' gradients, and get ready for the next pass."""
@@ -156,7 +158,7 @@ class BucketReduction:
         If the gradients are reduced next (`status.reduces`), also record that they no longer await a reduction.
         """
         status.started = bool(self.scheduler and self.scheduler.started)
-        status.usage = [parameter.grad is not None for _, parameter in self.named]
+        status.usage = [parameter.grad is not None for _, parameter in self.reduced_parameters]
         # Features such as loss scaling add their fields here, and check the combined status at the end.
         for extension in self.extensions.before_exchange:
             extension(self, status)
@@ -190,5 +192,5 @@ class BucketReduction:
             self._sum_buckets(self.unstarted_buckets())
             for extension in self.extensions.after_abort:
                 extension(self)
-        self.kept.hand_back(is_reduced=False)
+        self.user_gradients.hand_back(is_reduced=False)
         self._reset()

@@ -75,7 +75,7 @@ class SparseGradients:
         self._local_indices = {}
         self._touched = {}
         for index, dims in sparse_dims(global_status.usage).items():
-            _, parameter = reducer.named[index]
+            _, parameter = reducer.reduced_parameters[index]
             touched = torch.zeros(parameter.shape[:dims], dtype=torch.uint8, device=parameter.device)
             if len(local_indices.get(parameter, ())) == dims:
                 touched[tuple(local_indices[parameter])] = 1

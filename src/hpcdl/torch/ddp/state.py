@@ -60,16 +60,16 @@ def _after_saving(_: nn.Module, state: dict[str, Any], prefix: str, __: object) 
 def _has_prefix(wrapper: Any, keys: Iterable[str]) -> bool:
     """Return whether the keys are as torch's wrapper writes them. The module's own may begin with "module." too."""
     module_keys = wrapper.module.state_dict().keys()
-    given = set(keys)
-    stripped = {key.removeprefix(INNER) for key in given}
-    return stripped != given and len(module_keys & stripped) >= len(module_keys & given)
+    state_keys = set(keys)
+    stripped = {key.removeprefix(INNER) for key in state_keys}
+    return stripped != state_keys and len(module_keys & stripped) >= len(module_keys & state_keys)
 
 
 def _before_loading(wrapper: Any, state: dict[str, Any], prefix: str, *_: object) -> None:
-    given = {key.removeprefix(prefix): state.pop(key) for key in list(state) if key.startswith(prefix)}
-    if _has_prefix(wrapper, given):
-        given = {key.removeprefix(INNER): value for key, value in given.items()}
-    state.update({prefix + INNER + key: value for key, value in given.items()})
+    entries = {key.removeprefix(prefix): state.pop(key) for key in list(state) if key.startswith(prefix)}
+    if _has_prefix(wrapper, entries):
+        entries = {key.removeprefix(INNER): value for key, value in entries.items()}
+    state.update({prefix + INNER + key: value for key, value in entries.items()})
     wrapper._loaded_at = prefix
 
 

@@ -33,23 +33,23 @@ def _install() -> None:
 
 
 def _before_step(optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
-    def tell(loss: Any) -> Any:
+    def notify_listeners(loss: Any) -> Any:
         for listener in list(_listeners):
             listener.before_update(optimizer)
         return loss
 
-    return with_gradients(args, kwargs, tell) if _listeners else None
+    return with_gradients(args, kwargs, notify_listeners) if _listeners else None
 
 
-def with_gradients(args: Any, kwargs: Any, then: Callable[[Any], Any]) -> tuple[Any, Any] | None:
+def with_gradients(args: Any, kwargs: Any, callback: Callable[[Any], Any]) -> tuple[Any, Any] | None:
     """In a step pre-hook, call `then(loss)` once the gradients exist: after each call of the closure, or else now.
 
-    Returns what the hook must return. The optimiser gets the result of `then` as the loss.
+    Returns what the hook must return. The optimiser gets the result of `callback` as the loss.
     """
     optimizer, first, *rest = (*args, None) if len(args) == 1 else args
     if callable(first):
-        return (optimizer, lambda: then(first()), *rest), kwargs
+        return (optimizer, lambda: callback(first()), *rest), kwargs
     if callable(closure := kwargs.get("closure")):
-        return args, {**kwargs, "closure": lambda: then(closure())}
-    then(None)
+        return args, {**kwargs, "closure": lambda: callback(closure())}
+    callback(None)
     return None

@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 class Groups:
     """The parameters of an optimiser, which is not kept alive."""
 
-    def __init__(self, optimizer: Optimizer, named: Iterable[tuple[str, Tensor]]) -> None:
+    def __init__(self, optimizer: Optimizer, named_parameters: Iterable[tuple[str, Tensor]]) -> None:
         self.optimizer: Callable[[], Any] = weakref.ref(optimizer)
-        self._names = {parameter: name for name, parameter in named}
+        self._names = {parameter: name for name, parameter in named_parameters}
 
     def parameters(self) -> list[Tensor]:
         return [each for group in self.optimizer().param_groups for each in group["params"]]

@@ -35,21 +35,21 @@ class UpdateWatch:
     def __init__(self, parameters: int, *, is_on: bool) -> None:
         self.gradients = 0
         """How many have arrived since the last step."""
-        self._usual: float = parameters if is_on else inf
-        self.limit = self._usual
+        self._gradients_per_step: float = parameters if is_on else inf
+        self.limit = self._gradients_per_step
         """The caller calls `check` when `gradients` exceeds this."""
         self._has_stepped = False
-        self._seen: dict[int, tuple[int, int, int]] = {}
+        self._observations: dict[int, tuple[int, int, int]] = {}
         """By the id of a parameter: its checksum, the reductions of it so far, and the updates since the last one."""
 
     def restart(self) -> None:
         """Note a step or a reduction."""
-        if self.gradients and self._usual != inf:
-            self._usual = self.gradients
+        if self.gradients and self._gradients_per_step != inf:
+            self._gradients_per_step = self.gradients
         self.gradients = 0
-        self.limit = self._usual
+        self.limit = self._gradients_per_step
         self._has_stepped = True
-        self._seen = {}
+        self._observations = {}
 
     def check(self, name: str, parameter: Tensor, *, per_pass: int, reductions: int) -> None:
         """Look at a parameter that is about to get a gradient. `reductions` counts those of other reducers too."""
@@ -58,13 +58,13 @@ class UpdateWatch:
         if gradient is not None and (gradient.is_sparse or gradient.any()):
             return  # it accumulates
         value = int(checksum(parameter))
-        before, reductions_before, updates = self._seen.get(id(parameter), (value, reductions, 0))
-        updates = updates + (value != before) if reductions == reductions_before else 0
-        self._seen[id(parameter)] = value, reductions, updates
+        old_value, reductions_before, updates = self._observations.get(id(parameter), (value, reductions, 0))
+        updates = updates + (value != old_value) if reductions == reductions_before else 0
+        self._observations[id(parameter)] = value, reductions, updates
         if updates and self._has_stepped:
             listen(self)
         if updates >= MOST_UPDATES:
-            self.limit = self._usual = inf
+            self.limit = self._gradients_per_step = inf
             warn(
                 f"{name} has changed {updates} times between backward passes without a step() of its "
                 "DistributedOptimizer, so the gradients of those passes were not reduced. That is right if these are "
@@ -74,7 +74,7 @@ class UpdateWatch:
 
     def before_update(self, _: Optimizer) -> None:
         """Another optimiser steps. As ours has worked before, that is a phase of local training, and no fault."""
-        self._seen = {}
+        self._observations = {}
 
 
 def refuse_steps_in_this_pass(reducer: BucketReducer) -> None:
@@ -93,9 +93,10 @@ def _refuse_step(reference: weakref.ref[BucketReducer], optimizer: Optimizer, *_
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             if (index := reducer.index_of.get(id(parameter))) is not None:
+                name, _ = reducer.reduced_parameters[index]
                 raise RuntimeError(
                     f"DistributedDataParallel does not support an optimiser in backward: {type(optimizer).__name__} "
-                    f"would update {reducer.named[index][0]} with this rank's gradient, which is reduced only when "
+                    f"would update {name} with this rank's gradient, which is reduced only when "
                     "backward ends. Call step() after backward, or make each optimiser a DistributedOptimizer in "
                     "place of the wrapper"
                 )

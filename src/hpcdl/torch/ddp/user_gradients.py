@@ -16,7 +16,7 @@ from torch.utils.weak import TensorWeakRef
 from hpcdl.torch.ddp.buckets import Slot, is_in_bucket
 
 
-class KeptGradients:
+class UserGradients:
     """The `.grad` tensors of a reducer's parameters that must not be replaced by views of its buckets."""
 
     def __init__(self, slots: Sequence[Slot], *, keeps_all: bool) -> None:
@@ -100,12 +100,12 @@ class KeptGradients:
     def set_aside(self) -> Iterator[None]:
         """Inside, the gradients may be set to None. Afterwards the program's tensors are `.grad` again, unchanged."""
         self.find()
-        kept = [(self._slots[index].parameter, each) for index, each in self.tensors.items()]
+        gradients = [(self._slots[index].parameter, each) for index, each in self.tensors.items()]
         self.tensors = {}
         try:
             yield
         finally:
-            for parameter, gradient in kept:
+            for parameter, gradient in gradients:
                 parameter.grad = gradient
 
 

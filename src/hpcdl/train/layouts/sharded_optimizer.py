@@ -29,15 +29,15 @@ class ScatteredGradients(Gradients):
         super().__init__(model)
         self._optimizer = optimizer
 
-    def named(self) -> Iterator[tuple[str, Tensor]]:
+    def named_gradients(self) -> Iterator[tuple[str, Tensor]]:
         """Yield this rank's unreduced gradients."""
         with self._optimizer.local_gradients():
-            yield from super().named()
+            yield from super().named_gradients()
 
     def scale(self, factor: float) -> None:
         """Multiply the local gradients, and the reductions in flight (a collective call)."""
         with self._optimizer.scaling_gradients(factor):
-            for _, gradient in super().named():
+            for _, gradient in super().named_gradients():
                 gradient.mul_(factor)
 
     def reduced(self) -> AbstractContextManager[Reduced]:

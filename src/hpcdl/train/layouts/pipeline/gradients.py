@@ -31,13 +31,13 @@ class StageGradients(Gradients):
         super().__init__(stage)
         self._full_model, self._pipeline, self._comm, self._scaler = model, pipeline, comm, scaler
 
-    def named(self) -> Iterator[tuple[str, Tensor]]:
+    def named_gradients(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the stage's gradients as plain tensors."""
-        return ((name, local_part(gradient)) for name, gradient in super().named())
+        return ((name, local_part(gradient)) for name, gradient in super().named_gradients())
 
     def reduced(self) -> AbstractContextManager[Reduced]:
         """Return the gradients, with the norm over all stages."""
-        return nullcontext(Reduced([gradient for _, gradient in self.named()], self._norm))
+        return nullcontext(Reduced([gradient for _, gradient in self.named_gradients()], self._norm))
 
     def _counts_in_norm(self, parameter: Tensor) -> bool:
         """Whether this rank contributes a parameter's gradient to the norm. Exactly one replica and stage does."""

@@ -43,19 +43,21 @@ class RowGradients(Gradients):
         super().__init__(sharded.model)
         self._sharded = sharded
 
-    def named(self) -> Iterator[tuple[str, Tensor]]:
+    def named_gradients(self) -> Iterator[tuple[str, Tensor]]:
         """Yield this rank's rows."""
-        return ((name, local(gradient)) for name, gradient in super().named())
+        return ((name, local(gradient)) for name, gradient in super().named_gradients())
 
     def reduced(self) -> AbstractContextManager[Reduced]:
         """Return the rows, with the norm over all ranks."""
-        return nullcontext(Reduced([gradient for _, gradient in self.named()], self._norm))
+        return nullcontext(Reduced([gradient for _, gradient in self.named_gradients()], self._norm))
 
     def _norm(self) -> Tensor | float:
         """Return the norm of the whole gradient, in which replicated parameters count once (a collective call)."""
         comm = self._sharded.comm
         counted = [
-            local(gradient) for _, gradient in super().named() if isinstance(gradient, DTensor) or comm.rank == 0
+            local(gradient)
+            for _, gradient in super().named_gradients()
+            if isinstance(gradient, DTensor) or comm.rank == 0
         ]
         squares = np.zeros(comm.size)
         squares[comm.rank] = float(squared_norms(counted).sum())
