@@ -105,7 +105,10 @@ class BucketReducer(BucketReduction):
             scheduler.poll()
 
     def _on_first_gradient(self, parameter: Tensor) -> bool:
-        """Begin a pass from a parameter's hook, as no hook on the outputs has. Return whether the gradient is ours."""
+        """Begin a backward pass from a parameter's hook, as no hook on the outputs has, and return True.
+
+        `Reducer` overrides this, and returns False for a gradient that `_on_gradient` must leave alone.
+        """
         if id(parameter) in self.index_of:
             self.begin_backward()
         return True
