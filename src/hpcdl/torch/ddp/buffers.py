@@ -74,8 +74,10 @@ class Buffers:
         saved = self._wrapped.module.state_dict().keys()
         all_ranks = watched(self._comm).allgather((self._kinds(), [name for name in local if name in saved]))
         kinds = [each for each, _ in all_ranks]
-        differing = {name for each in kinds for name in each if len({other.get(name) for other in kinds}) > 1}
-        if refused := [name for _, persistent in all_ranks for name in persistent if name in differing]:
+        names = {name for each in kinds for name in each}
+        differing = {name for name in names if len({each.get(name) for each in kinds}) > 1}
+        persistent_names = [name for _, persistent in all_ranks for name in persistent]
+        if refused := [name for name in persistent_names if name in differing]:
             name = refused[0]
             rank = next(rank for rank, each in enumerate(kinds) if each.get(name) != kinds[0].get(name))
             raise in_step(

@@ -276,7 +276,8 @@ class DistributedDataParallel(nn.Module):
         if is_connected and self._options["same_result"]:
             outputs, begin = cast(ExactReducer, self.reducer).run_forward(self.module, args, kwargs)
         else:
-            outputs, begin = self.module(*args, **kwargs), Reducer.begin_backward
+            outputs = self.module(*args, **kwargs)
+            begin = Reducer.begin_backward
         # A parameter's hook cannot find the end of backward, as a reentrant checkpoint runs a nested pass for each
         # block. The outputs' gradients are computed first, and always in the outermost pass.
         found = [outputs] if isinstance(outputs, Tensor) else _tensors(outputs)
@@ -509,7 +510,9 @@ def _broadcast_new(old_parameters: Any, comm: MPI.Intracomm, changed: NamedTenso
 
 def _warn_of_unused(warned: set[str], reducer: Reducer, status: Status, _: object) -> None:
     """Warn once for each parameter."""
-    if status.reduces and (names := [name for name in reducer.unused if name not in warned]):
+    if not status.reduces:
+        return
+    if names := [name for name in reducer.unused if name not in warned]:
         warned.update(names)
         warn(f"no rank used these parameters in this step: {', '.join(names)}")
 

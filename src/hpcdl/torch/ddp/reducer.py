@@ -233,11 +233,14 @@ class Reducer(overflow.ScaledReducer):
 
     def _yields(self, parameter: Tensor) -> bool:
         """Return whether another wrapper of this parameter is in this backward pass, or has been used more recently."""
-        rivals = [each for rival in self.rivals if (each := rival()) and id(parameter) in each.index_of]
-        return any(
-            each.final_callback() is not None or (each.last_used > self.last_used and not each.is_dropped)
-            for each in rivals
-        )
+        for reference in self.rivals:
+            rival = reference()
+            if rival is None or id(parameter) not in rival.index_of:
+                continue
+            is_more_recent = rival.last_used > self.last_used and not rival.is_dropped
+            if rival.final_callback() is not None or is_more_recent:
+                return True
+        return False
 
     def refresh(self) -> bool:
         """Give buckets to parameters that were unfrozen, converted or added, and return whether there were any.

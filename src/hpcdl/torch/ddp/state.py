@@ -26,10 +26,10 @@ def use_plain_keys(wrapper: nn.Module) -> None:
 
 def without_plain_keys(attributes: Mapping[str, Any]) -> dict[str, Any]:
     """Return a wrapper's attributes without the hooks of `use_plain_keys`."""
-    return {
-        name: OrderedDict(each for each in value.items() if each[0] != KEY) if holds_hooks(name) else value
-        for name, value in attributes.items()
-    }
+    result = dict(attributes)
+    for name in filter(holds_hooks, attributes):
+        result[name] = OrderedDict((key, hook) for key, hook in attributes[name].items() if key != KEY)
+    return result
 
 
 def holds_hooks(name: str) -> bool:

@@ -38,8 +38,9 @@ class UserGradients:
         """Keep the gradients that are outside the buckets now: before a backward pass, they are the program's."""
         self.tensors = {}
         self._owners = {}
-        present = [each for slot in self._slots if (each := slot.parameter.grad) is not None and not each.is_sparse]
-        if present and not self._all_addresses.issuperset(map(Tensor.data_ptr, present)):
+        gradients = [slot.parameter.grad for slot in self._slots]
+        dense_gradients = [each for each in gradients if each is not None and not each.is_sparse]
+        if dense_gradients and not self._all_addresses.issuperset(map(Tensor.data_ptr, dense_gradients)):
             for index in range(len(self._slots)):
                 self.keep(index)
 
@@ -79,7 +80,8 @@ class UserGradients:
     @torch.no_grad()
     def hand_back(self, *, is_reduced: bool) -> None:
         """Copy the slots to the kept tensors. Unless `is_reduced`, only the slots that have become `.grad`."""
-        targets, views = [], []
+        targets = []
+        views = []
         for index, slot in enumerate(self._slots):
             target = self.tensors.get(index)
             if target is None:
