@@ -179,16 +179,18 @@ class DistributedDataParallel(nn.Module):
         self._sync = SyncState()
         if self.scaler:
             self.scaler.saves_step = True
-        named = self._wrapped.named_parameters()
-        self._input_device = arguments.input_device(named, vars(self).get("device_ids", self._options["device_ids"]))
+        named_parameters = self._wrapped.named_parameters()
+        self._input_device = arguments.input_device(
+            named_parameters, vars(self).get("device_ids", self._options["device_ids"])
+        )
         self._optimizer_states = OptimizerStates(self._wrapped)
         self._connecting_hooks: ParameterHooks | None = None
         """In a copy that has no reducer yet: hooks that notice a backward pass, also one that bypasses the wrapper."""
         if self._is_copy:
-            self._copied = WeakIdKeyDictionary({each: None for _, each in named})
+            self._copied = WeakIdKeyDictionary({each: None for _, each in named_parameters})
             self._connecting_hooks = ParameterHooks(partial(_connect_on_gradient, weakref.ref(self)))
-            self._connecting_hooks.add(each for _, each in named if each.requires_grad)
-            self._connecting_hooks.add_frozen(each for _, each in named if not each.requires_grad)
+            self._connecting_hooks.add(each for _, each in named_parameters if each.requires_grad)
+            self._connecting_hooks.add_frozen(each for _, each in named_parameters if not each.requires_grad)
         else:
             self._connect()
 
@@ -214,7 +216,7 @@ class DistributedDataParallel(nn.Module):
             else:
                 broadcast_parameters([*parameters, *buffers], comm)
 
-        named = self._wrapped.named_parameters()
+        named_parameters = self._wrapped.named_parameters()
         common = {
             name: options[name] for name in ("algorithm", "average", "compare_parameters", "gradient_as_bucket_view")
         }
@@ -222,18 +224,20 @@ class DistributedDataParallel(nn.Module):
             reducer: Reducer = ExactReducer(module, comm, **common)
         else:
             bucketing = {name: options[name] for name in ("bucket_cap_mb", "first_bucket_mb", "wire_dtype")}
-            reducer = Reducer(named, comm, **overlap_options(options["overlap"], comm), **common, **bucketing)
+            reducer = Reducer(
+                named_parameters, comm, **overlap_options(options["overlap"], comm), **common, **bucketing
+            )
         self.reducer = reducer
         inner = [vars(each) for each in module.modules() if isinstance(each, DistributedDataParallel)]
         self._ownership = Ownership(reducer, nested=[each["reducer"] for each in inner if "reducer" in each])
         reducer.sync = self._sync
         reducer.scaler = self.scaler
-        trainable = [each for each in named if each[1].requires_grad]
+        trainable = [each for each in named_parameters if each[1].requires_grad]
         # Exact sums do not depend on a parameter's type or memory format.
         reducer.changes = Changes(self._wrapped, trainable, Tensor.size if options["same_result"] else layout)
-        reducer.parameter_hooks.add_frozen(each for _, each in named if not each.requires_grad)
+        reducer.parameter_hooks.add_frozen(each for _, each in named_parameters if not each.requires_grad)
         reducer.on_change = partial(
-            _broadcast_new, WeakIdKeyDictionary({p: None for _, p in named}), reducer.control_comm
+            _broadcast_new, WeakIdKeyDictionary({p: None for _, p in named_parameters}), reducer.control_comm
         )
         if options["broadcast_buffers"] and not options["same_result"]:
             reducer.buffers = Buffers(self._wrapped, reducer.control_comm)

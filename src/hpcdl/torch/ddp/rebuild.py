@@ -50,13 +50,13 @@ def plan_rebuild(reducer: BucketReducer, changes: Changes, changed: NamedTensors
                 "state of the old one: wrap the module again after such a change"
             )
         )
-    named = changes.source.named_parameters()
-    unchanged = {(name, id(each)) for name, each in named if changes.is_covered(each)}
+    named_parameters = changes.source.named_parameters()
+    unchanged = {(name, id(each)) for name, each in named_parameters if changes.is_covered(each)}
     kept = [
         each for each in reducer.buckets if all((slot.name, id(slot.parameter)) in unchanged for slot in each.slots)
     ]
     placed = {id(slot.parameter) for bucket in kept for slot in bucket.slots}
-    rest = [(name, each) for name, each in named if each.requires_grad and id(each) not in placed]
+    rest = [(name, each) for name, each in named_parameters if each.requires_grad and id(each) not in placed]
     require_equal(
         reducer.control_comm, "trainable parameters", ([each.index for each in kept], [name for name, _ in rest])
     )

@@ -135,10 +135,12 @@ class Synchronizer:  # pickles hold this name
         from hpcdl.comm.channel import channel
 
         groups = self._groups
-        named = groups.named_parameters()
-        compare_kinds(channel(comm), kinds_of(named), root=0)
-        reducer = StepReducer(named, comm, lambda each: needs_sparse(groups.optimizer(), each), **self._options)
-        reducer.changes = Changes(groups, [each for each in named if each[1].requires_grad])
+        named_parameters = groups.named_parameters()
+        compare_kinds(channel(comm), kinds_of(named_parameters), root=0)
+        reducer = StepReducer(
+            named_parameters, comm, lambda each: needs_sparse(groups.optimizer(), each), **self._options
+        )
+        reducer.changes = Changes(groups, [each for each in named_parameters if each[1].requires_grad])
         if hpcdl.size(comm) > 1:
             warn_of_unsynchronised(set(groups.parameters()))
         return reducer

@@ -93,7 +93,7 @@ def _refuse_step(reference: weakref.ref[BucketReducer], optimizer: Optimizer, *_
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             if (index := reducer.index_of.get(id(parameter))) is not None:
-                name, _ = reducer.reduced_parameters[index]
+                name = reducer.reduced_parameters[index][0]
                 raise RuntimeError(
                     f"DistributedDataParallel does not support an optimiser in backward: {type(optimizer).__name__} "
                     f"would update {name} with this rank's gradient, which is reduced only when "
