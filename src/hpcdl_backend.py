@@ -184,7 +184,7 @@ def _with_our_groups(set_pg_timeout: Any, c10d: Any) -> Any:
     @wraps(set_pg_timeout)
     def wrapper(timeout: Any, group: Any = None) -> None:
         target_group = c10d.group.WORLD if group is None else group
-        kwargs = sys.modules.get("hpcdl.torch.backend.named")
+        kwargs = sys.modules.get("hpcdl.torch.backend.group_base")
         if kwargs and isinstance(target_group, kwargs.NamedGroup):
             target_group.set_timeout(timeout)
         else:

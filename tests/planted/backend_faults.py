@@ -41,7 +41,7 @@ BACKEND = [Fault(*row) for row in [
      "if count != self._wanted:",
      "if count > self._wanted:"),
     ("a rank equal to the group's size is accepted",
-     "torch/backend/moves.py", "mpi/torch/test_torch_backend_arguments",
+     "torch/backend/gather_scatter.py", "mpi/torch/test_torch_backend_arguments",
      "if not 0 <= root < size:",
      "if not 0 <= root <= size:"),
     ("coalesced all-reduce mixes types",

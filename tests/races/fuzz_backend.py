@@ -449,7 +449,7 @@ def shake(frame, event, _):
 
 
 if ARGS.shake:
-    SHAKEN = ("progress.py", "posted.py", "futures.py", "work.py", "group.py")
+    SHAKEN = ("progress.py", "p2p_work.py", "futures.py", "work.py", "group.py")
     threading.setprofile(shake)
     sys.setprofile(shake)
 

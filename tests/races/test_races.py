@@ -15,7 +15,7 @@ pytestmark = pytest.mark.thorough
 
 FOLDER = Path(__file__).parent
 SCENARIOS = re.findall(r"^def ([a-z]\w+)\(run\)", (FOLDER / "scenarios.py").read_text(), re.MULTILINE)
-DRIVING = r"torch/backend/(progress|posted|work|futures|messages)|runtime/(plan|chain|fast_paths)|torch/calls|locks"
+DRIVING = r"torch/backend/(progress|p2p_work|work|futures|messages)|runtime/(plan|chain|fast_paths)|torch/calls|locks"
 """The files in which threads and interrupts meet."""
 
 

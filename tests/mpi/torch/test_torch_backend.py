@@ -789,9 +789,9 @@ def test_a_blocking_call_runs_after_a_work_that_gives_it_its_input(world, comm):
 
 @pytest.mark.ranks(2)
 def test_a_call_from_another_thread_waits_for_one_that_is_starting(world, comm, monkeypatch):
-    from hpcdl.torch.backend import direct
+    from hpcdl.torch.backend import dispatch
 
-    mine, works, start = torch.ones(2), [], direct.shortcut_for
+    mine, works, start = torch.ones(2), [], dispatch.shortcut_for
     dist.all_reduce(torch.ones(2))
 
     def start_while_another_thread_calls(*arguments):
@@ -804,7 +804,7 @@ def test_a_call_from_another_thread_waits_for_one_that_is_starting(world, comm, 
         return begun
 
     if comm.rank == 0:
-        monkeypatch.setattr(direct, "shortcut_for", start_while_another_thread_calls)
+        monkeypatch.setattr(dispatch, "shortcut_for", start_while_another_thread_calls)
         dist.all_reduce(mine)
         works[0].wait()
     else:

@@ -296,7 +296,7 @@ def test_a_store_that_is_lost_while_one_waits_is_named() -> None:
 def test_a_group_is_unusable_after_an_interrupt_at_the_start_of_a_short_call(world, monkeypatch, async_op):
     dist.all_reduce(ones(1))
     monkeypatch.setattr("hpcdl.comm.progress.Engine._has_work", lambda self: False)
-    monkeypatch.setattr("hpcdl.torch.backend.direct.shortcut_for", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("hpcdl.torch.backend.dispatch.shortcut_for", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
         dist.all_reduce(ones(1), async_op=async_op).wait()
     monkeypatch.undo()

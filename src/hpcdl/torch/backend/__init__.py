@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from hpcdl.compat.imports import old_name
 from hpcdl_backend import register
 
 if TYPE_CHECKING:
@@ -54,4 +55,4 @@ def __getattr__(name: str) -> Any:
         from hpcdl.torch.backend.group import ProcessGroupHpcdl
 
         return ProcessGroupHpcdl
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return old_name(__name__, name)

@@ -17,11 +17,11 @@ from hpcdl.comm.agreement import agree
 from hpcdl.diagnostics.record import ABOUT, About, Operation
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend import direct, moves
+from hpcdl.torch.backend import dispatch, gather_scatter
 from hpcdl.torch.backend.buckets import mover
 from hpcdl.torch.backend.flat import Flat, put, put_pieces
-from hpcdl.torch.backend.moves import kind_of
-from hpcdl.torch.backend.named import NamedGroup
+from hpcdl.torch.backend.gather_scatter import kind_of
+from hpcdl.torch.backend.group_base import NamedGroup
 
 # Compared one by one: a ReduceOp is equal to one of its kinds, and is found neither in a tuple nor in a dictionary.
 OPS = [
@@ -66,7 +66,7 @@ def _reduced(
     """Return the steps of a collective that combines the ranks' tensors."""
     if op == "mean" and "int" in kind_of(x):
         return _truncated_mean(group, entry, name, x, root)
-    return direct.run(group, entry, name, x, op, out, root, move)
+    return dispatch.run(group, entry, name, x, op, out, root, move)
 
 
 def _truncated_mean(group: NamedGroup, operation: Operation, collective: str, x: Tensor, root: int) -> Steps:
@@ -74,7 +74,7 @@ def _truncated_mean(group: NamedGroup, operation: Operation, collective: str, x:
     operation[ABOUT] = About(call := f"{collective} mean of {kind_of(x)} {x.numel()}", group.channel.key)
     yield from agree(group.channel, call, None, operation)
     total = x.to(torch.int64, copy=True)
-    yield from direct.run(group, operation, collective, total, "sum", root=root)
+    yield from dispatch.run(group, operation, collective, total, "sum", root=root)
     if collective != "reduce" or group.channel.rank == root:
         put(x, total.div(group.channel.size, rounding_mode="trunc"))
 
@@ -121,10 +121,10 @@ def _has_type(tensor: Tensor) -> bool:
 def broadcast(group: NamedGroup, tensor: Tensor, root: int, operation: Operation) -> Steps:
     """Give all ranks the root's tensor."""
     if _has_type(tensor):
-        yield from direct.run(group, operation, "broadcast", tensor, root=root)
+        yield from dispatch.run(group, operation, "broadcast", tensor, root=root)
         return
     flat = Flat(tensor)
-    yield from direct.run(group, operation, "broadcast", flat.data, root=root)
+    yield from dispatch.run(group, operation, "broadcast", flat.data, root=root)
     flat.hand_back()
 
 
@@ -133,7 +133,7 @@ def all_gather(group: NamedGroup, outputs: Tensor | Sequence[Tensor], mine: Tens
     size = group.channel.size
     if not isinstance(outputs, Tensor):
         if len(outputs) != size or any(each.numel() != mine.numel() or each.dtype != mine.dtype for each in outputs):
-            yield from moves.all_gather_uneven(group, outputs, mine, operation)
+            yield from gather_scatter.all_gather_uneven(group, outputs, mine, operation)
             return
         whole = torch.empty(size * mine.numel(), dtype=mine.dtype, device=mine.device)
         yield from all_gather(group, whole, mine, operation)
@@ -141,14 +141,14 @@ def all_gather(group: NamedGroup, outputs: Tensor | Sequence[Tensor], mine: Tens
         return
     is_shared = share_storage(mine, outputs)
     if is_shared and _has_type(mine) and is_part(mine, outputs, group.channel.rank, size):  # as in sharded training
-        yield from direct.run(group, operation, "allgather", outputs)
+        yield from dispatch.run(group, operation, "allgather", outputs)
         return
     given = mine.detach().clone() if is_shared else mine
     if _has_type(mine):
-        yield from direct.run(group, operation, "allgather", given, out=outputs)
+        yield from dispatch.run(group, operation, "allgather", given, out=outputs)
         return
     flat = Flat(outputs, read=False)
-    yield from direct.run(group, operation, "allgather", Flat(given).data, out=flat.data)
+    yield from dispatch.run(group, operation, "allgather", Flat(given).data, out=flat.data)
     flat.hand_back()
 
 
@@ -163,7 +163,7 @@ def reduce_scatter(
         parts = [target.numel()] * size
         work = numbers(inputs, name).detach().resolve_conj().flatten()
     else:
-        moves.check_count(inputs, size, "input_list")
+        gather_scatter.check_count(inputs, size, "input_list")
         parts = [numbers(each, name).numel() for each in inputs]
         work = torch.cat([numbers(each, name).detach().reshape(-1) for each in inputs])
     work = work if factor is None else scaled(work, factor)

@@ -13,7 +13,7 @@ from hpcdl.comm.progress import engine, in_flight
 from hpcdl.diagnostics.job_abort import has_failed
 from hpcdl.diagnostics.record import NUMBER
 from hpcdl.diagnostics.watch import watch
-from hpcdl.torch.backend.posted import MessageTask
+from hpcdl.torch.backend.p2p_work import MessageTask
 from hpcdl.torch.backend.progress import Callback, Lane, Task
 
 CHECK_S, PATIENCE_S = 0.5, 30.0

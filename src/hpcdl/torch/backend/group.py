@@ -27,11 +27,11 @@ from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS
 from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.record import ENDED, WAIT_STARTED, WAITS, About, Operation, begin, now
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend import calls, messages, monitored, moves, sparse
+from hpcdl.torch.backend import calls, gather_scatter, messages, monitored, sparse
 from hpcdl.torch.backend.arguments import Lists, TensorList, Tensors, list_of, one, options_of
-from hpcdl.torch.backend.named import NamedGroup
+from hpcdl.torch.backend.group_base import NamedGroup
 from hpcdl.torch.backend.outputs import destination
-from hpcdl.torch.backend.posted import MessageTask, MessageWork
+from hpcdl.torch.backend.p2p_work import MessageTask, MessageWork
 from hpcdl.torch.backend.progress import Lane, Task
 from hpcdl.torch.backend.steps import Start, any_gpu_in_use, on_devices, together
 from hpcdl.torch.backend.work import GroupWork, Together
@@ -65,7 +65,7 @@ def _about_message(key: str, is_send: bool, dtype: torch.dtype, shape: torch.Siz
     """Return the description of a message for the flight recorder."""
     verb, direction = ("send", "to") if is_send else ("recv", "from")
     peer = "any rank" if rank == MPI.ANY_SOURCE else f"rank {rank}"
-    return About(f"{verb} of {moves.described(dtype, shape)} {direction} {peer}, tag {tag}", key)
+    return About(f"{verb} of {gather_scatter.described(dtype, shape)} {direction} {peer}, tag {tag}", key)
 
 
 @never_compiled
@@ -255,7 +255,7 @@ class ProcessGroupHpcdl(NamedGroup):
         options = options_of(dist.GatherOptions, opts, timeout, rootRank=root)
         into, mine = list_of(outputs), one(inputs)
         targets = destination(into, options)
-        start = partial(moves.gather, self, targets, mine, options.rootRank)
+        start = partial(gather_scatter.gather, self, targets, mine, options.rootRank)
         return self._run("gather", start, [into], options, [mine])
 
     def gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
@@ -272,7 +272,7 @@ class ProcessGroupHpcdl(NamedGroup):
                         f"gather_single needs an output that can be viewed as {(size, *mine.shape)}, got the shape "
                         f"{tuple(output.shape)} with the strides {output.stride()}"
                     ) from None
-            return moves.gather(self, rows, mine, options.rootRank, to)
+            return gather_scatter.gather(self, rows, mine, options.rootRank, to)
 
         return self._run("gather_single", start, [output], options, [mine])
 
@@ -283,7 +283,7 @@ class ProcessGroupHpcdl(NamedGroup):
         options = options_of(dist.ScatterOptions, opts, timeout, rootRank=root)
         output, every = one(outputs), list_of(inputs)
         target = destination(output, options)
-        start = partial(moves.scatter, self, target, every, options.rootRank)
+        start = partial(gather_scatter.scatter, self, target, every, options.rootRank)
         return self._run("scatter", start, [output], options, every)
 
     def alltoall(self, outputs: TensorList, inputs: TensorList, opts: Any = None, timeout: Any = None) -> GroupWork:
@@ -291,7 +291,9 @@ class ProcessGroupHpcdl(NamedGroup):
         options = options_of(dist.AllToAllOptions, opts, timeout)
         into, every = list(outputs), list(inputs)
         targets = destination(into, options)
-        return self._run("all_to_all", lambda to: moves.all_to_all(self, targets, every, to), into, options, every)
+        return self._run(
+            "all_to_all", lambda to: gather_scatter.all_to_all(self, targets, every, to), into, options, every
+        )
 
     def all_to_all_single(
         self,
@@ -306,7 +308,7 @@ class ProcessGroupHpcdl(NamedGroup):
         options = options_of(dist.AllToAllOptions, opts, timeout)
         splits = list(output_splits or ()), list(input_splits or ())
         target = destination(output, options)
-        start = partial(moves.all_to_all_single, self, target, whole, *splits)
+        start = partial(gather_scatter.all_to_all_single, self, target, whole, *splits)
         return self._run("all_to_all_single", start, [output], options, [whole])
 
     def barrier(self, opts: Any = None, timeout: Any = None) -> GroupWork:
@@ -329,12 +331,12 @@ class ProcessGroupHpcdl(NamedGroup):
 
     def send(self, tensors: Tensors, rank: int, tag: int = 0) -> MessageWork:
         """Send a tensor to a rank."""
-        moves.check_root(rank, self.channel.size)
+        gather_scatter.check_root(rank, self.channel.size)
         return self._message(one(tensors), rank, tag, is_send=True)
 
     def recv(self, tensors: Tensors, rank: int, tag: int = 0) -> MessageWork:
         """Receive a tensor from a rank."""
-        moves.check_root(rank, self.channel.size)
+        gather_scatter.check_root(rank, self.channel.size)
         return self._message(one(tensors), rank, tag, is_send=False)
 
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> MessageWork:

@@ -14,7 +14,7 @@ from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime.arguments import mark_modified
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.flat import Flat, is_plain
-from hpcdl.torch.backend.named import NamedGroup
+from hpcdl.torch.backend.group_base import NamedGroup
 from hpcdl.torch.backend.outputs import destination
 from hpcdl.torch.backend.steps import caught_up
 

@@ -19,8 +19,8 @@ from hpcdl.diagnostics.record import traffic
 from hpcdl.errors import RankEndedError
 from hpcdl.kernel.instructions import NUMBERED_TAGS
 from hpcdl.runtime.plan import Steps
+from hpcdl.torch.backend.group_base import NamedGroup
 from hpcdl.torch.backend.mailbox import Mailbox, Packed, mailbox_of
-from hpcdl.torch.backend.named import NamedGroup
 
 MESSAGE_BYTES = 1 << 30
 """Longer ones are cut: MPI counts may be C ints."""

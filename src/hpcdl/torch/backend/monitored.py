@@ -22,7 +22,7 @@ from hpcdl.diagnostics.messages import PendingMessage
 from hpcdl.diagnostics.record import ENDED, About, begin, now
 from hpcdl.errors import RankEndedError
 from hpcdl.kernel.instructions import PLAIN_TAG
-from hpcdl.torch.backend.named import NamedGroup
+from hpcdl.torch.backend.group_base import NamedGroup
 
 CAME, VERDICT = PLAIN_TAG + 2, PLAIN_TAG + 3
 TEXT_BYTES = 1024

@@ -13,10 +13,10 @@ from hpcdl.errors import UnsupportedArrayError
 from hpcdl.runtime.counts import two_step
 from hpcdl.runtime.counts.uneven import Allgatherv
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend import direct
+from hpcdl.torch.backend import dispatch
 from hpcdl.torch.backend.calls import op_of, scaled
-from hpcdl.torch.backend.moves import name_of
-from hpcdl.torch.backend.named import NamedGroup
+from hpcdl.torch.backend.gather_scatter import name_of
+from hpcdl.torch.backend.group_base import NamedGroup
 
 ALIGNMENT = 16
 """Of the parts of a message: torch cannot view unaligned bytes as another type."""
@@ -88,8 +88,8 @@ def _unpacked(messages: Tensor, like: Tensor, count: int, *, is_mean: bool) -> I
 
 def _gathered(group: NamedGroup, operation: Operation, call: str, mine: Tensor) -> Generator[Any, None, Tensor]:
     """Return all ranks' bytes, one after the other. The ranks compare `call`."""
-    begun = yield from direct.exchange(group, operation, call, "allgatherv", mine)
-    if direct.succeeded(begun):
+    begun = yield from dispatch.exchange(group, operation, call, "allgatherv", mine)
+    if dispatch.succeeded(begun):
         return begun.result()  # type: ignore[no-any-return]
 
     class Named(Allgatherv):
@@ -102,5 +102,5 @@ def _gathered(group: NamedGroup, operation: Operation, call: str, mine: Tensor) 
     elif begun.is_too_long:
         steps = two_step.transfer(operation, Named(group.channel, "", given._replace(out_counts=begun.counts)))
     else:
-        steps = two_step.resume(operation, Named(group.channel, "", given), direct.check_of(begun))
+        steps = two_step.resume(operation, Named(group.channel, "", given), dispatch.check_of(begun))
     return (yield from steps)  # type: ignore[no-any-return]

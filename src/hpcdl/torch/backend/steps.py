@@ -14,7 +14,7 @@ from hpcdl.comm.progress import Polled
 from hpcdl.diagnostics.record import ABOUT, NUMBER, Operation
 from hpcdl.errors import RankEndedError
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.named import NamedGroup
+from hpcdl.torch.backend.group_base import NamedGroup
 
 Start: TypeAlias = Callable[[Operation], Steps]
 

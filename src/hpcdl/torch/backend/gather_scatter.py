@@ -17,9 +17,9 @@ from hpcdl.diagnostics.record import Operation
 from hpcdl.kernel import overlap
 from hpcdl.runtime.counts import uneven
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend import direct
+from hpcdl.torch.backend import dispatch
 from hpcdl.torch.backend.flat import Flat, adjoining, put
-from hpcdl.torch.backend.named import NamedGroup
+from hpcdl.torch.backend.group_base import NamedGroup
 
 ByRank: TypeAlias = dict[int, Tensor]
 
@@ -28,9 +28,9 @@ def exchange(group: NamedGroup, operation: Operation, call: str, sends: ByRank, 
     """Send a tensor to each of some ranks, and receive one from each of some."""
     ranks = range(group.channel.size)
     x, out = [*map(sends.get, ranks)], [*map(receives.get, ranks)]
-    begun = yield from direct.exchange(group, operation, call, "alltoallw", x, out)
-    if not direct.succeeded(begun):
-        yield from _as_bytes(group, operation, call, sends, receives, direct.check_of(begun))
+    begun = yield from dispatch.exchange(group, operation, call, "alltoallw", x, out)
+    if not dispatch.succeeded(begun):
+        yield from _as_bytes(group, operation, call, sends, receives, dispatch.check_of(begun))
 
 
 def _as_bytes(group: NamedGroup, operation: Operation, call: str, inputs: ByRank, outputs: ByRank, check: Any) -> Steps:
@@ -138,8 +138,8 @@ def all_to_all_single(
     call, begun = f"all_to_all_single of {kind_of(given)}", None
     if given.dim() and output.dim() and given.shape[1:] == output.shape[1:]:
         sent, received = input_splits or [len(given) // size] * size, output_splits or [len(output) // size] * size
-        begun = yield from direct.exchange(group, operation, call, "alltoallv", given, output, sent, received)
-        if direct.succeeded(begun):
+        begun = yield from dispatch.exchange(group, operation, call, "alltoallv", given, output, sent, received)
+        if dispatch.succeeded(begun):
             return
     # Rows lie one after the other only in a contiguous tensor.
     result = output if output.is_contiguous() else torch.empty_like(output, memory_format=torch.contiguous_format)
@@ -147,7 +147,7 @@ def all_to_all_single(
     places = cut(result.detach(), output_splits, size, "output")
     check_equal(places[me], pieces[me])
     sends, receives = dict(enumerate(pieces)), dict(enumerate(places))
-    yield from _as_bytes(group, operation, call, sends, receives, direct.check_of(begun))
+    yield from _as_bytes(group, operation, call, sends, receives, dispatch.check_of(begun))
     if result is not output:
         put(output, result)
 

@@ -20,7 +20,7 @@ from hpcdl.runtime.arguments import storage_of
 from hpcdl.runtime.call import CallRequest, rejoin, steps
 from hpcdl.runtime.counts.shortcut import Description, route_of
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.named import NamedGroup
+from hpcdl.torch.backend.group_base import NamedGroup
 
 MOST_ROUTES = 256
 NO_WAIT_NS = 1
