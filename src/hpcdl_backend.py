@@ -184,8 +184,8 @@ def _with_our_groups(set_pg_timeout: Any, c10d: Any) -> Any:
     @wraps(set_pg_timeout)
     def wrapper(timeout: Any, group: Any = None) -> None:
         target_group = c10d.group.WORLD if group is None else group
-        kwargs = sys.modules.get("hpcdl.torch.backend.group_base")
-        if kwargs and isinstance(target_group, kwargs.NamedGroup):
+        module = sys.modules.get("hpcdl.torch.backend.group_base")
+        if module and isinstance(target_group, module.GroupBase):
             target_group.set_timeout(timeout)
         else:
             set_pg_timeout(timeout, group)

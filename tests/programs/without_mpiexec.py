@@ -145,7 +145,7 @@ def stuck_in_new_group(rank, size, port):
     init_process_group("hpcdl", f"tcp://127.0.0.1:{port}", TIMEOUT, size, rank)
     from hpcdl.torch.backend import start
 
-    start.LEAST_OPENING_S, meet = 0, start.meet
+    start.LEAST_OPENING_S, meet = 0, start.wait_for_members
 
     def meet_and_stay(store, *arguments):
         meet(store, *arguments[:-1], TIMEOUT.total_seconds())
@@ -154,7 +154,7 @@ def stuck_in_new_group(rank, size, port):
                 raise RuntimeError("stayed")
             time.sleep(0.01)
 
-    start.meet = meet_and_stay
+    start.wait_for_members = meet_and_stay
     dist.new_group(timeout=timedelta(seconds=0.2))
 
 

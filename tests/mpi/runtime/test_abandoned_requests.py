@@ -148,6 +148,6 @@ def test_an_interrupted_monitored_barrier_leaves_no_receive_posted(
             with pytest.raises(Interrupted):
                 monitored_barrier()
     elif comm.rank == 0:
-        world.channel.wire.Recv(np.zeros(1, np.int64), 1, monitored.CAME)
+        world.channel.wire.Recv(np.zeros(1, np.int64), 1, monitored.ARRIVAL_TAG)
     comm.Barrier()
     assert len(receives) == (comm.rank == rank) and not any(receives)

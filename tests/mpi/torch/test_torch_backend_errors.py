@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 from hpcdl import HpcdlError, MismatchError, UnsupportedArrayError, settings  # noqa: E402
 from hpcdl.torch import backend, monitored_barrier  # noqa: E402
 from hpcdl.torch.backend import monitored  # noqa: E402
-from hpcdl.torch.backend.rendezvous import meet  # noqa: E402
+from hpcdl.torch.backend.rendezvous import wait_for_members  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(3), pytest.mark.filterwarnings("ignore::FutureWarning")]
 
@@ -211,7 +211,7 @@ def test_a_monitored_barrier_names_who_is_missing(world: Any, comm: MPI.Intracom
                 monitored_barrier(timeout=timedelta(seconds=HANG_S))
         else:
             if comm.rank == 0:
-                world.channel.wire.Probe(1, monitored.CAME)
+                world.channel.wire.Probe(1, monitored.ARRIVAL_TAG)
             with pytest.raises(dist.DistBackendError, match=f"{missed} within 1 s"):
                 monitored_barrier(timeout=timedelta(seconds=1), wait_all_ranks=everybody)
             together(comm)
@@ -263,10 +263,10 @@ def test_waiting_for_a_late_member_polls_one_key_and_a_second_try_counts_once() 
 
     for rank in [*range(39), 0, 0]:
         with pytest.raises(dist.DistBackendError, match=r"missing are .*139$"):
-            meet(Counting(), "late", rank, members, 0)
+            wait_for_members(Counting(), "late", rank, members, 0)
     assert max(map(len, asked)) == 1
     asked.clear()
-    meet(Counting(), "late", 39, members, 0)
+    wait_for_members(Counting(), "late", 39, members, 0)
     assert len(asked) == 1 and store.check(asked[0])
 
 
@@ -289,7 +289,7 @@ def test_a_store_that_is_lost_while_one_waits_is_named() -> None:
             raise dist.DistNetworkError("Broken pipe")
 
     with pytest.raises(dist.DistBackendError, match="process group of the ranks 0, 1: the rendezvous store is"):
-        meet(Lost(), "0", 0, [0, 1], 600)
+        wait_for_members(Lost(), "0", 0, [0, 1], 600)
 
 
 @pytest.mark.parametrize("async_op", [False, True])

@@ -102,7 +102,7 @@ def test_a_message_of_another_groups_barrier_does_not_count(world, comm, monkeyp
     monkeypatch.setattr(monitored, "GRACE_S", HANG_S)
     earlier = dist.new_group()
     if comm.rank:  # as if MPI had delivered it to the next communicator
-        world.channel.wire.Send(np.array([earlier.monitored + 1]), 0, monitored.CAME)
+        world.channel.wire.Send(np.array([earlier.monitored + 1]), 0, monitored.ARRIVAL_TAG)
     elsewhere(comm)
     if comm.rank == 0:
         assert failure(monitored_barrier, None, timedelta(seconds=0.05), True).startswith("ranks 1, 2 did not enter")

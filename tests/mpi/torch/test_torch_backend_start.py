@@ -142,7 +142,9 @@ def test_features_that_the_backend_lacks_are_refused(world, monkeypatch):
 
 def test_mpi_gets_time_to_connect_a_group_with_a_short_timeout(world, monkeypatch):
     monkeypatch.setattr(start, "LEAST_OPENING_S", HANG_S)
-    monkeypatch.setattr(start, "meet", lambda *arguments: rendezvous.meet(*arguments[:-1], HANG_S))
+    monkeypatch.setattr(
+        start, "wait_for_members", lambda *arguments: rendezvous.wait_for_members(*arguments[:-1], HANG_S)
+    )
     assert dist.new_group(timeout=timedelta(milliseconds=1)).options._timeout == timedelta(milliseconds=1)
 
 
@@ -165,7 +167,7 @@ def test_a_meeting_does_not_count_the_arrivals_of_another(comm, folder):
 
     def missing(rank, members):
         try:
-            rendezvous.meet(store, name, rank, members, 0)
+            rendezvous.wait_for_members(store, name, rank, members, 0)
         except dist.DistBackendError as error:
             return str(error).rpartition("missing are ")[2]
         return ""
@@ -187,7 +189,7 @@ def test_a_meeting_fails_at_once_if_a_member_has_ended_and_no_launcher_ends_the_
     ):
         monkeypatch.setattr(rendezvous, "ends_job", lambda answer=ends_job: answer)
         with pytest.raises(dist.DistBackendError, match=said):
-            rendezvous.meet(dist.HashStore(), str(folder), 0, members, 0)
+            rendezvous.wait_for_members(dist.HashStore(), str(folder), 0, members, 0)
 
 
 def test_only_a_store_that_torch_has_made_is_kept_and_its_old_keys_are_removed(comm, monkeypatch):
@@ -198,7 +200,7 @@ def test_only_a_store_that_torch_has_made_is_kept_and_its_old_keys_are_removed(c
         return dist.TCPStore("127.0.0.1", 0, is_master=True, timeout=LIMIT, wait_for_workers=False)
 
     monkeypatch.setattr(rendezvous, "_served", [])
-    store, keys = new_store(), ["default_pg/gloo", f"default_pg/0/{rendezvous.OURS}/all", "users"]
+    store, keys = new_store(), ["default_pg/gloo", f"default_pg/0/{rendezvous.HPCDL_PREFIX}/all", "users"]
     for key in keys:
         store.set(key, "")
     for has_old_key in (True, not hasattr(store, "list_keys")):

@@ -236,7 +236,7 @@ def test_what_cannot_begin_is_said_once_with_status_2(
     comm: MPI.Intracomm, train: Train, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also where rank 0, which keeps the store in which all make their groups, is refused sooner than others come."""
-    meet = start.meet
+    meet = start.wait_for_members
 
     def late(*arguments: Any) -> None:
         time.sleep(0.3 * (comm.rank > 1))

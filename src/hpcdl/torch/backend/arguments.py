@@ -12,29 +12,29 @@ Tensors: TypeAlias = Tensor | Sequence[Tensor]
 Lists: TypeAlias = Sequence[Tensor] | Sequence[Sequence[Tensor]]
 
 
-def options_of(kind: type[Any], given: Any, timeout: Any = None, **field: Any) -> Any:
+def options_of(kind: type[Any], argument: Any, timeout: Any = None, **field: Any) -> Any:
     """torch's options as they are given, or new ones from the arguments of a short form, such as allreduce(x, op)."""
-    if isinstance(given, kind) or all(hasattr(given, name) for name in ("asyncOp", *field)):
-        return given
-    if not field and given is not None:
-        timeout = given  # as in barrier(timeout); torch refuses anything else
-    made = kind()
+    if isinstance(argument, kind) or all(hasattr(argument, name) for name in ("asyncOp", *field)):
+        return argument
+    if not field and argument is not None:
+        timeout = argument  # as in barrier(timeout); torch refuses anything else
+    options = kind()
     for name, value in field.items():
-        value = given if value is None else value
+        value = argument if value is None else value
         if value is not None:
-            setattr(made, name, value)
+            setattr(options, name, value)
     if timeout is not None:
-        made.timeout = timeout
-    return made
+        options.timeout = timeout
+    return options
 
 
-def one(tensors: Tensors) -> Tensor:
+def single_tensor(tensors: Tensors) -> Tensor:
     """The tensor, or the only one of the list."""
     if isinstance(tensors, Tensor):
-        return there(tensors)
+        return materialized(tensors)
     if len(tensors) != 1:
         raise ValueError(f"expected one tensor, got {len(tensors)}; the coalesced forms take several")
-    return there(tensors[0])
+    return materialized(tensors[0])
 
 
 def list_of(tensors: Any) -> list[Tensor]:
@@ -43,10 +43,10 @@ def list_of(tensors: Any) -> list[Tensor]:
         if len(tensors) != 1:
             raise ValueError(f"expected one list of tensors, got {len(tensors)}")
         tensors = tensors[0]
-    return [there(each) for each in tensors]
+    return [materialized(each) for each in tensors]
 
 
-def there(tensor: Tensor) -> Tensor:
+def materialized(tensor: Tensor) -> Tensor:
     """The tensor; of a functional collective's that nobody has waited for yet what it stands for.
 
     torch's dispatcher would wait, but it calls no group in Python.

@@ -43,7 +43,7 @@ MOST_MAPPINGS = 16_384
 """A bucket maps a file of each rank of the node; Linux allows a process 65,530 mappings by default."""
 
 
-def mover(own: Channel, bucket: Tensor) -> Callable[[], Steps] | None:
+def mover(channel: Channel, bucket: Tensor) -> Callable[[], Steps] | None:
     """What takes the bucket to node-shared memory, if all ranks can; None if it is there, or is to stay where it is."""
     storage: Any = bucket.untyped_storage()
     nbytes = storage.nbytes()
@@ -52,8 +52,8 @@ def mover(own: Channel, bucket: Tensor) -> Callable[[], Steps] | None:
         or nbytes < MOVED_BYTES
         or nbytes != bucket.numel() * bucket.element_size()
         or not bucket.is_cpu
-        or own.no_memory
-        or own.size == 1
+        or channel.no_memory
+        or channel.size == 1
         # What numpy() has given of a gradient would show memory that is freed. torch marks such storages.
         or not storage.resizable()
     ):
@@ -62,9 +62,9 @@ def mover(own: Channel, bucket: Tensor) -> Callable[[], Steps] | None:
     storage.hpcdl_memory = None  # it is tried once
 
     def move() -> Steps:
-        memory = yield from bring(own.wire, own.node, nbytes, partial(moved, storage))
+        memory = yield from bring(channel.wire, channel.node, nbytes, partial(moved, storage))
         if not isinstance(memory, str):
-            own.lend(memory)
+            channel.lend(memory)
             storage.hpcdl_memory = memory  # so it lives as long as the storage
 
     return move

@@ -21,7 +21,7 @@ from hpcdl.torch.backend import dispatch, gather_scatter
 from hpcdl.torch.backend.buckets import mover
 from hpcdl.torch.backend.flat import Flat, put, put_pieces
 from hpcdl.torch.backend.gather_scatter import kind_of
-from hpcdl.torch.backend.group_base import NamedGroup
+from hpcdl.torch.backend.group_base import GroupBase
 
 # Compared one by one: a ReduceOp is equal to one of its kinds, and is found neither in a tuple nor in a dictionary.
 OPS = [
@@ -38,9 +38,9 @@ OPS = [
 
 def op_of(op: Any) -> tuple[str, Any]:
     """Our name of a ReduceOp, and what to multiply by ahead of it: a number, a tensor of one, or None."""
-    for theirs, ours in OPS:
-        if op == theirs:
-            return ours, None
+    for reduce_op, name in OPS:
+        if op == reduce_op:
+            return name, None
     if op == ReduceOp.PREMUL_SUM:
         return "sum", op.factor if hasattr(op, "factor") else op.__getstate__()[1]  # before torch 2.13
     raise ValueError(f"op must be one of torch's ReduceOps, such as ReduceOp.SUM, got {op!r}")
@@ -61,7 +61,7 @@ def numbers(tensor: Tensor, op: str) -> Tensor:
 
 
 def _reduced(
-    group: NamedGroup, entry: Operation, name: str, x: Any, op: str, out: Any = None, root: int = 0, move: Any = None
+    group: GroupBase, entry: Operation, name: str, x: Any, op: str, out: Any = None, root: int = 0, move: Any = None
 ) -> Steps:
     """Return the steps of a collective that combines the ranks' tensors."""
     if op == "mean" and "int" in kind_of(x):
@@ -69,7 +69,7 @@ def _reduced(
     return dispatch.run(group, entry, name, x, op, out, root, move)
 
 
-def _truncated_mean(group: NamedGroup, operation: Operation, collective: str, x: Tensor, root: int) -> Steps:
+def _truncated_mean(group: GroupBase, operation: Operation, collective: str, x: Tensor, root: int) -> Steps:
     """Return the steps of a mean of integers, rounded towards zero as by NCCL and Horovod."""
     operation[ABOUT] = About(call := f"{collective} mean of {kind_of(x)} {x.numel()}", group.channel.key)
     yield from agree(group.channel, call, None, operation)
@@ -79,7 +79,7 @@ def _truncated_mean(group: NamedGroup, operation: Operation, collective: str, x:
         put(x, total.div(group.channel.size, rounding_mode="trunc"))
 
 
-def all_reduce(group: NamedGroup, tensor: Tensor, op: Any, operation: Operation, *, bucket: bool = False) -> Steps:
+def all_reduce(group: GroupBase, tensor: Tensor, op: Any, operation: Operation, *, bucket: bool = False) -> Steps:
     """Combine all ranks' tensors, in place. A bucket is one of DDP's, and may be moved to shared memory."""
     name, factor = op_of(op)
     target = numbers(tensor, name)
@@ -91,18 +91,18 @@ def all_reduce(group: NamedGroup, tensor: Tensor, op: Any, operation: Operation,
         put(target, work)
 
 
-def all_reduce_together(group: NamedGroup, tensors: Sequence[Tensor], op: Any, operation: Operation) -> Steps:
+def all_reduce_together(group: GroupBase, tensors: Sequence[Tensor], op: Any, operation: Operation) -> Steps:
     """Combine several tensors each: those of a type and device as one message."""
-    alike: dict[object, list[Tensor]] = {}
+    tensors_by_kind: dict[object, list[Tensor]] = {}
     for tensor in tensors:
-        alike.setdefault((tensor.dtype, tensor.device), []).append(tensor)
-    for members in alike.values():
+        tensors_by_kind.setdefault((tensor.dtype, tensor.device), []).append(tensor)
+    for members in tensors_by_kind.values():
         flat = torch.cat([each.detach().reshape(-1) for each in members])
         yield from all_reduce(group, flat, op, operation)
         put_pieces(members, flat)
 
 
-def reduce(group: NamedGroup, tensor: Tensor, op: Any, root: int, operation: Operation) -> Steps:
+def reduce(group: GroupBase, tensor: Tensor, op: Any, root: int, operation: Operation) -> Steps:
     """Combine all ranks' tensors in the root's; the others' stay as they are."""
     name, factor = op_of(op)
     target = numbers(tensor, name)
@@ -118,7 +118,7 @@ def _has_type(tensor: Tensor) -> bool:
     return kind in TYPES and (tensor.is_cpu or kind not in ("uint16", "uint32", "uint64"))
 
 
-def broadcast(group: NamedGroup, tensor: Tensor, root: int, operation: Operation) -> Steps:
+def broadcast(group: GroupBase, tensor: Tensor, root: int, operation: Operation) -> Steps:
     """Give all ranks the root's tensor."""
     if _has_type(tensor):
         yield from dispatch.run(group, operation, "broadcast", tensor, root=root)
@@ -128,32 +128,38 @@ def broadcast(group: NamedGroup, tensor: Tensor, root: int, operation: Operation
     flat.hand_back()
 
 
-def all_gather(group: NamedGroup, outputs: Tensor | Sequence[Tensor], mine: Tensor, operation: Operation) -> Steps:
+def all_gather(
+    group: GroupBase, outputs: Tensor | Sequence[Tensor], input_tensor: Tensor, operation: Operation
+) -> Steps:
     """Collect all ranks' tensors, in one behind each other, or in one each."""
     size = group.channel.size
     if not isinstance(outputs, Tensor):
-        if len(outputs) != size or any(each.numel() != mine.numel() or each.dtype != mine.dtype for each in outputs):
-            yield from gather_scatter.all_gather_uneven(group, outputs, mine, operation)
+        if len(outputs) != size or any(
+            each.numel() != input_tensor.numel() or each.dtype != input_tensor.dtype for each in outputs
+        ):
+            yield from gather_scatter.all_gather_uneven(group, outputs, input_tensor, operation)
             return
-        whole = torch.empty(size * mine.numel(), dtype=mine.dtype, device=mine.device)
-        yield from all_gather(group, whole, mine, operation)
-        put_pieces(outputs, whole)
+        concatenated = torch.empty(size * input_tensor.numel(), dtype=input_tensor.dtype, device=input_tensor.device)
+        yield from all_gather(group, concatenated, input_tensor, operation)
+        put_pieces(outputs, concatenated)
         return
-    is_shared = share_storage(mine, outputs)
-    if is_shared and _has_type(mine) and is_part(mine, outputs, group.channel.rank, size):  # as in sharded training
+    is_shared = share_storage(input_tensor, outputs)
+    if (
+        is_shared and _has_type(input_tensor) and is_part(input_tensor, outputs, group.channel.rank, size)
+    ):  # as in sharded training
         yield from dispatch.run(group, operation, "allgather", outputs)
         return
-    given = mine.detach().clone() if is_shared else mine
-    if _has_type(mine):
-        yield from dispatch.run(group, operation, "allgather", given, out=outputs)
+    source = input_tensor.detach().clone() if is_shared else input_tensor
+    if _has_type(input_tensor):
+        yield from dispatch.run(group, operation, "allgather", source, out=outputs)
         return
     flat = Flat(outputs, read=False)
-    yield from dispatch.run(group, operation, "allgather", Flat(given).data, out=flat.data)
+    yield from dispatch.run(group, operation, "allgather", Flat(source).data, out=flat.data)
     flat.hand_back()
 
 
 def reduce_scatter(
-    group: NamedGroup, output: Tensor, inputs: Tensor | Sequence[Tensor], op: Any, operation: Operation
+    group: GroupBase, output: Tensor, inputs: Tensor | Sequence[Tensor], op: Any, operation: Operation
 ) -> Steps:
     """Combine all ranks' tensors; this rank gets its own part of them, which may be of a length of its own."""
     size, me = group.channel.size, group.channel.rank
@@ -187,13 +193,13 @@ def reduce_scatter(
             put(target, part)
 
 
-def is_part(part: Tensor, whole: Tensor, rank: int, size: int) -> bool:
+def is_part(part: Tensor, full_tensor: Tensor, rank: int, size: int) -> bool:
     """Return whether one tensor is exactly that rank's share of the other."""
-    plain = all(each.is_contiguous() and not (each.is_conj() or each.is_neg()) for each in (part, whole))
-    fits = part.dtype == whole.dtype and part.numel() * size == whole.numel()
-    return plain and fits and part.data_ptr() == whole.data_ptr() + rank * part.nbytes
+    are_contiguous = all(each.is_contiguous() and not (each.is_conj() or each.is_neg()) for each in (part, full_tensor))
+    fits = part.dtype == full_tensor.dtype and part.numel() * size == full_tensor.numel()
+    return are_contiguous and fits and part.data_ptr() == full_tensor.data_ptr() + rank * part.nbytes
 
 
-def share_storage(one: Tensor, other: Tensor) -> bool:
+def share_storage(first: Tensor, second: Tensor) -> bool:
     """May two tensors have memory in common?"""
-    return one.untyped_storage().data_ptr() == other.untyped_storage().data_ptr()
+    return first.untyped_storage().data_ptr() == second.untyped_storage().data_ptr()

@@ -46,24 +46,24 @@ def complete(url: str, rank: int, size: int, timeout: timedelta) -> tuple[int, i
         confine("", None, one_node=True)
     if is_complete:
         return rank, size
-    if alone := singleton_error(world.size, vendor=MPI.get_vendor()[0]):
-        raise HpcdlError(alone)
+    if problem := singleton_error(world.size, vendor=MPI.get_vendor()[0]):
+        raise HpcdlError(problem)
     true_rank = world.rank if numbers[0] is None else numbers[0]
     true_size = world.size if numbers[1] is None else numbers[1]
     check_numbers(true_rank, range(true_size), True)
     if no_master:
-        _meet(timeout.total_seconds())
+        _wait_for_all_ranks(timeout.total_seconds())
         address, port = master(world)
         os.environ.update(MASTER_ADDR=address, MASTER_PORT=port)
         os.environ.update({name: value for name, value in rank_variables(world).items() if not os.environ.get(name)})
     return (rank, size) if {"rank", "world_size"} & {*query} else (true_rank, true_size)
 
 
-def _meet(timeout_s: float) -> None:
+def _wait_for_all_ranks(timeout_s: float) -> None:
     """Wait for all ranks within the group's timeout; MPI's blocking calls, which follow, have none."""
-    work, until = hpcdl.ibarrier(), time.monotonic() + timeout_s
+    work, deadline = hpcdl.ibarrier(), time.monotonic() + timeout_s
     while not work.is_completed():
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise DistBackendError(
                 f"rank {hpcdl.rank()} ({os.uname().nodename}) has waited {timeout_s:g} s for the other ranks to "
                 "agree on MASTER_ADDR and MASTER_PORT: all ranks must call init_process_group, and have both "

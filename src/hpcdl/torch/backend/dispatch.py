@@ -20,7 +20,7 @@ from hpcdl.runtime.arguments import storage_of
 from hpcdl.runtime.call import CallRequest, rejoin, steps
 from hpcdl.runtime.counts.shortcut import Description, route_of
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.group_base import NamedGroup
+from hpcdl.torch.backend.group_base import GroupBase
 
 MOST_ROUTES = 256
 NO_WAIT_NS = 1
@@ -28,7 +28,7 @@ NO_WAIT_NS = 1
 
 
 def run(
-    group: NamedGroup,
+    group: GroupBase,
     operation: Operation,
     collective: str,
     x: Tensor,
@@ -38,26 +38,26 @@ def run(
     move: Callable[[], Steps] | None = None,
 ) -> Steps:
     """Run one of hpcdl's compiled collectives, by the group's algorithm for it."""
-    channel, algorithm, begun, held = group.channel, group.algorithm(collective), None, (x, out)
+    channel, algorithm, kernel_call, keep_alive = group.channel, group.algorithm(collective), None, (x, out)
     try:
         if move is None:
             port, cache, patience_ns = channel.port, channel.cache, group.lane.patience_ns or NO_WAIT_NS
-            begun = shortcut_for(operation, port, cache, collective, x, op, algorithm, out, root, patience_ns)
-        if begun is True:
+            kernel_call = shortcut_for(operation, port, cache, collective, x, op, algorithm, out, root, patience_ns)
+        if kernel_call is True:
             return
-        if begun is not None:
-            held, (compiled, buffers, _, check) = (storage_of(x), storage_of(out)), begun
+        if kernel_call is not None:
+            keep_alive, (compiled, buffers, _, check) = (storage_of(x), storage_of(out)), kernel_call
             result = None if collective == "reduce" and channel.rank != root else x if out is None else out
             yield from rejoin(channel, operation, "", (compiled, buffers, PRIVATE, result, None), check)
             return
     except BaseException as error:
-        channel.interrupt(error, held)
+        channel.interrupt(error, keep_alive)
         raise
     yield from steps(channel, operation, CallRequest(collective, x, op, algorithm, out, root, None, move))
 
 
 def exchange(
-    group: NamedGroup,
+    group: GroupBase,
     operation: Operation,
     call: str,
     collective: str,
@@ -71,50 +71,54 @@ def exchange(
     Return None if the kernel declines, and else its `Exchange`. If that has not `succeeded`, it has moved nothing, and
     the general steps must go on from its check.
     """
-    channel, held = group.channel, None
+    channel, storages = group.channel, None
     common, route = group.routes.get(call, (None, None))
     if common is not channel.route:  # the channel makes a new one when it drops its plans
         route = _add_route(group, call)
     try:
         arguments = collective, x, counts, None, out, out_counts, None, 0, "auto"
-        begun = exchange_for(operation, channel.port, route, "", arguments, group.lane.patience_ns or NO_WAIT_NS)
-        if begun is ...:
+        kernel_exchange = exchange_for(
+            operation, channel.port, route, "", arguments, group.lane.patience_ns or NO_WAIT_NS
+        )
+        if kernel_exchange is ...:
             return None
-        check = check_of(begun)
+        check = check_of(kernel_exchange)
         if check.state == PENDING:
-            held = [*map(storage_of, (*x, *out) if collective == "alltoallw" else (x, out))]
+            storages = [*map(storage_of, (*x, *out) if collective == "alltoallw" else (x, out))]
             yield channel.waiting(channel.port, check)
     except BaseException as error:
-        channel.interrupt(error, x, out, held)
+        channel.interrupt(error, x, out, storages)
         raise
     operation[CHECKED] = check.met_ns
     if check.state == DONE:
-        begun.result()  # raises the outputs' versions
+        kernel_exchange.result()  # raises the outputs' versions
         if readers:
-            operation[ABOUT] = About(call, channel.key, begun.nbytes, operation[ABOUT].algorithm)
-    return begun
+            operation[ABOUT] = About(call, channel.key, kernel_exchange.nbytes, operation[ABOUT].algorithm)
+    return kernel_exchange
 
 
-def check_of(begun: Any) -> Any:
+def check_of(kernel_exchange: Any) -> Any:
     """Return the kernel's call of an `Exchange`, or None without one."""
-    return begun and begun.begun[3]
+    return kernel_exchange and kernel_exchange.begun[3]
 
 
-def succeeded(begun: Any) -> bool:
+def succeeded(kernel_exchange: Any) -> bool:
     """Return whether an `Exchange` has moved the data."""
-    return begun is not None and begun.begun[3].state == DONE
+    return kernel_exchange is not None and kernel_exchange.begun[3].state == DONE
 
 
-def _add_route(group: NamedGroup, call: str) -> Any:
+def _add_route(group: GroupBase, call: str) -> Any:
     """Return the channel's route with this call's name in place of the types and shapes, or None if it has none."""
     channel, common = group.channel, route_of(group.channel)
 
     @lru_cache(maxsize=16)
     def describe(form: str, collective: str, *_: object) -> Description:
         assert common is not None
-        usual = common.describe(form, collective, None, (), 0, "auto", False)
-        assert usual is not None
-        return usual._replace(about=About(call, channel.key, 0, usual.about.algorithm), code=code_of(call) | IN_NODE)
+        description = common.describe(form, collective, None, (), 0, "auto", False)
+        assert description is not None
+        return description._replace(
+            about=About(call, channel.key, 0, description.about.algorithm), code=code_of(call) | IN_NODE
+        )
 
     if len(group.routes) >= MOST_ROUTES:
         group.routes.clear()

@@ -59,8 +59,8 @@ class Flat:
         self._tensor = tensor
         plain = tensor.detach()
         lazy = plain.is_conj() or plain.is_neg()  # its memory holds other numbers
-        self._own = plain.is_contiguous() and not lazy
-        if not self._own:
+        self._shares_memory = plain.is_contiguous() and not lazy
+        if not self._shares_memory:
             plain = plain.resolve_conj().resolve_neg().contiguous() if read else plain.new_empty(plain.shape)
         # One element alone may have any stride.
         self._flat = plain.as_strided((plain.numel(),), (1,))
@@ -71,7 +71,7 @@ class Flat:
 
     def hand_back(self) -> None:
         """The bytes have changed: let the tensor have them."""
-        if not self._own:
+        if not self._shares_memory:
             put(self._tensor, self._flat)
         elif not self._tensor.is_inference():
             torch.autograd.graph.increment_version(self._tensor)

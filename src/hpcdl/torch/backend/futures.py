@@ -21,7 +21,7 @@ from hpcdl.torch.backend.progress import Callback, Lane, Task, current
 from hpcdl.torch.private import after_collect_all, never_compiled
 
 Future: Any = torch.Future  # the class in C++
-_then, _add_done_callback, _wait = Future.then, Future.add_done_callback, Future.wait
+_torch_then, _torch_add_done_callback, _torch_wait = Future.then, Future.add_done_callback, Future.wait
 
 _origins: WeakKeyDictionary[Any, tuple[Sequence[Task | Callback], list[Callback], int]] = WeakKeyDictionary()
 """By future: the entries that complete it, the callbacks for which its work waits, and when that began."""
@@ -36,7 +36,7 @@ def future_of(tasks: Sequence[Task], outputs: Sequence[Any], callbacks: list[Cal
     # A future that is set to an exception from Python holds it as its value, and C++ would take that for tensors. One
     # whose callback raises fails in C++ as well.
     source = _new_future(tasks)
-    future = _then(source, _wait)
+    future = _torch_then(source, _torch_wait)
 
     def complete() -> None:
         error = None
@@ -84,7 +84,7 @@ def _attach(method: Callable[..., Any], future: Any, function: Callable[[Any], o
 
         def call(_: object) -> object:
             with suppress(Exception):  # the function gets the error when it asks for the value
-                _wait(future)  # orders this thread's streams after the value
+                _torch_wait(future)  # orders this thread's streams after the value
             return function(future)
 
         result = method(trigger := _new_future(entries), call)
@@ -93,9 +93,11 @@ def _attach(method: Callable[..., Any], future: Any, function: Callable[[Any], o
         entry.awaits, entries = entries, [entry]
         try:
             lane.put(entry)
-            entry.run() if is_inline else _add_done_callback(future, partial(lane.due.__setitem__, entry))
+            entry.run() if is_inline else _torch_add_done_callback(
+                future, partial(lane.ready_callbacks.__setitem__, entry)
+            )
             callbacks.append(entry)
-            lane.advance() if is_inline and len(lane.entries) == 1 else lane.start(at_once=bool(lane.due))
+            lane.advance() if is_inline and len(lane.entries) == 1 else lane.start(at_once=bool(lane.ready_callbacks))
         except BaseException:
             entry.done = True
             lane.start()
@@ -107,7 +109,7 @@ def _attach(method: Callable[..., Any], future: Any, function: Callable[[Any], o
 
 def _after_calls_so_far(function: Callable[[Any], object]) -> Callable[[Any], object]:
     """Mark the place of a promise's function in each lane where a callback might complete that promise."""
-    places = [Callback(at, tuple, ()) for at in list(in_flight) if isinstance(at, Lane) and len(at.entries) > 1]
+    places = [Callback(lane, tuple, ()) for lane in list(in_flight) if isinstance(lane, Lane) and len(lane.entries) > 1]
     for place in places:
         place.done = True  # the promise may also be completed much later, so no call waits for it
         place.lane.entries.append(place)
@@ -132,17 +134,17 @@ def _note_collected(futures: list[Any], collected: Any) -> None:
 @never_compiled
 class _Wrappers:
     def then(self, callback: Callable[[Any], object]) -> Any:
-        return _attach(_then, self, callback)
+        return _attach(_torch_then, self, callback)
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
-        _attach(_add_done_callback, self, callback)
+        _attach(_torch_add_done_callback, self, callback)
 
     def wait(self) -> Any:
         if (caller := current.callback) is not None and (origin := _origins.get(self)):  # it may be in their way
             for entry in origin[0]:
                 if not (entry is caller or Future.done(self)):
                     entry.lane.wait(entry)
-        return _wait(self)
+        return _torch_wait(self)
 
 
 Future.then, Future.add_done_callback, Future.wait = _Wrappers.then, _Wrappers.add_done_callback, _Wrappers.wait

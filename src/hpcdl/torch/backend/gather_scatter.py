@@ -19,21 +19,21 @@ from hpcdl.runtime.counts import uneven
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import dispatch
 from hpcdl.torch.backend.flat import Flat, adjoining, put
-from hpcdl.torch.backend.group_base import NamedGroup
+from hpcdl.torch.backend.group_base import GroupBase
 
 ByRank: TypeAlias = dict[int, Tensor]
 
 
-def exchange(group: NamedGroup, operation: Operation, call: str, sends: ByRank, receives: ByRank) -> Steps:
+def exchange(group: GroupBase, operation: Operation, call: str, sends: ByRank, receives: ByRank) -> Steps:
     """Send a tensor to each of some ranks, and receive one from each of some."""
     ranks = range(group.channel.size)
     x, out = [*map(sends.get, ranks)], [*map(receives.get, ranks)]
-    begun = yield from dispatch.exchange(group, operation, call, "alltoallw", x, out)
-    if not dispatch.succeeded(begun):
-        yield from _as_bytes(group, operation, call, sends, receives, dispatch.check_of(begun))
+    kernel_exchange = yield from dispatch.exchange(group, operation, call, "alltoallw", x, out)
+    if not dispatch.succeeded(kernel_exchange):
+        yield from _as_bytes(group, operation, call, sends, receives, dispatch.check_of(kernel_exchange))
 
 
-def _as_bytes(group: NamedGroup, operation: Operation, call: str, inputs: ByRank, outputs: ByRank, check: Any) -> Steps:
+def _as_bytes(group: GroupBase, operation: Operation, call: str, inputs: ByRank, outputs: ByRank, check: Any) -> Steps:
     """Exchange tensors of any layout and device: first their lengths, then their bytes.
 
     `check` is that of the kernel's exchange, if this rank has begun one.
@@ -93,18 +93,18 @@ def described(dtype: torch.dtype, shape: Sequence[int]) -> str:
 # ---- collectives ---------------------------------------------------------------------------------------------------
 
 
-def gather(group: NamedGroup, outputs: Sequence[Tensor], mine: Tensor, root: int, operation: Operation) -> Steps:
+def gather(group: GroupBase, outputs: Sequence[Tensor], input_tensor: Tensor, root: int, operation: Operation) -> Steps:
     """Every rank's tensor on the root; each may have its own length."""
     size, me = group.channel.size, group.channel.rank
     check_root(root, size)
     if me == root:
         check_count(outputs, size, "gather_list on the root")
-        check_equal(outputs[me], mine)
-    sends, receives = {root: mine}, dict(enumerate(outputs if me == root else ()))
-    yield from exchange(group, operation, f"gather of {kind_of(mine)} to {root}", sends, receives)
+        check_equal(outputs[me], input_tensor)
+    sends, receives = {root: input_tensor}, dict(enumerate(outputs if me == root else ()))
+    yield from exchange(group, operation, f"gather of {kind_of(input_tensor)} to {root}", sends, receives)
 
 
-def scatter(group: NamedGroup, output: Tensor, inputs: Sequence[Tensor], root: int, operation: Operation) -> Steps:
+def scatter(group: GroupBase, output: Tensor, inputs: Sequence[Tensor], root: int, operation: Operation) -> Steps:
     """Each rank gets its own of the root's tensors; each may have its own length."""
     size, me = group.channel.size, group.channel.rank
     check_root(root, size)
@@ -115,7 +115,7 @@ def scatter(group: NamedGroup, output: Tensor, inputs: Sequence[Tensor], root: i
     yield from exchange(group, operation, f"scatter of {kind_of(output)} from {root}", sends, receives)
 
 
-def all_to_all(group: NamedGroup, outputs: Sequence[Tensor], inputs: Sequence[Tensor], operation: Operation) -> Steps:
+def all_to_all(group: GroupBase, outputs: Sequence[Tensor], inputs: Sequence[Tensor], operation: Operation) -> Steps:
     """Tensor r of a rank goes to rank r, whose tensor of this rank's number it becomes; of any lengths."""
     size, me = group.channel.size, group.channel.rank
     check_count(outputs, size, "the list of outputs")
@@ -126,55 +126,60 @@ def all_to_all(group: NamedGroup, outputs: Sequence[Tensor], inputs: Sequence[Te
 
 
 def all_to_all_single(
-    group: NamedGroup,
+    group: GroupBase,
     output: Tensor,
-    given: Tensor,
+    input_tensor: Tensor,
     output_splits: Sequence[int],
     input_splits: Sequence[int],
     operation: Operation,
 ) -> Steps:
     """The same with one tensor on either side, cut along its first dimension: evenly, or as the splits say."""
     size, me = group.channel.size, group.channel.rank
-    call, begun = f"all_to_all_single of {kind_of(given)}", None
-    if given.dim() and output.dim() and given.shape[1:] == output.shape[1:]:
-        sent, received = input_splits or [len(given) // size] * size, output_splits or [len(output) // size] * size
-        begun = yield from dispatch.exchange(group, operation, call, "alltoallv", given, output, sent, received)
-        if dispatch.succeeded(begun):
+    call, kernel_exchange = f"all_to_all_single of {kind_of(input_tensor)}", None
+    if input_tensor.dim() and output.dim() and input_tensor.shape[1:] == output.shape[1:]:
+        sent, received = (
+            input_splits or [len(input_tensor) // size] * size,
+            output_splits or [len(output) // size] * size,
+        )
+        kernel_exchange = yield from dispatch.exchange(
+            group, operation, call, "alltoallv", input_tensor, output, sent, received
+        )
+        if dispatch.succeeded(kernel_exchange):
             return
     # Rows lie one after the other only in a contiguous tensor.
     result = output if output.is_contiguous() else torch.empty_like(output, memory_format=torch.contiguous_format)
-    pieces = cut(given.detach(), input_splits, size, "input")
+    pieces = cut(input_tensor.detach(), input_splits, size, "input")
     places = cut(result.detach(), output_splits, size, "output")
     check_equal(places[me], pieces[me])
     sends, receives = dict(enumerate(pieces)), dict(enumerate(places))
-    yield from _as_bytes(group, operation, call, sends, receives, dispatch.check_of(begun))
+    yield from _as_bytes(group, operation, call, sends, receives, dispatch.check_of(kernel_exchange))
     if result is not output:
         put(output, result)
 
 
-def all_gather_uneven(group: NamedGroup, outputs: Sequence[Tensor], mine: Tensor, operation: Operation) -> Steps:
+def all_gather_uneven(group: GroupBase, outputs: Sequence[Tensor], input_tensor: Tensor, operation: Operation) -> Steps:
     """Every rank's tensor on every rank, each of its own length, which all ranks know."""
     size, me = group.channel.size, group.channel.rank
     check_count(outputs, size, "the list of outputs")
-    check_equal(outputs[me], mine)
-    sends, receives = dict.fromkeys(range(size), mine), dict(enumerate(outputs))
+    check_equal(outputs[me], input_tensor)
+    sends, receives = dict.fromkeys(range(size), input_tensor), dict(enumerate(outputs))
     lengths = "+".join(str(each.numel()) for each in outputs)
-    yield from exchange(group, operation, f"all_gather of {kind_of(mine)}, {lengths} elements", sends, receives)
+    yield from exchange(group, operation, f"all_gather of {kind_of(input_tensor)}, {lengths} elements", sends, receives)
 
 
 # ---- arguments -----------------------------------------------------------------------------------------------------
 
 
-def cut(tensor: Tensor, splits: Sequence[int], size: int, what: str) -> Sequence[Tensor]:
+def cut(tensor: Tensor, splits: Sequence[int], size: int, label: str) -> Sequence[Tensor]:
     """The pieces of a tensor for each rank, along its first dimension."""
     rows = len(tensor) if tensor.dim() else 0
     if not splits:
         if rows % size:
-            raise ValueError(f"the {what} has {rows} rows, which {size} ranks cannot share evenly: pass split sizes")
+            raise ValueError(f"the {label} has {rows} rows, which {size} ranks cannot share evenly: pass split sizes")
         splits = [rows // size] * size
     if len(splits) != size or sum(splits) != rows or min(splits) < 0:
         raise ValueError(
-            f"the split sizes of the {what} are {list(splits)}: there must be {size}, one for each rank, that add up "
+            f"the split sizes of the {label} are {list(splits)}: there must be {size}, one for each rank, that add up "
             f"to the {rows} rows"
         )
     return torch.split(tensor, list(splits)) if tensor.dim() else [tensor] * size
@@ -186,13 +191,13 @@ def check_root(root: int, size: int) -> None:
         raise ValueError(f"rank {root} is not in the group, which has {size} ranks")
 
 
-def check_count(tensors: Sequence[Tensor], size: int, what: str) -> None:
+def check_count(tensors: Sequence[Tensor], size: int, label: str) -> None:
     """ValueError: there is not one for each rank."""
     if len(tensors) != size:
-        raise ValueError(f"{what} holds {len(tensors)} tensors: it must hold one for each of the {size} ranks")
+        raise ValueError(f"{label} holds {len(tensors)} tensors: it must hold one for each of the {size} ranks")
 
 
-def check_equal(output: Tensor, given: Tensor) -> None:
+def check_equal(output: Tensor, input_tensor: Tensor) -> None:
     """ValueError: what a rank keeps for itself does not fit."""
-    if output.dtype != given.dtype or output.numel() != given.numel():
-        raise ValueError(f"this rank's own input is {name_of(given)}, but its output is {name_of(output)}")
+    if output.dtype != input_tensor.dtype or output.numel() != input_tensor.numel():
+        raise ValueError(f"this rank's own input is {name_of(input_tensor)}, but its output is {name_of(output)}")

@@ -28,13 +28,13 @@ from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.record import ENDED, WAIT_STARTED, WAITS, About, Operation, begin, now
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import calls, gather_scatter, messages, monitored, sparse
-from hpcdl.torch.backend.arguments import Lists, TensorList, Tensors, list_of, one, options_of
-from hpcdl.torch.backend.group_base import NamedGroup
+from hpcdl.torch.backend.arguments import Lists, TensorList, Tensors, list_of, options_of, single_tensor
+from hpcdl.torch.backend.group_base import GroupBase
 from hpcdl.torch.backend.outputs import destination
 from hpcdl.torch.backend.p2p_work import MessageTask, MessageWork
 from hpcdl.torch.backend.progress import Lane, Task
-from hpcdl.torch.backend.steps import Start, any_gpu_in_use, on_devices, together
-from hpcdl.torch.backend.work import GroupWork, Together
+from hpcdl.torch.backend.steps import Start, any_gpu_in_use, on_devices, with_shared_errors
+from hpcdl.torch.backend.work import CoalescedWork, GroupWork
 from hpcdl.torch.private import (
     allgather_options,
     called_by_ddp,
@@ -53,7 +53,7 @@ SHORT_BYTES = 60 << 10
 LINGER_S = 1.0
 """How long a group that is destroyed waits for its pending messages: the peer may be about to post its side."""
 
-_about = lru_cache(maxsize=256)(About)
+_about_collective = lru_cache(maxsize=256)(About)
 
 
 def _bytes_of(tensors: TensorList) -> int:
@@ -69,7 +69,7 @@ def _about_message(key: str, is_send: bool, dtype: torch.dtype, shape: torch.Siz
 
 
 @never_compiled
-class ProcessGroupHpcdl(NamedGroup):
+class ProcessGroupHpcdl(GroupBase):
     """A process group on an MPI communicator, which it owns and frees at `shutdown`."""
 
     def __init__(self, comm: MPI.Intracomm, algorithm: str, timeout_s: float, store: Any) -> None:
@@ -79,7 +79,7 @@ class ProcessGroupHpcdl(NamedGroup):
         self._coalesced: list[GroupWork] | None = None
         self.monitored = crc32(self.channel.key.encode()) << 31
         """The number of the last monitored barrier. Groups count from different numbers: see `monitored.py`."""
-        self.kept: list[tuple[object, list[MPI.Request]]] = []
+        self.barrier_messages: list[tuple[object, list[MPI.Request]]] = []
         """Messages of monitored barriers that may still be on their way."""
 
     @property
@@ -95,8 +95,8 @@ class ProcessGroupHpcdl(NamedGroup):
         """Start a collective after the earlier ones, and wait for it unless it is asynchronous."""
         if self.health.broken or in_make_fx():
             self._refuse(name)
-        operation = begin(_about(name, self.channel.key), 0, 0, None)
-        lane, steps, is_async = self.lane, together(self, operation, start), options.asyncOp
+        operation = begin(_about_collective(name, self.channel.key), 0, 0, None)
+        lane, steps, is_async = self.lane, with_shared_errors(self, operation, start), options.asyncOp
         try:
             steps, devices = on_devices(steps, outputs, inputs) if any_gpu_in_use() else (steps, ())
             task = Task(lane, steps, operation, self.timeout_s, options)
@@ -149,7 +149,7 @@ class ProcessGroupHpcdl(NamedGroup):
     def allreduce(self, tensors: Tensors, opts: Any = None, timeout: Any = None, *, op: Any = None) -> GroupWork:
         """Combine all ranks' tensors, in place."""
         options = options_of(dist.AllreduceOptions, opts, timeout, reduceOp=op)
-        tensor = one(tensors)
+        tensor = single_tensor(tensors)
         if tensor.layout != torch.strided:
             sparse_start = partial(sparse.all_reduce, self, tensor, options.reduceOp)
             return self._run("all_reduce", sparse_start, [tensor], options)
@@ -160,15 +160,15 @@ class ProcessGroupHpcdl(NamedGroup):
     def allreduce_coalesced(self, tensors: TensorList, opts: Any = None) -> GroupWork:
         """All-reduce several tensors, in one call for each type and device."""
         options = options_of(dist.AllreduceCoalescedOptions, opts, reduceOp=None)
-        every = list(tensors)
-        targets = destination(every, options)
+        tensor_list = list(tensors)
+        targets = destination(tensor_list, options)
         start = partial(calls.all_reduce_together, self, targets, options.reduceOp)
-        return self._run("all_reduce_coalesced", start, every, options)
+        return self._run("all_reduce_coalesced", start, tensor_list, options)
 
     def broadcast(self, tensors: Tensors, opts: Any = None, timeout: Any = None, *, root: Any = None) -> GroupWork:
         """Give all ranks the root's tensor."""
         options = options_of(dist.BroadcastOptions, opts, timeout, rootRank=root)
-        tensor = one(tensors)
+        tensor = single_tensor(tensors)
         target = destination(tensor, options, is_read_only=options.rootRank == self.channel.rank)
         return self._run("broadcast", lambda to: calls.broadcast(self, target, options.rootRank, to), [tensor], options)
 
@@ -179,7 +179,7 @@ class ProcessGroupHpcdl(NamedGroup):
         options = options_of(dist.ReduceOptions, opts, timeout, rootRank=root)
         if op is not None:
             options.reduceOp = op
-        tensor = one(tensors)
+        tensor = single_tensor(tensors)
         target = destination(tensor, options) if options.rootRank == self.channel.rank else tensor
         start = partial(calls.reduce, self, target, options.reduceOp, options.rootRank)
         return self._run("reduce", start, [tensor], options)
@@ -187,15 +187,27 @@ class ProcessGroupHpcdl(NamedGroup):
     def allgather(self, outputs: Lists, inputs: Tensors, opts: Any = None, timeout: Any = None) -> GroupWork:
         """Collect all ranks' tensors, in a list."""
         options = options_of(allgather_options(), opts, timeout)
-        into, mine = list_of(outputs), one(inputs)
-        targets = destination(into, options)
-        return self._run("all_gather", lambda to: calls.all_gather(self, targets, mine, to), [into], options, [mine])
+        output_list, input_tensor = list_of(outputs), single_tensor(inputs)
+        targets = destination(output_list, options)
+        return self._run(
+            "all_gather",
+            lambda to: calls.all_gather(self, targets, input_tensor, to),
+            [output_list],
+            options,
+            [input_tensor],
+        )
 
-    def all_gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
+    def all_gather_single(self, output: Tensor, input_tensor: Tensor, opts: Any = None) -> GroupWork:
         """Concatenate all ranks' tensors in `output`."""
         options = options_of(allgather_options(), opts)
         target = destination(output, options)
-        return self._run("all_gather_single", partial(calls.all_gather, self, target, mine), [output], options, [mine])
+        return self._run(
+            "all_gather_single",
+            partial(calls.all_gather, self, target, input_tensor),
+            [output],
+            options,
+            [input_tensor],
+        )
 
     def allgather_coalesced(
         self, output_lists: Sequence[TensorList], inputs: TensorList, opts: Any = None
@@ -216,49 +228,49 @@ class ProcessGroupHpcdl(NamedGroup):
     ) -> GroupWork:
         """Combine all ranks' lists of tensors; rank r gets tensor r."""
         options = options_of(dist.ReduceScatterOptions, opts, timeout, reduceOp=op)
-        output, every = one(outputs), list_of(inputs)
+        output, input_list = single_tensor(outputs), list_of(inputs)
         target = destination(output, options)
-        start = partial(calls.reduce_scatter, self, target, every, options.reduceOp)
-        return self._run("reduce_scatter", start, [output], options, every)
+        start = partial(calls.reduce_scatter, self, target, input_list, options.reduceOp)
+        return self._run("reduce_scatter", start, [output], options, input_list)
 
-    def reduce_scatter_single(self, output: Tensor, whole: Tensor, opts: Any = None) -> GroupWork:
+    def reduce_scatter_single(self, output: Tensor, input_tensor: Tensor, opts: Any = None) -> GroupWork:
         """Combine all ranks' tensors; rank r gets part r."""
         options = options_of(dist.ReduceScatterOptions, opts, reduceOp=None)
         target = destination(output, options)
-        start = partial(calls.reduce_scatter, self, target, whole, options.reduceOp)
-        return self._run("reduce_scatter_single", start, [output], options, [whole])
+        start = partial(calls.reduce_scatter, self, target, input_tensor, options.reduceOp)
+        return self._run("reduce_scatter_single", start, [output], options, [input_tensor])
 
     def reduce_scatter_single_coalesced(self, outputs: TensorList, inputs: TensorList, opts: Any = None) -> GroupWork:
         """Combine several tensors of all ranks each; rank r gets part r of each."""
         options = options_of(dist.ReduceScatterOptions, opts, reduceOp=None)
 
-        def one(group: ProcessGroupHpcdl, output: Tensor, whole: Tensor, to: Operation) -> Steps:
-            return calls.reduce_scatter(group, output, whole, options.reduceOp, to)
+        def reduce_scatter_pair(group: ProcessGroupHpcdl, output: Tensor, input_tensor: Tensor, to: Operation) -> Steps:
+            return calls.reduce_scatter(group, output, input_tensor, options.reduceOp, to)
 
-        return self._each("reduce_scatter_single_coalesced", one, outputs, inputs, options)
+        return self._each("reduce_scatter_single_coalesced", reduce_scatter_pair, outputs, inputs, options)
 
-    def _each(self, name: str, one: Callable[..., Steps], outputs: Any, inputs: Any, options: Any) -> GroupWork:
+    def _each(self, name: str, collective: Callable[..., Steps], outputs: Any, inputs: Any, options: Any) -> GroupWork:
         """Run a collective on each pair of an output and an input, as one work."""
         results = list(outputs)
         pairs = list(zip(destination(results, options), inputs, strict=True))
 
         def start(to: Operation) -> Steps:
-            for output, mine in pairs:
-                yield from together(self, to, partial(one, self, output, mine))
+            for output, input_tensor in pairs:
+                yield from with_shared_errors(self, to, partial(collective, self, output, input_tensor))
 
-        return self._run(name, start, results, options, [mine for _, mine in pairs])
+        return self._run(name, start, results, options, [input_tensor for _, input_tensor in pairs])
 
     def gather(
         self, outputs: Lists, inputs: Tensors, opts: Any = None, timeout: Any = None, *, root: Any = None
     ) -> GroupWork:
         """Collect all ranks' tensors in a list on the root."""
         options = options_of(dist.GatherOptions, opts, timeout, rootRank=root)
-        into, mine = list_of(outputs), one(inputs)
-        targets = destination(into, options)
-        start = partial(gather_scatter.gather, self, targets, mine, options.rootRank)
-        return self._run("gather", start, [into], options, [mine])
+        output_list, input_tensor = list_of(outputs), single_tensor(inputs)
+        targets = destination(output_list, options)
+        start = partial(gather_scatter.gather, self, targets, input_tensor, options.rootRank)
+        return self._run("gather", start, [output_list], options, [input_tensor])
 
-    def gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> GroupWork:
+    def gather_single(self, output: Tensor, input_tensor: Tensor, opts: Any = None) -> GroupWork:
         """Concatenate all ranks' tensors in the root's `output`. torch has this call from 2.14 on."""
         options = options_of(dist.GatherOptions, opts, rootRank=None)
 
@@ -266,39 +278,43 @@ class ProcessGroupHpcdl(NamedGroup):
             rows, size = [], self.channel.size
             if self.channel.rank == options.rootRank:
                 try:
-                    rows = [*output.detach().view(size, *mine.shape)]
+                    rows = [*output.detach().view(size, *input_tensor.shape)]
                 except RuntimeError:
                     raise ValueError(
-                        f"gather_single needs an output that can be viewed as {(size, *mine.shape)}, got the shape "
-                        f"{tuple(output.shape)} with the strides {output.stride()}"
+                        f"gather_single needs an output that can be viewed as {(size, *input_tensor.shape)}, got the "
+                        f"shape {tuple(output.shape)} with the strides {output.stride()}"
                     ) from None
-            return gather_scatter.gather(self, rows, mine, options.rootRank, to)
+            return gather_scatter.gather(self, rows, input_tensor, options.rootRank, to)
 
-        return self._run("gather_single", start, [output], options, [mine])
+        return self._run("gather_single", start, [output], options, [input_tensor])
 
     def scatter(
         self, outputs: Tensors, inputs: Lists, opts: Any = None, timeout: Any = None, *, root: Any = None
     ) -> GroupWork:
         """Send tensor r of the root's list to rank r."""
         options = options_of(dist.ScatterOptions, opts, timeout, rootRank=root)
-        output, every = one(outputs), list_of(inputs)
+        output, input_list = single_tensor(outputs), list_of(inputs)
         target = destination(output, options)
-        start = partial(gather_scatter.scatter, self, target, every, options.rootRank)
-        return self._run("scatter", start, [output], options, every)
+        start = partial(gather_scatter.scatter, self, target, input_list, options.rootRank)
+        return self._run("scatter", start, [output], options, input_list)
 
     def alltoall(self, outputs: TensorList, inputs: TensorList, opts: Any = None, timeout: Any = None) -> GroupWork:
         """Send tensor r of each rank's list to rank r."""
         options = options_of(dist.AllToAllOptions, opts, timeout)
-        into, every = list(outputs), list(inputs)
-        targets = destination(into, options)
+        output_list, input_list = list(outputs), list(inputs)
+        targets = destination(output_list, options)
         return self._run(
-            "all_to_all", lambda to: gather_scatter.all_to_all(self, targets, every, to), into, options, every
+            "all_to_all",
+            lambda to: gather_scatter.all_to_all(self, targets, input_list, to),
+            output_list,
+            options,
+            input_list,
         )
 
     def all_to_all_single(
         self,
         output: Tensor,
-        whole: Tensor,
+        input_tensor: Tensor,
         output_splits: Sequence[int] | None = None,
         input_splits: Sequence[int] | None = None,
         opts: Any = None,
@@ -308,8 +324,8 @@ class ProcessGroupHpcdl(NamedGroup):
         options = options_of(dist.AllToAllOptions, opts, timeout)
         splits = list(output_splits or ()), list(input_splits or ())
         target = destination(output, options)
-        start = partial(gather_scatter.all_to_all_single, self, target, whole, *splits)
-        return self._run("all_to_all_single", start, [output], options, [whole])
+        start = partial(gather_scatter.all_to_all_single, self, target, input_tensor, *splits)
+        return self._run("all_to_all_single", start, [output], options, [input_tensor])
 
     def barrier(self, opts: Any = None, timeout: Any = None) -> GroupWork:
         """Wait until all ranks have called it, and the group's earlier collectives have completed."""
@@ -332,16 +348,16 @@ class ProcessGroupHpcdl(NamedGroup):
     def send(self, tensors: Tensors, rank: int, tag: int = 0) -> MessageWork:
         """Send a tensor to a rank."""
         gather_scatter.check_root(rank, self.channel.size)
-        return self._message(one(tensors), rank, tag, is_send=True)
+        return self._message(single_tensor(tensors), rank, tag, is_send=True)
 
     def recv(self, tensors: Tensors, rank: int, tag: int = 0) -> MessageWork:
         """Receive a tensor from a rank."""
         gather_scatter.check_root(rank, self.channel.size)
-        return self._message(one(tensors), rank, tag, is_send=False)
+        return self._message(single_tensor(tensors), rank, tag, is_send=False)
 
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> MessageWork:
         """Receive a tensor from any rank. The work's `source_rank()` says from which."""
-        return self._message(one(tensors), MPI.ANY_SOURCE, tag, is_send=False)
+        return self._message(single_tensor(tensors), MPI.ANY_SOURCE, tag, is_send=False)
 
     def _message(self, tensor: Tensor, rank: int, tag: int, *, is_send: bool) -> MessageWork:
         """Start a message to or from a rank, without waiting for earlier collectives."""
@@ -397,9 +413,9 @@ class ProcessGroupHpcdl(NamedGroup):
     def _start_coalescing(self, device: object) -> None:
         self._coalesced = []
 
-    def _end_coalescing(self, device: object) -> Together:
+    def _end_coalescing(self, device: object) -> CoalescedWork:
         works, self._coalesced = self._coalesced or [], None
-        return Together(works)
+        return CoalescedWork(works)
 
     # ---- the end -------------------------------------------------------------------------------------------------
 
@@ -408,9 +424,9 @@ class ProcessGroupHpcdl(NamedGroup):
         if self.health.broken == CLOSED:
             return
         self.lane.drain()
-        until, pending = time.monotonic() + LINGER_S, list[Lane]()
+        deadline, pending = time.monotonic() + LINGER_S, list[Lane]()
         while lanes := {*self.message_lanes()} - {*pending}:  # a callback may start another
-            pending += [lane for lane in lanes if not lane.drain(until)]
+            pending += [lane for lane in lanes if not lane.drain(deadline)]
         self.lane.drain(close=CLOSED)
         usable = self.health.broken == CLOSED and not self.health.has_stray_messages
         watch.retire(self.channel, is_destroyed=True)

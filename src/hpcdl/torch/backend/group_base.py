@@ -29,7 +29,7 @@ else:
 
 
 @never_compiled
-class NamedGroup(Base):
+class GroupBase(Base):
     """A process group of this backend that has no operations yet."""
 
     def __init__(self, comm: MPI.Intracomm, algorithm: str, timeout_s: float, store: Any) -> None:
@@ -69,12 +69,12 @@ class NamedGroup(Base):
         """Return the algorithm that this group uses for a collective."""
         return self._algorithms[collective]
 
-    def _find(self, wanted: str, collective: str) -> str:
+    def _find(self, algorithm: str, collective: str) -> str:
         """The algorithm that was asked for; where that serves all-reduces only, the others are left to "auto"."""
-        if wanted == AUTO or wanted in UNSCHEDULED:
-            return wanted if collective == "allreduce" else "auto"
+        if algorithm == AUTO or algorithm in UNSCHEDULED:
+            return algorithm if collective == "allreduce" else "auto"
         try:
-            return collectives.find(wanted, self.channel.size, collective, self.channel.nodes).name
+            return collectives.find(algorithm, self.channel.size, collective, self.channel.nodes).name
         except ValueError:
             if collective == "allreduce":
                 raise
@@ -87,7 +87,7 @@ class NamedGroup(Base):
     group_name = property(lambda self: self._name)
     group_desc = property(lambda self: self._desc)
 
-    def _get_backend(self, device: object) -> NamedGroup:
+    def _get_backend(self, device: object) -> GroupBase:
         return self
 
     get_backend = _get_backend

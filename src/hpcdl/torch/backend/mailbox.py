@@ -14,7 +14,7 @@ from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime.arguments import mark_modified
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.flat import Flat, is_plain
-from hpcdl.torch.backend.group_base import NamedGroup
+from hpcdl.torch.backend.group_base import GroupBase
 from hpcdl.torch.backend.outputs import destination
 from hpcdl.torch.backend.steps import caught_up
 
@@ -88,7 +88,7 @@ class Staged(Packed):
         yield from super().finish(is_send=is_send)
 
 
-def mailbox_of(group: NamedGroup, tensor: Tensor, *, read: bool) -> Mailbox:
+def mailbox_of(group: GroupBase, tensor: Tensor, *, read: bool) -> Mailbox:
     """Return the mailbox of a tensor. Without `read` all its bytes are going to be overwritten."""
     if is_plain(tensor):
         return Mailbox(tensor if read else mark_modified(tensor))

@@ -19,7 +19,7 @@ from hpcdl.diagnostics.record import traffic
 from hpcdl.errors import RankEndedError
 from hpcdl.kernel.instructions import NUMBERED_TAGS
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.group_base import NamedGroup
+from hpcdl.torch.backend.group_base import GroupBase
 from hpcdl.torch.backend.mailbox import Mailbox, Packed, mailbox_of
 
 MESSAGE_BYTES = 1 << 30
@@ -39,7 +39,7 @@ class Receive:
 
     def __init__(self, comm: MPI.Comm, buffer: list[Any], source: int, tag: int, matched: MPI.Message | None) -> None:
         self.request = comm.Irecv(buffer, source, tag) if matched is None else matched.Irecv(buffer)
-        self._source, self._wanted, self._status = source, buffer[1], MPI.Status()
+        self._source, self._expected_bytes, self._status = source, buffer[1], MPI.Status()
         self.is_matched = matched is not None
 
     def Test(self) -> bool:
@@ -49,14 +49,15 @@ class Receive:
         except MPI.Exception as error:
             if error.Get_error_class() != MPI.ERR_TRUNCATE:
                 raise
-            raise DistBackendError(f"a message is longer than the {self._wanted} bytes of the tensor here") from None
+            problem = f"a message is longer than the {self._expected_bytes} bytes of the tensor here"
+            raise DistBackendError(problem) from None
 
     def _checked(self) -> bool:
         count = self._status.Get_count(MPI.BYTE)
-        if count != self._wanted:
+        if count != self._expected_bytes:
             raise DistBackendError(
-                f"rank {self._source} has sent {count} bytes, and the tensor here has {self._wanted}: both sides must "
-                "pass tensors of the same type and number of elements"
+                f"rank {self._source} has sent {count} bytes, and the tensor here has {self._expected_bytes}: both "
+                "sides must pass tensors of the same type and number of elements"
             )
         return True
 
@@ -83,7 +84,7 @@ class Signalled:
         return False
 
 
-def awaited(requests: list[Any], mailbox: Mailbox, signal: MPI.Request | None = None) -> Steps:
+def wait_for_requests(requests: list[Any], mailbox: Mailbox, signal: MPI.Request | None = None) -> Steps:
     """Wait for the requests. They and their memory are kept if the waiting is given up."""
     try:
         yield from requests if signal is None else [Signalled(request, signal) for request in requests]
@@ -99,7 +100,7 @@ def awaited(requests: list[Any], mailbox: Mailbox, signal: MPI.Request | None = 
         signal.Free()
 
 
-def send(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: int, name: str) -> Steps:
+def send(group: GroupBase, turn: Turn | None, tensor: Tensor, rank: int, tag: int, name: str) -> Steps:
     """Return the steps of a send."""
     mailbox = mailbox_of(group, tensor, read=True)
     nbytes = mailbox.nbytes
@@ -114,13 +115,13 @@ def send(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: i
     if turn:
         turn.leave()
     traffic.sent_bytes += nbytes
-    yield from awaited(requests, mailbox, signal)
+    yield from wait_for_requests(requests, mailbox, signal)
     group.channel.sent[rank] += 1
     if isinstance(mailbox, Packed):
         yield from mailbox.finish(is_send=True)
 
 
-def receive(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag: int, source: list[int]) -> Steps:
+def receive(group: GroupBase, turn: Turn | None, tensor: Tensor, rank: int, tag: int, source: list[int]) -> Steps:
     """Return the steps of a receive from a rank, or from MPI.ANY_SOURCE. They append the sender to `source`."""
     mailbox = mailbox_of(group, tensor, read=False)
     if isinstance(mailbox, Packed):
@@ -138,7 +139,7 @@ def receive(group: NamedGroup, turn: Turn | None, tensor: Tensor, rank: int, tag
         matched = None
     if turn:
         turn.leave()
-    yield from awaited(receives, mailbox, signal)
+    yield from wait_for_requests(receives, mailbox, signal)
     group.channel.received[rank] += 1
     if isinstance(mailbox, Packed):
         yield from mailbox.finish(is_send=False)

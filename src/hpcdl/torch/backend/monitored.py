@@ -22,18 +22,18 @@ from hpcdl.diagnostics.messages import PendingMessage
 from hpcdl.diagnostics.record import ENDED, About, begin, now
 from hpcdl.errors import RankEndedError
 from hpcdl.kernel.instructions import PLAIN_TAG
-from hpcdl.torch.backend.group_base import NamedGroup
+from hpcdl.torch.backend.group_base import GroupBase
 
-CAME, VERDICT = PLAIN_TAG + 2, PLAIN_TAG + 3
+ARRIVAL_TAG, VERDICT_TAG = PLAIN_TAG + 2, PLAIN_TAG + 3
 TEXT_BYTES = 1024
 GRACE_S = 10.0
 """How long after the timeout rank 0's verdict may come: it first asks what the missing do."""
 
 
-def barrier(given: Any, timeout: timedelta | None, wait_all_ranks: bool) -> None:
+def barrier(process_group: Any, timeout: timedelta | None, wait_all_ranks: bool) -> None:
     """Each rank reports to rank 0, which answers whether all have arrived. Raise on all ranks if not."""
-    group: Any = given or dist.group.WORLD
-    if not issubclass(type(group), NamedGroup):
+    group: Any = process_group or dist.group.WORLD
+    if not issubclass(type(group), GroupBase):
         raise ValueError(
             f"monitored_barrier requires a process group of the backend hpcdl, got {group!r}; for gloo use "
             "torch.distributed.monitored_barrier"
@@ -44,7 +44,7 @@ def barrier(given: Any, timeout: timedelta | None, wait_all_ranks: bool) -> None
     if group.broken:
         raise dist.DistBackendError(group.broken)
     group.monitored += 1
-    group.kept = [each for each in group.kept if not all(map(MPI.Request.Test, each[1]))]
+    group.barrier_messages = [each for each in group.barrier_messages if not all(map(MPI.Request.Test, each[1]))]
     verdict = _collect(group, timeout_s, wait_all_ranks) if group.channel.rank == 0 else _report(group, timeout_s)
     if verdict:
         group.health.has_stray_messages = True
@@ -54,37 +54,37 @@ def barrier(given: Any, timeout: timedelta | None, wait_all_ranks: bool) -> None
 def _collect(group: Any, timeout_s: float, wait_all_ranks: bool) -> str:
     wire, size, number = group.channel.wire, group.channel.size, group.monitored
     words = np.zeros(size, np.int64)
-    waiting = {rank: wire.Irecv(words[rank : rank + 1], rank, CAME) for rank in range(1, size)}
+    waiting = {rank: wire.Irecv(words[rank : rank + 1], rank, ARRIVAL_TAG) for rank in range(1, size)}
 
-    def all_came() -> bool:
+    def have_all_arrived() -> bool:
         for rank, request in list(waiting.items()):
             if request.Test():
                 if not 0 <= int(words[rank]) - number < 1 << 30:  # of an earlier barrier, or of an earlier group
-                    waiting[rank] = wire.Irecv(words[rank : rank + 1], rank, CAME)
+                    waiting[rank] = wire.Irecv(words[rank : rank + 1], rank, ARRIVAL_TAG)
                 else:
                     del waiting[rank]
         return not waiting
 
-    came, verdict = True, ""
+    is_complete, verdict = True, ""
     try:
-        came = _wait_for(group, waiting, all_came, timeout_s)
+        is_complete = _wait_for(group, waiting, have_all_arrived, timeout_s)
     except RankEndedError as error:
         verdict = str(error)
     finally:
         _cancel(waiting.values())
-    if not came:
+    if not is_complete:
         missing = list(waiting) if wait_all_ranks else list(waiting)[:1]
-        doing = watch.watch().activity_lines(group.channel, missing)
+        activities = watch.watch().activity_lines(group.channel, missing)
         which = "ranks" if len(missing) > 1 else "rank"
         verdict = f"{which} {', '.join(map(str, missing))} did not enter monitored_barrier within {timeout_s:g} s:\n"
-        verdict += "\n".join(doing)
+        verdict += "\n".join(activities)
     answer = np.zeros(8 + TEXT_BYTES, np.uint8)
     answer[:8].view(np.int64)[0] = number
     text = np.frombuffer(verdict.encode()[:TEXT_BYTES], np.uint8)
     answer[8 : 8 + len(text)] = text
-    requests = [keep_alive(wire.Isend(answer, rank, VERDICT)) for rank in range(1, size) if not group.absent(rank)]
+    requests = [keep_alive(wire.Isend(answer, rank, VERDICT_TAG)) for rank in range(1, size) if not group.absent(rank)]
     # A rank that comes late is told so then.
-    group.kept.append((answer, requests))
+    group.barrier_messages.append((answer, requests))
     _wait(lambda: all(map(MPI.Request.Test, requests)), 0.0 if verdict else timeout_s)
     return verdict
 
@@ -94,15 +94,15 @@ def _report(group: Any, timeout_s: float) -> str:
         return f"{absent}, so monitored_barrier cannot complete{_other_absences(group)}"
     wire, number = group.channel.wire, group.monitored
     word, answer = np.array([number]), np.zeros(8 + TEXT_BYTES, np.uint8)
-    sent = keep_alive(wire.Isend(word, 0, CAME))
-    group.kept.append((word, [sent]))
-    request = [wire.Irecv(answer, 0, VERDICT)]
+    sent = keep_alive(wire.Isend(word, 0, ARRIVAL_TAG))
+    group.barrier_messages.append((word, [sent]))
+    request = [wire.Irecv(answer, 0, VERDICT_TAG)]
 
     def answered() -> bool:
         while request[0].Test():
             if answer[:8].view(np.int64)[0] == number:
                 return True
-            request[0] = wire.Irecv(answer, 0, VERDICT)
+            request[0] = wire.Irecv(answer, 0, VERDICT_TAG)
         return False
 
     try:
@@ -112,8 +112,8 @@ def _report(group: Any, timeout_s: float) -> str:
         raise RankEndedError(f"{error}{_other_absences(group)}") from None
     finally:
         _cancel(request)
-    doing = "\n".join(watch.watch().activity_lines(group.channel, [0]))
-    return f"rank 0 did not answer in monitored_barrier within {timeout_s:g} s, and {GRACE_S:g} s more:\n{doing}"
+    activities = "\n".join(watch.watch().activity_lines(group.channel, [0]))
+    return f"rank 0 did not answer in monitored_barrier within {timeout_s:g} s, and {GRACE_S:g} s more:\n{activities}"
 
 
 def _other_absences(group: Any) -> str:
@@ -130,13 +130,13 @@ def _cancel(receives: Iterable[MPI.Request]) -> None:
             request.Wait()
 
 
-def _wait_for(group: Any, ranks: Collection[int], there: Callable[[], bool], limit_s: float) -> bool:
+def _wait_for(group: Any, ranks: Collection[int], is_done: Callable[[], bool], limit_s: float) -> bool:
     """Like `_wait`, but raise RankEndedError if a rank that is still among `ranks` has left."""
     operation = begin(About("monitored_barrier", group.channel.key), 0, 0, None)
     pending = {rank: PendingMessage(operation, group.channel, [rank], is_send=False) for rank in ranks}
 
     def checked() -> bool:
-        if there():
+        if is_done():
             return True
         for rank in [*pending]:
             if rank not in ranks:
@@ -151,10 +151,10 @@ def _wait_for(group: Any, ranks: Collection[int], there: Callable[[], bool], lim
         operation[ENDED] = now()
 
 
-def _wait(there: Callable[[], bool], limit_s: float) -> bool:
-    backoff, until = Backoff(), time.monotonic() + limit_s
-    while not there():
-        if time.monotonic() > until:
+def _wait(is_done: Callable[[], bool], limit_s: float) -> bool:
+    backoff, deadline = Backoff(), time.monotonic() + limit_s
+    while not is_done():
+        if time.monotonic() > deadline:
             return False
         backoff.pause()
     return True

@@ -47,11 +47,11 @@ class MessageTask(Task):
         """Return the watchdog's error if the peer has left, or that of the timeout. Both begin with a wait."""
         return None if self._pending is None else self._pending.error or self._timed_out()
 
-    def awaited(self, limit_s: float | None) -> None:
+    def note_wait(self, limit_s: float | None) -> None:
         """Have the watchdog check the peers. Start the group's timeout, unless the wait has a limit of its own."""
         if self._pending is None:
             self._pending = PendingMessage(self.operation, self.lane.health.channel, self.peers, is_send=self.is_send)
-        super().awaited(limit_s)
+        super().note_wait(limit_s)
         if limit_s is None:
             self.deadline = min(self.deadline, time.monotonic() + self._timeout_s)
 

@@ -49,8 +49,8 @@ class Health:
 
     def fail(self, error: BaseException) -> None:
         """Mark the group as unusable, because an operation has failed half-way."""
-        why = f"since an operation on it failed: {str(error) or repr(error)}"
-        self.broken = self.broken or f"this process group cannot be used any more, {why}"
+        reason = f"since an operation on it failed: {str(error) or repr(error)}"
+        self.broken = self.broken or f"this process group cannot be used any more, {reason}"
 
 
 def _is_interrupt(error: BaseException) -> bool:
@@ -77,7 +77,7 @@ class Task:
         self.lane, self._steps, self.operation = lane, steps, operation
         self._timeout_s, self._options = timeout_s, options
         self.has_begun = self._is_in_step = self.done = False
-        self._awaited: Waitable | None = None
+        self._request: Waitable | None = None
         self.error: BaseException | None = None
         self.callbacks: list[Callback] = []
         """Those that complete its futures. The lane takes them when the task has ended."""
@@ -97,13 +97,13 @@ class Task:
             self.error = DistBackendError(self.lane.health.broken)
         try:
             while self.error is None:
-                if (awaited := self._awaited) is not None and not self.lane.has_passed(awaited):
+                if (request := self._request) is not None and not self.lane.has_passed(request):
                     break
-                if awaited is self._awaited:  # else a signal handler has resumed the steps meanwhile
+                if request is self._request:  # else a signal handler has resumed the steps meanwhile
                     self.has_begun = self._is_in_step = True
-                    self._awaited = next(self._steps, None)
+                    self._request = next(self._steps, None)
                     self._is_in_step = False
-                if self._awaited is None:
+                if self._request is None:
                     return self.end()
         except BaseException as error:
             if _is_interrupt(error) and not self._is_in_step and self.can_resume():
@@ -120,13 +120,13 @@ class Task:
 
     def can_resume(self) -> bool:
         """Return whether the task can go on after an interrupt between two steps."""
-        awaited = self._awaited
-        return awaited is None or (isinstance(awaited, Queued) and awaited.can_test_again)
+        request = self._request
+        return request is None or (isinstance(request, Queued) and request.can_test_again)
 
     def end(self) -> None:
         """Publish the outcome. An error that leaves the operation half done makes the group unusable."""
         if (error := self.error) is None or getattr(error, "in_step", isinstance(error, UnsupportedArrayError)):
-            self._awaited = None  # it has succeeded, or was refused before any data moved
+            self._request = None  # it has succeeded, or was refused before any data moved
         else:
             interrupted_buffers.append(self)  # MPI may still write to its buffers
             self.abandon(error)
@@ -160,7 +160,7 @@ class Task:
         limit = f"{self._timeout_s:g} s, the timeout of the process group or of this call"
         return DistBackendError(f"timed out after {limit}, in {self.waits_for()}")
 
-    def awaited(self, limit_s: float | None) -> None:
+    def note_wait(self, limit_s: float | None) -> None:
         """Tell the watchdog that a thread waits for it, for at most `limit_s`."""
         self.operation[WAITS] = self.operation[WAITS] or now()
 
@@ -231,7 +231,7 @@ class Lane:
     def __init__(self, health: Health) -> None:
         self.health = health
         self.entries: deque[Task | Callback] = deque()
-        self.due: dict[Callback, object] = {}
+        self.ready_callbacks: dict[Callback, object] = {}
         """The callbacks whose futures are complete. They need not wait for their place, unlike their collectives."""
         self._lock = TryLock()
 
@@ -272,7 +272,7 @@ class Lane:
                 if not entry.done:
                     entry.resume()
                 if entry.done and entry.callbacks:
-                    self.due[callback := entry.callbacks[0]] = None
+                    self.ready_callbacks[callback := entry.callbacks[0]] = None
                     entries.appendleft(callback)
                     del entry.callbacks[0]
                     continue
@@ -284,34 +284,34 @@ class Lane:
         if in_flight.pop(self, self) is None and entries:
             self.start(at_once=True)
 
-    def has_passed(self, awaited: Waitable) -> bool:
+    def has_passed(self, request: Waitable) -> bool:
         """Return whether a task's request is complete, and count its progress."""
-        if isinstance(awaited, Queued):
-            is_complete = awaited.Test(self.patience_ns)
-            self.moves += is_complete or awaited.moved
+        if isinstance(request, Queued):
+            is_complete = request.Test(self.patience_ns)
+            self.moves += is_complete or request.moved
         else:
-            self.moves += (is_complete := awaited.Test())
+            self.moves += (is_complete := request.Test())
         return is_complete
 
     def call_back(self) -> None:
-        """Run the due callbacks, one at a time. Beside a running one, run only the first entry: it may wait for that.
+        """Run the ready callbacks, one at a time. Beside a running one, run only the first entry: it may wait for that.
 
         A callback leaves those of other lanes, and the program's, to the progress thread, since they may wait for it.
         """
         caller, first = current.callback, self.first()
         if caller is not None and (caller.lane is not self or (isinstance(first, Callback) and first.awaits)):
             self.hurry()
-        elif caller is not None or not self._callback_lock.attempt(self._run_due):
-            if isinstance(first, Callback) and first in self.due:
+        elif caller is not None or not self._callback_lock.attempt(self._run_ready_callbacks):
+            if isinstance(first, Callback) and first in self.ready_callbacks:
                 first.run()
             self.advance()
 
-    def _run_due(self) -> bool:
-        while (callback := next(iter(self.due.copy()), None)) is not None:
+    def _run_ready_callbacks(self) -> bool:
+        while (callback := next(iter(self.ready_callbacks.copy()), None)) is not None:
             callback.run()
             if not callback.done:  # another thread is running it
                 return False
-            del self.due[callback]
+            del self.ready_callbacks[callback]
             self.moves += 1
             self.advance()
         return True
@@ -330,7 +330,7 @@ class Lane:
                 self._waiting, patience_ns = 1, 0 if backoff and backoff.is_long else KERNEL_WAIT_NS
                 # The lock is this thread's already if a signal handler waits.
                 self._advance(patience_ns) if self._lock.is_mine() else self._lock.attempt(self._advance, patience_ns)
-                if self.due:
+                if self.ready_callbacks:
                     self._waiting = 0  # a callback may block
                     self.call_back()
                 if entry.done:
@@ -338,7 +338,7 @@ class Lane:
                 if backoff is None:
                     backoff = Backoff()
                     if isinstance(entry, Task):
-                        entry.awaited(limit_s)
+                        entry.note_wait(limit_s)
                 if time.monotonic() > deadline or (while_moving and backoff.is_long):
                     return False
                 if caller is not None:
@@ -410,9 +410,11 @@ class Lane:
         if not self._waiting:
             self._unblock()
             self.advance()
-            if self.due and engine.is_current():
+            if self.ready_callbacks and engine.is_current():
                 self.call_back()
-            elif self.due and engine.has_waiter:  # in an unrelated call, whose caller may hold what a callback needs
+            elif (
+                self.ready_callbacks and engine.has_waiter
+            ):  # in an unrelated call, whose caller may hold what a callback needs
                 engine.mark_urgent(self)
         return self.moves != moves_before
 
@@ -436,9 +438,9 @@ class Lane:
             if not self.wait(entry, deadline - time.monotonic() if is_limited else None):
                 return False
 
-    def abort(self, why: str) -> None:
-        """Mark the group as unusable for the reason `why`, and fail the lane's tasks with DistBackendError."""
-        self.health.broken = self.health.broken or why
+    def abort(self, reason: str) -> None:
+        """Mark the group as unusable for this reason, and fail the lane's tasks with DistBackendError."""
+        self.health.broken = self.health.broken or reason
         with self._lock:
             for entry in self.entries.copy():
                 if isinstance(entry, Task) and not entry.done:

@@ -17,7 +17,7 @@ from hpcdl.diagnostics.watch import watch
 from hpcdl.launch.bootstrap import world_name
 from hpcdl.launch.bootstrap.exchange import poll
 
-OURS, TORCHS = "hpcdl-meeting", "default_pg"
+HPCDL_PREFIX, TORCH_PREFIX = "hpcdl-meeting", "default_pg"
 """What our keys begin with, and all keys of a store that init_process_group has made itself."""
 
 _meetings = Counter[tuple[str, tuple[int, ...]]]()
@@ -34,12 +34,12 @@ def check_alive(members: Sequence[int]) -> None:
         raise DistBackendError(f"{absent}, so no process group of the ranks {', '.join(map(str, members))} can be made")
 
 
-def meet(store: Any, name: str, rank: int, members: Sequence[int], timeout_s: float) -> None:
+def wait_for_members(store: Any, name: str, rank: int, members: Sequence[int], timeout_s: float) -> None:
     """Wait until all members have arrived. Raise DistBackendError at the timeout, or when one of them has ended."""
     # torch gives the names anew after destroy_process_group, and the store may still be the same.
     # torchrun also keeps it over restarts.
     group = name, tuple(members)
-    prefix = f"{OURS}/{world_name()}/{crc32(repr(members).encode())}/{_meetings[group]}"
+    prefix = f"{HPCDL_PREFIX}/{world_name()}/{crc32(repr(members).encode())}/{_meetings[group]}"
     try:
         missing = _missing(store, prefix, rank, members, timeout_s)
     except DistNetworkError as error:
@@ -82,14 +82,14 @@ def keep_serving(store: Any) -> None:
     outer = None
     while isinstance(store, PrefixStore):
         outer, store = store, store.underlying_store
-    before, _served[:] = [each.port for each in _served], []
+    previous_ports, _served[:] = [each.port for each in _served], []
     if outer is None or not isinstance(store, TCPStore):
         return
-    outer.set(OURS, "")
-    if not store.check([f"{TORCHS}/{OURS}"]):
+    outer.set(HPCDL_PREFIX, "")
+    if not store.check([f"{TORCH_PREFIX}/{HPCDL_PREFIX}"]):
         return  # the program's own, whose port it may want to bind again
     _served.append(store)
     # gloo would find the addresses of its earlier groups. torch 2.9 cannot list keys.
-    for key in store.list_keys() if store.port in before and hasattr(store, "list_keys") else ():
-        if key.startswith(f"{TORCHS}/") and OURS not in key:
+    for key in store.list_keys() if store.port in previous_ports and hasattr(store, "list_keys") else ():
+        if key.startswith(f"{TORCH_PREFIX}/") and HPCDL_PREFIX not in key:
             store.delete_key(key)

@@ -16,7 +16,7 @@ from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend import dispatch
 from hpcdl.torch.backend.calls import op_of, scaled
 from hpcdl.torch.backend.gather_scatter import name_of
-from hpcdl.torch.backend.group_base import NamedGroup
+from hpcdl.torch.backend.group_base import GroupBase
 
 ALIGNMENT = 16
 """Of the parts of a message: torch cannot view unaligned bytes as another type."""
@@ -24,7 +24,7 @@ WIDENED = {torch.float16: torch.float32, torch.bool: torch.int32}
 """The types of which torch cannot add sparse tensors on a CPU, and those in which they are added."""
 
 
-def all_reduce(group: NamedGroup, tensor: Tensor, op: Any, operation: Operation) -> Steps:
+def all_reduce(group: GroupBase, tensor: Tensor, op: Any, operation: Operation) -> Steps:
     """Replace a sparse tensor by the coalesced sum or mean of all ranks' tensors."""
     name, factor = op_of(op)
     if name not in ("sum", "mean") or tensor.layout != torch.sparse_coo:
@@ -33,16 +33,16 @@ def all_reduce(group: NamedGroup, tensor: Tensor, op: Any, operation: Operation)
             "torch.sparse_coo are supported; make the others dense"
         )
     with torch.inference_mode(tensor.is_inference()):  # a queued call runs in the mode of whoever drives it
-        mine = tensor.detach().coalesce()
-        mine = mine if factor is None else scaled(mine, factor).coalesce()
-        packed = _packed(mine)
+        local_tensor = tensor.detach().coalesce()
+        local_tensor = local_tensor if factor is None else scaled(local_tensor, factor).coalesce()
+        packed = _packed(local_tensor)
     call = f"all_reduce of sparse {name_of(tensor)}, {tensor.sparse_dim()} dimensions sparse"
     messages = yield from _gathered(group, operation, call, packed)
     with torch.inference_mode(tensor.is_inference()), torch.no_grad():
-        terms = [*_unpacked(messages, mine, group.channel.size, is_mean=name == "mean")]
+        terms = [*_unpacked(messages, local_tensor, group.channel.size, is_mean=name == "mean")]
         # Adding coalesced tensors merges them. By pairs, no row is copied more than log2(size) times.
         while len(terms) > 2:
-            terms = [sum(terms[at + 1 : at + 2], terms[at]) for at in range(0, len(terms), 2)]
+            terms = [sum(terms[index + 1 : index + 2], terms[index]) for index in range(0, len(terms), 2)]
         if len(terms) == 2 and terms[0].dtype == tensor.dtype:
             torch.add(terms[0], terms[1], out=tensor)
         else:
@@ -55,11 +55,11 @@ def _padded(nbytes: int) -> int:
     return -(-nbytes // ALIGNMENT) * ALIGNMENT
 
 
-def _packed(mine: Tensor) -> Tensor:
+def _packed(tensor: Tensor) -> Tensor:
     """Return a coalesced tensor as bytes: the number of its rows, its indices and its values."""
-    indices = mine.indices()
+    indices = tensor.indices()
     parts = []
-    for part in (indices.new_full((1,), indices.shape[1]), indices, mine.values().resolve_conj()):
+    for part in (indices.new_full((1,), indices.shape[1]), indices, tensor.values().resolve_conj()):
         data = part.contiguous().as_strided((part.numel(),), (1,)).view(torch.uint8)
         parts += [data, data.new_zeros(_padded(len(data)) - len(data))]
     return torch.cat(parts)
@@ -86,21 +86,25 @@ def _unpacked(messages: Tensor, like: Tensor, count: int, *, is_mean: bool) -> I
         )
 
 
-def _gathered(group: NamedGroup, operation: Operation, call: str, mine: Tensor) -> Generator[Any, None, Tensor]:
+def _gathered(group: GroupBase, operation: Operation, call: str, message: Tensor) -> Generator[Any, None, Tensor]:
     """Return all ranks' bytes, one after the other. The ranks compare `call`."""
-    begun = yield from dispatch.exchange(group, operation, call, "allgatherv", mine)
-    if dispatch.succeeded(begun):
-        return begun.result()  # type: ignore[no-any-return]
+    kernel_exchange = yield from dispatch.exchange(group, operation, call, "allgatherv", message)
+    if dispatch.succeeded(kernel_exchange):
+        return kernel_exchange.result()  # type: ignore[no-any-return]
 
-    class Named(Allgatherv):
+    class SparseAllgatherv(Allgatherv):
         def exchange_description(self, *_: Any, **__: Any) -> str:
             return call
 
-    given = two_step.Arguments("allgatherv", mine, None, None, None, None, None, 0, "auto")
-    if begun is None:
-        steps = two_step.steps(group.channel, operation, Named, given)
-    elif begun.is_too_long:
-        steps = two_step.transfer(operation, Named(group.channel, "", given._replace(out_counts=begun.counts)))
+    arguments = two_step.Arguments("allgatherv", message, None, None, None, None, None, 0, "auto")
+    if kernel_exchange is None:
+        steps = two_step.steps(group.channel, operation, SparseAllgatherv, arguments)
+    elif kernel_exchange.is_too_long:
+        steps = two_step.transfer(
+            operation, SparseAllgatherv(group.channel, "", arguments._replace(out_counts=kernel_exchange.counts))
+        )
     else:
-        steps = two_step.resume(operation, Named(group.channel, "", given), dispatch.check_of(begun))
+        steps = two_step.resume(
+            operation, SparseAllgatherv(group.channel, "", arguments), dispatch.check_of(kernel_exchange)
+        )
     return (yield from steps)  # type: ignore[no-any-return]

@@ -27,7 +27,7 @@ from hpcdl.runtime.plan import finish
 from hpcdl.torch.backend import Options, options
 from hpcdl.torch.backend.ending import finish_at_exit
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
-from hpcdl.torch.backend.rendezvous import check_alive, keep_serving, meet
+from hpcdl.torch.backend.rendezvous import check_alive, keep_serving, wait_for_members
 from hpcdl.torch.private import check_backend_names, other_backends, without_dispatch_modes
 
 LEAST_OPENING_S = 5.0
@@ -48,38 +48,44 @@ def check_torch() -> None:
     group.shutdown()
 
 
-def create(wanted: Any, given: Any) -> ProcessGroupHpcdl:
-    """Create a group; torch calls this on its members. `wanted` has its ranks and store, `given` its pg_options."""
+def create(backend_options: Any, pg_options: Any) -> ProcessGroupHpcdl:
+    """Create a group; torch calls this on its members. `backend_options` has its ranks and store."""
     _refuse_mixed()
-    if getattr(wanted, "enable_reconfigure", False):
+    if getattr(backend_options, "enable_reconfigure", False):
         raise ValueError("the backend hpcdl does not support enable_reconfigure=True: omit it, or use gloo")
     if os.environ.get("TORCH_DIST_NAN_CHECK") == "1" and hasattr(dist.distributed_c10d, "NanCheckHook"):
         raise ValueError("the backend hpcdl does not support TORCH_DIST_NAN_CHECK=1: unset it, or use gloo")
-    if given is None:
-        given = options()
-    if not isinstance(given, Options):
+    if pg_options is None:
+        pg_options = options()
+    if not isinstance(pg_options, Options):
         raise TypeError(
-            f"pg_options must be created by hpcdl.torch.backend.options(...) for the backend hpcdl, got {given!r}"
+            f"pg_options must be created by hpcdl.torch.backend.options(...) for the backend hpcdl, got {pg_options!r}"
         )
     if MPI.Query_thread() != MPI.THREAD_MULTIPLE:
         raise HpcdlError(
             "asynchronous operations run in a thread, so MPI must be started with MPI.THREAD_MULTIPLE, which mpi4py "
             "asks for by default: leave mpi4py.rc.thread_level and mpi4py.rc.threads alone, or use an MPI that has it"
         )
-    members = list(wanted.global_ranks_in_group)
-    timeout_s = wanted.timeout.total_seconds()
-    whole = not members  # the default group
-    members = members or list(range(wanted.group_size))
-    check_numbers(wanted.group_rank, members, whole)
-    meet(wanted.store, wanted.group_id, wanted.group_rank, members, timeout_s)
-    if whole and wanted.group_rank == 0:
-        keep_serving(wanted.store)
-    comm = _open_communicator(wanted.group_id, members, max(timeout_s, LEAST_OPENING_S))
-    if whole:
+    members = list(backend_options.global_ranks_in_group)
+    timeout_s = backend_options.timeout.total_seconds()
+    is_default_group = not members  # the default group
+    members = members or list(range(backend_options.group_size))
+    check_numbers(backend_options.group_rank, members, is_default_group)
+    wait_for_members(backend_options.store, backend_options.group_id, backend_options.group_rank, members, timeout_s)
+    if is_default_group and backend_options.group_rank == 0:
+        keep_serving(backend_options.store)
+    comm = _open_communicator(backend_options.group_id, members, max(timeout_s, LEAST_OPENING_S))
+    if is_default_group:
         install_abort_hook()
     finish_at_exit()
-    group = ProcessGroupHpcdl(comm, given.algorithm, timeout_s, wanted.store)
-    if whole and comm.rank == 0 and len(group.channel.nodes) > 1 and not world_name() and interface.mpi_variables():
+    group = ProcessGroupHpcdl(comm, pg_options.algorithm, timeout_s, backend_options.store)
+    if (
+        is_default_group
+        and comm.rank == 0
+        and len(group.channel.nodes) > 1
+        and not world_name()
+        and interface.mpi_variables()
+    ):
         warn(f"{interface.GLOO} does not apply under an MPI launcher: set {' or '.join(interface.LISTS)} instead")
     return group
 
@@ -117,29 +123,33 @@ def _open_communicator(name: str, members: list[int], limit_s: float) -> MPI.Int
 
 def _refuse_mixed() -> None:
     """Raise ValueError if a second backend is requested for the group, which torch would silently drop."""
-    if others := other_backends("hpcdl"):
-        text = ", ".join(f"{device}:{name}" for device, name in others.items())
+    if backends := other_backends("hpcdl"):
+        text = ", ".join(f"{device}:{name}" for device, name in backends.items())
         raise ValueError(
             f"the backend hpcdl cannot be mixed with another ({text}): torch would ignore the other. It supports CPU "
             'and CUDA tensors: pass "hpcdl" alone, or make a second group by new_group(backend=...)'
         )
 
 
-def check_numbers(rank: int, members: Sequence[int], whole: bool) -> None:
+def check_numbers(rank: int, members: Sequence[int], is_default_group: bool) -> None:
     """Raise HpcdlError if torch's rank or world size differs from MPI's."""
     world = MPI.COMM_WORLD
     if not 0 <= rank < len(members):
         raise HpcdlError(f"torch was told that there are {len(members)} ranks, and this is rank {rank}")
-    if members[rank] == world.rank and max(members) < world.size and (not whole or len(members) == world.size):
+    if (
+        members[rank] == world.rank
+        and max(members) < world.size
+        and (not is_default_group or len(members) == world.size)
+    ):
         return
     n = len(members)
-    text = f"torch was told that this is rank {members[rank]}" + (f" of {n}" if whole else "")
+    text = f"torch was told that this is rank {members[rank]}" + (f" of {n}" if is_default_group else "")
     text += f", and MPI knows it as rank {world.rank} of {world.size}"
     if world.size == 1 and not under_launcher():
         raise HpcdlError(
             f'{text}: without an MPI launcher, only a group of all ranks can start MPI. Pass "hpcdl" to '
             "init_process_group with the rank, the world size and the store's address, or start the processes by "
-            f"mpiexec -n {n if whole else max(members) + 1} python -m hpcdl.run SCRIPT, or by srun"
+            f"mpiexec -n {n if is_default_group else max(members) + 1} python -m hpcdl.run SCRIPT, or by srun"
         )
     if world.size == 1:
         raise HpcdlError(f"{text}: {launcher_advice(MPI.get_vendor()[0])}")

@@ -14,7 +14,7 @@ from hpcdl.comm.progress import Polled
 from hpcdl.diagnostics.record import ABOUT, NUMBER, Operation
 from hpcdl.errors import RankEndedError
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.group_base import NamedGroup
+from hpcdl.torch.backend.group_base import GroupBase
 
 Start: TypeAlias = Callable[[Operation], Steps]
 
@@ -22,7 +22,7 @@ any_gpu_in_use: Callable[[], bool] = torch.cuda.is_initialized
 """Much quicker than looking at a call's tensors."""
 
 
-def together(group: NamedGroup, operation: Operation, start: Start) -> Steps:
+def with_shared_errors(group: GroupBase, operation: Operation, start: Start) -> Steps:
     """The steps; where this rank refuses its arguments, all ranks get its error, for the others would wait for it."""
     if absent := group.absent():
         raise RankEndedError(f"{absent}, so {operation[ABOUT].call} cannot complete")

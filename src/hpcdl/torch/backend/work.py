@@ -136,7 +136,7 @@ class GroupWork(Work):
         return self._future
 
 
-class Together(Work):
+class CoalescedWork(Work):
     """One work that stands for several, as after a coalesced batch."""
 
     def __init__(self, works: Sequence[GroupWork]) -> None:
@@ -191,7 +191,7 @@ def _future_of(
         pending += [] if task.done else [task]
     future: Future[Any] = future_of(tasks, outputs, callbacks, is_ordered=is_ordered)
     for task in pending:
-        task.awaited(None)
+        task.note_wait(None)
         if in_backward():
             if not is_for_ddp:  # a hook may block on it sooner. To hurry now would take the core from backward
                 task.lane.start(at_once=True)
