@@ -47,16 +47,14 @@ def mover(channel: Channel, bucket: Tensor) -> Callable[[], Steps] | None:
     """What takes the bucket to node-shared memory, if all ranks can; None if it is there, or is to stay where it is."""
     storage: Any = bucket.untyped_storage()
     nbytes = storage.nbytes()
-    if (
-        hasattr(storage, "hpcdl_memory")
-        or nbytes < MOVED_BYTES
-        or nbytes != bucket.numel() * bucket.element_size()
-        or not bucket.is_cpu
-        or channel.no_memory
-        or channel.size == 1
-        # What numpy() has given of a gradient would show memory that is freed. torch marks such storages.
-        or not storage.resizable()
-    ):
+    if hasattr(storage, "hpcdl_memory") or nbytes < MOVED_BYTES:
+        return None
+    if nbytes != bucket.numel() * bucket.element_size() or not bucket.is_cpu:
+        return None
+    if channel.no_memory or channel.size == 1:
+        return None
+    # What numpy() has given of a gradient would show memory that is freed. torch marks such storages.
+    if not storage.resizable():
         return None
 
     storage.hpcdl_memory = None  # it is tried once
@@ -96,7 +94,8 @@ def bring(
     file's descriptor and the part's new address. All ranks get the memory, or all get the reason why one
     of them could not.
     """
-    reserved, problem = -1, unsupported()
+    reserved = -1
+    problem = unsupported()
     if sum(len(memory.ranks) for memory in copied(lent) if isinstance(memory, Files)) + len(ranks) > MOST_MAPPINGS:
         problem = f"rank {wire.rank}: buckets may take {MOST_MAPPINGS:,} mappings"
     try:

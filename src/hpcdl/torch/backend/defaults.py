@@ -26,7 +26,8 @@ def complete(url: str, rank: int, size: int, timeout: timedelta) -> tuple[int, i
     A collective call if MASTER_ADDR or MASTER_PORT is needed and unset.
     """
     parts = urlparse(url)
-    query, from_env = parse_qs(parts.query), parts.scheme == "env"
+    query = parse_qs(parts.query)
+    from_env = parts.scheme == "env"
 
     def stated(name: str, argument: int) -> int | None:
         text = query.get(name, [""])[0] or (os.environ.get(name.upper(), "") if from_env else "")
@@ -61,7 +62,8 @@ def complete(url: str, rank: int, size: int, timeout: timedelta) -> tuple[int, i
 
 def _wait_for_all_ranks(timeout_s: float) -> None:
     """Wait for all ranks within the group's timeout; MPI's blocking calls, which follow, have none."""
-    work, deadline = hpcdl.ibarrier(), time.monotonic() + timeout_s
+    work = hpcdl.ibarrier()
+    deadline = time.monotonic() + timeout_s
     while not work.is_completed():
         if time.monotonic() > deadline:
             raise DistBackendError(

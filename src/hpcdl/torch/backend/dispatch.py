@@ -38,10 +38,15 @@ def run(
     move: Callable[[], Steps] | None = None,
 ) -> Steps:
     """Run one of hpcdl's compiled collectives, by the group's algorithm for it."""
-    channel, algorithm, kernel_call, keep_alive = group.channel, group.algorithm(collective), None, (x, out)
+    channel = group.channel
+    algorithm = group.algorithm(collective)
+    kernel_call = None
+    keep_alive = (x, out)
     try:
         if move is None:
-            port, cache, patience_ns = channel.port, channel.cache, group.lane.patience_ns or NO_WAIT_NS
+            port = channel.port
+            cache = channel.cache
+            patience_ns = group.lane.patience_ns or NO_WAIT_NS
             kernel_call = shortcut_for(operation, port, cache, collective, x, op, algorithm, out, root, patience_ns)
         if kernel_call is True:
             return
@@ -109,7 +114,8 @@ def succeeded(kernel_exchange: Any) -> bool:
 
 def _add_route(group: GroupBase, call: str) -> Any:
     """Return the channel's route with this call's name in place of the types and shapes, or None if it has none."""
-    channel, common = group.channel, route_of(group.channel)
+    channel = group.channel
+    common = route_of(group.channel)
 
     @lru_cache(maxsize=16)
     def describe(form: str, collective: str, *_: object) -> Description:

@@ -75,7 +75,8 @@ def _set(future: Any, value: object, error: BaseException | None = None) -> None
 def _attach(method: Callable[..., Any], future: Any, function: Callable[[Any], object]) -> Any:
     """Attach a function to a future by torch's `method`, and give it a place in a lane if the future is a task's."""
     entries, callbacks, began_ns = _origins.get(future, ((), [], 0))
-    caller, is_inline = current.callback, future.done()
+    caller = current.callback
+    is_inline = future.done()
     if len({entry.lane for entry in entries}) != 1:
         return method(future, function if caller or is_inline else _after_calls_so_far(function))
     if is_inline and caller:
@@ -127,7 +128,8 @@ def _after_calls_so_far(function: Callable[[Any], object]) -> Callable[[Any], ob
 
 def _note_collected(futures: list[Any], collected: Any) -> None:
     """Give the result of `collect_all` the entries of all its futures, and the work of the latest."""
-    if futures and len(origins := [_origins[future] for future in futures if future in _origins]) == len(futures):
+    origins = [_origins[future] for future in futures if future in _origins]
+    if futures and len(origins) == len(futures):
         _origins[collected] = [x for each in origins for x in each[0]], *max(origins, key=lambda each: each[2])[1:]
 
 

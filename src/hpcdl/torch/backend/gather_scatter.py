@@ -27,7 +27,8 @@ ByRank: TypeAlias = dict[int, Tensor]
 def exchange(group: GroupBase, operation: Operation, call: str, sends: ByRank, receives: ByRank) -> Steps:
     """Send a tensor to each of some ranks, and receive one from each of some."""
     ranks = range(group.channel.size)
-    x, out = [*map(sends.get, ranks)], [*map(receives.get, ranks)]
+    x = [*map(sends.get, ranks)]
+    out = [*map(receives.get, ranks)]
     kernel_exchange = yield from dispatch.exchange(group, operation, call, "alltoallw", x, out)
     if not dispatch.succeeded(kernel_exchange):
         yield from _as_bytes(group, operation, call, sends, receives, dispatch.check_of(kernel_exchange))
@@ -58,13 +59,15 @@ def _as_bytes(group: GroupBase, operation: Operation, call: str, inputs: ByRank,
 
 def _joined(start: Callable[..., Steps], sends: Sequence[Flat], receives: Sequence[Flat], gpu: torch.device) -> Steps:
     """Run an exchange on a GPU, whose collectives take one array on either side. Pieces that adjoin are not copied."""
-    x, out = adjoining(sends, gpu), adjoining(receives, gpu)
+    x = adjoining(sends, gpu)
+    out = adjoining(receives, gpu)
     if x is None or any(x.untyped_storage().data_ptr() == flat.storage for flat in receives):
         x = torch.cat([torch.empty(0, dtype=torch.uint8, device=gpu), *(flat.data.to(gpu) for flat in sends)])
     if out is not None:
         yield from start((x, out))
         return
-    out, place = x.new_empty(sum(len(flat.data) for flat in receives)), 0
+    out = x.new_empty(sum(len(flat.data) for flat in receives))
+    place = 0
     yield from start((x, out))
     for flat in receives:
         put(flat.data, out[place : (place := place + len(flat.data))])
@@ -100,7 +103,8 @@ def gather(group: GroupBase, outputs: Sequence[Tensor], input_tensor: Tensor, ro
     if me == root:
         check_count(outputs, size, "gather_list on the root")
         check_equal(outputs[me], input_tensor)
-    sends, receives = {root: input_tensor}, dict(enumerate(outputs if me == root else ()))
+    sends = {root: input_tensor}
+    receives = dict(enumerate(outputs if me == root else ()))
     yield from exchange(group, operation, f"gather of {kind_of(input_tensor)} to {root}", sends, receives)
 
 
@@ -111,7 +115,8 @@ def scatter(group: GroupBase, output: Tensor, inputs: Sequence[Tensor], root: in
     if me == root:
         check_count(inputs, size, "scatter_list on the root")
         check_equal(output, inputs[me])
-    sends, receives = dict(enumerate(inputs if me == root else ())), {root: output}
+    sends = dict(enumerate(inputs if me == root else ()))
+    receives = {root: output}
     yield from exchange(group, operation, f"scatter of {kind_of(output)} from {root}", sends, receives)
 
 
@@ -121,7 +126,8 @@ def all_to_all(group: GroupBase, outputs: Sequence[Tensor], inputs: Sequence[Ten
     check_count(outputs, size, "the list of outputs")
     check_count(inputs, size, "the list of inputs")
     check_equal(outputs[me], inputs[me])
-    sends, receives = dict(enumerate(inputs)), dict(enumerate(outputs))
+    sends = dict(enumerate(inputs))
+    receives = dict(enumerate(outputs))
     yield from exchange(group, operation, f"all_to_all of {kind_of(inputs[0])}", sends, receives)
 
 
@@ -135,12 +141,11 @@ def all_to_all_single(
 ) -> Steps:
     """The same with one tensor on either side, cut along its first dimension: evenly, or as the splits say."""
     size, me = group.channel.size, group.channel.rank
-    call, kernel_exchange = f"all_to_all_single of {kind_of(input_tensor)}", None
+    call = f"all_to_all_single of {kind_of(input_tensor)}"
+    kernel_exchange = None
     if input_tensor.dim() and output.dim() and input_tensor.shape[1:] == output.shape[1:]:
-        sent, received = (
-            input_splits or [len(input_tensor) // size] * size,
-            output_splits or [len(output) // size] * size,
-        )
+        sent = input_splits or [len(input_tensor) // size] * size
+        received = output_splits or [len(output) // size] * size
         kernel_exchange = yield from dispatch.exchange(
             group, operation, call, "alltoallv", input_tensor, output, sent, received
         )
@@ -151,7 +156,8 @@ def all_to_all_single(
     pieces = cut(input_tensor.detach(), input_splits, size, "input")
     places = cut(result.detach(), output_splits, size, "output")
     check_equal(places[me], pieces[me])
-    sends, receives = dict(enumerate(pieces)), dict(enumerate(places))
+    sends = dict(enumerate(pieces))
+    receives = dict(enumerate(places))
     yield from _as_bytes(group, operation, call, sends, receives, dispatch.check_of(kernel_exchange))
     if result is not output:
         put(output, result)
@@ -162,7 +168,8 @@ def all_gather_uneven(group: GroupBase, outputs: Sequence[Tensor], input_tensor:
     size, me = group.channel.size, group.channel.rank
     check_count(outputs, size, "the list of outputs")
     check_equal(outputs[me], input_tensor)
-    sends, receives = dict.fromkeys(range(size), input_tensor), dict(enumerate(outputs))
+    sends = dict.fromkeys(range(size), input_tensor)
+    receives = dict(enumerate(outputs))
     lengths = "+".join(str(each.numel()) for each in outputs)
     yield from exchange(group, operation, f"all_gather of {kind_of(input_tensor)}, {lengths} elements", sends, receives)
 

@@ -95,8 +95,10 @@ class ProcessGroupHpcdl(GroupBase):
         """Start a collective after the earlier ones, and wait for it unless it is asynchronous."""
         if self.health.broken or in_make_fx():
             self._refuse(name)
+        lane = self.lane
+        is_async = options.asyncOp
         operation = begin(_about_collective(name, self.channel.key), 0, 0, None)
-        lane, steps, is_async = self.lane, with_shared_errors(self, operation, start), options.asyncOp
+        steps = with_shared_errors(self, operation, start)
         try:
             steps, devices = on_devices(steps, outputs, inputs) if any_gpu_in_use() else (steps, ())
             task = Task(lane, steps, operation, self.timeout_s, options)
@@ -153,7 +155,8 @@ class ProcessGroupHpcdl(GroupBase):
         if tensor.layout != torch.strided:
             sparse_start = partial(sparse.all_reduce, self, tensor, options.reduceOp)
             return self._run("all_reduce", sparse_start, [tensor], options)
-        bucket, target = called_by_ddp(), destination(tensor, options)
+        bucket = called_by_ddp()
+        target = destination(tensor, options)
         start = partial(calls.all_reduce, self, target, options.reduceOp)
         return self._run("all_reduce", partial(start, bucket=True) if bucket else start, [tensor], options)
 
@@ -187,7 +190,8 @@ class ProcessGroupHpcdl(GroupBase):
     def allgather(self, outputs: Lists, inputs: Tensors, opts: Any = None, timeout: Any = None) -> GroupWork:
         """Collect all ranks' tensors, in a list."""
         options = options_of(allgather_options(), opts, timeout)
-        output_list, input_tensor = list_of(outputs), single_tensor(inputs)
+        output_list = list_of(outputs)
+        input_tensor = single_tensor(inputs)
         targets = destination(output_list, options)
         return self._run(
             "all_gather",
@@ -228,7 +232,8 @@ class ProcessGroupHpcdl(GroupBase):
     ) -> GroupWork:
         """Combine all ranks' lists of tensors; rank r gets tensor r."""
         options = options_of(dist.ReduceScatterOptions, opts, timeout, reduceOp=op)
-        output, input_list = single_tensor(outputs), list_of(inputs)
+        output = single_tensor(outputs)
+        input_list = list_of(inputs)
         target = destination(output, options)
         start = partial(calls.reduce_scatter, self, target, input_list, options.reduceOp)
         return self._run("reduce_scatter", start, [output], options, input_list)
@@ -265,7 +270,8 @@ class ProcessGroupHpcdl(GroupBase):
     ) -> GroupWork:
         """Collect all ranks' tensors in a list on the root."""
         options = options_of(dist.GatherOptions, opts, timeout, rootRank=root)
-        output_list, input_tensor = list_of(outputs), single_tensor(inputs)
+        output_list = list_of(outputs)
+        input_tensor = single_tensor(inputs)
         targets = destination(output_list, options)
         start = partial(gather_scatter.gather, self, targets, input_tensor, options.rootRank)
         return self._run("gather", start, [output_list], options, [input_tensor])
@@ -293,7 +299,8 @@ class ProcessGroupHpcdl(GroupBase):
     ) -> GroupWork:
         """Send tensor r of the root's list to rank r."""
         options = options_of(dist.ScatterOptions, opts, timeout, rootRank=root)
-        output, input_list = single_tensor(outputs), list_of(inputs)
+        output = single_tensor(outputs)
+        input_list = list_of(inputs)
         target = destination(output, options)
         start = partial(gather_scatter.scatter, self, target, input_list, options.rootRank)
         return self._run("scatter", start, [output], options, input_list)
@@ -301,7 +308,8 @@ class ProcessGroupHpcdl(GroupBase):
     def alltoall(self, outputs: TensorList, inputs: TensorList, opts: Any = None, timeout: Any = None) -> GroupWork:
         """Send tensor r of each rank's list to rank r."""
         options = options_of(dist.AllToAllOptions, opts, timeout)
-        output_list, input_list = list(outputs), list(inputs)
+        output_list = list(outputs)
+        input_list = list(inputs)
         targets = destination(output_list, options)
         return self._run(
             "all_to_all",
@@ -369,7 +377,8 @@ class ProcessGroupHpcdl(GroupBase):
         operation = begin(about, 0, 0, None)
         operation[WAITS:] = 0, 0, 0  # nobody waits for it or needs it yet
         source: list[int] = []
-        lane, has_gpu = Lane(self.health), any_gpu_in_use()
+        lane = Lane(self.health)
+        has_gpu = any_gpu_in_use()
         unposted = self.unposted_sends if is_send else self.unposted_receives
         turn = messages.Turn(unposted, tag) if has_gpu or unposted or rank == MPI.ANY_SOURCE else None
         if is_send:
@@ -424,7 +433,8 @@ class ProcessGroupHpcdl(GroupBase):
         if self.health.broken == CLOSED:
             return
         self.lane.drain()
-        deadline, pending = time.monotonic() + LINGER_S, list[Lane]()
+        deadline = time.monotonic() + LINGER_S
+        pending = list[Lane]()
         while lanes := {*self.message_lanes()} - {*pending}:  # a callback may start another
             pending += [lane for lane in lanes if not lane.drain(deadline)]
         self.lane.drain(close=CLOSED)

@@ -93,7 +93,8 @@ def _report(group: Any, timeout_s: float) -> str:
     if absent := group.absent(0):
         return f"{absent}, so monitored_barrier cannot complete{_other_absences(group)}"
     wire, number = group.channel.wire, group.monitored
-    word, answer = np.array([number]), np.zeros(8 + TEXT_BYTES, np.uint8)
+    word = np.array([number])
+    answer = np.zeros(8 + TEXT_BYTES, np.uint8)
     sent = keep_alive(wire.Isend(word, 0, ARRIVAL_TAG))
     group.barrier_messages.append((word, [sent]))
     request = [wire.Irecv(answer, 0, VERDICT_TAG)]
@@ -152,7 +153,8 @@ def _wait_for(group: Any, ranks: Collection[int], is_done: Callable[[], bool], l
 
 
 def _wait(is_done: Callable[[], bool], limit_s: float) -> bool:
-    backoff, deadline = Backoff(), time.monotonic() + limit_s
+    backoff = Backoff()
+    deadline = time.monotonic() + limit_s
     while not is_done():
         if time.monotonic() > deadline:
             return False

@@ -298,7 +298,8 @@ class Lane:
 
         A callback leaves those of other lanes, and the program's, to the progress thread, since they may wait for it.
         """
-        caller, first = current.callback, self.first()
+        caller = current.callback
+        first = self.first()
         if caller is not None and (caller.lane is not self or (isinstance(first, Callback) and first.awaits)):
             self.hurry()
         elif caller is not None or not self._callback_lock.attempt(self._run_ready_callbacks):

@@ -67,7 +67,8 @@ def _packed(tensor: Tensor) -> Tensor:
 
 def _unpacked(messages: Tensor, like: Tensor, count: int, *, is_mean: bool) -> Iterator[Tensor]:
     """Yield the tensors of `count` packed messages, each divided by `count` for a mean."""
-    start, axes = 0, like.sparse_dim()
+    start = 0
+    axes = like.sparse_dim()
 
     def take(dtype: torch.dtype, *shape: int) -> Tensor:
         nonlocal start
@@ -78,7 +79,8 @@ def _unpacked(messages: Tensor, like: Tensor, count: int, *, is_mean: bool) -> I
 
     for _ in range(count):
         rows = int(take(torch.int64, 1))
-        indices, values = take(torch.int64, axes, rows), take(like.dtype, rows, *like.shape[axes:])
+        indices = take(torch.int64, axes, rows)
+        values = take(like.dtype, rows, *like.shape[axes:])
         values = values / count if is_mean else values
         values = values.to(WIDENED.get(values.dtype, values.dtype))
         yield torch.sparse_coo_tensor(

@@ -79,13 +79,9 @@ def create(backend_options: Any, pg_options: Any) -> ProcessGroupHpcdl:
         install_abort_hook()
     finish_at_exit()
     group = ProcessGroupHpcdl(comm, pg_options.algorithm, timeout_s, backend_options.store)
-    if (
-        is_default_group
-        and comm.rank == 0
-        and len(group.channel.nodes) > 1
-        and not world_name()
-        and interface.mpi_variables()
-    ):
+    spans_nodes = len(group.channel.nodes) > 1
+    may_warn = is_default_group and comm.rank == 0 and spans_nodes
+    if may_warn and not world_name() and interface.mpi_variables():
         warn(f"{interface.GLOO} does not apply under an MPI launcher: set {' or '.join(interface.LISTS)} instead")
     return group
 

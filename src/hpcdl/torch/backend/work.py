@@ -179,7 +179,9 @@ def _future_of(
     works: Sequence[GroupWork], outputs: Sequence[Any], callbacks: list[Callback], *, is_for_ddp: bool = False
 ) -> Future[Any]:
     """Return the future of some works, and see to it that they advance, since blocking on a future drives nothing."""
-    tasks, pending, is_ordered = [], [], bool(works)
+    tasks = []
+    pending = []
+    is_ordered = bool(works)
     for work in works:
         tasks.append(task := work._task)
         is_ordered &= work.orders_callbacks
