@@ -180,11 +180,43 @@ def test_what_is_not_ours_to_remove_stays(comm, folder):
 
 def test_an_unfinished_checkpoint_goes_from_each_nodes_disk_before_the_next_is_written(comm, tmp_path, monkeypatch):
     save(tmp_path, comm, 1)  # each rank has a tmp_path of its own
-    (save(tmp_path, comm, 2) / "manifest.json").unlink(missing_ok=True)
+    unfinished = save(tmp_path, comm, 2)
+    if comm.rank == 0:  # as if it was killed just before the end
+        (unfinished / "manifest.json").rename(unfinished / "manifest.json.partial")
     seen, write = [], files.write
     monkeypatch.setattr(files, "write", lambda *arguments: (seen.append(numbers(tmp_path)), write(*arguments))[1])
     save(tmp_path, comm, 3)
     assert seen[0] == [1, 3] and load(tmp_path, comm) == 3
+
+
+@pytest.mark.parametrize(("lost", "resumed"), [([3], 2), ([1], 3), ([2, 3], 1)])
+@pytest.mark.thorough
+def test_a_checkpoint_that_has_lost_its_manifest_is_never_removed(comm, folder, lost, resumed):
+    paths = {step: save(folder, comm, step, keep=3) for step in (1, 2, 3)}
+    for step in lost:
+        on_rank_0(comm, os.unlink, paths[step] / "manifest.json")
+    assert load(folder, comm) == resumed
+    save(folder, comm, 4, keep=1)
+    assert numbers(folder) == [*lost, 4] and all((paths[step] / "rank-1.pt").exists() for step in lost)
+
+
+def test_several_checkpoints_without_a_manifest_are_no_fresh_start(comm, folder):
+    on_rank_0(comm, os.unlink, save(folder, comm, 1) / "manifest.json")
+    assert load(folder, comm) is None  # an earlier release's first save may have been killed
+    on_rank_0(comm, os.unlink, save(folder, comm, 2) / "manifest.json")
+    with pytest.raises(CheckpointError, match=r"has lost its manifest\.json.*restore each"):
+        load(folder, comm)
+
+
+def test_ranks_that_write_into_folders_of_other_names_get_one_warning(comm, folder):
+    on_rank_0(comm, os.symlink, folder, folder / "link")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        save(folder / ("link" if comm.rank else "") / "same", comm, 1)
+        for step in (1, 2):
+            save(folder / f"12-00-0{comm.rank}", comm, step)
+    messages = comm.allreduce([str(each.message) for each in caught])
+    assert len(messages) == 1 and f"rank 1 saves its part of the checkpoint in {folder}/12-00-01" in messages[0]
 
 
 class InShards(nn.Module):

@@ -9,11 +9,21 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from hpcdl.torch.checkpoint.files import DTENSOR_FOLDER, FORMAT, LISTED_FILE, MANIFEST, rank_file, sync_directory
+from hpcdl.torch.checkpoint.files import (
+    DTENSOR_FOLDER,
+    FORMAT,
+    LISTED_FILE,
+    MANIFEST,
+    MODEL_FILE,
+    rank_file,
+    sync_directory,
+)
 
 NAME = re.compile(r"checkpoint-(\d{6,})")
 UNFINISHED = re.compile(rf"({LISTED_FILE.pattern})(\.partial)?|{DTENSOR_FOLDER}|manifest\.json\.partial|\.nfs\w+")
 """What the directory of an unfinished checkpoint may hold. NFS renames a removed file that is still open."""
+PARTIAL_MANIFEST = f"{MANIFEST}.partial"
+"""Marks a checkpoint that is being written or removed. The last step of a save renames it to the manifest."""
 
 
 def checkpoint_path(folder: Path, number: int) -> Path:
@@ -69,11 +79,16 @@ def locked(path: Path) -> Iterator[bool]:
         os.close(descriptor)
 
 
+def may_be_finished(path: Path) -> bool:
+    """Return whether the directory has weights and no mark of an unfinished save. It may have lost its manifest."""
+    return (path / MODEL_FILE).exists() and not (path / PARTIAL_MANIFEST).exists()
+
+
 def is_abandoned(path: Path) -> bool:
     """Return whether the directory is an unfinished checkpoint that nobody is writing, and holds no other files."""
     try:
         with locked(path) as is_free:
-            return is_free and all(map(UNFINISHED.fullmatch, os.listdir(path)))
+            return is_free and all(map(UNFINISHED.fullmatch, os.listdir(path))) and not may_be_finished(path)
     except OSError:
         return False
 

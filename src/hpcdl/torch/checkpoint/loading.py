@@ -35,7 +35,13 @@ from hpcdl.torch.checkpoint.files import (
     CheckpointError,
     rank_file,
 )
-from hpcdl.torch.checkpoint.folder import checkpoint_path, complete_numbers_in, names_checkpoint, numbers_in
+from hpcdl.torch.checkpoint.folder import (
+    checkpoint_path,
+    complete_numbers_in,
+    may_be_finished,
+    names_checkpoint,
+    numbers_in,
+)
 from hpcdl.torch.checkpoint.integrity import CorruptCheckpointError, manifest_of, replicated_files, verify_files
 from hpcdl.torch.checkpoint.lazy import Extent, SavedTensor, allocated, fill, mapped, open_tensors, saved_tensors_in
 from hpcdl.torch.checkpoint.parts import OneOrMany, named_parts, role_of
@@ -230,8 +236,10 @@ def _read_newest_intact(wire: MPI.Intracomm, folder: Path, per_rank: bool | None
     with raise_on_all_ranks(wire, CheckpointError):
         numbers = numbers_in(folder)
         complete = complete_numbers_in(folder) if wire.rank == 0 else []
+        incomplete = set(numbers) - set(complete) if wire.rank == 0 else set()
+        with_weights = [number for number in incomplete if may_be_finished(checkpoint_path(folder, number))]
     numbers_by_rank = wire.allgather(numbers)
-    complete = wire.bcast(complete)
+    complete, with_weights = wire.bcast((complete, with_weights))
     first_finder = next((rank for rank, numbers in enumerate(numbers_by_rank) if numbers), None)
     if first_finder and not numbers_by_rank[0]:
         # Otherwise a run whose rank 0 has moved to another node would silently start from scratch.
@@ -243,6 +251,9 @@ def _read_newest_intact(wire: MPI.Intracomm, folder: Path, per_rank: bool | None
     has_corrupt = False
     for number in sorted(numbers_by_rank[0], reverse=True):
         path = checkpoint_path(folder, number)
+        if number in with_weights:
+            skipped.append(f"{path} was never completed or has lost its {MANIFEST}: it is kept, as it has weights")
+            continue
         if number not in complete:
             skipped.append(f"{path} was never completed: it has no {MANIFEST}")
             continue
@@ -251,7 +262,9 @@ def _read_newest_intact(wire: MPI.Intracomm, folder: Path, per_rank: bool | None
         except CorruptCheckpointError as error:
             skipped.append(str(error))
             has_corrupt = True
-    if has_corrupt:
+    if len(with_weights) > 1:  # a killed job leaves at most one
+        skipped.append(f"restore each {MANIFEST}, or name another folder")
+    if has_corrupt or len(with_weights) > 1:
         _raise_reason_of_rank_0(wire, f"no checkpoint in {folder} is complete: {'; '.join(skipped)}")
     return None, skipped
 

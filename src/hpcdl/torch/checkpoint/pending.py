@@ -17,7 +17,14 @@ from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.files import CheckpointError
-from hpcdl.torch.checkpoint.folder import checkpoint_path, create_directory, create_next, locked, numbers_in
+from hpcdl.torch.checkpoint.folder import (
+    PARTIAL_MANIFEST,
+    checkpoint_path,
+    create_directory,
+    create_next,
+    locked,
+    numbers_in,
+)
 from hpcdl.torch.checkpoint.integrity import is_intact, verify_file
 from hpcdl.torch.checkpoint.retention import prune
 from hpcdl.torch.checkpoint.snapshot import Snapshot
@@ -27,6 +34,9 @@ if TYPE_CHECKING:
 
 Entries = dict[str, Any]
 """The manifest's entries for the files that one rank has written."""
+
+_warned_folders: set[Path] = set()
+"""The folders for which this process has warned that other ranks name other ones."""
 
 
 class PendingCheckpoint:
@@ -53,6 +63,7 @@ class PendingCheckpoint:
             if is_root:
                 number = create_next(folder, number)
                 self._lock.enter_context(locked(checkpoint_path(folder, number)))
+                (checkpoint_path(folder, number) / PARTIAL_MANIFEST).touch()
         self._number = wire.bcast(number)
         self.path = checkpoint_path(folder, self._number)
         """The checkpoint's directory."""
@@ -130,13 +141,33 @@ class PendingCheckpoint:
         path = self.path
         with raise_on_all_ranks(wire, CheckpointError):
             self.written |= self._writer.result() if self._writer else {}
-        entries = {name: entry for of_rank in wire.gather(self.written) or () for name, entry in of_rank.items()}
+        reports = wire.gather((path.parent.absolute(), self.written)) or []
+        entries = {name: entry for _, written in reports for name, entry in written.items()}
         with raise_on_all_ranks(wire, CheckpointError):
             if wire.rank == 0:
                 files.write_manifest(path, {**self.manifest, "files": entries})
+                _warn_of_other_folders(path, reports)
         # Verify it now: by the next save it would be the only checkpoint.
         if self._keep == 1 and not is_intact(wire, path):
             raise CheckpointError(f"{wire.bcast(path)} does not read back as it was written: check the disk")
+
+
+def _warn_of_other_folders(path: Path, reports: list[tuple[Path, Entries]]) -> None:
+    """Warn once if a rank has written files into a folder of another name, given each rank's folder and files.
+
+    It is no error, as the nodes' own disks may have different names.
+    """
+    root_folder = reports[0][0]
+    for rank, (folder, written) in enumerate(reports):
+        if folder == root_folder or root_folder in _warned_folders:
+            continue
+        if not all((path / name).exists() for name in written):
+            _warned_folders.add(root_folder)
+            warn(
+                f"rank {rank} saves its part of the checkpoint in {folder}, but rank 0 in {root_folder}: it can be "
+                "resumed only if each rank names the same folder as now. Pass one folder on all ranks; if its name "
+                "has the time or a random part, choose it on rank 0 and broadcast it"
+            )
 
 
 def _write_and_verify(write: Callable[[], Entries], snapshot: Snapshot, path: Path) -> Entries:

@@ -8,7 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Thread
 
-from hpcdl.torch.checkpoint.files import MANIFEST
+from hpcdl.torch.checkpoint.files import MANIFEST, MODEL_FILE
+from hpcdl.torch.checkpoint.folder import PARTIAL_MANIFEST
 
 MAX_OPEN_FILES = 64
 """At most this many files of a checkpoint, the largest, are held open."""
@@ -21,8 +22,12 @@ def remove(path: Path) -> None:
     if path.is_symlink():
         path.unlink(missing_ok=True)
     else:
-        # The manifest goes first: else a checkpoint that is half removed would look corrupt.
+        # In this order, a checkpoint that is half removed looks neither corrupt nor finished.
+        with suppress(OSError):  # the disk may be full
+            (path / PARTIAL_MANIFEST).touch()
         (path / MANIFEST).unlink(missing_ok=True)
+        with suppress(OSError):
+            (path / MODEL_FILE).unlink()
         shutil.rmtree(path, ignore_errors=True)
 
 
