@@ -46,3 +46,15 @@ def test_what_cannot_be_drawn_is_said(tmp_path: Path, capsys: pytest.CaptureFixt
     ):
         assert main(["curves", *words]) == 2
         assert capsys.readouterr().err.startswith(f"hpcdl: {says}")
+
+
+@pytest.mark.parametrize(
+    ("numbers", "titles"),
+    [({"mae": 2, "error": 1}, ["loss", "mae", "error"]), ({"ratio": 9, "error": 1, "plain_s": 1}, ["loss"])],
+    ids=["the task's", "the compression's"],
+)
+def test_the_tasks_metrics_are_plotted_and_the_runs_statistics_are_not(tmp_path, capsys, numbers, titles):
+    record = {"kind": "epoch", "step": 1, "epoch": 1, "lr": 0.1, "loss": 1.0, "samples_per_s": 9, **numbers}
+    (tmp_path / "log.jsonl").write_text(json.dumps(record))
+    assert main(["curves", str(tmp_path)]) == 0
+    assert [line for line in capsys.readouterr().out.splitlines() if line.isidentifier()] == titles

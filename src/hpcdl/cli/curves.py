@@ -1,4 +1,4 @@
-"""hpcdl curves: plot the losses and accuracy of one or more training runs as text."""
+"""hpcdl curves: plot the losses and metrics of one or more training runs as text."""
 
 from __future__ import annotations
 
@@ -13,7 +13,15 @@ from hpcdl.cli.collective_errors import Refused, complain
 from hpcdl.cli.launch import terminal
 from hpcdl.textfiles import read_text
 
-PLOTTED = ("loss", "test_loss", "accuracy")
+FIRST_PLOTS = ("loss", "test_loss", "accuracy")
+RUN_STATISTICS = {
+    *("step", "epoch", "lr", "batch", "loss_scale", "skipped", "communication"),
+    *("samples_per_s", "images_per_s", "characters_per_s", "samples", "ranks", "messages"),
+    *("ratio", "compressing", "reduction_s", "plain_s", "plain_reduction_s"),
+}
+"""The numbers of an "epoch" record that describe the run and not the model. All others are plotted."""
+COMPRESSION_STATISTICS = {"error", "residual"}
+"""The same in a run that compresses gradients, and so logs "plain_s". Elsewhere these names are a task's metrics."""
 WIDTH, HEIGHT = 72, 12
 OVERLAP_MARK = "*"
 """Marks a cell that holds more than one point."""
@@ -29,8 +37,8 @@ Curve: TypeAlias = Mapping[int, float]
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of hpcdl curves to the parser."""
     parser.description = (
-        "Plot the losses and accuracy of training runs by epoch, from the logs of `hpcdl train --log-dir DIR`. "
-        "Each run is drawn with a different letter."
+        "Plot the losses and the task's metrics of training runs by epoch, from the logs of "
+        "`hpcdl train --log-dir DIR`. Each run is drawn with a different letter."
     )
     parser.add_argument("runs", nargs="+", metavar="LOG", help="a log.jsonl or its folder; give several to compare")
 
@@ -41,7 +49,8 @@ def run(arguments: argparse.Namespace) -> int:
         raise Refused(f"at most {len(ascii_lowercase)} runs can be compared, got {len(arguments.runs)}")
     runs = {letter: read_epochs(Path(folder)) for letter, folder in zip(ascii_lowercase, arguments.runs, strict=False)}
     size = terminal()
-    for name in PLOTTED:
+    logged = [name for run in runs.values() for values in run.values() for name in values]
+    for name in dict.fromkeys([*FIRST_PLOTS, *logged]):
         curves = {
             letter: {epoch: values[name] for epoch, values in run.items() if name in values}
             for letter, run in runs.items()
@@ -64,13 +73,17 @@ def read_epochs(path: Path) -> dict[int, dict[str, float]]:
         if values["kind"] == "start":
             by_epoch = {epoch: (step, each) for epoch, (step, each) in by_epoch.items() if step <= values["step"]}
         else:
-            finite = [
-                name for name in PLOTTED if type(values.get(name)) in (float, int) and abs(values[name]) < LARGEST
-            ]
-            by_epoch[values["epoch"]] = values["step"], {name: values[name] for name in finite}
+            by_epoch[values["epoch"]] = values["step"], _finite_metrics(values)
     if not by_epoch:
         raise Refused(f"{path}: no epoch has ended yet")
     return {epoch: each for epoch, (_, each) in by_epoch.items()}
+
+
+def _finite_metrics(record: Mapping[str, Any]) -> dict[str, float]:
+    """Return the losses and the task's metrics in an "epoch" record, as far as they are finite."""
+    statistics = RUN_STATISTICS | COMPRESSION_STATISTICS if "plain_s" in record else RUN_STATISTICS
+    numbers = {name: value for name, value in record.items() if type(value) in (float, int)}
+    return {name: value for name, value in numbers.items() if name not in statistics and abs(value) < LARGEST}
 
 
 def read_entries(path: Path) -> Iterator[dict[str, Any]]:

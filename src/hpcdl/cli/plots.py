@@ -1,25 +1,40 @@
-"""Helpers for the commands' SVG plots. matplotlib is only imported when a plot is drawn."""
+"""Helpers for the commands' plots. matplotlib is only imported when a plot is drawn."""
 
 from __future__ import annotations
 
+import mimetypes
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 from hpcdl.tuning.units import show_bytes
 
+FORMATS = ("svg", "svgz", "png", "pdf", "eps", "ps", "jpg", "jpeg", "tif", "tiff", "webp")
+"""The suffixes that choose a plot's format. A name without the suffix of any image format gets SVG."""
+SVG_METADATA = {"Date": None, "Creator": None}
+METADATA: dict[str, dict[str, None]] = {"svg": SVG_METADATA, "svgz": SVG_METADATA, "pdf": {"CreationDate": None}}
 
-def cannot_plot() -> str | None:
-    """Return an error message if matplotlib, which --plot needs, is not installed, or else None."""
+
+def _suffix(file: str) -> str:
+    return Path(file).suffix.removeprefix(".").lower()
+
+
+def cannot_plot(file: str) -> str | None:
+    """Return an error message if the file names an unsupported image format or matplotlib is missing, or else None."""
+    media_type = mimetypes.guess_type(f"plot.{_suffix(file)}")[0] or ""
+    if media_type.startswith("image/") and _suffix(file) not in FORMATS:
+        return f"--plot {file}: the suffix must be one of {', '.join(FORMATS)}"
     return None if find_spec("matplotlib") else "--plot needs matplotlib: pip install 'hpcdl[plot]'"
 
 
 @contextmanager
 def panels(file: str, count: int, sizes: Sequence[int], title: str = "") -> Iterator[Sequence[Any]]:
-    """Yield `count` log-log axes with `sizes` in bytes as x ticks, and on exit save them as an SVG with one legend.
+    """Yield `count` log-log axes with `sizes` in bytes as x ticks, and on exit save them with one legend.
 
-    The file has no date and no random IDs, so equal data give an identical file.
+    The file's suffix decides its format. SVG, PNG and PDF get no date and no random IDs, so equal data give an
+    identical file.
     """
     from matplotlib import rc_context
     from matplotlib.figure import Figure
@@ -40,4 +55,5 @@ def panels(file: str, count: int, sizes: Sequence[int], title: str = "") -> Iter
         for text, name in zip(legend.get_texts(), lines, strict=True):
             text.set(text=name, parse_math=False)
         figure.suptitle(title, fontsize=10)
-        figure.savefig(file, format="svg", metadata={"Date": None, "Creator": None})
+        image_format = _suffix(file) if _suffix(file) in FORMATS else "svg"
+        figure.savefig(file, format=image_format, metadata=METADATA.get(image_format))

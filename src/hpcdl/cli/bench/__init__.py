@@ -138,7 +138,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     option("--format", choices=("table", "csv", "json"), default="table", help="the output format (default: table)")
     option("--output", metavar="FILE", help="write the results to this file (default: standard output)")
-    option("--plot", metavar="FILE.svg", help="plot time and bus bandwidth against size; needs matplotlib")
+    option(
+        "--plot",
+        metavar="FILE",
+        help="plot time and bus bandwidth against size, as .svg, .png or .pdf; needs matplotlib",
+    )
     add_old_bench_flags(parser)
 
 
@@ -323,7 +327,9 @@ def prepare(comm: MPI.Intracomm, arguments: argparse.Namespace, options: BenchOp
             raise Refused(f"--algorithms {name}: {' '.join(str(error).split())}") from error
     problem = None
     if comm.rank == 0:
-        problem = (cannot_plot() if arguments.plot else None) or unwritable(arguments.output, arguments.plot)
+        problem = (cannot_plot(arguments.plot) if arguments.plot else None) or unwritable(
+            arguments.output, arguments.plot
+        )
     refuse_if(comm, problem)
     return gpu
 

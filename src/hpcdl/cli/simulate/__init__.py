@@ -58,8 +58,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
            help=f"show only these algorithms, such as ring,tree, {CUSTOM_ALGORITHM}. If all are your functions, the "
            "built-in ones are shown too")  # fmt: skip
     option("--csv", metavar="FILE", help="also write the predictions to this CSV file")
-    option("--plot", metavar="FILE.svg",
-           help=f"plot time against size, for up to {MOST_PANELS} clusters; needs matplotlib")  # fmt: skip
+    option("--plot", metavar="FILE",
+           help=f"plot time against size, for up to {MOST_PANELS} clusters, as .svg, .png or .pdf; "
+           "needs matplotlib")  # fmt: skip
     option("--simgrid", action="store_true", default=None,
            help="simulate the cluster of --nodes and --topology in SimGrid. The default algorithms are then auto's "
            "choice and native, SimGrid's copy of Open MPI's all-reduce (needs smpirun)")  # fmt: skip
@@ -167,7 +168,9 @@ def check(arguments: argparse.Namespace) -> None:
         raise Refused("--seed requires --latency-jitter")
     if arguments.plot and len(arguments.nodes or ()) > MOST_PANELS:
         raise Refused(f"--plot draws at most {MOST_PANELS} clusters, got {len(arguments.nodes)}")
-    if problem := (cannot_plot() if arguments.plot else None) or unwritable(arguments.csv, arguments.plot):
+    if problem := (cannot_plot(arguments.plot) if arguments.plot else None) or unwritable(
+        arguments.csv, arguments.plot
+    ):
         raise Refused(problem)
 
 
