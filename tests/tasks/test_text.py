@@ -5,6 +5,7 @@ from __future__ import annotations
 import bz2
 import gzip
 import lzma
+import tracemalloc
 from pathlib import Path
 from shutil import which
 from typing import Any
@@ -105,3 +106,36 @@ def test_a_character_changes_the_scores_from_its_own_place_on_and_none_before() 
         assert (changed[:place] == 0).all() and changed[place:].min() > 1e-6
     swapped = model(read[:, [1, 0, 2]]), scores[:, :3]
     assert (swapped[0] - swapped[1])[:, 2].abs().max() > 1e-6  # the order of what came before matters
+
+
+@pytest.mark.parametrize(
+    "line", ["The ranks sum their gradients.\n", "各进程求和梯度然后更新参数😀\n"], ids=["ascii", "wide"]
+)
+@pytest.mark.thorough(but="wide")
+def test_loading_takes_at_most_12_bytes_a_character(tmp_path: Path, line: str) -> None:
+    content = line * (300_000 // len(line))
+    file = written(tmp_path, content)
+    tracemalloc.start()
+    vocabulary, tokens = text.load(file)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak <= 12 * len(content) and tokens.dtype == torch.int64
+    assert "".join(vocabulary[token] for token in tokens.tolist()) == content
+
+
+@pytest.mark.parametrize(
+    ("name", "line", "is_table"),
+    [
+        ("a.CSV", "red,dry\n", True),
+        ("iris.data", '5.1,3.5,"setosa, wild"\n', True),
+        ("a.txt", "5,1;3,5;setosa\r\n", True),
+        ("a.dat", "  1e-3   -2.5\n", True),
+        ("a.txt", "To be, or not to be\n", False),
+        ("a.txt", "emma\n", False),
+    ],
+)
+def test_a_table_gets_a_note(tmp_path: Path, caplog: Any, name: str, line: str, is_table: bool) -> None:
+    (tmp_path / name).write_text(line * 30)
+    with caplog.at_level("INFO", "hpcdl"):
+        text.load(str(tmp_path / name))
+    assert caplog.text.count("examples/tasks/table.py") == is_table

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import codecs
+import io
 import re
 import zlib
+from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 
@@ -19,6 +22,7 @@ MARKS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
+PIECE_CHARACTERS = 1 << 14
 
 
 def read_bytes(path: Path) -> bytes:
@@ -43,8 +47,27 @@ def read_bytes(path: Path) -> bytes:
 
 def read_text(path: Path, encoding: str | None = None) -> str:
     """Return a file's text, without a byte order mark. By default that mark gives the encoding, or it is UTF-8."""
+    return _decode(path, read_bytes(path), encoding)
+
+
+def read_text_pieces(path: Path, encoding: str | None = None) -> list[str]:
+    """As `read_text`, but in consecutive pieces: decoding a whole file can take seven times its size."""
     content = read_bytes(path)
-    encoding = encoding or next((name for mark, name in MARKS.items() if content.startswith(mark)), "utf-8")
+    with suppress(UnicodeError, LookupError):  # `_decode` explains them
+        reader = io.TextIOWrapper(io.BytesIO(content), encoding or _detect_encoding(content), newline="")
+        pieces = [*iter(partial(reader.read, PIECE_CHARACTERS), "")]
+        if pieces and not any("\0" in piece for piece in pieces):
+            return [pieces[0].removeprefix("\ufeff"), *pieces[1:]]
+    return [_decode(path, content, encoding)]
+
+
+def _detect_encoding(content: bytes) -> str:
+    return next((name for mark, name in MARKS.items() if content.startswith(mark)), "utf-8")
+
+
+def _decode(path: Path, content: bytes, encoding: str | None) -> str:
+    """Return the text of a file's content. Raise DataError with the cause and the remedy."""
+    encoding = encoding or _detect_encoding(content)
     try:
         text = content.decode(encoding)
     except LookupError:

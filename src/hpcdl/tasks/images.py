@@ -155,7 +155,10 @@ def _find_idx_file(folder: Path, name: str) -> Path:
             raise DataError(f"{folder} holds several different files for {name}: keep one of {names}")
         if matches:
             return matches[0]
-    raise DataError(f"{folder} holds neither {name}.gz nor {name}, nor a file of a similar name")
+    raise DataError(
+        f"{folder} holds neither {name}.gz nor {name}, nor a file of a similar name. For a folder of image files, "
+        "write a task file: start from examples/tasks/image_folder.py in hpcdl's source"
+    )
 
 
 def _check_labels(path: Path, labels: NDArray[np.generic]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import re
 import subprocess
 from functools import cache
@@ -13,11 +14,17 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.logs import logger
-from hpcdl.tasks.files import read_text
+from hpcdl.tasks.files import PIECE_CHARACTERS, read_text_pieces
 from hpcdl.torch.optim.fast_import import light
 
 EPOCHS = 1
 BIBLE = ("bible", "-f", "Gen1:1-Rev22:21")  # Debian's bible-kjv: all of it, each line a verse after its number
+TABLE_SUFFIXES = {".csv", ".tsv", ".xlsx", ".xls", ".ods", ".parquet", ".feather", ".npy", ".npz"}
+TABLE_NOTE = (
+    "%s looks like a table, but the task text reads it as plain text: it trains a language model on its characters, "
+    "and predicts no column. To learn from the columns, write a task file: start from examples/tasks/table.py in "
+    "hpcdl's source"
+)
 
 
 def data(data: str = "bible", block_size: int = 64, encoding: str | None = None) -> list[tuple[Tensor, Tensor]]:
@@ -57,9 +64,50 @@ def load(source: str, encoding: str | None = None) -> tuple[str, Tensor]:
     """Return the text's distinct characters, and the text as indices into them."""
     if source == "bible" and encoding:
         raise ValueError("--encoding is for a file: name one with --data")
-    text = bible() if source == "bible" else read_text(Path(str(source)), encoding)
-    vocabulary, tokens = np.unique(np.frombuffer(text.encode("utf-32-le"), "<u4"), return_inverse=True)
-    return "".join(map(chr, vocabulary)), torch.from_numpy(tokens.astype(np.int64))
+    pieces = _read_pieces(source, encoding)
+    vocabulary = "".join(sorted(set[str]().union(*pieces)))
+    code_points = _code_points(vocabulary)
+    # The text is freed before the tokens take their eight bytes each.
+    narrow_type = np.min_scalar_type(len(vocabulary))
+    narrow_tokens = [code_points.searchsorted(_code_points(piece)).astype(narrow_type) for piece in pieces]
+    del pieces
+    return vocabulary, torch.from_numpy(np.concatenate(narrow_tokens, dtype=np.int64))
+
+
+def _code_points(text: str) -> np.ndarray[Any, Any]:
+    return np.frombuffer(text.encode("utf-32-le"), "<u4")
+
+
+def _read_pieces(source: str, encoding: str | None) -> list[str]:
+    """Return the text in pieces, with a note if it is a table."""
+    if source == "bible":
+        text = bible()
+        return [text[start : start + PIECE_CHARACTERS] for start in range(0, len(text), PIECE_CHARACTERS)]
+    path = Path(str(source))
+    has_table_suffix = any(suffix.lower() in TABLE_SUFFIXES for suffix in path.suffixes)
+    if has_table_suffix:  # first, as reading a binary table fails
+        logger.info(TABLE_NOTE, source)
+    pieces = read_text_pieces(path, encoding)
+    if not has_table_suffix and _is_table(pieces[0][:PIECE_CHARACTERS]):
+        logger.info(TABLE_NOTE, source)
+    return pieces
+
+
+def _is_table(start: str) -> bool:
+    """Return whether the first lines of a text all have the same number of fields, and a number among them."""
+    lines = [line for line in start.splitlines()[1:-1] if line.strip()][:20]  # without a header and a cut line
+    if len(lines) < 3:
+        return False
+    for delimiter in ",;\t| ":
+        rows = [*csv.reader(lines, delimiter=delimiter, skipinitialspace=True)]
+        widths = {len(row) for row in rows}
+        if len(widths) == 1 and widths != {1} and all(map(_has_number, rows)):
+            return True
+    return False
+
+
+def _has_number(row: list[str]) -> bool:
+    return any(re.fullmatch(r"[-+]?[.,]?\d[\d.,]*(e[-+]?\d+)?", field.strip().lower()) for field in row)
 
 
 def bible() -> str:
