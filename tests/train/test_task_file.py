@@ -123,6 +123,7 @@ def test_evaluation_restores_the_mode_and_the_random_state(task):
         ("X", {"micro_batch": 2}, 2),
         ("X", {"micro_batch": 2, "eval_batch_size": 9}, 9),
         ("DataLoader(X, 7)", {}, 7),
+        ("DataLoader(X, 1)", {}, 1),
     ],
 )
 @pytest.mark.thorough(but="X-options0-64")

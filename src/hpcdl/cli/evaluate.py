@@ -152,6 +152,7 @@ def _evaluate(
     from hpcdl.torch.checkpoint import CheckpointError
     from hpcdl.torch.learner import autocast
     from hpcdl.train.data import make_batches
+    from hpcdl.train.data.comparison import compare_data
     from hpcdl.train.evaluation.evaluate import eval_batch_size, evaluate
     from hpcdl.train.evaluation.weights import load_weights
     from hpcdl.train.ranks.group import CommGroup
@@ -181,13 +182,19 @@ def _evaluate(
                     placed.loss(model, batches.filler().data)
         finally:
             logger.removeFilter(_mute)
+        data_warning = compare_data(None, task.test, group, config.workers)
         loaded = load_weights(source, model, comm)
     except (HpcdlError, CheckpointError) as error:  # the same on all ranks
         raise Refused(str(error)) from error
     if comm.rank == 0:
-        # Warn if the checkpoint was trained with other task options or another seed.
-        if changes := loaded.other_options({**task.options, "seed": config.seed}):
-            logger.warning("%s was trained with %s", loaded.path, changes)
+        if data_warning:
+            logger.warning("%s", data_warning)
+        if changes := loaded.differing_flags(config.seed, task.options):
+            logger.warning(
+                "%s was trained with %s: pass that here too, or the test set may hold samples that it was trained on",
+                loaded.path,
+                changes,
+            )
         print(f"hpcdl evaluate: ranks {comm.size}, {loaded}, device {device.name}, {config.precision}")
         print(f"task {task.name} ({task.summary})", flush=True)
 

@@ -15,13 +15,14 @@ import torch
 from torch import nn
 
 from hpcdl.comm.errors import raise_on_all_ranks
-from hpcdl.logs import logger
+from hpcdl.logs import is_log_handled, logger, warn
 from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.train.callbacks import Callback, Output, Preemption, make_callbacks
 from hpcdl.train.checkpoint import callback_states, state
 from hpcdl.train.checkpoint.data_checksums import checksums_of
 from hpcdl.train.checkpoint.description import describe_run
 from hpcdl.train.config.recipe_options import momentum_of
+from hpcdl.train.data.comparison import compare_data, require_equal_epochs
 from hpcdl.train.data.shards import unite_shards
 from hpcdl.train.evaluation.trial import check_evaluation
 from hpcdl.train.migrations.released import continue_as_released, resumes_released
@@ -38,7 +39,7 @@ from hpcdl.train.ranks.placement import (
     report_idle_gpus,
     use_deterministic_kernels,
 )
-from hpcdl.train.ranks.randomness import separate_streams
+from hpcdl.train.ranks.randomness import ScriptRandomness, separate_streams
 from hpcdl.train.task.definition import Task, as_data_error
 from hpcdl.train.task.forward import check_recomputation, checkpoint_activations, compile_model, require_compiler
 from hpcdl.train.task.training_mode import frozen_modules
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
 
 INTERRUPTED = 75
 """The exit status EX_TEMPFAIL: try again."""
+DATA_REMINDER = "the ranks' data differ, so these results are not those of one process: see the warning at the start"
 
 
 def fit(
@@ -96,6 +98,7 @@ class Run:
     ) -> None:
         from mpi4py import MPI
 
+        self._script_randomness = ScriptRandomness()
         self.config = config = config.for_task(task)
         if strategy is None:
             comm = comm or MPI.COMM_WORLD
@@ -181,6 +184,7 @@ class Run:
             use_deterministic_kernels(self.device)
         self.batches = strategy.batches = strategy.make_batches()
         self.data_checksums = checksums_of(self.task, self.batches, config)
+        self._has_differing_data = self._compare_data()
         strategy.loss = strategy.make_loss()
         # The layout of a divided model has tried its blocks with the loss.
         if config.activation_checkpointing and not (strategy.divides_model or strategy.has_joined):
@@ -196,6 +200,25 @@ class Run:
         self.last_lr = self.learner.lr
         strategy.start()
         separate_streams(config.seed, strategy.random_stream)
+
+    def _compare_data(self) -> bool:
+        """Warn if the ranks' data differ, and return whether they do (a collective call)."""
+        strategy = self.strategy
+        group = CommGroup(strategy.start_comm)
+        has_custom_batches = not str(strategy.make_batches.__module__).startswith("hpcdl.")
+        train = None if has_custom_batches else self.batches
+        steps_together = strategy.is_lockstep or strategy.stops_between_sync_points
+        if train and steps_together and self.progress.max_steps is None:
+            require_equal_epochs(train, group)
+        warning = compare_data(
+            train, self.task.test, group, self.config.workers, allows_rank_data=strategy.allows_rank_data
+        )
+        if warning and self.is_main:
+            if is_log_handled():
+                logger.warning("%s", warning)
+            else:
+                warn(warning)
+        return warning is not None
 
     # ---- for callbacks -------------------------------------------------------------------------------------------
 
@@ -273,13 +296,15 @@ class Run:
     def save(self, folder: str | Path) -> Path:
         """Write a checkpoint and return its path (a collective call). On failure all ranks raise CheckpointError."""
         self.finish_saving()
-        self.last_checkpoint = state.save(self, Path(folder))
+        with self._script_randomness.training_stream(self.device):
+            self.last_checkpoint = state.save(self, Path(folder))
         return self.last_checkpoint
 
     def start_saving(self, folder: str | Path) -> None:
         """As `save`, but return while a thread writes the checkpoint. `finish_saving` completes it."""
         self.finish_saving()
-        self._pending_save = state.start_saving(self, Path(folder))
+        with self._script_randomness.training_stream(self.device):
+            self._pending_save = state.start_saving(self, Path(folder))
 
     def finish_saving(self, *, waits: bool = True) -> None:
         """Complete a checkpoint that `start_saving` has begun (a collective call). If that fails, the run fails.
@@ -301,6 +326,7 @@ class Run:
         `settings` or a different model. The device may change, and so may the optimiser's hyperparameters unless a
         schedule sets them.
         """
+        self._script_randomness.continue_stream(self.device)
         checkpoint = state.resume(self, Path(folder))
         if checkpoint:
             self.resumed_from, self._metrics = checkpoint, None
@@ -330,6 +356,15 @@ class Run:
 
     def fit(self) -> Result:
         """Train to the end, and return the result (a collective call)."""
+        self._script_randomness.continue_stream(self.device)
+        result = self._fit()
+        if not self.strategy.fails_alone:  # some ranks may be dead
+            self._script_randomness.unite_streams(self.comm, self.device)
+        if self._has_differing_data and self.is_main and not is_log_handled():  # nothing prints `result.lines`
+            warn(DATA_REMINDER)
+        return result
+
+    def _fit(self) -> Result:
         start_time = perf_counter()
         with ExitStack() as cleanup:
             cleanup.callback(self.batches.close)
@@ -360,6 +395,7 @@ class Run:
 
     def train(self) -> Iterator[Figures]:
         """Train until the epoch or step limit is reached or the run is stopped. Yield each epoch's statistics."""
+        self._script_randomness.continue_stream(self.device)
         self.check()
         try:
             self._resume_unfinished_step()
@@ -473,6 +509,8 @@ class Run:
         elif self.strategy.runs_callbacks:
             result.lines, problem = self.strategy.report(seconds)
             result.fail(self._problem or problem or missed_target(self.history, self.config.target_accuracy))
+        if self._has_differing_data:
+            result.lines.append(f"warning: {DATA_REMINDER}")
         return result
 
 

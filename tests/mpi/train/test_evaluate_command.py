@@ -99,3 +99,17 @@ def test_a_mistake_gets_one_message(hpcdl):
         ("default.py --from out --predictions p.jsonl", 1, "returned 19 rows for 23 samples"),
     ):
         assert hpcdl(f"evaluate {words}", status).stderr.count(line) == 1, words
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.thorough
+def test_an_output_records_the_seed_and_the_options_and_opens_without_them(hpcdl, comm, folder):
+    hpcdl("train task.py --epochs 1 --seed 3 --slope 0.5 --output out")
+    assert "was trained with --slope 0.5 --seed 3" in hpcdl("evaluate task.py --from out").stderr
+    record = folder / "out/.hpcdl-training.json"
+    if comm.rank == 0:
+        record.write_text("[")
+    assert "the seed and the options are not checked" in hpcdl("evaluate task.py --from out").stderr
+    if comm.rank == 0:
+        record.unlink()  # as up to 0.7.0
+    assert "warning" not in hpcdl("evaluate task.py --from out").stderr

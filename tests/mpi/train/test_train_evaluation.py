@@ -294,6 +294,7 @@ def test_a_callback_reads_the_new_output_at_the_end_and_its_failure_brings_the_e
         torch.testing.assert_close(seen[0], load_file(out / CANDIDATE / "model.safetensors"), rtol=0, atol=0)
         assert seen[1] == [
             ".hpcdl-output.json",
+            ".hpcdl-training.json",
             "model.safetensors",
             "notes",
             "notes.bak",
@@ -301,7 +302,7 @@ def test_a_callback_reads_the_new_output_at_the_end_and_its_failure_brings_the_e
             "tokens.txt.bak",
         ]
     fit(task(), config(1, seed=2, output=out), comm)  # the record is the earlier run's again
-    names = {"", "/.hpcdl-output.json", "/model.safetensors", "/notes", "/tokens.txt"}
+    names = {"", "/.hpcdl-output.json", "/.hpcdl-training.json", "/model.safetensors", "/notes", "/tokens.txt"}
     assert files_of(comm, folder).keys() == {f"out{name}" for name in names}
 
 

@@ -35,7 +35,9 @@ def assert_loads(folder, expected):
 
 
 def visible(folder):
-    return sorted(each.name for each in folder.iterdir() if each.name != ".hpcdl-output.json")
+    return sorted(
+        each.name for each in folder.iterdir() if each.name not in (".hpcdl-output.json", ".hpcdl-training.json")
+    )
 
 
 class Pretrained(nn.Linear):

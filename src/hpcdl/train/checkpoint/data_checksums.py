@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from hpcdl.logs import logger
 from hpcdl.train.config.fields import flag
 from hpcdl.train.data.fingerprint import digest, fingerprint
+from hpcdl.train.data.indexed import IndexedBatches
 
 if TYPE_CHECKING:
     from hpcdl.train.config import TrainConfig
@@ -26,6 +27,8 @@ PIECE_BYTES, PIECES = 1 << 20, 64
 """A longer file is read in this many pieces, evenly spread."""
 MAX_FILES = 10_000
 """At most this many files of a folder are listed."""
+FIRST_SAMPLES = "the first"
+"""How the name of the checksum of the first training samples begins."""
 
 
 def checksums_of(task: Task, batches: Batches, config: TrainConfig) -> dict[str, str]:
@@ -35,7 +38,9 @@ def checksums_of(task: Task, batches: Batches, config: TrainConfig) -> dict[str,
     # The name holds what else these samples depend on, so that they are compared only with equal runs'.
     sizes = "+".join(str(probe.whole[0]) for probe in batches.probes)
     readers = f" of {batches.loading.size} ranks" if task.train.is_stream or task.train.sampler else ""
-    checksums = {f"the first {sizes} training samples{readers}": digest([probe.whole for probe in batches.probes])}
+    checksums = {
+        f"{FIRST_SAMPLES} {sizes} training samples{readers}": digest([probe.whole for probe in batches.probes])
+    }
     outputs = [Path(path).resolve() for path in (config.checkpoint, config.log_dir, config.output) if path]
     output_folders = {folder for output in outputs for folder in (output, *output.parents)}
     for name, value in task.options.items():
@@ -49,9 +54,12 @@ def checksums_of(task: Task, batches: Batches, config: TrainConfig) -> dict[str,
     return checksums
 
 
-def warn_of_changes(path: Path, saved: Mapping[str, str], current: Mapping[str, str]) -> None:
-    """Warn if a checksum differs from the checkpoint's."""
-    if changed := [name for name in current if saved.get(name, current[name]) != current[name]]:
+def warn_of_changes(path: Path, saved: Mapping[str, str], current: Mapping[str, str], batches: Batches) -> None:
+    """Warn if a checksum differs from the checkpoint's, unless an augmentation that no seed reaches explains it."""
+    changed = [name for name in current if saved.get(name, current[name]) != current[name]]
+    if changed and isinstance(batches, IndexedBatches) and not batches.is_repeatable():
+        changed = [name for name in changed if not name.startswith(FIRST_SAMPLES)]
+    if changed:
         logger.warning(
             "the data has changed since %s was saved (%s), so this run will differ from an unbroken one: "
             "restore the data, or start a new run in another --checkpoint folder",

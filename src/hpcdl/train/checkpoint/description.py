@@ -66,7 +66,7 @@ def require_same(prefix: str, saved: Mapping[str, Any], current: Mapping[str, An
     changed = [
         name
         for name in current_options
-        if name in saved_options and _format_argument(saved_options[name]) != _format_argument(current_options[name])
+        if name in saved_options and format_argument(saved_options[name]) != format_argument(current_options[name])
     ]
     changed = [name for name in changed if not _is_path(current_options[name])]
     saved["task_options"], current["task_options"] = (
@@ -77,7 +77,7 @@ def require_same(prefix: str, saved: Mapping[str, Any], current: Mapping[str, An
         return
     first = differing[0]
     flags = [flag for name in differing if name in saved for flag in _restoring_flags(name, saved[name], current[name])]
-    passed = " ".join(dict.fromkeys(f"{flag} {_format_argument(value)}" for flag, value in flags if value is not None))
+    passed = " ".join(dict.fromkeys(f"{flag} {format_argument(value)}" for flag, value in flags if value is not None))
     dropped = " ".join(flag for flag, value in flags if value is None)
     remedy = " and ".join(filter(None, [passed and f"pass {passed}", dropped and f"leave out {dropped}"]))
     raise error(
@@ -118,10 +118,10 @@ def _restoring_flags(name: str, saved: Any, current: Any) -> Iterator[tuple[str,
         yield f"--{option.replace('_', '-')}", value
 
 
-def _format_argument(value: Any) -> str:
+def format_argument(value: Any) -> str:
     """Return a value as it is typed on a command line."""
     if isinstance(value, list | tuple):
-        return ",".join(map(_format_argument, value))
+        return ",".join(map(format_argument, value))
     return f"{value:.12g}" if isinstance(value, float) else str(value)
 
 
@@ -130,7 +130,7 @@ def _format_setting(name: str, value: Any) -> str:
     if name == "optimizer":
         return str(type_names().get(value, value))
     if not isinstance(value, dict):
-        return _format_argument(value)
+        return format_argument(value)
     if name == "data":
         details = {key: item for key, item in value.items() if key not in ("train", "test") and item is not None}
         return f"{value['train']} training and {value['test']} test samples{_format_options(details)}"
@@ -140,4 +140,4 @@ def _format_setting(name: str, value: Any) -> str:
 
 
 def _format_options(values: Mapping[str, Any]) -> str:
-    return f" ({', '.join(f'{name} {_format_argument(value)}' for name, value in values.items())})" if values else ""
+    return f" ({', '.join(f'{name} {format_argument(value)}' for name, value in values.items())})" if values else ""

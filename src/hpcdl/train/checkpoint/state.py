@@ -350,6 +350,6 @@ def check_and_migrate(content: Content, run: RunState) -> Content:
             raise CheckpointError(f"{path} holds no trainer's state: load it with hpcdl.torch.load_checkpoint")
         require_same(prefix, state["run"], run.settings, CheckpointError)
     if run.comm.rank == 0:
-        data_checksums.warn_of_changes(path, state.get("data_checksums", {}), run.data_checksums)
+        data_checksums.warn_of_changes(path, state.get("data_checksums", {}), run.data_checksums, run.batches)
     state = callback_states.adapt_to_world_size(run, state, content.root.get("extra"), path)
     return content._replace(parts=parts | {"sampler": state})

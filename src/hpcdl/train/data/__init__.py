@@ -78,7 +78,8 @@ def open_batches(samples: Samples, loading: Loading, group: Group, *, lockstep: 
         if len(set(group.gather(fingerprint(samples.order(loading.seed, 0))))) > 1:
             raise DataError(
                 f"the sampler {sampler.name} yields other indices on each rank: let it yield those of all ranks, "
-                "as hpcdl splits each batch, or use torch's DistributedSampler"
+                "as hpcdl splits each batch, or use torch's DistributedSampler. If its indices come from a random "
+                "split, seed that; if from a set, sort it"
             )
     return IndexedBatches(samples, loading)
 

@@ -1,7 +1,8 @@
-"""Checksums by which a checkpoint recognises its data."""
+"""Checksums by which a checkpoint recognises its data, and the ranks compare theirs."""
 
 from __future__ import annotations
 
+import math
 import os
 import zlib
 from collections import UserDict
@@ -21,17 +22,25 @@ DEPTH = 12
 """How deep into a batch `digest` looks."""
 CHUNK_BYTES = 1 << 20
 """How much of a tensor is copied at a time for its checksum."""
+VALUE_BYTES = 2048
+"""A checksum of any value, however small, takes about as long as one of this many bytes."""
 
 
 class _Opaque(Exception):
     """The samples are made by code, which may give others each time or have side effects."""
 
 
-def fingerprint(samples: Any) -> str | None:
-    """Return a checksum of samples that lie in memory as tensors, arrays or lists; None for any other Dataset."""
-    checksum = 0
+def fingerprint(samples: Any, max_bytes: float = math.inf) -> str | None:
+    """Return a checksum of samples that lie in memory as tensors, arrays or lists.
+
+    Return None for any other Dataset, and for more than `max_bytes`.
+    """
+    checksum = total_bytes = 0
     try:
         for chunk in _checksum_input(samples):
+            total_bytes += max(len(chunk), VALUE_BYTES)
+            if total_bytes > max_bytes:
+                return None
             checksum = zlib.crc32(chunk, checksum)
     except _Opaque:
         return None
@@ -41,6 +50,19 @@ def fingerprint(samples: Any) -> str | None:
 def digest(batch: Any) -> str:
     """Return a checksum of all readable values in a batch, also inside objects of the task's own classes."""
     return str(fingerprint([*_leaf_values(batch, DEPTH)]))
+
+
+def field_digests(batch: Any) -> dict[str, str]:
+    """Return a `digest` of each field of a batch, by its key, position or attribute's name."""
+    if isinstance(batch, Mapping):
+        fields = batch
+    elif isinstance(batch, list | tuple):
+        fields = dict(enumerate(batch))
+    elif isinstance(batch, Tensor) or not hasattr(batch, "__dict__"):
+        fields = {0: batch}
+    else:
+        fields = vars(batch)
+    return {str(name): digest(value) for name, value in fields.items()}
 
 
 def _leaf_values(value: Any, depth: int) -> Iterator[Any]:

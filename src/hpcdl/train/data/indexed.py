@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcdl.train.data.batches import PROBE_SAMPLES, Batches, GlobalBatch, Loading, Probe, probe_spans, split
+from hpcdl.train.data.fingerprint import digest, field_digests
 from hpcdl.train.data.order import Epoch, Indices
-from hpcdl.train.data.randomness import seed_of
+from hpcdl.train.data.randomness import preserving_generators, seed_of
 from hpcdl.train.data.samples import Samples
 from hpcdl.train.data.workers import make_loader, pins_memory
 
@@ -43,6 +44,22 @@ class _Fetcher:
         return self._samples.load(request.indices, seed_of(self._seed, request.epoch), request.position)
 
 
+class _Digester(_Fetcher):
+    """A `_Fetcher` for the first epoch that returns the checksums of each micro-batch's fields."""
+
+    def __getitem__(self, requests: dict[int, _Request]) -> dict[int, Any]:
+        with preserving_generators(self._samples.generators):  # once for all, as it takes longer than most samples
+            if hasattr(self._samples.dataset, "set_epoch"):
+                self._samples.dataset.set_epoch(0)
+            return super().__getitem__(requests)
+
+    def load(self, request: _Request) -> dict[str, str]:
+        try:
+            return field_digests(self._samples.seed_and_load(request.indices, seed_of(self._seed, 0), request.position))
+        except Exception:  # a collator may need more samples; the step that needs this one reports any other error
+            return {}
+
+
 class IndexedBatches(Batches):
     """Every rank computes the same order of samples, and loads only its own part of each batch."""
 
@@ -51,6 +68,8 @@ class IndexedBatches(Batches):
         self._fetcher = _Fetcher(samples, loading.seed)
         self._keeps_batches = bool(loading.keep_batches and samples.sampler and samples.sampler.yields_batches)
         self._step_counts: dict[int, int] = {}
+        self._first_shuffle: Epoch | None = None
+        """The first epoch's order without a sampler, which the checks at the start need too. The second frees it."""
         self.steps_in(0)  # which raises if there is no batch
 
     def steps_in(self, epoch: int) -> int:
@@ -94,6 +113,28 @@ class IndexedBatches(Batches):
         ]
         return [Probe(whole, parts) for whole, *parts in batches]
 
+    def is_repeatable(self) -> bool:
+        """Return whether loading the probes again gives the same values."""
+        return digest(self.probes) == digest(self.load_probes())
+
+    def sample_digests(self, count: int) -> dict[str, list[str]]:
+        """Load `count` samples, evenly spread over the first epoch. Return their checksums for each field of a batch.
+
+        Each is collated alone, and has the augmentation that it has in that epoch.
+        """
+        indices = self._epoch_order(0).indices
+        positions = np.linspace(0, len(indices) - 1, count).astype(int).tolist()
+        requests = {
+            number: _Request(0, position, indices[position : position + 1]) for number, position in enumerate(positions)
+        }
+        digester = _Digester(self.samples, self.loading.seed)
+        if self.loading.workers:  # as in `load_probes`
+            (digests,) = self._start_loader([requests], digester, workers=1)
+        else:
+            digests = digester[requests]
+        names = {name for fields in digests.values() for name in fields}
+        return {name: [fields.get(name, "") for fields in digests.values()] for name in names}
+
     def batch_of(self, indices: Indices, total: int) -> GlobalBatch:
         """Return a batch of `total` samples, of which this rank has those with these dataset indices."""
         sizes = split(len(indices), 1, self.loading.micro_batch, self.min_samples) if len(indices) else []
@@ -107,9 +148,15 @@ class IndexedBatches(Batches):
 
     def _epoch_order(self, epoch: int) -> Epoch:
         """Return an epoch's sample order: the sampler's, a shuffle, or the dataset's."""
-        if self.loading.shuffle or self.samples.sampler:
+        if self.samples.sampler:
             return self.samples.epoch(self.loading.seed, epoch)
-        return Epoch(np.arange(len(self.samples)))
+        if not self.loading.shuffle:
+            return Epoch(np.arange(len(self.samples)))
+        if epoch:
+            self._first_shuffle = None
+            return self.samples.epoch(self.loading.seed, epoch)
+        self._first_shuffle = self._first_shuffle or self.samples.epoch(self.loading.seed, 0)
+        return self._first_shuffle
 
     def _batch_sizes(self, order: Epoch, epoch: int) -> list[int]:
         if self._keeps_batches and order.sizes:
@@ -139,13 +186,15 @@ class IndexedBatches(Batches):
         # Used only once: a loss may change its batch in place, and a micro-batch may be computed again.
         return prefetched.pop(number) if number in prefetched else self._fetcher.load(requests[number])
 
-    def _start_loader(self, requests: Any) -> Iterator[dict[int, Any]]:
+    def _start_loader(
+        self, requests: Any, fetcher: _Fetcher | None = None, workers: int | None = None
+    ) -> Iterator[dict[int, Any]]:
         """Return an iterator over the loaded micro-batches of each step's requests."""
         loading = self.loading
         options = {"sampler": requests, "batch_size": None, "collate_fn": lambda item: item}
-        return iter(
-            make_loader(self.samples, self._fetcher, loading.workers, loading.prefetch, loading.seed, **options)
-        )
+        fetcher = fetcher or self._fetcher
+        workers = workers or loading.workers
+        return iter(make_loader(self.samples, fetcher, workers, loading.prefetch, loading.seed, **options))
 
     def _generate(self) -> Generator[GlobalBatch]:
         """Yield the batches from the current position on, prefetched if there are workers or pinned memory."""

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset, default_collate
 
+from hpcdl.data import Stored
 from hpcdl.train.data.fingerprint import byte_chunks, fingerprint
 from hpcdl.train.data.order import Epoch, Indices, SamplerOrder, has_plain_batches, sampler_order
 from hpcdl.train.data.randomness import find_generators, preserving_generators, reseed, seed_of
@@ -81,6 +82,14 @@ class Samples:
         """Whether it is a DataLoader with batch_size=None."""
         return self.loader is not None and self.loader.batch_sampler is None
 
+    @property
+    def local_batch_size(self) -> int | None:
+        """The samples of one batch of this rank's DataLoader, even if that is torch's default of 1."""
+        if self.loader is None or self.is_unbatched:
+            return None
+        batch_sampler: Any = self.loader.batch_sampler
+        return batch_sampler.batch_size if has_plain_batches(self.loader) else self.batch_size
+
     def without_batching(self) -> Samples:
         """Return the whole dataset with its collator and workers, but not the DataLoader's order or batch size."""
         result = copy(self)
@@ -105,9 +114,13 @@ class Samples:
         if self._is_sliced:
             return self(indices)
         with preserving_generators(self.generators):
-            return self._load(
-                indices, lambda purpose, offset: reseed(seed_of(seed, purpose, position + offset), self.generators)
-            )
+            return self.seed_and_load(indices, seed, position)
+
+    def seed_and_load(self, indices: Indices, seed: int, position: int) -> Any:
+        """As `load`, but the caller must restore the random generators."""
+        return self._load(
+            indices, lambda purpose, offset: reseed(seed_of(seed, purpose, position + offset), self.generators)
+        )
 
     def _load(self, indices: Indices, reseed_for: Callable[[str, int], None]) -> Any:
         """Load and collate samples. `reseed_for` is called before each sample, and before the collator."""
@@ -165,8 +178,16 @@ class Samples:
     @cached_property
     def fingerprint(self) -> str | None:
         """A checksum of samples that lie in memory; None for a Dataset that computes or reads them."""
+        return fingerprint(self._in_memory)
+
+    def bounded_fingerprint(self, max_bytes: int) -> str | None:
+        """Return the `fingerprint`, or None if that would read a file or more than `max_bytes`."""
+        return None if isinstance(self._source, Stored) else fingerprint(self._in_memory, max_bytes)
+
+    @property
+    def _in_memory(self) -> Any:
         source = self._source
-        return fingerprint(source.tensors if isinstance(source, TensorDataset) else source)
+        return source.tensors if isinstance(source, TensorDataset) else source
 
 
 class _Columns:

@@ -96,7 +96,10 @@ class StreamedBatches(Batches):
                 "do not shard it by rank, and seed its shuffle"
             )
         if is_sharded:
-            self._log("the stream yields other samples on each rank: each is taken to be that rank's own shard")
+            self._log(
+                "the stream yields other samples on each rank: each is taken to be that rank's own shard. If it does "
+                "not shard itself, seed its shuffle and sort any set that it uses"
+            )
         if not all(first_digest for _, first_digest in reports):
             worker_probes = next(gathered for gathered in self._group.gather(worker_probes) if gathered)
         return worker_probes[0], is_sharded

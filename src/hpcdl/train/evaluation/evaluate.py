@@ -34,8 +34,7 @@ MAX_BATCH = 250
 def eval_batch_size(task: Task, config: Any, batches: Batches) -> int:
     """Return the samples of one forward pass: as configured, else the test DataLoader's, else as in training."""
     loading = batches.loading
-    test = task.test
-    loader_size = test and test.batch_size and test.batch_size // (test.sampler.replicas if test.sampler else 1)
+    loader_size = task.test and task.test.local_batch_size
     if loader_size:
         return int(config.eval_batch_size or min(loader_size, config.micro_batch or loader_size))
     return int(

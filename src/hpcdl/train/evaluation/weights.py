@@ -18,8 +18,10 @@ from hpcdl.torch.checkpoint import CheckpointError, load_content, read_newest
 from hpcdl.torch.checkpoint.kinds import core
 from hpcdl.torch.optim.average import MovingAverage
 from hpcdl.torch.optim.fast_import import light
+from hpcdl.train.checkpoint.description import format_argument
 from hpcdl.train.config.fields import flag
 from hpcdl.train.export.output import WEIGHTS, plain_name, unwrapped
+from hpcdl.train.export.training_record import read_record
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -30,19 +32,25 @@ ADAPTER_SCALE_SETTINGS = ("r", "lora_alpha", "use_rslora")
 
 
 class Loaded(NamedTuple):
-    """Where the weights are from. Only a checkpoint knows its step, and the seed and task options of its run."""
+    """Where the weights are from. Only a checkpoint knows its step."""
 
     path: Path
     step: int | None = None
-    options: Mapping[str, Any] = {}
+    run: Mapping[str, Any] = {}
+    """The `seed` and the `task_options` of the training, if they were recorded."""
 
     def __str__(self) -> str:
         return f"model {self.path}" if self.step is None else f"{self.path} of step {self.step}"
 
-    def other_options(self, options: Mapping[str, Any]) -> str:
-        """Return the training's flags whose values differ from these options, as on a command line."""
-        shared = {name: value for name, value in self.options.items() if name in options}
-        return " ".join(f"{flag(name)} {value}" for name, value in shared.items() if value != options[name])
+    def differing_flags(self, seed: int, task_options: Mapping[str, Any]) -> str:
+        """Return the training's flags whose values differ from these, as on a command line."""
+        flags = []
+        for name, value in self.run.get("task_options", {}).items():
+            if name in task_options and format_argument(value) != format_argument(task_options[name]):
+                flags.append(f"{'--task.seed' if name == 'seed' else flag(name)} {format_argument(value)}")
+        if self.run.get("seed", seed) != seed:
+            flags.append(f"--seed {self.run['seed']}")
+        return " ".join(flags)
 
 
 def load_weights(path: Path, model: nn.Module, comm: MPI.Intracomm) -> Loaded:
@@ -62,7 +70,7 @@ def load_weights(path: Path, model: nn.Module, comm: MPI.Intracomm) -> Loaded:
                 raise ValueError(f"--from {path}: {' '.join(str(error).split())}") from error
         if comm.rank == 0:
             _warn_of_other_base(path, unwrapped(model))
-        return Loaded(path)
+        return Loaded(path, run=watched(comm).bcast(read_record(path) if comm.rank == 0 else None))
     content = read_newest(path, False, comm)
     if content is None:
         raise CheckpointError(f"--from {path} has neither a checkpoint nor a model that --output has written")
@@ -73,8 +81,7 @@ def load_weights(path: Path, model: nn.Module, comm: MPI.Intracomm) -> Loaded:
         checkpoint = load_content(content, {"model": model, "optimizer": [None, average]}, comm)
     if average:  # as the run evaluated it
         average.apply()
-    seed = {"seed": run["seed"]} if "seed" in run else {}
-    return Loaded(checkpoint.path, checkpoint.step, {**run.get("task_options", {}), **seed})
+    return Loaded(checkpoint.path, checkpoint.step, run)
 
 
 @contextmanager

@@ -18,6 +18,7 @@ from hpcdl.logs import logger
 from hpcdl.torch import DistributedDataParallel
 from hpcdl.train.export.safetensors import check_storable, write_safetensors
 from hpcdl.train.export.staging import Replacement, publish, staging
+from hpcdl.train.export.training_record import write_record
 
 WEIGHTS = "model.safetensors"
 PREFERRED_WEIGHT_FILES = ("adapter_config.json", WEIGHTS)
@@ -74,11 +75,13 @@ def save_output(
     comm: Ranks,
     state: Mapping[str, Tensor] | Streamed | None = None,
     root: int = 0,
+    seed: int | None = None,
 ) -> None:
     """Write the model to the folder, from rank `root` (a collective call).
 
     A model with `save_pretrained` saves itself. Any other becomes model.safetensors, with every name of the state dict
     of the model inside its wrappers. The task's `save(directory)`, if it has one, adds files such as a tokenizer.
+    The run's `seed`, if given, is recorded with the task's options.
 
     `state` replaces the model's own values, which may then be on the meta device: a state dict that was gathered on
     `root`, or a `Streamed` one. Sharded tensors (DTensor) are gathered here.
@@ -93,7 +96,7 @@ def save_output(
     with raise_on_all_ranks(comm, OutputError):  # type: ignore[arg-type]
         try:
             if comm.rank == root:
-                _write_output(Path(directory), model, state, getattr(task, "save", None))
+                _write_output(Path(directory), model, state, task, seed)
         finally:
             if isinstance(state, Streamed):  # also after an error: the other ranks are still sending
                 deque(state.tensors, maxlen=0)
@@ -136,12 +139,17 @@ def _full_tensor(tensor: Any) -> Any:
     return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
 
 
-def _write_output(directory: Path, model: nn.Module, state: Mapping[str, Tensor] | Streamed | None, save: Any) -> None:
+def _write_output(
+    directory: Path, model: nn.Module, state: Mapping[str, Tensor] | Streamed | None, task: object, seed: int | None
+) -> None:
     """Write the model and the task's files to a staging folder, and then move them into place."""
+    save = getattr(task, "save", None)
     save_error = None
     try:
         with staging(directory) as staged:
             _write_model(staged, model, state)
+            if seed is not None:
+                write_record(staged, seed, getattr(task, "recorded_options", {}))
             try:
                 if save:
                     save(staged)

@@ -55,6 +55,7 @@ STEPS_BETWEEN_STOPS = 8
 class AveragingStrategy(Strategy):
     """The ranks are averaged at intervals, and their consensus is evaluated and saved."""
 
+    allows_rank_data = True
     averaging: Averaging
     stops_between_sync_points = True
 

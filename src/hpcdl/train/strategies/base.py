@@ -117,6 +117,9 @@ class Strategy:
     takes_sync_options = False
     """Whether a user's subclass accepts the options of --mode sync and --same-result."""
 
+    allows_rank_data = False
+    """Whether each rank may have a training set of its own. Otherwise the run warns if the ranks' sets differ."""
+
     divides_model = False
     """Whether the model is partitioned, so that running it requires communication between its blocks."""
 
@@ -485,7 +488,8 @@ class Strategy:
 
     def export(self, directory: Path) -> None:
         """Write the model for use without hpcdl; a collective call inside `consensus`."""
-        self.write(lambda comm: save_output(directory, self.model, self.task, comm=comm), "the model")
+        seed = self.config.seed
+        self.write(lambda comm: save_output(directory, self.model, self.task, comm=comm, seed=seed), "the model")
 
 
 def _copy_lazy_model(model: nn.Module) -> nn.Module:

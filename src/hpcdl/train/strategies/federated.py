@@ -82,6 +82,7 @@ class FederatedStrategy(Strategy):
     A round counts as many steps as its largest client takes. Every client follows the schedule from the round's start.
     """
 
+    allows_rank_data = True
     name = "federated"
     restores_parameters = True
 

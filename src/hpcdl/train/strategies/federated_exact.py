@@ -16,6 +16,7 @@ from hpcdl.train.strategies.federated import FederatedStrategy, Schedule
 class ExactFederatedStrategy(FederatedStrategy):
     """The rounds are those of `hpcdl.sgd.ExactFederatedAveraging`. Its checkpoints are those of its base class."""
 
+    allows_rank_data = False
     is_reproducible = True
     averaging: ExactFederatedAveraging
 

@@ -70,6 +70,7 @@ class Ending(NamedTuple):
 class ServedStrategy(Strategy):
     """A step is an update by the servers, and an epoch ends when a training set's worth of samples has counted."""
 
+    allows_rank_data = True
     asynchronous = False
     """Whether each worker goes through its shares at its own speed, instead of computing the servers' current step."""
 

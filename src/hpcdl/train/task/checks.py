@@ -21,7 +21,6 @@ from torch import Tensor, nn
 from hpcdl.data import DataError
 from hpcdl.logs import logger
 from hpcdl.torch.random_states import keeping_random_states, seed_all
-from hpcdl.train.data.fingerprint import digest
 from hpcdl.train.data.indexed import IndexedBatches
 from hpcdl.train.data.samples import READY_BATCHES
 from hpcdl.train.task.labels import IGNORE_INDEX, LABEL_KEYS, Labels, possible_labels
@@ -153,7 +152,7 @@ def _check_repeatable(batches: Batches) -> None:
         return
     if batches.samples.generators:
         logger.info("the dataset's own random generator is seeded again for each sample, to be the same on any rank")
-    if digest(batches.probes) != digest(batches.load_probes()):
+    if not batches.is_repeatable():
         logger.warning(
             "the dataset returns other values each time a sample is loaded, so the result will not be reproducible: "
             "draw random numbers from the global generator of torch, NumPy or random"

@@ -148,8 +148,12 @@ class Task:
             data["checksum"] = self.checksum or None
         elif None in data.values():
             data["source"] = source_of(self.options.get("data"))
-        options = {name: value for name, value in self.options.items() if name not in ("data", "device")}
-        return {"data": data, "task_options": options}
+        return {"data": data, "task_options": self.recorded_options}
+
+    @property
+    def recorded_options(self) -> dict[str, Any]:
+        """The options that checkpoints and outputs record: all but those that depend on the machine."""
+        return {name: value for name, value in self.options.items() if name not in ("data", "device")}
 
 
 def load_functions(path: str | Path) -> dict[str, Any]:

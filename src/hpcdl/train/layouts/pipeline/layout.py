@@ -319,7 +319,9 @@ class PipelineLayout(Layout):
     def export(self, directory: Path) -> None:
         """Write the whole model on rank 0, which receives the tensors one at a time."""
         state = Streamed(self.model.state_dict(), gather_state(self.model, self.pipeline))
-        save_output(directory, self.model, self.strategy.task, comm=self.comm, state=state)
+        save_output(
+            directory, self.model, self.strategy.task, comm=self.comm, state=state, seed=self.strategy.config.seed
+        )
 
 
 class _Replicas:

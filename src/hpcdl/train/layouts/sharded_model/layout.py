@@ -243,4 +243,11 @@ class ShardedModelLayout(ShardedLayout):
         model = unwrapped(self.model)
         state = model.state_dict(keep_vars=True)
         tensors = gather_state(state, self.comm, directory if hasattr(model, "save_pretrained") else None)
-        save_output(directory, model, self.strategy.task, comm=self.comm, state=Streamed(state, tensors))
+        save_output(
+            directory,
+            model,
+            self.strategy.task,
+            comm=self.comm,
+            state=Streamed(state, tensors),
+            seed=self.strategy.config.seed,
+        )

@@ -1,0 +1,116 @@
+"""Compares the data of the ranks. Each loads its part of a batch by index, so all must hold the same samples."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import chain
+from typing import Any
+
+from torch import Tensor, strided
+
+from hpcdl.data import DataError
+from hpcdl.train.data.batches import Batches, Loading
+from hpcdl.train.data.fingerprint import digest
+from hpcdl.train.data.indexed import IndexedBatches
+from hpcdl.train.data.samples import Samples
+from hpcdl.train.ranks.group import Group
+
+LIKELY_CAUSES = (
+    "Every rank builds the data itself. The usual causes are classes or words numbered in the order of a set, files "
+    "in a folder's order (sort both), and a split, a shuffle or random data without a seed (seed it)"
+)
+COMPARED_SAMPLES = 32
+"""How many samples of each data set are loaded for the comparison."""
+COMPARED_BYTES = 64 << 20
+"""Data in memory up to this size is also compared whole, which takes about 0.1 s."""
+
+
+def require_equal_epochs(train: Batches, group: Group) -> None:
+    """Raise DataError on all ranks if their epochs have different numbers of steps (a collective call).
+
+    Ranks that take their steps together would otherwise wait for each other forever.
+    """
+    reports = group.gather((None if train.samples.is_stream else train.steps_per_epoch, train.samples.length))
+    if rank := _first_differing_rank([steps for steps, _ in reports]):
+        raise DataError(
+            f"all ranks must have the same data: rank {rank} has {reports[rank][1]} training samples, rank 0 has "
+            f"{reports[0][1]}. {LIKELY_CAUSES}"
+        )
+
+
+def compare_data(
+    train: Batches | None, test: Samples | None, group: Group, workers: int | None, *, allows_rank_data: bool = False
+) -> str | None:
+    """Return a warning if the ranks' data differ, or else None; the same on all ranks (a collective call).
+
+    `workers` replaces the number of workers of the test DataLoader. With `allows_rank_data`, each rank may have its own
+    training samples, as it always may in a stream.
+    """
+    if group.size == 1:
+        return None
+    differences = []
+    if isinstance(train, IndexedBatches) and not allows_rank_data:
+        differences.append(_difference("training", train, group))
+    elif train:
+        differences.append(_difference_in_targets(train, group))
+    if test and not test.is_stream:
+        loading = Loading(lambda epoch: 1, shuffle=False, workers=test.workers if workers is None else workers)
+        differences.append(_difference("test", IndexedBatches(test, loading), group))
+    if not any(differences):
+        return None
+    details = "; ".join(filter(None, differences))
+    return f"the ranks' data differ, so the results are not those of one process: {details}. {LIKELY_CAUSES}"
+
+
+def _difference(name: str, batches: IndexedBatches, group: Group) -> str | None:
+    """Describe how the data set `name` of some rank differs from that of rank 0, or return None."""
+    lengths = group.gather(len(batches.samples))
+    if rank := _first_differing_rank(lengths):
+        return f"rank {rank} has {lengths[rank]} {name} samples, rank 0 has {lengths[0]}"
+    samples = batches.samples
+    reports = group.gather((samples.bounded_fingerprint(COMPARED_BYTES), samples.loader is None))
+    rank = _first_differing_rank([checksum for checksum, _ in reports])
+    is_covered = all(map(all, reports))  # a DataLoader's sampler or collator may still differ
+    if not (rank or is_covered):
+        rank = _rank_with_other_samples(batches, group)
+    return f"rank {rank} has other {name} samples than rank 0" if rank else None
+
+
+def _rank_with_other_samples(batches: IndexedBatches, group: Group) -> int | None:
+    """Return the first rank that loads other values than rank 0, apart from random augmentation."""
+    fields = batches.sample_digests(COMPARED_SAMPLES)
+    if not _first_differing_rank(group.gather(digest(sorted(fields.items())))):
+        return None
+    # No seed reaches some augmentations. The fields that they change also differ when one rank loads them twice.
+    reloaded = batches.sample_digests(COMPARED_SAMPLES)
+    unstable = [name for name in fields | reloaded if fields.get(name) != reloaded.get(name)]
+    random_fields = set(chain(*group.gather(unstable)))
+    stable = sorted(item for item in fields.items() if item[0] not in random_fields)
+    return _first_differing_rank(group.gather(digest(stable)))
+
+
+def _difference_in_targets(batches: Batches, group: Group) -> str | None:
+    """Report equal inputs with other classes in the first samples, which ranks with their own samples never have."""
+    labelled = [_labelled_inputs(probe.whole[1]) for probe in batches.probes]
+    inputs = group.gather([digests[0] for digests in labelled if digests])
+    classes = group.gather([digests[1] for digests in labelled if digests])
+    rank = _first_differing_rank(classes)
+    if rank and not _first_differing_rank(inputs):
+        return f"rank {rank} has the same training inputs as rank 0, but other labels"
+    return None
+
+
+def _labelled_inputs(batch: Any) -> tuple[str, str] | None:
+    """Return checksums of a batch's floating-point inputs and of its class labels; None without such inputs."""
+    fields = [batch[key] for key in sorted(batch, key=str)] if isinstance(batch, Mapping) else batch
+    if not isinstance(fields, list | tuple):
+        return None
+    tensors = [field for field in fields if isinstance(field, Tensor) and field.layout == strided]
+    inputs = [tensor for tensor in tensors if tensor.is_floating_point() and tensor.ndim > 1]
+    labels = [tensor for tensor in tensors if not tensor.is_floating_point() and tensor.ndim == 1]
+    rows = {digest(row) for row in inputs[0].unbind()} if inputs else set()
+    return (digest(inputs), digest(labels)) if len(rows) > 1 else None  # a mask may be equal in all rows
+
+
+def _first_differing_rank(values: Sequence[Any]) -> int | None:
+    return next((rank for rank, value in enumerate(values) if value != values[0]), None)
