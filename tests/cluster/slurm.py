@@ -26,56 +26,75 @@ SBIN = "/usr/sbin:/sbin"  # where Debian has the daemons, which is not on everyb
 TAIL = 4000  # characters of a log to show
 ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL", "OUT_OF_MEMORY", "BOOT_FAIL", "DEADLINE"}
 
-# Cores are handed out but nobody is bound to them: the nodes' together are more than the machine has.
+# SLURM's defaults hold, but for these lines. Each group says why its difference cannot change what a job does.
 CONFIGURATION = """\
+# Names and places, and a munged of the lab's own.
 ClusterName=hpcdl
 SlurmctldHost={names}1({addresses}1)
-AuthType=auth/munge
 AuthInfo=socket={folder}/munge.socket
-SlurmUser=root
 StateSaveLocation={folder}/state
 SlurmdSpoolDir={folder}/spool.%n
 SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/slurmd.%n.pid
 SlurmctldLogFile={folder}/slurmctld.log
 SlurmdLogFile={folder}/slurmd.%n.log
-ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
+# The default, proctrack/cgroup, would change this machine's cgroups. proctrack/tasks signals the same processes.
+PluginDir={folder}:{plugins}
+ProctrackType=proctrack/{tracker}
+# The defaults from SLURM 23.11 on. Without DefMemPerCPU, which sites set too, each job would fill its nodes.
 SelectType=select/cons_tres
-SelectTypeParameters=CR_Core
+SelectTypeParameters=CR_Core_Memory
+DefMemPerCPU=64
+# The nodes claim more cores than the machine has. The default TaskPlugin binds no task to them.
 SlurmdParameters=config_overrides
+# A job starts sooner. Nothing else is looked at more often.
 SchedulerParameters=batch_sched_delay=0,sched_interval=1,bf_interval=1
-ReturnToService=2
-EnforcePartLimits=ALL
+# The hardware and the partition, which have no defaults.
 GresTypes=gpu,seat
-MinJobAge=3600
-KillWait=15
 NodeName={names}[1-{nodes}] NodeAddr={addresses}[1-{nodes}] CPUs={cpus} Boards=1 SocketsPerBoard=1 \
-CoresPerSocket={cpus} ThreadsPerCore=1 RealMemory=2000 Gres=gpu:2,seat:1 State=UNKNOWN
+CoresPerSocket={cpus} ThreadsPerCore=1 RealMemory=4000 Gres=gpu:2,seat:1 State=UNKNOWN
 PartitionName=main Nodes=ALL Default=YES MaxTime=01:00:00 State=UP PriorityTier=2 PreemptMode=OFF
 """
 PREEMPTION = """\
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
-SlurmctldParameters=preempt_send_user_signal
 PartitionName=low Nodes=ALL MaxTime=01:00:00 State=UP PriorityTier=1 GraceTime=600
 """
 """A job of the partition low that has --gres=seat is preempted by one of main that asks for the same."""
+PREEMPTION_BY_JOBS_SIGNAL = "SlurmctldParameters=preempt_send_user_signal\n"
+"""Preemption then begins with the job's --signal. By default it begins with SIGTERM to the job's steps."""
+TASKS, LINUXPROC = "tasks", "linuxproc"
+"""The process trackers: one that signals only the tasks of a step, as the default does, and one that signals all."""
+
+
+def find(program: str) -> str:
+    """Return the path of one of SLURM's programs; empty if it is not installed."""
+    return shutil.which(program, path=f"{os.environ['PATH']}:{SBIN}") or ""
 
 
 def missing() -> str:
     """Why there can be no SLURM here; empty if there can."""
     if why := hosts.missing():
         return why
-    lacking = [daemon for daemon in DAEMONS if not shutil.which(daemon, path=f"{os.environ['PATH']}:{SBIN}")]
+    lacking = [daemon for daemon in DAEMONS if not find(daemon)]
     return f"there is no {lacking[0]}: apt-get install {DAEMONS[lacking[0]]}" if lacking else ""
+
+
+def build_tracker(folder: Path) -> Path:
+    """Build proctrack/tasks for the installed SLURM in that folder. Return the folder of SLURM's own plugins."""
+    (linuxproc,) = Path("/usr/lib").glob("*/slurm-wlm/proctrack_linuxproc.so")
+    major, minor, micro = map(int, re.findall(r"\d+", hosts.run(find("slurmd"), "-V"))[:3])
+    macros = [f"-DVERSION={major << 16 | minor << 8 | micro}", f'-DLINUXPROC="{linuxproc}"']
+    options = ["-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o", f"{folder}/proctrack_tasks.so"]
+    hosts.run("cc", *macros, *options, str(Path(__file__).with_name("tasks_only.c")))
+    return linuxproc.parent
 
 
 class Slurm:
     """A SLURM whose nodes have two GPUs each, with `more` lines in slurm.conf; nothing outlives the `with` block."""
 
-    def __init__(self, nodes: int, folder: Path, *, cpus: int = 4, more: str = "") -> None:
-        self.cpus, self.more = cpus, more
+    def __init__(self, nodes: int, folder: Path, *, cpus: int = 4, more: str = "", tracker: str = TASKS) -> None:
+        self.cpus, self.more, self.tracker = cpus, more, tracker
         self.hosts, self.folder, self.conf = Hosts(nodes), folder, folder / "slurm.conf"
 
     def __enter__(self) -> Slurm:
@@ -91,7 +110,8 @@ class Slurm:
     def _bring_up(self) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
         known = {"names": NAMES, "addresses": ADDRESSES, "nodes": self.hosts.count, "folder": self.folder}
-        self.conf.write_text(CONFIGURATION.format(cpus=self.cpus, **known) + self.more)
+        known |= {"cpus": self.cpus, "tracker": self.tracker, "plugins": build_tracker(self.folder)}
+        self.conf.write_text(CONFIGURATION.format(**known) + self.more)
         for gpu in range(2):
             os.mknod(self.folder / f"gpu{gpu}", stat.S_IFCHR | 0o666, os.makedev(1, 3))  # as /dev/null
         (self.folder / "gres.conf").write_text(f"Name=gpu File={self.folder}/gpu[0-1]\nName=seat Count=1\n")
@@ -127,6 +147,7 @@ class Slurm:
         """Start a lost node anew."""
         hosts.ip("-n", f"{NAMES}{number}", "link", "set", "eth0", "up")
         self.start_node(number)
+        self.on(1, "scontrol", "update", f"nodename={NAMES}{number}", "state=resume")
 
     def resume_drained(self) -> None:
         """Return to service the nodes that a race in SLURM before 25.05.1 has drained (SchedMD's ticket 22864).
