@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout
 from functools import partial
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
@@ -38,10 +39,12 @@ WRITES, PATIENCE_S = ACT == "write", 30
 if WRITES and comm.rank == 0:
     novelties = find_spec("hpcdl.train"), hasattr(ht, "ShardedOptimizer"), hasattr(ht, "start_checkpoint")
     novelties += (Path(hpcdl.__file__).with_name("runtime").joinpath("reference.py").exists(),)
+    novelties += (Path(ht.__file__).with_name("ddp").joinpath("copies.py").exists(),)
     Path("release").write_text(str(1 + sum(map(bool, novelties))))
 comm.Barrier()
 RELEASE = int(Path("release").read_text())
-"""Which release wrote the files: 1 is 8368694, 2 is b8bc976, 3 is b33d3a6, 4 is 73688df, 5 is 45e7756 or later."""
+"""Which release wrote the files: 1 is 8368694, 2 is b8bc976, 3 is b33d3a6, 4 is 73688df, 5 is 45e7756 to
+25de798, and 6 is 800d6e9 or later."""
 FIRST = RELEASE == 1
 """That release had no task files and checkpoints in one mode only, and its --batch-size was each rank's."""
 FORGET = {1: "._forget", 2: "._forget", 3: ".saving.remove_before"}.get(RELEASE, ".pending.prune")
@@ -164,6 +167,25 @@ def sharded_optimizer(folder: str, dtype: torch.dtype) -> object:
 
 def diloco(model: nn.Module) -> tuple[nn.Module, Any]:
     return model, sgd.DiLoCo(model, every=2, fragments=1, delay=1, compress="chunked")
+
+
+def pickled(folder: str, kind: str) -> object:
+    """Continue with a wrapper or a DistributedOptimizer that was saved whole. Each rank has its own data."""
+    file = f"{folder}-{comm.rank}.pt"
+    if WRITES:
+        model = ht.DistributedDataParallel(network(0), bucket_cap_mb=1) if kind == "wrapper" else network(0)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+        if kind == "optimiser":
+            optimizer = ht.DistributedOptimizer(optimizer, model.named_parameters())
+        elif kind == "Horovod optimiser":
+            hvd = import_module("hpcdl.horovod")
+            hvd.init()
+            optimizer = hvd.DistributedOptimizer(optimizer, named_parameters=model.named_parameters())
+        steps(model, optimizer)
+        torch.save((model, optimizer), file)
+    parameters = steps(*torch.load(file, weights_only=False))
+    assert all(torch.equal(each, comm.bcast(each)) for each in parameters), "the copy does not average its gradients"
+    return parameters
 
 
 def several(folder: str) -> object:
@@ -465,6 +487,10 @@ if RELEASE >= 4:
 
 if RELEASE >= 5:
     CASES["train on samples that are loaded on demand"] = partial(train, options="lazy.py")
+
+if RELEASE >= 6:
+    for kind in ("wrapper", "optimiser", "Horovod optimiser"):
+        CASES[f"pickled {kind}"] = partial(pickled, kind=kind)
 
 
 def write_datasets() -> None:

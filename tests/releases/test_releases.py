@@ -57,6 +57,8 @@ FORMATS = {
     "73688df": ["several optimisers, frozen weights", "tuning table with a topology", "train --ema 0.9"],
     # The trainer's state of version 4.
     "45e7756": ["train on samples that are loaded on demand"],
+    # Wrappers and optimisers that were pickled whole.
+    "800d6e9": ["pickled wrapper", "pickled optimiser", "pickled Horovod optimiser"],
 }
 """For each release that changed a format, the cases of stored.py that CI runs."""
 HERE = Path(__file__).parent
