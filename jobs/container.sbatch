@@ -24,13 +24,15 @@ IFS=' ' read -ra launch <<<"${LAUNCH:-srun --export=ALL --kill-on-bad-exit=1}"
 export SLURM_MPI_TYPE=${SLURM_MPI_TYPE:-pmix}   # the plugin for the image's MPI: pmix for Open MPI, pmi2 for MPICH
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$SRUN_CPUS_PER_TASK}
-export HPCDL_REPORT=$PWD/.hpcdl-$SLURM_JOB_ID   # gets the status and the signal of the first rank that fails or stops
-rm -f "$HPCDL_REPORT"
+export HPCDL_REPORT=$PWD/.hpcdl-$SLURM_JOB_ID/  # a folder for the ranks' notes: "requested" to stop, and "stopped"
+rm -rf "$HPCDL_REPORT"
 
 "${launch[@]}" ${IMAGE:+--container-image="$IMAGE" --container-mounts="$PWD:$PWD" --container-workdir="$PWD"} \
-    "$PYTHON" -m hpcdl.run "$@" && exit || status=$?
-if [ -s "$HPCDL_REPORT" ]; then read -r first signal <"$HPCDL_REPORT"; rm "$HPCDL_REPORT"; fi
-[ "${first-}" = 75 ] || exit "$status"          # after a stop, srun's status may be that of a rank that it has ended
+    "$PYTHON" -m hpcdl.run "$@" && status=0 || status=$?
+notes=$(ls "$HPCDL_REPORT" 2>/dev/null || :)
+rm -rf "$HPCDL_REPORT"
+# A rank that has left its note exits with 0 in place of 75, so that srun does not kill those that still save.
+[[ $status = 75 || ($status = 0 && $notes = *stopped*) ]] || exit "$status"
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
-[ -z "$signal" ] || scontrol requeue "$job" || echo "Submit job $job again to continue." >&2
+[[ $notes != *requested* ]] || scontrol requeue "$job" || echo "Submit job $job again to continue." >&2
 exit 75

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import atexit
 import ctypes
+import os
 import signal
 import threading
 import weakref
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from multiprocessing import resource_tracker
 from multiprocessing.process import BaseProcess
@@ -18,7 +20,7 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from hpcdl.api import plan_allreduce
-from hpcdl.comm.reporter import is_listening, listen, report_stopping
+from hpcdl.comm.job_report import REQUESTS, listen, rank_destination, report_stopping
 from hpcdl.comm.signals import SIGACTION_BYTES
 from hpcdl.logs import host, logger
 
@@ -33,6 +35,36 @@ SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 CODES = 1 << 10  # greater than any signal number, so that one integer can hold a rank and a signal
 
 _early_signals: set[int] = set()
+_stop_request = 0
+"""The latest signal that has asked this process to stop, or 0."""
+_handled_signals: int | None = None
+"""The pipe to which Python writes the number of each signal that it handles."""
+
+
+def record_requests() -> None:
+    """Let `stop_request` also see the signals that the program handles by itself, without `preemption`."""
+    global _handled_signals
+    if _handled_signals is None and threading.current_thread() is threading.main_thread():
+        _handled_signals, writer = os.pipe()
+        for end in (_handled_signals, writer):
+            os.set_blocking(end, False)
+        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+
+
+def stop_request() -> int:
+    """Return the signal that has asked this process to stop, or on which the ranks have agreed; 0 if there is none."""
+    global _stop_request
+    if _handled_signals is not None:
+        with suppress(BlockingIOError):
+            numbers = os.read(_handled_signals, 1 << 16)  # all that a pipe holds
+            _stop_request = next((number for number in reversed(numbers) if number in REQUESTS), _stop_request)
+    return _stop_request
+
+
+def note_request(number: int) -> None:
+    """Record a request to stop that has not passed through a signal handler of this process."""
+    global _stop_request
+    _stop_request = number
 
 
 def keep_for_later(number: int, frame: FrameType | None) -> None:
@@ -73,9 +105,9 @@ def preemption(comm: MPI.Comm | None = None, *, signals: Iterable[int] = SIGNALS
     remains Python's KeyboardInterrupt. Raises ValueError outside the main thread, or for a signal that cannot be
     caught.
 
-    SLURM sends its signals to every process of a job. Those that `multiprocessing` starts inside the block, such as the
-    workers of torch's DataLoader, do not get them, and keep running until this rank shuts them down; `terminate()`
-    kills.
+    mpiexec, and SLURM at some sites, also signal a rank's children. Those that `multiprocessing` starts inside the
+    block, such as the workers of torch's DataLoader, do not get the signals, and keep running until this rank shuts
+    them down; `terminate()` kills.
     """
     return Preemption(comm, signals)
 
@@ -197,6 +229,7 @@ class Preemption:
             # The maximum of (size - rank) * CODES + signal: the lowest rank that has received one.
             ranks_from_end, signal_number = divmod(encoded, CODES)
             self._stopped_by = signal_number
+            note_request(signal_number)
             rank = self._wire.size - ranks_from_end
             hostname = self._wire.bcast(host(), rank)
             self._wire.Barrier()  # over libfabric the name may not leave while its sender saves and calls no MPI
@@ -209,7 +242,7 @@ class Preemption:
     def _install(self) -> None:
         """Install the signal handlers. Raise ValueError or TypeError if the signals cannot be caught.
 
-        Also patch multiprocessing to start children with these signals blocked, since SLURM sends them to every
+        Also patch multiprocessing to start children with these signals blocked, since mpiexec sends them to every
         process, and DataLoader workers must outlive them.
         """
         start: Any = BaseProcess.start
@@ -260,8 +293,8 @@ class Preemption:
         BaseProcess.start = self._start  # type: ignore[method-assign]
         libc = ctypes.CDLL(None)
         for each, (handler, action) in self._previous_handlers.items():
-            # At a job's limit SLURM sends SIGTERM twice. A rank killed by the second would end those that save.
-            if each == self._stopped_by and handler == signal.SIG_DFL and is_listening():
+            # More requests may follow: at a job's limit SLURM sends SIGTERM twice. None must cut a save off.
+            if self._stopped_by and handler == signal.SIG_DFL and rank_destination():
                 keep_until_exit(each)
                 continue
             signal.signal(each, signal.SIG_DFL if handler is None else handler)

@@ -1,4 +1,4 @@
-"""The table of endings.py on a real SLURM, under each launcher, beside plain srun and two releases' templates."""
+"""The table of endings.py on a real SLURM, under each launcher, beside plain srun and earlier releases."""
 
 import os
 import re
@@ -8,17 +8,19 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from job_scripts import files_of, template
+from job_scripts import files_of, install, template
 from ulfm import IS_OURS, PYTHON
 
-from cluster.endings import CASES, COMPLETED, REQUEUED, TABLE
+from cluster.endings import CASES, COMPLETED, DIE_UNDER_LINUXPROC, FAILED, REQUEUED, TABLE
 from cluster.hosts import NAMES, pids
-from cluster.slurm import PREEMPTION, Slurm, missing, until
+from cluster.slurm import LINUXPROC, PREEMPTION, PREEMPTION_BY_JOBS_SIGNAL, TASKS, Slurm, missing, until
 from cluster.test_jobs import OFI, WANTED, variables
+from hpcdl.comm.reporter import has_signal
 
 pytestmark = [
     pytest.mark.real_start,
@@ -50,45 +52,72 @@ def wait_at(moment):
     if TARGET == f"rank{RANK}" and CAUSE == "exit":
         (os._exit if moment == "starting" else sys.exit)(3)
 
+class BeforeMpi:
+    def find_spec(name, *_):
+        if name == "mpi4py.MPI":
+            wait_at("starting")
+
 if RANK and not sys.flags.isolated:
     wait_at("launching")
-    if "HPCDL_REPORT" not in os.environ:
-        wait_at("starting")
+    sys.meta_path.insert(0, BeforeMpi)
 """
+# Its handlers must run once. A slow save outlasts every limit that hpcdl has for ranks that nobody has asked to stop.
 PROGRAM = """
 import contextlib, os, signal, sys, time, hpcdl
+from mpi4py import MPI
 from sitecustomize import CAUSE, MOMENT, RANK, TARGET, wait_at
+
+received = []
 
 @contextlib.contextmanager
 def own_handler():
-    received = []
-    signal.signal(signal.SIGUSR1, lambda *_: received.append(1))
+    for number in [signal.SIGUSR1] + [signal.SIGUSR2, signal.SIGTERM] * (MOMENT == "own_handler"):
+        signal.signal(number, lambda *_: received.append(1))
     hpcdl.barrier()
     yield lambda: received
 
-with (own_handler if MOMENT == "own_handler" else hpcdl.preemption)() as stop:
+def save(seconds):
+    time.sleep(seconds)
+    assert len(received) <= 1, f"the handler has run {len(received)} times"
+    open(f"saved-{RANK}", "w").close()
+
+with (own_handler if MOMENT.endswith("handler") else hpcdl.preemption)() as stop:
     open(f"running-{RANK}", "w").close()
-    for moment in ("running", "one_node", "own_handler"):
-        wait_at(moment)
+    if MOMENT not in ("launching", "starting", "saving", "exiting"):
+        wait_at(MOMENT)
     while (TARGET != "all" or MOMENT == "saving") and not stop():
         time.sleep(0.2)
     wait_at("saving")
-    time.sleep(2 if RANK == "0" else 0)  # a launcher that kills ranks at the first exit would catch this one
-    open(f"saved-{RANK}", "w").close()
+    if MOMENT not in ("slow_save", "finalized"):
+        save(3 if received or RANK == "0" else 0)  # a launcher that kills ranks at the first exit would catch rank 0
     if CAUSE.startswith("os_exit"):
         os._exit(int(CAUSE[7:] or 0))
     if CAUSE.startswith("exec"):
         script = "exit" if CAUSE == "exec" else "until [ -e saved-0 -a -e saved-1 ]; do sleep 1; done; exit 1"
         os.execvp("sh", ["sh", "-c", script])
+if MOMENT == "finalized":
+    MPI.Finalize()
+if MOMENT in ("slow_save", "finalized"):
+    save(0 if RANK == "1" else 55 if MOMENT == "finalized" else 35)
 wait_at("exiting")
 sys.exit(0 if CAUSE == "return" else 75)
+"""
+EXECUTABLE = """
+rank=${PMI_RANK:-$PMIX_RANK}
+trap ': > saved-$rank; exit 75' USR1 TERM
+echo $$ > new-$rank; mv new-$rank at-$rank
+while :; do sleep 0.5; done
 """
 PLAIN = """#!/bin/bash
 #SBATCH --signal=B:USR1@30
 exec srun --mpi=pmi2 --kill-on-bad-exit=1 "$PYTHON" "$@"
 """
-RELEASES = {"0.5.0": "216d903", "0.6.0": "25de798"}
-LAUNCHER = "mpiexec|prterun|srun"
+RELEASES = {"0.5.0": "216d903", "0.6.0": "25de798", "0.7.0": "800d6e9"}
+SITES = {TASKS: PREEMPTION, LINUXPROC: PREEMPTION + PREEMPTION_BY_JOBS_SIGNAL}
+"""By tracker: a site with SLURM's defaults, and one that differs in both ways in which it signals."""
+PATIENCE_S = 25
+"""How long another release's job may take to end after the blow, if its ranks have not begun a slow save."""
+LAUNCHER = {"mpich": "mpiexec", "openmpi": "mpiexec|prterun", "srun": "srun"}
 ONE_SEAT = threading.Lock()
 
 
@@ -96,6 +125,7 @@ class Result(NamedTuple):
     state: str
     saved: bool
     log: str
+    tracker: str
 
 
 def ancestors(pid):
@@ -115,20 +145,30 @@ def processes_of(job, pattern):
     return [pid for _, pid in sorted(found)]
 
 
-def strike(slurm, job, target, cause):
+def idle_step_listens(job):
+    for pid in processes_of(job, "python"):
+        with suppress(OSError):
+            if b"idle_task" in Path(f"/proc/{pid}/cmdline").read_bytes() and has_signal(pid, "SigCgt", signal.SIGTERM):
+                return True
+    return False
+
+
+def strike(slurm, job, target, cause, launcher):
     """Do to the job what its row says. Exits and exceptions are the program's business."""
     number, ranks = str(job.number), [int((job.cwd / f"at-{rank}").read_text()) for rank in range(2)]
-    if cause in ("KILL", "TERM", "USR1"):
-        if target == "step":  # SIGKILL to the job would cancel it
+    if cause in ("KILL", "TERM", "USR1", "USR2"):
+        if target in ("step", "daemons"):  # SIGKILL to the job would cancel it
             steps = re.findall(r"(?m)^\d+\.\d+$", slurm.on(1, "squeue", "-hs", "-j", number, "-o", "%i"))
             slurm.on(1, "scancel", f"--signal={cause}", *(steps if cause == "KILL" else [number]))
         elif target == "script":
             slurm.on(1, "scancel", "--batch", f"--signal={cause}", number)
         else:
-            if target == "daemon":
+            if target.startswith("rank"):
+                pid = ranks[int(target[-1])]
+            elif target == "daemon":
                 pid = next(pid for pid, name in ancestors(ranks[1]) if re.match("prted|hydra_pmi", name))
             else:
-                pid = ranks[int(target[-1])] if target.startswith("rank") else processes_of(job, LAUNCHER)[0]
+                pid = processes_of(job, LAUNCHER[launcher])[0]
             os.kill(pid, signal.Signals[f"SIG{cause}"])
     elif cause == "file":
         (job.cwd / f"hpcdl-{number}.stop").touch()
@@ -137,23 +177,29 @@ def strike(slurm, job, target, cause):
     elif cause.startswith("shortened"):
         slurm.on(1, "scontrol", "update", f"JobId={number}", f"EndTime=now+{60 if cause == 'shortened' else 5}")
     elif cause.startswith("preempt"):
-        slurm.on(1, "sbatch", "--gres=seat", "--output=/dev/null", "--wrap=true")
+        slurm.on(1, "sbatch", "--nodes=2", "--gres=seat", "--output=/dev/null", "--wrap=true")
         until(lambda: re.search(r"PreemptTime=\d", slurm.on(1, "scontrol", "show", "job", number)), job.logs, "grace")
 
 
-def play(slurm, folder, name, launcher, text):
-    """Run one row with a job file's text, and return what has come of it."""
+def play(slurm, folder, name, launcher, text, source=None):
+    """Run one row with a job file's text, and perhaps another release's source. Return what has come of it."""
     target, cause, moment = name.split("-")
     if cause.endswith("by_TERM"):  # as in a job file without --signal, or at a site that does not send it
         text = re.sub("(?m)^#SBATCH --signal.*", "", text)
     for file, content in {"sitecustomize.py": SITECUSTOMIZE, "my.py": PROGRAM, "job.sbatch": text}.items():
         (folder / file).write_text(content)
+    install(folder, **{"my.sh": EXECUTABLE})
+    program = ["--no-python", "./my.sh"] if moment == "no_python" else ["my.py"]
+    if moment == "filtered":
+        names = "PATH,PYTHONPATH,ROW,MPIR_CVAR_CH4_NETMOD"
+        program.insert(0, f"--launcher-args={'--export=' if launcher == 'srun' else '-genvlist '}{names}")
     env = variables(ROW=name, PYTHON=str(PYTHON) if launcher == "openmpi" else sys.executable)
-    env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(folder), env.get("PYTHONPATH")]))
+    env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(folder), source, env.get("PYTHONPATH")]))
     if launcher == "srun":
-        env |= OFI | {"LAUNCH": "srun --mpi=pmi2 --kill-on-bad-exit=1"}
+        env |= OFI | {"LAUNCH": "" if moment == "filtered" else "srun --mpi=pmi2 --kill-on-bad-exit=1"}
     nodes = 1 if moment == "one_node" else 2
     options = [f"--nodes={nodes}", f"--ntasks-per-node={2 // nodes}", "--output=job-%j.log", "--requeue"]
+    options += ["--distribution=cyclic"] if (launcher, moment) == ("srun", "filtered") else []  # hpcdl chooses srun
     options += ["--time=1" if cause == "limit" else "--time=30"]
     options += ["--partition=low", "--gres=seat"] if cause.startswith("preempt") else []
 
@@ -174,88 +220,114 @@ def play(slurm, folder, name, launcher, text):
         return have_reached(point)
 
     with ONE_SEAT if cause.startswith("preempt") else nullcontext():
-        job = slurm.submit_beside(*options, "job.sbatch", "my.py", cwd=folder, env=env)
+        job = slurm.submit_beside(*options, "job.sbatch", *program, cwd=folder, env=env)
         try:
             until(has_started, job.logs, f"{name} has started")
             if moment == "saving" and cause != "limit" and wait_until_at("running"):
                 slurm.on(1, "scancel", "--batch", "--signal=USR1", str(job.number))
             if moment == "exiting" and wait_until_at("running"):
+                if launcher != "srun":
+                    until(lambda: idle_step_listens(job), job.logs, f"{name}: the idle step listens")
                 slurm.on(1, "scancel", "--signal=TERM", str(job.number))
             if wait_until_at("at"):
-                if moment == "one_node" and launcher != "srun":  # the idle step starts beside the ranks
-                    until(lambda: processes_of(job, "cat$"), job.logs, f"{name}: the idle step runs")
-                strike(slurm, job, target, cause)
+                if launcher != "srun" and not source:  # the idle step starts beside the ranks
+                    until(lambda: idle_step_listens(job), job.logs, f"{name}: the idle step listens")
+                strike(slurm, job, target, cause, launcher)
                 time.sleep(4 if cause == "file" else 1)  # so that the blow tends to land at its moment
             if name != "job-limit-saving":
                 (folder / "go").touch()
-            until(has_ended, job.logs, f"{name} has ended")
-            return Result(job.states()[0], have_reached("saved"), job.log())
+            # Another release may never hear of the blow.
+            is_slow = cause == "limit" or moment in ("slow_save", "finalized")
+            give_up_at = time.monotonic() + (PATIENCE_S * (4 if is_slow else 1) if source else inf)
+            until(lambda: has_ended() or time.monotonic() > give_up_at, job.logs, f"{name} has ended")
+            return Result(job.states()[0], have_reached("saved"), job.log(), slurm.tracker)
         finally:
             slurm.on(1, "scancel", "--quiet", str(job.number))
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="module", params=SITES)
 def results(request, tmp_path_factory):
-    """Start the jobs of all selected cases, several at once since they mostly sleep. Yield a future for each."""
+    """Start the selected cases of one tracker, several at once since they mostly sleep. Yield a future for each."""
     cases = [item.callspec.params for item in request.session.items if item.module is request.module]
-    texts = {"today": template("run"), "plain": PLAIN}
-    for release in {case["text"] for case in cases} & RELEASES.keys():
-        folder = files_of(RELEASES[release], tmp_path_factory.mktemp("release"), "jobs")
-        texts[release] = (folder / "jobs" / "run.sbatch").read_text()
+    keys = [(case["name"], case["launcher"], case["version"]) for case in cases if case["results"] == request.param]
+    # A version is a job file's text, and the source that it runs if that is not today's.
+    versions = {"today": (template("run"),), "plain": (PLAIN,)}
+    for release in {version.removesuffix("_file") for _, _, version in keys} & RELEASES.keys():
+        folder = files_of(RELEASES[release], tmp_path_factory.mktemp("release"), "jobs", "src", "collectives")
+        text = (folder / "jobs" / "run.sbatch").read_text()
+        versions |= {f"{release}_file": (text,), release: (text, str(folder / "src"))}
     pool = ThreadPoolExecutor(AT_ONCE)
-    with Slurm(2, tmp_path_factory.mktemp("slurm"), cpus=4 * AT_ONCE, more=PREEMPTION) as slurm:
-        keys = [(case["name"], case["launcher"], case["text"]) for case in cases]
+    site = {"cpus": 4 * AT_ONCE, "more": SITES[request.param], "tracker": request.param}
+    with Slurm(2, tmp_path_factory.mktemp("slurm"), **site) as slurm:
         yield {
-            (name, launcher, text): pool.submit(
-                play, slurm, tmp_path_factory.mktemp("job"), name, launcher, texts[text]
+            (name, launcher, version): pool.submit(
+                play, slurm, tmp_path_factory.mktemp("job"), name, launcher, *versions[version]
             )
-            for name, launcher, text in keys
+            for name, launcher, version in keys
         }
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def expected(name, launcher):
-    """Return a row's state, and whether its ranks save under this launcher."""
+def expected(name, launcher, tracker):
+    """Return a row's state, and whether its ranks save under this launcher and tracker."""
+    if tracker == LINUXPROC and name in DIE_UNDER_LINUXPROC:
+        return FAILED, False
     row = TABLE[name]
     return row.state, row.saved and launcher not in row.unsaved
 
 
-IN_CI = ["daemon-KILL-running-openmpi", "job-preempt_by_TERM-running-openmpi", "step-USR1-one_node-mpich"]
-IN_CI += ["job-preempt-starting-srun", "all-os_exit-running-mpich", "job-cancel-running-openmpi"]
-IN_CI += ["step-TERM-exiting-mpich"]
-
-
-@pytest.mark.exhaustive(but=IN_CI)
-@pytest.mark.parametrize("text", ["today"])
-@pytest.mark.parametrize(("name", "launcher"), CASES)
-def test_a_job_ends_as_its_row_says(results, name, launcher, text):
-    result = results[name, launcher, text].result()
-    state, saved = expected(name, launcher)
-    assert result.state == state, result.log
-    assert saved in (result.saved, None), result.log
-    assert ("is queued again" in result.log) == (state == REQUEUED), result.log
-
-
-OTHERS = [(name, "srun", "plain") for name, launcher in CASES if launcher == "srun" and "-file-" not in name]
-OTHERS += [
-    (name, launcher, release)
-    for name, launcher in CASES
-    for release in RELEASES
-    if launcher != "srun" and name.endswith("running") and not name.startswith("rank0")
-    if release != "0.5.0" or name not in ("job-file-running", "script-TERM-running")  # it ignores both, and runs on
+IN_CI = [
+    "tasks-job-file-slow_save-srun",
+    "tasks-daemon-KILL-running-openmpi",
+    "tasks-job-preempt-running-mpich",
+    "tasks-step-USR1-one_node-mpich",
+    "tasks-all-os_exit-running-mpich",
+    "tasks-job-cancel-own_handler-openmpi",
+    "tasks-step-USR1-no_python-srun",
+    "linuxproc-job-cancel-running-openmpi",
+    "linuxproc-job-preempt-running-srun",
 ]
 
 
-@pytest.mark.exhaustive(but="rank1-KILL-running-srun-plain")
-@pytest.mark.parametrize(("name", "launcher", "text"), OTHERS)
-def test_neither_plain_srun_nor_a_released_template_does_better(results, name, launcher, text):
+@pytest.mark.exhaustive(but=IN_CI)
+@pytest.mark.parametrize(("name", "launcher", "version"), [(*case, "today") for case in CASES])
+def test_a_job_ends_as_its_row_says(results, name, launcher, version):
+    result = results[name, launcher, version].result()
+    state, saved = expected(name, launcher, result.tracker)
+    assert result.state == state, result.log
+    assert saved is None or result.saved == saved, result.log
+    assert ("is queued again" in result.log) == (state == REQUEUED), result.log
+    assert "a save may be incomplete" not in result.log, result.log
+
+
+NEEDS_HPCDL = "-file-|-filtered|-no_python"
+OTHERS = [
+    (name, "srun", "plain") for name, launcher in CASES if launcher == "srun" and not re.search(NEEDS_HPCDL, name)
+]
+OTHERS += [
+    (name, launcher, version)
+    for name, launcher in CASES
+    for version in ("0.5.0_file", "0.6.0_file")
+    if launcher != "srun" and name.endswith("running") and not name.startswith(("rank0", "mpiexec"))
+    if version != "0.5.0_file" or name not in ("job-file-running", "script-TERM-running")  # it ignores both
+]
+SAMPLE = "all-return-running rank1-KILL-running daemon-KILL-running step-USR1-running step-TERM-own_handler"
+SAMPLE += " daemons-TERM-usr1_handler script-USR1-running job-file-finalized job-cancel-running job-preempt-one_node"
+OTHERS += [(*case, version) for case in CASES if case[0] in SAMPLE.split() for version in ("0.6.0", "0.7.0")]
+
+
+@pytest.mark.exhaustive(but="tasks-rank1-KILL-running-srun-plain")
+@pytest.mark.parametrize(("name", "launcher", "version"), OTHERS)
+def test_neither_plain_srun_nor_an_earlier_release_does_better(results, name, launcher, version):
     """Plain srun succeeds in the same rows. Where any of them succeeds, saves or is requeued, so does today's."""
-    result = results[name, launcher, text].result()
-    if text == "plain" and name.startswith("launcher-KILL"):
+    result = results[name, launcher, version].result()
+    if version == "plain" and name.startswith("launcher-KILL"):
         name = "script-KILL-running"  # there srun is the batch script
-    state, saved = expected(name, launcher)
-    assert result.state != COMPLETED or state == COMPLETED, result.log
-    if (text, launcher) != ("0.5.0", "openmpi"):  # whose mpiexec fails ranks that exit without MPI_Finalize
-        assert (result.state == COMPLETED) == (state == COMPLETED), result.log
+    state, saved = expected(name, launcher, result.tracker)
+    # 0.6.0 believes Open MPI's mpiexec, which returns 0 after it has lost a daemon.
+    if (version, launcher, name) != ("0.6.0", "openmpi", "daemon-KILL-running"):
+        assert result.state != COMPLETED or state == COMPLETED, result.log
+    if (version, launcher) != ("0.5.0_file", "openmpi"):  # whose mpiexec fails ranks that exit without MPI_Finalize
+        assert state != COMPLETED or result.state == COMPLETED, result.log
     assert saved is None or result.saved <= saved, result.log
     assert result.state != REQUEUED or state == REQUEUED, result.log

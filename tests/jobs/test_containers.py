@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from job_scripts import ARRAY, Run, finished, template
+from job_scripts import ARRAY, JOBS, Run, files_of, finished, template
 
 pytestmark = pytest.mark.real_start
 
@@ -48,19 +48,46 @@ def test_container_sbatch_takes_the_wrapper_and_launch_unedited(tmp_path, launch
 
 
 @pytest.mark.parametrize(
-    ("first", "variables", "status", "requeued"),
+    ("notes", "srun_status", "variables", "status", "requeued"),
     [
-        ("75 SIGUSR1", {}, 75, ["requeue 7"]),
-        ("75 SIGUSR1", ARRAY, 75, ["requeue 7_1"]),
-        ("75", {}, 75, []),
-        ("9", {}, 143, []),
+        ("requested stopped", 0, {}, 75, ["requeue 7"]),
+        ("requested stopped", 0, ARRAY, 75, ["requeue 7_1"]),
+        ("requested", 75, {}, 75, ["requeue 7"]),
+        ("stopped", 0, {}, 75, []),
+        ("requested", 0, {}, 0, []),
+        ("requested stopped", 137, {}, 137, []),
     ],
-    ids=["stop", "array", "unasked", "crash"],
+    ids=["stop", "array", "os_exit", "unasked", "finished", "crash"],
 )
-def test_container_sbatch_requeues_a_stop_though_srun_has_killed_a_rank(tmp_path, first, variables, status, requeued):
-    programs = {"launch": f'echo {first} > "$HPCDL_REPORT"; exit 143'}
+def test_container_sbatch_requeues_only_a_requested_stop_of_all_ranks(
+    tmp_path, notes, srun_status, variables, status, requeued
+):
+    programs = {"launch": f'mkdir "$HPCDL_REPORT"; cd "$HPCDL_REPORT"; touch {notes}; exit {srun_status}'}
     run = finished(tmp_path, template("container"), "my.py", programs=programs, **variables)
     assert (run.status, run.requeued, run.leftovers) == (status, requeued, [])
+
+
+SAVES = """
+import signal, sys, hpcdl.launch.ending
+from mpi4py import MPI
+hpcdl.launch.ending.STOPPING_S = 0
+signal.signal(signal.SIGUSR1, lambda *_: None)
+signal.raise_signal(signal.SIGUSR1)
+if MPI.COMM_WORLD.rank == 0:
+    {saving}
+sys.exit(75)
+"""
+AFTER_THE_OTHERS_STOP = "import glob, time\n    while not glob.glob('.hpcdl-7*'): time.sleep(0.02)\n    {}"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("release", ["today", "800d6e9"])
+@pytest.mark.parametrize(("last_line", "status"), [("print('saved')", 75), ("1 / 0", 1)], ids=["saves", "fails"])
+def test_in_a_container_a_rank_may_save_after_the_others_have_stopped(tmp_path, release, last_line, status):
+    jobs = JOBS if release == "today" else files_of(release, tmp_path, "jobs") / "jobs"
+    (tmp_path / "my.py").write_text(SAVES.format(saving=AFTER_THE_OTHERS_STOP.format(last_line)))
+    run = finished(tmp_path, (jobs / "container.sbatch").read_text(), "my.py", LAUNCH="srun")
+    assert (run.status, "saved" in run.lines, run.requeued) == (status, status == 75, ["requeue 7"] * (status == 75))
 
 
 @pytest.mark.thorough

@@ -18,11 +18,30 @@ def report_of(ends, *signals, size=2, is_certain=False, is_listening=True):
 def test_the_evidence_of_each_ending_gives_its_state(name, launcher):
     row = TABLE[name]
     is_listening = row.saved or not name.endswith(("launching", "starting"))
-    report = report_of(row.ends, row.signal, is_certain=launcher != "srun", is_listening=is_listening)
-    status = row.statuses[LAUNCHERS.index(launcher)]
+    status, ends = row.statuses[LAUNCHERS.index(launcher)], row.ends
+    is_noted = ends == (75, 75) and "os_exit" not in name
+    if is_noted:
+        status, ends = 0, (0, 0)
+    is_certain = launcher != "srun" and not name.endswith("filtered")
+    report = report_of(() if launcher == "srun" else ends, row.signal, is_certain=is_certain, is_listening=is_listening)
+    report.stopped = {"0", "1"} if is_noted else set()
     outcome = decide(report, status, is_asked=row.is_asked, is_cancelled=row.is_cancelled)
     assert (outcome.status == 0, outcome.requeue) == (row.state == COMPLETED, row.state == REQUEUED)
     assert outcome.status == 75 or not outcome.requeue
+
+
+@pytest.mark.parametrize(("ends", "launcher_status"), [((), 137), ((0, 137), 9), ((0, LOST), 0), ((0, 1), 1)])
+def test_one_ranks_stop_is_no_stop_if_another_dies_while_it_saves(ends, launcher_status):
+    report = report_of(ends, SIGUSR1)
+    report.stopped = {"0"}
+    outcome = decide(report, launcher_status, is_asked=True, is_cancelled=False)
+    assert outcome.status not in (0, 75) and not outcome.requeue
+
+
+@pytest.mark.parametrize(("ends", "is_cut_off"), [((75, 75), False), ((75, 137), True), ((75, LOST), True)])
+def test_the_log_says_if_a_stop_has_killed_a_rank(ends, is_cut_off):
+    outcome = decide(report_of(ends, SIGUSR1), 75, is_asked=True, is_cancelled=False)
+    assert outcome.status == 75 and ("a save may be incomplete" in outcome.remark) == is_cut_off
 
 
 STATUSES = {

@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 from limits import HANG_S
@@ -11,17 +12,26 @@ from limits import HANG_S
 from hpcdl.cli.start import report as collecting
 from hpcdl.cli.start.outcome import Report
 from hpcdl.cli.start.report import Collector
-from hpcdl.comm import reporter
+from hpcdl.comm import job_report
 
 pytestmark = pytest.mark.real_start
 
 
-RANK = "import ctypes, os, signal; from hpcdl.comm import reporter; reporter.become_reporter()\n"
+RANK = """
+import ctypes, os, signal
+from hpcdl.comm import job_report, reporter
+reporter.REPEATED_S = 1e9  # on any machine, a repeated signal is a duplicate
+reporter.become_reporter()
+"""
 
 
-def run_rank(program, destination):
-    env = os.environ | {"HPCDL_REPORT": str(destination)}
-    return subprocess.run([sys.executable, "-c", RANK + program], env=env, start_new_session=True, timeout=HANG_S)
+MPIEXEC = {"PMI_RANK": "0", "PMI_SIZE": "1", "SLURM_STEP_ID": "0"}
+SRUN = MPIEXEC | {"PMI_JOBID": "7.0"}
+
+
+def start_rank(program, destination, launcher=MPIEXEC):
+    env = os.environ | launcher | {"HPCDL_REPORT": str(destination)}
+    return subprocess.Popen([sys.executable, "-c", RANK + program], env=env, start_new_session=True)
 
 
 ENDS = {
@@ -40,32 +50,68 @@ ENDS = {
 def test_the_launcher_and_the_report_get_the_ranks_true_end(case):
     program, returncode, status = ENDS[case]
     with Collector(report := Report()).serving(is_one_node=True) as address:
-        assert run_rank(program, address).returncode == returncode
+        assert start_rank(program, address).wait(HANG_S) == returncode
     assert ([*report.ends.values()], report.started) == ([status], {*report.ends})
 
 
 STOPS = """
 os.killpg(0, signal.SIGUSR1)
-signal.signal(signal.SIGUSR1, lambda *_: os._exit(75))
-reporter.listen(reports=True)
+signal.signal(signal.SIGUSR1, lambda *_: os._exit(75 if (os.getpid() == os.getsid(0)) == {is_task} else 1))
+job_report.listen(reports=True)
 """
 
 
-def test_a_request_is_kept_until_the_rank_listens_and_a_file_gets_the_first_end(tmp_path):
-    assert run_rank(STOPS, tmp_path / "report").returncode == 75
-    assert run_rank("exit(1)", tmp_path / "report").returncode == 1
-    assert (tmp_path / "report").read_text() == "75 SIGUSR1\n"
+@pytest.mark.parametrize("launcher", [SRUN, MPIEXEC], ids=["srun", "mpiexec"])
+def test_a_request_is_kept_until_the_rank_listens_and_under_srun_the_rank_is_the_task(launcher):
+    with Collector(report := Report()).serving(is_one_node=True) as address:
+        assert start_rank(STOPS.format(is_task=launcher is SRUN), address, launcher).wait(HANG_S) == 75
+    assert bool(report.started) == (launcher is MPIEXEC)
+
+
+# SIGUSR2 ends the program. Its child, like a DataLoader's worker, would die of any signal.
+COUNTS = """
+import subprocess, time
+received, child = [], subprocess.Popen(["sleep", "9999"])
+for number in {caught}:
+    signal.signal(number, lambda number, _: received.append(number))
+job_report.listen(reports=True)
+while signal.SIGUSR2 not in received:
+    time.sleep(0.02)
+is_spared = child.poll() is None
+child.kill()
+os._exit(0 if is_spared and received == {expected} else 1)
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("caught", "expected"), [([10, 12, 15], [15, 12]), ([10, 12], [10, 12])], ids=["TERM", "USR1"])
+def test_a_signal_from_the_job_reaches_the_rank_alone_and_once_or_else_its_substitute(caught, expected):
+    program = COUNTS.format(caught=caught, expected=expected)
+    with (collector := Collector(report := Report())).serving(is_one_node=True) as address:
+        rank = start_rank(program, address)
+        while not (report.is_listening and collector.signal_ranks(signal.SIGTERM, signal.SIGUSR1)):
+            assert rank.poll() is None
+            time.sleep(0.02)
+        assert collector.signal_ranks(signal.SIGTERM, signal.SIGUSR1)
+        assert collector.signal_ranks(signal.SIGUSR2, signal.SIGUSR2)
+        assert rank.wait(HANG_S) == 0
+    assert report.signals == {signal.SIGTERM, signal.SIGUSR2}
+
+
+def test_no_signal_is_sent_unless_every_rank_has_a_reporter_that_accepts_it():
+    assert not Collector(Report()).signal_ranks(signal.SIGTERM, signal.SIGTERM)
+    assert not two_ranks().signal_ranks(signal.SIGTERM, signal.SIGTERM)
 
 
 def test_only_the_jobs_token_is_heard_and_the_next_address_is_tried(monkeypatch):
-    monkeypatch.setattr(reporter, "RETRY_S", 0)
+    monkeypatch.setattr(job_report, "RETRY_S", 0)
     with (
         Collector(other := Report()).serving(is_one_node=True) as others,
         Collector(report := Report()).serving(is_one_node=True) as ours,
     ):
         (token, place), wrong = ours.split("@"), others.split("@")[1]
-        assert reporter.send(f"{token}@{wrong}", "listening") == ""
-        assert reporter.send(f"{token}@{wrong},{place}", "listening") == "ok"
+        assert job_report.send(f"{token}@{wrong}", "listening") == ""
+        assert job_report.send(f"{token}@{wrong},{place}", "listening") == "ok"
     assert report.is_listening and other == Report()
 
 
@@ -97,13 +143,12 @@ def test_a_signal_after_a_stop_is_the_launchers_and_no_request():
     assert not collector.report.signals
 
 
-@pytest.mark.parametrize(
-    ("also", "is_missed"), [([], True), ([("a", "signalled", 10)], False), ([("a", "stopping", 10)], False)]
-)
-def test_a_signal_that_has_missed_ranks_is_repeated_once(monkeypatch, also, is_missed):
-    monkeypatch.setattr(collecting, "SPREAD_S", -1)
+@pytest.mark.parametrize("is_asked", [True, False])
+def test_only_after_a_request_may_a_rank_save_for_ever(monkeypatch, is_asked):
+    monkeypatch.setattr(collecting, "HOLD_S", -1)
     collector = two_ranks()
-    for event in ("b", "signalled", 10), *also:
-        collector.record(*event)
-    assert [collector.has_signal_missed_ranks() for _ in range(2)] == [is_missed, False]
-    assert collector.report.signals == {10}
+    collector.record("a", "signalled", signal.SIGUSR1 * is_asked)
+    assert collector.record("a", "ended", 75) == ("wait" if is_asked else "ok")
+    assert collector.is_over() != is_asked
+    assert collector.record("b", "stopped", signal.SIGUSR1) == "noted"
+    assert collector.record("a", "ended", 75) == "ok" and collector.is_over()

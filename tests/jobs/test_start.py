@@ -9,7 +9,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from job_scripts import ARRAY, JOB, JOBS, Run, finished, install, python_with, template
+from job_scripts import ARRAY, JOB, JOBS, STAND_INS, Run, finished, install, python_with, template
 from limits import HANG_S
 
 from hpcdl.cli.main import main
@@ -48,16 +48,19 @@ def test_a_request_to_stop_reaches_the_ranks(tmp_path, case):
 
 
 @pytest.mark.thorough
-def test_slurms_own_sigterm_is_not_repeated(tmp_path):
-    """SLURM signals the launcher too, which would kill the ranks at a second signal."""
+@pytest.mark.parametrize(("launcher", "lines"), [("srun", []), ("launch", ["saved", NOT_QUEUED])])
+def test_slurms_own_sigterm_is_not_repeated_to_the_launcher(tmp_path, launcher, lines):
+    """It would kill the ranks. Those of srun have had the signal, and others without reporters are asked to stop."""
     squeue = "[ -e cancelled ] || exec echo 7 RUNNING 1:00:00 1:00:00; echo 7 COMPLETING 1:00:00 9:00; : > asked"
-    with Run(tmp_path, template("run"), "wait", programs={"squeue": squeue}) as run:
+    programs = {"squeue": squeue, "srun": STAND_INS["launch"]}
+    with Run(tmp_path, template("run"), "wait", programs=programs, LAUNCH=launcher) as run:
         run.until_ready()
         (tmp_path / "cancelled").touch()
         run.process.terminate()
-        run.until((tmp_path / "asked").exists)
-        run.process.send_signal(signal.SIGUSR1)
-        assert (run.status, run.lines, run.requeued) == (75, ["saved", NOT_QUEUED], [])
+        if launcher == "srun":
+            run.until((tmp_path / "asked").exists)
+            (tmp_path / "finish").touch()
+        assert (run.status, run.lines, run.requeued) == (75 if lines else 0, lines, [])
 
 
 @pytest.mark.exhaustive(only=["None-", "TimeLimit---stop-before=0s"])
@@ -263,7 +266,7 @@ def impatient(text):
 
 def under_open_mpi(folder, *words, then, first=":"):
     """Run one rank under a mock of mpiexec, which then does that."""
-    launch = f"""ulimit -c 0; trap '' USR1; {first}; unset ${{!SLURM_*}}; "$@"; {then}"""
+    launch = f"""ulimit -c 0; trap '' USR1; {first}; unset ${{!SLURM_*}}; OMPI_COMM_WORLD_RANK=0 "$@"; {then}"""
     text = template("run") if then == CRASHES else impatient(template("run"))
     return finished(folder, text, *words, programs={"python": python_with("Open MPI"), "launch": launch})
 

@@ -187,7 +187,7 @@ def test_ranks_report_unless_one_may_die_without_failing_the_job(options, report
 
 def test_a_shielded_program_outlives_the_signal():
     command = [
-        *ranks._shield(signal.SIGUSR1),
+        *ranks._python_tool("shield.py", signal.SIGUSR1),
         sys.executable,
         "-Sc",
         "import os; os.kill(os.getpid(), 10); os._exit(3)",

@@ -27,6 +27,7 @@ import hpcdl.launch
 
 SOURCE = str(Path(hpcdl.__file__).parents[1] / "hpcdl")
 SETTINGS = {
+    "signal.set_wakeup_fd": lambda: wakeup_fd(),
     "sys.path": lambda: [each for each in sys.path if each.startswith(SOURCE)],
     "sys.meta_path": lambda: [each for each in sys.meta_path if is_hpcdls(each)],
     "sys.argv": lambda: [*sys.argv],
@@ -96,6 +97,11 @@ def foreign_attributes():
                 classes.add(value)
                 prefix = f"{value.__module__}.{value.__name__}"
                 yield from ((f"{prefix}.{key}", member) for key, member in [*vars(value).items()])
+
+
+def wakeup_fd():
+    signal.set_wakeup_fd(current := signal.set_wakeup_fd(-1))
+    return current
 
 
 def snapshot():

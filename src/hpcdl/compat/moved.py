@@ -156,6 +156,7 @@ ALL = "*"
 NAMES = {
     "collectives.timing.cost": {"collectives.compose": "counts"},
     "comm.peer_info": {"comm.rdma": "RDMA_DEVICES"},
+    "comm.reporter": {"comm.job_report": "RETRY_S STOPPED listen release_signal report_stopping"},
     "data": {
         "compat.data": "ImageSet load load_together",
         "tasks.images": "CLASSES FASHION Part hold_out read_csv read_folder",

@@ -51,7 +51,7 @@ from io import TextIOWrapper
 from typing import TYPE_CHECKING, NoReturn
 
 from hpcdl import settings
-from hpcdl.comm import reporter
+from hpcdl.comm import job_report
 from hpcdl.comm.launch import singleton_error
 from hpcdl.comm.nodes import group_by
 from hpcdl.comm.waits import watched
@@ -63,7 +63,7 @@ from hpcdl.launch.node import Copy, Parent, connect
 from hpcdl.launch.options import Options, UsageError, disagreement, parse
 from hpcdl.launch.patching import after_import
 from hpcdl.launch.torchrun import launcher, logs
-from hpcdl.preemption import keep_until_exit
+from hpcdl.preemption import keep_until_exit, record_requests
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -93,8 +93,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if world.rank == 0:
             print(__doc__.strip(), file=sys.stdout if options.help else sys.stderr)
         sys.exit(0 if options.help else 2)
+    record_requests()
     # A job's stop request must not kill a program that has no handler, or one that is already exiting.
-    if reporter.has_reporter() or "HPCDL_STOPPED" in os.environ:
+    if job_report.is_starting_in_job() or "HPCDL_STOPPED" in os.environ:
         keep_until_exit(signal.SIGUSR1)
     if alone_message := singleton_error(world.size, vendor=MPI.get_vendor()[0]):
         _exit_with_usage_error(alone_message, 0)
@@ -106,7 +107,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         log_folder = logs.attempt_folder(world, world_channel.node, options)
     except UsageError as error:
         _exit_with_usage_error(str(error), world.rank)
-    reporter.listen(reports=world.rank == world_channel.node[0])
+    job_report.listen(reports=world.rank == world_channel.node[0])
     _run(world, world_channel.node, options, log_folder)
 
 

@@ -10,16 +10,18 @@ from contextlib import AbstractContextManager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.comm.reporter import STOPPED
+from hpcdl.comm.job_report import STOPPED, report_stopped
 from hpcdl.comm.waits import watched
+from hpcdl.compat import stop_files
 from hpcdl.diagnostics.job_abort import report, report_to_console, wait_until_read
+from hpcdl.preemption import stop_request
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 MAX_STAGGERED_RANKS = 10
 STOPPING_S = 30.0
-"""How long the other ranks may take to exit with status 75 too."""
+"""How long the other ranks may take to exit with status 75 too, if nobody has asked the program to stop."""
 
 
 class Ending(AbstractContextManager[None]):
@@ -34,19 +36,23 @@ class Ending(AbstractContextManager[None]):
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         """End the job if the program has raised, or has exited with a failure that the other ranks do not share."""
         if isinstance(error, SystemExit):
-            self.exit_with(error.code)
+            error.code = self.exit_with(error.code)
         elif type(error).__name__ == "ProcessExitedException" and getattr(error, "exit_code", 0) == STOPPED:
-            self.exit_with(STOPPED)  # spawned workers have stopped in time, and the job script must learn of it
-            raise SystemExit(STOPPED)
+            raise SystemExit(self.exit_with(STOPPED))  # spawned workers have stopped in time
         elif error is not None:
+            self._withdraw_stop()
             self._install_excepthook(trace)
 
-    def exit_with(self, code: Any) -> None:
-        """Return if this rank may exit with the code of a SystemExit; else abort the job."""
+    def exit_with(self, code: Any) -> Any:
+        """Return the code with which this rank is to exit, for that of the program's SystemExit; or abort the job."""
         if code in (None, 0) or os.getpid() != self._pid:
-            return
+            return code
         self.before_failure(code)
-        if self._has_peers() and not self._all_exit(code):
+        # After a request to stop the other ranks may save for as long as they need. This one waits in MPI_Finalize.
+        request = stop_request() if code == STOPPED else 0
+        if code != STOPPED:
+            self._withdraw_stop()
+        if not request and self._has_peers() and not self._all_exit(code):
             with suppress(OSError, ValueError):
                 sys.stdout.flush()
             time.sleep(0.1 * min(self.world.rank, MAX_STAGGERED_RANKS))  # if all fail, only the first reports
@@ -56,15 +62,19 @@ class Ending(AbstractContextManager[None]):
             self.abort(f"{reason}{who} exited with status {status}, and ends the job", status)
         if code != STOPPED:
             report_to_console(f"rank {self._rank} exited with {code!r}\n")
-        elif file := os.environ.get("HPCDL_STOPPED"):  # job files of earlier releases
-            with suppress(OSError):
-                open(file, "w").close()
+            return code
+        stop_files.record_stop(request)
+        return 0 if report_stopped(request) else code
 
     def abort(self, message: str, status: int = 1) -> None:
         """Print the message and end all ranks."""
         report(f"{message}\n")
         wait_until_read()
         self.world.Abort(status)
+
+    def _withdraw_stop(self) -> None:
+        if os.getpid() == self._pid:
+            stop_files.withdraw_stop()
 
     def _has_peers(self) -> bool:
         from mpi4py import MPI

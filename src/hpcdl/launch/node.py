@@ -268,7 +268,7 @@ class Copy(Member):
         from mpi4py import MPI
 
         status = code if isinstance(code, int) else 0  # the parent prints any other code, and aborts
-        self.ending.exit_with(status)
+        status = self.ending.exit_with(status)
         for handler in handlers:
             atexit.unregister(handler)
         for child in multiprocessing.active_children():

@@ -15,7 +15,10 @@ from importlib.machinery import BuiltinImporter, SourceFileLoader, SourcelessFil
 from importlib.util import MAGIC_NUMBER
 from types import ModuleType
 
+from hpcdl.comm.job_report import REQUESTS, rank_destination
+from hpcdl.comm.launch import SRUN, classify
 from hpcdl.launch.options import Options
+from hpcdl.preemption import note_request
 
 _replaced_main: list[ModuleType] = []
 """The earlier __main__, whose code is still running."""
@@ -119,7 +122,23 @@ def _run_executable(command: list[str]) -> None:
     if os.environ["RANK"] == "0":
         print(f"hpcdl: {command[0]} gets torchrun's variables, but its collectives are torch's own", file=sys.stderr)
     process = subprocess.Popen(command)
-    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
-        signal.signal(signum, lambda *_: None)  # launchers signal the whole process group of a rank
+    for signum in (signal.SIGINT, *REQUESTS):
+        signal.signal(signum, lambda *_: None)
+    # mpiexec signals a rank's whole process group. srun and a job's reporter, as its parent, signal only this process.
+    if sys.platform == "linux" and (rank_destination() or classify().by == SRUN):
+        _forward_parents_signals(process)
     status = process.wait()
     sys.exit(128 - status if status < 0 else status)
+
+
+def _forward_parents_signals(process: subprocess.Popen[bytes]) -> None:
+    """Pass this process's signals from its parent on to the child, until that has ended."""
+    awaited = {*REQUESTS, signal.SIGCHLD}
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+    while process.poll() is None:
+        arrived = signal.sigtimedwait(awaited, 1.0)  # between two waits, another thread may take SIGCHLD
+        if arrived and arrived.si_signo in REQUESTS:
+            note_request(arrived.si_signo)
+            if arrived.si_pid == os.getppid():
+                process.send_signal(arrived.si_signo)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -30,7 +30,7 @@ from hpcdl.cli.start.ranks import run_ranks
 from hpcdl.cli.start.site import CONTAINER_REMEDY, JobError, Site
 from hpcdl.cli.start.supervisor import Supervisor, remove
 from hpcdl.cli.start.survivors import run_survivors
-from hpcdl.comm.reporter import STOPPED
+from hpcdl.comm.job_report import STOPPED
 from hpcdl.compat import env_sh
 
 STOP_FILE_S = 3.0
@@ -128,10 +128,14 @@ def _start(arguments: argparse.Namespace) -> int:
         else:
             # Another launcher or Python may enter a container, with another network or another release of hpcdl.
             is_this_python = os.path.abspath(shutil.which(variables["PYTHON"]) or "") == os.path.abspath(sys.executable)
-            is_certain = is_this_python and not variables.get("LAUNCH", "").split()
-            at_limit = can_save and arguments.stop_before != 0
             outcome = run_ranks(
-                supervisor, command, launch.variables, launch.mpi, is_certain=is_certain, requeues_at_limit=at_limit
+                supervisor,
+                command,
+                launch.variables,
+                launch.mpi,
+                is_plain=is_this_python and not variables.get("LAUNCH", "").split(),
+                may_filter=bool(arguments.launcher_args),
+                requeues_at_limit=can_save and arguments.stop_before != 0,
             )
     finally:
         epilog_status = _run_epilog(arguments.epilog) if arguments.epilog else 0

@@ -74,7 +74,7 @@ def ask() -> Record:
 
 
 def is_ending() -> bool:
-    """Return whether SLURM is ending the job, and so has sent SIGTERM to all its processes."""
+    """Return whether SLURM is ending the job, and so has sent SIGTERM to its script and its steps."""
     return ask().state not in ("", *ALIVE)
 
 
@@ -90,7 +90,7 @@ def requeue(is_too_late: Callable[[], bool]) -> bool:
     """
     pause_s = 1
     while not is_too_late():
-        # SLURM sends SIGTERM to the job's processes as it requeues it. scontrol inherits the mask, and can answer.
+        # As it requeues a job, SLURM may send SIGTERM to all its processes. scontrol inherits the mask, and can answer.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         try:
             command = ["scontrol", "requeue", job_id()]

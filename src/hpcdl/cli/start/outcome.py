@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM, SIGUSR1
 from typing import NamedTuple
 
-from hpcdl.comm.reporter import STOPPED
+from hpcdl.comm.job_report import STOPPED
 
 KILLED = (128 + SIGKILL, 128 + SIGTERM)
 """The statuses of ranks that a launcher ends, mostly because of something else."""
@@ -17,16 +17,19 @@ class Report:
     """What the ranks have said."""
 
     is_certain: bool = False
-    """Whether ranks are sure to report, and the launcher is plain mpiexec or srun, with no verdict of its own."""
+    """Whether each rank is sure to have a reporter, and the launcher is plain mpiexec, with no verdict of its own."""
     size: int = 0
     """The number of ranks, according to those that have started."""
     started: set[str] = field(default_factory=set)
+    """The ranks that have a reporter. Under srun there are none."""
     is_listening: bool = False
     """Whether the program has begun, and SIGUSR1 is safe to send."""
     signals: set[int] = field(default_factory=set)
     """The signals that reached ranks before any of them had failed or stopped."""
     ends: dict[str, int] = field(default_factory=dict)
     """The exit status of each rank that has ended, in that order."""
+    stopped: set[str] = field(default_factory=set)
+    """The ranks whose program has exited with 75. Their processes exit with 0, so that the launcher kills no other."""
 
 
 class Outcome(NamedTuple):
@@ -45,16 +48,17 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
     """
     failures = [status for status in report.ends.values() if status not in (0, STOPPED)]
     lost = len(report.started) - len(report.ends)
-    all_ended_well = bool(report.ends) and not failures and not lost
+    # Without reporters, as under srun, the launcher's status is the evidence.
+    all_ended_well = not (failures or lost) if report.started else launcher_status == 0
 
     if _died_before_listening(report, launcher_status, failures, is_asked):
         return Outcome(STOPPED, requeue=not is_cancelled)
-    all_stopped = all_ended_well and STOPPED in report.ends.values()
+    all_stopped = all_ended_well and (bool(report.stopped) or STOPPED in report.ends.values())
     # Where one rank stops and the others go on, it aborts the job with that status.
     if all_stopped or (launcher_status == STOPPED and set(failures) <= {*KILLED}):
         # A launcher that aborts sends SIGTERM too, so that is a request only if no rank was killed or lost.
         requests = report.signals - {SIGINT, SIGHUP} - (set() if all_stopped else {SIGTERM})
-        return Outcome(STOPPED, requeue=(is_asked or bool(requests)) and not is_cancelled)
+        return Outcome(STOPPED, (is_asked or bool(requests)) and not is_cancelled, _killed_ranks_remark(report))
 
     if launcher_status and all_ended_well and report.is_certain and len(report.ends) >= report.size:
         return Outcome(0, remark=f"the launcher's status is {launcher_status}, but every rank has exited with 0")
@@ -65,7 +69,7 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
         return Outcome(causes[0])
     if launcher_status:
         return Outcome(launcher_status)
-    if failures or lost or (report.is_certain and not report.started):
+    if failures or lost or (report.is_certain and not (report.started or report.is_listening)):
         finished = sum(status == 0 for status in report.ends.values())
         remark = f"the launcher's status is 0, but only {finished} of the ranks have finished, so the job fails"
         return Outcome(failures[0] if failures else 1, remark=remark)
@@ -73,6 +77,13 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
         silent = f"{report.size - len(report.ends)} of {report.size} ranks have" if report.ends else "the ranks have"
         return Outcome(0, remark=f"{silent} sent no report, so the status 0 is only the launcher's")
     return Outcome(0)
+
+
+def _killed_ranks_remark(report: Report) -> str:
+    """Return a warning if ranks were killed before their program had exited, and else an empty string."""
+    exited = report.stopped | {rank for rank, status in report.ends.items() if status in (0, STOPPED)}
+    killed = len(report.started - exited)
+    return f"{killed} of the ranks were killed before they had exited, so a save may be incomplete" if killed else ""
 
 
 def _died_before_listening(report: Report, launcher_status: int, failures: list[int], is_asked: bool) -> bool:

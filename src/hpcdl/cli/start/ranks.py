@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
@@ -18,7 +20,7 @@ from hpcdl.cli.start.outcome import Outcome, Report, decide
 from hpcdl.cli.start.report import Collector
 from hpcdl.cli.start.site import Mpi
 from hpcdl.cli.start.supervisor import KILL_AFTER_S, Supervisor, lasted
-from hpcdl.comm.reporter import VARIABLE
+from hpcdl.comm.job_report import REQUESTS, VARIABLE
 
 ENTRY_POINTS = (("-m", "hpcdl"), ("-m", "hpcdl.run"))
 HUNG_AFTER_S = 30.0
@@ -33,20 +35,21 @@ def run_ranks(
     variables: Mapping[str, str],
     mpi: Mpi,
     *,
-    is_certain: bool = False,
+    is_plain: bool = False,
+    may_filter: bool = False,
     requeues_at_limit: bool = False,
     patience_s: float | None = None,
 ) -> Outcome:
     """Run the launch command, and return the job's outcome.
 
-    `is_certain` is that of `Report`. With `requeues_at_limit`, SLURM's SIGTERM at the time limit is a request to stop,
-    and no cancellation. `patience_s` replaces PATIENCE_S.
+    `is_plain` says that hpcdl has chosen the launcher, and that the ranks run this Python. `may_filter` says that the
+    user's options for the launcher may keep variables from the ranks. With `requeues_at_limit`, SLURM's SIGTERM at the
+    time limit is a request to stop, and no cancellation. `patience_s` replaces PATIENCE_S.
     """
     variables, report = dict(variables), Report()
     collector = Collector(report)
     is_mpiexec = not any(is_srun([word]) for word in command)  # env may come first
-    is_open_mpi = is_mpiexec and mpi.vendor == OPEN_MPI
-    if is_open_mpi:
+    if is_mpiexec and mpi.vendor == OPEN_MPI:
         variables = _shielded_daemons(mpi) | variables
     # Only hpcdl's own entry points report. Under ULFM a rank may die without failing the job.
     python_at = next((at - 1 for at, pair in enumerate(pairwise(command)) if pair in ENTRY_POINTS), None)
@@ -58,29 +61,45 @@ def run_ranks(
         is_silent = not (report.is_certain or report.started) and time.monotonic() >= patient_until
         return report.is_listening or is_silent
 
-    is_overdue = lasted(
-        lambda: (is_open_mpi or (is_mpiexec and is_certain)) and (collector.has_failed or collector.has_stopped),
-        HUNG_AFTER_S,
-    )
+    def pass_on(number: int) -> None:
+        """Bring a signal that SLURM has sent to the job to the ranks of mpiexec. Those of srun have had it."""
+        # A program that would die of SIGTERM while its job goes on is asked to stop instead.
+        is_request = number == signal.SIGTERM and not supervisor.is_cancelled
+        if report.is_listening and collector.signal_ranks(number, signal.SIGUSR1 if is_request else number):
+            return
+        if supervisor.is_cancelled and not (is_ready() and job.is_ending()):
+            supervisor.terminate()
+        elif is_mpiexec:
+            supervisor.request_stop()
+
+    def on_step_signal(number: int) -> None:
+        if not supervisor.is_cancelled:  # else this process has had SLURM's SIGTERM too
+            pass_on(number)
+
+    may_hang = is_mpiexec and (is_plain or mpi.vendor == OPEN_MPI)
+    is_overdue = lasted(lambda: may_hang and collector.is_over(), HUNG_AFTER_S)
 
     def is_hung() -> bool:
         if is_overdue():
             job.warn(f"mpiexec has not exited {HUNG_AFTER_S:g} s after a rank ended with an error status: killing it")
         return is_overdue()
 
+    supervisor.on_sigterm = partial(pass_on, signal.SIGTERM)
     with ExitStack() as stack:
         if can_report:
             is_one_node = variables.get("SLURM_JOB_NUM_NODES", "1") == "1"
             variables[VARIABLE] = stack.enter_context(collector.serving(is_one_node=is_one_node))
-            supervisor.stop_requests.append(collector.has_signal_missed_ranks)
-            if is_mpiexec and variables.get("SLURM_JOB_NUM_NODES") == "1":
-                supervisor.stop_requests.append(stack.enter_context(_idle_step(variables)))
-        report.is_certain = is_certain and can_report and bool(variables[VARIABLE])
-        if report.is_certain:  # importing hpcdl can take long, and only then do the reporters block it
-            command = [*command[:python_at], *_shield(signal.SIGUSR1), *command[python_at:]]
-        # SLURM sends SIGTERM to all processes of a job that it ends, and Open MPI's mpiexec would then kill the ranks.
-        if is_shielded := is_open_mpi and report.is_certain:
-            command = [*_shield(signal.SIGTERM), *command]
+            if is_mpiexec and "SLURM_JOB_NUM_NODES" in variables:
+                variables.setdefault("SLURM_OVERLAP", "1")  # before SLURM 22.05 the idle step would block mpiexec's
+                stack.enter_context(_idle_step(variables, on_step_signal))
+        is_plain = is_plain and can_report and bool(variables[VARIABLE])
+        report.is_certain = is_mpiexec and is_plain and not may_filter
+        if is_plain:  # importing hpcdl can take long, and only then does a rank block SIGUSR1 by itself
+            blocked = [] if may_filter else [signal.SIGUSR1]
+            command = [*command[:python_at], *_python_tool("shield.py", *blocked), *command[python_at:]]
+        # Where SLURM sends SIGTERM to every process, Open MPI's mpiexec would kill the ranks, and MPICH's repeat it.
+        if is_shielded := is_mpiexec and is_plain:
+            command = [*_python_tool("shield.py", signal.SIGTERM), *command]
         status = supervisor.run(command, variables, is_hung=is_hung, is_ready=is_ready, blocks_sigterm=is_shielded)
     if is_overdue():  # its status is only its answer to our signal
         status = 128 + signal.SIGKILL
@@ -89,20 +108,20 @@ def run_ranks(
     if judge(is_cancelled=False).requeue and (supervisor.is_cancelled or job.is_ending()):
         supervisor.is_cancelled = not (requeues_at_limit and job.has_timed_out())
     outcome = judge(is_cancelled=supervisor.is_cancelled)
-    if outcome.remark and can_report:
+    if outcome.remark and can_report and is_mpiexec:
         job.warn(outcome.remark)
     return outcome
 
 
-def _shield(*signals: int) -> list[str]:
-    """Return the words before a command that start it with these signals blocked."""
-    script = Path(__file__).with_name("shield.py")
-    return [sys.executable, "-I", "-S", str(script), ",".join(f"{number:d}" for number in signals)]
+def _python_tool(name: str, *signals: int) -> list[str]:
+    """Return the words that start a script of this package, with these signals as its argument, in milliseconds."""
+    script = Path(__file__).with_name(name)
+    return [sys.executable, "-I", "-S", str(script), ",".join(f"{number:d}" for number in signals) or ","]
 
 
 def _shielded_daemons(mpi: Mpi) -> dict[str, str]:
-    """Return the variable that keeps signals to the job's steps from Open MPI's daemons. Its ranks still get them."""
-    agent = _shield(signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM)
+    """Return the variable that keeps signals to the job's steps from Open MPI's daemons."""
+    agent = _python_tool("shield.py", *REQUESTS)
     if any(" " in word for word in agent):  # Open MPI splits the value at spaces
         job.warn("Python or hpcdl has a space in its path, so a signal to the job's steps kills Open MPI's daemons")
         return {}
@@ -112,22 +131,35 @@ def _shielded_daemons(mpi: Mpi) -> dict[str, str]:
 
 
 @contextmanager
-def _idle_step(variables: Mapping[str, str]) -> Iterator[Callable[[], bool]]:
-    """Keep a step that does nothing. Yield a function to poll, which returns True once if a request has killed it.
+def _idle_step(variables: Mapping[str, str], on_signal: Callable[[int], None]) -> Iterator[None]:
+    """Keep a step that only listens, and call `on_signal` on another thread for each signal that SLURM sends to it.
 
-    On a single node mpiexec starts no step, so nothing else would receive the signals that SLURM sends to steps.
+    Preemption and scancel --signal go to the tasks of a job's steps. Those are mpiexec's daemons, if it has any.
     """
-    command = ["srun", "--overlap", "--ntasks=1", "--mpi=none", "--job-name=hpcdl-signals", "cat"]
-    quiet = subprocess.DEVNULL
+    command = ["srun", "--overlap", "--nodes=1", "--ntasks=1", "--mem=0", "--gres=none", "--mpi=none"]
+    command += ["--job-name=hpcdl-signals", *_python_tool("idle_task.py", *REQUESTS)]
+    variables = {name: value for name, value in variables.items() if not name.startswith("SLURM_GPUS")}
+    pipe = subprocess.PIPE
     try:
-        step = subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet)
+        step = subprocess.Popen(command, env=variables, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL)
     except OSError:  # as in a container
-        yield lambda: False
+        yield
         return
+    step_input, step_output = step.stdin, step.stdout
+    assert step_input and step_output
+
+    def listen() -> None:
+        with step_output:
+            for line in step_output:
+                if found := re.search(rb"hpcdl-signal (\d+)", line):
+                    on_signal(int(found[1]))
+
+    threading.Thread(target=listen, daemon=True).start()
     try:
-        yield lambda: step.returncode is None and step.poll() in (128 + signal.SIGUSR1, 128 + signal.SIGTERM)
+        yield
     finally:
+        step_input.close()  # which ends the task
         with suppress(subprocess.TimeoutExpired):
-            step.communicate(timeout=KILL_AFTER_S)  # cat ends with its input
+            step.wait(KILL_AFTER_S)
         step.kill()
         step.wait()

@@ -1,4 +1,4 @@
-"""Collect the ranks' report, which their reporters (`comm/reporter.py`) send over TCP, a line at a time."""
+"""Collect the lines that the ranks and their reporters send over TCP, and send signals to the ranks through those."""
 
 from __future__ import annotations
 
@@ -7,16 +7,19 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 
 from hpcdl.cli.start.outcome import Report
-from hpcdl.comm.reporter import STOPPED
+from hpcdl.comm.job_report import STOPPED, TIMEOUT_S
 from hpcdl.diagnostics.addresses import addresses
 
 CONNECTIONS, SILENT_S = 16, 2.0
 """How many connections an address serves at once, and how long each may take to send its line."""
-SPREAD_S = 1.0
-"""How long a signal from SLURM may take to reach all ranks that it is going to reach."""
+HOLD_S = 20.0
+"""Without a request to stop, how long a rank's end is kept from mpiexec, which would kill the ranks that still work."""
+SENDERS = 64
+"""How many reporters are contacted at once."""
 
 
 class Collector:
@@ -24,49 +27,77 @@ class Collector:
 
     def __init__(self, report: Report) -> None:
         self.report = report
-        self.has_failed = self.has_stopped = False
-        """Whether some rank has ended with an error, or with status 75."""
+        self._has_failed = self._has_exited_75 = False
         self._token = secrets.token_hex(16)  # only the job's processes know it
         self._lock = threading.Lock()
-        self._signalled: set[str] = set()
-        self._signalled_at = 0.0
-        self._is_stopping = self._is_closed = False
+        self._ports: dict[str, tuple[str, int]] = {}
+        """For each running rank, where its reporter accepts signals."""
+        self._working: set[str] = set()
+        """The ranks with a reporter whose program has neither stopped nor ended."""
+        self._ended_at: dict[str, float] = {}
+        self._is_closed = False
 
-    def record(self, sender: str, event: str, number: int) -> str:
+    def record(self, sender: str, event: str, number: int, address: str = "") -> str:
         """Add an event to the report. Return "wait" if the sender is to keep its rank's end from the launcher."""
-        report, is_ending = self.report, self.has_failed or self.has_stopped
+        report = self.report
         if event == "started":
             report.started.add(sender)
             report.size = max(report.size, number)
+            self._working.add(sender)
+        elif event == "port":
+            self._ports[sender] = address, number
         elif event == "listening":
             report.is_listening = True
-        elif event == "signalled" and not is_ending:
-            report.signals.add(number)
-            self._signalled.add(sender)
-            self._signalled_at = time.monotonic()
-        elif event == "stopping" and not is_ending:
-            report.signals.add(number)
-            self._is_stopping = True
+        elif event in ("signalled", "stopping"):
+            self._add_signal(number)
+        elif event == "stopped":
+            self._add_signal(number)
+            report.stopped.add(sender)
+            self._working.discard(sender)
+            return "noted"
         elif event == "ended":
-            report.started.add(sender)
-            report.ends[sender] = number
-            self.has_stopped |= number == STOPPED
-            self.has_failed |= number not in (0, STOPPED)
-            if not self.has_failed and len(report.ends) < len(report.started):
-                return "wait"
+            return self._record_end(sender, number)
         return "ok"
 
-    def has_signal_missed_ranks(self) -> bool:
-        """Return True once for each signal that has reached only some ranks, unless they stop anyway.
+    def _add_signal(self, number: int) -> None:
+        if number and not (self._has_failed or self._has_exited_75):  # else it may be the launcher's, which aborts
+            self.report.signals.add(number)
 
-        SLURM signals the job's steps, and Open MPI's ranks on the first node are in none.
+    def _record_end(self, sender: str, status: int) -> str:
+        self.report.started.add(sender)
+        self.report.ends[sender] = status
+        self._working.discard(sender)
+        self._ports.pop(sender, None)
+        self._has_exited_75 |= status == STOPPED
+        self._has_failed |= status not in (0, STOPPED)
+        held_s = time.monotonic() - self._ended_at.setdefault(sender, time.monotonic())
+        may_wait = self.report.signals or held_s < HOLD_S
+        return "wait" if may_wait and self._working and not self._has_failed else "ok"
+
+    def is_over(self) -> bool:
+        """Return whether mpiexec should be about to exit, with a status other than 0: no rank can still be saving."""
+        is_saving = self.report.signals and self._working
+        return self._has_failed or (self._has_exited_75 and not is_saving)
+
+    def signal_ranks(self, number: int, substitute: int) -> bool:
+        """Have the reporters send their ranks a signal, or the substitute where a rank has no handler for it.
+
+        Return False if there are no reporters, or some cannot be reached.
         """
         with self._lock:
-            if not (self._signalled and self.report.is_listening and time.monotonic() > self._signalled_at + SPREAD_S):
+            ports = [*self._ports.values()]
+            if len(ports) + len(self.report.ends) < max(1, self.report.size):
                 return False
-            missed = self.report.started - self._signalled
-            self._signalled.clear()
-            return bool(missed) and not (self._is_stopping or self.has_stopped or self.has_failed)
+            self._add_signal(number)
+
+        def send(port: tuple[str, int]) -> bool:
+            with suppress(OSError), socket.create_connection(port, TIMEOUT_S) as connection:
+                connection.sendall(f"{self._token} {number:d} {substitute:d}\n".encode())
+                return True
+            return port not in [*self._ports.values()]  # its rank has just ended
+
+        with ThreadPoolExecutor(SENDERS) as pool:
+            return all([*pool.map(send, ports)])
 
     @contextmanager
     def serving(self, *, is_one_node: bool) -> Iterator[str]:
@@ -97,6 +128,7 @@ class Collector:
                 line = connection.recv(512).decode("ascii")
                 token, sender, event, number = line.split()
                 if secrets.compare_digest(token, self._token) and line.endswith("\n"):
+                    address = connection.getpeername()[0]
                     with self._lock:
-                        answer = "ok" if self._is_closed else self.record(sender, event, int(number))
+                        answer = "ok" if self._is_closed else self.record(sender, event, int(number), address)
                     connection.sendall(answer.encode())

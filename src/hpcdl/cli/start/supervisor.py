@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import subprocess
 import time
@@ -12,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
-from hpcdl.cli.start import job
 from hpcdl.cli.start.site import JobError
+from hpcdl.comm.reporter import has_signal
 
 SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 TICK_S = 0.2
@@ -51,6 +50,8 @@ class Supervisor:
         """Install handlers that queue signals for the launcher. Ignored signals stay ignored, except SIGUSR1."""
         self.stop_requests: list[Callable[[], bool]] = []
         """Polled while the launcher runs. Each time that one returns True, the ranks get SIGUSR1."""
+        self.on_sigterm: Callable[[], None] = self.terminate
+        """Is called when this process, or a launcher that blocks SIGTERM, has received that signal."""
         self.is_backstop: Callable[[], bool] = lambda: False
         """Whether a SIGUSR1 that has just arrived is not to count as a request."""
         self.is_asked = False
@@ -58,6 +59,8 @@ class Supervisor:
         self.is_cancelled = False
         """Whether the job is being ended for good, as SIGTERM, SIGINT or SIGHUP suggest."""
         self._pending: list[int] = []
+        self._launcher: subprocess.Popen[bytes] | None = None
+        self._blocks_sigterm = False
         self._owes_request = False
         for number in SIGNALS:
             if signal.getsignal(number) != signal.SIG_IGN or number == signal.SIGUSR1:  # as under nohup
@@ -82,55 +85,54 @@ class Supervisor:
         While it runs, forward this process's signals to it. A request to stop, by SIGUSR1 or from `stop_requests`,
         becomes SIGUSR1 as soon as `is_ready` is true. If the job has already been cancelled, start nothing.
 
-        A launcher that `blocks_sigterm` gets SIGHUP in its place, unless SLURM has signalled the ranks too.
+        `blocks_sigterm` says that the launcher is started with that signal blocked.
         """
         if self.is_cancelled:
             return 128 + signal.SIGTERM
         try:
-            process = subprocess.Popen(command, env=variables, close_fds=False)
+            process = self._launcher = subprocess.Popen(command, env=variables, close_fds=False)
         except OSError as error:
             raise JobError(f"{command[0]} cannot be started: {error.strerror}") from None
-        terminate = signal.SIGHUP if blocks_sigterm else signal.SIGTERM
+        self._blocks_sigterm = blocks_sigterm
         while not _has_ended(process, TICK_S):
             requests = [is_requested() for is_requested in self.stop_requests]
             if any(requests):
-                self.is_asked = self._owes_request = True
+                self.request_stop()
+            if blocks_sigterm and has_signal(process.pid, "ShdPnd", signal.SIGTERM):
+                blocks_sigterm = False  # it stays pending
+                self._pending.append(signal.SIGTERM)
             self._forward_signals(process)
             if self._owes_request and is_ready():
                 self._owes_request = False
                 process.send_signal(signal.SIGUSR1)
-            if blocks_sigterm and _is_pending(process.pid, signal.SIGTERM):
-                blocks_sigterm = False  # it stays pending
-                if not (is_ready() and job.is_ending()):
-                    process.send_signal(terminate)
             if is_hung():
-                process.send_signal(terminate)
+                self.terminate()
                 if not _has_ended(process, KILL_AFTER_S):
                     process.kill()
                     process.wait()
         self._forward_signals(process)  # a late request still counts
         return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
+    def request_stop(self) -> None:
+        """Have the launcher send the ranks SIGUSR1, as soon as they are ready for it."""
+        self.is_asked = self._owes_request = True
+
+    def terminate(self) -> None:
+        """Tell the launcher to end the ranks."""
+        if self._launcher:
+            self._launcher.send_signal(signal.SIGHUP if self._blocks_sigterm else signal.SIGTERM)
+
     def _forward_signals(self, process: subprocess.Popen[bytes]) -> None:
-        """Send the queued signals to the launcher, unless it has received them directly. SIGUSR1 is only noted."""
+        """Act on the queued signals: SIGUSR1 is a request, SIGTERM goes to `on_sigterm`, and others to the launcher."""
         while self._pending:
             number = self._pending.pop(0)
             if number == signal.SIGUSR1:
                 if not self.is_backstop():
-                    self.is_asked = self._owes_request = True
-                continue
-            # SLURM and a terminal signal the launcher themselves, and a second signal would make it kill the ranks.
-            has_arrived = (number == signal.SIGTERM and job.is_ending()) or (number == signal.SIGINT and os.isatty(0))
-            if not has_arrived:
+                    self.request_stop()
+            elif number == signal.SIGTERM:
+                self.on_sigterm()
+            elif not (number == signal.SIGINT and os.isatty(0)):  # a second Ctrl-C would make it kill the ranks
                 process.send_signal(number)
-
-
-def _is_pending(pid: int, number: int) -> bool:
-    """Return whether a process has received a signal that it blocks."""
-    with suppress(OSError):
-        if found := re.search(rb"ShdPnd:\s*(\w+)", Path(f"/proc/{pid}/status").read_bytes()):
-            return bool(int(found[1], 16) & 1 << (number - 1))
-    return False
 
 
 def _has_ended(process: subprocess.Popen[bytes], timeout_s: float) -> bool:

@@ -11,8 +11,8 @@ import sys
 from collections.abc import Callable
 from typing import NoReturn
 
+from hpcdl.comm.job_report import STOPPED, release_signal
 from hpcdl.comm.launch import classify, under_launcher
-from hpcdl.comm.reporter import STOPPED, release_signal
 from hpcdl.errors import VariableError
 from hpcdl.launch.options import MAX_RANKS, Options, UsageError, escape
 from hpcdl.launch.script import missing

@@ -1,0 +1,116 @@
+"""What a rank tells its job: that it listens for SIGUSR1, that it was asked to stop, and that it has stopped.
+
+$HPCDL_REPORT is the address of hpcdl start, as in TOKEN@IP:PORT,IP:PORT, or the absolute path of a folder, with a slash
+at its end. `cli/start/report.py` is the other side. Under mpiexec each rank also has a reporter: see reporter.py.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import time
+from contextlib import suppress
+from pathlib import Path
+
+VARIABLE, RANK_VARIABLE = "HPCDL_REPORT", "_HPCDL_REPORT"
+"""The destination, as the job sets it and as a rank keeps it until it listens."""
+STOPPED = 75
+"""The status of a program that has saved its state, and is to be continued."""
+REQUESTS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM)
+"""The signals by which SLURM or a user can ask a program to stop."""
+TIMEOUT_S = 5.0
+RETRY_S = 60.0
+"""How long a line is repeated, if an earlier one has arrived."""
+
+_destination = ""
+"""Where this rank reports, once it listens."""
+local_addresses: dict[str, str] = {}
+"""For each address of hpcdl start that has answered, this node's end of the connection."""
+
+
+def send(destination: str, event: str, number: int = 0, *, pid: int | None = None) -> str:
+    """Send one line about the rank with this process ID, by default this process, to hpcdl start.
+
+    Return the answer: "ok", "wait", "noted", or "" if it cannot be reached. Each line has a connection of its own, so
+    none must stay open for days, and no node needs a socket for each rank.
+    """
+    if os.path.isabs(destination):
+        return ""
+    token, _, places = destination.partition("@")
+    line = f"{token} {socket.gethostname()}:{pid or os.getpid()} {event} {number}\n"
+    deadline = time.monotonic() + (RETRY_S if local_addresses else 0)
+    while True:
+        for place in sorted(places.split(","), key=lambda place: place not in local_addresses):
+            address, _, port = place.rpartition(":")
+            try:
+                with socket.create_connection((address, int(port)), TIMEOUT_S) as connection:
+                    local_address = connection.getsockname()[0]
+                    connection.sendall(line.encode())
+                    answer = connection.recv(8).decode(errors="replace")
+            except OSError as error:
+                if isinstance(error, ConnectionRefusedError) and place in local_addresses:  # hpcdl start has ended
+                    return ""
+                continue
+            if answer in ("ok", "wait", "noted"):
+                local_addresses[place] = local_address
+                return answer
+        if time.monotonic() >= deadline:
+            return ""
+        time.sleep(1)
+
+
+def is_starting_in_job() -> bool:
+    """Return whether this process is a rank of a job, and has not yet called `listen`."""
+    return RANK_VARIABLE in os.environ
+
+
+def release_signal() -> None:
+    """Let SIGUSR1 through, which is blocked while a job's rank starts. One that has arrived is handled now."""
+    if is_starting_in_job():
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
+
+
+def listen(*, reports: bool) -> None:
+    """Receive SIGUSR1 from now on. Call it with a handler installed, once all ranks have started; a few report it."""
+    global _destination
+    if is_starting_in_job():
+        release_signal()
+        _destination = os.environ.pop(RANK_VARIABLE)  # programs that this one starts are no ranks
+        if reports:
+            send(_destination, "listening")
+
+
+def rank_destination() -> str:
+    """Return where this rank reports; empty if it is no rank of a job, or has not yet called `listen`."""
+    return _destination
+
+
+def report_stopping(number: int) -> None:
+    """Report that the ranks have agreed to stop because of this signal, which may have reached only one of them."""
+    if _destination.endswith("/"):
+        _leave_note("requested")
+    elif _destination:
+        send(_destination, "stopping", number)
+
+
+def report_stopped(number: int) -> bool:
+    """Report that this rank's program has exited with status 75, after this signal or, for 0, without a request.
+
+    Return whether the job has taken note. The rank should then exit with 0: at any other status a launcher kills the
+    remaining ranks, which may still be saving.
+    """
+    if not _destination.endswith("/"):
+        return bool(_destination) and send(_destination, "stopped", number) == "noted"
+    if number in REQUESTS:
+        _leave_note("requested")
+    return _leave_note("stopped")
+
+
+def _leave_note(name: str) -> bool:
+    """Create an empty file in the job's folder of notes, and return whether that was possible."""
+    with suppress(OSError):
+        Path(_destination).mkdir(exist_ok=True)
+        Path(_destination, name).touch()
+        return True
+    return False
