@@ -39,6 +39,7 @@ versions() {
 
 guests() {
     step make test-rdma
+    step make test-cgroup
     step make test-arm
 }
 

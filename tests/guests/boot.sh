@@ -1,22 +1,24 @@
 #!/bin/bash
-# boot.sh COMMAND...: run a command, from this folder, in an emulated Linux with three Soft-RoCE adapters on one switch.
-# The guest has no network to the outside and sees this checkout read-only. Nothing is loaded into this machine's kernel.
+# boot.sh COMMAND...: run a command, from this folder, in an emulated Linux with three Soft-RoCE adapters, and SLURM.
+# The guest has no network to the outside and sees this checkout read-only. This machine's kernel and cgroups stay as they are.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 checkout=${here%/tests/guests}
-work=$checkout/build/guests/rdma
+work=$checkout/build/guests/linux
 root=$work/root
 
 if [ ! "$work/initrd" -nt "$0" ]; then
     echo "Setting up the guest in $work: a minute, once"
     rm -rf "$work"
     "$here/unpack.sh" "$root" amd64 linux-image-amd64 busybox-static qemu-system-x86 ibverbs-providers librdmacm1 \
-        iproute2 bash coreutils util-linux python3 libstdc++6 libatomic1 libnuma1
+        iproute2 bash coreutils util-linux python3 libstdc++6 libatomic1 libnuma1 slurmd slurmctld slurm-client munge grep
     mkdir -p "$root"/{proc,sys,dev,tmp,run,busybox} "$work"/first/{bin,root}
     "$root/bin/busybox" depmod -b "$root" "$(ls "$root/lib/modules")"
     "$root/bin/busybox" --list | xargs -I{} ln -s /bin/busybox "$root/busybox/{}"
     ln -sf bash "$root/bin/sh"
-    echo root:x:0:0::/tmp:/bin/sh >"$root/etc/passwd"
+    for name in slurmctld slurmd slurmstepd; do ln -s $name-wlm "$root/usr/sbin/$name"; done  # as their installation would
+    printf '%s\n' root:x:0:0::/tmp:/bin/sh nobody:x:65534:65534::/:/bin/false >"$root/etc/passwd"
+    echo root:x:0: >"$root/etc/group"
     echo 127.0.0.1 localhost login >"$root/etc/hosts"
     cd "$work/first"
     cp "$root/bin/busybox" bin
