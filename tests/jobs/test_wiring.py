@@ -185,6 +185,15 @@ def test_ranks_report_unless_one_may_die_without_failing_the_job(options, report
     assert ("HPCDL_REPORT" in supervisor.run.call_args.args[1]) == reports
 
 
+@pytest.mark.parametrize("launcher", ["srun", "mpiexec"])
+@pytest.mark.parametrize("may_filter", [False, True])
+def test_a_request_waits_for_ranks_that_are_sure_to_listen_however_slowly_they_start(launcher, may_filter):
+    supervisor = Mock(is_asked=False, is_cancelled=False, run=Mock(return_value=0))
+    command = [launcher, "python", "-m", "hpcdl.run", "my.py"]
+    ranks.run_ranks(supervisor, command, {}, Mock(), is_plain=True, may_filter=may_filter, patience_s=0)
+    assert supervisor.run.call_args.kwargs["is_ready"]() == may_filter
+
+
 def test_a_shielded_program_outlives_the_signal():
     command = [
         *ranks._python_tool("shield.py", signal.SIGUSR1),

@@ -58,7 +58,7 @@ def run_ranks(
 
     def is_ready() -> bool:
         """Return whether SIGUSR1 may be sent: the ranks listen, or will never say so."""
-        is_silent = not (report.is_certain or report.started) and time.monotonic() >= patient_until
+        is_silent = not (will_report or report.started) and time.monotonic() >= patient_until
         return report.is_listening or is_silent
 
     def pass_on(number: int) -> None:
@@ -93,9 +93,10 @@ def run_ranks(
                 variables.setdefault("SLURM_OVERLAP", "1")  # before SLURM 22.05 the idle step would block mpiexec's
                 stack.enter_context(_idle_step(variables, on_step_signal))
         is_plain = is_plain and can_report and bool(variables[VARIABLE])
-        report.is_certain = is_mpiexec and is_plain and not may_filter
+        will_report = is_plain and not may_filter
+        report.is_certain = will_report and is_mpiexec
         if is_plain:  # importing hpcdl can take long, and only then does a rank block SIGUSR1 by itself
-            blocked = [] if may_filter else [signal.SIGUSR1]
+            blocked = [signal.SIGUSR1] if will_report else []
             command = [*command[:python_at], *_python_tool("shield.py", *blocked), *command[python_at:]]
         # Where SLURM sends SIGTERM to every process, Open MPI's mpiexec would kill the ranks, and MPICH's repeat it.
         if is_shielded := is_mpiexec and is_plain:
