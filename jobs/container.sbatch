@@ -29,8 +29,7 @@ rm -rf "$HPCDL_REPORT"
 
 "${launch[@]}" ${IMAGE:+--container-image="$IMAGE" --container-mounts="$PWD:$PWD" --container-workdir="$PWD"} \
     "$PYTHON" -m hpcdl.run "$@" && status=0 || status=$?
-notes=$(ls "$HPCDL_REPORT" 2>/dev/null || :)
-rm -rf "$HPCDL_REPORT"
+if notes=$(ls "$HPCDL_REPORT" 2>/dev/null); then rm -r "$HPCDL_REPORT"; fi
 # A rank that has left its note exits with 0 in place of 75, so that srun does not kill those that still save.
 [[ $status = 75 || ($status = 0 && $notes = *stopped*) ]] || exit "$status"
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}

@@ -172,14 +172,15 @@ def diloco(model: nn.Module) -> tuple[nn.Module, Any]:
 def pickled(folder: str, kind: str) -> object:
     """Continue with a wrapper or a DistributedOptimizer that was saved whole. Each rank has its own data."""
     file = f"{folder}-{comm.rank}.pt"
+    hvd = import_module("hpcdl.horovod")
+    if kind == "Horovod optimiser":
+        hvd.init()
     if WRITES:
         model = ht.DistributedDataParallel(network(0), bucket_cap_mb=1) if kind == "wrapper" else network(0)
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
         if kind == "optimiser":
             optimizer = ht.DistributedOptimizer(optimizer, model.named_parameters())
         elif kind == "Horovod optimiser":
-            hvd = import_module("hpcdl.horovod")
-            hvd.init()
             optimizer = hvd.DistributedOptimizer(optimizer, named_parameters=model.named_parameters())
         steps(model, optimizer)
         torch.save((model, optimizer), file)

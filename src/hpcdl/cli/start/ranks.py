@@ -24,7 +24,7 @@ from hpcdl.comm.job_report import REQUESTS, VARIABLE
 
 ENTRY_POINTS = (("-m", "hpcdl"), ("-m", "hpcdl.run"))
 HUNG_AFTER_S = 30.0
-"""How long mpiexec may outlive a rank that has failed. It may crash or deadlock then."""
+"""How long mpiexec may outlive ranks that have failed or stopped. It may crash or deadlock then."""
 PATIENCE_S = 30.0
 """How long a request to stop waits for the first word of ranks that may be unable to report."""
 
@@ -81,7 +81,7 @@ def run_ranks(
 
     def is_hung() -> bool:
         if is_overdue():
-            job.warn(f"mpiexec has not exited {HUNG_AFTER_S:g} s after a rank ended with an error status: killing it")
+            job.warn(f"mpiexec has not exited {HUNG_AFTER_S:g} s after the ranks have failed or stopped: killing it")
         return is_overdue()
 
     supervisor.on_sigterm = partial(pass_on, signal.SIGTERM)

@@ -75,9 +75,13 @@ class Collector:
         return "wait" if may_wait and self._working and not self._has_failed else "ok"
 
     def is_over(self) -> bool:
-        """Return whether mpiexec should be about to exit, with a status other than 0: no rank can still be saving."""
-        is_saving = self.report.signals and self._working
-        return self._has_failed or (self._has_exited_75 and not is_saving)
+        """Return whether the ranks have failed or stopped, and none can still be saving: mpiexec should exit now."""
+        report = self.report
+        if self._has_failed:
+            return True
+        if self._has_exited_75:
+            return not (report.signals and self._working)
+        return bool(report.stopped and report.started) and len(report.ends) == len(report.started)
 
     def signal_ranks(self, number: int, substitute: int) -> bool:
         """Have the reporters send their ranks a signal, or the substitute where a rank has no handler for it.
