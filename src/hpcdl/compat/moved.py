@@ -26,6 +26,8 @@ MODULES = {
     "ranks.verdict": "comm.errors",
     "run.carry": "launch.spawn.pickling",
     "run.definitions": "launch.spawn.definitions",
+    "seat.departed": "launch.spawn.worker_exit",
+    "seat.fresh": "launch.spawn.reset_state",
     "seat.groups": "launch.torch_patches",
     "seat.spawn": "launch.spawn.processes",
     "survive.training": "compat.train_classes.surviving",
@@ -58,6 +60,8 @@ MODULES = {
     "diagnostics.survey": "diagnostics.stall_report",
     # launch
     **_moved_rows("launch", "launch.torchrun", "agent launcher logs nodes rendezvous supervisor tee"),
+    "launch.spawn.departed": "launch.spawn.worker_exit",
+    "launch.spawn.fresh": "launch.spawn.reset_state",
     # runtime
     **_moved_rows("runtime", "runtime.compile", "by_node in_memory messages pipeline radix relay rounds"),
     **_moved_rows("runtime", "runtime.compile", "script signature streamed"),

@@ -29,7 +29,7 @@ from hpcdl.launch import children
 from hpcdl.launch.ending import STOPPING_S
 from hpcdl.launch.node import DONE, JOB, LEFT, SKIP, STOP, Copy, Parent
 from hpcdl.launch.spawn import pickling as carry
-from hpcdl.launch.spawn.fresh import ModuleState
+from hpcdl.launch.spawn.reset_state import ModuleState
 from hpcdl.launch.spawn.worker import Worker, process_state_kept
 from hpcdl.preemption import stop_request
 

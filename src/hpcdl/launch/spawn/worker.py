@@ -29,8 +29,8 @@ from hpcdl.launch import children
 from hpcdl.launch.node import ABSENT_S, SAMPLE_S, Copy, Parent
 from hpcdl.launch.private import default_group_getter, process_groups, set_default_group_getter, set_group_count
 from hpcdl.launch.spawn import pickling as carry
-from hpcdl.launch.spawn.departed import DepartureMonitor
-from hpcdl.launch.spawn.fresh import ModuleState
+from hpcdl.launch.spawn.reset_state import ModuleState
+from hpcdl.launch.spawn.worker_exit import DepartureMonitor
 
 STOP_SIGNAL = signal.SIGRTMIN + 5 if hasattr(signal, "SIGRTMIN") else signal.SIGVTALRM
 """The signal that interrupts a worker on the main thread."""
