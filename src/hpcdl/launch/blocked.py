@@ -27,15 +27,15 @@ class BlockDetector:
 
     def __init__(self) -> None:
         self._site: tuple[FrameType, int] | None = None
-        self._since = 0.0
+        self._start_time = 0.0
 
     def blocked_seconds(self) -> float:
         """Take a sample. Return for how long the samples have shown the same communication call."""
         site = _communication_site(thread_frames().get(threading.main_thread().ident or 0))
         if site is None or site != self._site:
-            self._site, self._since = site, time.monotonic()
+            self._site, self._start_time = site, time.monotonic()
             return 0.0
-        return time.monotonic() - self._since
+        return time.monotonic() - self._start_time
 
     def reset(self) -> None:
         """Forget the samples, and the frame that they keep alive."""

@@ -16,7 +16,7 @@ from multiprocessing import process, spawn
 from typing import Any, NamedTuple
 
 from hpcdl.launch.node import Copy, Parent
-from hpcdl.launch.patching import after_import, around, replace
+from hpcdl.launch.patching import after_import, replace, wrap_with_arguments
 
 SUPERFLUOUS = signal.SIGRTMIN + 6 if hasattr(signal, "SIGRTMIN") else signal.SIGXCPU
 """The signal by which a child tells its rank, a copy, that it duplicates the work of the parent's children."""
@@ -98,7 +98,7 @@ def enter(*origin: Any) -> None:
 
     def patch() -> None:
         original = sys.modules["torch.distributed"].init_process_group
-        replace("torch.distributed", "init_process_group", around(original, init_process_group))
+        replace("torch.distributed", "init_process_group", wrap_with_arguments(original, init_process_group))
 
     after_import("torch", patch)
 

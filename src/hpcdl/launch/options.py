@@ -154,7 +154,7 @@ def parse(arguments: Sequence[str]) -> Options:
     words, options = list(arguments), Options()
     if words[1:2] == [ESCAPED]:
         words[1:] = [word[1:] for word in words[2:]]
-    given: dict[str, str] = {}
+    flag_values: dict[str, str] = {}
     while words and words[0].startswith("-") and words[0] not in ("-", "--", "-c"):
         if words[0] == "-u":
             options.python = ["", words.pop(0)]
@@ -169,24 +169,24 @@ def parse(arguments: Sequence[str]) -> Options:
             if not words:
                 raise UsageError(f"{spelled} needs a value")
             value = words.pop(0)
-        given[flag] = value
-    if "--attempt" not in given:  # else the launcher has passed them on as options
-        given = _options_from_environment(given) | given
-    _store_options(given, options)
-    forwarded = {flag: value for flag, value in given.items() if flag not in ("--module", "--no-python")}
+        flag_values[flag] = value
+    if "--attempt" not in flag_values:  # else the launcher has passed them on as options
+        flag_values = _options_from_environment(flag_values) | flag_values
+    _store_options(flag_values, options)
+    forwarded = {flag: value for flag, value in flag_values.items() if flag not in ("--module", "--no-python")}
     if options.per_node:
         forwarded["--nproc-per-node"] = str(options.per_node)  # a rank may see fewer cores or GPUs than we do
     options.flags = [f"{flag}={value}" if flag in VALUED else flag for flag, value in forwarded.items()]
-    _store_program(words, given, options)
+    _store_program(words, flag_values, options)
     return options
 
 
-def _options_from_environment(given: dict[str, str]) -> dict[str, str]:
-    """Return the options that are not in `given` but are set by one of torchrun's PET_ variables."""
+def _options_from_environment(flag_values: dict[str, str]) -> dict[str, str]:
+    """Return the options that are not in `flag_values` but are set by one of torchrun's PET_ variables."""
     defaults = {}
     for name in OF_TORCHRUN.split():
         flag, variable = f"--{name}", f"PET_{name.upper().replace('-', '_')}"
-        if flag in given or not (value := os.environ.get(variable)):
+        if flag in flag_values or not (value := os.environ.get(variable)):
             continue
         if (flag in SWITCHES or name == "virtual-local-rank") and not _parse_integer(variable, value, 0):
             continue
@@ -220,74 +220,74 @@ def _canonical_flag(spelled: str) -> str:
     return flag
 
 
-def _store_options(given: dict[str, str], options: Options) -> None:
-    """Validate the values in `given`, by flag, and store them in `options`. Raise UsageError for an invalid one."""
+def _store_options(flag_values: dict[str, str], options: Options) -> None:
+    """Validate the values in `flag_values`, by flag, and store them in `options`. Raise UsageError for an invalid one."""
 
     def choice(flag: str, *choices: str, advice: str = "") -> str:
         """Return the flag's value, which must be one of `choices`; the first is the default."""
-        if (value := given.get(flag, choices[0])) not in choices:
+        if (value := flag_values.get(flag, choices[0])) not in choices:
             raise UsageError(f"{flag} must be {' or '.join(choices)}, got {value!r}{advice}")
         return value
 
     def number(flag: str, minimum: int) -> int | None:
-        return _parse_integer(flag, given[flag], minimum) if flag in given else None
+        return _parse_integer(flag, flag_values[flag], minimum) if flag in flag_values else None
 
     options.backend, options.spawn = choice("--backend", "hpcdl", "gloo"), choice("--spawn", "once", "each")
     if choice("--rdzv-backend", "static", "c10d", advice=": the ranks find each other through mpiexec") == "c10d":
         options.default_port = "29400"
-    for setting in filter(None, given.get("--rdzv-conf", "").split(",")):
+    for setting in filter(None, flag_values.get("--rdzv-conf", "").split(",")):
         key, _, value = (text.strip() for text in setting.partition("="))
         if key not in ("join_timeout", "timeout", "last_call_timeout"):
             raise UsageError(f"--rdzv-conf takes join_timeout, timeout and last_call_timeout, got {key!r}: omit it")
         seconds = _parse_integer(f"{key} of --rdzv-conf", value, 0)
         setattr(options, "last_call_s" if key == "last_call_timeout" else "join_s", min(seconds, 10**8))
     choice("--start-method", "spawn", advice=": mpiexec starts each rank as a new process")
-    options.help, options.verbose = "--help" in given, "--verbose" in given
-    options.pass_local_rank = "--pass-local-rank" in given
-    if options.pass_local_rank and "--use-env" in given:
+    options.help, options.verbose = "--help" in flag_values, "--verbose" in flag_values
+    options.pass_local_rank = "--pass-local-rank" in flag_values
+    if options.pass_local_rank and "--use-env" in flag_values:
         raise UsageError("--pass-local-rank and --use-env exclude each other")
     options.total, options.node_rank = number("--num-proc", 1), number("--node-rank", 0)
     options.max_restarts, options.attempt = number("--max-restarts", 0) or 0, number("--attempt", 0)
-    options.run_id, options.role = given.get("--rdzv-id", ""), given.get("--role", "default")
-    if "--nproc-per-node" in given:
-        options.per_node = _ranks_per_node(given["--nproc-per-node"])
-    if "--nnodes" in given:
-        minimum, _, maximum = given["--nnodes"].partition(":")
+    options.run_id, options.role = flag_values.get("--rdzv-id", ""), flag_values.get("--role", "default")
+    if "--nproc-per-node" in flag_values:
+        options.per_node = _ranks_per_node(flag_values["--nproc-per-node"])
+    if "--nnodes" in flag_values:
+        minimum, _, maximum = flag_values["--nnodes"].partition(":")
         min_nodes = _parse_integer("--nnodes", minimum, 1)
         options.nodes = range(min_nodes, _parse_integer("--nnodes", maximum or minimum, min_nodes) + 1)
-    if "--hosts" in given:
-        host, _, slots = given["--hosts"].partition(":")
-        if "," in given["--hosts"] or host not in ("localhost", "127.0.0.1", socket.gethostname()):
+    if "--hosts" in flag_values:
+        host, _, slots = flag_values["--hosts"].partition(":")
+        if "," in flag_values["--hosts"] or host not in ("localhost", "127.0.0.1", socket.gethostname()):
             raise UsageError(
-                f"-H {given['--hosts']} must name only this machine; for other hosts use {MULTI_HOST_ADVICE}"
+                f"-H {flag_values['--hosts']} must name only this machine; for other hosts use {MULTI_HOST_ADVICE}"
             )
         options.slots = _parse_integer("the slots of -H", slots or "1", 1)
-    if "--standalone" in given or options.slots:
+    if "--standalone" in flag_values or options.slots:
         if options.nodes and 1 not in options.nodes:
-            raise UsageError(f"--standalone and -H localhost mean one node, got --nnodes {given['--nnodes']}")
+            raise UsageError(f"--standalone and -H localhost mean one node, got --nnodes {flag_values['--nnodes']}")
         options.nodes = range(1, 2)
     try:
-        options.mpi_args = shlex.split(given.get("--mpi-args", ""))
+        options.mpi_args = shlex.split(flag_values.get("--mpi-args", ""))
     except ValueError as error:
-        raise UsageError(f"--mpi-args {given['--mpi-args']!r}: {error}") from None
-    _store_master(given, options)
+        raise UsageError(f"--mpi-args {flag_values['--mpi-args']!r}: {error}") from None
+    _store_master(flag_values, options)
     choice(
         "--logs-specs", "default", advice=": torchrun's plugins need its agent; use --log-dir, --tee and --redirects"
     )
-    options.logs = _parse_logs(given)
+    options.logs = _parse_logs(flag_values)
 
 
-def _parse_logs(given: dict[str, str]) -> Logs:
+def _parse_logs(flag_values: dict[str, str]) -> Logs:
     """Return the log options among the given flags. Raise UsageError for an invalid one."""
-    logs = Logs(given.get("--log-dir", ""), given.get("--log-run-folder", ""))
-    logs.prefix_template = given.get("--log-line-prefix-template", "")
-    logs.redirects, logs.tee = (_parse_streams(flag, given.get(flag, "0")) for flag in ("--redirects", "--tee"))
-    if ranks := given.get("--local-ranks-filter"):
+    logs = Logs(flag_values.get("--log-dir", ""), flag_values.get("--log-run-folder", ""))
+    logs.prefix_template = flag_values.get("--log-line-prefix-template", "")
+    logs.redirects, logs.tee = (_parse_streams(flag, flag_values.get(flag, "0")) for flag in ("--redirects", "--tee"))
+    if ranks := flag_values.get("--local-ranks-filter"):
         logs.local_ranks = {
             _parse_integer("each rank of --local-ranks-filter", rank.strip(), 0) for rank in ranks.split(",")
         }
     for bit, name in STREAMS.items():
-        if text := given.get(flag := f"--duplicate-{name}-filters"):
+        if text := flag_values.get(flag := f"--duplicate-{name}-filters"):
             if logs.dir == os.devnull or not any(value & bit for value in logs.tee.values()):
                 raise UsageError(f"{flag} copies lines of --tee to a file: add --tee {bit} and a --log-dir")
             logs.filters[name] = [word.replace("\0", ",") for word in text.replace(",,", "\0").split(",")]
@@ -306,15 +306,15 @@ def _parse_streams(flag: str, text: str) -> dict[int | None, int]:
     return {int(rank): int(value) for rank, value in (pair.split(":") for pair in text.split(","))}
 
 
-def _store_master(given: dict[str, str], options: Options) -> None:
+def _store_master(flag_values: dict[str, str], options: Options) -> None:
     """Store the master address and port from --master-addr, --master-port, --rdzv-endpoint and --standalone."""
-    address, port = given.get("--master-addr"), given.get("--master-port")
-    if endpoint := given.get("--rdzv-endpoint"):  # which wins in torchrun too
+    address, port = flag_values.get("--master-addr"), flag_values.get("--master-port")
+    if endpoint := flag_values.get("--rdzv-endpoint"):  # which wins in torchrun too
         match = re.fullmatch(r"(\[.+\]|[^:]+)(?::(.*))?", endpoint)
         if not match:
             raise UsageError(f"--rdzv-endpoint must be HOST or HOST:PORT, got {endpoint!r}")
         address, port = match[1], match[2] or port
-    if "--standalone" in given:
+    if "--standalone" in flag_values:
         address, port = address or "", port or "0"
     options.master_addr = address and address.strip("[]")
     if port is not None:
@@ -347,22 +347,22 @@ def _ranks_per_node(text: str) -> int:
     return usable_cores()
 
 
-def _store_program(words: list[str], given: dict[str, str], options: Options) -> None:
+def _store_program(words: list[str], flag_values: dict[str, str], options: Options) -> None:
     """Store the program's kind and command line. `words` are the arguments after hpcdl run's options."""
-    if "--module" in given and ("--no-python" in given or "--run-path" in given):
+    if "--module" in flag_values and ("--no-python" in flag_values or "--run-path" in flag_values):
         raise UsageError("-m excludes --no-python and --run-path")
     starts_with_dashes = words[:1] == ["--"]
     words = words[starts_with_dashes:]
     # torchrun's parser drops the first `--`, before or right after the program. A command for horovodrun keeps it.
     drops_dashes = not starts_with_dashes and words[1:2] == ["--"]
-    if "--module" in given:
+    if "--module" in flag_values:
         options.kind = "module"
     elif words and _is_python(words[0]):
         drops_dashes = False
         _take_interpreter(words, options)
     elif words[:1] == ["-c"] and not starts_with_dashes:
         options.kind, words, drops_dashes = "code", words[1:], False
-    elif "--no-python" in given and "--run-path" not in given:
+    elif "--no-python" in flag_values and "--run-path" not in flag_values:
         options.kind = "executable"
     elif words and options.total and not words[0].endswith((".py", ".pyc", ".pyz")) and shutil.which(words[0]):
         options.kind, drops_dashes = "executable", False  # horovodrun takes a command

@@ -49,7 +49,7 @@ class _ImportHook:
         return spec
 
 
-def around(original: Any, wrapper: Callable[[Any, dict[str, Any]], Any]) -> Any:
+def wrap_with_arguments(original: Any, wrapper: Callable[[Any, dict[str, Any]], Any]) -> Any:
     """Return a function like `original` that calls `wrapper(original, arguments by name)`."""
     return wraps(original)(
         lambda *args, **kwargs: wrapper(original, signature(original).bind(*args, **kwargs).arguments)

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from hpcdl.launch.patching import around
+from hpcdl.launch.patching import wrap_with_arguments
 
 
 def process_groups() -> list[Any]:
@@ -56,7 +56,7 @@ def wrap_store_creation(wrapper: Callable[[Any, dict[str, Any]], Any]) -> None:
     """Have `wrapper(original, arguments)` create the stores of env:// and tcp://, if this torch has that function."""
     rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
     if hasattr(rendezvous, "_create_c10d_store"):
-        rendezvous._create_c10d_store = around(rendezvous._create_c10d_store, wrapper)
+        rendezvous._create_c10d_store = wrap_with_arguments(rendezvous._create_c10d_store, wrapper)
 
 
 def uses_agent_store() -> bool:

@@ -10,7 +10,7 @@ from torch import distributed as dist
 
 from hpcdl.launch import children
 from hpcdl.launch.node import Copy, Parent
-from hpcdl.launch.patching import around, replace
+from hpcdl.launch.patching import replace, wrap_with_arguments
 from hpcdl.launch.spawn.processes import Spawner
 from hpcdl.launch.spawn.worker import Worker, discard_group
 from hpcdl_backend import register
@@ -70,10 +70,10 @@ def patch_torch(backend: str, rank: int, node: Parent | Copy | None, obstacle: s
     for name, replacement in {
         "get_backend": lambda group=None: GLOO if get_backend(group) == "hpcdl" else get_backend(group),
         "is_mpi_available": lambda: True,
-        "init_process_group": around(dist.init_process_group, init_process_group),
-        "new_group": around(dist.new_group, new_group),
+        "init_process_group": wrap_with_arguments(dist.init_process_group, init_process_group),
+        "new_group": wrap_with_arguments(dist.new_group, new_group),
     }.items():
         replace("torch.distributed", name, replacement)
     if node:  # spawn calls start_processes, by whatever name it was imported
         start_processes = vars(torch.multiprocessing)["start_processes"]
-        replace("torch.multiprocessing", "start_processes", around(start_processes, Spawner(node)))
+        replace("torch.multiprocessing", "start_processes", wrap_with_arguments(start_processes, Spawner(node)))

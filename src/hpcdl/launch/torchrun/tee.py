@@ -66,8 +66,8 @@ class Copier:
     def __init__(self, stream: Stream) -> None:
         self._log, self._console, self._filtered = File(stream.log), File(stream.console), File(stream.filtered_log)
         self._prefix, self._filters = os.fsencode(stream.prefix), [*map(os.fsencode, stream.filters)]
-        self._line, self._shown = b"", 0
-        self.due: float | None = None
+        self._line, self._shown_bytes = b"", 0
+        self.show_deadline: float | None = None
         """When to show the unfinished line."""
 
     def take(self, data: bytes) -> None:
@@ -77,21 +77,21 @@ class Copier:
             self._line += piece
             if piece.endswith((b"\n", b"\r")) or len(self._line) > MAX_LINE_BYTES:
                 self.end_line()
-        if self._line and self.due is None:
-            self.due = time.monotonic() + PARTIAL_S
+        if self._line and self.show_deadline is None:
+            self.show_deadline = time.monotonic() + PARTIAL_S
 
     def show(self) -> None:
         """Show the part of the current line that the console lacks. One write, so that ranks do not mix in a line."""
-        if rest := self._line[self._shown :]:
-            self._console.write(rest if self._shown else self._prefix + rest)
-        self._shown, self.due = len(self._line), None
+        if rest := self._line[self._shown_bytes :]:
+            self._console.write(rest if self._shown_bytes else self._prefix + rest)
+        self._shown_bytes, self.show_deadline = len(self._line), None
 
     def end_line(self) -> None:
         """Finish the current line."""
         self.show()
         if self._line and any(word in self._line for word in self._filters):
             self._filtered.write(self._prefix + self._line.rstrip(b"\r\n") + b"\n")
-        self._line, self._shown = b"", 0
+        self._line, self._shown_bytes = b"", 0
 
 
 def copy(streams: list[Stream]) -> None:
@@ -100,7 +100,7 @@ def copy(streams: list[Stream]) -> None:
     for pipe in copiers:
         pipes.register(pipe, select.POLLIN)
     while copiers:
-        unfinished = any(copier.due is not None for copier in copiers.values())
+        unfinished = any(copier.show_deadline is not None for copier in copiers.values())
         for pipe, _ in pipes.poll(PARTIAL_S * 1000 if unfinished else None):
             if data := os.read(pipe, 1 << 16):
                 copiers[pipe].take(data)
@@ -108,7 +108,7 @@ def copy(streams: list[Stream]) -> None:
                 pipes.unregister(pipe)
                 copiers.pop(pipe).end_line()
         for copier in copiers.values():
-            if copier.due is not None and copier.due <= time.monotonic():
+            if copier.show_deadline is not None and copier.show_deadline <= time.monotonic():
                 copier.show()
 
 
