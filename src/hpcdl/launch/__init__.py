@@ -81,7 +81,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if options.program and not options.help:
             launcher.launch_if_asked(options)
     except UsageError as error:
-        options, problem = Options(), str(error)
+        options = Options()
+        problem = str(error)
         if not launcher.is_rank():
             _exit_with_usage_error(problem, 0)
     from mpi4py import MPI
@@ -133,7 +134,8 @@ def _run(world: MPI.Intracomm, node_ranks: Sequence[int], options: Options, log_
     os.environ.pop("HPCDL_REPLACE_GLOO", None)  # --backend decides here
     prepare(world, options)
     logs.redirect(options, log_folder, world.rank, node_ranks.index(world.rank))
-    ending, node = Ending(world), None
+    ending = Ending(world)
+    node = None
     if world.size > 1 and options.spawn == "once":
         node = connect(world, node_ranks, ending)
     children.track(world.rank, node)

@@ -63,12 +63,8 @@ def _calls_mpi(frame: FrameType) -> bool:
     spans = [(start, end) for start, end, line in frame.f_code.co_lines() if line == frame.f_lineno]
     if not any(name.lower().startswith(MPI_CALLS) for name in frame.f_code.co_names):
         return False
-    names = [
-        instruction.argval
-        for instruction in dis.get_instructions(frame.f_code)
-        if instruction.opname in ("LOAD_ATTR", "LOAD_METHOD")
-        and any(start <= instruction.offset < end for start, end in spans)
-    ]
+    loads = [each for each in dis.get_instructions(frame.f_code) if each.opname in ("LOAD_ATTR", "LOAD_METHOD")]
+    names = [load.argval for load in loads if any(start <= load.offset < end for start, end in spans)]
     MPI = sys.modules["mpi4py.MPI"]
     if not any(name.lower().startswith(MPI_CALLS) and _is_mpi_method(MPI, name) for name in names):
         return False

@@ -52,7 +52,8 @@ def prepare(world: MPI.Intracomm, options: Options) -> None:
         if value is not None:
             os.environ[name] = value
     address, port = master(world)
-    launcher, world_channel = classify().by, channel(world)
+    launcher = classify().by
+    world_channel = channel(world)
     run_id = watched(world).bcast(options.run_id or str(uuid.uuid4()))
     os.environ.update(
         rank_variables(world),
@@ -146,7 +147,8 @@ def reachable(world: MPI.Intracomm) -> str:
         address for address in candidates if all(address in addresses_reached for addresses_reached in reached_by_rank)
     ]
     if not common:
-        tried, host = ", ".join(candidates), watched(world).bcast(socket.gethostname())
+        tried = ", ".join(candidates)
+        host = watched(world).bcast(socket.gethostname())
         raise OSError(
             f"not all hosts reach rank 0's host {host} at one of its addresses ({tried}): "
             "set MASTER_ADDR to one that they reach"

@@ -137,7 +137,8 @@ class Parent(Member):
 
     def _listen(self) -> None:
         """Handle the copies' messages. Release the waiting copies if the main thread blocks in communication."""
-        indices, detector = {link.connection: index for index, link in enumerate(self.links)}, BlockDetector()
+        indices = {link.connection: index for index, link in enumerate(self.links)}
+        detector = BlockDetector()
         while indices:
             for connection in wait([*indices], SAMPLE_S if WAITING in self._states else None):
                 assert isinstance(connection, Connection)
@@ -237,7 +238,8 @@ class Copy(Member):
 
         If the parent awaits this rank at a spawn call while it is blocked in communication, report BLOCKED.
         """
-        connection, detector = self.links[0].connection, BlockDetector()
+        connection = self.links[0].connection
+        detector = BlockDetector()
         with suppress(EOFError, OSError):
             while True:
                 if not connection.poll(SAMPLE_S if self._is_awaited else None):
@@ -335,14 +337,16 @@ def _open_links(comm: MPI.Comm) -> list[Link]:
 
     Return the parent's links by local rank, or a copy's one link; none if a rank cannot reach the parent.
     """
-    name, comm = f"hpcdl-{uuid.uuid4().hex}", watched(comm)
+    name = f"hpcdl-{uuid.uuid4().hex}"
+    comm = watched(comm)
     process = multiprocessing.current_process()
     # With one key, the ranks can use each other's managers and fetch each other's file descriptors.
     address = f"\0{name}" if sys.platform == "linux" else os.path.join(tempfile.gettempdir(), name)
     address, key = comm.bcast((address, bytes(process.authkey)))
     process.authkey, token = key, comm.bcast(secrets.token_bytes(16))
     with ExitStack() as stack:
-        sock, reached = stack.enter_context(socket.socket(socket.AF_UNIX)), False
+        sock = stack.enter_context(socket.socket(socket.AF_UNIX))
+        reached = False
         with suppress(OSError):
             if comm.rank == 0:
                 sock.bind(address)

@@ -151,7 +151,8 @@ def escape(words: Sequence[str]) -> list[str]:
 
 def parse(arguments: Sequence[str]) -> Options:
     """Parse the words after `hpcdl run`. Raise UsageError for an option that cannot be honoured."""
-    words, options = list(arguments), Options()
+    words = list(arguments)
+    options = Options()
     if words[1:2] == [ESCAPED]:
         words[1:] = [word[1:] for word in words[2:]]
     flag_values: dict[str, str] = {}
@@ -185,7 +186,8 @@ def _options_from_environment(flag_values: dict[str, str]) -> dict[str, str]:
     """Return the options that are not in `flag_values` but are set by one of torchrun's PET_ variables."""
     defaults = {}
     for name in OF_TORCHRUN.split():
-        flag, variable = f"--{name}", f"PET_{name.upper().replace('-', '_')}"
+        flag = f"--{name}"
+        variable = f"PET_{name.upper().replace('-', '_')}"
         if flag in flag_values or not (value := os.environ.get(variable)):
             continue
         if (flag in SWITCHES or name == "virtual-local-rank") and not _parse_integer(variable, value, 0):
@@ -221,7 +223,7 @@ def _canonical_flag(spelled: str) -> str:
 
 
 def _store_options(flag_values: dict[str, str], options: Options) -> None:
-    """Validate the values in `flag_values`, by flag, and store them in `options`. Raise UsageError for an invalid one."""
+    """Validate the values, which are by flag, and store them in `options`. Raise UsageError for an invalid one."""
 
     def choice(flag: str, *choices: str, advice: str = "") -> str:
         """Return the flag's value, which must be one of `choices`; the first is the default."""
@@ -308,14 +310,17 @@ def _parse_streams(flag: str, text: str) -> dict[int | None, int]:
 
 def _store_master(flag_values: dict[str, str], options: Options) -> None:
     """Store the master address and port from --master-addr, --master-port, --rdzv-endpoint and --standalone."""
-    address, port = flag_values.get("--master-addr"), flag_values.get("--master-port")
+    address = flag_values.get("--master-addr")
+    port = flag_values.get("--master-port")
     if endpoint := flag_values.get("--rdzv-endpoint"):  # which wins in torchrun too
         match = re.fullmatch(r"(\[.+\]|[^:]+)(?::(.*))?", endpoint)
         if not match:
             raise UsageError(f"--rdzv-endpoint must be HOST or HOST:PORT, got {endpoint!r}")
-        address, port = match[1], match[2] or port
+        address = match[1]
+        port = match[2] or port
     if "--standalone" in flag_values:
-        address, port = address or "", port or "0"
+        address = address or ""
+        port = port or "0"
     options.master_addr = address and address.strip("[]")
     if port is not None:
         if _parse_integer("the master port", port, 0) > 65535:
@@ -400,7 +405,8 @@ def _take_interpreter(words: list[str], options: Options) -> None:
 
 def disagreement(options: Options, nodes: Sequence[Sequence[int]], rank: int) -> str | None:
     """Return an error message if the options contradict the running ranks, which `nodes` lists by node; else None."""
-    size, node = sum(map(len, nodes)), next(index for index, ranks in enumerate(nodes) if rank in ranks)
+    size = sum(map(len, nodes))
+    node = next(index for index, ranks in enumerate(nodes) if rank in ranks)
     started = f"the launcher has started {size} on {len(nodes)} node{'s' * (len(nodes) > 1)}"
     if options.total not in (None, size):
         return f"-np asks for {options.total} ranks, but {started}: use mpiexec -n {options.total}, or omit -np"

@@ -43,7 +43,8 @@ def patch_torch(backend: str, rank: int, node: Parent | Copy | None, obstacle: s
         if children.in_child():
             return children.init_process_group(original, arguments)
         discard_group()
-        size, worker = children.requested_rank_and_size(arguments)[1], Worker.current
+        size = children.requested_rank_and_size(arguments)[1]
+        worker = Worker.current
         after_spawn = isinstance(node, Parent) and node.has_spawned
         if size == 1 and (worker or after_spawn) and arguments.get("backend") != "mpi":
             return original(**children.without_mpi(arguments))  # a worker, or the parent after a spawn call, on its own

@@ -92,7 +92,8 @@ def _decide_actions(reports: Sequence[Message]) -> list[Message]:
         return [{"do": "refuse", "why": reason}] * size
     if reports[0]["running"]:
         return [{"do": "nothing"}] * size
-    library, nodes = reports[0]["library"], [report["node"] for report in reports]
+    library = reports[0]["library"]
+    nodes = [report["node"] for report in reports]
     outer_launch = _detect_launcher(ignoring="HPCDL_DETECT TORCHELASTIC_RUN_ID")
     is_mpich = library.startswith("MPICH Version")
     inherits_pmix = not is_mpich and outer_launch.pmi == "pmix" and outer_launch.size == size  # through torchrun

@@ -47,7 +47,8 @@ def report_to_rank_0(
     """Return this rank's item of `decide(all reports)`, which rank 0 calls. Raise TimeoutError if ranks are missing."""
     if rank == 0:
         return _answer_reports(store, size, report, decide, timeout_s)
-    reply_id, exchange_id = secrets.token_hex(8), ""
+    reply_id = secrets.token_hex(8)
+    exchange_id = ""
 
     def is_answered() -> bool:
         """Return whether the answer is there. If not, send the report to any newly announced exchange."""

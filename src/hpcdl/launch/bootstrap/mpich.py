@@ -31,7 +31,8 @@ def invite(nodes: Sequence[str]) -> Message:
     with ExitStack() as stack:
         for listener in listeners.values():
             listen(stack.enter_context(listener), JOIN_S)
-        port, descriptors = port_of(listeners), [listener.fileno() for listener in listeners.values()]
+        port = port_of(listeners)
+        descriptors = [listener.fileno() for listener in listeners.values()]
         command = process.isolated_python(pmi_server.__file__, *descriptors)
         server = process.start_helper(command, pass_fds=descriptors, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
     assert server.stdin is not None

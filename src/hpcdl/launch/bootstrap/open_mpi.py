@@ -39,7 +39,8 @@ def invite(library: str, nodes: Sequence[str], pids: Sequence[int]) -> list[Mess
     streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     child = process.start_helper(command, env=process.without_launcher(), **streams)
     assert child.stdout is not None
-    timer, name = threading.Timer(START_S, child.terminate), secrets.token_hex(8)
+    timer = threading.Timer(START_S, child.terminate)
+    name = secrets.token_hex(8)
     timer.start()
     invitations, output = {}, []
     try:

@@ -41,7 +41,8 @@ def admit(
     ranks: dict[int, socket.socket] = {}
     # Connections that have not sent the token, the oldest first, each with its deadline and its bytes so far.
     unverified: dict[socket.socket, tuple[float, bytes]] = {}
-    selector, deadline = selectors.DefaultSelector(), time.monotonic() + limit_s
+    selector = selectors.DefaultSelector()
+    deadline = time.monotonic() + limit_s
 
     def drop(client: socket.socket) -> None:
         del unverified[client]
@@ -86,7 +87,9 @@ def admit(
         for client, (expiry, _) in [*unverified.items()]:
             if len(unverified) > MOST_STRANGERS or time.monotonic() > expiry:
                 drop(client)
-        if time.monotonic() > deadline and (missing := [str(rank) for rank in range(size) if rank not in ranks]):
+        if time.monotonic() <= deadline:
+            continue
+        if missing := [str(rank) for rank in range(size) if rank not in ranks]:
             problem = f"these ranks have not connected to rank 0 within {limit_s:g} s: {', '.join(missing[:20])}"
     selector.close()
     for sock in (*listeners, *unverified):

@@ -49,7 +49,8 @@ def try_mpi() -> Probe:
         return Probe(library, f"it has not returned within {LIMIT_S} s" if library else "")
     except OSError:
         return Probe()
-    output, errors = result.stdout.decode(errors="replace"), result.stderr.decode(errors="replace")
+    output = result.stdout.decode(errors="replace")
+    errors = result.stderr.decode(errors="replace")
     library = _library_name(output)
     if result.returncode == 0:
         return Probe(library)

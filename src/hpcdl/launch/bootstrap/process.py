@@ -94,7 +94,8 @@ def initialize(name: str, variables: Mapping[str, str], server: int | None = Non
             if not MPI.Is_initialized():  # mpi4py.rc.initialize is off
                 MPI.Init_thread()
         watched(MPI.COMM_WORLD).Barrier()  # after this, all ranks have opened the files that the guard removes
-        _world_name, _initializing_pid = name, os.getpid()
+        _initializing_pid = os.getpid()
+        _world_name = name
         hpcdl.local_size()  # registers hpcdl's exit handler, which must run after ours: it makes waiting ranks raise
         from hpcdl.diagnostics.watch import watch  # which would have started MPI
 
@@ -126,7 +127,8 @@ def _launcher_variables_replaced(variables: Mapping[str, str]) -> Iterator[None]
 @contextmanager
 def _keeping_handler(signum: int) -> Iterator[None]:
     """Restore a signal's handler, also one in C. MPICH takes SIGUSR1 for its launcher's notice of a failed rank."""
-    sigaction, saved = ctypes.CDLL(None).sigaction, ctypes.create_string_buffer(512)  # room for any struct sigaction
+    sigaction = ctypes.CDLL(None).sigaction
+    saved = ctypes.create_string_buffer(512)  # room for any struct sigaction
     sigaction(signum, None, saved)
     try:
         yield

@@ -54,7 +54,8 @@ class Spawner:
 
         Calls from a child, a worker or a rank with a process group start ordinary processes, by `original`.
         """
-        node, count = self.node, arguments.get("nprocs", 1)
+        node = self.node
+        count = arguments.get("nprocs", 1)
         if self._parent_calls and not children.in_child():
             return self._skip_call(original, arguments)
         busy = Worker.current is not None or (isinstance(node, Parent) and node.spawning)
@@ -98,7 +99,8 @@ class Spawner:
 
     def _spawn_as_parent(self, node: Parent, original: Any, arguments: dict[str, Any]) -> Any:
         """Run the call's workers on the node's ranks, or as ordinary processes if the ranks cannot run them."""
-        count, method = arguments.get("nprocs", 1), arguments.get("start_method", "spawn")
+        count = arguments.get("nprocs", 1)
+        method = arguments.get("start_method", "spawn")
         torch.multiprocessing.get_context(method)  # raises for an unknown one
         on_ranks = count == node.size and method != "fork"
         node.spawning, team = True, None
@@ -208,7 +210,8 @@ class Team:
 
     def run(self) -> None:
         """Run the first worker on this thread and join all. Raise what torch raises for a failed one."""
-        context, errors = _process_context(self.processes, self.error_files), []
+        context = _process_context(self.processes, self.error_files)
+        errors = []
 
         def join() -> None:
             try:

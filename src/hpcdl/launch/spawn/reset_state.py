@@ -49,7 +49,8 @@ class ModuleState:
     def isolate_worker(self, job: Job) -> Iterator[None]:
         """Run a worker without earlier workers' changes of globals, with new random states and separate logging."""
         modules = job.modules
-        current, is_only_thread = _plain_globals(modules), not _has_threads(modules)
+        current = _plain_globals(modules)
+        is_only_thread = not _has_threads(modules)
         for (module, name), value in (self._to_restore | job.changes).items():
             if (
                 module in modules
@@ -138,14 +139,12 @@ def _top_level_calls(module: str) -> list[str]:
         statements = ast.parse(inspect.getsource(sys.modules[module])).body
     except (KeyError, OSError, TypeError, SyntaxError):
         return []
-    return [
-        ast.unparse(node.func).lower()
-        for statement in statements
-        if not isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
-        and not is_main_guard(statement)
-        for node in ast.walk(statement)
-        if isinstance(node, ast.Call)
-    ]
+    names = []
+    for statement in statements:
+        if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) or is_main_guard(statement):
+            continue
+        names += [ast.unparse(node.func).lower() for node in ast.walk(statement) if isinstance(node, ast.Call)]
+    return names
 
 
 @contextmanager

@@ -43,7 +43,8 @@ class DepartureMonitor:
 
 def _translate_ranks(comm: MPI.Comm, ranks: Collection[int]) -> list[int]:
     """Return the ranks in `comm` of those ranks of COMM_WORLD that are its members."""
-    world, group = MPI.COMM_WORLD.Get_group(), comm.Get_group()
+    world = MPI.COMM_WORLD.Get_group()
+    group = comm.Get_group()
     translated = world.Translate_ranks(sorted(ranks), group)
     world.Free()
     group.Free()

@@ -37,7 +37,8 @@ def launch_if_asked(options: Options) -> None:
     needs_several_nodes = options.nodes and options.nodes[0] > 1
     tasks = nodes.tasks_as_launchers(options) if is_new else None
     asks_for_ranks = options.per_node or options.total or options.max_restarts or options.mpi_args
-    starts_ranks = tasks or (is_new and not is_rank() and (asks_for_ranks or needs_several_nodes))
+    needs_launcher = asks_for_ranks or needs_several_nodes
+    starts_ranks = tasks or (is_new and not is_rank() and needs_launcher)
     if not starts_ranks:
         if options.python:
             _exec([*python, *options.words()])
@@ -108,7 +109,8 @@ def _rendezvous_and_run(options: Options, python: list[str], node_range: range) 
             raise
         problem = str(error)  # all launchers report it after the rendezvous
     order = classify().rank if options.node_rank is None else options.node_rank
-    node, members = Node(socket.gethostname(), ranks, order, [node_range[0], node_range[-1]], problem), []
+    node = Node(socket.gethostname(), ranks, order, [node_range[0], node_range[-1]], problem)
+    members = []
     nodes.prepare_environment(python, escape(options.words()))
     if node_range[-1] > 1:
         rendezvous = Rendezvous(options, node)

@@ -77,7 +77,8 @@ def redirect(options: Options, folder: str, rank: int, local_rank: int) -> None:
         log = ""
         if (teed | redirected) & descriptor:
             reader, replacements[descriptor] = os.pipe()
-            log, filters = rank_folder and os.path.join(rank_folder, f"{name}.log"), logs.filters.get(name, [])
+            log = rank_folder and os.path.join(rank_folder, f"{name}.log")
+            filters = logs.filters.get(name, [])
             filtered = os.path.join(folder, f"filtered_{name}.log") if folder and filters and shown else ""
             streams.append(tee.Stream(reader, log, descriptor if shown else None, prefix, filtered, filters))
         elif not shown:
@@ -95,7 +96,8 @@ def redirect(options: Options, folder: str, rank: int, local_rank: int) -> None:
 
 def _start_copying(streams: Sequence[tee.Stream]) -> None:
     """Start the tee.py process on the streams' pipes, and close their read ends here."""
-    pipes, pid = [stream.pipe for stream in streams], os.getpid()
+    pipes = [stream.pipe for stream in streams]
+    pid = os.getpid()
     command = [sys.executable, "-I", "-S", tee.__file__, json.dumps(streams)]
     # In a session of its own, since launchers kill the process group of a rank.
     subprocess.run(command, stdin=subprocess.DEVNULL, pass_fds=pipes, start_new_session=True, check=True)

@@ -46,7 +46,8 @@ def tasks_as_launchers(options: Options, environ: Mapping[str, str] = os.environ
         is_one_per_node = "1" in (environ.get("OMPI_COMM_WORLD_LOCAL_SIZE"), environ.get("MPI_LOCALNRANKS"))
     # With one rank a node they are the ranks, unless srun has not connected them.
     needs_launcher = options.per_node > 1 or options.max_restarts or (launch.size > 1 and not launch.pmi)
-    return launch.size if is_one_per_node and needs_launcher and launch.size in (options.nodes or (1,)) else None
+    matches_node_count = launch.size in (options.nodes or (1,))
+    return launch.size if is_one_per_node and needs_launcher and matches_node_count else None
 
 
 def prepare_environment(python: Sequence[str], words: Sequence[str]) -> None:
@@ -71,7 +72,8 @@ class FirstLauncher:
         """Serve the ssh agents and the other launchers on threads. Yield the mpiexec command, without a program."""
         os.environ.pop(SECRET, None)
         with tempfile.TemporaryDirectory(prefix="hpcdl-") as folder, socket.socket(socket.AF_UNIX) as listener:
-            path, script = os.path.join(folder, "socket"), Path(folder, "ssh")
+            path = os.path.join(folder, "socket")
+            script = Path(folder, "ssh")
             if self._members:
                 script.write_text(f'#!/bin/sh\nexec {shlex.join([*AGENT, "ssh", path])} "$@"\n')
                 script.chmod(0o700)
@@ -147,7 +149,8 @@ class FirstLauncher:
 def follow(link: Link) -> int:
     """Run MPI's daemon at the first launcher's request, forward signals to that launcher; return the job's status."""
     os.environ.pop(SECRET, None)
-    signals, daemon = SimpleQueue[int](), None
+    signals = SimpleQueue[int]()
+    daemon = None
 
     def report_exit(process: subprocess.Popen[bytes]) -> None:
         status = process.wait()

@@ -107,7 +107,9 @@ class Rendezvous:
 
     def listeners(self) -> list[socket.socket]:
         """Return listening sockets if this is the first launcher (node 0, or else the endpoint's host), or none."""
-        node_rank, bound, port_in_use = self._options.node_rank, list[socket.socket](), False
+        node_rank = self._options.node_rank
+        bound = list[socket.socket]()
+        port_in_use = False
         if node_rank:
             return []
 
@@ -138,7 +140,8 @@ class Rendezvous:
     def gather(self, listeners: list[socket.socket], node_range: range) -> list[Member]:
         """Wait until enough nodes have joined, and return the others in order. Close the listeners."""
         members: list[Member] = []
-        deadline, key = self._deadline, self._key()
+        deadline = self._deadline
+        key = self._key()
         with ExitStack() as stack:
             for sock in listeners:
                 stack.enter_context(sock)
@@ -159,7 +162,8 @@ class Rendezvous:
         """Accept a connection and authenticate both sides by challenge and response. Return None if that fails."""
         with ExitStack() as stack, suppress(OSError, TypeError):
             connection, (address, *_) = listener.accept()
-            link, challenge = Link(stack.enter_context(connection)), secrets.token_hex(16)
+            link = Link(stack.enter_context(connection))
+            challenge = secrets.token_hex(16)
             if peer_challenge := link.receive(GREETING_S).get("challenge"):
                 link.send(challenge=challenge, proof=_proof(key, "first", peer_challenge))
                 answer = link.receive(GREETING_S)

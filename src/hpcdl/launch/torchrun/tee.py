@@ -96,7 +96,8 @@ class Copier:
 
 def copy(streams: list[Stream]) -> None:
     """Copy until every writer has closed the pipes."""
-    copiers, pipes = {stream.pipe: Copier(stream) for stream in streams}, select.poll()
+    copiers = {stream.pipe: Copier(stream) for stream in streams}
+    pipes = select.poll()
     for pipe in copiers:
         pipes.register(pipe, select.POLLIN)
     while copiers:
