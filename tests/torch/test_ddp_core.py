@@ -7,7 +7,18 @@ import pytest
 from pages import ROOT
 
 FOLDER = ROOT / "src" / "hpcdl" / "torch" / "ddp"
-CORE = {"core", "reduction", "points", "agreement", "buckets", "hooks", "kept", "overlap", "parameter_hooks", "sync"}
+CORE = {
+    "core",
+    "reduction",
+    "extension_points",
+    "agreement",
+    "buckets",
+    "hooks",
+    "user_gradients",
+    "overlap",
+    "parameter_hooks",
+    "sync",
+}
 """Every other module of the folder is an extension or a wrapper."""
 EXTENSIONS = (
     r"\b(join|stand in|sparse|change[ds]?|rebuild|refresh|(un)?frozen|scaler|culprit|overflow\w*|buffers?|late)\b"

@@ -242,7 +242,7 @@ def test_what_cannot_begin_is_said_once_with_status_2(
         time.sleep(0.3 * (comm.rank > 1))
         meet(*arguments)
 
-    monkeypatch.setattr(start, "meet", late)
+    monkeypatch.setattr(start, "wait_for_members", late)
     for words, line in REFUSED[comm.size].items():
         done = train(f"--mode {words}")
         assert done.returncode == 2 and not done.stdout, done.stdout + done.stderr
