@@ -1,12 +1,15 @@
 """python -m hpcdl is the hpcdl command."""
 
+import os
 import sys
 
 from hpcdl.comm.exit_status import report_exit
-from hpcdl.comm.reporter import become_reporter
+from hpcdl.comm.job_report import VARIABLE
 
 if __name__ == "__main__":
-    if sys.argv[1:2] != ["start"]:  # which is no rank, whatever its job has inherited
+    if VARIABLE in os.environ and sys.argv[1:2] != ["start"]:  # which is no rank, whatever its job has inherited
+        from hpcdl.launch.reporter import become_reporter
+
         become_reporter()  # before the imports that only the rank needs
     from hpcdl.cli.main import main
 

@@ -160,7 +160,7 @@ class Preemption:
             self._plan = plan_allreduce(self._message, self._wire, op="max")
             assert self._plan.about is not None
             self._plan.about.call = "stop() of hpcdl.preemption"  # its name in stall reports
-            self._start_round(inside=True)
+            self._start_round(is_in_block=True)
         except BaseException:
             self._restore()
             raise
@@ -177,7 +177,7 @@ class Preemption:
         if self.reason is None:
             self._finish_round()
             if self.reason is None:
-                self._start_round(inside=True)
+                self._start_round(is_in_block=True)
         return self.reason is not None
 
     def __exit__(
@@ -195,7 +195,7 @@ class Preemption:
             if error is None:
                 while self.reason is None and self._finish_round():
                     if self.reason is None:
-                        self._start_round(inside=False)
+                        self._start_round(is_in_block=False)
                 self._plan.close()
                 self._wire.Free()  # the duplicate communicator of these all-reduces
         finally:
@@ -204,16 +204,17 @@ class Preemption:
         if error is None and self.reason is None and self._received:
             signal.raise_signal(self._received)  # it came after the last all-reduce: the previous handler gets it
 
-    def _start_round(self, *, inside: bool) -> None:
+    def _start_round(self, *, is_in_block: bool) -> None:
         """Start a non-blocking all-reduce that tells all ranks whether any has received a signal, or is still training.
 
-        `inside` says that this rank is still in the body of its `with preemption()` block. `_wire` is a duplicate of
-        the communicator, used only here.
+        `is_in_block` says that this rank is still in the body of its `with preemption()` block. `_wire` is a duplicate
+        of the communicator, used only here.
         """
         assert self._plan is not None
         # Send 0 if there was no signal, and else the rank and the signal's number (< CODES) packed into one integer.
         # Lower ranks give larger integers, so the maximum selects the lowest rank that has received one.
-        self._message[:] = self._received and (self._wire.size - self._wire.rank) * CODES + self._received, inside
+        encoded = self._received and (self._wire.size - self._wire.rank) * CODES + self._received
+        self._message[:] = encoded, is_in_block
         # `aside` keeps other collectives from polling this request, which would cost 80 us each time they wait.
         self._request = self._plan.start(aside=True)
 

@@ -41,7 +41,7 @@ def test_one_ranks_stop_is_no_stop_if_another_dies_while_it_saves(ends, launcher
 @pytest.mark.parametrize(("ends", "is_cut_off"), [((75, 75), False), ((75, 137), True), ((75, LOST), True)])
 def test_the_log_says_if_a_stop_has_killed_a_rank(ends, is_cut_off):
     outcome = decide(report_of(ends, SIGUSR1), 75, is_asked=True, is_cancelled=False)
-    assert outcome.status == 75 and ("a save may be incomplete" in outcome.remark) == is_cut_off
+    assert outcome.status == 75 and ("a save may be incomplete" in outcome.warning) == is_cut_off
 
 
 STATUSES = {
@@ -89,8 +89,8 @@ def test_ranks_that_sigusr1_kills_as_they_start_are_requeued_unless_cancelled(la
 
 
 @pytest.mark.parametrize(
-    ("ends", "remark"), [((), "the ranks have sent no"), ((0,), "1 of 2 ranks have"), ((0, 0), "")]
+    ("ends", "warning"), [((), "the ranks have sent no"), ((0,), "1 of 2 ranks have"), ((0, 0), "")]
 )
-def test_where_no_report_can_arrive_the_launchers_success_holds_with_a_remark(ends, remark):
+def test_where_no_report_can_arrive_the_launchers_success_holds_with_a_warning(ends, warning):
     outcome = decide(report_of(ends), 0, is_asked=False, is_cancelled=False)
-    assert outcome.status == 0 and outcome.remark.startswith(remark) and bool(outcome.remark) == bool(remark)
+    assert outcome.status == 0 and outcome.warning.startswith(warning) and bool(outcome.warning) == bool(warning)

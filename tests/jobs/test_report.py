@@ -19,7 +19,8 @@ pytestmark = pytest.mark.real_start
 
 RANK = """
 import ctypes, os, signal
-from hpcdl.comm import job_report, reporter
+from hpcdl.comm import job_report
+from hpcdl.launch import reporter
 reporter.REPEATED_S = 1e9  # on any machine, a repeated signal is a duplicate
 reporter.become_reporter()
 """
@@ -133,7 +134,7 @@ def test_a_rank_that_ends_cleanly_after_a_failure_does_not_wait_for_the_third():
     collector = two_ranks()
     collector.record("c", "started", 3)
     assert collector.record("a", "ended", 1) == collector.record("b", "ended", 0) == "ok"
-    assert collector.has_failed
+    assert collector.is_over()
 
 
 def test_a_signal_after_a_stop_is_the_launchers_and_no_request():

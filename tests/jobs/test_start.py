@@ -132,7 +132,7 @@ def clock(monkeypatch):
         return job.Record("RUNNING", clock.limit_s, end and end - clock.now)
 
     monkeypatch.setattr(job, "time", clock)
-    monkeypatch.setattr(job, "ask", ask)
+    monkeypatch.setattr(job, "read_record", ask)
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     for name in ("SLURM_JOB_END_TIME", "SLURM_ARRAY_TASK_ID"):
         monkeypatch.delenv(name, raising=False)
@@ -191,7 +191,7 @@ def test_squeue_gives_this_jobs_own_line_whatever_the_profile_holds(tmp_path, mo
     install(tmp_path, squeue=f'[[ " $* " = *" -j 7 "* && ! $SQUEUE_PARTITION ]] && echo "{lines}"')
     for name, value in (JOB | ARRAY | {"PATH": str(tmp_path), "SQUEUE_PARTITION": "another"}).items():
         monkeypatch.setenv(name, value)
-    assert job.ask() == ("SIGNALING", 7200, 86409) and not job.is_ending()
+    assert job.read_record() == ("SIGNALING", 7200, 86409) and not job.is_ending()
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ JOBS = [Fault(*row) for row in [
      "self.report.signals or held_s < HOLD_S",
      "held_s < HOLD_S"),
     ("a rank has a reporter under srun",
-     "comm/reporter.py", "jobs/test_report",
+     "launch/reporter.py", "jobs/test_report",
      "launch.by in (HYDRA, INTEL, OPEN_MPI) and ",
      ""),
     ("a failed epilog does not prevent the requeue",

@@ -1,4 +1,4 @@
-"""Tell a job file of release 0.5.0 or earlier that a rank has exited with an error status. See also reporter.py.
+"""Tell a job file of release 0.5.0 or earlier that a rank has exited with an error status. See also job_report.py.
 
 When ranks on several nodes finalise MPI and then exit with a status other than 0, the mpiexec of Open MPI 5.0 may crash
 or deadlock. The job would then report a wrong status, or hold its nodes until its time limit.

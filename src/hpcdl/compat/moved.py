@@ -53,6 +53,7 @@ MODULES = {
     "comm.jobs": "comm.background_jobs",
     "comm.meeting": "comm.start_and_wait",
     "comm.opening": "comm.setup",
+    "comm.reporter": "launch.reporter",
     # compress
     "compress.foreign": "compress.torch_ddp",
     # diagnostics
@@ -160,7 +161,7 @@ ALL = "*"
 NAMES = {
     "collectives.timing.cost": {"collectives.compose": "counts"},
     "comm.peer_info": {"comm.rdma": "RDMA_DEVICES"},
-    "comm.reporter": {"comm.job_report": "RETRY_S STOPPED listen release_signal report_stopping"},
+    "launch.reporter": {"comm.job_report": "RETRY_S STOPPED listen release_signal report_stopping"},
     "data": {
         "compat.data": "ImageSet load load_together",
         "tasks.images": "CLASSES FASHION Part hold_out read_csv read_folder",

@@ -85,7 +85,8 @@ class Ending(AbstractContextManager[None]):
         """Return whether all ranks soon exit with a status too. That avoids an abort, which could truncate files."""
         if not isinstance(code, int):
             return False
-        request, deadline = self._exit_comm.Ibarrier(), time.monotonic() + (STOPPING_S if code == STOPPED else 1)
+        request = self._exit_comm.Ibarrier()
+        deadline = time.monotonic() + (STOPPING_S if code == STOPPED else 1)
         while not request.Test():
             if time.monotonic() > deadline:
                 return False

@@ -171,13 +171,13 @@ def _stop_file() -> Callable[[], bool]:
     files = {folder / f"hpcdl-{name}.stop" for name in (os.environ["SLURM_JOB_ID"], job.job_id())}
     found = threading.Semaphore(0)
 
-    def look() -> None:
+    def poll() -> None:
         while True:
             if sum(map(remove, files)):
                 found.release()
             time.sleep(STOP_FILE_S)
 
-    threading.Thread(target=look, daemon=True).start()
+    threading.Thread(target=poll, daemon=True).start()
     return lambda: found.acquire(blocking=False)
 
 

@@ -67,7 +67,7 @@ def _squeue(fields: str) -> list[str]:
     return next((row for row in rows if row[:1] == [number]), rows[0] if len(rows) == 1 else [])
 
 
-def ask() -> Record:
+def read_record() -> Record:
     """Ask the controller for this job's record."""
     state, limit, left = ["", "", "", *_squeue("%T %l %L")][-3:]
     return Record(state, seconds_of(limit), seconds_of(left))
@@ -75,7 +75,7 @@ def ask() -> Record:
 
 def is_ending() -> bool:
     """Return whether SLURM is ending the job, and so has sent SIGTERM to its script and its steps."""
-    return ask().state not in ("", *ALIVE)
+    return read_record().state not in ("", *ALIVE)
 
 
 def has_timed_out() -> bool:
@@ -131,7 +131,7 @@ class Clock:
 
     def read(self) -> Record:
         """Ask SLURM, and keep the end if it answers."""
-        record = ask()
+        record = read_record()
         if record.left_s is not None:
             self._end = time.monotonic() + record.left_s
         return record

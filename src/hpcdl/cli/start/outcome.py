@@ -37,7 +37,7 @@ class Outcome(NamedTuple):
 
     status: int
     requeue: bool = False
-    remark: str = ""
+    warning: str = ""
     """For the log, where the status needs an explanation."""
 
 
@@ -58,10 +58,10 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
     if all_stopped or (launcher_status == STOPPED and set(failures) <= {*KILLED}):
         # A launcher that aborts sends SIGTERM too, so that is a request only if no rank was killed or lost.
         requests = report.signals - {SIGINT, SIGHUP} - (set() if all_stopped else {SIGTERM})
-        return Outcome(STOPPED, (is_asked or bool(requests)) and not is_cancelled, _killed_ranks_remark(report))
+        return Outcome(STOPPED, (is_asked or bool(requests)) and not is_cancelled, _killed_ranks_warning(report))
 
     if launcher_status and all_ended_well and report.is_certain and len(report.ends) >= report.size:
-        return Outcome(0, remark=f"the launcher's status is {launcher_status}, but every rank has exited with 0")
+        return Outcome(0, warning=f"the launcher's status is {launcher_status}, but every rank has exited with 0")
     if 0 < launcher_status <= 128 and launcher_status != STOPPED:
         return Outcome(launcher_status)
     # The launcher has crashed, was killed, or claims success. The cause is the first rank that it did not end.
@@ -69,17 +69,18 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
         return Outcome(causes[0])
     if launcher_status:
         return Outcome(launcher_status)
-    if failures or lost or (report.is_certain and not (report.started or report.is_listening)):
+    has_begun = report.started or report.is_listening
+    if failures or lost or (report.is_certain and not has_begun):
         finished = sum(status == 0 for status in report.ends.values())
-        remark = f"the launcher's status is 0, but only {finished} of the ranks have finished, so the job fails"
-        return Outcome(failures[0] if failures else 1, remark=remark)
+        warning = f"the launcher's status is 0, but only {finished} of the ranks have finished, so the job fails"
+        return Outcome(failures[0] if failures else 1, warning=warning)
     if not report.ends or len(report.ends) < report.size:
         silent = f"{report.size - len(report.ends)} of {report.size} ranks have" if report.ends else "the ranks have"
-        return Outcome(0, remark=f"{silent} sent no report, so the status 0 is only the launcher's")
+        return Outcome(0, warning=f"{silent} sent no report, so the status 0 is only the launcher's")
     return Outcome(0)
 
 
-def _killed_ranks_remark(report: Report) -> str:
+def _killed_ranks_warning(report: Report) -> str:
     """Return a warning if ranks were killed before their program had exited, and else an empty string."""
     exited = report.stopped | {rank for rank, status in report.ends.items() if status in (0, STOPPED)}
     killed = len(report.started - exited)
@@ -91,5 +92,6 @@ def _died_before_listening(report: Report, launcher_status: int, failures: list[
     if report.is_listening:
         return False
     # MPICH's mpiexec returns the number of the signal. A program that does not report could exit with that too.
-    by_number = launcher_status == SIGUSR1 and not failures and (report.is_certain or is_asked or bool(report.started))
+    is_signal_plausible = report.is_certain or is_asked or bool(report.started)
+    by_number = launcher_status == SIGUSR1 and not failures and is_signal_plausible
     return launcher_status == 128 + SIGUSR1 or by_number

@@ -46,7 +46,8 @@ def run_ranks(
     user's options for the launcher may keep variables from the ranks. With `requeues_at_limit`, SLURM's SIGTERM at the
     time limit is a request to stop, and no cancellation. `patience_s` replaces PATIENCE_S.
     """
-    variables, report = dict(variables), Report()
+    variables = dict(variables)
+    report = Report()
     collector = Collector(report)
     is_mpiexec = not any(is_srun([word]) for word in command)  # env may come first
     if is_mpiexec and mpi.vendor == OPEN_MPI:
@@ -109,8 +110,8 @@ def run_ranks(
     if judge(is_cancelled=False).requeue and (supervisor.is_cancelled or job.is_ending()):
         supervisor.is_cancelled = not (requeues_at_limit and job.has_timed_out())
     outcome = judge(is_cancelled=supervisor.is_cancelled)
-    if outcome.remark and can_report and is_mpiexec:
-        job.warn(outcome.remark)
+    if outcome.warning and can_report and is_mpiexec:
+        job.warn(outcome.warning)
     return outcome
 
 

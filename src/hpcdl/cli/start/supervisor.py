@@ -12,7 +12,7 @@ from pathlib import Path
 from types import FrameType
 
 from hpcdl.cli.start.site import JobError
-from hpcdl.comm.reporter import has_signal
+from hpcdl.launch.reporter import has_signal
 
 SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 TICK_S = 0.2
