@@ -176,16 +176,16 @@ def pytest_runtest_call(item: pytest.Item) -> None:
     if mark := ranks_mark(item):
         if not IS_SUPPORTED:
             pytest.fail(TOO_OLD, pytrace=False)
-        from hpcdl.testing.asked import counts
+        from hpcdl.testing.requirements import counts
 
         size = ranks_of(item)
         if not size and is_rank():
             from mpi4py import MPI
 
             size = MPI.COMM_WORLD.size
-        if size not in (wanted := counts(item.config, mark)):
+        if size not in (sizes := counts(item.config, mark)):
             pytest.fail(
-                f"{item.name} cannot run on {' or '.join(map(str, wanted))} ranks: put the mark ranks on a test "
+                f"{item.name} cannot run on {' or '.join(map(str, sizes))} ranks: put the mark ranks on a test "
                 "function or method, its class or its module; not on a parameter, and not from a hook",
                 pytrace=False,
             )

@@ -41,7 +41,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
 from cluster.hosts import Hosts, missing
 
 from hpcdl.cli.bench.report import plot
-from hpcdl.testing.launch import left_over, marked
+from hpcdl.testing.launch import left_over, marked_pids
 
 HERE = Path(__file__).resolve().parent
 BENCHMARKS = HERE.parent
@@ -197,7 +197,7 @@ def run(line: Sequence[str], variables: Mapping[str, str], limit_s: float = LIMI
 
 def end(process: subprocess.Popen[bytes], mark: str, began: float) -> None:
     """Kill what is left of a command, wherever it went, and remove the shared memory that killed ranks leave."""
-    while pids := marked(mark):
+    while pids := marked_pids(mark):
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

@@ -29,7 +29,7 @@ from hpcdl.cli.doctor.watch import STARTED, End
 from hpcdl.comm import launch as environment
 from hpcdl.comm.launch import BATCH, HYDRA, INTEL, NOBODY, OPEN_MPI, SRUN, TORCHRUN, UNKNOWN, Launch
 from hpcdl.testing import run_ranks
-from hpcdl.testing.launch import is_open_mpi, marked
+from hpcdl.testing.launch import is_open_mpi, marked_pids
 
 pytestmark = pytest.mark.real_start
 
@@ -283,7 +283,7 @@ def test_the_watcher_tells_how_its_child_ended() -> None:
 def test_the_child_ends_with_its_watcher() -> None:
     def wait_for(processes: int) -> None:
         end = time.monotonic() + HANG_S
-        while len(marked(mark)) != processes:
+        while len(marked_pids(mark)) != processes:
             assert time.monotonic() < end
             time.sleep(0.05)
 

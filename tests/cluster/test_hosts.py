@@ -13,7 +13,7 @@ from pages import ROOT
 from ulfm import PYTHON, needs_ulfm
 
 from cluster.hosts import ADDRESSES, NAMES, NAMESPACES, Hosts, ip, missing
-from hpcdl.testing.launch import environment, is_open_mpi, marked
+from hpcdl.testing.launch import environment, is_open_mpi, marked_pids
 
 MPIEXEC = Path(sys.executable).with_name("mpiexec")
 pytestmark = [pytest.mark.thorough, pytest.mark.skipif(bool(missing()), reason=missing())]
@@ -158,7 +158,7 @@ def test_what_a_killed_run_has_left_behind_is_taken_down_and_a_second_run_waits_
     assert len(left()) == 4
     monkeypatch.setattr("cluster.hosts.WAIT_S", 0)
     with Hosts(1) as hosts:
-        assert not marked("HPCDL_TEST_HOST=left behind")
+        assert not marked_pids("HPCDL_TEST_HOST=left behind")
         assert len(left()) == 2
         with pytest.raises(TimeoutError, match="another process has hosts up"), Hosts(1):
             pass

@@ -18,7 +18,7 @@ from cluster.hosts import NAMES
 from cluster.slurm import Job, Slurm, missing, until
 from hpcdl.cli.job import sbatch_quote
 from hpcdl.testing import run_ranks
-from hpcdl.testing.launch import is_open_mpi, marked
+from hpcdl.testing.launch import is_open_mpi, marked_pids
 
 JOBS = ROOT / "jobs"
 WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
@@ -122,10 +122,10 @@ def test_a_cancelled_training_leaves_no_process_and_is_not_queued_again(slurm: S
     words = ["--nodes=2", ONE_A_NODE, *TRAIN, "--epochs", "10000"]
     job = slurm.submit(*words, cwd=tmp_path, env=variables(HPCDL_TEST_JOB=str(tmp_path)))
     job.wait_for(" *1/10000 ")
-    assert len(marked(mark)) > 2
+    assert len(marked_pids(mark)) > 2
     slurm.on(1, "scancel", str(job.number))
     job.wait("CANCELLED")
-    until(lambda: not marked(mark), job.logs, "no process is left")
+    until(lambda: not marked_pids(mark), job.logs, "no process is left")
     assert job.states() == ["CANCELLED"]
     # Open MPI's daemons end at SLURM's SIGTERM, and the ranks with them.
     assert OPEN_MPI or "by SIGTERM" in job.log(), job.logs()

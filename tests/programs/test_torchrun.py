@@ -16,7 +16,7 @@ import pytest
 from limits import HANG_S
 
 from hpcdl.testing import run_ranks
-from hpcdl.testing.launch import environment, marked
+from hpcdl.testing.launch import environment, marked_pids
 
 pytestmark = [pytest.mark.thorough]
 WORKERS = str(Path(__file__).with_name("without_mpiexec.py"))
@@ -36,12 +36,12 @@ def run(folder, *words, **variables):
             done = subprocess.run([sys.executable, *words], cwd=folder, env=env, stdout=out, stderr=err, timeout=HANG_S)
         done.stdout, done.stderr = ((folder / each).read_text() for each in ("out", "err"))
         until = time.monotonic() + HANG_S
-        while marked(f"{name}={value}") and time.monotonic() < until:
+        while marked_pids(f"{name}={value}") and time.monotonic() < until:
             time.sleep(0.1)
-        assert (done.returncode, marked(f"{name}={value}")) == (0, []), done.stderr
+        assert (done.returncode, marked_pids(f"{name}={value}")) == (0, []), done.stderr
         return done
     finally:
-        for pid in marked(f"{name}={value}"):
+        for pid in marked_pids(f"{name}={value}"):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 

@@ -14,7 +14,7 @@ import pytest
 from limits import HANG_S
 from pages import ROOT
 
-from hpcdl.testing.launch import environment, marked, mpiexec
+from hpcdl.testing.launch import environment, marked_pids, mpiexec
 
 JOBS = ROOT / "jobs"
 RELEASES = ["8368694", "b8bc976", "b33d3a6", "73688df", "45e7756", "216d903", "25de798", "800d6e9"]
@@ -103,7 +103,7 @@ class Run:
         return self
 
     def __exit__(self, *_):
-        for pid in marked(f"HPCDL_TEST_JOB={self.folder}"):
+        for pid in marked_pids(f"HPCDL_TEST_JOB={self.folder}"):
             with suppress(ProcessLookupError):
                 os.kill(pid, 9)
         self.process.wait()

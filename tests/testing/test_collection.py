@@ -8,7 +8,7 @@ import pytest
 from testing.projects import collect, run, run_here, use_launcher, write
 
 import hpcdl_pytest
-from hpcdl.testing.asked import counts, time_limit_s
+from hpcdl.testing.requirements import counts, time_limit_s
 from hpcdl_pytest_marks import FOLDER, ranks_of
 
 YEAR_S = 365 * 24 * 3600

@@ -168,7 +168,7 @@ def test_only_a_whole_variable_marks_a_process():
     value = uuid.uuid4().hex
     with subprocess.Popen(["cat"], env=os.environ | {"MARK": value}, stdin=subprocess.PIPE) as process:
         wait_until(lambda: is_alive(process.pid) and Path(f"/proc/{process.pid}/environ").read_bytes())
-        assert launch.marked(f"MARK={value}") == [process.pid] and launch.marked(f"MARK={value[:-1]}") == []
+        assert launch.marked_pids(f"MARK={value}") == [process.pid] and launch.marked_pids(f"MARK={value[:-1]}") == []
 
 
 def test_a_job_removes_only_the_new_shared_memory_files_of_mpi_that_nobody_uses(launcher, tmp_path, monkeypatch):

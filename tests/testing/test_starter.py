@@ -16,7 +16,7 @@ from testing.projects import run_here, use_launcher, write
 import hpcdl_pytest_marks
 from hpcdl.testing import job as rank_job
 from hpcdl.testing import starter
-from hpcdl.testing.asked import all_stacks
+from hpcdl.testing.requirements import all_stacks
 from hpcdl.testing.selection import Request
 
 TESTS = """

@@ -300,7 +300,7 @@ import os, signal
 def pytest_sessionfinish(session):
     link = session.config.pluginmanager.getplugin("hpcdl-ranks").link
     def show(): link.rank or os.write(1, b"left=%d;" % signal.getitimer(signal.ITIMER_REAL)[0])
-    link.meet = lambda *arguments, meet=link.meet: show() or meet(*arguments)
+    link.decide_on_root = lambda *arguments, decide=link.decide_on_root: show() or decide(*arguments)
     show()
 """
     write(tmp_path, conftest=conftest, test_it="def test_it(comm): pass")

@@ -102,6 +102,7 @@ MODULES = {
     **_moved_rows("torch", "torch.exact", "audit sums"),
     **_moved_rows("torch", "torch.optim", "decay growth lars scaler schedules"),
     **_moved_rows("torch.sharded", "torch.sharded.drop_in", "access copies heap independence probe replicated view"),
+    "testing.asked": "testing.requirements",
     "torch.backend.direct": "torch.backend.dispatch",
     "torch.backend.moves": "torch.backend.gather_scatter",
     "torch.backend.named": "torch.backend.group_base",

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import pytest
 
 import hpcdl_pytest_private as private
-from hpcdl.testing.asked import counts
 from hpcdl.testing.cases import Function, function_of
+from hpcdl.testing.requirements import counts
 from hpcdl_pytest_marks import ranks_mark, ranks_of
 
 SIZE = r"(get_)?(world_|comm_|mpi_)?size|n_?(procs|ranks)"

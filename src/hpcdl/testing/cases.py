@@ -73,7 +73,7 @@ def describe(items: Sequence[pytest.Item]) -> list[Case]:
         parameters = _parameters(item)
         for value in parameters.values():
             if id(value) not in values:
-                values[id(value)] = Value(digests.of(value), pickled(value))
+                values[id(value)] = Value(digests.digest(value), pickled(value))
         ids = private.parameter_ids(item)
         described = {name: values[id(value)] for name, value in parameters.items()}
         cases.append(Case(function_of(item), item.name, ids, described, ranks_of(item), *_place(item)))
@@ -84,7 +84,7 @@ def fingerprint(items: Sequence[pytest.Item], *, with_values: bool) -> str:
     """Return a hash of the tests' names, or of their names, their order and their parameters."""
     digests = _Digests()
     if with_values:
-        text = ascii([(item.name, [*map(digests.of, _parameters(item).values())]) for item in items])
+        text = ascii([(item.name, [*map(digests.digest, _parameters(item).values())]) for item in items])
     else:
         text = ascii(sorted(item.name for item in items))
     return hashlib.sha256(text.encode()).hexdigest()
@@ -123,23 +123,23 @@ def reproduce(cases: Sequence[Case], items: Sequence[pytest.Item]) -> list[pytes
     for item in items:
         by_function[function_of(item)].append(item)
     by_key = {key_of(item): item for item in items}
-    seen = Counter[Function]()
+    case_counts = Counter[Function]()
     differing = partial(_differing, digests=digests)
-    found: list[pytest.Item | str] = []
+    matches: list[pytest.Item | str] = []
     for case in cases:
-        named, siblings = by_key.get(case.key), by_function[case.function]
-        if named and not differing(case, named):
-            found.append(named)
+        same_key_item, siblings = by_key.get(case.key), by_function[case.function]
+        if same_key_item and not differing(case, same_key_item):
+            matches.append(same_key_item)
         elif not siblings or not case.parameters or _parameters(siblings[0]).keys() != case.parameters.keys():
-            found.append("this test was not collected; it must exist in every process that imports its file")
+            matches.append("this test was not collected; it must exist in every process that imports its file")
         else:
             # The most similar one has the right marks, and the values that cannot be pickled.
-            turn = seen[case.function] % len(siblings)
-            candidates = [*([named] if named else []), *siblings[turn:], *siblings[:turn]]
+            turn = case_counts[case.function] % len(siblings)
+            candidates = [*([same_key_item] if same_key_item else []), *siblings[turn:], *siblings[:turn]]
             nearest = min(candidates, key=lambda item: len(differing(case, item)))
-            found.append(_rebuilt(case, nearest, differing(case, nearest)))
-        seen[case.function] += 1
-    return found
+            matches.append(_rebuilt(case, nearest, differing(case, nearest)))
+        case_counts[case.function] += 1
+    return matches
 
 
 def pickled(value: object) -> bytes | None:
@@ -171,7 +171,7 @@ def _copy(case: Case, item: pytest.Item, parameters: dict[str, Any]) -> pytest.I
 
 def _differing(case: Case, item: pytest.Item, digests: _Digests) -> list[str]:
     values = _parameters(item)
-    return [name for name, value in case.parameters.items() if digests.of(values.get(name)) != value.digest]
+    return [name for name, value in case.parameters.items() if digests.digest(values.get(name)) != value.digest]
 
 
 def _place(node: pytest.Item | pytest.Collector) -> tuple[int, int]:
@@ -199,12 +199,12 @@ class _Digests:
     """Hashes of values that stay alive, each computed once."""
 
     def __init__(self) -> None:
-        self._known: dict[int, str] = {}
+        self._digest_by_id: dict[int, str] = {}
 
-    def of(self, value: object) -> str:
-        if id(value) not in self._known:
-            self._known[id(value)] = hashlib.sha256(ascii(_canonical(value, MAX_DEPTH, ())).encode()).hexdigest()
-        return self._known[id(value)]
+    def digest(self, value: object) -> str:
+        if id(value) not in self._digest_by_id:
+            self._digest_by_id[id(value)] = hashlib.sha256(ascii(_canonical(value, MAX_DEPTH, ())).encode()).hexdigest()
+        return self._digest_by_id[id(value)]
 
 
 def _canonical(value: Any, depth: int, outer: tuple[int, ...]) -> object:

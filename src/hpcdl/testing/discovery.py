@@ -43,7 +43,7 @@ class Discovery:
     def __init__(self, config: pytest.Config) -> None:
         self.config = config
         self.factory = ItemFactory()
-        self.known: dict[int, dict[Function, set[Key]]] = defaultdict(lambda: defaultdict(set))
+        self.known_keys: dict[int, dict[Function, set[Key]]] = defaultdict(lambda: defaultdict(set))
         """By number of ranks, all collected cases, selected or not."""
         self.files: dict[str, pytest.Module] = {}
         """By path, the files that have or mention tests on ranks."""
@@ -61,11 +61,11 @@ class Discovery:
     def request(self, items: Sequence[pytest.Item]) -> Request:
         """Return the request for a job that runs these tests, all of which need the same number of ranks."""
         picks = None if self.runs_only_failures else self.picks
-        return Request(describe(items), dict(self.known[ranks_of(items[0])]), picks)
+        return Request(describe(items), dict(self.known_keys[ranks_of(items[0])]), picks)
 
     def add_item(self, session: pytest.Session, case: Case) -> pytest.Item:
         """Return an item for a case that only the ranks have collected."""
-        self.known[case.size][case.function].add(case.key)
+        self.known_keys[case.size][case.function].add(case.key)
         return self.factory.item(session, case)
 
     # During the collection
@@ -83,7 +83,7 @@ class Discovery:
                 report = self._complete_file(file, collector, report)
         for node in report.result:
             if isinstance(node, pytest.Item) and (size := ranks_of(node)):
-                self.known[size][function_of(node)].add(key_of(node))
+                self.known_keys[size][function_of(node)].add(key_of(node))
                 if isinstance(node, pytest.Function) and str(node.path) not in self.files:  # as in a plugin's Module
                     self.factory.register([node])
         return report
@@ -200,7 +200,7 @@ class Discovery:
             selected_sizes[str(item.path)].add(ranks_of(item))
         for item in collected:
             items_by_file[str(item.path)].append(item)
-        paths_on_ranks = {function[0] for functions in self.known.values() for function in functions}
+        paths_on_ranks = {function[0] for functions in self.known_keys.values() for function in functions}
         doubts = defaultdict(list)
         for path in (path for path in self.files if path not in self.unimported):
             source = SourceFile(self.files[path])
@@ -228,7 +228,7 @@ class Discovery:
         is_outdated = _outdated_by(listing.cases)
         items[:] = [item for item in items if not is_outdated(item)]
         for case in listing.cases:
-            is_new = Request(known=self.known[case.size], picks=self.picks).admits(case.key)
+            is_new = Request(known_keys=self.known_keys[case.size], picks=self.picks).admits(case.key)
             if case.size and is_new and case.key in listing.selected:
                 items.append(self.add_item(session, case))
 

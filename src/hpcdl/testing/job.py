@@ -18,10 +18,10 @@ from typing import Any
 
 import pytest
 
-from hpcdl.testing.asked import all_stacks
 from hpcdl.testing.launch import Job
 from hpcdl.testing.merge import Event
 from hpcdl.testing.options import command_line, python_arguments, write_options
+from hpcdl.testing.requirements import all_stacks
 from hpcdl.testing.selection import Request
 from hpcdl_pytest_marks import FOLDER
 
@@ -76,7 +76,7 @@ class RankJob:
         Logs and terminal output go to `show` as they arrive. A job that exceeds its limits by far is killed.
         """
         ranks: list[list[Event]] = [[] for _ in range(self.size)]
-        waiting, began, limit_s = {*range(self.size)}, time.monotonic(), 0.0
+        waiting, start_time, limit_s = {*range(self.size)}, time.monotonic(), 0.0
         has_ended = has_read = is_lost = False
         while True:
             for rank, unread in enumerate(self.unread):
@@ -92,7 +92,7 @@ class RankJob:
                         limit_s = data["s"] if kind == "begin" else limit_s
             if (is_complete := not waiting and not is_lost) or has_ended:
                 return ranks, is_complete
-            if time.monotonic() > began + 2 * limit_s + START_LIMIT_S:
+            if time.monotonic() > start_time + 2 * limit_s + START_LIMIT_S:
                 self.end_processes()
             if has_read:
                 time.sleep(0.05)  # the ranks may need this core

@@ -96,7 +96,7 @@ class Job:
             with suppress(subprocess.TimeoutExpired):
                 self.process.wait(3)
         # MPICH gives each rank a session of its own and orphans have no parent: only the mark finds them all.
-        while pids := marked(self.mark):
+        while pids := marked_pids(self.mark):
             for pid in pids:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
@@ -111,7 +111,7 @@ class Job:
                     file.unlink()
 
 
-def marked(mark: str) -> list[int]:
+def marked_pids(mark: str) -> list[int]:
     """The live processes whose environment holds the mark."""
     pids = []
     for file in Path("/proc").glob("[0-9]*/environ"):
@@ -121,13 +121,13 @@ def marked(mark: str) -> list[int]:
     return pids
 
 
-def left_over(since: float) -> list[Path]:
+def left_over(start_time: float) -> list[Path]:
     """This user's shared memory files of MPI that are younger than a job, and that no process maps or has open."""
     files = []
     for pattern in ("mpich_shm_*", "sm_segment.*"):
         for file in Path("/dev/shm").glob(pattern):
             with suppress(OSError):
-                if (status := file.stat()).st_mtime >= since and status.st_uid == os.geteuid():
+                if (status := file.stat()).st_mtime >= start_time and status.st_uid == os.geteuid():
                     files.append(file)
     if not files:
         return []

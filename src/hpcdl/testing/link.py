@@ -145,7 +145,7 @@ class Link:
             events, self.events = self.events, [[] for _ in range(self.size)]
         return events
 
-    def meet(self, value: object, decide: Callable[[list[Any]], Answer]) -> Answer:
+    def decide_on_root(self, value: object, decide: Callable[[list[Any]], Answer]) -> Answer:
         """Return on all ranks what `decide` returns on rank 0 for the values of all ranks (collective)."""
         if self.rank:
             self._send("meeting", value)

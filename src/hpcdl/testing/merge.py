@@ -21,26 +21,26 @@ def merge(ranks: Sequence[Sequence[Event]], problem: str = "") -> list[Event]:
 
     Each phase takes the report of its worst rank. What several ranks repeat, such as a warning, is returned once.
     """
-    found: dict[str, list[Any]] = defaultdict(list)
+    data_by_kind: dict[str, list[Any]] = defaultdict(list)
     once: dict[tuple[str, int], Event] = {}
     for events in ranks:
-        seen = Counter[str]()
+        occurrences = Counter[str]()
         for kind, data in events:
-            found[kind].append(data)
+            data_by_kind[kind].append(data)
             if kind in ("log", "text", "warning", "property", "stop"):
-                seen[key := repr((kind, data))] += 1
-                once[key, seen[key]] = kind, data
-    if problem or found["lost"]:  # the example of hypothesis that has failed is in no report yet
+                occurrences[key := repr((kind, data))] += 1
+                once[key, occurrences[key]] = kind, data
+    if problem or data_by_kind["lost"]:  # the example of hypothesis that has failed is in no report yet
         notes = [text for events in ranks for text in [data for kind, data in events if kind == "note"][-1:]]
-        problem = "\n".join(filter(None, dict.fromkeys([*found["lost"], *notes, problem])))
-    if len({begin["index"] for begin in found["begin"]}) > 1:
+        problem = "\n".join(filter(None, dict.fromkeys([*data_by_kind["lost"], *notes, problem])))
+    if len({begin["index"] for begin in data_by_kind["begin"]}) > 1:
         problem += "The ranks ran different tests:\n"
-        problem += "".join(f"  rank {begin['rank']}: {begin['nodeid']}\n" for begin in found["begin"])
-    reports = found["report"]
-    if exits := found["exit"][:1]:  # the run ends there, but for the failures of other ranks
+        problem += "".join(f"  rank {begin['rank']}: {begin['nodeid']}\n" for begin in data_by_kind["begin"])
+    reports = data_by_kind["report"]
+    if exits := data_by_kind["exit"][:1]:  # the run ends there, but for the failures of other ranks
         reports = [each for each in reports if each["rank"] == exits[0]["rank"] or severity(each) == FAILED]
         problem = ""
-    errors = [_worst(group, len(ranks)) for group in _grouped(found["collected"], "nodeid")]
+    errors = [_worst(group, len(ranks)) for group in _grouped(data_by_kind["collected"], "nodeid")]
     merged = [*errors, *_phases(reports, len(ranks), problem)]
     return [*once.values(), *(("report", each) for each in merged), *(("exit", each) for each in exits)]
 
@@ -95,26 +95,26 @@ def _worst(reports: list[Report], size: int, *, is_verdict: bool = False) -> Rep
     if is_verdict and severity(first) == SKIPPED and min(map(severity, reports)) < XFAILED:
         outcomes = "".join(f"  rank {each['rank']} {each['outcome']}\n" for each in reports)
         skips = [each for each in reports if each["outcome"] == "skipped"]
-        return _failed(merged, f"{SKIP_RULE}:\n{outcomes}{_listed(skips, size, shown=[])}")
+        return _failed(merged, f"{SKIP_RULE}:\n{outcomes}{_describe_reports(skips, size, shown_reports=[])}")
     if severity(first) == FAILED:
-        notes = _listed([each for each in others if severity(each) >= XFAILED], size, shown=[first])
+        notes = _describe_reports([each for each in others if severity(each) >= XFAILED], size, shown_reports=[first])
         return _noted(merged, _heading(first, size), notes)
     return merged
 
 
 def _grouped(reports: list[Report], key: str) -> list[list[Report]]:
     """Return the reports that have the key, grouped by its value and by how often their rank has had that before."""
-    seen, groups = Counter[tuple[int, str]](), defaultdict(list)
+    occurrences, groups = Counter[tuple[int, str]](), defaultdict(list)
     for report in reports:
         if key in report:
-            seen[mine := (report["rank"], report[key])] += 1
-            groups[report[key], seen[mine]].append(report)
+            occurrences[rank_and_value := (report["rank"], report[key])] += 1
+            groups[report[key], occurrences[rank_and_value]].append(report)
     return [*groups.values()]
 
 
-def _listed(reports: list[Report], size: int, shown: list[Report]) -> str:
+def _describe_reports(reports: list[Report], size: int, shown_reports: list[Report]) -> str:
     """Describe failures and skips. Of those at one line, the first is in full, and the others have their message."""
-    places = {_crash(report)[0]: "" for report in shown}
+    places = {_crash(report)[0]: "" for report in shown_reports}
     for report in reports:
         place, message = _crash(report)
         brief = f"Rank {report['rank']} {_outcome(report)} there, too: {message}".rstrip(": ") + "\n"

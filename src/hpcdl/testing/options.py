@@ -16,7 +16,7 @@ import hpcdl_pytest_private as private
 from hpcdl.testing.cases import pickled
 from hpcdl_pytest_marks import IMPORT_PATH
 
-NEEDED = ("no:terminal", "no:hpcdl", "no:hpcdl_pytest")
+REQUIRED_PLUGINS = ("no:terminal", "no:hpcdl", "no:hpcdl_pytest")
 """Plugins that the ranks keep, even if the starting process has disabled or replaced them."""
 NOT_FOR_RANKS = ("report_log", "usepdb", "trace", "numprocesses", "maxprocesses", "dist", "tx", "px")
 """Options of which each rank would make something of its own: reports, debuggers, further processes."""
@@ -27,7 +27,7 @@ OF_THE_CACHE = ("lf", "failedfirst", "newfirst", "cacheclear", "stepwise", "step
 def command_line(config: pytest.Config) -> list[str]:
     """Return the arguments that pytest needs before it is configured; `write_options` passes all others."""
     option = config.option
-    plugins = [name for name in option.plugins if name not in NEEDED]
+    plugins = [name for name in option.plugins if name not in REQUIRED_PLUGINS]
     for plugin in config.invocation_params.plugins or ():
         if isinstance(plugin, str) or (isinstance(plugin, ModuleType) and plugin.__name__ != "__main__"):
             plugins.append(getattr(plugin, "__name__", str(plugin)))

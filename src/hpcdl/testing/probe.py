@@ -20,7 +20,7 @@ class BusyProbe:
 
     def __init__(self, pids: Set[int]) -> None:
         """`pids` are the processes of this node's ranks."""
-        self._others = pids - {os.getpid()}
+        self._other_pids = pids - {os.getpid()}
         self.has_reply = False
         """Whether a rank has replied to the last probe that it is busy."""
         signal.signal(PROBE, self._on_probe)
@@ -34,7 +34,7 @@ class BusyProbe:
 
     def signal_others(self, number: int) -> None:
         """Send a signal to the other ranks of this node."""
-        for pid in self._others:
+        for pid in self._other_pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
 

@@ -22,12 +22,12 @@ from mpi4py import MPI
 
 import hpcdl_pytest_private as private
 from hpcdl.testing import world
-from hpcdl.testing.asked import NO_LIMIT_S, counts, limits_only_the_call, refuse_debugger, time_limit_s
 from hpcdl.testing.cases import key_of
 from hpcdl.testing.events import pack_exit, pack_report, pack_warning
 from hpcdl.testing.examples import Outcome, in_lockstep, uses_hypothesis
 from hpcdl.testing.link import Link
 from hpcdl.testing.probe import BusyProbe
+from hpcdl.testing.requirements import NO_LIMIT_S, counts, limits_only_the_call, refuse_debugger, time_limit_s
 from hpcdl.testing.selection import Request, agree, exported, ordered, warn_of_replaced_values
 from hpcdl.testing.sender import REPORTING, Sender
 from hpcdl.testing.watch import Watch, exists, now
@@ -67,7 +67,7 @@ class Rank:
         node.Free()
         self.watch = Watch(self.link, probe, self.open("stacks") if self.folder else terminal, self.folder)
         self.watch.limit(START_LIMIT_S, "the start of the tests")
-        self.seed = self.link.meet(secrets.randbits(32), max)  # for hypothesis
+        self.seed = self.link.decide_on_root(secrets.randbits(32), max)  # for hypothesis
         if self.folder:
             with suppress(OSError):
                 (self.folder / f"maps-{self.rank}").write_bytes(Path("/proc/self/maps").read_bytes())
@@ -75,7 +75,7 @@ class Rank:
         self.sender = Sender(config, self.watch, self.open("events") if self.folder else None, terminal)
         self.sender.only_collects = self.request.only_collects
         self.emit = self.sender.emit
-        self.watch.start(self.sender.look, self.sender.give_up)
+        self.watch.start(self.sender.check_progress, self.sender.give_up)
 
         self.indices: dict[pytest.Item, int] = {}
         self.has_collected = False
@@ -119,10 +119,10 @@ class Rank:
             self.emit("property", properties.pop(0))
         self.emit("end")
         # After a timeout a starter launches new ranks, whose state is sound.
-        mine = Decision(self.sender.has_failed, stops=bool(self.folder and self.watch.has_timed_out))
+        local_decision = Decision(self.sender.has_failed, stops=bool(self.folder and self.watch.has_timed_out))
         answer: Any = []
         while isinstance(answer, list):  # other ranks are still running examples of hypothesis
-            answer = self.link.meet(mine, decide)
+            answer = self.link.decide_on_root(local_decision, decide)
         self.watch.relax()
         return Decision(answer.has_failed, answer.stops, *errors)
 
@@ -137,26 +137,26 @@ class Rank:
         if notes is None:
             return (yield)
         only_collects = self.request.only_collects
-        own = [item for item in items if not self.folder or only_collects or ranks_of(item) == self.size]
-        agreement = agree(self.link, session, own, self.request, notes)
+        local_items = [item for item in items if not self.folder or only_collects or ranks_of(item) == self.size]
+        agreement = agree(self.link, session, local_items, self.request, notes)
         pool = agreement.items
         # Before other plugins see the tests: they add marks by name, and act on tests that are not to run here.
         items[:] = pool.values()
         yield
         keys = ordered(self.request, pool, items)
-        items[:] = [pool[key] for key in self.link.meet(keys if self.rank == 0 else None, first)]
+        items[:] = [pool[key] for key in self.link.decide_on_root(keys if self.rank == 0 else None, first)]
         if self.folder and self.rank == 0:
-            further = (
+            extra_items = (
                 [*pool.values()] if only_collects else [item for item in items if self.request.admits(key_of(item))]
             )
-            (self.folder / "plan").write_bytes(pickle.dumps((keys, exported(further))))
+            (self.folder / "plan").write_bytes(pickle.dumps((keys, exported(extra_items))))
         if self.rank == 0 and not only_collects:
             warn_of_replaced_values(agreement, keys)
         items[:] = [] if only_collects else items
         self.indices = {item: index for index, item in enumerate(items)}
         for item in items:
-            if (mark := ranks_mark(item)) and self.size not in (wanted := counts(self.config, mark)):
-                reason = f"written for {', '.join(map(str, wanted))} ranks, these are {self.size}"
+            if (mark := ranks_mark(item)) and self.size not in (sizes := counts(self.config, mark)):
+                reason = f"written for {', '.join(map(str, sizes))} ranks, these are {self.size}"
                 item.add_marker(pytest.mark.skip(reason=reason))
         private.move_basetemp(self.config, f"rank-{self.rank}")  # each rank empties its folder
         self.sender.divert()
@@ -181,8 +181,8 @@ class Rank:
             is_needed = bool(self.folder) or any(needs for needs, _, _ in values)
             return is_needed, {*values[0][1]}, any(exits for _, _, exits in values)
 
-        mine = needs_ranks, [note["nodeid"] for note in errors], bool(error)
-        is_needed, known, exits = self.link.meet(mine, decide)
+        local_result = needs_ranks, [note["nodeid"] for note in errors], bool(error)
+        is_needed, reported_ids, exits = self.link.decide_on_root(local_result, decide)
         if not is_needed and not exits:  # as when another MPI plugin has started the ranks
             self.watch.is_running = False
             self.watch.limit(0, "")
@@ -190,16 +190,16 @@ class Rank:
             del self.config.stash[ROLE]
             return None
         for note in errors:
-            if self.folder or note["nodeid"] not in known:  # else rank 0 has reported it
+            if self.folder or note["nodeid"] not in reported_ids:  # else rank 0 has reported it
                 self.emit("collected", note)
         if exits:
             if error:
                 self.emit("exit", pack_exit(error, self.rank))
-            theirs = self.end_step(has_more=False).error
+            peer_error = self.end_step(has_more=False).error
             self.sender.divert()
             self.is_in_step = True
             if not error:
-                raise theirs or session.Interrupted("another rank has exited")
+                raise peer_error or session.Interrupted("another rank has exited")
         return notes
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
@@ -217,14 +217,14 @@ class Rank:
         if self.request.only_collects:
             session.testscollected = 1  # else hooks would get the status "no tests collected"
         stops = self.end_step(has_more=True).stops
-        session.testsfailed = self.link.meet(session.testsfailed, first)
+        session.testsfailed = self.link.decide_on_root(session.testsfailed, first)
         if stops and not session.testsfailed:
             raise session.Interrupted("stopped before the first test")
         done = yield
         if private.measures_coverage(self.config):
             self.turns = self.rank
             for _ in range(self.size - 1 - self.rank):
-                self.link.meet(None, len)
+                self.link.decide_on_root(None, len)
         return done
 
     @pytest.hookimpl(wrapper=True, tryfirst=True, specname="pytest_runtest_protocol")
@@ -371,7 +371,9 @@ class Rank:
             self.emit("note", failure)
             self.watch.stage = ""
             self.watch.expect_others(has_failed=True)
-        answer = self.link.meet([outcome, scores], lambda values: [each for each in values if isinstance(each, list)])
+        answer = self.link.decide_on_root(
+            [outcome, scores], lambda values: [each for each in values if isinstance(each, list)]
+        )
         if failure:
             self.sender.problems.pop()
             self.emit("note", "")
@@ -392,7 +394,7 @@ class Rank:
             self.link.close()
             return (yield)
         for _ in range(self.turns):
-            self.link.meet(None, len)
+            self.link.decide_on_root(None, len)
         deadline = now() + FINISH_S
         while self.sender.reports and not self.link.have_others_arrived() and now() < deadline:
             pass
@@ -407,8 +409,10 @@ class Rank:
                 session.exitstatus = 0 if self.request.only_collects else by_hook
             else:
                 self.watch.limit(END_LIMIT_S + START_LIMIT_S, "the end of the session")  # another rank may have died
-                mine = by_hook if self.rank else session.exitstatus
-                session.exitstatus = self.link.meet(mine, lambda statuses: statuses[0] or max(statuses))
+                local_status = by_hook if self.rank else session.exitstatus
+                session.exitstatus = self.link.decide_on_root(
+                    local_status, lambda statuses: statuses[0] or max(statuses)
+                )
 
     @pytest.hookimpl(trylast=True)
     def pytest_unconfigure(self) -> None:

@@ -34,7 +34,7 @@ class Request(NamedTuple):
 
     cases: Sequence[Case] = ()
     """Those that it has selected, in order."""
-    known: Mapping[Function, set[Key]] = {}
+    known_keys: Mapping[Function, set[Key]] = {}
     """All cases that it has collected for this number of ranks."""
     picks: Mapping[str, list[tuple[str, ...]]] | None = {}
     """For each file in its arguments, what follows the file's name there. None if the ranks are to add no case."""
@@ -45,7 +45,7 @@ class Request(NamedTuple):
         function, name, _ = key
         picks = [] if self.picks is None else self.picks.get(function[0], [()])
         is_picked = any(pick in (function[1 : 1 + len(pick)], (*function[1:-1], name)) for pick in picks)
-        return is_picked and key not in self.known.get(function, ())
+        return is_picked and key not in self.known_keys.get(function, ())
 
 
 class Agreement(NamedTuple):
@@ -90,8 +90,8 @@ def agree(
         for key, reason in counterparts.items()
         if isinstance(reason, str)
     }
-    missing = link.meet(reasons, _united)
-    replaced = link.meet(replaced_parameters(foreign_cases, candidates), _united_names)
+    missing = link.decide_on_root(reasons, _united)
+    replaced = link.decide_on_root(replaced_parameters(foreign_cases, candidates), _united_names)
 
     pool = {key_of(item): item for function in listed_groups if function not in disputed for item in groups[function]}
     factory = ItemFactory()
@@ -111,14 +111,14 @@ def agree(
     return Agreement({key: pool[key] for key in keys}, {key: replaced[key] for key in replaced.keys() - missing.keys()})
 
 
-def ordered(request: Request, pool: dict[Key, pytest.Item], kept: Sequence[pytest.Item]) -> list[Key]:
-    """Return the cases to run: the starter's in its order, and those of `kept` that it lacks after their siblings."""
+def ordered(request: Request, pool: dict[Key, pytest.Item], selected_items: Sequence[pytest.Item]) -> list[Key]:
+    """Return the cases to run: the starter's in its order, and the selected ones it lacks after their siblings."""
     keys = {item: key for key, item in pool.items()}
-    further = [keys[item] for item in kept if item in keys and request.admits(keys[item])]
+    extra_keys = [keys[item] for item in selected_items if item in keys and request.admits(keys[item])]
     places = {case.key: place for place, case in enumerate(request.cases)}
     last = {key[0]: place for key, place in places.items()}
-    every = [case.key for case in request.cases if case.key in pool] + further
-    return sorted(every, key=lambda key: places.get(key, last.get(key[0], len(request.cases))))
+    all_keys = [case.key for case in request.cases if case.key in pool] + extra_keys
+    return sorted(all_keys, key=lambda key: places.get(key, last.get(key[0], len(request.cases))))
 
 
 def warn_of_replaced_values(agreement: Agreement, keys: Sequence[Key]) -> None:
@@ -151,14 +151,14 @@ def _disputed_cases(
         function: (len(group), fingerprint(group, with_values=shares_values[function]))
         for function, group in groups.items()
     }
-    disputed = link.meet(listing, _disputed)
-    known_counts = {function: len(keys) for function, keys in request.known.items()}
+    disputed = link.decide_on_root(listing, _disputed)
+    known_counts = {function: len(keys) for function, keys in request.known_keys.items()}
     if link.size == 1:  # it agrees with itself also on random values
         sharing = filter(shares_values.get, groups)
         disputed = {function: (0, 0) for function in sharing if known_counts.get(function) == len(groups[function])}
     owners = {function: rank for function, (count, rank) in disputed.items() if count > known_counts.get(function, 0)}
     offer = {function: describe(groups[function]) for function, rank in owners.items() if rank == link.rank}
-    offers = link.meet(offer, _united)
+    offers = link.decide_on_root(offer, _united)
     agreed_functions = groups.keys() - disputed.keys()
     cases = [case for case in request.cases if case.function not in agreed_functions and case.function not in owners]
     return {*disputed}, cases + [case for group in offers.values() for case in group]

@@ -18,7 +18,7 @@ import hpcdl_pytest_private as private
 from hpcdl.diagnostics.job_abort import wait_until_read
 from hpcdl.testing.events import pack_record, pack_report, pack_warning, replay
 from hpcdl.testing.merge import FAILED, SKIP_RULE, SKIPPED, XFAILED, merge, severity
-from hpcdl.testing.watch import TICK_S, TOGETHER, Watch, sleep
+from hpcdl.testing.watch import ALL_IN_TEARDOWN, TICK_S, Watch, sleep
 
 REPORTING = "rank 0 is writing its summary"
 SUMMARY_S = 20  # how long the others let it
@@ -118,11 +118,11 @@ class Sender:
 
     # What the watch's thread does
 
-    def look(self) -> None:
+    def check_progress(self) -> None:
         """On rank 0, announce that no rank is stuck in the test, and write the summary if one has given up."""
         with self.link.lock:
             if all(IN_TEARDOWN in events for events in self.link.events):
-                self.link.announce(TOGETHER)
+                self.link.announce(ALL_IN_TEARDOWN)
             has_lost = any(line.startswith('["lost"') for events in self.link.events for line in events)
         if has_lost and self.reports:
             self.give_up("")

@@ -10,7 +10,6 @@ from typing import Any, NoReturn
 import pytest
 
 import hpcdl_pytest_private as private
-from hpcdl.testing.asked import counts, refuse_debugger, timeout_setting_s
 from hpcdl.testing.cases import function_of, key_of
 from hpcdl.testing.discovery import Discovery, is_worker, only_lists
 from hpcdl.testing.events import pack_warning, replay
@@ -18,6 +17,7 @@ from hpcdl.testing.job import RankJob
 from hpcdl.testing.launch import mpiexec
 from hpcdl.testing.merge import Event, merge
 from hpcdl.testing.options import refuse_plugin_objects
+from hpcdl.testing.requirements import counts, refuse_debugger, timeout_setting_s
 from hpcdl.testing.stand_ins import StandIn
 from hpcdl_pytest_marks import ranks_of
 
@@ -44,7 +44,9 @@ class Starter:
         self.most_jobs, self.is_interrupted = 1, False
         # With -s the ranks' output would mix with that of other tests. A worker of pytest-xdist receives its tests
         # one by one, so it cannot start them early.
-        self.ahead = config.getini("ranks_ahead") and config.option.capture != "no" and not is_worker(config)
+        self.starts_jobs_early = (
+            config.getini("ranks_ahead") and config.option.capture != "no" and not is_worker(config)
+        )
 
     def counts(self, mark: pytest.Mark | None) -> tuple[int, ...]:
         """Return the numbers of ranks to parametrize a test with."""
@@ -100,7 +102,7 @@ class Starter:
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> bool | None:
         """For a test on ranks, start its job if necessary and report its events. Leave other tests to pytest."""
-        if self.ahead:
+        if self.starts_jobs_early:
             self.run_ahead(item)
         if not (size := ranks_of(item)):
             return None
@@ -152,22 +154,22 @@ class Starter:
             reasons = [data for events in ranks for kind, data in events if kind == "lost"]
             self.dead[size] = "\n".join([*reasons, job.describe_end("before this test began")])
             return
-        keys, further = job.plan()
-        own = {key_of(item): item for item in self.waiting[size]}
-        if further and is_worker(self.config):
-            names = ", ".join(case.name for case in further)
+        keys, extra_cases = job.plan()
+        waiting_items = {key_of(item): item for item in self.waiting[size]}
+        if extra_cases and is_worker(self.config):
+            names = ", ".join(case.name for case in extra_cases)
             self.dead[size] = f"Only the ranks have collected {names}, which pytest-xdist cannot add: run it without -n"
             return
-        new = {case.key: self.discovery.add_item(session, case) for case in further}
-        gone = [own[key] for key in own.keys() - {*keys}]
+        new = {case.key: self.discovery.add_item(session, case) for case in extra_cases}
+        gone = [waiting_items[key] for key in waiting_items.keys() - {*keys}]
         if without_successor := [item for item in gone if function_of(item) not in {key[0] for key in new}]:
             self.config.hook.pytest_deselected(items=without_successor)
         if new or gone:
             self.replaced.update(gone)
-            self.waiting[size] = [own.get(key) or new[key] for key in keys]
+            self.waiting[size] = [waiting_items.get(key) or new[key] for key in keys]
             session.testscollected += len(new) - len(gone)
             # The tests of one size take the place of the first, for they have the ranks' order now.
-            place, old = session.items.index(current) + 1, {*own.values()}
+            place, old = session.items.index(current) + 1, {*waiting_items.values()}
             rest = [item for item in session.items[place:] if item not in old]
             session.items[place:] = [item for item in self.waiting[size] if item is not current] + rest
 

@@ -19,16 +19,16 @@ import pytest
 
 import hpcdl_pytest_private as private
 from hpcdl.diagnostics.record import thread_frames
-from hpcdl.testing.asked import PYTESTS
 from hpcdl.testing.link import Link
 from hpcdl.testing.probe import BusyProbe, is_communicating
+from hpcdl.testing.requirements import PYTESTS
 
 TICK_S = 0.25
 GRACE_S = 5  # how long a rank that has failed or skipped waits for the others
 INTERRUPT_S = 2  # for Python to handle a signal; inside MPI it never does
 KILL_S = 15  # from a limit to the kernel's end of the process
 INTERRUPT = signal.SIGVTALRM
-TOGETHER = "all ranks have begun the teardown"
+ALL_IN_TEARDOWN = "all ranks have begun the teardown"
 now, sleep = partial(time.monotonic), partial(time.sleep)  # hidden from tests that replace the clock
 exists = partial(os.access, mode=os.F_OK)  # and from those that replace Path.exists
 
@@ -43,8 +43,8 @@ class Watch:
         self.stage = ""
         """"test" or "teardown" while a test runs."""
         self.has_timed_out = False
-        self.began, self.deadline, self.patience = now(), math.inf, math.inf
-        self.seconds, self.what, self.signals, self.has_failed = 0.0, "", 0, False
+        self.start_time, self.deadline, self.patience = now(), math.inf, math.inf
+        self.seconds, self.activity, self.signals, self.has_failed = 0.0, "", 0, False
         self.pending: BaseException | None = None
         # Both work while a call into MPI holds the GIL: the handler of faulthandler is C, and the kernel itself ends a
         # process at SIGALRM.
@@ -52,24 +52,24 @@ class Watch:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.signal(INTERRUPT, self._interrupt)
 
-    def start(self, look: Callable[[], None], give_up: Callable[[str], None]) -> None:
-        """Start the thread. During a long test it calls `look` often, and `give_up` with a reason to end the job."""
+    def start(self, check_progress: Callable[[], None], give_up: Callable[[str], None]) -> None:
+        """Start the thread. During a long test it calls `check_progress` often, and `give_up` to end the job."""
 
         def run() -> None:
             while self.is_running:
-                if now() > self.began + 2 * TICK_S:  # short tests are left undisturbed
+                if now() > self.start_time + 2 * TICK_S:  # short tests are left undisturbed
                     self.link.receive()
-                    look()
+                    check_progress()
                     if reason := self._check_limit() or self._check_others():
                         give_up(reason)
                 sleep(TICK_S)
 
         _thread.start_new_thread(run, ())  # not among threading's threads, which tests may count
 
-    def limit(self, seconds: float, what: str) -> None:
-        """Give the activity `what` this much time. 0 lifts the limit."""
-        self.began, self.seconds, self.what, self.pending, self.signals = now(), seconds, what, None, 0
-        self.deadline = self.began + seconds if seconds else math.inf
+    def limit(self, seconds: float, activity: str) -> None:
+        """Give the activity this much time. 0 lifts the limit."""
+        self.start_time, self.seconds, self.activity, self.pending, self.signals = now(), seconds, activity, None, 0
+        self.deadline = self.start_time + seconds if seconds else math.inf
         signal.setitimer(signal.ITIMER_REAL, seconds and seconds + KILL_S)
         if seconds:  # for when the thread cannot run; it comes before another rank gives up
             faulthandler.dump_traceback_later(seconds + INTERRUPT_S, file=self.stacks)
@@ -103,7 +103,7 @@ class Watch:
             self.pending = self.pending or pytest.fail.Exception(f"Timeout (>{self.seconds}s) from hpcdl.")
             signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
             return ""
-        text = f"Rank {self.link.rank} of {self.link.size} is still at {self.what} after {self.seconds:g} s:\n"
+        text = f"Rank {self.link.rank} of {self.link.size} is still at {self.activity} after {self.seconds:g} s:\n"
         for ident, frame in thread_frames().items():
             stack = [each for each in traceback.extract_stack(frame) if not any(p in each.filename for p in PYTESTS)]
             if ident != _thread.get_ident() and not all("/threading.py" in each.filename for each in stack):
@@ -116,22 +116,22 @@ class Watch:
         is_in_phase = private.is_in_phase(frame)
         if (error := self.pending) and now() >= self.deadline and is_in_phase and not is_communicating(frame):
             self.has_timed_out = True
-            self.limit(max(self.seconds, 60), f"the teardown of {self.what}")
+            self.limit(max(self.seconds, 60), f"the teardown of {self.activity}")
             raise error
 
     def _check_others(self) -> str:
         if self.link.gone is not None:
             sleep(4 * TICK_S)  # a launcher that ends the job itself has the better status
-            return f"{self.what}: rank {self.link.gone} has ended.\n" if self.is_running else ""
+            return f"{self.activity}: rank {self.link.gone} has ended.\n" if self.is_running else ""
         if self.patience == math.inf or self.stage == "test":
             return ""
-        is_together = TOGETHER in self.link.news
+        are_all_in_teardown = ALL_IN_TEARDOWN in self.link.news
         # Ranks that are merely slow may yet skip, too, or finish their teardown. And so may this one.
-        if not self.has_failed or is_together or self.stage:
-            if self.probe.has_reply or (self.stage and (is_together or not self.has_failed)):
+        if not self.has_failed or are_all_in_teardown or self.stage:
+            if self.probe.has_reply or (self.stage and (are_all_in_teardown or not self.has_failed)):
                 self.renew_patience()
             self.probe.send()
         if now() < self.patience:
             return ""
         self.probe.signal_others(signal.SIGUSR1)
-        return f"{self.what}: not all ranks finished it.\n"
+        return f"{self.activity}: not all ranks finished it.\n"

@@ -1,4 +1,4 @@
-"""What ranks and who starts them both must know: what a test asks for, and how to show where ranks stood."""
+"""A test's required ranks and time limit, and the ranks' stack dumps. Both the starter and the ranks use these."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ NO_LIMIT_S = 30 * 24 * 3600.0
 
 def counts(config: pytest.Config, mark: pytest.Mark | None) -> tuple[int, ...]:
     """The numbers of ranks that a mark names, or the project's own where there is none."""
-    told: tuple[Any, ...] = (
+    arguments: tuple[Any, ...] = (
         mark.args if mark else tuple(private.setting_text(config, "ranks").replace(",", " ").split())
     )
     try:
-        numbers = tuple(map(int, told))
+        numbers = tuple(map(int, arguments))
     except (TypeError, ValueError):
         numbers = ()
     if not numbers or min(numbers) < 1:
-        raise pytest.UsageError(f"ranks takes numbers of ranks, as in ranks(2, 3), got {told or 'nothing'}")
+        raise pytest.UsageError(f"ranks takes numbers of ranks, as in ranks(2, 3), got {arguments or 'nothing'}")
     return numbers
 
 
