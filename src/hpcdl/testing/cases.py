@@ -127,7 +127,8 @@ def reproduce(cases: Sequence[Case], items: Sequence[pytest.Item]) -> list[pytes
     differing = partial(_differing, digests=digests)
     matches: list[pytest.Item | str] = []
     for case in cases:
-        same_key_item, siblings = by_key.get(case.key), by_function[case.function]
+        same_key_item = by_key.get(case.key)
+        siblings = by_function[case.function]
         if same_key_item and not differing(case, same_key_item):
             matches.append(same_key_item)
         elif not siblings or not case.parameters or _parameters(siblings[0]).keys() != case.parameters.keys():

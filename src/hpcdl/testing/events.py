@@ -73,7 +73,8 @@ def pack_exit(error: BaseException, rank: int) -> dict[str, Any]:
 
 def replay(session: pytest.Session, item: pytest.Item | None, events: Iterable[Event]) -> BaseException | None:
     """Report merged events, of a test or of the collection. Return the exception that is to end the run, if any."""
-    config, hook = session.config, item.ihook if item else session.ihook
+    config = session.config
+    hook = item.ihook if item else session.ihook
     for kind, data in events:
         if kind == "report" and data.get("$report_type") == "CollectReport":
             hook.pytest_collectreport(report=unpack_report(config, data))

@@ -76,7 +76,9 @@ class RankJob:
         Logs and terminal output go to `show` as they arrive. A job that exceeds its limits by far is killed.
         """
         ranks: list[list[Event]] = [[] for _ in range(self.size)]
-        waiting, start_time, limit_s = {*range(self.size)}, time.monotonic(), 0.0
+        waiting = {*range(self.size)}
+        start_time = time.monotonic()
+        limit_s = 0.0
         has_ended = has_read = is_lost = False
         while True:
             for rank, unread in enumerate(self.unread):
@@ -96,7 +98,8 @@ class RankJob:
                 self.end_processes()
             if has_read:
                 time.sleep(0.05)  # the ranks may need this core
-            has_ended, has_read = self.job.process.poll() is not None, True  # first, so that its last events are read
+            has_ended = self.job.process.poll() is not None  # first, so that its last events are read
+            has_read = True
             self.read()
 
     def plan(self) -> Any:

@@ -104,7 +104,9 @@ class Job:
             time.sleep(0.01)
         # MPI_Finalize removes the files, so after a clean exit all that are there belong to other jobs.
         files = left_over(self.began) if self.process.wait() else []
-        if files := [file for file in files if self.shared_memory is None or file.name in self.shared_memory]:
+        if self.shared_memory is not None:
+            files = [file for file in files if file.name in self.shared_memory]
+        if files:
             time.sleep(0.1)  # a job beside this one may be about to map what it has just made
             for file in {*files} & {*left_over(self.began)}:
                 with suppress(OSError):

@@ -31,7 +31,10 @@ def merge(ranks: Sequence[Sequence[Event]], problem: str = "") -> list[Event]:
                 occurrences[key := repr((kind, data))] += 1
                 once[key, occurrences[key]] = kind, data
     if problem or data_by_kind["lost"]:  # the example of hypothesis that has failed is in no report yet
-        notes = [text for events in ranks for text in [data for kind, data in events if kind == "note"][-1:]]
+        notes = []
+        for events in ranks:
+            rank_notes = [data for kind, data in events if kind == "note"]
+            notes += rank_notes[-1:]
         problem = "\n".join(filter(None, dict.fromkeys([*data_by_kind["lost"], *notes, problem])))
     if len({begin["index"] for begin in data_by_kind["begin"]}) > 1:
         problem += "The ranks ran different tests:\n"
@@ -66,7 +69,8 @@ def _phases(reports: list[Report], size: int, problem: str) -> list[Report]:
     end = _worst(ends, size, is_verdict=not problem) if ends else None
     teardown = _worst(phases["teardown"], size, is_verdict=True) if phases["teardown"] else None
     if problem:
-        end, teardown = end or BLANK, teardown or BLANK | {"when": "teardown"}
+        end = end or BLANK
+        teardown = teardown or BLANK | {"when": "teardown"}
         if severity(end) == FAILED:
             end = _noted(end, "The test ended abnormally", problem)
         else:
@@ -104,7 +108,8 @@ def _worst(reports: list[Report], size: int, *, is_verdict: bool = False) -> Rep
 
 def _grouped(reports: list[Report], key: str) -> list[list[Report]]:
     """Return the reports that have the key, grouped by its value and by how often their rank has had that before."""
-    occurrences, groups = Counter[tuple[int, str]](), defaultdict(list)
+    occurrences = Counter[tuple[int, str]]()
+    groups = defaultdict(list)
     for report in reports:
         if key in report:
             occurrences[rank_and_value := (report["rank"], report[key])] += 1

@@ -71,11 +71,11 @@ def write_options(config: pytest.Config, folder: Path, size: int, **overrides: A
         overrides["xmlpath"] = os.devnull
     if hasattr(option, "log_file") and (option.log_file or config.getini("log_file")):
         overrides["log_file"] = os.devnull
-    values = {
-        name: None if type(value) is object else pickled(value)  # a sentinel's copy would be another one
-        for name, value in vars(config.option).items()
-        if name not in (*NOT_FOR_RANKS, *OF_THE_CACHE) and not name.startswith(("cov_", "no_cov"))
-    } | {name: pickled(value) for name, value in overrides.items()}
+    values = {}
+    for name, value in vars(config.option).items():
+        if name not in (*NOT_FOR_RANKS, *OF_THE_CACHE) and not name.startswith(("cov_", "no_cov")):
+            values[name] = None if type(value) is object else pickled(value)  # a sentinel's copy would be another one
+    values |= {name: pickled(value) for name, value in overrides.items()}
     arguments = [*config.getini("addopts"), *shlex.split(os.environ.get("PYTEST_ADDOPTS", ""))]
     arguments += map(str, config.invocation_params.args)
     (folder / "options").write_bytes(pickle.dumps((values, arguments)))

@@ -111,7 +111,8 @@ class Rank:
                 return examples
             errors.append(error := self.sender.report())
             is_asked = self.folder and has_more and exists(self.folder / "stop")
-            stops = error or is_asked or session.shouldfail or session.shouldstop or any(each.stops for each in values)
+            stops_here = error or is_asked or session.shouldfail or session.shouldstop
+            stops = stops_here or any(each.stops for each in values)
             return Decision(any(each.has_failed for each in values), bool(stops))
 
         properties = private.junit_properties(self.config)
@@ -137,7 +138,8 @@ class Rank:
         if notes is None:
             return (yield)
         only_collects = self.request.only_collects
-        local_items = [item for item in items if not self.folder or only_collects or ranks_of(item) == self.size]
+        takes_all = not self.folder or only_collects
+        local_items = [item for item in items if takes_all or ranks_of(item) == self.size]
         agreement = agree(self.link, session, local_items, self.request, notes)
         pool = agreement.items
         # Before other plugins see the tests: they add marks by name, and act on tests that are not to run here.
@@ -253,7 +255,8 @@ class Rank:
         watch.renew_patience()
         has_failed, stops, ending = self.end_step(has_more=nextitem is not None)
         # After a failure, messages may still be pending on the test's communicator.
-        if (comm := item.stash.get(COMM, None)) and not has_failed and not stops and not MPI.Is_finalized():
+        comm = item.stash.get(COMM, None)
+        if comm and not has_failed and not stops and not MPI.Is_finalized():
             comm.Free()
         if stops:
             self.emit("begin", {"rank": self.rank, "index": None, "nodeid": None, "s": limit_s})

@@ -43,7 +43,8 @@ def timeout_setting_s(config: pytest.Config) -> float | None:
 
 def time_limit_s(item: pytest.Item) -> float:
     """Return how long a test may take. The most specific setting holds; as in pytest-timeout, 0 means no limit."""
-    config, mark = item.config, item.get_closest_marker("timeout")
+    config = item.config
+    mark = item.get_closest_marker("timeout")
     limits = [mark and (mark.args[0] if mark.args else mark.kwargs.get("timeout")), timeout_setting_s(config)]
     # pytest-timeout's limit beats ranks_timeout only if it is given for this run, and not by the project.
     limits.insert(1 if config.option.has_timeout_argument else 2, private.default_timeout_s(config))

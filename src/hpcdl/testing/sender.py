@@ -22,7 +22,10 @@ from hpcdl.testing.watch import ALL_IN_TEARDOWN, TICK_S, Watch, sleep
 
 REPORTING = "rank 0 is writing its summary"
 SUMMARY_S = 20  # how long the others let it
-dumps, loads, write = partial(json.dumps), partial(json.loads), partial(os.write)  # hidden from tests' mocks
+# Bound here, so that tests' mocks do not replace them.
+dumps = partial(json.dumps)
+loads = partial(json.loads)
+write = partial(os.write)
 IN_TEARDOWN = dumps(("teardown", None))
 
 

@@ -129,7 +129,8 @@ class Starter:
 
     def start(self, items: list[pytest.Item]) -> None:
         """Start a job for these tests, all of which need the same number of ranks."""
-        config, size = self.config, ranks_of(items[0])
+        config = self.config
+        size = ranks_of(items[0])
         # The ranks run ahead of this process, so they count the failures that end the run themselves.
         left = [config.option.maxfail - items[0].session.testsfailed] if config.option.maxfail else []
         if failures := private.failures_until_stepwise_stops(config):
@@ -141,7 +142,8 @@ class Starter:
 
     def adopt_collection(self, current: pytest.Item) -> None:
         """Wait for a job's collection. Report its errors, and make its list of tests the session's."""
-        session, size = current.session, ranks_of(current)
+        session = current.session
+        size = ranks_of(current)
         job, self.last[size] = self.jobs[size], None
         ranks, is_complete = job.next_step(list)
         events = [(kind, data) for kind, data in merge(ranks) if kind != "warning" or data not in self.warnings]
@@ -162,14 +164,16 @@ class Starter:
             return
         new = {case.key: self.discovery.add_item(session, case) for case in extra_cases}
         gone = [waiting_items[key] for key in waiting_items.keys() - {*keys}]
-        if without_successor := [item for item in gone if function_of(item) not in {key[0] for key in new}]:
+        new_functions = {key[0] for key in new}
+        if without_successor := [item for item in gone if function_of(item) not in new_functions]:
             self.config.hook.pytest_deselected(items=without_successor)
         if new or gone:
             self.replaced.update(gone)
             self.waiting[size] = [waiting_items.get(key) or new[key] for key in keys]
             session.testscollected += len(new) - len(gone)
             # The tests of one size take the place of the first, for they have the ranks' order now.
-            place, old = session.items.index(current) + 1, {*waiting_items.values()}
+            place = session.items.index(current) + 1
+            old = {*waiting_items.values()}
             rest = [item for item in session.items[place:] if item not in old]
             session.items[place:] = [item for item in self.waiting[size] if item is not current] + rest
 
@@ -242,7 +246,8 @@ class Starter:
         for each in sizes:
             self.jobs[each].ask_to_stop(at_once=self.is_interrupted)
         for each in sizes:
-            job, last = self.jobs[each], self.last.pop(each, None)
+            job = self.jobs[each]
+            last = self.last.pop(each, None)
             is_complete = job.has_begun_a_test
             while is_complete:
                 ranks, is_complete = job.next_step(list)

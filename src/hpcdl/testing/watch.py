@@ -29,7 +29,9 @@ INTERRUPT_S = 2  # for Python to handle a signal; inside MPI it never does
 KILL_S = 15  # from a limit to the kernel's end of the process
 INTERRUPT = signal.SIGVTALRM
 ALL_IN_TEARDOWN = "all ranks have begun the teardown"
-now, sleep = partial(time.monotonic), partial(time.sleep)  # hidden from tests that replace the clock
+# Bound here, so that tests that replace the clock do not affect them.
+now = partial(time.monotonic)
+sleep = partial(time.sleep)
 exists = partial(os.access, mode=os.F_OK)  # and from those that replace Path.exists
 
 
@@ -114,7 +116,8 @@ class Watch:
         """Raise in the test. A rank that communicates is left alone: the messages of later tests would not match."""
         __tracebackhide__ = True
         is_in_phase = private.is_in_phase(frame)
-        if (error := self.pending) and now() >= self.deadline and is_in_phase and not is_communicating(frame):
+        error = self.pending
+        if error and now() >= self.deadline and is_in_phase and not is_communicating(frame):
             self.has_timed_out = True
             self.limit(max(self.seconds, 60), f"the teardown of {self.activity}")
             raise error
