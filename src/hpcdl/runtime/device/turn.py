@@ -24,9 +24,18 @@ class Turn:
 
     def begin(self) -> None:
         """Make the communication stream wait for the kernels that the caller had launched before the call."""
+        with self.device.on(self.device.communication_stream()):
+            self._wait_for_caller()
+
+    def _wait_for_caller(self) -> None:
         stream = self.device.communication_stream()
-        with self.device.on(stream):
+        if self.caller_stream != stream:
             self._ready.wait(stream)
+
+    def _begin_and_run(self, steps: Steps) -> Steps:
+        """Do what `begin` does as part of the first step, which saves switching to the stream and back."""
+        self._wait_for_caller()
+        yield from steps
 
     def wait_for_turn(self, check_errors: Callable[[], object]) -> Steps:
         """Queue for the communication stream, and yield until waiting for this call's input stalls no earlier call.
@@ -47,9 +56,7 @@ class Turn:
         stream = self.device.communication_stream()
         try:
             yield from self.wait_for_turn(check_errors)
-            if self.caller_stream != stream:
-                self.begin()
-            yield from on_communication_stream(steps, device)
+            yield from on_communication_stream(self._begin_and_run(steps), device)
             # Before leaving the queue: afterwards, another thread's call may make the stream wait for later kernels.
             if self.is_stream_ordered:
                 device.order(stream, self.caller_stream)
