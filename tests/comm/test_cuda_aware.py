@@ -68,7 +68,7 @@ def test_the_host_is_a_device_that_does_nothing():
     x = np.ones(3)
     assert device_of(x) is device_of(None) is choose_device("cpu", 3) is HOST
     assert (HOST.name, HOST.type, HOST.random_state()) == ("cpu", "cpu", None)
-    with HOST.on(HOST.communication_stream()):
+    with HOST.using_stream(HOST.communication_stream()):
         assert HOST.record(HOST.current_stream()).query()
     handoff = Handoff([x, {"a": x}], "text")
     assert handoff.run(np.sum, x) == 3 and not handoff.devices

@@ -138,7 +138,7 @@ def test_a_job_keeps_the_gpu_that_it_chose(comm, cupy, fakecuda):
         mine = device_of(cupy.ones(1))
 
     def job():
-        with mine.on(mine.communication_stream()):
+        with mine.using_stream(mine.communication_stream()):
             other.synchronize()
             in_a_block = cupy.cuda.runtime.getDevice()
         mine.use()

@@ -132,7 +132,7 @@ def test_the_share_of_a_packed_array_is_not_reused_too_early(comm, library):
     plan.close()
     del share, plan
     gc.collect()
-    with device.on(maker):
+    with device.using_stream(maker):
         read([library.ones(33_332).__imul__(9) for _ in range(8)][-1])
     assert (read(kept) == 1 + comm.size).all()
 

@@ -261,7 +261,7 @@ def test_a_call_that_fails_on_the_gpu_leaves_what_it_found(comm, library, emulat
 
 def test_a_block_of_another_stream_returns_to_the_communication_stream(cupy):
     device = device_of(cupy.ones(1))
-    with device.on(device.communication_stream()):
+    with device.using_stream(device.communication_stream()):
         with cupy.cuda.Stream():  # as an allocator or a library that the work calls may do
             pass
         assert cupy.cuda.get_current_stream() is device.communication_stream()

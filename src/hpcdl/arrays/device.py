@@ -147,11 +147,11 @@ class Device:
 
         CuPy and torch reuse freed memory in the order of the stream that allocated it, so that stream must be current.
         """
-        with self.on(self.communication_stream()):
+        with self.using_stream(self.communication_stream()):
             return self.empty(nbytes)
 
     @contextmanager
-    def on(self, stream: Stream) -> Iterator[None]:
+    def using_stream(self, stream: Stream) -> Iterator[None]:
         """Make the device and one of its streams the current ones for a while."""
         yield
 
@@ -159,10 +159,10 @@ class Device:
         """Return an event after all work that the stream has been given so far."""
         return Event()
 
-    def order(self, first: Stream, then: Stream) -> None:
-        """Make the later work of one stream wait for the work that another has been given so far."""
-        if first is not then and first != then:
-            self.record(first).wait(then)
+    def order(self, first: Stream, second: Stream) -> None:
+        """Make the later work of the second stream wait for the work that the first has been given so far."""
+        if first is not second and first != second:
+            self.record(first).wait(second)
 
     def synchronize(self) -> None:
         """Make the host wait for the current stream."""
@@ -268,7 +268,7 @@ class TorchDevice(Device):
         return self._torch.empty(nbytes, dtype=self._torch.uint8, device=self.name)
 
     @contextmanager
-    def on(self, stream: Stream) -> Iterator[None]:
+    def using_stream(self, stream: Stream) -> Iterator[None]:
         # Not torch.cuda.stream: leaving it sets the earlier device, which in a new thread opens GPU 0.
         cuda = self._torch.cuda
         with cuda.device(self.index):
@@ -405,11 +405,11 @@ class CupyDevice(Device):
             return sys.modules["cupy"].empty(nbytes, np.uint8)
 
     def scratch(self, nbytes: int) -> Any:
-        with self.on(self.communication_stream()):
+        with self.using_stream(self.communication_stream()):
             return sys.modules["cupy"].ndarray(nbytes, np.uint8)  # `empty` would ask for the current GPU again
 
     @contextmanager
-    def on(self, stream: Stream) -> Iterator[None]:
+    def using_stream(self, stream: Stream) -> Iterator[None]:
         """Make this GPU and `stream` the thread's current device and stream inside the block."""
         previous = self._cuda.get_current_stream(self.index)
         with self._current():
@@ -429,9 +429,9 @@ class CupyDevice(Device):
         with self._current():
             return CupyEvent(stream.record(self._cuda.Event(disable_timing=True)))
 
-    def order(self, first: Stream, then: Stream) -> None:
+    def order(self, first: Stream, second: Stream) -> None:
         with self._current():  # the default stream is that of the current device
-            super().order(first, then)
+            super().order(first, second)
 
     def protect(self, array: Any, stream: Stream) -> None:
         owner = array if array.base is None else array.base

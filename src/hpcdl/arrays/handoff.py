@@ -47,8 +47,8 @@ def is_stream_ordered() -> bool:
     return _thread.stream_ordered
 
 
-class _Due:
-    """Some claims as a request."""
+class _ClaimRequest:
+    """A request that completes when all of its claims may use the communication stream."""
 
     def __init__(self, claims: list[Claim]) -> None:
         self._claims = claims
@@ -81,9 +81,9 @@ class Handoff:
 
     def add(self, *arrays: Any) -> None:
         """Let the work also wait for the current streams of these arrays. Call it before handing the work over."""
-        for device, found in _by_device(arrays).items():
+        for device, device_arrays in _by_device(arrays).items():
             self._ready.setdefault(device, []).append(device.ready(device.current_stream()))
-            for array in found:
+            for array in device_arrays:
                 device.protect(array, device.communication_stream())
 
     def run(self, work: Callable[..., Result], *arguments: Any) -> Result:
@@ -95,18 +95,18 @@ class Handoff:
             return work(*arguments)
         if threading.current_thread() is not self._caller:
             next(iter(self._ready)).use()
-        with self._claimed() as due:
-            due.Wait()
+        with self._claimed() as request:
+            request.Wait()
             with self.entered():
                 return work(*arguments)
 
     @contextmanager
-    def _claimed(self) -> Iterator[_Due]:
+    def _claimed(self) -> Iterator[_ClaimRequest]:
         claims = [Claim(device, events) for device, events in self._ready.items()]
         try:
             for claim in claims:
                 claim.enter()
-            yield _Due(claims)
+            yield _ClaimRequest(claims)
         finally:
             for claim in claims:
                 claim.leave()
@@ -116,7 +116,7 @@ class Handoff:
         """Do the work, or one more part of it, on any thread. Its current device and streams are restored."""
         with ExitStack() as stack:
             for device, events in reversed(self._ready.items()):
-                stack.enter_context(device.on(stream := device.communication_stream()))
+                stack.enter_context(device.using_stream(stream := device.communication_stream()))
                 while events:
                     events.pop().wait(stream)
                 stack.callback(self._record, device)
@@ -136,9 +136,9 @@ class Handoff:
 
     def _steps(self, steps: Generator[Any, None, Result]) -> Generator[Any, None, Result]:
         try:
-            with self._claimed() as due:
-                if not due.Test():
-                    yield due
+            with self._claimed() as request:
+                if not request.Test():
+                    yield request
                 while True:
                     with self.entered():
                         try:
@@ -155,19 +155,19 @@ class Handoff:
         `results` are the arrays that the work has allocated and the caller goes on to use.
         """
         for device, event in self._done.items():
-            with device.on(stream := device.current_stream()):
+            with device.using_stream(stream := device.current_stream()):
                 event.wait(stream)
-        for device, found in _by_device(results).items():
-            for array in found:
+        for device, device_arrays in _by_device(results).items():
+            for array in device_arrays:
                 device.protect(array, device.current_stream())
 
 
-def _by_device(values: Any, found: dict[Device, list[Any]] | None = None) -> dict[Device, list[Any]]:
+def _by_device(values: Any, groups: dict[Device, list[Any]] | None = None) -> dict[Device, list[Any]]:
     """Return the GPUs among nested values, each with its arrays."""
-    found = {} if found is None else found
+    groups = {} if groups is None else groups
     for value in values.values() if isinstance(values, Mapping) else values:
         if isinstance(value, list | tuple | Mapping):
-            _by_device(value, found)
+            _by_device(value, groups)
         elif not (device := device_of(value)).is_host:
-            found.setdefault(device, []).extend([value] if hasattr(value, "shape") else [])
-    return found
+            groups.setdefault(device, []).extend([value] if hasattr(value, "shape") else [])
+    return groups

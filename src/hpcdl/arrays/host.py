@@ -47,8 +47,9 @@ class Layout(NamedTuple):
         """Return the address of the array's lowest byte, and the address after its highest."""
         if not self.size:
             return self.address, self.address
-        reach = [(length - 1) * stride for length, stride in zip(self.shape, self.strides, strict=True)]
-        low, high = sum(r for r in reach if r < 0), sum(r for r in reach if r > 0)
+        last_offsets = [(length - 1) * stride for length, stride in zip(self.shape, self.strides, strict=True)]
+        low = sum(offset for offset in last_offsets if offset < 0)
+        high = sum(offset for offset in last_offsets if offset > 0)
         return self.address + low, self.address + high + self.itemsize
 
     def overlaps_itself(self) -> bool:

@@ -26,7 +26,8 @@ from hpcdl.compat.imports import old_names
 from hpcdl.errors import UnsupportedArrayError
 
 AnyFamily: TypeAlias = NumpyFamily | TorchFamily | CupyFamily
-TORCH, CUPY = TorchFamily(), CupyFamily()
+TORCH = TorchFamily()
+CUPY = CupyFamily()
 _unpacking_kernels: set[object] = set()
 
 
@@ -239,16 +240,16 @@ def lengths_of(shape: int | Sequence[int], dtype: str) -> tuple[str, tuple[int, 
     return dtype, lengths
 
 
-def shares_memory(one: UserArray, other: UserArray) -> bool:
+def shares_memory(first: UserArray, second: UserArray) -> bool:
     """Return whether two arrays may have a byte in common. In doubt, return True."""
-    (low, high) = one.layout.bounds()
-    (other_low, other_high) = other.layout.bounds()
-    if high <= other_low or other_high <= low:
+    first_low, first_high = first.layout.bounds()
+    second_low, second_high = second.layout.bounds()
+    if first_high <= second_low or second_high <= first_low:
         return False
-    if isinstance(one.array, np.ndarray) and isinstance(other.array, np.ndarray):
+    if isinstance(first.array, np.ndarray) and isinstance(second.array, np.ndarray):
         # x[::2] and x[1::2] have bounds that overlap, but no byte in common.
         with suppress(np.exceptions.TooHardError):
-            return np.shares_memory(one.array, other.array, max_work=100_000)  # type: ignore[arg-type]
+            return np.shares_memory(first.array, second.array, max_work=100_000)  # type: ignore[arg-type]
     return True
 
 

@@ -364,7 +364,7 @@ class Arrays:
         if self._out_on_other_gpu is not None:
             out, out_turn = self._out_on_other_gpu
             turn.device.synchronize()
-            with out_turn.device.on(out_turn.caller_stream):
+            with out_turn.device.using_stream(out_turn.caller_stream):
                 out.family.copy_between_devices(out.flat, self.target.flat)
                 out.unpack()
                 out_turn.device.synchronize()

@@ -65,7 +65,7 @@ def sum_on_host(x: Tensor, comm: MPI.Comm, local: Tensor | None = None) -> tuple
         hpcdl.allreduce(total, comm)
         if device.is_host:
             return total
-        with device.on(device.current_stream()):  # pinning opens the current device
+        with device.using_stream(device.current_stream()):  # pinning opens the current device
             return total.pin_memory().to(place, non_blocking=True)
 
     return _linear(x, partial(reduced, local=local), reduced), downloaded[0]

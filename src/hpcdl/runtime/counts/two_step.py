@@ -124,7 +124,7 @@ class Pieces(ABC):
     def _capture_on_device(self, turn: Turn) -> Arrays:
         """Capture the arrays on the communication stream, in this turn, and mark out as used by the caller's stream."""
         turn.begin()
-        with turn.device.on(turn.device.communication_stream()):
+        with turn.device.using_stream(turn.device.communication_stream()):
             arrays = self.capture()
         arrays.turn = turn
         turn.device.protect(arrays.target.flat, turn.caller_stream)

@@ -147,7 +147,7 @@ class _Lanes:
     def advance(self) -> bool:
         """Advance all lanes without blocking. Return whether all messages are complete."""
         if self._active:
-            with self._device.on(self._device.communication_stream()):
+            with self._device.using_stream(self._device.communication_stream()):
                 for lane in [*self._active]:
                     if lane.advance():
                         del self._active[lane]

@@ -35,14 +35,15 @@ def measured_faster(channel: Channel) -> bool:
 
 
 @contextmanager
-def switched(comm: MPI.Comm | None, on: bool) -> Iterator[None]:
+def switched(comm: MPI.Comm | None, enabled: bool) -> Iterator[None]:
     """Turn CUDA IPC on or off for the calls and plans made in the block. HPCDL_CUDA_IPC=0 still forbids it."""
     channel = channel_of(comm)
-    before, channel.ipc_switch = channel.ipc_switch, on
+    previous = channel.ipc_switch
+    channel.ipc_switch = enabled
     try:
         yield
     finally:
-        channel.ipc_switch = before
+        channel.ipc_switch = previous
 
 
 def works(comm: MPI.Comm | None) -> bool:
@@ -81,7 +82,7 @@ class Peers:
         self.links: dict[int, IpcLink] = {}
         self._outboxes: dict[int, Outbox] = {}
         self._setup: Steps | None = self._connect()
-        self._awaited: Waitable | None = None
+        self._request: Waitable | None = None
         self._lock = threading.Lock()
 
     def connected(self) -> Steps:
@@ -91,10 +92,10 @@ class Peers:
     def _advance_setup(self) -> bool:
         """Advance the opening and testing of the CUDA IPC buffers without blocking. Return whether that has ended."""
         with self._lock:
-            while self._setup is not None and (self._awaited is None or self._awaited.Test()):
-                with self.device.on(self.device.communication_stream()):
-                    self._awaited = next(self._setup, None)
-                if self._awaited is None:
+            while self._setup is not None and (self._request is None or self._request.Test()):
+                with self.device.using_stream(self.device.communication_stream()):
+                    self._request = next(self._setup, None)
+                if self._request is None:
                     self._setup = None
             return self._setup is None
 
@@ -103,7 +104,8 @@ class Peers:
 
         A rank that fails still sends all its messages, so that no other is left waiting.
         """
-        channel, stream = self._channel, self.device.communication_stream()
+        channel = self._channel
+        stream = self.device.communication_stream()
         peers = [rank for rank in channel.node if rank != channel.rank]
         problems: list[str] = []
         with _collecting_errors(problems):
@@ -132,7 +134,8 @@ class Peers:
 
     def _exchange_handles(self, my_handles: dict[int, bytes]) -> Generator[Any, None, dict[int, bytes]]:
         """Send each peer its IPC handles, and return the handles that the peers have sent."""
-        wire, peer_handles = self._channel.wire, {peer: bytearray(HANDLES_BYTES) for peer in my_handles}
+        wire = self._channel.wire
+        peer_handles = {peer: bytearray(HANDLES_BYTES) for peer in my_handles}
         requests = [wire.Irecv(peer_handles[peer], peer, SETUP_TAG) for peer in my_handles]
         requests += [wire.Isend(my_handles[peer], peer, SETUP_TAG) for peer in my_handles]
         yield from [Message(request, self._channel.check_errors) for request in requests]
@@ -151,7 +154,7 @@ class Peers:
         """Unmap the peers' buffers and release this rank's. Not collective: the stream has waited for the peers."""
         self.usable = False
         if self._outboxes:
-            with self.device.on(self.device.communication_stream()):
+            with self.device.using_stream(self.device.communication_stream()):
                 self.device.synchronize()
                 while self.links:
                     self.links.popitem()[1].inbox.close()

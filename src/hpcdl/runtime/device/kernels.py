@@ -84,7 +84,7 @@ class Kernels:
         if key not in _loaded:
             trial = copy(self)
             trial._accumulator_offset = SAMPLE_BYTES * (1 + len(sample.sources))
-            with device.on(device.communication_stream()):
+            with device.using_stream(device.communication_stream()):
                 trial.memories = [
                     None,
                     None,
@@ -204,5 +204,5 @@ def _sum_type(script: Script) -> str:
 @cache
 def _divisor(device: Device, family: AnyFamily, dtype: str, number: int) -> Any:
     """Return the operand by which the library divides an array of this type. torch needs it in GPU memory."""
-    with device.on(device.communication_stream()):
+    with device.using_stream(device.communication_stream()):
         return family.divisor(family.empty(device.empty(0), 0, dtype), number)

@@ -123,7 +123,7 @@ class StagedLane(MpiLane):
         """Launch the copy between a message's GPU memory and its pinned buffer. `message.event` then marks its end."""
         stream = self._device.stream("downloads" if message.sends else "uploads")
         copy = message.memory.download if message.sends else message.memory.upload
-        with self._device.on(stream):
+        with self._device.using_stream(stream):
             message.event.wait(stream)  # for the kernels that were launched before the message was queued
             copy(message.lo, message.hi, message.pinned.host)
         message.event = self._device.record(stream)

@@ -95,7 +95,7 @@ class Launches:
         trailing_args = (communicator.handle, device.handle(stream))
         bases = [memory.address for memory in self._kernels.memories]  # a tensor's storage may have been replaced
         traffic.sent_bytes += self._program.script.sent_bytes
-        with device.on(stream):
+        with device.using_stream(stream):
             for moves, group in self._program.stages:
                 for move in moves:
                     self._kernels.launch(move)

@@ -43,7 +43,7 @@ _order = _Order()
 class Ticket:
     """A call that waits for its place in the launch order. Any thread may advance it, as later calls depend on it."""
 
-    _awaited: Waitable | None = None
+    _request: Waitable | None = None
     _error: BaseException | None = None
     _done = False
 
@@ -104,20 +104,20 @@ class Ticket:
         return moved
 
     def _advance(self) -> bool:
-        before = self._awaited
+        previous_request = self._request
         try:
             if self._channel.interrupted and not self._done:
                 raise_interrupted()
-            while not self._done and (self._awaited is None or self._awaited.Test()):
-                self._awaited = next(self._steps, None)
-                self._done = self._awaited is None
+            while not self._done and (self._request is None or self._request.Test()):
+                self._request = next(self._steps, None)
+                self._done = self._request is None
         except BaseException as error:
             self._error = error
             self._done = True
             self._steps.close()
             if not isinstance(error, Exception):
                 raise  # the user's Ctrl-C
-        return self._done or self._awaited is not before
+        return self._done or self._request is not previous_request
 
     def is_neglected(self, before_ns: int) -> bool:
         """Return whether this NCCL launch was requested before that time, so the progress thread should advance it."""

@@ -179,14 +179,16 @@ class Connection:
             problem = trial.problem
             if (yield from max_over_ranks(channel, SETUP_TAG, [bool(problem)]))[0]:
                 return Outcome(None, _summary((yield from texts_of_all(channel, SETUP_TAG, problem))), token)
-            trial.kept = trial.communicator if isinstance(trial.communicator, WatchedCommunicator) else None
-            return Outcome(trial.kept, "", token)
+            if isinstance(trial.communicator, WatchedCommunicator):
+                trial.retained_communicator = trial.communicator
+            return Outcome(trial.retained_communicator, "", token)
         finally:
             trial.has_verdict.set()
 
     def _check_speed(self, outcome: Outcome) -> Generator[Any, None, Outcome]:
         """Time NCCL against MPI between nodes, and return the outcome, with `slowness` set if NCCL is much slower."""
-        channel, neighbours = self._channel, _neighbours(self._channel)
+        channel = self._channel
+        neighbours = _neighbours(channel)
         if outcome.communicator is None or len(channel.nodes) == 1:
             return outcome
         compare = partial(speeds_if_slower, channel, SETUP_TAG, self.device, outcome.communicator)
@@ -223,7 +225,7 @@ class _Trial:
     """Connects and exchanges test patterns on a separate thread and stream, which are abandoned if NCCL hangs."""
 
     communicator: Communicator | None = None
-    kept: WatchedCommunicator | None = None
+    retained_communicator: WatchedCommunicator | None = None
 
     def __init__(
         self, channel: Channel, device: Device, unique_id: bytes, previous: _Trial | None, *, blocking: bool
@@ -258,13 +260,13 @@ class _Trial:
                 previous._thread.join()
             device.use()
             self.communicator = connect()
-            with device.on(device.stream("check")):
+            with device.using_stream(device.stream("check")):
                 self.problem = self._exchange(self.communicator, device, rank, peers)
         except Exception as error:
             self.problem = _diagnosis((self.communicator and self.communicator.error) or nccl.explained(error))
         self._finished.set()
         self.has_verdict.wait()
-        if self.communicator is not None and self.kept is None:
+        if self.communicator is not None and self.retained_communicator is None:
             self.communicator.free()
 
     def _wait(self, communicator: Communicator, is_done: Callable[[], bool] = lambda: True) -> bool:

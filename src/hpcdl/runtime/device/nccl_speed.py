@@ -52,9 +52,10 @@ def speeds_if_slower(
     All ranks must call it. MPI's messages pass through host memory: an MPI that wrongly claims to read GPU memory would
     crash on device pointers.
     """
-    stream, routes = device.communication_stream(), None
+    stream = device.communication_stream()
+    routes = None
     try:
-        with device.on(stream):
+        with device.using_stream(stream):
             routes = _exchanges(channel, tag, device, communicator, peers)
     except (MemoryError, RuntimeError):  # CuPy's and torch's lack of memory
         pass

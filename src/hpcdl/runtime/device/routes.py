@@ -69,15 +69,15 @@ def offer(channel: Channel, device: Device, algorithm: Any) -> Connection | None
 
 
 @contextmanager
-def switched(comm: MPI.Comm | None, on: bool | None) -> Iterator[None]:
+def switched(comm: MPI.Comm | None, enabled: bool | None) -> Iterator[None]:
     """Turn NCCL on or off for the calls and plans made in the block. HPCDL_NCCL=0 still forbids it."""
     channel = channel_of(comm)
-    before = channel.nccl_switch
-    channel.nccl_switch = on
+    previous = channel.nccl_switch
+    channel.nccl_switch = enabled
     try:
         yield
     finally:
-        channel.nccl_switch = before
+        channel.nccl_switch = previous
 
 
 def nccl_problem(channel: Channel | None, device: Device | None, algorithm: Any = "auto") -> str | None:
@@ -108,13 +108,8 @@ def describe(comm: MPI.Comm | None, device: Device | None = None, algorithm: Any
         return f"by NCCL {nccl.version()}{caveat}"
     by_mpi = "by MPI on device pointers" if awareness(bool(device and device.is_rocm)).aware else ""
     by_mpi = by_mpi or "staged through host memory"
-    if (
-        channel
-        and device
-        and writer_named(algorithm) is not Writer.NATIVE
-        and ipc.offer(channel, device)
-        and ipc.works(comm)
-    ):
+    may_use_ipc = channel and device and writer_named(algorithm) is not Writer.NATIVE and ipc.offer(channel, device)
+    if may_use_ipc and ipc.works(comm):
         by_mpi = f"by CUDA IPC inside a node, else {by_mpi}"
     return f"{by_mpi} ({remedy(problem)})"
 

@@ -24,7 +24,7 @@ class Turn:
 
     def begin(self) -> None:
         """Make the communication stream wait for the kernels that the caller had launched before the call."""
-        with self.device.on(self.device.communication_stream()):
+        with self.device.using_stream(self.device.communication_stream()):
             self._wait_for_caller()
 
     def _wait_for_caller(self) -> None:
@@ -71,7 +71,7 @@ class Turn:
 def on_communication_stream(steps: Steps, device: Device) -> Steps:
     """Run the steps with the communication stream current. It is set at each resumption, on whichever thread."""
     while True:
-        with device.on(device.communication_stream()):
+        with device.using_stream(device.communication_stream()):
             awaited = next(steps, None)
         if awaited is None:
             return

@@ -164,7 +164,7 @@ def split(module: nn.Module, mesh: DeviceMesh, tied: Collection[Tensor] = frozen
     device = _device(module)
     if not device.is_host and mesh.device_type != device.type:  # torch would move the layers to the mesh's device
         mesh = group_mesh(mesh.get_group(), device.type)
-    with device.on(device.current_stream()):
+    with device.using_stream(device.current_stream()):
         parallelize_module(module, mesh, plan)
 
 
