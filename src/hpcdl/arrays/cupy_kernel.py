@@ -48,9 +48,13 @@ def reduction_kernel(op: str, dtype: str, is_float32: tuple[bool, ...], *, divid
         lines.append(f"term = Total(x{number}); total = Total({expression});")
     if divides:
         lines.append("total = total / Total(divisor);")
+    is_hip = cupy.cuda.runtime.is_hip
+    if is_hip and op == "prod" and dtype in HALVES:
+        # Without this barrier, AMD's compiler multiplies and converts by fma(total, term, +0), which turns -0 into +0.
+        lines.append('asm("" : "+v"(total));')
     lines.append("target = total;")
     terms = ", ".join(f"{name} x{number}" for number, name in enumerate(term_types))
     parameters = f"{terms}, float32 divisor", f"{target_type} target"
     # A fused multiply-add would round a complex product once where the host rounds twice.
-    options = ("-ffp-contract=off",) if cupy.cuda.runtime.is_hip else ("--fmad=false",)
+    options = ("-ffp-contract=off",) if is_hip else ("--fmad=false",)
     return cupy.ElementwiseKernel(*parameters, "\n".join(lines), f"hpcdl_{op}_of_{len(term_types)}", options=options)
