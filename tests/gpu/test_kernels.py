@@ -259,7 +259,10 @@ def test_a_plain_call_on_a_new_array_launches_nearly_as_soon_as_a_plan(comm, cup
     fewest_plain, fewest_planned = comm.allreduce(min(plain), min), comm.allreduce(min(planned), min)
     if comm.rank == 0:  # for pytest -s
         print(f"{algorithm}: {fewest_plain} calls, with a plan {fewest_planned}")
-    assert fewest_plain <= 1.5 * fewest_planned
+    # A fixed budget for the plan, or a saving in the part that both share would count against the plain call.
+    plan_budget = {"auto": 158, "ring": 269}[algorithm]
+    assert fewest_planned <= plan_budget
+    assert fewest_plain <= 1.5 * plan_budget
 
 
 # ---- bits

@@ -405,8 +405,14 @@ class CupyDevice(Device):
             return sys.modules["cupy"].empty(nbytes, np.uint8)
 
     def scratch(self, nbytes: int) -> Any:
-        with self.using_stream(self.communication_stream()):
-            return sys.modules["cupy"].ndarray(nbytes, np.uint8)  # `empty` would ask for the current GPU again
+        if self._cuda.runtime.getDevice() != self.index:
+            return super().scratch(nbytes)
+        previous = self._cuda.get_current_stream(self.index)
+        try:
+            with self.communication_stream():  # `using_stream` would add a tenth to a short call's Python calls
+                return sys.modules["cupy"].ndarray(nbytes, np.uint8)
+        finally:
+            self._restore_stream(previous)
 
     @contextmanager
     def using_stream(self, stream: Stream) -> Iterator[None]:
@@ -420,9 +426,12 @@ class CupyDevice(Device):
                 with stream:  # not `use`: a `with` of another stream inside the block must return to this one
                     yield
             finally:
-                # CuPy has returned to the stream of the enclosing `with`, even if the program chose another by `use`.
-                if self._cuda.get_current_stream(self.index) is not previous:
-                    previous.use()
+                self._restore_stream(previous)
+
+    def _restore_stream(self, previous: Stream) -> None:
+        """Call this after `with stream`: CuPy returns to the enclosing block's stream, and forgets a later `use`."""
+        if self._cuda.get_current_stream(self.index) is not previous:
+            previous.use()
 
     def record(self, stream: Stream) -> Event:
         """Record and return a CUDA event that follows all work queued on `stream` so far."""
