@@ -55,3 +55,31 @@ def test_every_call_can_fail(library, emulator, route, fault):
         forms.remove("first")  # a failed set-up is refused by name, as test_nccl.py shows
     raised = sweep(library, route, 1, [f"{form}:{fault}" for form in forms])
     assert any(raised.values()) or fault == "pinned memory"  # without which calls only get slower
+
+
+FAILS_BEFORE_MPI_ALLREDUCE = """
+import cupy, fakecuda, hpcdl
+from hpcdl.runtime.device.call import DeviceCall
+from mpi4py import MPI
+
+download = DeviceCall._then_download
+
+def fail_and_download(*arguments):
+    if MPI.COMM_WORLD.rank == 1:
+        fakecuda.faults().arm("lasting", 1)
+    return download(*arguments)
+
+DeviceCall._then_download = fail_and_download
+hpcdl.allreduce(cupy.ones(9, "float32"), algorithm="native")
+print("the call has returned")
+"""
+
+
+@pytest.mark.exhaustive
+def test_an_uncaught_error_ends_the_ranks_that_wait_in_mpi_allreduce(fakecuda, tmp_path):
+    program = tmp_path / "fails.py"
+    program.write_text(FAILS_BEFORE_MPI_ALLREDUCE)
+    done = run_ranks(2, str(program), env={"HPCDL_CUDA_AWARE": "0"}, timeout_s=HANG_S)
+    assert done.returncode != 0
+    assert "illegal memory access" in done.stderr
+    assert "the call has returned" not in done.stdout

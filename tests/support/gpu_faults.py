@@ -35,6 +35,7 @@ from hpcdl.cli.selftest.cases import put, read
 from hpcdl.comm import channel as channels
 from hpcdl.comm.progress import in_flight
 from hpcdl.diagnostics import watch
+from hpcdl.runtime import native
 from hpcdl.runtime.compile import messages
 from hpcdl.runtime.device import ipc_lane, nccl_setup, nccl_speed, nccl_watch, on_host
 
@@ -346,6 +347,8 @@ def scale_down(route, launcher):
     nccl_watch.ABORT_DELAY_S = 0.2
     nccl_watch.report = lambda text: None
     nccl_watch.watch = SimpleNamespace(end_job=launcher.end_job_and_thread)
+    # Only the real end of a job releases a rank from MPI_Allreduce. test_faults.py has a launch of its own for that.
+    native.Reduction.blocking = property(lambda _: False, lambda _, value: None)
     create = nccl_watch.WatchedCommunicator.__init__
 
     def create_and_note(communicator, *arguments, **options):
