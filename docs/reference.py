@@ -163,8 +163,8 @@ def details(module: str) -> str:
 
 def options_page() -> str:
     """Return the page on hpcdl train's options."""
+    from hpcdl.cli.train.argv import YIELDING
     from hpcdl.cli.train.resolve import FORWARDED
-    from hpcdl.cli.train.words import YIELDING
     from hpcdl.train.config.fields import flag
 
     forwarded, yielding = (", ".join(f"`{flag(name)}`" for name in names) for names in (FORWARDED, YIELDING))

@@ -20,11 +20,11 @@ from limits import HANG_S
 from pages import ROOT
 
 from hpcdl.cli.main import COMMANDS, parse
+from hpcdl.cli.train.argv import task_path
 from hpcdl.cli.train.resolve import resolve
-from hpcdl.cli.train.words import task_path
 from hpcdl.settings import VARIABLES
 from hpcdl.train.config import ConfigError
-from hpcdl.train.task.options import PASSED, TaskOption
+from hpcdl.train.task.options import POSITIONAL_COUNTS, TaskOption
 
 DOCS = ROOT / "docs"
 
@@ -145,9 +145,16 @@ def check_train(line, saved):
     files = [each for each in (saved / path, ROOT / path) if each.exists()][:1]
     files = files or [*saved.glob("*.py"), *(ROOT / "examples" / "tasks").glob(path.name)]  # it is the reader's own
     functions = [
-        node for file in files for node in ast.parse(file.read_text()).body if getattr(node, "name", 0) in PASSED
+        node
+        for file in files
+        for node in ast.parse(file.read_text()).body
+        if getattr(node, "name", 0) in POSITIONAL_COUNTS
     ]
-    names = {each.arg for node in functions for each in [*node.args.args[PASSED[node.name] :], *node.args.kwonlyargs]}
+    names = {
+        each.arg
+        for node in functions
+        for each in [*node.args.args[POSITIONAL_COUNTS[node.name] :], *node.args.kwonlyargs]
+    }
     resolve(line, {name: TaskOption(name, Any, None, ("data",)) for name in names})
 
 

@@ -13,7 +13,7 @@ torchmetrics = pytest.importorskip("torchmetrics")
 from hpcdl.train.config import TrainConfig  # noqa: E402
 from hpcdl.train.data import make_batches  # noqa: E402
 from hpcdl.train.evaluation.evaluate import evaluate  # noqa: E402
-from hpcdl.train.ranks.group import Alone  # noqa: E402
+from hpcdl.train.ranks.group import SingleRankGroup  # noqa: E402
 from hpcdl.train.task.checks import check_task  # noqa: E402
 from hpcdl.train.task.definition import Task, read  # noqa: E402
 
@@ -41,14 +41,16 @@ def test_padded_micro_batches_add_up_to_the_models_own_loss(name, caplog, monkey
     expected = torch.autograd.grad(whole, model.get_input_embeddings().weight)[0]
     task = Task(name, lambda: model, transformers.BatchEncoding(data), data)
     batches = make_batches(task, TrainConfig(batch_size=8, micro_batch=3), 0, 1)
-    loss, total = check_task(task, model, batches, Alone()), 0
+    loss, total = check_task(task, model, batches, SingleRankGroup()), 0
     for micro in next(batches).micro_batches:
         value, count = loss.weighted(model, micro, 8)
         value.backward()
         total += count
     found = model.get_input_embeddings().weight.grad * loss.correction(8, total)
     assert (found - expected).norm() < 1e-5 * expected.norm()
-    assert evaluate(model, task, Alone(), batch_size=3, loss=loss)["test_loss"] == pytest.approx(whole.item(), 1e-5)
+    assert evaluate(model, task, SingleRankGroup(), batch_size=3, loss=loss)["test_loss"] == pytest.approx(
+        whole.item(), 1e-5
+    )
     assert not [each for each in caplog.records if each.name == "hpcdl"]
 
 
@@ -92,7 +94,7 @@ def metrics():
     return {"f1": tm.MulticlassF1Score(3), "auc": tm.MulticlassAUROC(3)}
 """)
     task = read(tmp_path / "task.py")
-    found = evaluate(task.make(), task, Alone(), batch_size=7)
+    found = evaluate(task.make(), task, SingleRankGroup(), batch_size=7)
     x, y = task.test.dataset[:].values()
     metrics = torchmetrics.functional.classification
     assert len(task.train) == 5 and found["f1"] == pytest.approx(metrics.multiclass_f1_score(x, y, 3).item())

@@ -6,8 +6,8 @@ import pytest
 
 pytest.importorskip("torch", reason="torch is not installed")
 
+from hpcdl.cli.train.argv import OPTIONS, task_path
 from hpcdl.cli.train.parser import options_of_task
-from hpcdl.cli.train.words import OPTIONS, task_path
 from hpcdl.data import DataError
 from hpcdl.train import read
 

@@ -12,7 +12,7 @@ from limits import HANG_S
 from train_lines import request
 
 from hpcdl.cli.main import UsageError, main
-from hpcdl.cli.train.words import OPTIONS, YIELDING
+from hpcdl.cli.train.argv import OPTIONS, YIELDING
 from hpcdl.survive import Fault
 from hpcdl.train import Recipe
 from hpcdl.train.config import (

@@ -7,8 +7,8 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
+from hpcdl.cli.train.argv import CommandLine  # noqa: E402
 from hpcdl.cli.train.resolve import resolve  # noqa: E402
-from hpcdl.cli.train.words import CommandLine  # noqa: E402
 from hpcdl.data import DataError  # noqa: E402
 from hpcdl.train import Recipe  # noqa: E402
 from hpcdl.train.config.values import Words  # noqa: E402

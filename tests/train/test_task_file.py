@@ -13,7 +13,7 @@ from hpcdl.data import DataError  # noqa: E402
 from hpcdl.train.config import TrainConfig  # noqa: E402
 from hpcdl.train.data import make_batches  # noqa: E402
 from hpcdl.train.evaluation.evaluate import eval_batch_size, evaluate  # noqa: E402
-from hpcdl.train.ranks.group import Alone  # noqa: E402
+from hpcdl.train.ranks.group import SingleRankGroup  # noqa: E402
 from hpcdl.train.task.definition import read  # noqa: E402
 
 BASE = """
@@ -39,7 +39,7 @@ def task(tmp_path, monkeypatch):
 
 
 def evaluated(task, batch_size=4):
-    return evaluate(task.make(), task, Alone(), batch_size=batch_size)
+    return evaluate(task.make(), task, SingleRankGroup(), batch_size=batch_size)
 
 
 @pytest.mark.parametrize("returned", ["(X, Y), None", "[(X, Y)]", "DataLoader(X, 2)", "{'x': X}", "{'train': X}"])
@@ -112,7 +112,7 @@ def test_optional_functions_are_told_from_helpers(task, name, source, is_used):
 
 def test_evaluation_restores_the_mode_and_the_random_state(task):
     made, model = task("def loss(model, batch): return torch.rand(()) + model.training"), torch.nn.Identity()
-    state, found = torch.get_rng_state(), evaluate(model, made, Alone())
+    state, found = torch.get_rng_state(), evaluate(model, made, SingleRankGroup())
     assert found["test_loss"] < 1 and model.training and torch.equal(torch.get_rng_state(), state)
 
 

@@ -11,7 +11,7 @@ import pytest
 from pages import ROOT
 from train_lines import request
 
-from hpcdl.cli.train.words import OPTIONS, YIELDING
+from hpcdl.cli.train.argv import OPTIONS, YIELDING
 from hpcdl.train.config import ConfigError, TrainConfig
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from torch.nn.functional import cross_entropy  # noqa: E402
 from hpcdl.train.config import TrainConfig  # noqa: E402
 from hpcdl.train.data import make_batches  # noqa: E402
 from hpcdl.train.evaluation.evaluate import evaluate  # noqa: E402
-from hpcdl.train.ranks.group import Alone  # noqa: E402
+from hpcdl.train.ranks.group import SingleRankGroup  # noqa: E402
 from hpcdl.train.task.checks import check_task  # noqa: E402
 from hpcdl.train.task.definition import Task  # noqa: E402
 
@@ -34,7 +34,7 @@ def test_the_ranks_weighted_gradients_are_those_of_the_plain_loop(seed, said):
     expected, model, config = plain_loop(case), case.model(), TrainConfig(**case.options())
     optimizer = case.optimizer(model.parameters())
     sources = [make_batches(case.task(), config, rank, ranks) for rank in range(ranks)]
-    loss = check_task(case.task(), model, sources[0], Alone())
+    loss = check_task(case.task(), model, sources[0], SingleRankGroup())
     for step in range(expected.steps):
         optimizer.zero_grad()
         total = 0.0
@@ -56,7 +56,7 @@ def test_the_ranks_weighted_gradients_are_those_of_the_plain_loop(seed, said):
                 source.load_state_dict(state)
     assert (batch.epoch, batch.ends_epoch) == (1, True)
     assert_same_model(model, expected.model, case=case)
-    found = evaluate(model, case.task(), Alone(), batch_size=1 + seed % 5, loss=loss)
+    found = evaluate(model, case.task(), SingleRankGroup(), batch_size=1 + seed % 5, loss=loss)
     assert found["test_loss"] == pytest.approx(expected.metrics["test_loss"], rel=1e-9)
     assert not [each for each in said.records if each.levelno >= logging.WARNING]
 
@@ -68,7 +68,7 @@ def checked(loss, model=None, data=None, same_result=False, **options):
     model = nn.Linear(4, 3) if model is None else model
     task = Task("check", lambda: model, data, loss=loss)
     batches = make_batches(task, TrainConfig(batch_size=8, **options), 0, 2)
-    return check_task(task, model, batches, Alone(), same_result=same_result), batches
+    return check_task(task, model, batches, SingleRankGroup(), same_result=same_result), batches
 
 
 @pytest.mark.parametrize(

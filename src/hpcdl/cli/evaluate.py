@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.cli.collective_errors import Refused, complain, init_command, refuse_if, unwritable
+from hpcdl.cli.train.argv import OPTIONS, CommandLine, split
 from hpcdl.cli.train.launch import load
 from hpcdl.cli.train.parser import help_of
-from hpcdl.cli.train.resolve import OURS, Request, provisional
-from hpcdl.cli.train.words import OPTIONS, CommandLine, split
+from hpcdl.cli.train.resolve import HPCDL_PREFIX, Request, provisional
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import logger
-from hpcdl.train.config.fields import flag, listed
+from hpcdl.train.config.fields import flag, format_list
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 USAGE = "hpcdl evaluate [TASK] --from PATH [OPTIONS]"
-ABOUT = """Print a task's metrics on its test set: mpiexec -n 4 hpcdl evaluate task.py --from trained.
+DESCRIPTION = """Print a task's metrics on its test set: mpiexec -n 4 hpcdl evaluate task.py --from trained.
 Pass the task's own options as to hpcdl train. Each rank holds the whole model."""
 TRAIN_OPTIONS = (
     "config",
@@ -49,7 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     argparse only provides the help, because the task's flags are unknown until its file has been run.
     """
     parser.usage = USAGE
-    parser.description = ABOUT
+    parser.description = DESCRIPTION
     texts = {
         "--from PATH": "an --output folder, a checkpoint, or a --checkpoint folder (its newest checkpoint is used)",
         "--predictions FILE": "write the outputs of the task's predict() in sample order, to a .jsonl or .pt file",
@@ -79,7 +79,7 @@ def _parse(
     if len(source) != 1:
         parser.error("--from must name one checkpoint, or the --checkpoint or --output folder of a run")
     if file is not None and (len(file) != 1 or Path(file[0]).suffix not in SUFFIXES):
-        parser.error(f"--predictions must name one {listed(SUFFIXES)} file, got {' '.join(file)!r}")
+        parser.error(f"--predictions must name one {format_list(SUFFIXES)} file, got {' '.join(file)!r}")
     arguments.line = line
     arguments.source = Path(source[0])
     arguments.predictions = file and file[0]
@@ -132,11 +132,11 @@ def _only_for_training(line: CommandLine, request: Request) -> str | None:
     Keys of a --config file are not checked, so that the training's file can be reused.
     """
     # The flags that were typed, except those for the user's task. The optional prefix "hpcdl." (OURS) is dropped.
-    names = [name.removeprefix(OURS) for name in line.flags if name not in request.task_options]
-    # Of those, reject each that sets an option of hpcdl train (`request.given`), unless it is in TRAIN_OPTIONS, the few
+    names = [name.removeprefix(HPCDL_PREFIX) for name in line.flags if name not in request.task_options]
+    # Of those, reject each that sets an option of hpcdl train, unless it is in TRAIN_OPTIONS, the few
     # that evaluation shares with training, such as --device.
-    unused = [flag(name) for name in names if name in request.given and name not in TRAIN_OPTIONS]
-    return f"hpcdl evaluate does not take {listed(unused)}, which only training needs" if unused else None
+    unused = [flag(name) for name in names if name in request.user_options and name not in TRAIN_OPTIONS]
+    return f"hpcdl evaluate does not take {format_list(unused)}, which only training needs" if unused else None
 
 
 def _evaluate(

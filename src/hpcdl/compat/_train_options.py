@@ -6,7 +6,9 @@ from collections.abc import Callable, Mapping
 from inspect import signature
 from typing import Any
 
-from hpcdl.train.config.values import plain as plain
+from hpcdl.train.config.values import parse_literal
+
+plain = parse_literal
 
 
 def arguments(whose: Callable[..., Any]) -> set[str]:

@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from hpcdl.cli.arguments import number
+from hpcdl.cli.train.argv import OPTIONS, CommandLine
 from hpcdl.cli.train.resolve import provisional, typed_value
-from hpcdl.cli.train.words import OPTIONS, CommandLine
 from hpcdl.train.config import MICRO_BATCHES, DGCConfig, PipelineConfig, SameResultConfig
 from hpcdl.train.config.fields import NATURAL, POSITIVE_FRACTION, POSITIVE_INT, ConfigError, Option, flag
 from hpcdl.train.config.flat import OWNERS

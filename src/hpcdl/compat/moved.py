@@ -47,6 +47,7 @@ MODULES = {
     # cli
     "cli.agreed": "cli.collective_errors",
     "cli.bench.compete": "cli.bench.host_cases",
+    "cli.train.words": "cli.train.argv",
     # comm
     "comm.backlog": "comm.flush",
     "comm.introduction": "comm.peer_info",
@@ -102,6 +103,7 @@ MODULES = {
     **_moved_rows("torch", "torch.exact", "audit sums"),
     **_moved_rows("torch", "torch.optim", "decay growth lars scaler schedules"),
     **_moved_rows("torch.sharded", "torch.sharded.drop_in", "access copies heap independence probe replicated view"),
+    "tasks.released": "tasks.legacy_encoding",
     "testing.asked": "testing.requirements",
     "torch.backend.direct": "torch.backend.dispatch",
     "torch.backend.moves": "torch.backend.gather_scatter",
@@ -176,7 +178,7 @@ NAMES = {
     "sgd.federated": {"sgd.federated.rounds": ALL},
     "sgd.federated.clients": {"sgd.averaging.pairs": "matching"},
     "sgd.server": {"sgd.server.servers": ALL, "sgd.server.serving": ALL},
-    "tasks.answers": {"tasks.messages": "EXAMPLE ROLES", "tasks.released": "answer_spans"},
+    "tasks.answers": {"tasks.messages": "EXAMPLE ROLES", "tasks.legacy_encoding": "answer_spans"},
     "torch.exact": {"torch.ddp.exact": "ExactReducer"},
     "torch.optim.growth": {"compat.torch_optim": "split"},
     "torch.optim.fast_import": {"compat.torch_optim": "lightened"},

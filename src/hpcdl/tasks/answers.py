@@ -82,14 +82,14 @@ def require_text(value: Any, name: str) -> str:
 
 def conversation(tokenizer: Any, messages: list[Message], fields: Mapping[str, Any]) -> Answered:
     """Return a conversation in the chat template. The answers are the assistant's turns, with what ends a turn."""
-    return _encode_conversation(tokenizer, [], messages, dict(fields), lambda trouble: None)
+    return _encode_conversation(tokenizer, [], messages, dict(fields), lambda problem: None)
 
 
 def completed_conversation(
     tokenizer: Any, prompt: list[Message], completion: list[Message], fields: Mapping[str, Any]
 ) -> Answered:
     """Return both in the chat template. The answers are the assistant's turns in the completion."""
-    return _encode_conversation(tokenizer, prompt, completion, dict(fields), lambda trouble: None)
+    return _encode_conversation(tokenizer, prompt, completion, dict(fields), lambda problem: None)
 
 
 def template_of(tokenizer: Any) -> Template:

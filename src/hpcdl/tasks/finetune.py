@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 
 from hpcdl.data import DataError
 from hpcdl.logs import logger
-from hpcdl.tasks import answers, pretrained, released
+from hpcdl.tasks import answers, legacy_encoding, pretrained
 from hpcdl.tasks.pretrained import tokenizer as tokenizer
 from hpcdl.tasks.records import ALPACA, FORMATS, format_of, library, records
 from hpcdl.tasks.token_cache import IGNORED, Row, samples_of
@@ -292,7 +292,7 @@ def _record_rows(
     kinds = set[str]()
     unused = dict[str, None]()
     troubles = dict[str, tuple[int, str]]()
-    encode = released.encode if legacy else answers.encode
+    encode = legacy_encoding.encode if legacy else answers.encode
     for record in records(path, format, columns, padded=legacy):
         try:
             # Alpaca's instructions have no separator of their own from the answers.

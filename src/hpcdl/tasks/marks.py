@@ -36,18 +36,18 @@ class Text(NamedTuple):
     places: dict[int, list[int]]
 
 
-def remove_marks(marked: str) -> Text:
+def remove_marks(marked_text: str) -> Text:
     """Take the marks out of a rendered text."""
-    pieces = _MARK.split(marked)
+    pieces = _MARK.split(marked_text)
     positions = dict[int, list[int]]()
     length = 0
-    for before, number in zip(pieces[::2], pieces[1::2], strict=False):
-        length += len(before)
+    for text_before, number in zip(pieces[::2], pieces[1::2], strict=False):
+        length += len(text_before)
         positions.setdefault(int(number), []).append(length)
     return Text("".join(pieces[::2]), positions)
 
 
-class Marked:
+class MarkedChat:
     """A conversation with marks in all its parts but the `skipped`. `parts` has each mark's part, by its number."""
 
     def __init__(self, chat: Chat, skipped: Collection[Part] = ()) -> None:
@@ -60,20 +60,20 @@ class Marked:
 
     def _mark_message(self, index: int, message: Message) -> Message:
         """Return a copy of a message with marks in its content, tool calls and other text fields."""
-        marked, role = dict(message), message["role"]
+        marked_message, role = dict(message), message["role"]
         for key, value in message.items():
             if key == "content" and isinstance(value, list):
-                marked[key] = [
+                marked_message[key] = [
                     text_part | {"text": self._mark_content(text_part["text"], index, role)} for text_part in value
                 ]
             elif key == "content":
-                marked[key] = value and self._mark_content(value, index, role)
+                marked_message[key] = value and self._mark_content(value, index, role)
             elif key == "tool_calls":
                 names = ("name", "arguments", "parameters")
-                marked[key] = [self._mark_function(call, Part(index, CALLS), names) for call in value]
+                marked_message[key] = [self._mark_function(call, Part(index, CALLS), names) for call in value]
             elif key not in LABELS and (key, role) != ("name", "tool") and isinstance(value, str):
-                marked[key] = self._mark_value(value, Part(index, f"a message's {key}"))
-        return marked
+                marked_message[key] = self._mark_value(value, Part(index, f"a message's {key}"))
+        return marked_message
 
     def _mark_content(self, text: str, index: int, role: str) -> str:
         # Templates cut an answer at tags such as </think>, so the text before each gets a mark too.
@@ -84,8 +84,10 @@ class Marked:
     def _mark_function(self, entry: dict[str, Any], part: Part, keys: Collection[str]) -> dict[str, Any]:
         """Mark these keys of a tool or a tool call."""
         function = function_of(entry)
-        marked = {key: self._mark_value(value, part) if key in keys else value for key, value in function.items()}
-        return marked if function is entry else entry | {"function": marked}
+        marked_function = {
+            key: self._mark_value(value, part) if key in keys else value for key, value in function.items()
+        }
+        return marked_function if function is entry else entry | {"function": marked_function}
 
     def _mark_value(self, value: Any, part: Part) -> Any:
         if isinstance(value, dict):
@@ -102,24 +104,24 @@ class Marked:
         return f"{text[:end]}0zq7{len(self.parts) - 1}x7qz{text[end:]}"
 
 
-def locate_parts(chat: Chat, render: Callable[[Chat], str]) -> tuple[Marked, Text]:
+def locate_parts(chat: Chat, render: Callable[[Chat], str]) -> tuple[MarkedChat, Text]:
     """Return the marked conversation, and its rendered text with the positions of the marks.
 
     A part whose mark would change that text gets none: the template acts on it, as on a final /nothink.
     """
-    plain, all_marked = render(chat), Marked(chat)
+    original_text, all_marked = render(chat), MarkedChat(chat)
 
-    def try_render(marked: Marked) -> Text | None:
+    def try_render(marked_chat: MarkedChat) -> Text | None:
         with suppress(Exception):
-            if (text := remove_marks(render(marked.chat))).text == plain:
+            if (text := remove_marks(render(marked_chat.chat))).text == original_text:
                 return text
         return None
 
     if text := try_render(all_marked):
         return all_marked, text
     skipped = set(all_marked.parts)
-    best = Marked(chat, frozenset(skipped)), Text(plain, {})
+    best = MarkedChat(chat, frozenset(skipped)), Text(original_text, {})
     for part in dict.fromkeys(all_marked.parts):
-        if text := try_render(marked := Marked(chat, skipped - {part})):
-            best, skipped = (marked, text), skipped - {part}
+        if text := try_render(marked_chat := MarkedChat(chat, skipped - {part})):
+            best, skipped = (marked_chat, text), skipped - {part}
     return best

@@ -125,16 +125,24 @@ def save_generation_settings(directory: Path, model: str) -> None:
     file.write_text(json.dumps(settings, indent=2) + "\n", "utf-8")
 
 
-def generated(network: Any, prompts: list[Tensor], stops: list[int], most: int) -> list[list[int]]:
-    """Return up to `most` greedily decoded tokens for each prompt, with the stop token if it is reached."""
+def generated(network: Any, prompts: list[Tensor], stops: list[int], max_tokens: int) -> list[list[int]]:
+    """Return up to `max_tokens` greedily decoded tokens for each prompt, with the stop token if it is reached."""
     context = getattr(network.config, "max_position_embeddings", None)
     width = max(map(len, prompts))
-    if context and width + most > context:
+    if context and width + max_tokens > context:
         if len(prompts) > 1:  # a long prompt must not shorten the others' answers
-            return [continuation for prompt in prompts for continuation in generated(network, [prompt], stops, most)]
-        most = context - width
+            return [
+                continuation for prompt in prompts for continuation in generated(network, [prompt], stops, max_tokens)
+            ]
+        max_tokens = context - width
     tokens = nn.utils.rnn.pad_sequence(prompts, batch_first=True, padding_value=-1, padding_side="left")
-    greedy = {"do_sample": False, "num_beams": 1, "repetition_penalty": 1.0, "max_new_tokens": most, "use_cache": True}
+    greedy = {
+        "do_sample": False,
+        "num_beams": 1,
+        "repetition_penalty": 1.0,
+        "max_new_tokens": max_tokens,
+        "use_cache": True,
+    }
     stop_options = {"eos_token_id": stops, "pad_token_id": stops[0]} if stops else {}
     rows = network.generate(
         input_ids=tokens.clamp(min=0), attention_mask=(tokens >= 0).long(), **greedy, **stop_options

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
-from hpcdl.tasks.marks import CALLS, CONTENT, LABELS, TAG, Marked, Part, Text, locate_parts, remove_marks
+from hpcdl.tasks.marks import CALLS, CONTENT, LABELS, TAG, MarkedChat, Part, Text, locate_parts, remove_marks
 from hpcdl.tasks.messages import Chat, Message, function_of, spellings
 
 _SYSTEM, _QUESTION = {"role": "system", "content": "System"}, {"role": "user", "content": "Question"}
@@ -90,11 +90,11 @@ class Template:
         If the template writes nothing after the last answer, the text gets the token that ends it. Raise ValueError
         if a message is dropped. If an answer cannot be told from the rest, raise it too or else return no spans.
         """
-        chat, marked, rendered = self._render_checked(chat)
+        chat, marked_chat, rendered = self._render_checked(chat)
         text = rendered.text
-        positions = [(marked.parts[number], places[0]) for number, places in rendered.places.items()]
+        positions = [(marked_chat.parts[number], places[0]) for number, places in rendered.places.items()]
         try:
-            spans = self._answer_spans(chat, marked, rendered, answers)
+            spans = self._answer_spans(chat, marked_chat, rendered, answers)
         except Exception as error:  # a template may refuse the beginning of a conversation
             if needs_spans:
                 raise ValueError(f"the answers cannot be found in the model's chat template: {error}") from error
@@ -106,7 +106,7 @@ class Template:
         answer_ends = [position for part, position in positions if part.message in answers]
         other_ends = [position for part, position in positions if part.message not in answers and part.name == CONTENT]
         return Rendered(
-            chat, text, spans, answer_ends, other_ends, [*dict.fromkeys(self._left_out(chat, marked, rendered))]
+            chat, text, spans, answer_ends, other_ends, [*dict.fromkeys(self._left_out(chat, marked_chat, rendered))]
         )
 
     @property
@@ -118,24 +118,24 @@ class Template:
 
     # ---- validation --------------------------------------------------------------------------------------------------
 
-    def _render_checked(self, chat: Chat) -> tuple[Chat, Marked, Text]:
+    def _render_checked(self, chat: Chat) -> tuple[Chat, MarkedChat, Text]:
         """Return the first spelling of the conversation whose messages are all in the template's text."""
         errors: list[Exception] = []
         for spelling in spellings(chat):
             try:
-                marked, rendered = locate_parts(spelling, self.render)
-                _check_all_rendered(chat, spelling, marked, rendered)
+                marked_chat, rendered = locate_parts(spelling, self.render)
+                _check_all_rendered(chat, spelling, marked_chat, rendered)
             except Exception as error:  # a template raises what it likes
                 errors.append(error)
             else:
-                return spelling, marked, rendered
+                return spelling, marked_chat, rendered
         if dropped := [candidate for candidate in errors if isinstance(candidate, DroppedMessageError)]:
             raise max(dropped, key=lambda candidate: candidate.message)  # of the spelling that came furthest
         raise ValueError(f"the model's chat template refuses it: {errors[0]}")
 
-    def _left_out(self, chat: Chat, marked: Marked, rendered: Text) -> Iterator[str]:
+    def _left_out(self, chat: Chat, marked_chat: MarkedChat, rendered: Text) -> Iterator[str]:
         """Yield a description of each part of the conversation that the template has not written."""
-        for number, part in enumerate(marked.parts):
+        for number, part in enumerate(marked_chat.parts):
             if number not in rendered.places:
                 yield "the text beside a tool call" if part.name == CONTENT else part.name
         source = str(self.tokenizer.chat_template)
@@ -147,30 +147,34 @@ class Template:
 
     # ---- the answers -------------------------------------------------------------------------------------------------
 
-    def _answer_spans(self, chat: Chat, marked: Marked, rendered: Text, answers: Sequence[int]) -> list[Span]:
+    def _answer_spans(self, chat: Chat, marked_chat: MarkedChat, rendered: Text, answers: Sequence[int]) -> list[Span]:
         """Return the answers' spans. Raise ValueError unless each contains its answer and no other message."""
-        spans = {index: self._answer_span(chat, marked, rendered, index) for index in answers}
+        spans = {index: self._answer_span(chat, marked_chat, rendered, index) for index in answers}
         for number, places in rendered.places.items():
-            index, name = marked.parts[number]
-            around = [spans[index]] if index in spans else spans.values()
-            is_inside = any(span.start < place <= span.end for span in around for place in places)
+            index, name = marked_chat.parts[number]
+            candidate_spans = [spans[index]] if index in spans else spans.values()
+            is_inside = any(span.start < place <= span.end for span in candidate_spans for place in places)
             if name in (CONTENT, CALLS) and is_inside != (index in spans):
                 raise ValueError(f"it writes message {index + 1} inside another one")
         return [*spans.values()]
 
-    def _answer_span(self, chat: Chat, marked: Marked, rendered: Text, index: int) -> Span:
+    def _answer_span(self, chat: Chat, marked_chat: MarkedChat, rendered: Text, index: int) -> Span:
         """Locate an answer: it begins where its prompt ends, and ends as it would if it were the last message."""
-        text, messages = rendered.text, marked.chat.messages
+        text, messages = rendered.text, marked_chat.chat.messages
         mark_positions = [
-            places[0] for number, places in rendered.places.items() if marked.parts[number].message == index
+            places[0] for number, places in rendered.places.items() if marked_chat.parts[number].message == index
         ]
         end = len(text)
         if index < len(messages) - 1:
-            end = self._agreeing_length(self.render(marked.chat._replace(messages=messages[: index + 1])), rendered)
+            end = self._agreeing_length(
+                self.render(marked_chat.chat._replace(messages=messages[: index + 1])), rendered
+            )
         mark_positions = [place for place in mark_positions if place <= end]
         start = -1
         with suppress(Exception):  # a template may refuse a prompt without a question
-            prompt = partial(self.render, marked.chat._replace(messages=messages[:index]), add_generation_prompt=True)
+            prompt = partial(
+                self.render, marked_chat.chat._replace(messages=messages[:index]), add_generation_prompt=True
+            )
             start = self._agreeing_length(prompt(), rendered) if index else -1
         if start < 0 and isinstance(content := chat.messages[index]["content"], str) and content.strip():
             start = text.rfind(content.rpartition("</think>")[2].strip(), 0, max(mark_positions, default=end))
@@ -249,39 +253,41 @@ class Template:
         tools = [_TOOL] if messages and "tool_calls" in messages[0] else None
         for first in [_QUESTION], [_SYSTEM, _QUESTION]:
             with suppress(ValueError):
-                _, marked, (text, places) = self._render_checked(Chat([*first, *messages], tools))
+                _, marked_chat, (text, places) = self._render_checked(Chat([*first, *messages], tools))
                 index = len(first) - (not messages)
-                starts = [positions[0] for number, positions in places.items() if marked.parts[number].message == index]
+                starts = [
+                    positions[0] for number, positions in places.items() if marked_chat.parts[number].message == index
+                ]
                 return text, sorted(starts)
         return "", []
 
 
-def common_prefix_length(one: Sequence[object], other: Sequence[object]) -> int:
+def common_prefix_length(left: Sequence[object], right: Sequence[object]) -> int:
     """Return the length of the common prefix."""
-    shorter = min(len(one), len(other))
-    if one[:shorter] == other[:shorter]:
+    shorter = min(len(left), len(right))
+    if left[:shorter] == right[:shorter]:
         return shorter
-    return next(index for index in range(shorter) if one[index] != other[index])
+    return next(index for index in range(shorter) if left[index] != right[index])
 
 
 def _skip_spaces(text: str, position: int) -> int:
     return len(text) - len(text[position:].lstrip())
 
 
-def _has_verbatim(rendered: Text, marked: Marked, part: Part, text: str) -> bool:
+def _has_verbatim(rendered: Text, marked_chat: MarkedChat, part: Part, text: str) -> bool:
     """Whether the rendered conversation has this text unchanged, ending at a mark of this part if there is one."""
     places = [
         position
         for number, positions in rendered.places.items()
-        if marked.parts[number] == part
+        if marked_chat.parts[number] == part
         for position in positions
     ]
     return any(rendered.text.endswith(text, 0, position) for position in places) if places else text in rendered.text
 
 
-def _check_all_rendered(original_chat: Chat, chat: Chat, marked: Marked, rendered: Text) -> None:
+def _check_all_rendered(original_chat: Chat, chat: Chat, marked_chat: MarkedChat, rendered: Text) -> None:
     """Raise Dropped unless each message of the record, passed to the template as `chat`, is in the text."""
-    for number, (index, name) in enumerate(marked.parts):
+    for number, (index, name) in enumerate(marked_chat.parts):
         if number not in rendered.places and (
             name == CALLS or (name == CONTENT and "tool_calls" not in chat.messages[index])
         ):
@@ -300,7 +306,7 @@ def _check_all_rendered(original_chat: Chat, chat: Chat, marked: Marked, rendere
             arguments = function_of(call).get("arguments")
             raw_arguments = function_of(original_call).get("arguments")
             part = Part(index, CALLS)
-            if isinstance(arguments, str) and not _has_verbatim(rendered, marked, part, arguments.strip()):
+            if isinstance(arguments, str) and not _has_verbatim(rendered, marked_chat, part, arguments.strip()):
                 raise DroppedMessageError(
                     f"the arguments of a call in message {index + 1} must be a JSON object, got {raw_arguments!r:.60}",
                     index,

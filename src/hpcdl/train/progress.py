@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 class Figures(dict[str, Any]):
     """Named statistics, which can also be read as attributes."""
 
-    def __or__(self, more: Mapping[str, Any]) -> Figures:  # type: ignore[override]
-        return Figures({**self, **more})
+    def __or__(self, other: Mapping[str, Any]) -> Figures:  # type: ignore[override]
+        return Figures({**self, **other})
 
     def __getattr__(self, name: str) -> Any:
         if name in self:
@@ -151,20 +151,20 @@ _POSITION = ("step", "epoch", "ending_epoch", "samples", "epoch_samples", "skipp
 
 
 class Meter:
-    """Accumulates this rank's sums over an epoch. `taken` holds their values at the last log record."""
+    """Accumulates this rank's sums over an epoch. `logged_sums` holds their values at the last log record."""
 
-    def __init__(self, sums: Mapping[str, float] | None = None, taken: Mapping[str, float] | None = None) -> None:
+    def __init__(self, sums: Mapping[str, float] | None = None, logged_sums: Mapping[str, float] | None = None) -> None:
         self.sums = dict(sums or {})
-        self.taken = dict(self.sums if taken is None else taken)
+        self.logged_sums = dict(self.sums if logged_sums is None else logged_sums)
 
-    def add(self, more: Mapping[str, float]) -> None:
+    def add(self, terms: Mapping[str, float]) -> None:
         """Add terms by name."""
         sums = self.sums
-        for name, value in more.items():
+        for name, value in terms.items():
             sums[name] = sums.get(name, 0.0) + float(value)
 
     def take_new(self) -> dict[str, float]:
         """Return what was added since the last call."""
-        new = {name: value - self.taken.get(name, 0.0) for name, value in self.sums.items()}
-        self.taken = dict(self.sums)
+        new = {name: value - self.logged_sums.get(name, 0.0) for name, value in self.sums.items()}
+        self.logged_sums = dict(self.sums)
         return new

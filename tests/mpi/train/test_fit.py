@@ -425,7 +425,7 @@ def test_models_are_compared_and_hashed_in_chunks(comm, monkeypatch):
     whole = hashlib.sha256(b"".join(each.detach().numpy().tobytes() for each in model))
     assert consistency.sha256_of(model) == whole.hexdigest()
     lengths = []
-    assert consistency.apart(model, lambda x: lengths.append(len(x))) == 0
+    assert consistency.max_difference(model, lambda x: lengths.append(len(x))) == 0
     assert sum(lengths) == 2 * len(flat(model)) and max(lengths) < 4 * 8
     model[-1].data[-1, -1, -1] = comm.rank
     assert consistency.spread(model, comm) == comm.size - 1 and same(comm, lengths)

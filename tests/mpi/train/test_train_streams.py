@@ -14,7 +14,7 @@ from hpcdl.data import DataError  # noqa: E402
 from hpcdl.train.config import TrainConfig  # noqa: E402
 from hpcdl.train.data import Samples, make_batches  # noqa: E402
 from hpcdl.train.evaluation.evaluate import evaluate  # noqa: E402
-from hpcdl.train.ranks.group import Alone, CommGroup  # noqa: E402
+from hpcdl.train.ranks.group import CommGroup, SingleRankGroup  # noqa: E402
 from hpcdl.train.task.definition import Task  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2, 3), pytest.mark.exhaustive(only="np2")]
@@ -110,4 +110,4 @@ def test_evaluation_counts_each_sample_once_with_equal_passes_on_all_ranks(comm,
     expected = {"test_loss": torch.nn.functional.cross_entropy(x, y), "accuracy": (x.argmax(1) == y).double().mean()}
     assert found == pytest.approx({name: each.item() for name, each in (expected | f1(x, y)).items()})
     assert max(passes) <= 4 and len(set(comm.allgather(len(passes)))) == 1
-    assert form == "shards" or found == evaluate(model, task, Alone(), batch_size=4)
+    assert form == "shards" or found == evaluate(model, task, SingleRankGroup(), batch_size=4)

@@ -16,6 +16,7 @@ from hpcdl.cli.train.resolve import provisional
 from hpcdl.cli.train.survive import fit_alone, has_parent, join, run_surviving
 from hpcdl.comm.waits import watched
 from hpcdl.compat import cli_train as old_flags
+from hpcdl.compat.imports import old_names
 from hpcdl.errors import FaultyRankError
 from hpcdl.logs import logger
 from hpcdl.preemption import SIGNALS
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
     from hpcdl.train.loop import Run
 
 __all__ = ["add_arguments", "before_mpi", "run"]
+
+__getattr__ = old_names(__name__)
 
 MIXED_DEVICES = (
     "the model and its batches are on %s: if the task makes tensors of its own, make them on the batch's device, or "
@@ -44,7 +47,7 @@ def before_mpi(arguments: argparse.Namespace) -> None:
     with suppress(ConfigError):  # `run` reports it, once for all ranks
         # A bare --survive is recognised at once, by its empty tuple of values. With a value, or in a --config file, it
         # takes `provisional`, which parses hpcdl's options without loading the user's code; `given` has those set.
-        if arguments.line.flags.get("survive") == () or provisional(arguments.line).given.get("survive"):
+        if arguments.line.flags.get("survive") == () or provisional(arguments.line).user_options.get("survive"):
             from hpcdl.survive import pulse  # noqa: F401
 
 

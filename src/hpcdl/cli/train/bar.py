@@ -40,10 +40,10 @@ class Recent:
 
     def __init__(self, run: RunState) -> None:
         """Start measuring from now, and from the run's current progress, which is not zero after a resumption."""
-        self._began = perf_counter()
+        self._start_time = perf_counter()
         self._done_before = fraction_done(run)
         # Sliding windows over the last steps: (time, samples so far) for the speed, and (loss sum, count) for the loss.
-        self._samples = deque([(self._began, run.progress.samples)], RECENT_STEPS + 1)
+        self._samples = deque([(self._start_time, run.progress.samples)], RECENT_STEPS + 1)
         self._losses = deque[tuple[float, float]](maxlen=RECENT_STEPS)
 
     def add(self, run: RunState, result: StepResult) -> None:
@@ -68,10 +68,10 @@ class Recent:
         It extrapolates the wall time since the start, so it includes evaluations and checkpoints.
         """
         done = fraction_done(run)
-        before = self._done_before
-        if done is None or before is None or not before < done <= 1:
+        done_before = self._done_before
+        if done is None or done_before is None or not done_before < done <= 1:
             return ""
-        seconds = (perf_counter() - self._began) * (1 - done) / (done - before)
+        seconds = (perf_counter() - self._start_time) * (1 - done) / (done - done_before)
         return f"{timedelta(seconds=round(min(seconds, timedelta.max.days)))} left"
 
 

@@ -24,17 +24,17 @@ DURATION_S, TURN = 1.0, 3
 """The minimum duration of the measurement, and how many steps of one kind run before the other kind."""
 
 
-def compare(run: Run, remark: str = "") -> bool:
+def compare(run: Run, ranks_note: str = "") -> bool:
     """Measure the speed-up of a step on all ranks over a step on one rank, and print it (a collective call).
 
     This trains the model further, so save it first. Return False, and print nothing, if a rank failed during the
-    measurement. `remark` is printed after the number of ranks.
+    measurement. `ranks_note` is printed after the number of ranks.
     """
     batches = run.strategy.make_batches()
     ranks = run.strategy.ranks
     try:
         batch = next(iter(batches))
-        together_s, alone_s = _time_steps(run, batch)
+        all_ranks_s, one_rank_s = _time_steps(run, batch)
     finally:
         batches.close()
     if run.strategy.ranks != ranks:
@@ -43,8 +43,8 @@ def compare(run: Run, remark: str = "") -> bool:
         last = run.history[-1] if run.history else {}
         accuracy = f"test accuracy {last['accuracy']:.1%}; " if "accuracy" in last else ""
         print(
-            f"{accuracy}{ranks} ranks{remark} trained {alone_s / together_s:.1f} times as fast as one alone: "
-            f"{batch.samples / together_s:.0f} samples/s, not {batch.samples / alone_s:.0f}",
+            f"{accuracy}{ranks} ranks{ranks_note} trained {one_rank_s / all_ranks_s:.1f} times as fast as one alone: "
+            f"{batch.samples / all_ranks_s:.0f} samples/s, not {batch.samples / one_rank_s:.0f}",
             flush=True,
         )
     return True

@@ -31,9 +31,13 @@ def _is_from_finetune(functions: Mapping[str, Any], name: str) -> bool:
 
 
 def implied_options(
-    functions: Mapping[str, Any], given: Mapping[str, Any], config: TrainConfig, comm: MPI.Intracomm, evaluates: bool
+    functions: Mapping[str, Any],
+    user_options: Mapping[str, Any],
+    config: TrainConfig,
+    comm: MPI.Intracomm,
+    evaluates: bool,
 ) -> dict[str, Any]:
-    """Return defaults for the options of the built-in task finetune that are not in `given` (a collective call).
+    """Return defaults for the options of the built-in task finetune that are not in `user_options` (a collective call).
 
     `functions` are the task's functions by name, such as model() and data(); if neither is finetune's, return {}. A
     resumed run keeps the dtype of its frozen weights. A new LoRA run in half precision keeps a half-precision model's
@@ -53,20 +57,20 @@ def implied_options(
     if has_data and saved is not None and saved.get("legacy", True):
         logger.info("an earlier version began this run, which reads its data as that did; a new run checks more")
         implied["legacy"] = True
-    if has_data and evaluates and given.get("validation"):
-        implied["data"] = given["validation"]
+    if has_data and evaluates and user_options.get("validation"):
+        implied["data"] = user_options["validation"]
     with raise_on_all_ranks(comm, Refused):
         if has_model and saved is not None:
             implied["frozen_dtype"] = saved.get("frozen_dtype", "float32")
             # A checkpoint from before --lora-alpha existed was trained with twice the LoRA rank, which must not change.
-            alpha = 2 * given.get("lora", 0)
-            if "lora_alpha" not in saved and given.get("lora_alpha") not in (None, alpha):
+            alpha = 2 * user_options.get("lora", 0)
+            if "lora_alpha" not in saved and user_options.get("lora_alpha") not in (None, alpha):
                 raise Refused(f"--resume: the run began without --lora-alpha, so it has {alpha}: leave that out")
-        elif has_model and given.get("lora") and config.precision in FROZEN_DTYPES:
-            is_half = pretrained.half_dtype(given.get("model", finetune.MODEL))
+        elif has_model and user_options.get("lora") and config.precision in FROZEN_DTYPES:
+            is_half = pretrained.half_dtype(user_options.get("model", finetune.MODEL))
             if is_half:
                 implied["frozen_dtype"] = FROZEN_DTYPES[config.precision]
-    return {name: value for name, value in implied.items() if name not in given}
+    return {name: value for name, value in implied.items() if name not in user_options}
 
 
 def finished(task: Task, evaluates: bool) -> Task:

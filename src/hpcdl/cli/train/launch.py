@@ -16,9 +16,9 @@ import numpy as np
 
 from hpcdl.cli.collective_errors import Refused, refuse_if
 from hpcdl.cli.launch import terminal
+from hpcdl.cli.train.argv import CommandLine, task_path
 from hpcdl.cli.train.parser import require_torch
 from hpcdl.cli.train.resolve import Request, provisional, resolve
-from hpcdl.cli.train.words import CommandLine, task_path
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.launch import cores_per_rank
 from hpcdl.comm.waits import watched
@@ -50,8 +50,9 @@ def agreed_request(comm: MPI.Intracomm, line: CommandLine) -> Request:
     with raise_on_all_ranks(comm, Refused):
         request = provisional(line)
         task_path(request.task)
-    _require_same(comm, request.given, "")
-    if status := request.given.get("status"):  # first, so that a killed job does not leave an earlier run's status
+    _require_same(comm, request.user_options, "")
+    # This comes first, so that a killed job does not leave an earlier run's status.
+    if status := request.user_options.get("status"):
         refuse_if(comm, _remove_status(Path(status)))
     return request
 
@@ -92,7 +93,7 @@ def load(
             path = task_path(early.task)
             functions = load_functions(path)
             request = _resolve(line, functions, early.config.mode)
-        _require_same(comm, request.given, "")
+        _require_same(comm, request.user_options, "")
         if _process_settings(request.config) == _process_settings(early.config):
             break
         early = request
@@ -202,7 +203,7 @@ def build(
     from hpcdl.train.task.mistakes import explain
 
     # Print lines for steps if the user counts in steps, or if the data is a stream of unknown length.
-    by_steps = request.given.keys() & {"log_every", "max_steps"} or task.train.length is None
+    by_steps = request.user_options.keys() & {"log_every", "max_steps"} or task.train.length is None
     callbacks = [Console(by_steps=bool(by_steps)), *watchers]
     try:
         config = request.config.for_task(task)
@@ -213,5 +214,5 @@ def build(
     # Add the command line to the settings in the run's log. "more" has the task and its options as they would be typed.
     # "compare" is the flag --compare, which stays None unless it is among the options that the user has `given`.
     more = [*filter(None, [request.task]), *(f"{flag(name)}={each}" for name, each in request.task_options.items())]
-    run.extra_settings |= {"compare": None, "more": more, **request.given}
+    run.extra_settings |= {"compare": None, "more": more, **request.user_options}
     return run

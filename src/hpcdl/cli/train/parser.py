@@ -12,9 +12,9 @@ from pathlib import Path
 from textwrap import fill
 from typing import Any
 
+from hpcdl.cli.train.argv import OPTIONS, YIELDING, CommandLine, split, task_path
 from hpcdl.cli.train.config_file import TASK
 from hpcdl.cli.train.resolve import FORWARDED, provisional
-from hpcdl.cli.train.words import OPTIONS, YIELDING, CommandLine, split, task_path
 from hpcdl.compat import cli_train as old_flags
 from hpcdl.errors import HpcdlError
 from hpcdl.train.config import COMPRESSIONS, MODES, PaceConfig, TrainConfig
@@ -26,7 +26,7 @@ from hpcdl.train.config.values import describe
 from hpcdl.train.task.options import REQUIRED, TaskOption, task_options
 
 USAGE = "hpcdl train [TASK] [OPTIONS]"
-ABOUT = """\
+DESCRIPTION = """\
 Train a model on all ranks: mpiexec -n 4 hpcdl train task.py
 
 TASK is a Python file with the functions model() and data(), and optionally others such as loss(model, batch): see
@@ -114,7 +114,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     argparse only provides the help, because the meaning of a flag depends on the task, which is loaded later.
     """
     parser.usage = USAGE
-    parser.description = ABOUT
+    parser.description = DESCRIPTION
     parser.epilog = EPILOG
     parser.formatter_class = _Formatter
     for title, choices, options in groups():
@@ -170,7 +170,7 @@ def _short_help() -> str:
         for name, text in COMMON.items()
     ]
     rows.append(_row("--help-all", "every option by group: optimisers, schedules, evaluation, modes, compression"))
-    return f"usage: {USAGE}\n\n{ABOUT}\n{''.join(rows)}"
+    return f"usage: {USAGE}\n\n{DESCRIPTION}\n{''.join(rows)}"
 
 
 def _task_help(line: CommandLine) -> str:

@@ -11,8 +11,8 @@ from operator import or_
 from typing import Any
 
 from hpcdl.cli.arguments import number, parse_seconds
+from hpcdl.cli.train.argv import BUILT_IN, OPTIONS, YIELDING, CommandLine
 from hpcdl.cli.train.config_file import TASK, read_config
-from hpcdl.cli.train.words import BUILT_IN, OPTIONS, YIELDING, CommandLine
 from hpcdl.survive.faults import Fault
 from hpcdl.train.config import TrainConfig
 from hpcdl.train.config.combinations import check_combinations
@@ -23,7 +23,7 @@ from hpcdl.train.config.recipe_options import DECAYS
 from hpcdl.train.config.values import Words, convert, format_value
 from hpcdl.train.task.options import REQUIRED, TaskOption, check_names
 
-OURS = "hpcdl."
+HPCDL_PREFIX = "hpcdl."
 """The prefix that sends an option to hpcdl, even if the task has one of the same name."""
 FORWARDED = ("seed", "epochs", "batch_size", "lr", "weight_decay")
 """hpcdl's options that also go to a task's argument of that name. Others may mean something else to the task."""
@@ -33,12 +33,12 @@ FORWARDED = ("seed", "epochs", "batch_size", "lr", "weight_decay")
 class Request:
     """A parsed command line: the task, the training configuration and the task's options.
 
-    `given` holds those of hpcdl's options that the user has set. `notes` are messages to show to the user.
+    `user_options` holds those of hpcdl's options that the user has set. `notes` are messages to show to the user.
     """
 
     task: str | None
     config: TrainConfig
-    given: dict[str, Any]
+    user_options: dict[str, Any]
     task_options: dict[str, Any] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     forwarded: set[str] = field(default_factory=set)
@@ -47,7 +47,7 @@ class Request:
     @property
     def compare(self) -> bool:
         """Whether --compare was given."""
-        return bool(self.given.get("compare"))
+        return bool(self.user_options.get("compare"))
 
 
 def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
@@ -61,7 +61,8 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
     # YIELDING lists flags that were added to hpcdl later, and so must not be taken away from existing tasks.
     yielded = {name: flags.pop(name) for name in YIELDING if name in flags and name in options}
     notes = [
-        f"{flag(name)} goes to the task, which has such an argument; hpcdl's is {flag(OURS + name)}" for name in yielded
+        f"{flag(name)} goes to the task, which has such an argument; hpcdl's is {flag(HPCDL_PREFIX + name)}"
+        for name in yielded
     ]
     file, values = _from_file(flags)
     in_file = values.pop("task", None)
@@ -72,7 +73,7 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
     # Flags override the file. Within each, prefixed names come last, so that they override plain ones.
     for source in (values, flags):
         for key, value in sorted(source.items(), key=lambda item: "." in item[0]):
-            name = key.removeprefix(OURS)
+            name = key.removeprefix(HPCDL_PREFIX)
             if name in OPTIONS:
                 hpcdl_values[name] = value
                 if key == name:
@@ -84,8 +85,7 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
     try:
         # The names that both hpcdl and the task have, and that are not yet assigned to one of them.
         shared = [name for name in hpcdl_values if name in options and name in unprefixed and name not in explicit]
-        # `given` has those of hpcdl's options that the user has set, parsed.
-        config, given = _configure_with_fallback(hpcdl_values, task_values, shared, notes)
+        config, user_options = _configure_with_fallback(hpcdl_values, task_values, shared, notes)
         # FORWARDED lists options such as --seed and --lr, which mean the same to the task.
         for name in shared:
             if name in hpcdl_values and name != "device":  # the task is always given the device
@@ -106,7 +106,7 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
             for name in shared
             if name in hpcdl_values and name in task_values and options[name].default is not REQUIRED
         }
-        return Request(task, config, given, typed, notes, forwarded)
+        return Request(task, config, user_options, typed, notes, forwarded)
     except ConfigError as error:
         raise _with_file_name(error, file, values, line) from None
 
@@ -134,7 +134,7 @@ def provisional(line: CommandLine) -> Request:
             raise
         file, values = None, {}
     task = line.task or values.get("task")
-    hpcdl_values = {key.removeprefix(OURS): value for key, value in (values | flags).items()}
+    hpcdl_values = {key.removeprefix(HPCDL_PREFIX): value for key, value in (values | flags).items()}
     hpcdl_values = {name: value for name, value in hpcdl_values.items() if name in OPTIONS and name != "config"}
     while True:
         try:
@@ -155,16 +155,16 @@ def configure(hpcdl_values: Mapping[str, Any]) -> tuple[TrainConfig, dict[str, A
 
     Raise ConfigError if a value or a combination is invalid.
     """
-    given = {name: typed_value(OPTIONS[name], value) for name, value in hpcdl_values.items()}
-    config = from_options({name: value for name, value in given.items() if name != "compare"})
-    if given.get("compare"):
+    user_options = {name: typed_value(OPTIONS[name], value) for name, value in hpcdl_values.items()}
+    config = from_options({name: value for name, value in user_options.items() if name != "compare"})
+    if user_options.get("compare"):
         check_combinations(config.options() | {"compare": True})
-    return config, given
+    return config, user_options
 
 
 def _from_file(flags: dict[str, Words]) -> tuple[str | None, dict[str, Any]]:
     """Remove --config from `flags`, and return the file's name and its options, or (None, {}) without one."""
-    words = [flags.pop(name) for name in (OURS + "config", "config") if name in flags]
+    words = [flags.pop(name) for name in (HPCDL_PREFIX + "config", "config") if name in flags]
     file = typed_value(OPTIONS["config"], words[0]) if words else None
     return file, read_config(file) if file else {}
 
@@ -199,7 +199,7 @@ def _configure_with_fallback(
     # existing commands keep their meaning. The note names hpcdl's own flag, --hpcdl.NAME.
     for key in [each for each in shared if _was_refused(each, hpcdl_values)]:
         task_values[key] = hpcdl_values.pop(key)
-        notes.append(f"{flag(key)} goes to the task, which has such an argument; hpcdl's is {flag(OURS + key)}")
+        notes.append(f"{flag(key)} goes to the task, which has such an argument; hpcdl's is {flag(HPCDL_PREFIX + key)}")
     while True:
         try:
             # If --device has gone to the task, hpcdl itself uses the CPU instead of choosing a GPU.

@@ -15,8 +15,8 @@ from hpcdl.logs import configure
 if TYPE_CHECKING:
     from mpi4py import MPI
 
+    from hpcdl.cli.train.argv import CommandLine
     from hpcdl.cli.train.resolve import Request
-    from hpcdl.cli.train.words import CommandLine
     from hpcdl.train.loop import Run
     from hpcdl.train.strategies.survive import AmongSurvivors
     from hpcdl.train.task.definition import Task
@@ -64,7 +64,7 @@ def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
         """Join the surviving ranks, receive their training state, and train from it until the process exits."""
         from hpcdl.survive import Survivors
 
-        survivors = Survivors.join(faults=early.given.get("fault", ()))
+        survivors = Survivors.join(faults=early.user_options.get("fault", ()))
         configure(survivors)  # type: ignore[arg-type]
         from hpcdl.train.strategies.survive import handed_over
 

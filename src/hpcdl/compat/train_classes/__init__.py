@@ -8,7 +8,8 @@ from __future__ import annotations
 from typing import Any
 
 from hpcdl.train.evaluation import evaluate as evaluation
-from hpcdl.train.ranks.consistency import apart, spread
+from hpcdl.train.ranks.consistency import max_difference as apart
+from hpcdl.train.ranks.consistency import spread
 from hpcdl.train.ranks.group import CommGroup
 from hpcdl.train.strategies.base import diverged
 

@@ -36,10 +36,10 @@ def checksums_of(task: Task, batches: Batches, config: TrainConfig) -> dict[str,
     if config.checkpoint is None or all(samples.fingerprint for samples in (task.train, task.test) if samples):
         return {}
     # The name holds what else these samples depend on, so that they are compared only with equal runs'.
-    sizes = "+".join(str(probe.whole[0]) for probe in batches.probes)
+    sizes = "+".join(str(probe.full_batch[0]) for probe in batches.probes)
     readers = f" of {batches.loading.size} ranks" if task.train.is_stream or task.train.sampler else ""
     checksums = {
-        f"{FIRST_SAMPLES} {sizes} training samples{readers}": digest([probe.whole for probe in batches.probes])
+        f"{FIRST_SAMPLES} {sizes} training samples{readers}": digest([probe.full_batch for probe in batches.probes])
     }
     outputs = [Path(path).resolve() for path in (config.checkpoint, config.log_dir, config.output) if path]
     output_folders = {folder for output in outputs for folder in (output, *output.parents)}

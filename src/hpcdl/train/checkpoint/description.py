@@ -77,9 +77,11 @@ def require_same(prefix: str, saved: Mapping[str, Any], current: Mapping[str, An
         return
     first = differing[0]
     flags = [flag for name in differing if name in saved for flag in _restoring_flags(name, saved[name], current[name])]
-    passed = " ".join(dict.fromkeys(f"{flag} {format_argument(value)}" for flag, value in flags if value is not None))
+    flags_to_pass = " ".join(
+        dict.fromkeys(f"{flag} {format_argument(value)}" for flag, value in flags if value is not None)
+    )
     dropped = " ".join(flag for flag, value in flags if value is None)
-    remedy = " and ".join(filter(None, [passed and f"pass {passed}", dropped and f"leave out {dropped}"]))
+    remedy = " and ".join(filter(None, [flags_to_pass and f"pass {flags_to_pass}", dropped and f"leave out {dropped}"]))
     raise error(
         f"{prefix} a run with {LABELS.get(first, first)} {_format_setting(first, saved.get(first))}, "
         f"this one has {_format_setting(first, current[first])}{remedy and f': {remedy}'}"

@@ -103,13 +103,13 @@ def _write(run: RunState, folder: Path, saver: Callable[..., T]) -> T | None:
     replicated = {"format": FORMAT, "version": VERSION, "run": run.settings, **loop_state(run)}
     states = replicated.pop("callbacks")
     # In one exchange: --fault counts the messages of a run.
-    gathered = strategy.group.gather((run.meter.sums, run.meter.taken, callback_states.digests(states)))
+    gathered = strategy.group.gather((run.meter.sums, run.meter.logged_sums, callback_states.digests(states)))
     sums, logged_sums, digests = zip(*gathered, strict=True)
     replicated |= {"sums": _add_sums(sums), "logged_sums": _add_sums(logged_sums), "released": run.task.is_released}
     replicated |= {"data_checksums": run.data_checksums} if run.data_checksums else {}
     replicated |= {"groups": _group_hyperparameters(run), "initial_groups": run.initial_groups}
     callbacks = callback_states.split_states(states, digests, run)
-    per_rank = {"sums": run.meter.sums, "logged_sums": run.meter.taken, **state.per_rank}
+    per_rank = {"sums": run.meter.sums, "logged_sums": run.meter.logged_sums, **state.per_rank}
     if callbacks.by_rank:
         replicated["callbacks_by_rank"] = callbacks.by_rank
         per_rank["callbacks"] = callbacks.local

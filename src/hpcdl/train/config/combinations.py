@@ -6,6 +6,7 @@ An option may stand with one of its values, as in "precision fp16".
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from itertools import product
 from typing import Any
 
 from hpcdl.train.config import refusals
@@ -43,7 +44,7 @@ REFUSED: dict[str, dict[str, str]] = {
 }
 EXCEPTIONS = {
     ("compress signsgd", "clip-norm"): ("compress-feedback", *(f"mode {name}" for name in MODES if name != "sync")),
-    **{(one, other): ("mode federated",) for one in ("same-result", "survive") for other in ("compress", "wire-dtype")},
+    **dict.fromkeys(product(("same-result", "survive"), ("compress", "wire-dtype")), ("mode federated",)),
 }
 """The options that give a refused pair a meaning."""
 

@@ -31,12 +31,12 @@ class Rule(NamedTuple):
     words: str
     allows: Callable[[Any], object]
     metavar: str
-    most: float | None = None
+    maximum: float | None = None
     """The largest value that is supported. By default integers have 64 bits."""
 
-    def up_to(self, most: float) -> Rule:
+    def up_to(self, maximum: float) -> Rule:
         """Return the same rule with a largest value."""
-        return self._replace(most=most)
+        return self._replace(maximum=maximum)
 
 
 SYNONYMS = {"adamw": "adam"}
@@ -58,13 +58,13 @@ SWITCH = Rule("true or false", lambda value: True, "")
 
 def one_of(*choices: Any) -> Rule:
     """Return the rule that allows these values only."""
-    return Rule(listed(choices), lambda value: value in choices, f"{{{','.join(map(str, choices))}}}")
+    return Rule(format_list(choices), lambda value: value in choices, f"{{{','.join(map(str, choices))}}}")
 
 
-def listed(values: Collection[Any], word: str = "or") -> str:
+def format_list(values: Collection[Any], word: str = "or") -> str:
     """Return "a, b or c"."""
-    *others, last = map(str, values)
-    return f"{', '.join(others)} {word} {last}" if others else last
+    *leading, last = map(str, values)
+    return f"{', '.join(leading)} {word} {last}" if leading else last
 
 
 def flag(name: str) -> str:
@@ -101,7 +101,7 @@ class Option(NamedTuple):
         if not (any(_has_type(value, kind) for kind in self.types) and self.rule.allows(value)):
             raise self.refusal(value)
         for item in value if isinstance(value, list | tuple) else [value]:
-            maximum = self.rule.most or (LARGEST_INT if isinstance(item, Integral) else math.inf)
+            maximum = self.rule.maximum or (LARGEST_INT if isinstance(item, Integral) else math.inf)
             if isinstance(item, Real) and item > maximum:  # type: ignore[operator]
                 raise TooLargeError(f"{flag(self.name)} must be at most {maximum}, got {item}", self.name)
 

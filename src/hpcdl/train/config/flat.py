@@ -7,7 +7,7 @@ from typing import Any
 
 from hpcdl.train.config.combinations import check_combinations
 from hpcdl.train.config.compression import COMPRESSIONS, PREFIX
-from hpcdl.train.config.fields import SWITCH, ConfigError, Option, Rule, flag, listed, one_of, options_of
+from hpcdl.train.config.fields import SWITCH, ConfigError, Option, Rule, flag, format_list, one_of, options_of
 from hpcdl.train.config.modes import ALIASES, MODE_VARIANTS, MODES, VARIANTS, CustomConfig, ModeConfig, SameResultConfig
 from hpcdl.train.config.recipe import Recipe
 from hpcdl.train.config.run import PaceConfig, TrainConfig
@@ -19,7 +19,7 @@ def _help_from_docstring(config_class: type) -> str:
 
 
 MODE = Rule(
-    listed([*MODES, *ALIASES, "my.py:Class"]),
+    format_list([*MODES, *ALIASES, "my.py:Class"]),
     lambda value: value in MODES or value in ALIASES or value.rpartition(":")[0].endswith(".py"),
     "MODE",
 )
@@ -94,7 +94,7 @@ def requirement(name: str) -> str:
     """Return what selects the modes or methods that have an option, such as "--mode elastic, gossip or local"."""
     owners = [*OWNERS[name]]
     same_flag = [index > 0 and owners[index - 1].split()[0] == owner.split()[0] for index, owner in enumerate(owners)]
-    return listed(
+    return format_list(
         [owner.split()[-1] if is_same_flag else owner for owner, is_same_flag in zip(owners, same_flag, strict=True)]
     )
 

@@ -19,7 +19,7 @@ from hpcdl.train.config.fields import (
     changed,
     check_fields,
     flag,
-    listed,
+    format_list,
     one_of,
     option,
 )
@@ -36,7 +36,7 @@ SCHEDULES = ("constant", "step", "linear", "cosine", "polynomial", "cyclic", "on
 CYCLES = ("cyclic", "onecycle")
 """The learning rate goes up and down, and the momentum the other way."""
 DECAYS = ("linear", "cosine", "polynomial")
-OF = {
+SCHEDULES_BY_OPTION = {
     "milestones": ("step",),
     "gamma": ("step",),
     "grow_batch": ("step",),
@@ -111,9 +111,11 @@ class RecipeOptions:
 
     def __post_init__(self) -> None:
         check_fields(self)
-        for name, schedules in OF.items():
+        for name, schedules in SCHEDULES_BY_OPTION.items():
             if getattr(self, name) is not None and self.schedule not in schedules:
-                raise ConfigError(f"{flag(name)} requires --schedule {listed(schedules)}, got {self.schedule}", name)
+                raise ConfigError(
+                    f"{flag(name)} requires --schedule {format_list(schedules)}, got {self.schedule}", name
+                )
         if self.exclude_lr and self.optimizer != "lars":
             raise ConfigError("--exclude-lr requires --optimizer lars", "exclude_lr")
         if self.max_steps and self.warmup_steps > self.max_steps:
@@ -206,7 +208,7 @@ class RecipeOptions:
         }
         if self.schedule in DECAYS:
             return common | {"min_lr": self.min_lr}
-        return common | {name: value for name, value in optional.items() if self.schedule in OF[name]}
+        return common | {name: value for name, value in optional.items() if self.schedule in SCHEDULES_BY_OPTION[name]}
 
     def words(self, optimizer: Optimizer) -> str:
         """Return a one-line description of the optimiser and the options that were set."""

@@ -12,7 +12,7 @@ OWN_STEPS = {
     "compare": "a single rank would train differently",
     "ema": "there is no one model after each step to average",
 }
-CLIENTS = {name: why for name, why in OWN_STEPS.items() if name not in ("same-result", "survive")}
+CLIENTS = {name: reason for name, reason in OWN_STEPS.items() if name not in ("same-result", "survive")}
 NO_ALLREDUCE = {"algorithm": "the mode has no all-reduce"}
 SERVED = OWN_STEPS | {
     "same-result": "which gradients count, and in which order, depends on the workers' speeds",

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, Literal, get_args, get_origin
 
-from hpcdl.train.config.fields import listed, union_members
+from hpcdl.train.config.fields import format_list, union_members
 
 BOOLEANS = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 LISTS = (list, tuple, set, frozenset, Sequence, MutableSequence, Collection, Iterable)
@@ -40,7 +40,7 @@ def convert(value: Any, annotation: Any) -> Any:
 
 def describe(annotation: Any) -> str:
     """Return the values of a type in words, such as "a list of integers or None"."""
-    return listed([*dict.fromkeys(word for kind in _flat_members(annotation) for word in _describe_type(kind))])
+    return format_list([*dict.fromkeys(word for kind in _flat_members(annotation) for word in _describe_type(kind))])
 
 
 def format_value(value: Any) -> str:
@@ -50,7 +50,7 @@ def format_value(value: Any) -> str:
     return repr(value)
 
 
-def plain(word: str) -> Any:
+def parse_literal(word: str) -> Any:
     """Return the Python literal that a word spells, or else the word."""
     if re.fullmatch(r"-?[0-9]{1,99}", word):  # 08 is no literal
         return int(word)
@@ -114,7 +114,7 @@ def _convert_to(value: Any, kind: Any) -> Any:
     if _is_text_type(kind):
         if not isinstance(value, str):
             raise ValueError
-        if is_word and value[:1] in ("'", '"') and isinstance(unquoted := plain(value), str):
+        if is_word and value[:1] in ("'", '"') and isinstance(unquoted := parse_literal(value), str):
             value = unquoted
         return value if _is_subclass(kind, str) else Path(value)
     return _require_type(_parse_word(value, kind) if is_word else value, kind)
@@ -128,7 +128,7 @@ def _parse_word(word: str, kind: Any) -> Any:
         return float(word)
     if word in ("true", "false"):
         return word == "true"
-    value = plain(word)
+    value = parse_literal(word)
     is_integer_with_exponent = kind is int and isinstance(value, float) and "e" in word.lower() and value % 1 == 0
     return int(value) if is_integer_with_exponent else value
 
@@ -166,7 +166,7 @@ def _split_items(word: str) -> list[Any]:
     inner = word.strip()
     if re.fullmatch(r"\[.*\]|\(.*\)", inner, re.DOTALL):
         inner = inner[1:-1]
-    if re.search(r"[\[('\"]", inner) and isinstance(literal := plain(word), list | tuple):  # nested, or quoted
+    if re.search(r"[\[('\"]", inner) and isinstance(literal := parse_literal(word), list | tuple):  # nested, or quoted
         return [*literal]
     return [Words([item.strip()]) for item in inner.removesuffix(",").split(",")] if inner.strip() else []
 

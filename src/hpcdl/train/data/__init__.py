@@ -15,7 +15,7 @@ from hpcdl.train.data.indexed import IndexedBatches
 from hpcdl.train.data.order import is_bare
 from hpcdl.train.data.samples import Samples
 from hpcdl.train.data.streamed import StreamedBatches
-from hpcdl.train.ranks.group import Alone, Group
+from hpcdl.train.ranks.group import Group, SingleRankGroup
 
 __all__ = ["Batches", "GlobalBatch", "Loading", "MicroBatch", "Samples", "make_batches", "open_batches"]
 
@@ -24,7 +24,7 @@ class _Task(Protocol):
     @property
     def train(self) -> Samples: ...
 
-    def batch_size(self, given: int | None) -> int: ...
+    def batch_size(self, requested_size: int | None, /) -> int: ...
 
 
 def make_batches(
@@ -66,7 +66,7 @@ def make_batches(
     _log_ignored_loader_settings(samples, loading)
     if loading.prefetch and not loading.workers:
         logger.info("--prefetch has no effect without workers: add --workers")
-    return open_batches(samples, loading, group or Alone(), lockstep=lockstep)
+    return open_batches(samples, loading, group or SingleRankGroup(), lockstep=lockstep)
 
 
 def open_batches(samples: Samples, loading: Loading, group: Group, *, lockstep: bool, notes: bool = True) -> Batches:

@@ -41,7 +41,7 @@ class MicroBatch(NamedTuple):
 class Probe(NamedTuple):
     """A small batch and its two parts, each collated separately, as (number of samples, data)."""
 
-    whole: tuple[int, Any]
+    full_batch: tuple[int, Any]
     parts: list[tuple[int, Any]]
 
 
@@ -234,7 +234,7 @@ class Batches(ABC):
         """Return a placeholder micro-batch of weight 0, for an idle rank that must join a collective pass."""
         probe = self.probes[0]
         fitting = [data for samples, data in probe.parts if samples >= self.min_samples]
-        return MicroBatch(0, 0, self.loading.seed, fitting[0] if fitting else probe.whole[1], np.arange(0))
+        return MicroBatch(0, 0, self.loading.seed, fitting[0] if fitting else probe.full_batch[1], np.arange(0))
 
     @property
     def _probe_size(self) -> int:

@@ -91,7 +91,7 @@ def _rank_with_other_samples(batches: IndexedBatches, group: Group) -> int | Non
 
 def _difference_in_targets(batches: Batches, group: Group) -> str | None:
     """Report equal inputs with other classes in the first samples, which ranks with their own samples never have."""
-    labelled = [_labelled_inputs(probe.whole[1]) for probe in batches.probes]
+    labelled = [_labelled_inputs(probe.full_batch[1]) for probe in batches.probes]
     inputs = group.gather([digests[0] for digests in labelled if digests])
     classes = group.gather([digests[1] for digests in labelled if digests])
     rank = _first_differing_rank(classes)

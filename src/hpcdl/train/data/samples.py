@@ -30,14 +30,14 @@ class Samples:
     Raise TypeError or ValueError for anything else, and for what a DataLoader says that cannot be honoured.
     """
 
-    def __init__(self, given: Any) -> None:
-        self.loader: DataLoader[Any] | None = given if isinstance(given, DataLoader) else None
+    def __init__(self, source: Any) -> None:
+        self.loader: DataLoader[Any] | None = source if isinstance(source, DataLoader) else None
         self.collate: Callable[[Any], Any] = default_collate
         self.batch_size: int | None = None
         """The global batch size that the DataLoader asks for. Torch's default of 1 asks for none."""
         self.drop_last, self.workers = False, 0
         self.sampler: SamplerOrder | None = None
-        self.dataset = _as_dataset(given if self.loader is None else self.loader.dataset)
+        self.dataset = _as_dataset(source if self.loader is None else self.loader.dataset)
         self.is_stream = isinstance(self.dataset, IterableDataset)
         self.length = _length_or_none(self.dataset)
         """The number of samples in an epoch; None for a stream without a length."""

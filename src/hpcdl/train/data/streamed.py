@@ -36,7 +36,7 @@ class _CollatedBatch(NamedTuple):
     """A batch from the stream: its micro-batches' sizes, the numbers of this rank's, and their data by number."""
 
     sizes: list[int]
-    own: range
+    local_numbers: range
     data: dict[int, Any]
 
 
@@ -77,7 +77,7 @@ class StreamedBatches(Batches):
             readers = 2 if self.workers > 1 else 1
             randomness = self._epoch_randomness(0)
             worker_probes = [*islice(self._read_stream(0, PROBE_SAMPLES, self._collate_probes, randomness), readers)]
-            digests = [digest([probe.whole for probe in probes]) for probes in worker_probes]
+            digests = [digest([probe.full_batch for probe in probes]) for probes in worker_probes]
             if len(digests) > 1 and digests[0] == digests[1]:
                 self._log("each of the %d workers would yield the whole stream: it is read by one", self.workers)
                 self.workers = 1
@@ -265,7 +265,10 @@ class StreamedBatches(Batches):
             if end_states:
                 self._epoch_start_states = end_states
                 self._iteration_state.set(self._initial_state)  # for whoever reads the same stream next
-            data = {number - current.own.start + local.start: micro_data for number, micro_data in current.data.items()}
+            data = {
+                number - current.local_numbers.start + local.start: micro_data
+                for number, micro_data in current.data.items()
+            }
             yield GlobalBatch(
                 epoch, step, bool(end_states), sizes, local, self.loading.seed, partial(self._micro_batch_data, data)
             )
@@ -286,7 +289,7 @@ class StreamedBatches(Batches):
             return sizes, range(first, first + len(batch.sizes)), end_states if all(end_states) else []
         if self._lockstep and len(set(self._group.gather((sum(batch.sizes), end_state is None)))) > 1:
             raise DataError("the stream begins with the same samples on all ranks, but ends earlier on some")
-        return batch.sizes, batch.own, [end_state] if end_state else []
+        return batch.sizes, batch.local_numbers, [end_state] if end_state else []
 
 
 def _is_storable(state: Any) -> bool:

@@ -71,9 +71,9 @@ class Layout:
     def begin_step(self) -> None:
         """Prepare for a step, after the gradients are cleared and before the first forward pass."""
 
-    def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None) -> tuple[Tensor, float]:
+    def backward(self, micro: MicroBatch, samples: int, before_backward: BeforeBackward | None) -> tuple[Tensor, float]:
         """Run a micro-batch forward and backward, as `Strategy.backward` describes."""
-        return Strategy.backward(self.strategy, micro, samples, before)
+        return Strategy.backward(self.strategy, micro, samples, before_backward)
 
     def end_step(self) -> None:
         """Finish a step, after the update."""

@@ -17,7 +17,7 @@ from typing import Any
 from hpcdl.compat.checkpoint_kinds import type_from_class_name
 from hpcdl.torch.checkpoint.states import CheckpointError
 from hpcdl.train.config.recipe import Recipe
-from hpcdl.train.config.values import plain
+from hpcdl.train.config.values import parse_literal
 from hpcdl.train.task.definition import Samples, Task
 
 SOURCES = {"digits": 0x70776D89, "text": 0x73935101, "cnn": 0x255BE6B9, "gpt": 0x687FC2F6}
@@ -86,7 +86,7 @@ def _parse_schedule(sentence: str, batch: int, current: dict[str, Any]) -> dict[
         return {"warmup_epochs": 0.0}
     pairs = re.findall(r", ([a-z ]+) (\(.*?\)|\[.*?\]|[^,]+)", match[3])
     known = {field.name for field in fields(Recipe)}
-    options = {key: plain(value) for name, value in pairs if (key := name.replace(" ", "_")) in known}
+    options = {key: parse_literal(value) for name, value in pairs if (key := name.replace(" ", "_")) in known}
     recipe = Recipe(epochs=int(match[4]), optimizer="lars" if "exclude_lr" in options else None, **options)
     # The sentence has six digits of the rate and the momentum.
     lr, momentum = float(match[1]), float(match[2])
@@ -104,7 +104,7 @@ def _parse_compression(
     from hpcdl.compress.catalogue import defaults
 
     # Only the options that were given, in any order.
-    options = {name: plain(value) for name, value in re.findall(r"(\w+) (\(.*?\)|[^,]+)", options_text or "")}
+    options = {name: parse_literal(value) for name, value in re.findall(r"(\w+) (\(.*?\)|[^,]+)", options_text or "")}
     made_by_name = options or (current and current["options"])
     return {"method": method, "exchange": exchange, "options": defaults(method) | options if made_by_name else {}}
 

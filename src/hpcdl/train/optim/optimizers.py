@@ -61,13 +61,15 @@ def hyperparameters(optimizer: Optimizer) -> list[dict[str, Any]]:
     ]
 
 
-def changed_hyperparameters(groups: list[dict[str, Any]], before: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
-    """Return the hyperparameters of each group that differ from those `before`; all if those are unknown."""
-    if before is None or len(before) != len(groups):
+def changed_hyperparameters(
+    groups: list[dict[str, Any]], previous_groups: list[dict[str, Any]] | None
+) -> list[dict[str, Any]]:
+    """Return the hyperparameters of each group that differ from its previous ones; all if those are unknown."""
+    if previous_groups is None or len(previous_groups) != len(groups):
         return groups
     return [
         {name: value for name, value in group.items() if name not in old or not _are_equal(value, old[name])}
-        for group, old in zip(groups, before, strict=True)
+        for group, old in zip(groups, previous_groups, strict=True)
     ]
 
 
@@ -77,12 +79,12 @@ def _copy_value(value: Any) -> Any:
     return copy(value) if isinstance(value, list | dict) else value
 
 
-def _are_equal(one: Any, other: Any) -> bool:
-    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(map(_are_equal, one, other))
-    if hasattr(one, "tolist") or hasattr(other, "tolist"):
-        return _are_equal(*(value.tolist() if hasattr(value, "tolist") else value for value in (one, other)))
-    return bool(one == other)
+def _are_equal(left: Any, right: Any) -> bool:
+    if isinstance(left, list | tuple) and isinstance(right, list | tuple):
+        return len(left) == len(right) and all(map(_are_equal, left, right))
+    if hasattr(left, "tolist") or hasattr(right, "tolist"):
+        return _are_equal(*(value.tolist() if hasattr(value, "tolist") else value for value in (left, right)))
+    return bool(left == right)
 
 
 def _call_task_optimizer(task_optimizer: Callable[..., Optimizer], module: nn.Module) -> Optimizer:

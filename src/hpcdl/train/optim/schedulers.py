@@ -81,10 +81,10 @@ def after_evaluation(scheduler: object, metrics: Mapping[str, float]) -> None:
         scheduler.observe(metrics)
 
 
-def _require_known_length(steps_before: StepsBefore | None, option: str, instead: str) -> StepsBefore:
-    """Return `steps_before`. If it is None, raise a ConfigError that suggests `instead` for `option`."""
+def _require_known_length(steps_before: StepsBefore | None, option: str, alternative: str) -> StepsBefore:
+    """Return `steps_before`. If it is None, raise a ConfigError that suggests `alternative` for `option`."""
     if steps_before is None:
-        raise ConfigError(f"{option} counts epochs, but {UNKNOWN_LENGTH}: use {instead}")
+        raise ConfigError(f"{option} counts epochs, but {UNKNOWN_LENGTH}: use {alternative}")
     return steps_before
 
 

@@ -22,11 +22,11 @@ CHUNK = 1 << 17
 def spread(model: nn.Module, comm: MPI.Comm) -> float:
     """Return the largest difference of a parameter between ranks: normally 0, and finite if all parameters are."""
     # Use MPI's own all-reduce: a faulty algorithm could hide the differences that it has caused.
-    return apart(model, lambda x: hpcdl.allreduce(x, comm, op="max", algorithm="native"))
+    return max_difference(model, lambda x: hpcdl.allreduce(x, comm, op="max", algorithm="native"))
 
 
 @torch.no_grad()
-def apart(model: nn.Module, largest: Callable[[Tensor], object]) -> float:
+def max_difference(model: nn.Module, largest: Callable[[Tensor], object]) -> float:
     """As `spread`, with `largest` as the in-place all-reduce by maximum."""
     difference = 0.0
     for flat in _merged_on_host(piece for parameter in model.parameters() for piece in _chunks(parameter)):

@@ -38,7 +38,7 @@ class CommGroup:
         return watched(self.comm).allgather(value)
 
 
-class Alone:
+class SingleRankGroup:
     """A group of one rank, which needs no MPI."""
 
     rank, size = 0, 1

@@ -58,21 +58,21 @@ class MemberGroup:
     """`Survivors` as a `Group`, numbered from 0 without gaps. A gather returns only the survivors' values."""
 
     def __init__(self, members: Members) -> None:
-        self._among = members
+        self._membership = members
 
     @property
     def rank(self) -> int:
         """This rank's place among the members."""
-        return self._among.members.index(self._among.rank)
+        return self._membership.members.index(self._membership.rank)
 
     @property
     def size(self) -> int:
         """The number of members."""
-        return len(self._among.members)
+        return len(self._membership.members)
 
     def gather(self, value: Any) -> list[Any]:
         """Return all members' values in their order."""
-        while (values := try_gather(self._among, value)) is None:
+        while (values := try_gather(self._membership, value)) is None:
             pass
         return values
 

@@ -85,9 +85,11 @@ class AveragingStrategy(Strategy):
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take a step on this rank's share of the batch, and average if that is due."""
         start_time, learner, every = perf_counter(), self.learner, self.averaging.every
-        seen = sum(batch.sizes[step_number] for step_number in batch.own)
+        local_samples = sum(batch.sizes[step_number] for step_number in batch.own)
         # An idle rank steps with a gradient of zeros, so that its momentum and weight decay keep up.
-        share = Share(self.polled(batch.micro_batches or [self.batches.filler()]), seen, batch.samples / self.data_size)
+        share = Share(
+            self.polled(batch.micro_batches or [self.batches.filler()]), local_samples, batch.samples / self.data_size
+        )
         self._sums.pooled = self.pooled if every == 1 else None
         step_number = learner.steps
         result = step(self._layout, self._sums, learner, share)

@@ -36,7 +36,7 @@ from hpcdl.train.config.modes import ServedConfig
 from hpcdl.train.data import Batches
 from hpcdl.train.optim.schedulers import OnPlateau
 from hpcdl.train.progress import Figures, Result, StepResult
-from hpcdl.train.ranks.group import Alone
+from hpcdl.train.ranks.group import SingleRankGroup
 from hpcdl.train.strategies.base import State, StopFlag, Strategy, diverged
 from hpcdl.train.strategies.own_steps import even_batches, local_scaler
 from hpcdl.train.strategies.server_epochs import Epochs
@@ -168,7 +168,7 @@ class ServedStrategy(Strategy):
             )
         if self.learner.scheduler and not self._watches_metric:
             self.learner.scheduler = BoundedSchedule(self.learner.scheduler, self._planned_steps, 0)
-        self.group = Alone()
+        self.group = SingleRankGroup()
 
     @property
     def random_stream(self) -> int:

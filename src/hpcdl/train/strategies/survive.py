@@ -29,8 +29,8 @@ from hpcdl.train.config import SameResultConfig
 from hpcdl.train.data import GlobalBatch
 from hpcdl.train.export.output import OutputError
 from hpcdl.train.progress import Figures, StepResult
-from hpcdl.train.ranks.consistency import apart
-from hpcdl.train.ranks.group import Alone, Group
+from hpcdl.train.ranks.consistency import max_difference
+from hpcdl.train.ranks.group import Group, SingleRankGroup
 from hpcdl.train.ranks.members import Change, MemberGroup, Members, UnchangedGroup, format_ranks, handed_over
 from hpcdl.train.strategies.base import StopFlag, Strategy, T
 from hpcdl.train.strategies.federated_exact import ExactFederatedStrategy
@@ -77,32 +77,32 @@ class AmongSurvivors(Strategy):
         self,
         task: Task,
         config: TrainConfig,
-        among: MPI.Intracomm | Survivors,
+        ranks: MPI.Intracomm | Survivors,
         *,
         start: Callable[[int], tuple[int, ...]] | None = None,
         handed: dict[str, Any] | None = None,
     ) -> None:
         super().__init__(task, config, MPI.COMM_SELF)
-        if isinstance(among, MPI.Intracomm):
-            self.start_comm, self.local_rank = among, hpcdl.local_rank(among)
-            among = make_survivors(config, among)
+        if isinstance(ranks, MPI.Intracomm):
+            self.start_comm, self.local_rank = ranks, hpcdl.local_rank(ranks)
+            ranks = make_survivors(config, ranks)
         else:
-            self.local_rank = among.rank
-        self.survivors, self._members = among, Members(among)
+            self.local_rank = ranks.rank
+        self.survivors, self._members = ranks, Members(ranks)
         self._group = MemberGroup(self._members)
         self.among, self.group = self._members, self._group
         if start is None and getattr(config.mode, "replace", False):
-            start = partial(among.grow, arguments=["-m", "hpcdl", *sys.argv[1:]])
-        self._start_ranks, self._initial_size = start, among.size
+            start = partial(ranks.grow, arguments=["-m", "hpcdl", *sys.argv[1:]])
+        self._start_ranks, self._initial_size = start, ranks.size
         self._unproven = set[int]()
         """The ranks that have joined and have not taken a step yet."""
-        self._reported_lost = {failure.rank for failure in among.lost}
+        self._reported_lost = {failure.rank for failure in ranks.lost}
         self._joining_state, self.has_joined = handed, handed is not None
 
     @property
     def start_group(self) -> Group:
         """This rank alone, as a rank that joins is built without the others."""
-        return Alone()
+        return SingleRankGroup()
 
     @property
     def ranks(self) -> int:
@@ -180,7 +180,7 @@ class AmongSurvivors(Strategy):
 
     def spread(self) -> float:
         """The largest difference of a parameter between members."""
-        return apart(self.module, self._allreduce_max)
+        return max_difference(self.module, self._allreduce_max)
 
     def _allreduce_max(self, x: torch.Tensor) -> None:
         while not self._members.reduce(x, "max"):

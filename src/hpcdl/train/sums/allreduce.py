@@ -113,7 +113,9 @@ class AllReduceSums(Sums[GlobalBatch]):
         value.register_hook(self.reducer.begin_backward)  # type: ignore[no-untyped-call]
         return value
 
-    def _normalise_by_targets(self, samples: int, seen: int, counted: float, value: Tensor, count: float) -> Tensor:
+    def _normalise_by_targets(
+        self, samples: int, local_samples: int, earlier_targets: float, value: Tensor, count: float
+    ) -> Tensor:
         """Count all ranks' valid targets before the last backward pass, and scale the gradient to their mean.
 
         The reduction then gets the true gradient, which compression and loss scaling need.
@@ -121,7 +123,7 @@ class AllReduceSums(Sums[GlobalBatch]):
         strategy, self._targets, self._correction = self.strategy, samples, 1.0
         if not strategy.loss.counts_samples or strategy.task.train.is_stream:  # with indexed data, rank 0 is never idle
             totals = np.zeros(1 + self.comm.size)
-            totals[0], totals[1 + self.comm.rank] = counted + count, seen > 0
+            totals[0], totals[1 + self.comm.rank] = earlier_targets + count, local_samples > 0
             with self.waiting():
                 hpcdl.allreduce(totals, self.comm)
             self._targets = float(totals[0])

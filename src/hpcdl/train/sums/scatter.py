@@ -66,10 +66,10 @@ class ScatterSums(Sums[GlobalBatch]):
         loss = sum_losses([value for value, _ in results]) * correction / factor
         return Totals(correction * (size // factor), loss, loss * targets, counted, seen)
 
-    def _count_targets_and_share_buffers(self, counted: float, seen: int) -> float:
+    def _count_targets_and_share_buffers(self, local_targets: float, local_samples: int) -> float:
         """Return the valid targets of all ranks, and broadcast the buffers of the first rank that has seen samples."""
         table = np.zeros((3, self.comm.size))
-        table[:, self.comm.rank] = counted, seen > 0, self._buffers.checksum()
+        table[:, self.comm.rank] = local_targets, local_samples > 0, self._buffers.checksum()
         counts, have_seen, checksums = hpcdl.allreduce(table, self.comm)
         self._buffers.root = int(have_seen.argmax())
         self._buffers.broadcast(same_layout=bool((checksums == checksums[0]).all()))

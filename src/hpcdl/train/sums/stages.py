@@ -127,9 +127,9 @@ class StageSums(Sums[GlobalBatch]):
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Keep the run's algorithm unless another was asked for, and resume from the residuals."""
         layout = self.layout
-        saved, before = replicated.get("algorithm", LEGACY_ALLREDUCE), layout.algorithm
-        if not resumed_algorithm(layout.mode.algorithm, before, saved, layout.use, "all-reduce"):
-            layout.use(before)  # one of the groups may have accepted it
+        saved, previous_algorithm = replicated.get("algorithm", LEGACY_ALLREDUCE), layout.algorithm
+        if not resumed_algorithm(layout.mode.algorithm, previous_algorithm, saved, layout.use, "all-reduce"):
+            layout.use(previous_algorithm)  # one of the groups may have accepted it
         with raise_on_all_ranks(self.comm):
             if per_rank and self.compression:
                 self.compression.load_state_dict(per_rank["compression"])

@@ -77,7 +77,7 @@ def check_task(
     _check_batch_norm(model, batches, is_split)
     if same_result:
         _check_repeatable(batches)
-    probes = [[probe.whole, *probe.parts] for probe in batches.probes]
+    probes = [[probe.full_batch, *probe.parts] for probe in batches.probes]
     choices = _label_choices(task, model, [data for probe in probes for _, data in probe])
     loss, warning = Loss(task.loss, choices[0]), None
     passes = [[_ProbePass(samples, data, None) for samples, data in probe] for probe in probes]
@@ -112,7 +112,7 @@ def check_task(
 def recurring_error(task: Task, model: nn.Module, batches: Batches) -> Exception | None:
     """Return the loss's error in training mode, if it is of a kind that no other batch size would avoid."""
     try:
-        model_copy, data = deepcopy((model, batches.probes[0].whole[1]))
+        model_copy, data = deepcopy((model, batches.probes[0].full_batch[1]))
     except Exception:
         return None
     with suppress(Exception), without_compile(), keeping_random_states():
@@ -165,7 +165,7 @@ def _label_choices(task: Task, model: nn.Module, data: list[Any]) -> list[Labels
     first = choices[0]
     if first and first.key not in LABEL_KEYS and getattr(task.loss, "func", task.loss) is not cross_entropy:
         # Integers of varying shape without padding may be anything, such as the edges of graphs.
-        values = [labels for labels in map(first.of, data) if labels is not None]
+        values = [labels for labels in map(first.extract, data) if labels is not None]
         shapes_vary = len({labels.shape[1:] for labels in values}) > 1
         if shapes_vary and not any((labels == IGNORE_INDEX).any() for labels in values):
             choices.insert(0, choices.pop())

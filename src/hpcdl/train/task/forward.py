@@ -56,7 +56,7 @@ def checkpoint_activations(model: nn.Module, loss: Callable[..., Any] | None = N
             "Sequential, or name their classes in its _no_split_modules"
         )
     for name, block in blocks.items():
-        _Forward.of(block).recomputation = Recomputation(block, name, model_names)
+        _Forward.install(block).recomputation = Recomputation(block, name, model_names)
 
 
 def check_recomputation(
@@ -77,7 +77,7 @@ def check_recomputation(
     def attempt(full_model: nn.Module) -> Exception | None:
         try:
             with torch.set_grad_enabled(needs_gradients):
-                task.loss(full_model, deepcopy(batches.probes[0].whole[1]))
+                task.loss(full_model, deepcopy(batches.probes[0].full_batch[1]))
         except Exception as error:  # the loss may need gradients or a certain batch size
             logger.debug("recomputation could not be tried before training: %s", error)
             return error
@@ -132,7 +132,7 @@ def compile_model(model: nn.Module, *, is_divided: bool) -> None:
     if not (is_divided or any(next(block.children(), None) is not None for block in blocks)):
         blocks = []
     for module in blocks or [model]:
-        _Forward.of(module).compiles = True
+        _Forward.install(module).compiles = True
 
 
 def require_compiler() -> None:
@@ -150,7 +150,7 @@ class _Forward:
         self.compiles = False
 
     @classmethod
-    def of(cls, module: nn.Module) -> _Forward:
+    def install(cls, module: nn.Module) -> _Forward:
         """Return the module's `_Forward`, and install one if it has none."""
         if not isinstance(forward := vars(module).get("forward"), cls):
             forward = vars(module)["forward"] = cls(module)

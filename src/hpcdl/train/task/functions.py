@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import nn
 
-from hpcdl.train.task.options import PASSED, SCHEDULER_ARGUMENTS
+from hpcdl.train.task.options import POSITIONAL_COUNTS, SCHEDULER_ARGUMENTS
 
 OPTIONAL = ("scheduler", "predict", "metrics", "save")
 """The names that a task file written for an earlier release may use for something else."""
@@ -37,14 +37,14 @@ def unused_lookalikes(namespace: Mapping[str, Any], functions: Mapping[str, Any]
         for name, expected in LOOKALIKES.items()
         if callable(namespace.get(name)) and expected not in functions
     ]
-    used = _used_globals([*functions.values()]) if lookalikes else set()
+    used_names = _used_globals([*functions.values()]) if lookalikes else set()
     classes = [
         value
         for value in namespace.values()
         if isinstance(value, type) and value.__module__ == namespace.get("__name__")
     ]
     methods = [(cls, name) for cls in classes for name in METHODS if name in vars(cls)]
-    return [(name, expected) for name, expected in lookalikes if name not in used] + [
+    return [(name, expected) for name, expected in lookalikes if name not in used_names] + [
         (f"{cls.__name__}.{name}", LOOKALIKES[name])
         for cls, name in methods
         if LOOKALIKES[name] not in functions and not _is_called(name, cls)
@@ -68,10 +68,10 @@ def is_helper(name: str, functions: Mapping[str, Callable[..., Any]]) -> bool:
     required = [parameter.name for parameter in positional if parameter.default is Parameter.empty]
     takes_any = any(parameter.kind is Parameter.VAR_POSITIONAL for parameter in parameters)
     first = positional[0].name if positional else ""
-    if (len(positional) < PASSED[name] and not takes_any) or (name != "predict" and first in MODEL_NAMES):
+    if (len(positional) < POSITIONAL_COUNTS[name] and not takes_any) or (name != "predict" and first in MODEL_NAMES):
         return True
     if name in ("predict", "save"):
-        return len(required) > PASSED[name]
+        return len(required) > POSITIONAL_COUNTS[name]
     if name == "scheduler" and (
         (first and not first.startswith(("o", "_")) and "opt" not in first) or {*required[1:]} - {*SCHEDULER_ARGUMENTS}
     ):

@@ -22,14 +22,14 @@ class Labels:
     shifted: bool = False
     """Whether each sequence's first label is no target, as in a causal language model."""
 
-    def of(self, batch: Any) -> Tensor | None:
+    def extract(self, batch: Any) -> Tensor | None:
         """Return the targets; None if the batch has no such field."""
         labels = _integer_fields(batch).get(self.key)
         return labels[..., 1:] if self.shifted and labels is not None else labels
 
     def count(self, batch: Any) -> int | None:
         """Return the number of valid targets; None if the batch has no such field."""
-        labels = self.of(batch)
+        labels = self.extract(batch)
         return None if labels is None else int((labels != IGNORE_INDEX).sum())
 
 

@@ -115,7 +115,7 @@ def _aligned_scores_and_labels(output: Any, model: Any, batch: Any) -> tuple[Any
     if labels is None:
         return scores, None
     scores = scores[..., :-1, :] if labels.shifted and scores is not None else scores
-    return _classes_last(scores, labels.of(batch)), labels.of(batch)
+    return _classes_last(scores, labels.extract(batch)), labels.extract(batch)
 
 
 def _model_loss(output: Any) -> Tensor:

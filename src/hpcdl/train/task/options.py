@@ -13,11 +13,11 @@ from inspect import Parameter, signature, unwrap
 from pathlib import Path, PurePath
 from typing import Any, NamedTuple, Optional
 
-from hpcdl.train.config.fields import ConfigError, flag, listed
-from hpcdl.train.config.values import Words, convert, describe, format_value, plain
+from hpcdl.train.config.fields import ConfigError, flag, format_list
+from hpcdl.train.config.values import Words, convert, describe, format_value, parse_literal
 
-PASSED = {"model": 0, "data": 0, "metrics": 0, "optimizer": 1, "scheduler": 1, "save": 1}
-PASSED |= {"loss": 2, "measure": 2, "predict": 2, "strategy": 3}
+POSITIONAL_COUNTS = {"model": 0, "data": 0, "metrics": 0, "optimizer": 1, "scheduler": 1, "save": 1}
+POSITIONAL_COUNTS |= {"loss": 2, "measure": 2, "predict": 2, "strategy": 3}
 """How many arguments hpcdl passes by position to each function of a task, and to the class of --mode my.py:Class."""
 SCHEDULER_ARGUMENTS = ("total_steps", "steps_per_epoch")
 REQUIRED = Parameter.empty
@@ -91,7 +91,7 @@ class TaskOption(NamedTuple):
             with suppress(ValueError):
                 return convert(value, annotation)
         if self.is_word(value):
-            return plain(value[0]) if isinstance(value, Words) else value
+            return parse_literal(value[0]) if isinstance(value, Words) else value
         hint = ", whose default gives the type unless it is annotated" if self.fallback else ""
         raise ConfigError(
             f"{flag(self.name)} must be {describe(self.annotation)}, got {format_value(value)}: it is an argument of "
@@ -138,7 +138,7 @@ def parameters_of(role: str, function: Callable[..., Any]) -> dict[str, Paramete
         parameter.name: parameter
         for index, parameter in enumerate(parameters)
         if parameter.kind is parameter.KEYWORD_ONLY
-        or (parameter.kind is parameter.POSITIONAL_OR_KEYWORD and index >= PASSED.get(role, 0))
+        or (parameter.kind is parameter.POSITIONAL_OR_KEYWORD and index >= POSITIONAL_COUNTS.get(role, 0))
         if not (role == "scheduler" and parameter.name in SCHEDULER_ARGUMENTS)
         if not (role == "metrics" and parameter.default is REQUIRED and parameter.kind is not parameter.KEYWORD_ONLY)
     }
@@ -153,38 +153,42 @@ def task_options(functions: Mapping[str, Any]) -> dict[str, TaskOption]:
     """Return the options of a task's functions by name. Functions that share a name get the same value."""
     uses_by_name: dict[str, list[tuple[str, Parameter, Any]]] = {}
     for role, function in functions.items():
-        if role in PASSED and callable(function):
+        if role in POSITIONAL_COUNTS and callable(function):
             for name, parameter in parameters_of(role, function).items():
                 uses_by_name.setdefault(name, []).append((role, parameter, _annotation(function, parameter)))
     return {name: _make_option(name, uses) for name, uses in uses_by_name.items()}
 
 
 def check_names(
-    options: Mapping[str, TaskOption], given: Mapping[str, Any], task: str, others: Mapping[str, Any] = {}
+    options: Mapping[str, TaskOption], user_options: Mapping[str, Any], task: str, hpcdl_options: Mapping[str, Any] = {}
 ) -> None:
     """Raise ConfigError for a name that is not an option, or a required option that is missing.
 
-    `others` are the names besides the task's from which a misspelt one is guessed.
+    `hpcdl_options` are the names besides the task's from which a misspelt one is guessed.
     """
-    if unknown := [name for name in given if name not in options]:
-        flags = [flag(f"task.{name}" if name in others else name) for name in unknown]
-        close = [] if unknown[0] in others else get_close_matches(unknown[0], [*options, *others], n=1, cutoff=0.75)
+    if unknown := [name for name in user_options if name not in options]:
+        flags = [flag(f"task.{name}" if name in hpcdl_options else name) for name in unknown]
+        close = (
+            []
+            if unknown[0] in hpcdl_options
+            else get_close_matches(unknown[0], [*options, *hpcdl_options], n=1, cutoff=0.75)
+        )
         meaning = ""
-        if (equivalent := OTHER_FRAMEWORKS.get(unknown[0])) and equivalent.split()[0] in others:
+        if (equivalent := OTHER_FRAMEWORKS.get(unknown[0])) and equivalent.split()[0] in hpcdl_options:
             close = [equivalent]
             meaning = f" {MEANINGS[equivalent]}" if equivalent in MEANINGS else ""
         available = f"its options are {', '.join(map(flag, sorted(options)))}" if options else "it has no options"
         if unknown[0] in LAUNCHER_OPTIONS:
             close, available = [], USE_LAUNCHER
         raise ConfigError(
-            f"unrecognised option {listed(flags, 'and')}: neither hpcdl train nor {task} has it; "
+            f"unrecognised option {format_list(flags, 'and')}: neither hpcdl train nor {task} has it; "
             f"{f'did you mean {flag(close[0])}?' if close else available}{meaning}",
             *unknown,
         )
     for name, option in options.items():
-        if option.default is REQUIRED and name not in given:
+        if option.default is REQUIRED and name not in user_options:
             role = option.functions[0]
-            hint = f": hpcdl calls {SIGNATURES[role]}" if PASSED[role] and role in SIGNATURES else ""
+            hint = f": hpcdl calls {SIGNATURES[role]}" if POSITIONAL_COUNTS[role] and role in SIGNATURES else ""
             raise ConfigError(f"{task} requires {flag(name)}, an argument of its {role}(){hint}", name)
 
 

@@ -185,9 +185,9 @@ def _are_close(first: list[Tensor], second: list[Tensor]) -> bool:
     return len(first) == len(second) and all(map(_is_close, first, second))
 
 
-def _is_close(one: Tensor, other: Tensor) -> bool:
-    if one.shape != other.shape or not one.numel():
-        return one.shape == other.shape
-    is_coarse = one.element_size() < 4 or torch.is_autocast_enabled(one.device.type)
-    one, other = (tensor.float().nan_to_num(0, 0, 0) for tensor in (one, other))
-    return bool((one - other).abs().max() <= (COARSE_TOLERANCE if is_coarse else TOLERANCE) * one.abs().max())
+def _is_close(left: Tensor, right: Tensor) -> bool:
+    if left.shape != right.shape or not left.numel():
+        return left.shape == right.shape
+    is_coarse = left.element_size() < 4 or torch.is_autocast_enabled(left.device.type)
+    left, right = (tensor.float().nan_to_num(0, 0, 0) for tensor in (left, right))
+    return bool((left - right).abs().max() <= (COARSE_TOLERANCE if is_coarse else TOLERANCE) * left.abs().max())

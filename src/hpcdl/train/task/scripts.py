@@ -43,8 +43,10 @@ def refusing_scripts(path: str, source: bytes, namespace: Mapping[str, Any]) -> 
         raise no_task(path, missing)
 
     def before_step(*_: object) -> None:
-        if wrong := missing or [name for name in uncertain if name in namespace and not callable(namespace[name])]:
-            raise no_task(path, wrong)
+        if missing_names := missing or [
+            name for name in uncertain if name in namespace and not callable(namespace[name])
+        ]:
+            raise no_task(path, missing_names)
 
     with register_optimizer_step_pre_hook(before_step):
         yield

@@ -85,13 +85,13 @@ class Usage:
         self._variables: dict[tuple[int, str], Variable] = {}
         self._modules = {id(submodule): submodule for submodule in module.modules()}
         self._packages = {_package(cls) for submodule in self._modules.values() for cls in type(submodule).__mro__}
-        self._seen: dict[int, Any] = {}
+        self._visited_by_id: dict[int, Any] = {}
         self._namespaces: list[Any] = []
         pending = [*self._modules.values(), *functions]
         while pending:
             while pending:
-                if id(value := pending.pop()) not in self._seen:
-                    self._seen[id(value)] = value
+                if id(value := pending.pop()) not in self._visited_by_id:
+                    self._visited_by_id[id(value)] = value
                     pending += self._referents(value)
             pending = [*self._named_attributes()]
         self.is_opaque |= bool(self.names.reads["globals"] or self.names.reads["setattr"])
@@ -143,8 +143,8 @@ class Usage:
         referents = [vars(function).get("__wrapped__")]
         if not self._should_follow(str(function.__globals__.get("__name__")).partition(".")[0]):
             return referents
-        code, is_new = function.__code__, id(function.__code__) not in self._seen
-        self._seen[id(code)] = code
+        code, is_new = function.__code__, id(function.__code__) not in self._visited_by_id
+        self._visited_by_id[id(code)] = code
         self._namespaces.append(vars(function))
         for operation, name in _named_operations(code):
             if operation == "IMPORT_NAME":

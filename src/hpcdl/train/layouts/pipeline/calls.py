@@ -125,20 +125,20 @@ def on_last_stage(
     function: Callable[[RemoteModel], T],
     pipeline: Pipeline,
     model: nn.Module,
-    within: Callable[[], AbstractContextManager[Any]],
+    forward_context: Callable[[], AbstractContextManager[Any]],
     poll: Callable[[], None] | None = None,
     trains: bool = False,
 ) -> T | None:
-    """Return `function(whole model)` on the last stage, while the other stages run its forward passes `within()`.
+    """Return `function(whole model)` on the last stage, while the other stages run its forward passes.
 
-    The layers are in evaluation mode, or with `trains` in the mode that they have.
+    They do so in `forward_context()`. The layers are in evaluation mode, or with `trains` in the mode that they have.
     """
     modes = [(module, module.training) for module in pipeline.stage.modules()]
     if not trains:
         pipeline.stage.eval()
     try:
         if not pipeline.last:
-            _serve_forward_passes(pipeline, within, poll)
+            _serve_forward_passes(pipeline, forward_context, poll)
             return None
         try:
             return function(RemoteModel(pipeline, model))
@@ -166,7 +166,7 @@ def _send_through_stages(pipeline: Pipeline, request: _Request | None) -> Any:
 
 
 def _serve_forward_passes(
-    pipeline: Pipeline, within: Callable[[], AbstractContextManager[Any]], poll: Callable[[], None] | None
+    pipeline: Pipeline, forward_context: Callable[[], AbstractContextManager[Any]], poll: Callable[[], None] | None
 ) -> None:
     """Run this stage on each request from the previous one and pass on the result, until None arrives."""
     stage, link = pipeline.mesh.stage, pipeline.link
@@ -177,7 +177,7 @@ def _serve_forward_passes(
                 poll()
             continue
         try:
-            with within():
+            with forward_context():
                 packed = pack(request if request.error else _Request(pipeline.stage(request.value)))
         except Exception as error:
             packed = pack(_Request(None, f"stage {stage}: {type(error).__name__}: {error}"))

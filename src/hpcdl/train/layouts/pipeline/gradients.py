@@ -45,12 +45,12 @@ class StageGradients(Gradients):
 
     def _norm(self) -> Tensor | float:
         """Return the norm of the whole model's gradient (a collective call)."""
-        counted = [
+        owned_gradients = [
             local_part(parameter.grad)
             for parameter in self.model.parameters()
             if parameter.grad is not None and self._counts_in_norm(parameter)
         ]
-        squares = np.array([sum_losses([*squared_norms(counted)])], np.float64)
+        squares = np.array([sum_losses([*squared_norms(owned_gradients)])], np.float64)
         return math.sqrt(hpcdl.allreduce(squares, self._comm)[0])
 
     def updating(self) -> AbstractContextManager[object]:

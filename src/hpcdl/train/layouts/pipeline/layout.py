@@ -184,7 +184,7 @@ class PipelineLayout(Layout):
         )  # which can be pickled
         if self.config.activation_checkpointing:
             run = partial(
-                calls.on_last_stage, pipeline=self.pipeline, model=self.model, within=nullcontext, trains=True
+                calls.on_last_stage, pipeline=self.pipeline, model=self.model, forward_context=nullcontext, trains=True
             )
             check_recomputation(self.strategy.task, self.model, batches, self.strategy.start_group, run)
         return replace(agreed, function=self.strategy.task.loss)  # type: ignore[no-any-return]
@@ -284,8 +284,8 @@ class PipelineLayout(Layout):
 
     def _on_last_stage(self, function: Callable[[nn.Module], T], *, cast: bool = False) -> T | None:
         """Return `function(whole model)` on the last stage, and None on the others. `cast` turns on autocast."""
-        within = partial(autocast, self.config.precision if cast else "fp32", self.strategy.module)
-        return calls.on_last_stage(function, self.pipeline, self.model, within, self.strategy.poll)
+        forward_context = partial(autocast, self.config.precision if cast else "fp32", self.strategy.module)
+        return calls.on_last_stage(function, self.pipeline, self.model, forward_context, self.strategy.poll)
 
     def spread(self) -> float:
         """Return the largest difference of a parameter between replicas."""

@@ -97,7 +97,7 @@ class _Evictor:
         self._scratch = scratch
         self._created: list[weakref.ref[nn.Parameter]] = []
         self._deferred: list[weakref.ref[nn.Parameter]] = []
-        self._known: weakref.WeakValueDictionary[int, nn.Parameter] = weakref.WeakValueDictionary()
+        self._parameters_by_id: weakref.WeakValueDictionary[int, nn.Parameter] = weakref.WeakValueDictionary()
         self._mapped: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
 
     def add(self, parameter: nn.Parameter | None) -> None:
@@ -106,8 +106,8 @@ class _Evictor:
             return
         if parameter.nbytes < LARGE_BYTES or not parameter.is_contiguous():
             return
-        if id(parameter) not in self._known:
-            self._known[id(parameter)] = parameter
+        if id(parameter) not in self._parameters_by_id:
+            self._parameters_by_id[id(parameter)] = parameter
             self._created.append(weakref.ref(parameter))
         pending, self._deferred = [*self._deferred, weakref.ref(parameter)], []
         for reference in pending:

@@ -54,13 +54,13 @@ class RowGradients(Gradients):
     def _norm(self) -> Tensor | float:
         """Return the norm of the whole gradient, in which replicated parameters count once (a collective call)."""
         comm = self._sharded.comm
-        counted = [
+        owned_gradients = [
             local(gradient)
             for _, gradient in super().named_gradients()
             if isinstance(gradient, DTensor) or comm.rank == 0
         ]
         squares = np.zeros(comm.size)
-        squares[comm.rank] = float(squared_norms(counted).sum())
+        squares[comm.rank] = float(squared_norms(owned_gradients).sum())
         return math.sqrt(hpcdl.allreduce(squares, comm).sum())
 
     @contextmanager

@@ -178,11 +178,11 @@ class ShardedModelLayout(ShardedLayout):
         max_passes = int(hpcdl.allreduce(np.array([len(local)]), self.comm, op="max")[0])
         return [*local, *(self.strategy.batches.filler() for _ in range(max_passes - len(local)))]
 
-    def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None) -> tuple[Tensor, float]:
+    def backward(self, micro: MicroBatch, samples: int, before_backward: BeforeBackward | None) -> tuple[Tensor, float]:
         """Add a micro-batch's gradient to the shards (a collective call)."""
         with self._autocast(), self.sharded.recasting(PRECISIONS[self.config.precision]):
             value, count = self.sharded.loss(lambda: self.strategy.loss.weighted(self.model, micro, samples))
-        value = self.strategy.learner.backpropagate(before(value, count) if before else value)
+        value = self.strategy.learner.backpropagate(before_backward(value, count) if before_backward else value)
         if self._overlap:
             self._overlap.wait()
         return value, count

@@ -68,7 +68,7 @@ class ShardedModel:
         self.replicated = replicated_parameters(model, self.blocks.values())
         self._root: Any = _Root(model)
         self._indices = {name: index for index, name in enumerate(signatures)}
-        self._used, self._hooked = np.zeros(len(signatures)), set[int]()
+        self._has_gradient, self._hooked = np.zeros(len(signatures)), set[int]()
         self._casts = Casts()
         self._units: dict[Any, list[Tensor]] = {}
         """The modules under `fully_shard`, each with its sharded parameters."""
@@ -117,15 +117,15 @@ class ShardedModel:
         for module, parameters in self._units.items():
             module.set_custom_reduce_scatter(make(parameters))
 
-    def divert_gradients(self, take: Callable[[str, Tensor], None], between: Callable[[], None]) -> None:
+    def divert_gradients(self, take: Callable[[str, Tensor], None], on_block: Callable[[], None]) -> None:
         """Turn off the reduction: `take` gets the name and the gathered copy of each parameter with a gradient.
 
-        All ranks call `between` when the backward pass comes to a block.
+        All ranks call `on_block` when the backward pass comes to a block.
         """
 
         def hook_backward(module: nn.Module, inputs: Any, output: Any) -> None:
             if tensors := [tensor for tensor in _tensors_in(output) if tensor.requires_grad]:
-                torch.autograd.graph.register_multi_grad_hook(tensors, lambda _: between(), mode="any")
+                torch.autograd.graph.register_multi_grad_hook(tensors, lambda _: on_block(), mode="any")
 
         self._take_gradient = take
         self._root.set_requires_gradient_sync(False)
@@ -142,7 +142,7 @@ class ShardedModel:
                     self._hooked.add(index)
 
     def _on_gradient(self, name: str, gathered: Tensor) -> None:
-        self._used[self._indices[name]] = 1
+        self._has_gradient[self._indices[name]] = 1
         if self._take_gradient:
             self._take_gradient(name, gathered)
 
@@ -208,15 +208,15 @@ class ShardedModel:
         parameters = [*self.model.parameters()]
         for index, parameter in enumerate(parameters):
             if not isinstance(parameter, DTensor):
-                self._used[index] = parameter.grad is not None
-        for parameter, is_used in zip(parameters, hpcdl.allreduce(self._used, self.comm), strict=True):
+                self._has_gradient[index] = parameter.grad is not None
+        for parameter, is_used in zip(parameters, hpcdl.allreduce(self._has_gradient, self.comm), strict=True):
             if not is_used:
                 parameter.grad = None
             elif not isinstance(parameter, DTensor):
                 parameter.grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.contiguous()
                 hpcdl.allreduce(parameter.grad.view(-1), self.comm)
                 parameter.grad /= self.comm.size
-        self._used[:] = 0
+        self._has_gradient[:] = 0
 
 
 def _tensors_in(value: Any) -> Iterator[Tensor]:

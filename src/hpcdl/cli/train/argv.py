@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import hpcdl
-from hpcdl.train.config.fields import FILE, SWITCH, Option, listed
+from hpcdl.train.config.fields import FILE, SWITCH, Option, format_list
 from hpcdl.train.config.flat import OPTIONS as RUN_OPTIONS
 from hpcdl.train.config.values import BOOLEANS, Words
 from hpcdl.train.task.options import USE_LAUNCHER
@@ -110,5 +110,5 @@ def task_path(task: str | None) -> Path:
     if task is None or task in BUILT_IN:
         return TASKS / f"{task or BUILT_IN[0]}.py"
     if Path(task).suffix != ".py":
-        raise ValueError(f"the task must be a Python file such as task.py, or {listed(BUILT_IN)}, got {task!r}")
+        raise ValueError(f"the task must be a Python file such as task.py, or {format_list(BUILT_IN)}, got {task!r}")
     return Path(task)
