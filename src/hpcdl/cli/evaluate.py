@@ -75,7 +75,8 @@ def _parse(
         line = split(words)
     except ValueError as error:
         parser.error(str(error))
-    source, file = line.flags.pop("from", ()), line.flags.pop("predictions", None)
+    source = line.flags.pop("from", ())
+    file = line.flags.pop("predictions", None)
     if len(source) != 1:
         parser.error("--from must name one checkpoint, or the --checkpoint or --output folder of a run")
     if file is not None and (len(file) != 1 or Path(file[0]).suffix not in SUFFIXES):

@@ -52,7 +52,8 @@ def encode(record: Record, tokenizer: Any, chat: bool) -> Encoded:
             raise ValueError(f"--chat requires a prompt and a completion, got the one column {record.columns[0]}")
         text = text_of("" if first is None else first, record.columns[0])
         tokens = tokenizer(ended(tokenizer, text), verbose=False)["input_ids"] if text.strip() else []
-        kind, answered = "text", Answered(tokens, [])
+        kind = "text"
+        answered = Answered(tokens, [])
     elif not chat and not any(map(is_conversation, record.values)):
         kind = "joined"
         answered = completed_text(tokenizer, *map(require_text, (first, *rest), record.columns), note=troubles.append)
@@ -158,7 +159,8 @@ def _tokens_and_ends(tokenizer: Any, rendered: Rendered) -> tuple[list[int], lis
     if tokenizer.is_fast:
         encoding = tokenizer(rendered.text, return_offsets_mapping=True, **options)
         return encoding["input_ids"], [end for _, end in encoding["offset_mapping"]]
-    tokens, ends = tokenizer(rendered.text, **options)["input_ids"], list[int]()
+    tokens = tokenizer(rendered.text, **options)["input_ids"]
+    ends = list[int]()
     for edge in sorted({len(rendered.text), *(position for span in rendered.spans for position in span)}):
         prefix_tokens = tokenizer(rendered.text[:edge], **options)["input_ids"]
         ends += [edge] * (common_prefix_length(prefix_tokens, tokens) - len(ends))

@@ -145,7 +145,8 @@ def predict(
         start = start or end // 2
         prompts.append(tokens[:start])
         expected.append(tokens[start:end].tolist())
-    stops, decode = pretrained.stop_tokens(model), tokenizer(model).decode
+    stops = pretrained.stop_tokens(model)
+    decode = tokenizer(model).decode
 
     def text(tokens: list[int]) -> str:
         return str(decode(tokens[: next((index for index, token in enumerate(tokens) if token in stops), None)]))
@@ -202,7 +203,8 @@ def tokenize(texts: Iterable[str], model: str, at_once: int = 1000) -> list[Tens
 
 
 def _tokenize_lazily(texts: Iterable[str], model: str, at_once: int = 1000) -> Iterator[list[int]]:
-    eos, texts = tokenizer(model).eos_token_id, iter(texts)
+    eos = tokenizer(model).eos_token_id
+    texts = iter(texts)
     while chunk := [*islice(texts, at_once)]:
         # A text that happens to contain "<|endoftext|>" stays text.
         for tokens in tokenizer(model)(chunk, split_special_tokens=True, verbose=False)["input_ids"]:
@@ -226,7 +228,8 @@ def _loss_spans(labels: Tensor) -> Iterator[tuple[bool, int, int]]:
     """Yield (has a loss, start, end) for each run of tokens that all have a loss, or all have none."""
     end = 0
     for is_trained, span in groupby((labels != IGNORED).tolist()):
-        start, end = end, end + len([*span])
+        start = end
+        end += len([*span])
         yield is_trained, start, end
 
 
@@ -261,7 +264,8 @@ def _load_samples(
         if format != "text" and pack:
             raise DataError(f"--pack requires a text, but {path} is {format}: --format text trains on it as it is")
         sizes = _block_sizes(block_size, model)
-        make_rows, stops = partial(_text_rows, path, model, sizes[0], pack), []
+        make_rows = partial(_text_rows, path, model, sizes[0], pack)
+        stops = []
         if format != "text":
             make_rows = partial(_record_rows, path, format, columns, model, sizes, chat, legacy)
             stops = pretrained.generation_settings(model)["eos_token_id"]

@@ -83,7 +83,8 @@ def read_csv(path: Path) -> Part:
         raise DataError(f"{path}: not a table of integers: {str(error).rstrip('.')}") from error
     if table.shape[1] != 785:
         raise DataError(f"{path}: lines of {table.shape[1]} numbers, not of 784 pixels and a label")
-    pixels, labels = table[:, :-1], table[:, -1].astype(np.int64)
+    pixels = table[:, :-1]
+    labels = table[:, -1].astype(np.int64)
     if pixels.min() < 0 or pixels.max() > 255:
         raise DataError(f"{path}: pixels from {pixels.min()} to {pixels.max()}, not from 0 to 255")
     _check_labels(path, labels)
@@ -162,7 +163,8 @@ def _find_idx_file(folder: Path, name: str) -> Path:
 
 
 def _check_labels(path: Path, labels: NDArray[np.generic]) -> None:
-    lowest, highest = labels.min(), labels.max()
+    lowest = labels.min()
+    highest = labels.max()
     if lowest < 0 or highest >= CLASSES:
         raise DataError(f"{path}: labels from {lowest} to {highest}, not from 0 to {CLASSES - 1}")
 

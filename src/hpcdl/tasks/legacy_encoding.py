@@ -95,9 +95,14 @@ def _encode_completion(
 
 def _renderer(tokenizer: Any, fields: Mapping[str, Any]) -> Callable[..., Any]:
     """Return the chat template as a function of messages, with a record's tools and arguments."""
-    tools, extra = (
-        json.loads(value) if isinstance(value, str) and value else value or None
-        for value in map(fields.get, ("tools", "chat_template_kwargs"))
-    )
+    tools = _json_field(fields.get("tools"))
+    extra = _json_field(fields.get("chat_template_kwargs"))
     options = {"tokenize": False, "tools": tools or None, "tokenizer_kwargs": {"verbose": False}}
     return partial(tokenizer.apply_chat_template, **options | (extra or {}))
+
+
+def _json_field(value: Any) -> Any:
+    """Return a field's value, parsed if it is JSON text; None if it is empty."""
+    if not value:
+        return None
+    return json.loads(value) if isinstance(value, str) else value

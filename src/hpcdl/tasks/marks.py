@@ -60,7 +60,8 @@ class MarkedChat:
 
     def _mark_message(self, index: int, message: Message) -> Message:
         """Return a copy of a message with marks in its content, tool calls and other text fields."""
-        marked_message, role = dict(message), message["role"]
+        marked_message = dict(message)
+        role = message["role"]
         for key, value in message.items():
             if key == "content" and isinstance(value, list):
                 marked_message[key] = [
@@ -109,7 +110,8 @@ def locate_parts(chat: Chat, render: Callable[[Chat], str]) -> tuple[MarkedChat,
 
     A part whose mark would change that text gets none: the template acts on it, as on a final /nothink.
     """
-    original_text, all_marked = render(chat), MarkedChat(chat)
+    original_text = render(chat)
+    all_marked = MarkedChat(chat)
 
     def try_render(marked_chat: MarkedChat) -> Text | None:
         with suppress(Exception):

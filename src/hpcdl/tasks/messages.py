@@ -129,7 +129,8 @@ def chat_of(messages: list[Message], tools: Any = None, options: Any = None) -> 
         raise ValueError("tools must be a list of objects, and chat_template_kwargs an object")
     # A property cannot be null in a schema, so this record was once in a table, whose nulls stand for absent keys.
     if any(map(_has_null_property, tools)):
-        messages, tools = without_nulls(messages), without_nulls(tools)
+        messages = without_nulls(messages)
+        tools = without_nulls(tools)
     return Chat(messages, tools or None, options)
 
 

@@ -61,7 +61,8 @@ def language_model(model: str, dtype: torch.dtype) -> nn.Module:
 
 def with_adapter(base: nn.Module, rank: int, alpha: float, targets: str) -> nn.Module:
     """Return the model frozen, with a LoRA adapter in float32. Raise DataError for a target that it lacks."""
-    transformers, peft = library("transformers"), library("peft")
+    transformers = library("transformers")
+    peft = library("peft")
     names = [target.strip() for target in targets.split(",")]
     layer_types = (nn.Linear, nn.Embedding, transformers.Conv1D)
     layers = {name: module for name, module in base.named_modules() if isinstance(module, layer_types)}
@@ -118,7 +119,8 @@ def stop_tokens(model: str) -> list[int]:
 
 def save_generation_settings(directory: Path, model: str) -> None:
     """Write generation settings that stop at the end of an answer, keeping the others that the directory has."""
-    file, stops = Path(directory, GENERATION), stop_tokens(model)
+    file = Path(directory, GENERATION)
+    stops = stop_tokens(model)
     settings = generation_settings(str(directory) if file.exists() else model)
     stops = [*dict.fromkeys(settings["eos_token_id"] + stops)]
     settings["eos_token_id"] = stops if len(stops) > 1 else next(iter(stops), None)

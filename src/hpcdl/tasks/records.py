@@ -127,26 +127,29 @@ def _json_rows(path: Path, columns: Sequence[str]) -> Iterator[tuple[str, Any]]:
     for number, (place, value) in enumerate(_json_values(path)):
         lists = []
         if not number and isinstance(value, dict) and not _choose_columns([*value], columns):
-            lists = [
-                member
-                for member in value.values()
-                if isinstance(member, list) and member and isinstance(member[0], dict)
-            ]
+            lists = [member for member in value.values() if _is_list_of_objects(member)]
         if len(lists) == 1 and _choose_columns([*lists[0][0]], columns):
             yield from ((f"record {index}", record) for index, record in enumerate(lists[0], 1))
         else:
             yield place, value
 
 
+def _is_list_of_objects(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and isinstance(value[0], dict)
+
+
 def _json_values(path: Path) -> Iterator[tuple[str, Any]]:
     """Yield values that follow one another or stand in an array, each on one line or on several."""
-    lines, decoder = read_lines(path), json.JSONDecoder()
+    lines = read_lines(path)
+    decoder = json.JSONDecoder()
     text, position, line, count, in_array = "", 0, 1, 0, False
     while True:
         start = _GAP.match(text, position).end()  # type: ignore[union-attr]
-        line, position = line + text.count("\n", position, start), start
+        line += text.count("\n", position, start)
+        position = start
         if position == len(text):
-            text, position = next(lines, ""), 0
+            text = next(lines, "")
+            position = 0
             if not text:
                 break
         elif text[position] == "[]"[in_array]:

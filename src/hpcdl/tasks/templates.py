@@ -227,11 +227,9 @@ class Template:
         # What an answer with reasoning, or with two calls, has before its end cannot stop generation.
         inner = [*self._tags_inside(_REASONING), *self._tags_inside(_CALLING | {"tool_calls": [_CALL, _CALL]})]
         ends = after_last[-1:] + (after_last[length - 1 : length] if length else after_earlier[:1])
-        return _Ends(
-            ends,
-            [tag for tag in after_last_call[-1:] if tag not in inner or tag in ends],
-            [tag for tag in ends[1:] if tag in inner and tag != ends[0]],
-        )
+        call_ends = [tag for tag in after_last_call[-1:] if tag not in inner or tag in ends]
+        inner_ends = [tag for tag in ends[1:] if tag in inner and tag != ends[0]]
+        return _Ends(ends, call_ends, inner_ends)
 
     def _always_prompts(self) -> bool:
         """Whether every text ends with the prompt for another answer, asked for or not."""

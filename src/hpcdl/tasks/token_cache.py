@@ -73,7 +73,8 @@ def samples_of(
     """
     samples: Sequence[Tensor]
     if (dataset := _cached_dataset(path, settings, make) if path.is_file() or path.is_dir() else None) is not None:
-        samples, notes = Cached(dataset, range(len(dataset) - 1)), dataset[-1]["notes"]
+        samples = Cached(dataset, range(len(dataset) - 1))
+        notes = dataset[-1]["notes"]
     else:
         samples = []
         for row in make():

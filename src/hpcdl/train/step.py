@@ -27,7 +27,8 @@ class Update(Protocol):
 
 def step(layout: Layout, sums: Sums[B], update: Update, batch: B) -> StepResult:
     """Compute the gradient of a batch's mean loss, and update the parameters by it."""
-    start_time, waited_s = perf_counter(), layout.waited_s + sums.waited_s
+    start_time = perf_counter()
+    waited_s = layout.waited_s + sums.waited_s
     update.zero_grad()
     layout.begin_step()
     totals = sums.accumulate(batch)

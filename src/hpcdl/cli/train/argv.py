@@ -64,7 +64,8 @@ def split(words: Sequence[str]) -> CommandLine:
             positional.append(word)
     if not positional:
         positional = _take_task([group for index, group in enumerate(groups) if index not in closed])
-    if strays := [word for word in positional if word.startswith("-")] or positional[1:]:
+    stray_flags = [word for word in positional if word.startswith("-")]
+    if strays := stray_flags or positional[1:]:
         hint = f"; {USE_LAUNCHER}" if re.fullmatch(r"-(np?|N)\d*", strays[0]) else ""
         raise ValueError(f"unrecognised argument {strays[0]}{hint}")
     line = CommandLine(positional[0] if positional else None)

@@ -218,9 +218,11 @@ def header(run: RunState) -> str:
     summary = ": ".join(filter(None, [mode and f"mode {mode}", strategy.summary]))
     functions = " ".join(f"{name}()" for name in run.task.functions)
     trainable = f"{strategy.parameters - run.frozen_parameters}" if run.frozen_parameters else "all"
+    task_functions = functions and f"with {functions}"
+    scheduler = "the task's scheduler" if run.task.scheduler and run.learner.scheduler else ""
     lines = [
         [f"hpcdl train: ranks {strategy.ranks}", f"threads {torch.get_num_threads()}", summary],
-        [f"task {run.task.name} ({run.task.summary})", functions and f"with {functions}"],
+        [f"task {run.task.name} ({run.task.summary})", task_functions],
         [
             f"parameters {strategy.parameters} ({trainable} trainable)",
             f"device {describe(run.device)}",
@@ -229,7 +231,7 @@ def header(run: RunState) -> str:
         [
             f"batch {run.growth.first}{micro_batches}",
             run.optimizer_summary,
-            "the task's scheduler" if run.task.scheduler and run.learner.scheduler else "",
+            scheduler,
             f"seed {config.seed}",
             str(pace) if pace.step_s else "",
         ],

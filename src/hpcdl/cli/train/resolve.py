@@ -84,7 +84,8 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
     task_values |= yielded
     try:
         # The names that both hpcdl and the task have, and that are not yet assigned to one of them.
-        shared = [name for name in hpcdl_values if name in options and name in unprefixed and name not in explicit]
+        unassigned = unprefixed - explicit
+        shared = [name for name in hpcdl_values if name in options and name in unassigned]
         config, user_options = _configure_with_fallback(hpcdl_values, task_values, shared, notes)
         # FORWARDED lists options such as --seed and --lr, which mean the same to the task.
         for name in shared:
@@ -101,11 +102,8 @@ def resolve(line: CommandLine, options: Mapping[str, TaskOption]) -> Request:
         ]
         # Record the forwarded options. A resumed run of a release that did not forward them reverts to the task's
         # defaults, so those without a default are left out.
-        forwarded = {
-            name
-            for name in shared
-            if name in hpcdl_values and name in task_values and options[name].default is not REQUIRED
-        }
+        sent_to_both = {name for name in shared if name in hpcdl_values and name in task_values}
+        forwarded = {name for name in sent_to_both if options[name].default is not REQUIRED}
         return Request(task, config, user_options, typed, notes, forwarded)
     except ConfigError as error:
         raise _with_file_name(error, file, values, line) from None

@@ -70,12 +70,15 @@ def summarise_times(ranks: Sequence[Sequence[Step]]) -> Times:
     busy = [sum(step.seconds - step.waited_s for step in rank_steps) for rank_steps in ranks]
     slowest = busy.index(max(busy))
     other_busy = busy[:slowest] + busy[slowest + 1 :]
+    all_steps = [step for rank_steps in ranks for step in rank_steps]
+    shortest_waits = [min(step.waited_s for step in same_step) for same_step in steps]
+    has_straggler = other_busy and busy[slowest] > 1.25 * max(other_busy)
     return Times(
-        sum(step.seconds for rank_steps in ranks for step in rank_steps) / count,
-        sum(step.waited_s for rank_steps in ranks for step in rank_steps) / count,
-        sum(min(step.waited_s for step in same_step) for same_step in steps) / len(steps),
-        slowest if other_busy and busy[slowest] > 1.25 * max(other_busy) else None,
-        sum(step.hidden_s for rank_steps in ranks for step in rank_steps) / count,
+        sum(step.seconds for step in all_steps) / count,
+        sum(step.waited_s for step in all_steps) / count,
+        sum(shortest_waits) / len(steps),
+        slowest if has_straggler else None,
+        sum(step.hidden_s for step in all_steps) / count,
     )
 
 
@@ -89,7 +92,8 @@ def overlap_line(times: Times) -> str:
 
 def advice(run: Observed) -> list[str]:
     """Return the lines to print: none unless the ranks communicated or waited for over a third of the time."""
-    times, exchange_s = run.times, _exchange_seconds(run)
+    times = run.times
+    exchange_s = _exchange_seconds(run)
     if run.nodes.size == 1 or times.waited_s <= HIGH_WAIT_FRACTION * times.step_s:
         return []
     fraction = exchange_s / times.step_s
@@ -120,7 +124,8 @@ def expected_gains(run: Observed) -> dict[str, float]:
     hides gains nothing by becoming shorter, and is exposed by options that exchange after backward.
     """
     options = _modelled_options(run)
-    exchange_s, gains = _exchange_seconds(run), {}
+    exchange_s = _exchange_seconds(run)
+    gains = {}
     compute_s = max(run.times.step_s - exchange_s, 1e-9)
     if not _is_modelled(run) or not (current := _predict_cost(run, options)).network_s:
         return {}
@@ -153,7 +158,8 @@ def _is_modelled(run: Observed) -> bool:
 
 def _candidate_changes(run: Observed, options: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield changes of options that may help. The caller checks that they are valid."""
-    config, name = _checked_config(run, options), options.get("mode", "sync")
+    config = _checked_config(run, options)
+    name = options.get("mode", "sync")
     mode, sizes = config.mode, run.nodes.sizes
     if len(sizes) > 1 and "compress" not in options:
         if not _sends_16_bits(options):
@@ -208,7 +214,8 @@ def _sends_16_bits(options: Mapping[str, Any]) -> bool:
 
 def _predict_cost(run: Observed, options: Mapping[str, Any]) -> _Cost:
     """Predict the network and CPU time per step with these options."""
-    mode, nodes = _checked_config(run, options).mode, run.nodes
+    mode = _checked_config(run, options).mode
+    nodes = run.nodes
     links = BUILT_IN._replace(between=run.link)
     elements = sum(map(prod, run.parameters))
     reduced_bytes, gathered_bytes, small_calls = _payload_bytes(run, options)

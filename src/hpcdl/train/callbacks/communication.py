@@ -73,7 +73,8 @@ class Communication(Callback):
         waited_s = sums.get("waited_s", 0.0)
         if not self._steps:  # times count from an entry on, and a server's first result stands for many updates
             self._steps.append((run.progress.previous_step, Step(0.0, 0.0)))
-        waited_s, hidden_s = max(0.0, waited_s - sums.get("compressing_s", 0.0)), 0.0
+        waited_s = max(0.0, waited_s - sums.get("compressing_s", 0.0))
+        hidden_s = 0.0
         if self._meter:
             exposed_s, hidden_s = self._meter.read(seconds)
             waited_s = exposed_s if _step_omits_waits(run) else waited_s
@@ -100,14 +101,10 @@ class Communication(Callback):
             shapes = [(run.strategy.parameters, 1)]
         batch, samples = FACTOR * run.growth.first, run.task.train.length
         ratio = run.history[-1].get("ratio", 1.0) if run.history else 1.0
-        observed = Observed(
-            run.config.options(),
-            shapes,
-            self._nodes,
-            times,
-            larger_batch=batch if samples is None or FACTOR * batch <= samples else None,
-            ratio=ratio if math.isfinite(ratio) and ratio else 1.0,
-        )
+        larger_batch = batch if samples is None or FACTOR * batch <= samples else None
+        if not math.isfinite(ratio) or not ratio:
+            ratio = 1.0
+        observed = Observed(run.config.options(), shapes, self._nodes, times, larger_batch=larger_batch, ratio=ratio)
         return advice(replace(observed, link=self._link or measure_link(run.comm)))
 
     def _mean_times(self, run: RunState) -> Times | None:
@@ -155,10 +152,12 @@ def measure_link(comm: MPI.Intracomm) -> Link:
         return BUILT_IN.between
     wire = comm_channel.other("link")
     first, second = (node[0] for node in comm_channel.nodes[:2])
-    seconds, empty = [], np.empty(0, np.uint8)
+    seconds = []
+    empty = np.empty(0, np.uint8)
     # The first long message uses up what a shaped link allows in a burst.
     for nbytes in (0, 0, 0, 0, PROBE_BYTES, PROBE_BYTES):
-        data, start_time = np.zeros(nbytes, np.uint8), perf_counter()
+        data = np.zeros(nbytes, np.uint8)
+        start_time = perf_counter()
         with waiting(wire, "Recv", collective=False):
             if wire.rank == first:
                 wire.Send(data, second)

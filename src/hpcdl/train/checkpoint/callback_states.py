@@ -63,7 +63,8 @@ def split_states(states: dict[str, Any], all_digests: Sequence[Any], run: RunSta
     """
     if problem := next((digests for digests in all_digests if isinstance(digests, str)), None):
         raise CheckpointError(problem)
-    group, result = run.strategy.group, SplitStates({}, {}, {})
+    group = run.strategy.group
+    result = SplitStates({}, {}, {})
     for name in sorted({name for rank_digests in all_digests for name in rank_digests}):
         first, *rest = (rank_digests.get(name) for rank_digests in all_digests)
         if set(rest) <= {first}:
@@ -94,7 +95,8 @@ def adapt_to_world_size(run: RunState, saved: dict[str, Any], root_state: Any, p
 
     A collective call, in which the main rank warns of each. `root_state` is the per-rank state that rank 0 saved.
     """
-    by_rank, states = dict(saved.get("callbacks_by_rank", {})), {}
+    by_rank = dict(saved.get("callbacks_by_rank", {}))
+    states = {}
     for name, _ in named_callbacks(run.callbacks):
         entry = by_rank.get(name)
         if entry and entry["others"] is None and not _has_same_ranks(run, saved, entry):
@@ -119,7 +121,8 @@ def _has_same_ranks(run: RunState, saved: dict[str, Any], entry: dict[str, Any])
 
 def states_to_load(run: RunState, saved: dict[str, Any], rank_state: Any, root_state: Any) -> dict[str, Any]:
     """Return this rank's callback states by name. `root_state` is rank 0's saved state, and is needed only there."""
-    states, rank = dict(saved["callbacks"]), run.strategy.group.rank
+    states = dict(saved["callbacks"])
+    rank = run.strategy.group.rank
     for name, entry in saved.get("callbacks_by_rank", {}).items():
         if _has_same_ranks(run, saved, entry):
             states[name] = entry["states"][rank] if entry["states"] else rank_state["callbacks"][name]

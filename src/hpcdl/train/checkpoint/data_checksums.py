@@ -70,7 +70,8 @@ def warn_of_changes(path: Path, saved: Mapping[str, str], current: Mapping[str, 
 
 def _file_checksum(path: str) -> str:
     """Return the CRC-32 of up to PIECES evenly spread pieces of a file, and its size."""
-    size, checksum = os.path.getsize(path), 0
+    size = os.path.getsize(path)
+    checksum = 0
     with open(path, "rb") as file:
         for start in range(0, size, max(PIECE_BYTES, -(-size // PIECES))):
             file.seek(start)

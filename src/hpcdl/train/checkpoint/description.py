@@ -59,7 +59,8 @@ def describe_run(run: RunState) -> dict[str, Any]:
 
 def require_same(prefix: str, saved: Mapping[str, Any], current: Mapping[str, Any], error: type[Exception]) -> None:
     """Raise `error` if two runs' settings differ. It names the first difference, and the flags that remove all."""
-    saved, current = dict(saved), dict(current)
+    saved = dict(saved)
+    current = dict(current)
     saved_options = saved.get("task_options", {})
     current_options = current.get("task_options", {})
     # A task's file may gain or lose options, and the files that they name may move.

@@ -58,18 +58,18 @@ NEWEST_VERSION = 4
 
 def loop_state(run: RunState) -> dict[str, Any]:
     """Return the state of the loop, the batches and the callbacks."""
-    return {
+    state = {
         "progress": run.progress.state_dict(),
         "batches": run.batches.state_dict(),
         "epochs": [dict(epoch) for epoch in run.history],
         "ends_inside_epoch": run.ends_inside_epoch,
         "last_lr": run.last_lr,
-        "callbacks": {
-            name: state
-            for name, callback in callback_states.named_callbacks(run.callbacks)
-            if (state := callback.state_dict())
-        },
     }
+    callbacks = {}
+    for name, callback in callback_states.named_callbacks(run.callbacks):
+        if callback_state := callback.state_dict():
+            callbacks[name] = callback_state
+    return state | {"callbacks": callbacks}
 
 
 def load_loop_state(run: RunState, position: dict[str, Any]) -> None:
@@ -99,7 +99,8 @@ def start_saving(run: RunState, folder: Path) -> PendingCheckpoint | None:
 
 def _write(run: RunState, folder: Path, saver: Callable[..., T]) -> T | None:
     """Collect the replicated and the per-rank state, and write them with `saver` (a collective call)."""
-    strategy, state = run.strategy, run.strategy.state()
+    strategy = run.strategy
+    state = strategy.state()
     replicated = {"format": FORMAT, "version": VERSION, "run": run.settings, **loop_state(run)}
     states = replicated.pop("callbacks")
     # In one exchange: --fault counts the messages of a run.
@@ -206,7 +207,8 @@ def resume(run: RunState, folder: Path) -> Checkpoint | None:
         return None
     with _task_as_released(run, content):
         content = check_and_migrate(content, run)
-    parts, configured_groups = strategy.stateful(), _group_hyperparameters(run)
+    parts = strategy.stateful()
+    configured_groups = _group_hyperparameters(run)
     saved = content.parts["sampler"]
     is_current = "progress" in saved
     if not is_current:  # the releases' pipelines saved no optimiser here, and their servers nothing but the model
@@ -328,7 +330,8 @@ def check_and_migrate(content: Content, run: RunState) -> Content:
     if is_oldest_format and "sampler" not in parts:  # it did not record that this is the same on all ranks
         parts = parts | broadcast_state(watched(run.comm), content.root)
     with raise_on_all_ranks(run.comm, CheckpointError):
-        saved, prefix = parts.get("sampler"), f"{path} is of"
+        saved = parts.get("sampler")
+        prefix = f"{path} is of"
         keys = saved.keys() if isinstance(saved, dict) else set()
         if is_oldest_format and "accumulation" in keys:
             migration = Migration(parts["sampler"], parts["extra"], content.ranks, run)

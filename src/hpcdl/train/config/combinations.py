@@ -27,17 +27,20 @@ def _refused_methods(reason_of: Callable[[type[CompressionConfig]], str]) -> dic
     }
 
 
+_MODE_REFUSALS = {f"mode {name}": dict(kind.refuses) for name, kind in MODES.items() if kind.refuses}
+_VARIANT_REFUSALS = {name.replace("_", "-"): dict(kind.refuses) for name, kind in VARIANTS.items()}
+_ADAPTIVE_OPTIMIZERS = [f"optimizer {name}" for name in ADAPTIVE]
 REFUSED: dict[str, dict[str, str]] = {
-    **{f"mode {name}": dict(kind.refuses) for name, kind in MODES.items() if kind.refuses},
+    **_MODE_REFUSALS,
     "split": refusals.SPLIT_LAYERS,
-    **{name.replace("_", "-"): dict(kind.refuses) for name, kind in VARIANTS.items()},
+    **_VARIANT_REFUSALS,
     "shard model": _refused_methods(lambda kind: kind.why_not_by_shard) | refusals.SHARDED_MODEL,
     "algorithm native": _refused_methods(lambda kind: kind.why_not_by_mpi) | {"wire-dtype": NO_16_BITS},
     "compress fp16": {"wire-dtype bfloat16": "both set the dtype of all that is sent"},
     "compress bf16": {"wire-dtype float16": "both set the dtype of all that is sent"},
     "compress signsgd": {"clip-norm": "all majority votes have the same norm: add --compress-feedback"},
-    "compress-nesterov": {f"optimizer {name}": "only SGD and LARS have Nesterov momentum" for name in ADAPTIVE},
-    "compress-masking": {f"optimizer {name}": "DGC keeps no momentum for it, so none is masked" for name in ADAPTIVE},
+    "compress-nesterov": dict.fromkeys(_ADAPTIVE_OPTIMIZERS, "only SGD and LARS have Nesterov momentum"),
+    "compress-masking": dict.fromkeys(_ADAPTIVE_OPTIMIZERS, "DGC keeps no momentum for it, so none is masked"),
     "schedule cyclic": {"warmup-epochs": STARTS_LOW, "warmup-steps": STARTS_LOW},
     "schedule onecycle": {"warmup-epochs": STARTS_LOW, "warmup-steps": STARTS_LOW},
     "warmup-steps": {"warmup-epochs": "both set the length of the warm-up"},

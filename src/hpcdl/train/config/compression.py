@@ -212,7 +212,8 @@ def config_from_source(name: str) -> type[CompressionConfig]:
     module, _, class_name = METHODS[name].partition(".")
     tree = ast.parse(files("hpcdl.compress").joinpath(f"{module}.py").read_text(encoding="utf-8"))
     class_node = next(node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == class_name)
-    docstring, fields = ast.get_docstring(class_node) or name, []
+    docstring = ast.get_docstring(class_node) or name
+    fields = []
     helps = dict(re.findall(r"^- `(\w+)`: (.*?)\.?$", docstring, re.MULTILINE))
     for function in (node for node in class_node.body if isinstance(node, ast.FunctionDef) and node.name == "__init__"):
         for argument, default in [*zip(function.args.args[::-1], function.args.defaults[::-1], strict=False)][::-1]:

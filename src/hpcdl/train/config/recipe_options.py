@@ -49,8 +49,9 @@ LOWEST, LOW_MOMENTUM = 0.1, 0.85
 """A cycle's lowest learning rate as a fraction of the highest, and its lowest momentum (arXiv 1708.07120)."""
 CYCLE_EPOCHS = 4.0
 FACTOR = Rule("a number between 0 and 1", lambda value: 0 < value < 1, "FACTOR")
-RATE, DECAY = POSITIVE.up_to(1e34), NON_NEGATIVE.up_to(1e34)
-"""torch converts these to float32, after batch scaling and bias correction have multiplied them."""
+# torch converts these to float32, after batch scaling and bias correction have multiplied them.
+RATE = POSITIVE.up_to(1e34)
+DECAY = NON_NEGATIVE.up_to(1e34)
 ASCENDING = Rule(
     "ascending positive integers, such as 30,60,80",
     lambda epochs: [0, *epochs] == sorted({0, *epochs}),
@@ -198,13 +199,14 @@ class RecipeOptions:
             "exclude_lr": self.exclude_lr,
         }
         common |= {"max_steps": self.max_steps, "warmup_steps": self.warmup_steps or None}
+        low_momentum = LOW_MOMENTUM if self.low_momentum is None else self.low_momentum
         optional = {
             "milestones": [*self.falls],
             "gamma": self.gamma or LOWEST,
             "grow_batch": self.grow_batch,
             "cycle_epochs": self.cycle_epochs or CYCLE_EPOCHS,
             "min_lr": self.min_lr or LOWEST * lr,
-            "low_momentum": min(LOW_MOMENTUM if self.low_momentum is None else self.low_momentum, momentum),
+            "low_momentum": min(low_momentum, momentum),
         }
         if self.schedule in DECAYS:
             return common | {"min_lr": self.min_lr}

@@ -152,7 +152,8 @@ def _convert_list(value: Any, kind: Any) -> Any:
         value = [Words([word]) for word in value] if len(value) > 1 else _split_items(value[0])
     if not isinstance(value, list | tuple):
         raise ValueError
-    origin, item_types = get_origin(kind) or kind, get_args(kind) or (Any,)
+    origin = get_origin(kind) or kind
+    item_types = get_args(kind) or (Any,)
     has_fixed_length = origin is tuple and get_args(kind) and item_types[-1] is not ...
     items = [
         convert(*pair)

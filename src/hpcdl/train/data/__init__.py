@@ -48,7 +48,8 @@ def make_batches(
     - `even_shares`: a batch is first split among the ranks, and then each rank's part into micro-batches.
     - `lockstep`: the ranks may meet in every step, to check that a stream ends on all of them together.
     """
-    samples, size = task.train, batch_size or task.batch_size(config.batch_size)
+    samples = task.train
+    size = batch_size or task.batch_size(config.batch_size)
     batch_size_in = size if callable(size) else lambda epoch: size
     loading = Loading(
         batch_size_in,
@@ -86,7 +87,8 @@ def open_batches(samples: Samples, loading: Loading, group: Group, *, lockstep: 
 
 def _log_ignored_loader_settings(samples: Samples, loading: Loading) -> None:
     """Log each setting of the task's DataLoader that is replaced or ignored."""
-    loader, batch_size = samples.loader, loading.batch_size(0)
+    loader = samples.loader
+    batch_size = loading.batch_size(0)
     if loader is None:
         return
     if samples.is_unbatched:

@@ -5,7 +5,7 @@ A probe is a small batch, with its two parts, for the checks at the start.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import accumulate, count, repeat, tee
@@ -138,7 +138,8 @@ class IndexedBatches(Batches):
     def batch_of(self, indices: Indices, total: int) -> GlobalBatch:
         """Return a batch of `total` samples, of which this rank has those with these dataset indices."""
         sizes = split(len(indices), 1, self.loading.micro_batch, self.min_samples) if len(indices) else []
-        local, starts = range(len(sizes)), [0, *accumulate(sizes)]
+        local = range(len(sizes))
+        starts = [0, *accumulate(sizes)]
         sizes += [total - len(indices)] if total > len(indices) else []
 
         def load(number: int) -> Any:
@@ -161,7 +162,8 @@ class IndexedBatches(Batches):
     def _batch_sizes(self, order: Epoch, epoch: int) -> list[int]:
         if self._keeps_batches and order.sizes:
             return order.sizes
-        total, batch_size = len(order.indices), self.loading.batch_size(epoch)
+        total = len(order.indices)
+        batch_size = self.loading.batch_size(epoch)
         return [min(batch_size, total - step * batch_size) for step in range(self._steps(total, epoch))]
 
     def _plan_batches(self, first_epoch: int, first_step: int) -> Iterator[tuple[GlobalBatch, list[_Request]]]:
@@ -204,9 +206,10 @@ class IndexedBatches(Batches):
             plan, plan_ahead = tee(plan)
             # A dataset that needs worker_init_fn cannot load another rank's micro-batch in this process.
             load_all = self.loading.on_demand and getattr(self.samples.loader, "worker_init_fn", None)
-            loaded = self._start_loader(
-                {number: request for number, request in enumerate(requests) if load_all or number in batch.own}
-                for batch, requests in plan_ahead
-            )
+
+            def requests_to_prefetch(batch: GlobalBatch, requests: Iterable[Any]) -> dict[int, Any]:
+                return {number: request for number, request in enumerate(requests) if load_all or number in batch.own}
+
+            loaded = self._start_loader(requests_to_prefetch(batch, requests) for batch, requests in plan_ahead)
         for (batch, requests), prefetched in zip(plan, loaded, strict=False):
             yield replace(batch, load=partial(self._load_micro_batch, requests, prefetched))

@@ -26,7 +26,9 @@ def seed_of(*key: object) -> int:
 
 def find_generators(*owners: Any) -> list[Any]:
     """Return the generators that datasets, samplers or collators hold, or that their code names as globals."""
-    generators, seen, level = [], dict[int, Any](), [*owners]
+    generators = []
+    seen = dict[int, Any]()
+    level = [*owners]
     for _ in range(DEPTH):
         unseen = {id(value): value for value in level if id(value) not in seen}
         seen |= unseen
@@ -161,14 +163,10 @@ class IterationState:
 
     def get(self) -> dict[str, Any]:
         """Return the generators' states, and the attributes that have changed since this object was made."""
-        counters = [
-            {
-                name: current[name]
-                for name, value in initial.items()
-                if type(current.get(name)) is int and current[name] != value
-            }
-            for initial, current in zip(self._counters, self._attributes, strict=True)
-        ]
+        counters = []
+        for initial, current in zip(self._counters, self._attributes, strict=True):
+            names = [name for name in initial if type(current.get(name)) is int]
+            counters.append({name: current[name] for name in names if current[name] != initial[name]})
         return {"generators": [get_state(generator) for generator in self._generators], "counters": counters}
 
     def set(self, state: dict[str, Any]) -> None:

@@ -19,13 +19,15 @@ def unite_shards(samples: Samples | None, group: Group) -> None:
     """
     sampler = samples.sampler if samples else None
     states = group.gather(sampler and sampler.initial["generators"])
-    if samples is None or sampler is None or group.size == 1 or any(state is None for state in states):
+    lacks_state = any(state is None for state in states)
+    if samples is None or sampler is None or group.size == 1 or lacks_state:
         return
     sampler.restart(sampler.initial | {"generators": states[0]})
     if len(set(group.gather(fingerprint(samples.order(0, 0))))) == 1:
         return
     first, second = (group.gather(samples.order(0, epoch)) for epoch in (0, 1))
-    indices, length = _union(first), len(samples.dataset)
+    indices = _union(first)
+    length = len(samples.dataset)
     # Shards are made equally long by repeating or dropping fewer samples than there are ranks.
     are_shards = sum(map(len, first)) - len(indices) < group.size
     are_orders = all(np.array_equal(np.sort(order), indices) for order in first)

@@ -210,7 +210,8 @@ class StreamedBatches(Batches):
         self, epoch: int, skipped: int, batch_numbers: Iterator[int], samples: list[Any]
     ) -> _CollatedBatch:
         """Split a batch and collate this rank's part. It runs in the workers, each of which counts its own batches."""
-        info, batch_number = get_worker_info(), next(batch_numbers)
+        info = get_worker_info()
+        batch_number = next(batch_numbers)
         if self.is_sharded:
             sizes = split(len(samples), 1, self.loading.micro_batch, self.min_samples)
             local = range(len(sizes))
@@ -235,7 +236,8 @@ class StreamedBatches(Batches):
 
     def _epoch_batches(self, epoch: int, skipped: int) -> Iterator[GlobalBatch]:
         """Yield an epoch's batches after the first `skipped`. It reads one batch ahead, to know which is the last."""
-        group, batch_size = self._group, self.loading.batch_size(epoch)
+        group = self._group
+        batch_size = self.loading.batch_size(epoch)
         if self.is_sharded:
             batch_size = max(1, len(share(batch_size, group.rank, group.size)))
         self._iteration_state.set(self._epoch_start_states[group.rank if len(self._epoch_start_states) > 1 else 0])

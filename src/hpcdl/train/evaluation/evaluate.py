@@ -214,7 +214,8 @@ def _measure(
 ) -> dict[str, tuple[float, float]]:
     """Return the mean and the weight of the loss and of each metric on one micro-batch."""
     loss = loss or Loss(task.loss, usual_labels(micro.data, model))
-    label_count, data = loss.count(micro.data), move(micro.data)
+    label_count = loss.count(micro.data)
+    data = move(micro.data)
     has_only_a_loss = task.measure is accuracy and task.loss is not cross_entropy
     try:
         measured, loss_call = loss.observe(_with_gradients_if_needed, task.measure, model, data)

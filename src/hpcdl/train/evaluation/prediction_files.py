@@ -41,7 +41,8 @@ def _split_by_sample(value: Any, samples: int) -> Any:
     if isinstance(value, (*ARRAYS, list)) and len(value) == samples:
         return value
     members = members_of(value)
-    if not members or (isinstance(value, list) and not all(isinstance(item, ARRAYS) and item.ndim for item in value)):
+    is_plain_list = isinstance(value, list) and not all(isinstance(item, ARRAYS) and item.ndim for item in value)
+    if not members or is_plain_list:
         raise ValueError(
             f"predict() has returned {len(value)} rows for {samples} samples: define predict(model, batch) with a row "
             "for each sample, or write a .pt file"

@@ -132,7 +132,12 @@ def _make_joiner(
             key: _make_joiner([members[key] for members in part_members], samples, ragged) for key in part_members[0]
         }
         return lambda padding: _rebuild_container(first, {key: build(padding) for key, build in builders.items()})
-    return lambda _: [item for part in parts for item in (part if _is_sequence_like(part) else [part])]
+    return lambda _: _concatenate_items(parts)
+
+
+def _concatenate_items(parts: Sequence[Any]) -> list[Any]:
+    """Return the items of all parts in one list. A part that is no sequence is one item."""
+    return [item for part in parts for item in (part if _is_sequence_like(part) else [part])]
 
 
 def _is_sequence_like(part: Any) -> bool:
@@ -146,7 +151,11 @@ def _with_batch_dimension(parts: Sequence[Any], samples: Sequence[int]) -> list[
     """Add a batch dimension to scalars, and to a batch of one sample that has lost it by `squeeze()`."""
     max_ndim = max(part.ndim for part in parts)
     pairs = zip(parts, samples, strict=True)
-    return [part[None] if not part.ndim or (count == 1 and part.ndim < max_ndim) else part for part, count in pairs]
+    batches = []
+    for part, count in pairs:
+        lacks_dimension = not part.ndim or (count == 1 and part.ndim < max_ndim)
+        batches.append(part[None] if lacks_dimension else part)
+    return batches
 
 
 def _concatenate(arrays: Sequence[Any]) -> Any:
@@ -194,7 +203,8 @@ class _Ragged:
         value = (padding.integer if self.kind == "i" else 0) if self.value is None else self.value
         first = self.arrays[0]
         widths = [*map(max, zip(*(array.shape[1:] for array in self.arrays), strict=True))]
-        shape, start = (sum(map(len, self.arrays)), *widths), 0
+        shape = (sum(map(len, self.arrays)), *widths)
+        start = 0
         padded = (
             torch.full(shape, value, dtype=first.dtype)
             if isinstance(first, Tensor)
@@ -224,7 +234,8 @@ def _trailing_padding_value(batches: list[Any]) -> float | None:
         masks = [(np.isnan(batch) if value != value else batch == value).all(2) for batch in batches]
         is_at_end = all((mask[:, 1:] >= mask[:, :-1]).all() and not mask[:, -1].all() for mask in masks)
         # A rare class may come last by chance.
-        if is_at_end and (value in (0, -1) or value != value or (count > 1 and 2 * count >= len(batches))):
+        is_frequent = count > 1 and 2 * count >= len(batches)
+        if is_at_end and (value in (0, -1) or value != value or is_frequent):
             return value  # type: ignore[no-any-return]
     return None
 

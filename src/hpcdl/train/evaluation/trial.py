@@ -45,7 +45,9 @@ def check_evaluation(run: RunState) -> None:
     Raise ConfigError, on all ranks, if they fail or give no metric that an option needs. The model, the data and all
     random states stay as they are.
     """
-    strategy, test, required = run.strategy, run.task.test, _required_metrics(run)
+    strategy = run.strategy
+    test = run.task.test
+    required = _required_metrics(run)
     if _has_custom_evaluation(run):
         return
     if test is None:

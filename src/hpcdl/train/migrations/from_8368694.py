@@ -172,7 +172,9 @@ class Migration:
         """Return the step, the replicated state and this rank's state, in the current format."""
         run, progress = self.run, self.progress
         epochs = [self._epoch_figures(values) for values in progress["epochs"]]
-        strategy_state, per_rank, skipped = {}, dict[str, Any](), 0
+        strategy_state = {}
+        per_rank = dict[str, Any]()
+        skipped = 0
         if self.survives:
             loss, seen, seconds, waited_s = progress["sums"]
             sums = {"loss": loss / self.labels, "counted": seen, "seen": seen}

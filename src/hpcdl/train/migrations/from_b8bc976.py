@@ -89,7 +89,8 @@ def _parse_schedule(sentence: str, batch: int, current: dict[str, Any]) -> dict[
     options = {key: parse_literal(value) for name, value in pairs if (key := name.replace(" ", "_")) in known}
     recipe = Recipe(epochs=int(match[4]), optimizer="lars" if "exclude_lr" in options else None, **options)
     # The sentence has six digits of the rate and the momentum.
-    lr, momentum = float(match[1]), float(match[2])
+    lr = float(match[1])
+    momentum = float(match[2])
     if "lr" in current and f"{(exact := current['lr'] * recipe.scale(batch)):g}" == match[1]:
         lr = exact
     if "momentum" in current and f"{current['momentum']:g}" == match[2]:
@@ -128,7 +129,8 @@ def _data_description(sentence: str, path: Path, task: Task, current: dict[str, 
         return current
     if task.is_built_in:
         return counts | {"checksum": match[3]}
-    text, override = task.path.read_bytes(), f"# same data: {source_checksum:08x}"
+    text = task.path.read_bytes()
+    override = f"# same data: {source_checksum:08x}"
     versions = islice(_earlier_versions(text), min(MAX_VERSIONS, MAX_BYTES // len(text)))
     if override.encode() in text or source_checksum in map(zlib.crc32, versions):
         return current

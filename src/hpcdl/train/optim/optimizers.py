@@ -67,10 +67,12 @@ def changed_hyperparameters(
     """Return the hyperparameters of each group that differ from its previous ones; all if those are unknown."""
     if previous_groups is None or len(previous_groups) != len(groups):
         return groups
-    return [
-        {name: value for name, value in group.items() if name not in old or not _are_equal(value, old[name])}
-        for group, old in zip(groups, previous_groups, strict=True)
-    ]
+    changes = []
+    for group, old in zip(groups, previous_groups, strict=True):
+        changes.append(
+            {name: value for name, value in group.items() if name not in old or not _are_equal(value, old[name])}
+        )
+    return changes
 
 
 def _copy_value(value: Any) -> Any:

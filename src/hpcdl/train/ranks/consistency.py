@@ -72,7 +72,8 @@ def _chunks(tensor: Tensor) -> Iterator[Tensor]:
 
 def _merged_on_host(pieces: Iterable[Tensor]) -> Iterator[Tensor]:
     """Yield the pieces concatenated on the host, in float32 or float64, about CHUNK elements at a time."""
-    pending, count = list[Tensor](), 0
+    pending = list[Tensor]()
+    count = 0
     for piece in pieces:
         real = (torch.view_as_real(piece).flatten() if piece.is_complex() else piece).cpu()
         pending.append(real if real.dtype == torch.float64 else real.float())

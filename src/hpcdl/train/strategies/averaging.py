@@ -84,7 +84,9 @@ class AveragingStrategy(Strategy):
 
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take a step on this rank's share of the batch, and average if that is due."""
-        start_time, learner, every = perf_counter(), self.learner, self.averaging.every
+        start_time = perf_counter()
+        learner = self.learner
+        every = self.averaging.every
         local_samples = sum(batch.sizes[step_number] for step_number in batch.own)
         # An idle rank steps with a gradient of zeros, so that its momentum and weight decay keep up.
         share = Share(
@@ -214,7 +216,8 @@ class CompressedAveragingStrategy(AveragingStrategy):
 
     def step(self, batch: GlobalBatch) -> StepResult:
         """Add the bytes that were sent. The time spent compressing is no communication."""
-        result, sums = super().step(batch), byte_sums(self.compression)
+        result = super().step(batch)
+        sums = byte_sums(self.compression)
         if sums:
             result.sums = {**result.sums, **sums, "waited_s": result.sums["waited_s"] - sums["compressing_s"]}
         return result

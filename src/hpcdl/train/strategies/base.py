@@ -383,7 +383,8 @@ class Strategy:
 
     def figures(self, sums: Mapping[str, float]) -> Figures:
         """Return the mean loss, the speed, and the fraction of the time in which ranks waited for each other."""
-        counted, seconds = sums.get("counted"), sums.get("seconds")
+        counted = sums.get("counted")
+        seconds = sums.get("seconds")
         return Figures(
             loss=sums["loss"] / counted if counted else math.nan,
             samples_per_s=sums.get("seen", 0.0) * self.ranks / seconds if seconds else math.nan,
@@ -393,7 +394,8 @@ class Strategy:
 
     def epoch_figures(self, mine: Mapping[str, float]) -> Figures:
         """Return an epoch's statistics, given this rank's sums (a collective call)."""
-        sums, start_time = dict(mine), perf_counter()
+        sums = dict(mine)
+        start_time = perf_counter()
         self.group.gather(None)  # a rank that is done early waits here
         waited_s = perf_counter() - start_time
         for name in ("seconds", "waited_s"):
@@ -429,7 +431,8 @@ class Strategy:
 
         This is a collective call.
         """
-        difference, history = self.spread(), self.run.history
+        difference = self.spread()
+        history = self.run.history
         duration = f"{seconds:.1f} s, {self.run.progress.step} steps{self.step_notes()}"
         last_line = f"{duration}; largest difference of a parameter between ranks: {difference:g}"
         first_not_finite = self.first_not_finite()
@@ -474,7 +477,8 @@ class Strategy:
     def locate(self) -> None:
         """Reconstruct the position in the data from `progress.step` and `progress.epoch`, for old checkpoints."""
         progress, batches = self.run.progress, self.batches
-        epoch, length = progress.epoch, len(self.task.train)
+        epoch = progress.epoch
+        length = len(self.task.train)
         taken = max(0, progress.step - (self.steps_in(epoch) or 0))
         is_complete = taken >= (batches.steps_in(epoch) or 0)
         progress.epoch_samples = min(length, taken * self.run.growth.batch(epoch))

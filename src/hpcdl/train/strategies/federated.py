@@ -309,7 +309,8 @@ class FederatedStrategy(Strategy):
         skipped = self._max_overflows()
         scale, good_steps = self._loss_scale[0], self._loss_scale[1] + steps
         if skipped:
-            scale, good_steps = max(1.0, scale * 0.5**skipped), 0
+            scale = max(1.0, scale * 0.5**skipped)
+            good_steps = 0
         elif good_steps >= SCALE_GROWTH_STEPS:
             scale, good_steps = 2 * scale, 0
         self._loss_scale, self._overflows = (scale, good_steps), 0
@@ -347,7 +348,8 @@ class FederatedStrategy(Strategy):
         self.learner.scaler, skipped = learner.scaler, 0  # the backward pass goes through it
         self.training_mode()
         total = targets = 0.0
-        layout, sums = Layout(self), LocalSums(self, seeded=True)
+        layout = Layout(self)
+        sums = LocalSums(self, seeded=True)
         for index, (indices, planned) in enumerate(zip(batches, schedule, strict=False)):
             start_time = perf_counter()
             # Only what the schedule changes: an optimiser may adapt its own groups.
@@ -367,7 +369,8 @@ class FederatedStrategy(Strategy):
 
     def _micro_batches(self, indices: Numbers, seed: int) -> Iterator[MicroBatch]:
         """Load a client's batch. Its random numbers do not depend on the rank that simulates the client."""
-        samples, sizes = self.task.train, self._micro_batch_sizes(len(indices))
+        samples = self.task.train
+        sizes = self._micro_batch_sizes(len(indices))
         if hasattr(samples.dataset, "set_epoch"):
             samples.dataset.set_epoch(self.run.progress.epoch)
         for number, (size, end) in enumerate(zip(sizes, partial_sums(sizes), strict=True)):

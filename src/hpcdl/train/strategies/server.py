@@ -236,7 +236,8 @@ class ServedStrategy(Strategy):
         if self.comm.rank:
             self._serve_or_work()
             return
-        server, optimizer = self._open_session().first, self.learner.optimizer
+        server = self._open_session().first
+        optimizer = self.learner.optimizer
         while True:
             if self._watches_metric:
                 _copy_rates(optimizer, server.shard.optimizer)
@@ -283,11 +284,9 @@ class ServedStrategy(Strategy):
         progress, config = self.run.progress, self.config
         step = progress.step + updates.count
         intervals = (config.eval_every, config.checkpoint_every, config.log_every)
-        return (
-            self._epoch_after(updates) > (progress.ending_epoch or progress.epoch)
-            or step == progress.max_steps
-            or any(every and step % every == 0 for every in intervals)
-        )
+        ends_epoch = self._epoch_after(updates) > (progress.ending_epoch or progress.epoch)
+        ends_interval = any(every and step % every == 0 for every in intervals)
+        return ends_epoch or step == progress.max_steps or ends_interval
 
     @property
     def _first_server(self) -> First:
@@ -343,7 +342,8 @@ class ServedStrategy(Strategy):
 
     def _end_session(self, result: dict[str, Any], error: str | None = None) -> None:
         """On rank 0: send the model and the result to all ranks. Abort the job if some no longer respond."""
-        session, status = self._open_session(), result.get("status", 1)
+        session = self._open_session()
+        status = result.get("status", 1)
         self.consensus()
         history = [dict(epoch) for epoch in self.run.history]
         absent = session.end(status, Ending(history, self.run.progress.state_dict(), self.epochs.length, result, error))
@@ -381,7 +381,8 @@ class ServedStrategy(Strategy):
 
     def figures(self, sums: Mapping[str, float]) -> Figures:
         """Return the mean loss, the speed, and the fraction of the workers' time in which they waited."""
-        seconds, worked_s = sums.get("seconds"), sums.get("worked_s")
+        seconds = sums.get("seconds")
+        worked_s = sums.get("worked_s")
         speed = sums["seen"] / seconds if seconds else math.nan
         waited = sums["waited_s"] / worked_s if worked_s else 0.0
         return (

@@ -51,7 +51,8 @@ class ParameterServerStrategy(ServedStrategy):
 
     def decisions(self) -> tuple[Callable[[range, bool], Order], dict[str, Any]]:
         """Apply gradients as they arrive. Each worker clips its own."""
-        mode, decay = self.mode, DECAY if self.mode.compensate == "adaptive" else None
+        mode = self.mode
+        decay = DECAY if self.mode.compensate == "adaptive" else None
         bound = math.inf if mode.staleness_bound is None else mode.staleness_bound
         return asynchronous(bound, mode.softsync, mode.warm_start), {
             "servers": mode.servers,
@@ -75,7 +76,8 @@ class ParameterServerStrategy(ServedStrategy):
 
         On MNIST-5k, 3 workers reached 67 to 80 % in 10 epochs with momentum 0.9, and 94.6 % in 8 epochs this way.
         """
-        optimizer, recipe = super()._base_optimizer(module), self.recipe
+        optimizer = super()._base_optimizer(module)
+        recipe = self.recipe
         if not has_users_optimizer(self) and recipe.momentum is None:
             for group in optimizer.param_groups:
                 if group.get("momentum"):

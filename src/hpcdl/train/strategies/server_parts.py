@@ -95,7 +95,8 @@ class WorkerStep:
 
     def __call__(self, number: int) -> Computed | None:
         """Compute the next share's gradient in the model. Return None if this worker never gets a sample."""
-        strategy, batch = self.strategy, self._next_batch()
+        strategy = self.strategy
+        batch = self._next_batch()
         if self._asynchronous:
             epoch = batch.epoch
             while not batch.own:  # an epoch's last batch may be too short

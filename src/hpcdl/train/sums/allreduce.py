@@ -66,7 +66,8 @@ class AllReduceSums(Sums[GlobalBatch]):
     @property
     def reduction(self) -> str:
         """The algorithm and the form of the gradients, for the run's output."""
-        name, encoding = name_of(self.algorithm), self._encoding()
+        name = name_of(self.algorithm)
+        encoding = self._encoding()
         return f"{name} {encoding}" if encoding and name != "auto" else encoding or name
 
     @property
@@ -158,7 +159,8 @@ class AllReduceSums(Sums[GlobalBatch]):
 
     def _switch_algorithm(self, algorithm: str) -> None:
         """Reduce as if the algorithm had been named, so in 16 bits only if that was asked for."""
-        reducer, dtype = self.reducer, gradient_dtype(self.config, algorithm)
+        reducer = self.reducer
+        dtype = gradient_dtype(self.config, algorithm)
         if reducer.hook is reducer.allreduce:
             allreduce = AllReduce(reducer.comm, algorithm, torch_dtype(dtype), average=reducer.average)
             allreduce.bind(reducer.buckets)

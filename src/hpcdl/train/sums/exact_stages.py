@@ -61,12 +61,14 @@ class ExactStageSums(StageSums):
         replicas = self.layout.replicas_comm
         self._sum_algorithm = initial_allreduce(self.config, replicas)
         with raise_on_all_ranks(self.comm):
+            passed_on = [parameter for parameter in self.tied.values() if not self.layout.pipeline.owns(parameter)]
+            shared_buffers = [name for name, buffer in stage.named_buffers() if stages_by_buffer[buffer] > 1]
             self.exact = StageGradients(
                 stage,
                 replicas,
                 self.comm,
-                passed_on=[parameter for parameter in self.tied.values() if not self.layout.pipeline.owns(parameter)],
-                shared=[name for name, buffer in stage.named_buffers() if stages_by_buffer[buffer] > 1],
+                passed_on=passed_on,
+                shared=shared_buffers,
                 seed=self.config.seed,
                 algorithm=self._sum_algorithm,
             )
@@ -78,7 +80,8 @@ class ExactStageSums(StageSums):
     # ---- training ------------------------------------------------------------------------------------------------
 
     def _run_passes(self, batch: GlobalBatch) -> tuple[float, float]:
-        exact, losses = self.exact, list[Tensor]()
+        exact = self.exact
+        losses = list[Tensor]()
         for numbers in exact.attempts(len(batch.sizes), batch.own):
             losses = self._run_micro_batches(batch, numbers)
         self.layout.pipeline.sum_tied()
@@ -86,7 +89,9 @@ class ExactStageSums(StageSums):
 
     def _run_micro_batches(self, batch: GlobalBatch, numbers: list[int]) -> list[Tensor]:
         """Run these micro-batches through the stages. The last one returns their weighted losses."""
-        exact, scaler, losses = self.exact, self.strategy.learner.scaler, list[Tensor]()
+        exact = self.exact
+        scaler = self.strategy.learner.scaler
+        losses = list[Tensor]()
         micro_batches = [batch.micro_batch(number) for number in numbers] if self.layout.pipeline.last else []
 
         def weighted(number: int, micro: MicroBatch, model: Any) -> tuple[Tensor, float]:

@@ -42,7 +42,8 @@ def gradient_dtype(config: TrainConfig, algorithm: Any = None) -> str | None:
     wire_dtype, configured_algorithm, method = (
         getattr(config.mode_options, name, None) for name in ("wire_dtype", "algorithm", "compress")
     )
-    return wire_dtype or (None if configured_algorithm or algorithm or method else WIRE_DTYPES[config.precision])
+    keeps_dtype = configured_algorithm or algorithm or method
+    return wire_dtype or (None if keeps_dtype else WIRE_DTYPES[config.precision])
 
 
 def torch_dtype(name: str | None) -> torch.dtype | None:

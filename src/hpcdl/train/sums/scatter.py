@@ -48,11 +48,14 @@ class ScatterSums(Sums[GlobalBatch]):
 
     def accumulate(self, batch: GlobalBatch) -> Totals:
         """Run this rank's micro-batches, and count the valid targets of all."""
-        start_time, strategy, size = perf_counter(), self.strategy, self.comm.size
+        start_time = perf_counter()
+        strategy = self.strategy
+        size = self.comm.size
         # Losses are weighted to be summed, and the ranks' gradients are averaged. Multiplying the loss makes up for
         # that at no cost, but float16 would overflow sooner than in the unsharded run.
         factor = 1 if strategy.scaler else size
-        results, passes = [], self.layout.passes(batch)
+        results = []
+        passes = self.layout.passes(batch)
         for number, micro in enumerate(strategy.polled(passes), 1):
             with self.layout.accumulating() if number < len(passes) else nullcontext():
                 results.append(strategy.backward(micro, batch.samples, lambda value, _: value * factor))

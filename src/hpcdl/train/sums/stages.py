@@ -65,7 +65,8 @@ class StageSums(Sums[GlobalBatch]):
     def accumulate(self, batch: GlobalBatch) -> Totals:
         """Run this replica's micro-batches through the stages. Rank 0 reports the totals of all."""
         layout, pipeline, scaler = self.layout, self.layout.pipeline, self.strategy.scaler
-        start_time, computed_s = perf_counter(), pipeline.computed_s
+        start_time = perf_counter()
+        computed_s = pipeline.computed_s
         self._residuals_before = self.compression and self.compression.state_dict()
         if layout.compress:
             pipeline.loss_scale = scaler.get_scale() if scaler else 1.0
@@ -127,7 +128,8 @@ class StageSums(Sums[GlobalBatch]):
     def load_state(self, replicated: dict[str, Any], per_rank: dict[str, Any] | None) -> None:
         """Keep the run's algorithm unless another was asked for, and resume from the residuals."""
         layout = self.layout
-        saved, previous_algorithm = replicated.get("algorithm", LEGACY_ALLREDUCE), layout.algorithm
+        saved = replicated.get("algorithm", LEGACY_ALLREDUCE)
+        previous_algorithm = layout.algorithm
         if not resumed_algorithm(layout.mode.algorithm, previous_algorithm, saved, layout.use, "all-reduce"):
             layout.use(previous_algorithm)  # one of the groups may have accepted it
         with raise_on_all_ranks(self.comm):

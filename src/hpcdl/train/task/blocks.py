@@ -24,13 +24,13 @@ def blocks_of(model: nn.Module) -> dict[str, nn.Module]:
     if not blocks and (classes or not declared):
         blocks = {*_container_members(model, _parameter_count(model))}
     use_counts = _parameter_uses(model)
-    return {
-        name: module
-        for name, module in model.named_modules()
-        if module in blocks
-        and _parameter_count(module)
-        and all(use_counts[parameter] == count for parameter, count in _parameter_uses(module).items())
-    }
+
+    def is_separable(module: nn.Module) -> bool:
+        """Return whether the module has parameters, and shares none with the rest of the model."""
+        uses = _parameter_uses(module).items()
+        return bool(_parameter_count(module)) and all(use_counts[parameter] == count for parameter, count in uses)
+
+    return {name: module for name, module in model.named_modules() if module in blocks and is_separable(module)}
 
 
 def _modules_of_classes(module: nn.Module, classes: set[str]) -> Iterator[nn.Module]:

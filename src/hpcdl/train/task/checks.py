@@ -79,7 +79,8 @@ def check_task(
         _check_repeatable(batches)
     probes = [[probe.full_batch, *probe.parts] for probe in batches.probes]
     choices = _label_choices(task, model, [data for probe in probes for _, data in probe])
-    loss, warning = Loss(task.loss, choices[0]), None
+    loss = Loss(task.loss, choices[0])
+    warning = None
     passes = [[_ProbePass(samples, data, None) for samples, data in probe] for probe in probes]
     if run_model and _can_run(model):
         try:
@@ -135,7 +136,8 @@ def _check_batch_norm(model: nn.Module, batches: Batches, is_split: bool) -> Non
             "the whole batch; GroupNorm and LayerNorm do not",
             name or "the model",
         )
-    length, batch = batches.samples.length, batches.loading.batch_size(0)
+    length = batches.samples.length
+    batch = batches.loading.batch_size(0)
     if length and length % batch == 1 and not batches.loading.drop_last:
         logger.info("the last batch of an epoch has one sample, which batch norm may refuse: --drop-last skips it")
 

@@ -204,7 +204,8 @@ def read(
     and `save`. `options` sets their arguments that have defaults; one named `device` is given `device`. `functions` is
     what `load_functions` returned, if the file has been run already.
     """
-    path, options = str(path), options or {}
+    path = str(path)
+    options = options or {}
     loaded = dict(functions or load_functions(path))
     epochs = loaded.pop("EPOCHS", Task.epochs)
     if isinstance(epochs, bool) or not isinstance(epochs, int | float | np.integer) or epochs < 0 or epochs % 1:
@@ -228,8 +229,9 @@ def read(
         checksum = zlib.crc32(Path(path).read_bytes())
     if train is None:
         raise DataError(f"{path}: data() must return training samples first, got None")
-    if test is None and (unused := [f"{name}()" for name in ("measure", "metrics") if name in bound]):
-        logger.info("%s will not be called: data() returns no test set", " and ".join(unused))
+    test_functions = [f"{name}()" for name in ("measure", "metrics") if name in bound]
+    if test is None and test_functions:
+        logger.info("%s will not be called: data() returns no test set", " and ".join(test_functions))
 
     defaults: dict[str, Any] = {}
     for function in filter(None, map(bound.get, ("loss", "model", "data"))):
@@ -301,7 +303,8 @@ def _schedule(
     scheduler_factory: Callable[..., Any], optimizer: Any, total_steps: int | None, steps_per_epoch: int | None
 ) -> Any:
     """Call a task's scheduler() with the step counts that it asks for."""
-    parameters, counts = signature(scheduler_factory).parameters, {}
+    parameters = signature(scheduler_factory).parameters
+    counts = {}
     for name, value in (("total_steps", total_steps), ("steps_per_epoch", steps_per_epoch)):
         if name in parameters and value is not None:
             counts[name] = value

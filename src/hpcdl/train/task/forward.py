@@ -101,13 +101,15 @@ def check_recomputation(
 @contextmanager
 def _trial_mode(model: nn.Module, loss: Callable[..., Any]) -> Iterator[Trial]:
     """Inside, the model is in training mode and its blocks are tried. Afterwards its state is as before."""
-    modules, frozen = [*model.modules()], {*frozen_modules(model, notes=False)}
+    modules = [*model.modules()]
+    frozen = {*frozen_modules(model, notes=False)}
     recomputations = (
         vars(module).get(CHECKPOINT_FUNCTION) or getattr(vars(module).get("forward"), "recomputation", None)
         for module in modules
     )
     blocks = [block for block in recomputations if isinstance(block, Recomputation)]
-    trial, usage = Trial(), Usage(model, loss)
+    trial = Trial()
+    usage = Usage(model, loss)
     before = Snapshot(model, (loss,), usage.variables(usage.names), on_host=True)
     for module in modules:
         module.training = module not in frozen

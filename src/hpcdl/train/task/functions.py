@@ -44,11 +44,13 @@ def unused_lookalikes(namespace: Mapping[str, Any], functions: Mapping[str, Any]
         if isinstance(value, type) and value.__module__ == namespace.get("__name__")
     ]
     methods = [(cls, name) for cls in classes for name in METHODS if name in vars(cls)]
-    return [(name, expected) for name, expected in lookalikes if name not in used_names] + [
+    unused_functions = [(name, expected) for name, expected in lookalikes if name not in used_names]
+    unused_methods = [
         (f"{cls.__name__}.{name}", LOOKALIKES[name])
         for cls, name in methods
         if LOOKALIKES[name] not in functions and not _is_called(name, cls)
     ]
+    return unused_functions + unused_methods
 
 
 def _is_called(method: str, cls: type) -> bool:
@@ -72,9 +74,8 @@ def is_helper(name: str, functions: Mapping[str, Callable[..., Any]]) -> bool:
         return True
     if name in ("predict", "save"):
         return len(required) > POSITIONAL_COUNTS[name]
-    if name == "scheduler" and (
-        (first and not first.startswith(("o", "_")) and "opt" not in first) or {*required[1:]} - {*SCHEDULER_ARGUMENTS}
-    ):
+    lacks_optimizer = first and not first.startswith(("o", "_")) and "opt" not in first
+    if name == "scheduler" and (lacks_optimizer or {*required[1:]} - {*SCHEDULER_ARGUMENTS}):
         return True
     if name == "metrics" and "predict" not in functions and len(required) > 2:
         return True

@@ -68,5 +68,6 @@ def _integer_fields(batch: Any) -> dict[Any, Tensor]:
         items = [*enumerate(batch)]
     else:
         items = [(None, batch), *getattr(batch, "__dict__", {}).items()]
-    tensors = {key: value for key, value in items if isinstance(value, Tensor) and value.ndim and value.dtype.is_signed}
+    tensors = {key: value for key, value in items if isinstance(value, Tensor) and value.ndim}
+    tensors = {key: value for key, value in tensors.items() if value.dtype.is_signed}
     return {key: value for key, value in tensors.items() if not value.is_floating_point() and not value.is_complex()}

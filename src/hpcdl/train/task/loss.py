@@ -50,7 +50,8 @@ def accuracy(model: Callable[..., Any], batch: Any) -> dict[str, Tensor]:
     scores, labels = _aligned_scores_and_labels(output, model, batch)
     if not isinstance(batch, Mapping) and batch[1].is_floating_point():
         axis = _class_axis(scores, batch[1])
-        scores, labels = scores.movedim(axis, -1), batch[1].argmax(axis)
+        scores = scores.movedim(axis, -1)
+        labels = batch[1].argmax(axis)
     if isinstance(scores, Tensor) and labels is not None and scores.shape[:-1].numel() == labels.numel():
         is_correct = scores.argmax(-1).flatten() == labels.flatten()
         metrics["accuracy"] = is_correct.double().sum() / (labels != IGNORE_INDEX).double().sum()
@@ -111,7 +112,8 @@ def _classes_last(scores: Any, labels: Any) -> Any:
 
 def _aligned_scores_and_labels(output: Any, model: Any, batch: Any) -> tuple[Any, Tensor | None]:
     """Return the scores, and the label that each is to predict."""
-    scores, labels = _scores(output), usual_labels(batch, model)
+    scores = _scores(output)
+    labels = usual_labels(batch, model)
     if labels is None:
         return scores, None
     scores = scores[..., :-1, :] if labels.shifted and scores is not None else scores
@@ -195,7 +197,8 @@ class Loss:
                 count = loss_call.divisor if loss_call else count * self.targets_per_sample * bool(returned != 0)
                 count = round(count / COUNT_STEP) * COUNT_STEP
             return returned, float(count)
-        value, count = returned[0], _count_as_float(returned[1])
+        value = returned[0]
+        count = _count_as_float(returned[1])
         if not 0 <= count < float("inf"):
             raise ValueError(f"the count in (sum, count) must be finite and not negative, got {count}")
         return value / count if self.returns_sum and count else value, round(count / COUNT_STEP) * COUNT_STEP

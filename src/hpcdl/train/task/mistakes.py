@@ -32,7 +32,8 @@ def explain(error: BaseException, task: Task) -> str | None:
     """Return a few lines about an error of the task's own code; None if the error is not the task's."""
     if task.path is None or not isinstance(error, Exception) or isinstance(error, HpcdlError | MemoryError):
         return None
-    name, task_lines = failed_function(error, task), _task_lines(error, task)
+    name = failed_function(error, task)
+    task_lines = _task_lines(error, task)
     if not (name or task_lines):
         return None
     is_default = name is not None and name not in task.functions
@@ -102,9 +103,9 @@ def _task_lines(error: BaseException, task: Task) -> list[tuple[str, int]]:
     if task.path is None:
         return []
     frames = [frame for frame in extract_tb(error.__traceback__) if Path(frame.filename).resolve() == task.path]
-    return [(frame.filename, frame.lineno or 0) for frame in frames] or [
-        (task.path.name, number) for number in _definition_line(task.path, failed_function(error, task))
-    ]
+    if frames:
+        return [(frame.filename, frame.lineno or 0) for frame in frames]
+    return [(task.path.name, number) for number in _definition_line(task.path, failed_function(error, task))]
 
 
 def _definition_line(path: Path, name: str | None) -> list[int]:

@@ -134,14 +134,17 @@ def parameters_of(role: str, function: Callable[..., Any]) -> dict[str, Paramete
                     for parameter in added
                     if parameter.kind is not parameter.POSITIONAL_ONLY
                 ]
-    return {
-        parameter.name: parameter
-        for index, parameter in enumerate(parameters)
-        if parameter.kind is parameter.KEYWORD_ONLY
-        or (parameter.kind is parameter.POSITIONAL_OR_KEYWORD and index >= POSITIONAL_COUNTS.get(role, 0))
-        if not (role == "scheduler" and parameter.name in SCHEDULER_ARGUMENTS)
-        if not (role == "metrics" and parameter.default is REQUIRED and parameter.kind is not parameter.KEYWORD_ONLY)
-    }
+    options = {}
+    for index, parameter in enumerate(parameters):
+        is_keyword_only = parameter.kind is parameter.KEYWORD_ONLY
+        is_extra = parameter.kind is parameter.POSITIONAL_OR_KEYWORD and index >= POSITIONAL_COUNTS.get(role, 0)
+        if role == "scheduler" and parameter.name in SCHEDULER_ARGUMENTS:
+            continue
+        if role == "metrics" and parameter.default is REQUIRED and not is_keyword_only:
+            continue
+        if is_keyword_only or is_extra:
+            options[parameter.name] = parameter
+    return options
 
 
 def bind(role: str, function: Callable[..., Any], options: Mapping[str, Any]) -> partial[Any]:

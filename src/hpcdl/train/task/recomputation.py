@@ -98,7 +98,8 @@ class Recomputation:
         self._variables = [variable for variable in variables if not usage.is_counter(variable, self._model_names)]
         self._compares_outputs = usage.is_opaque or len(self._variables) < len(variables)
         self._compares_tensors = any(usage.names.reads[attribute] for attribute in UNVERSIONED_ACCESSORS)
-        snapshot, results = self._snapshot(args, kwargs), []
+        snapshot = self._snapshot(args, kwargs)
+        results = []
         for _ in range(2):
             with keeping_random_states(), snapshot.rewound() as (inputs, keywords), _without_autocast_cache():
                 results.append([tensor.clone() for tensor in _float_tensors(function(*inputs, **dict(keywords)))])
@@ -111,7 +112,8 @@ class Recomputation:
 
     def _run_checkpointed(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Call the function under torch's checkpoint. In backward it runs again, from the state in which it started."""
-        snapshot, first_call = self._snapshot(args, kwargs), [(args, kwargs)]
+        snapshot = self._snapshot(args, kwargs)
+        first_call = [(args, kwargs)]
         expected: list[Tensor] = []
 
         def run(*_: Tensor) -> Any:

@@ -43,9 +43,8 @@ def refusing_scripts(path: str, source: bytes, namespace: Mapping[str, Any]) -> 
         raise no_task(path, missing)
 
     def before_step(*_: object) -> None:
-        if missing_names := missing or [
-            name for name in uncertain if name in namespace and not callable(namespace[name])
-        ]:
+        non_callables = [name for name in uncertain if name in namespace and not callable(namespace[name])]
+        if missing_names := missing or non_callables:
             raise no_task(path, missing_names)
 
     with register_optimizer_step_pre_hook(before_step):
@@ -54,7 +53,8 @@ def refusing_scripts(path: str, source: bytes, namespace: Mapping[str, Any]) -> 
 
 def _names(tree: ast.Module) -> tuple[set[str], set[str]]:
     """Return the names that a file defines or imports, and those that it uses, in any scope."""
-    defined, used = set[str](), set[str]()
+    defined = set[str]()
+    used = set[str]()
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             defined.add(node.name)

@@ -77,11 +77,11 @@ class Snapshot:
 
     def has_unversioned_change(self) -> bool:
         """Before `trim`: return whether a parameter or a large tensor was changed without a new version."""
-        return any(
-            not saved.has_versioned_change() and saved.has_other_values()
-            for saved in self._tensors.values()
-            if isinstance(saved.tensor, nn.Parameter) or is_large(saved.data)
-        )
+        for saved in self._tensors.values():
+            is_checked = isinstance(saved.tensor, nn.Parameter) or is_large(saved.data)
+            if is_checked and not saved.has_versioned_change() and saved.has_other_values():
+                return True
+        return False
 
     def has_changed_input(self) -> bool:
         """Return whether an input was changed in place after the pass."""

@@ -143,7 +143,8 @@ class Usage:
         referents = [vars(function).get("__wrapped__")]
         if not self._should_follow(str(function.__globals__.get("__name__")).partition(".")[0]):
             return referents
-        code, is_new = function.__code__, id(function.__code__) not in self._visited_by_id
+        code = function.__code__
+        is_new = id(function.__code__) not in self._visited_by_id
         self._visited_by_id[id(code)] = code
         self._namespaces.append(vars(function))
         for operation, name in _named_operations(code):

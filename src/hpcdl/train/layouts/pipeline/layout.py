@@ -126,7 +126,8 @@ class PipelineLayout(Layout):
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
         """Build the model, and keep this rank's stage, whose layers have the names that they have in the whole."""
         full_model = make_model(place=self.config.device is None)  # which then only looks where the model is
-        mode, has_spare_core = self.mode, cores_per_rank(self.comm) > 1
+        mode = self.mode
+        has_spare_core = cores_per_rank(self.comm) > 1
         self.overlaps = mode.overlap == "on" or (mode.overlap == "auto" and (has_spare_core or not device.is_host))
         changed_options = [name for name, value in changed(mode) if value != "off"]
         replica_options = [name for name in changed_options if name in ("bucket_cap_mb", "overlap", "shard")]

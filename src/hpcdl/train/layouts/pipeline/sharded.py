@@ -107,7 +107,8 @@ class ShardedStageOptimizer:
 
     def load_sharded_state_dict(self, state: dict[str, Any]) -> None:
         """Register this rank's shard of the state as the destination of a checkpoint's tensors."""
-        state, pending_reads = dict(state), list[tuple[SavedTensor, Any, DTensor]]()
+        state = dict(state)
+        pending_reads = list[tuple[SavedTensor, Any, DTensor]]()
 
         def local_placeholder(parameter: DTensor, saved: Any) -> Any:
             """Return a placeholder for this rank's part of a saved tensor, which collects the destinations to fill."""
@@ -142,7 +143,8 @@ def _parameter_lists(group: dict[str, Any]) -> dict[str, Any]:
 
 def _renumber_state(saved: dict[str, Any], new_indices: dict[int, int], groups: list[dict[str, Any]]) -> dict[str, Any]:
     """Return an optimiser's state dict for these groups, without the parameters that are not in `new_indices`."""
-    positions, state = count(), dict(saved)
+    positions = count()
+    state = dict(saved)
     state["param_groups"] = [
         options | _parameter_lists(group) | {"params": [next(positions) for _ in group["params"]]}
         for options, group in zip(saved["param_groups"], groups, strict=True)
@@ -157,7 +159,8 @@ def _as_global_shards(entry: Any, parameter: DTensor, replicas: MPI.Comm) -> Any
     """Return the state of a local tensor as shards of the whole parameter's. Collective if it is split by columns."""
     entry = mapped(entry, lambda value: Shard.from_tensor(value) if isinstance(value, Tensor) and value.ndim else value)
     if parameter.placements[0].is_shard(0):
-        start, shape = start_of_rows(parameter), parameter.shape
+        start = start_of_rows(parameter)
+        shape = parameter.shape
         return mapped(
             entry, lambda value: Shard(value.values, start + value.start, shape) if isinstance(value, Shard) else value
         )
@@ -193,8 +196,10 @@ def _read_local(saved: SavedTensor | Tensor, parameter: DTensor, flat: Tensor, s
     if parameter.placements[0].is_shard(0):
         read_into(saved, flat, start_of_rows(parameter) + start)
         return
-    width, stop = local_part(parameter).shape[1], start + len(flat)
+    width = local_part(parameter).shape[1]
+    stop = start + len(flat)
     first_column = parameter.device_mesh.get_local_rank() * width
     for row in range(start // width, -(-stop // width)):
-        low, high = max(start, row * width), min(stop, (row + 1) * width)
+        low = max(start, row * width)
+        high = min(stop, (row + 1) * width)
         read_into(saved, flat[low - start : high - start], row * parameter.shape[1] + first_column + low % width)

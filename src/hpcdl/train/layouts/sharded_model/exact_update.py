@@ -29,7 +29,8 @@ class _Window:
     """What the optimiser sees of a sharded parameter: all of it, or this rank's rows padded to ALIGNMENT."""
 
     def __init__(self, parameter: DTensor, *, is_full: bool) -> None:
-        mesh, total = parameter.device_mesh, parameter.numel()
+        mesh = parameter.device_mesh
+        total = parameter.numel()
         start = min(total, -(-len(parameter) // mesh.size()) * parameter.shape[1:].numel() * mesh.get_local_rank())
         self._parameter, self._is_full, self._local_shape = parameter, is_full, local(parameter).shape
         stop = start + self._local_shape.numel()

@@ -83,11 +83,10 @@ class ShardedModel:
         broadcast_parameters([pair for pair in model.named_parameters() if pair[1] in replicated], comm)
         wire = watched(comm).Dup()
         for number, (prefix, unit) in enumerate([*self.blocks.items(), ("", model)]):
-            full_tensors = {
-                name: None if comm.rank else parameter.data
-                for name, parameter in unit.named_parameters(prefix)
-                if parameter not in replicated and not isinstance(parameter, DTensor)
-            }
+            full_tensors = {}
+            for name, parameter in unit.named_parameters(prefix):
+                if parameter not in replicated and not isinstance(parameter, DTensor):
+                    full_tensors[name] = None if comm.rank else parameter.data
             module: Any = self._root if unit is model else unit
             if unit is not model:
                 module.register_forward_hook(lambda module, inputs, output: mapped(output, _clone_if_view))
