@@ -260,12 +260,12 @@ class Template:
         return "", []
 
 
-def common_prefix_length(left: Sequence[object], right: Sequence[object]) -> int:
+def common_prefix_length(first: Sequence[object], second: Sequence[object]) -> int:
     """Return the length of the common prefix."""
-    shorter = min(len(left), len(right))
-    if left[:shorter] == right[:shorter]:
+    shorter = min(len(first), len(second))
+    if first[:shorter] == second[:shorter]:
         return shorter
-    return next(index for index in range(shorter) if left[index] != right[index])
+    return next(index for index in range(shorter) if first[index] != second[index])
 
 
 def _skip_spaces(text: str, position: int) -> int:

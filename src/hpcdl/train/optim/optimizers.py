@@ -81,12 +81,12 @@ def _copy_value(value: Any) -> Any:
     return copy(value) if isinstance(value, list | dict) else value
 
 
-def _are_equal(left: Any, right: Any) -> bool:
-    if isinstance(left, list | tuple) and isinstance(right, list | tuple):
-        return len(left) == len(right) and all(map(_are_equal, left, right))
-    if hasattr(left, "tolist") or hasattr(right, "tolist"):
-        return _are_equal(*(value.tolist() if hasattr(value, "tolist") else value for value in (left, right)))
-    return bool(left == right)
+def _are_equal(first: Any, second: Any) -> bool:
+    if isinstance(first, list | tuple) and isinstance(second, list | tuple):
+        return len(first) == len(second) and all(map(_are_equal, first, second))
+    if hasattr(first, "tolist") or hasattr(second, "tolist"):
+        return _are_equal(*(value.tolist() if hasattr(value, "tolist") else value for value in (first, second)))
+    return bool(first == second)
 
 
 def _call_task_optimizer(task_optimizer: Callable[..., Optimizer], module: nn.Module) -> Optimizer:

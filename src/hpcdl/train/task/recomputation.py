@@ -187,9 +187,9 @@ def _are_close(first: list[Tensor], second: list[Tensor]) -> bool:
     return len(first) == len(second) and all(map(_is_close, first, second))
 
 
-def _is_close(left: Tensor, right: Tensor) -> bool:
-    if left.shape != right.shape or not left.numel():
-        return left.shape == right.shape
-    is_coarse = left.element_size() < 4 or torch.is_autocast_enabled(left.device.type)
-    left, right = (tensor.float().nan_to_num(0, 0, 0) for tensor in (left, right))
-    return bool((left - right).abs().max() <= (COARSE_TOLERANCE if is_coarse else TOLERANCE) * left.abs().max())
+def _is_close(first: Tensor, second: Tensor) -> bool:
+    if first.shape != second.shape or not first.numel():
+        return first.shape == second.shape
+    is_coarse = first.element_size() < 4 or torch.is_autocast_enabled(first.device.type)
+    first, second = (tensor.float().nan_to_num(0, 0, 0) for tensor in (first, second))
+    return bool((first - second).abs().max() <= (COARSE_TOLERANCE if is_coarse else TOLERANCE) * first.abs().max())
