@@ -72,12 +72,12 @@ def summarise_times(ranks: Sequence[Sequence[Step]]) -> Times:
     other_busy = busy[:slowest] + busy[slowest + 1 :]
     all_steps = [step for rank_steps in ranks for step in rank_steps]
     shortest_waits = [min(step.waited_s for step in same_step) for same_step in steps]
-    has_straggler = other_busy and busy[slowest] > 1.25 * max(other_busy)
+    straggler = slowest if other_busy and busy[slowest] > 1.25 * max(other_busy) else None
     return Times(
         sum(step.seconds for step in all_steps) / count,
         sum(step.waited_s for step in all_steps) / count,
         sum(shortest_waits) / len(steps),
-        slowest if has_straggler else None,
+        straggler,
         sum(step.hidden_s for step in all_steps) / count,
     )
 
