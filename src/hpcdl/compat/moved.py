@@ -203,5 +203,6 @@ RENAMED = {
     "diagnostics.record": {"CAME": "CHECKED"},
     "runtime.call": {"Asked": "CallRequest"},
     "runtime.plan": {"Ground": "Owner"},
+    "testing.launch": {"marked": "marked_pids"},
 }
 """Names that a module used to have, each with today's name there. Its `__getattr__` must call `old_name`."""

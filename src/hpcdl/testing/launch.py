@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
+from hpcdl.compat.imports import old_names
+
 
 def mpiexec() -> list[str]:
     """The launcher's words: $MPIEXEC ("srun --mpi=pmi2"), else the mpiexec beside this python, else on the path."""
@@ -175,3 +177,6 @@ def run_ranks(
                 line = shlex.join(job.command)
                 raise TimeoutError(f"still running after {timeout_s} s: {line}\n{text(stdout)}{text(stderr)}") from None
         return subprocess.CompletedProcess(job.command, status, text(stdout), text(stderr))
+
+
+__getattr__ = old_names(__name__)
