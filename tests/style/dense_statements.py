@@ -11,7 +11,7 @@ import ast
 import sys
 from pathlib import Path
 
-LIMITS = {"packed assignments": 200, "statements with four decisions": 75}
+LIMITS = {"packed assignments": 0, "statements with four decisions": 5}
 """Lower them when the counts fall."""
 
 ROOT = Path(__file__).resolve().parents[2]

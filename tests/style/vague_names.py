@@ -15,7 +15,7 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
-LIMIT = 290
+LIMIT = 83
 """Lower it when the count falls."""
 
 ROOT = Path(__file__).resolve().parents[2]
