@@ -19,7 +19,7 @@ from hpcdl.diagnostics.watch import Peer, Watch
 class Comm(watch.ChannelCounts):
     """What a watch sees of a communicator."""
 
-    key, begun = "0.1", 7
+    key, last_number = "0.1", 7
 
     def __init__(self, **fields):
         super().__init__()

@@ -151,11 +151,11 @@ def test_a_signal_that_comes_too_late_means_what_it_meant_before(
 ) -> None:
     begin = Preemption._start_round
 
-    def ask_behind_it(stop: Preemption, *, inside: bool) -> None:
-        begin(stop, inside=inside)
-        if not inside and not rounds:
+    def ask_behind_it(stop: Preemption, *, is_in_block: bool) -> None:
+        begin(stop, is_in_block=is_in_block)
+        if not is_in_block and not rounds:
             ask(signal.SIGUSR2)
-        rounds.append(inside)
+        rounds.append(is_in_block)
 
     rounds = list[bool]()
     with preemption(comm, signals=[signal.SIGUSR2]) as stop:

@@ -178,6 +178,7 @@ def test_what_is_not_ours_to_remove_stays(comm, folder):
     assert numbers(saved) == [1, 3, 6]
 
 
+@pytest.mark.filterwarnings("ignore:rank . saves its part of the checkpoint in")
 def test_an_unfinished_checkpoint_goes_from_each_nodes_disk_before_the_next_is_written(comm, tmp_path, monkeypatch):
     save(tmp_path, comm, 1)  # each rank has a tmp_path of its own
     unfinished = save(tmp_path, comm, 2)

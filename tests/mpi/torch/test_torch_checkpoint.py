@@ -698,6 +698,7 @@ def test_a_part_that_was_not_saved_is_refused_and_one_that_is_not_wanted_is_left
     assert load(folder, comm) == 2
 
 
+@pytest.mark.filterwarnings("ignore:rank . saves its part of the checkpoint in")
 def test_each_node_may_have_a_disk_of_its_own(comm: MPI.Intracomm, tmp_path: Path) -> None:
     # pytest gives each rank a folder of its own
     save(tmp_path / "own", comm, 1)

@@ -2,6 +2,7 @@
 
 import random
 import warnings
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -35,7 +36,8 @@ def config(**options):
 
 
 def warnings_at_start(comm, train, test=None, **options):
-    with warnings.catch_warnings(record=True) as caught:
+    # With a log handler, which an earlier test may have left, the warning would go there.
+    with warnings.catch_warnings(record=True) as caught, patch("hpcdl.train.loop.is_log_handled", lambda: False):
         warnings.simplefilter("always")
         Run(Task("rows", model, train, test), config(**options), comm)
     return "\n".join(comm.allreduce([str(each.message) for each in caught]))
