@@ -2,6 +2,7 @@
 
 import json
 import warnings
+from unittest.mock import patch
 
 import pytest
 from mpi4py import MPI
@@ -58,7 +59,8 @@ def run_script(case, comm):
     config = TrainConfig(recipe=Recipe(epochs=tasks.EPOCHS), batch_size=tasks.BATCH, seed=SEED, device="cpu")
     functions = {"loss": tasks.loss, "measure": tasks.measure, "optimizer": tasks.optimizer}
     for _ in range(2 if case.sequel == "second_fit" else 1):
-        with warnings.catch_warnings(record=True) as caught:
+        # With a log handler, which an earlier test may have left, the warnings would go there.
+        with warnings.catch_warnings(record=True) as caught, patch("hpcdl.train.loop.is_log_handled", lambda: False):
             warnings.simplefilter("always", RuntimeWarning)
             try:
                 result = fit(Task("files", tasks.model, *tasks.data(case), **functions), config, comm)
