@@ -275,7 +275,7 @@ def test_a_training_step_leaves_what_it_found(comm, gpu, monkeypatch, place, has
     from hpcdl.torch import DistributedDataParallel
 
     if not has_threads:
-        monkeypatch.setattr("hpcdl.comm.jobs.has_threads", lambda: False)
+        monkeypatch.setattr("hpcdl.comm.background_jobs.has_threads", lambda: False)
     model = DistributedDataParallel(torch.nn.Linear(3, 1, device=gpu))
     current = gpu.index if place == "the array's GPU" else (gpu.index + 1) % torch.cuda.device_count()
     for name, managers in torch_choices().items():
