@@ -177,6 +177,8 @@ def test_a_life_ends_with_the_weights_of_torchs_wrapper(comm, begin, seeds, node
                     assert not off, f"seed {seed}, {interface}: {events[: off[0] + 1]}"
                     # A process set keeps its optimisers, so one that never stepped still sees the local training.
                     messages = {str(each.message) for each in caught if each.category is RuntimeWarning}
-                    assert not [each for each in messages if interface != "horovod" or "keeps being" not in each]
+                    assert not [
+                        each for each in messages if interface != "horovod" or "without a step() of its" not in each
+                    ]
             finally:
                 hvd.shutdown()
