@@ -105,7 +105,8 @@ def test_only_rank_0_syncs_and_deletes_when_the_ranks_states_are_small(comm, fol
         real = getattr(os, name)
         monkeypatch.setattr(os, name, lambda *a, name=name, real=real, **k: (calls.append(name), real(*a, **k)))
     save_checkpoint(folder, model=model, keep=1, comm=comm)
-    assert (calls.count("unlink"), calls.count("fsync")) == ((4, 7) if comm.rank == 0 else (0, 0))
+    # The old checkpoint has four files, and gets a mark while it is removed.
+    assert (calls.count("unlink"), calls.count("fsync")) == ((5, 7) if comm.rank == 0 else (0, 0))
 
 
 class Sliced:
