@@ -276,7 +276,7 @@ def test_a_route_that_gives_wrong_sums_is_named(comm, command, gpu, nccl, monkey
 def test_the_doctor_sends_between_the_ranks_on_each_route(comm, gpu, nccl, monkeypatch):
     def findings():
         own, phases = comm.Dup(), []
-        found = [*about_routes(own, "torch", SimpleNamespace(tell=lambda phase, **_: phases.append(phase)))]
+        found = [*about_routes(own, "torch", SimpleNamespace(report_phase=lambda phase, **_: phases.append(phase)))]
         assert "sending GPU memory between the ranks by device pointers" in phases  # which a crash is reported with
         return comm.bcast([(each.level, each.observation) for each in found])
 
@@ -307,7 +307,7 @@ def test_the_report_leaves_out_what_takes_too_long_and_names_wrong_sums(comm, gp
     monkeypatch.setattr(bug_report, "SIZES", (4096, 8192))
     monkeypatch.setattr(bug_report, "LIMIT_S", 0 if comm.rank else 1000)
     monkeypatch.setattr("hpcdl.runtime.device.nccl_launch.Launches.launch", lambda *_: None)
-    child, file = SimpleNamespace(tell=lambda *_, **__: None), folder / "report.md"
+    child, file = SimpleNamespace(report_phase=lambda *_, **__: None), folder / "report.md"
     found = bug_report.write(comm, file, [], {}, child, time.monotonic(), has_gpus=True)
     assert (found[0].level, found[0].observation) == ("error", 'sums are wrong by: NCCL, algorithm="nccl"')
     comm.Barrier()
