@@ -33,7 +33,7 @@ OTHERWISE = {
     "cli/doctor/devices.py": "a process alone, with a time limit",
     "horovod/functions.py": "run by a process set's round, after its watched barrier",
     "horovod/sets.py:_round": "the same",
-    "comm/channel.py:apart": "on a thread, for a call that is recorded",
+    "comm/channel.py:other_steps": "on a thread, for a call that is recorded",
     "comm/progress.py:wait": "a step of a call that is recorded",
     "runtime/native.py": "the same",
     "runtime/reference.py": "the plainest executor, for reading and for tests; no call of hpcdl uses it",
