@@ -34,16 +34,21 @@ SAMPLES = {
 }
 
 
+WHOLE = {f"{route}-{fault}": (route, fault) for route in ROUTES for fault in [*CUDA_FAULTS, *NCCL_FAULTS]}
+
+
 @pytest.mark.thorough
-def test_a_sample_of_calls_can_fail(library, emulator):
-    for route, stride, sweeps in SAMPLES[library.name]:
-        assert all(sweep(library, route, stride, sweeps).values())
+@pytest.mark.exhaustive(but="sample")
+@pytest.mark.parametrize("part", ["sample", *WHOLE])
+def test_every_call_can_fail(library, emulator, part):
+    if part in WHOLE:
+        sweep_every_call(library, *WHOLE[part])
+    else:
+        for route, stride, sweeps in SAMPLES[library.name]:
+            assert all(sweep(library, route, stride, sweeps).values())
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("fault", [*CUDA_FAULTS, *NCCL_FAULTS])
-@pytest.mark.parametrize("route", ROUTES)
-def test_every_call_can_fail(library, emulator, route, fault):
+def sweep_every_call(library, route, fault):
     if fault in NCCL_FAULTS and "nccl" not in route:
         pytest.skip("this route does not call NCCL")
     if route == "ipc" and library.name != "cupy":
@@ -75,7 +80,7 @@ print("the call has returned")
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.thorough
 def test_an_uncaught_error_ends_the_ranks_that_wait_in_mpi_allreduce(fakecuda, tmp_path):
     program = tmp_path / "fails.py"
     program.write_text(FAILS_BEFORE_MPI_ALLREDUCE)

@@ -129,8 +129,9 @@ def test_a_task_that_differs_between_processes_gets_a_message_with_the_cause(che
     check(each_mistake_with_each_choice())
 
 
-@pytest.mark.exhaustive
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="few-np2")
 @pytest.mark.ranks(2, 3)
-@pytest.mark.parametrize("seed", range(10))
-def test_random_tasks_equal_a_plain_loop_or_get_a_message(check, seed):
-    check(tasks.random_cases(seed, 100))
+@pytest.mark.parametrize(("seed", "count"), [pytest.param(10, 3, id="few"), *((seed, 100) for seed in range(10))])
+def test_random_tasks_equal_a_plain_loop_or_get_a_message(check, seed, count):
+    check(tasks.random_cases(seed, count))
