@@ -321,6 +321,7 @@ def test_a_kept_plan_keeps_no_array(comm: MPI.Intracomm, cupy: Any) -> None:
     assert (read(hpcdl.allreduce(y, comm)) == comm.size).all()
 
 
+@pytest.mark.filterwarnings("ignore:.*staged through host memory")
 def test_a_large_array_is_added_by_few_kernels(comm: MPI.Intracomm, cupy: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Pieces of 1 MiB would suit a processor's cache."""
     added, x = Asked(monkeypatch, cupy, Kernels, "launch"), cupy.ones(comm.size << 20, "float32")

@@ -342,6 +342,7 @@ def test_a_plan_that_its_peer_starts_later_does_not_block_another(comm, library)
 
 
 @pytest.mark.exhaustive(only="cupy")
+@pytest.mark.filterwarnings("ignore:cannot pin host memory")
 def test_without_pinned_memory_calls_still_work(comm, library, staged, monkeypatch):
     def refuse(nbytes):
         raise MemoryError("locked memory is limited")
