@@ -79,6 +79,14 @@ def test_a_code_that_is_slower_than_the_link_is_turned_off():
     assert not any(receive(switch, 100, GBIT_NS)[64:])
 
 
+@pytest.mark.parametrize(("left", "pays"), [(0.38, True), (0.87, False)])
+def test_a_slow_core_codes_if_that_leaves_it_much_less_to_send(left, pays):
+    switch = CodingSwitch()
+    receive(switch, 5, GBIT_NS)
+    send(switch, 300, left, pack_ns=1.8)
+    assert receive(switch, 100, GBIT_NS)[-1] == pays
+
+
 def test_data_that_does_not_shrink_is_only_sampled_until_other_data_comes():
     switch = CodingSwitch()
     receive(switch, 5, GBIT_NS)
@@ -91,5 +99,5 @@ def test_beside_a_computation_only_a_large_gain_is_worth_the_core(gbit, left, co
     switch = CodingSwitch()
     receive(switch, 5, GBIT_NS / gbit)
     coded = send(switch, 1000, left, computing=True)
-    assert coded == 1000 if codes else coded < 50
+    assert coded == 1000 if codes else coded < 20  # only until it knows the data: there are no trials
     assert send(switch, 1000, left) == 1000

@@ -112,6 +112,20 @@ def note_computing() -> None:
         engine.computing_ns = now()
 
 
+def keep_computing() -> None:
+    """If the rank counts as computing, let that last until `end_computing`: in backward, reports can be far apart.
+
+    A backward pass that raises never gets there, so this also ends after STANDBY_NS.
+    """
+    if engine.is_computing():
+        engine.computing_ns = now() + STANDBY_NS
+
+
+def end_computing(*, may_continue: bool = False) -> None:
+    """Report that the rank is about to wait, which frees its core. If it `may_continue`, only undo `keep_computing`."""
+    engine.computing_ns = min(engine.computing_ns, now()) if may_continue else 0
+
+
 class _CpuUsage(threading.local):
     _wall_ns = _cpu_ns = 0
     _is_computing = True
@@ -173,7 +187,7 @@ class Engine:
         self.idle = True  # whether the thread must be woken for a new operation
         self.has_waiter = False
         """Whether a waiting thread advances all operations, so that the progress thread need not."""
-        # The times of the last `poll`, and of the last report that the rank is computing.
+        # The times of the last `poll`, and up to which the rank has reported that it is computing.
         self.polled_ns = self.computing_ns = 0
         self.link_ns = float("inf")
         """The network's nanoseconds per byte, as timed in large transfers. It limits the sleeps, lest the link idle."""

@@ -12,6 +12,8 @@ CODED_TYPES = ("float32", "bfloat16", "float16")
 SLOW = 3.0
 """A link is slow above this multiple of the code's time. Sending costs about as much processor time as coding, and the
 two ends do not overlap their work perfectly."""
+SENDING_SHARE = 2 / 3
+"""This part of that multiple is for sending, and so shrinks with the data."""
 FASTER = 0.7
 """A link has become faster below this fraction of the time that turned the code on."""
 SLOW_SAMPLES, KEPT_SAMPLES, FAST_SAMPLES = 4, 16, 13
@@ -53,7 +55,7 @@ class CodingSwitch:
             if is_faster or self._since_change >= self._term:
                 self.is_on, self._since_change, self._term = False, 0, min(4 * self._term, LAST_TERM)
         else:
-            is_slow = spare_ns > SLOW * max(self._code_ns, LEAST_CODE_NS)
+            is_slow = spare_ns > SLOW * max((1 - SENDING_SHARE * self._saving) * self._code_ns, LEAST_CODE_NS)
             self._slow_in_a_row = self._slow_in_a_row + 1 if is_slow else 0
             self._term = FIRST_TERM if self._since_change > KEPT_SAMPLES else self._term
             if self._slow_in_a_row == SLOW_SAMPLES:
@@ -72,8 +74,11 @@ class CodingSwitch:
         """Return whether to code the next segment, while the switch is on.
 
         While the rank is `computing`, the code takes its time from that work, so it must save several times as much.
+        Trials are left to the times when it waits.
         """
-        if self._saving >= max(LEAST_SAVING, SLOW * self._code_ns / self.link_ns if computing else 0):
+        if computing:
+            return self._saving >= max(LEAST_SAVING, SLOW * self._code_ns / self.link_ns)
+        if self._saving >= LEAST_SAVING:
             return True
         self._skipped += 1
         return self._skipped % TRIAL_EVERY == 0

@@ -19,8 +19,10 @@ import torch.distributed as dist  # noqa: E402
 from torch import Tensor, nn  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
+import hpcdl.torch  # noqa: E402
 from hpcdl import settings  # noqa: E402
 from hpcdl.comm import memory as shared  # noqa: E402
+from hpcdl.comm import progress  # noqa: E402
 from hpcdl.comm.channel import channel  # noqa: E402
 from hpcdl.torch.backend import buckets  # noqa: E402
 from hpcdl.torch.backend import group as groups  # noqa: E402
@@ -215,3 +217,38 @@ def test_the_progress_thread_gives_way_until_a_node_has_more_cores_than_threads(
         monkeypatch.setattr(groups, "note_computing", note_computing := Mock())
         model(torch.ones(2)).sum().backward()
         assert note_computing.called == (cores == 4)
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("wrapper", ["torch", "hpcdl"])
+def test_a_rank_counts_as_computing_from_its_first_bucket_until_it_waits(begin, comm, monkeypatch, wrapper):
+    """Else it would code its gradients at the cost of backward, and not while it waits for them."""
+    monkeypatch.setattr(settings, "NODES", "1+1")
+    monkeypatch.setattr(groups, "allowed_cores", lambda: [0])
+    monkeypatch.setattr(progress._CpuUsage, "is_computing", lambda _: True)
+    for name, nanoseconds in {"POLL_INTERVAL_NS": 0, "RECENT_NS": 10**12, "STANDBY_NS": 10**13}.items():
+        monkeypatch.setattr(progress, name, nanoseconds)
+    monkeypatch.setattr(progress.engine, "computing_ns", 0)
+    layers = nn.Sequential(*(nn.Linear(600, 600, bias=False) for _ in range(2)))
+    if wrapper == "torch":
+        model = DistributedDataParallel(layers, process_group=begin(), bucket_cap_mb=1)
+    else:
+        model = hpcdl.torch.DistributedDataParallel(layers, comm.Dup(), bucket_cap_mb=1)
+    for _ in range(2):  # both wrappers arrange their buckets after the first step
+        model(torch.ones(600)).sum().backward()
+    computing = []
+
+    def computes_after(pause_ns):
+        return progress.now() + pause_ns < progress.engine.computing_ns + progress.RECENT_NS
+
+    def between_the_buckets(_):
+        computing.append(computes_after(2 * progress.RECENT_NS))
+        comm.Barrier()
+
+    if comm.rank == 0:
+        layers[0].register_forward_hook(lambda _, __, output: output.register_hook(between_the_buckets) and None)
+    loss = model(torch.ones(600)).sum()
+    if comm.rank:  # so that rank 0's first bucket is pending
+        comm.Barrier()
+    loss.backward()
+    assert comm.bcast([*computing, progress.engine.computing_ns]) == [True, 0]
