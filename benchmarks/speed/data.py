@@ -12,18 +12,28 @@ from torch import Tensor
 
 PERIOD = 16381  # a prime, so that a misplaced block does not line up with the pattern
 LARGEST = 7  # sums of such integers are exact in bfloat16 on up to 36 ranks
+DEVIATION = 1 << 10  # of float32 data, in multiples of the smallest normal number
 
 
 def pattern(rank: int, dtype: torch.dtype = torch.float32) -> Tensor:
-    """Return a rank's data: small multiples of the smallest normal number, which leaves sums the most room to grow."""
-    integers = torch.randint(1, LARGEST + 1, (PERIOD,), generator=torch.Generator().manual_seed(rank))
-    return (integers * torch.finfo(dtype).tiny).to(dtype)
+    """Return a rank's data: small multiples of the smallest normal number, which leaves sums the most room to grow.
+
+    In float32 they are normally distributed, so that the lossless code saves as little as with gradients. All ranks
+    have the same signs, as a sum that cancels could not be checked. In 16 bits they are integers, whose sums are exact.
+    """
+    generator = torch.Generator().manual_seed(rank)
+    if dtype == torch.float32:
+        signs = torch.randn(PERIOD, generator=torch.Generator().manual_seed(PERIOD)).sign()
+        multiples = signs * (1 + DEVIATION * torch.randn(PERIOD, generator=generator).abs())
+    else:
+        multiples = torch.randint(1, LARGEST + 1, (PERIOD,), generator=generator)
+    return (multiples * torch.finfo(dtype).tiny).to(dtype)
 
 
 def max_sums(ranks: int, dtype: torch.dtype) -> int:
     """Return how many in-place sums in a row stay finite; each multiplies the data by the number of ranks."""
-    limits = torch.finfo(dtype)
-    return int(math.log(limits.max / limits.tiny / (2 * LARGEST), max(ranks, 2)))
+    largest = max(pattern(rank, dtype).abs().max().item() for rank in range(ranks))
+    return int(math.log(torch.finfo(dtype).max / (2 * largest), max(ranks, 2)))
 
 
 def summed(ranks: int, dtype: torch.dtype = torch.float32, calls: int = 1) -> Tensor:

@@ -28,13 +28,20 @@ from benchmarks.speed.timing import race
 from hpcdl.cli.arguments import parse_bytes
 
 
+def saved_bytes() -> int:
+    """Return what the lossless code has saved so far, on all ranks. The release that is compared has no such code."""
+    traffic = getattr(sys.modules.get("hpcdl.diagnostics.record"), "traffic", None)
+    return int(comm.allreduce(getattr(traffic, "saved_bytes", 0)))
+
+
 def measure(row: str, nbytes: int, budget_s: float) -> dict[str, Any]:
     """Return one cell. Raise WrongResultError on all ranks if a result is wrong on any."""
+    saved_before = saved_bytes()
     with ExitStack() as stack:
         found = race(
             comm, *contenders(row, nbytes, stack), budget_s, f"{row}, {show_bytes(nbytes)}", nbytes <= 16 << 10
         )
-    return {"row": row, "size": nbytes, **found}
+    return {"row": row, "size": nbytes, **found, "coded": saved_bytes() > saved_before}
 
 
 def rows(text: str) -> list[str]:

@@ -55,7 +55,8 @@ THREAD_LEVEL = (
 METHOD = (
     "hpcdl and MPI (through mpi4py) take turns in the same processes, in blocks of up to 200 calls. A time is the "
     "median over at least three blocks, on the slowest rank. Data is non-zero, finite and never denormal, and is "
-    "refilled outside the timing. Every element is checked after the first call and after the last block. A size is "
+    "refilled outside the timing. In float32 it is normally distributed, as gradients are. "
+    "Every element is checked after the first call and after the last block. A size is "
     "that of the whole array, in float32 unless stated. MPI has no 16-bit sums, so float32 of as many bytes stands in. "
     "A new (`fresh`) array is a new view at each call; a new tensor is a clone, and cloning is timed on both sides."
 )
@@ -283,6 +284,20 @@ def pair(entries: Sequence[Entry]) -> Iterator[str]:
         yield table(["size", *titles], ([show_bytes(size), *map(row.get, titles)] for size, row in ratios.items()))
 
 
+def coded(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the cells between hosts in which the lossless code was on."""
+    if found := of(entries, "hosts", "pair"):
+        launches = [
+            f"{layout(entry['ranks'], entry['variant'])}, {MPIS[entry['mpi']]}: {listed(cells)}"
+            for entry in found
+            if (cells := [cell for cell in entry["results"] if cell.get("coded")])
+        ]
+        yield wrapped(
+            "A slow spell of the machine can turn [the lossless code](coding.md) on, which costs time on so fast a "
+            f"link. The cells above in which it was on: {'. '.join(launches) or 'none'}."
+        )
+
+
 def limited(entries: Sequence[Entry]) -> Iterator[str]:
     """Yield the long all-reduces that name an algorithm, on a link with a limited rate."""
     if found := of(entries, "limited"):
@@ -418,6 +433,7 @@ def page(entries: Sequence[Entry]) -> str:
         *overview(entries),
         *hosts(entries),
         *pair(entries),
+        *coded(entries),
         *limited(entries),
         *fabric(entries),
         *with_counts(entries),

@@ -16,7 +16,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 # Modules that start MPI are imported inside the tests that run on ranks.
 from benchmarks.speed import data as speed_data  # noqa: E402
 from benchmarks.speed import run as speed  # noqa: E402
-from benchmarks.speed.report import fabric, with_counts  # noqa: E402
+from benchmarks.speed.report import coded, fabric, with_counts  # noqa: E402
 from benchmarks.speed.rows import GROUPS, MAP, OVER_EQUAL, SIZES, WITH_OUT  # noqa: E402
 from benchmarks.speed.timing import WrongResultError, block  # noqa: E402
 
@@ -24,8 +24,36 @@ from benchmarks.speed.timing import WrongResultError, block  # noqa: E402
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
 @pytest.mark.parametrize("ranks", [2, 3, 8])
 def test_data_stays_normal_and_finite_through_the_longest_block(dtype: Any, ranks: int) -> None:
-    assert speed_data.pattern(0, dtype).min() >= torch.finfo(dtype).tiny
+    assert speed_data.pattern(0, dtype).abs().min() >= torch.finfo(dtype).tiny
     assert speed_data.summed(ranks, dtype, speed_data.max_sums(ranks, dtype)).isfinite().all()
+
+
+def test_the_lossless_code_saves_as_much_of_the_data_as_of_normal_numbers():
+    from hpcdl.kernel import pack
+
+    normal = torch.randn(speed_data.PERIOD, generator=torch.Generator().manual_seed(0))
+    expected, *found = (
+        len(pack("float32", memoryview(values.numpy()).cast("B")))
+        for values in (normal, speed_data.pattern(0), speed_data.summed(2))
+    )
+    assert found == pytest.approx([expected] * 2, rel=0.04)
+
+
+@pytest.mark.ranks(2)
+def test_a_cell_records_whether_any_rank_has_coded_and_the_page_lists_it(comm, monkeypatch):
+    from benchmarks.speed import map as speed_map
+    from hpcdl.diagnostics.record import traffic
+
+    def saving(x, allreduce=hpcdl.allreduce):
+        monkeypatch.setattr(traffic, "saved_bytes", traffic.saved_bytes + comm.rank)
+        allreduce(x)
+
+    cells = [speed_map.measure("allreduce", 16, budget_s=0)]
+    monkeypatch.setattr(hpcdl, "allreduce", saving)
+    cells.append(speed_map.measure("allreduce", 1024, budget_s=0))
+    assert [cell["coded"] for cell in cells] == [False, True]
+    (paragraph,) = coded([{"part": "pair", "mpi": "mpich", "ranks": "2x1", "variant": "TCP", "results": cells}])
+    assert "MPICH: `allreduce` 1 KiB" in " ".join(paragraph.split()) and "16 B" not in paragraph
 
 
 @pytest.mark.parametrize("factor", [0, 1.01, float("nan")])
