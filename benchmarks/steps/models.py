@@ -65,6 +65,7 @@ MODELS = {
         (1, 4),
     ),
 }
+MODELS["autocast"] = MODELS["transformer"]._replace(loss=torch.autocast("cpu")(MODELS["transformer"].loss))
 
 
 def pad(model: nn.Module, backward_s: float) -> None:

@@ -49,6 +49,7 @@ def wrappers(ours: Any) -> dict[str, Callable[[nn.Module], nn.Module]]:
         **{f"gloo {cap}": partial(of_torch, bucket_cap_mb=cap) for cap in (1, 2, 4, 8)},
         "ddp": hpcdl.torch.DistributedDataParallel,
         "backend": partial(of_torch, process_group=ours),
+        "backend 2": partial(of_torch, process_group=ours, bucket_cap_mb=2),
         "fully_shard gloo": partial(fully_shard, group=dist.group.WORLD),
         "fully_shard backend": partial(fully_shard, group=ours),
     }
@@ -94,12 +95,19 @@ def batch_size(kind: Model, model: nn.Module, seconds: float) -> int:
     return count
 
 
+def sent_bytes() -> int:
+    """Return how many bytes this host has sent so far, with TCP's headers."""
+    lines = Path("/proc/net/dev").read_text().splitlines()
+    return next(int(line.split()[9]) for line in lines if line.split()[0] == "eth0:")
+
+
 class Rounds:
     """Times one step of each way after each step of the trainer, which is one of them."""
 
     def __init__(self, steps: dict[str, Callable[[], object]], settle: Callable[[], object]) -> None:
         self.steps, self.settle, self.began = steps, settle, perf_counter()
         self.times: dict[str, list[float]] = {name: [] for name in ("train", *steps)}
+        self.sent_bytes: dict[str, list[int]] = {name: [] for name in steps}
         self._order = random.Random(0)
 
     def after_trainer(self) -> None:
@@ -114,11 +122,13 @@ class Rounds:
                 step()
             else:
                 comm.Barrier()
+            sent_before = sent_bytes()
             self.began = perf_counter()
             step()
             seconds = perf_counter() - self.began
             self.settle()
             self._note(name, seconds)
+            self.sent_bytes[name].append(sent_bytes() - sent_before)
         comm.Barrier()
         self.began = perf_counter()
 
@@ -210,9 +220,9 @@ def main() -> None:
             rounds.round()
     if comm.rank == 0:
         times = {name: each for name, each in rounds.times.items() if each}
-        options.output.write_text(
-            json.dumps({"parameters": len(start), "batch": count, "seconds": times, "differences": differences})
-        )
+        result = {"parameters": len(start), "batch": count, "seconds": times, "differences": differences}
+        result["sent_bytes"] = {name: int(np.mean(each)) for name, each in rounds.sent_bytes.items()}
+        options.output.write_text(json.dumps(result))
     dist.destroy_process_group()
 
 

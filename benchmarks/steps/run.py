@@ -38,6 +38,10 @@ SUMMARY = {
     TUNED: ("ddp / best gloo", "train / best gloo"),
 }
 """The rows of the summary, with the figures that each averages."""
+AUTOCAST = "autocast"
+"""The transformer under torch.autocast. It is not in the summary, which is of float32."""
+BUCKET_WAYS = ("gloo", "backend", "gloo 2", "backend 2")
+"""torch's DDP over gloo and over hpcdl, with the default buckets and with `bucket_cap_mb=2`."""
 
 
 class Job(NamedTuple):
@@ -62,9 +66,10 @@ def jobs() -> Iterator[Job]:
     """Yield the complete set. The larger models have fewer ways, as each holds a copy."""
     ours = "ddp,train,sharded,backend,horovod"
     for mpi in "mpich", "openmpi":
-        whole = f"alone,gloo,gloo 1,gloo 2,gloo 4,{ours},fully_shard gloo,fully_shard backend"
+        whole = f"alone,gloo,gloo 1,gloo 2,gloo 4,{ours},backend 2,fully_shard gloo,fully_shard backend"
         yield Job("transformer", "2x1", mpi, whole, 21)
-        yield Job("resnet18", "2x1", mpi, f"alone,gloo,gloo 2,gloo 8,{ours}", 15)
+        yield Job(AUTOCAST, "2x1", mpi, f"alone,{','.join(BUCKET_WAYS)},ddp", 21)
+        yield Job("resnet18", "2x1", mpi, f"alone,gloo,gloo 2,gloo 8,{ours},backend 2", 15)
         yield Job("distilgpt2", "2x1", mpi, "alone,gloo,gloo 8,ddp,train,sharded,backend", 7)
         for layout in "4x1", "2x2":
             yield Job("transformer", layout, mpi, f"alone,gloo,gloo 1,gloo 2,{ours}", 5)
@@ -112,7 +117,7 @@ def summary_cases(entries: dict[str, Any], label: str) -> Iterator[tuple[str, fl
     """Yield the model and the ratio of each case in a row of the summary. Only 2x1 has real computation."""
     for key, entry in entries.items():
         model, layout, *_ = key.split()
-        if layout == "2x1":
+        if layout == "2x1" and model != AUTOCAST:
             ratios = figures(entry["seconds"])
             yield from ((model, ratios[name]) for name in SUMMARY[label] if name in ratios)
 
@@ -120,6 +125,20 @@ def summary_cases(entries: dict[str, Any], label: str) -> Iterator[tuple[str, fl
 def summary_ratios(entries: dict[str, Any]) -> Summary:
     """Return the ratios of each row of the summary, all of which were measured on two nodes."""
     return {label: ([], [ratio for _, ratio in summary_cases(entries, label)]) for label in SUMMARY}
+
+
+def buckets_table(entries: dict[str, Any]) -> str:
+    """Return the steps and bytes of torch's DDP with both bucket sizes, for the launches that have timed them."""
+    rows = []
+    for job in jobs():
+        entry = entries.get(job.key, {})
+        if {*BUCKET_WAYS} <= {*entry.get("sent_bytes", ())}:
+            times = [median(entry["seconds"][way]) for way in BUCKET_WAYS]
+            ratios = [f"{seconds / times[0]:.2f}" for seconds in times[1:]]
+            megabytes = [f"{entry['sent_bytes'][way] / 1e6:.1f}" for way in ("gloo", "backend", "backend 2")]
+            rows.append([job.model, MPIS[job.mpi], *ratios, *megabytes])
+    steps = ["backend", "gloo, 2 MiB", "backend, 2 MiB"]
+    return table(["model", "MPI", *steps, "MB by gloo", "MB by backend", "MB by backend, 2 MiB"], rows)
 
 
 def page(entries: dict[str, Any]) -> str:
@@ -151,6 +170,7 @@ def page(entries: dict[str, Any]) -> str:
         .format(
             summary=summary_table(summary_ratios(entries)),
             ratios=rows(against, ".2f"),
+            buckets=buckets_table(entries),
             hidden=rows({f"hidden {way}": name for way, name in (ours | {"sharded": "sharded"}).items()}, ".0%"),
             times=rows(times, ",.0f"),
             machine=", ".join(sorted({each["machine"] for each in entries.values()})),

@@ -32,10 +32,26 @@ def test_the_page_describes_padded_computation_only_if_a_row_has_it():
     assert "padded" in padded and "is real" not in padded
 
 
+def test_autocast_has_its_steps_and_bytes_for_both_bucket_sizes_and_is_not_in_the_summary():
+    seconds = {
+        "alone": [3.0],
+        "allreduce": [2.0],
+        "gloo": [10.0],
+        "backend": [9.0],
+        "gloo 2": [8.0],
+        "backend 2": [7.0],
+    }
+    sent_bytes = {"gloo": 25e6, "backend": 10e6, "gloo 2": 26e6, "backend 2": 20e6}
+    entries = {"autocast 2x1 mpich": {"seconds": seconds, "sent_bytes": sent_bytes}}
+    assert "| autocast | MPICH | 0.90 | 0.80 | 0.70 | 25.0 | 10.0 | 20.0 |" in run.buckets_table(entries)
+    assert not [*run.summary_cases(entries, run.BACKEND)]
+
+
 def test_each_model_and_layout_times_every_way_that_the_readme_compares():
     timed = {}
     for job in run.jobs():
-        timed.setdefault((job.model, job.layout, job.mpi), set()).update(job.ways.split(","))
+        if job.model != run.AUTOCAST:
+            timed.setdefault((job.model, job.layout, job.mpi), set()).update(job.ways.split(","))
     assert len(timed) == 18 and len({job.key for job in run.jobs()}) == len([*run.jobs()])
     assert all(ways >= {"gloo", "ddp", "train", "sharded", "backend"} for ways in timed.values())
 
