@@ -46,8 +46,8 @@ TABLE_ROWS = (speed.AUTO, speed.SHORT, speed.LONG, torchrun.SCRIPTS, steps.BACKE
 """The rows of the studies' summaries that the README's table repeats."""
 NOTES = """\
 In the last row gloo already fills the link. With hpcdl's own DDP or trainer, that step takes {} of torch's time, or
-{} if torch's bucket size is tuned. mpi4py's default thread level turns off MPICH's shared-memory collectives: against
-MPICH alone the first figure is {}, and {} with them turned on.
+{} if torch's bucket size is tuned. Against MPICH alone, the one-node figure in the first row is {}. That is at mpi4py's
+default thread level, which turns off MPICH's shared-memory collectives. With them on, it is {}.
 """
 NOTED_ROWS = (steps.WRAPPER, steps.TUNED, speed.AUTO.replace("MPI's own", "MPICH"), speed.FUNNELED)
 """The paragraph below the table, and the rows whose first figures it quotes."""

@@ -33,7 +33,7 @@ class UnsupportedArrayError(HpcdlError, TypeError):
 
 
 class RankFailedError(HpcdlError):
-    """Ranks failed in an all-reduce, and the policy's guarantee cannot be kept; the arrays are unchanged.
+    """Ranks failed in an all-reduce, and the `policy` of `Survivors` cannot be met; the arrays are unchanged.
 
     `failed` holds their ranks in the original communicator.
     """
