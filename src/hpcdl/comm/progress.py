@@ -100,9 +100,10 @@ def poll() -> bool:
     moves = 0
     # Without MPI_THREAD_MULTIPLE there is no progress thread, so any caller polls.
     if in_flight and now() > engine.polled_ns + POLL_INTERVAL_NS and (_cpu_usage.is_computing() or not has_threads()):
+        engine.computing_ns = now()
         while moves < MAX_POLL_TURNS and turn():
             moves += 1
-        engine.polled_ns = engine.computing_ns = now()
+        engine.polled_ns = now()
     return moves > 0
 
 
@@ -112,18 +113,9 @@ def note_computing() -> None:
         engine.computing_ns = now()
 
 
-def keep_computing() -> None:
-    """If the rank counts as computing, let that last until `end_computing`: in backward, reports can be far apart.
-
-    A backward pass that raises never gets there, so this also ends after STANDBY_NS.
-    """
-    if engine.is_computing():
-        engine.computing_ns = now() + STANDBY_NS
-
-
-def end_computing(*, may_continue: bool = False) -> None:
-    """Report that the rank is about to wait, which frees its core. If it `may_continue`, only undo `keep_computing`."""
-    engine.computing_ns = min(engine.computing_ns, now()) if may_continue else 0
+def note_waiting() -> None:
+    """Report that the rank has stopped computing and waits for its calls, so that they may use its core."""
+    engine.computing_ns = 0
 
 
 class _CpuUsage(threading.local):
@@ -187,7 +179,7 @@ class Engine:
         self.idle = True  # whether the thread must be woken for a new operation
         self.has_waiter = False
         """Whether a waiting thread advances all operations, so that the progress thread need not."""
-        # The times of the last `poll`, and up to which the rank has reported that it is computing.
+        # The times of the last `poll`, and of the last report that the rank is computing.
         self.polled_ns = self.computing_ns = 0
         self.link_ns = float("inf")
         """The network's nanoseconds per byte, as timed in large transfers. It limits the sleeps, lest the link idle."""
@@ -348,8 +340,12 @@ class Engine:
         return now() < self.polled_ns + RECENT_NS
 
     def is_computing(self) -> bool:
-        """Return whether the rank has recently reported that it computes, and so competes for the core."""
-        return now() < self.computing_ns + RECENT_NS
+        """Return whether the rank has recently reported that it computes, and so competes for the core.
+
+        Reports can be far apart in backward. The progress thread trusts one for longer, unless the rank is blocked.
+        """
+        stands_by = self.is_current() and not self._urgent
+        return now() < self.computing_ns + (STANDBY_NS if stands_by else RECENT_NS)
 
     def _drive(self) -> None:
         """Advance the operations while they need the progress thread, with naps too short for the link to run dry."""

@@ -283,6 +283,19 @@ def test_the_thread_wakes_seldom_only_for_a_caller_that_computes(comm, monkeypat
 
 
 @pytest.mark.ranks(2)
+def test_the_thread_leaves_the_core_to_a_long_kernel_unless_the_rank_is_blocked(comm, monkeypatch):
+    """While the rank counts as computing, its gradients are not coded for a small gain."""
+    monkeypatch.setattr(progress, "STANDBY_NS", 10**13)
+    engine = progress.Engine()
+    engine.computing_ns = progress.now() - 2 * progress.RECENT_NS
+    assert not engine.is_computing()  # the rank's own thread, which waits
+    engine._claim_role()
+    assert engine.is_computing()
+    engine.mark_urgent(object())
+    assert not engine.is_computing()
+
+
+@pytest.mark.ranks(2)
 @pytest.mark.parametrize(
     ("polled_ms", "began_ms", "takes_over"), [(20, 100, False), (20, 500, True), (2, 500, False), (60, 100, True)]
 )

@@ -222,13 +222,11 @@ def test_the_progress_thread_gives_way_until_a_node_has_more_cores_than_threads(
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("wrapper", ["torch", "hpcdl"])
 def test_a_rank_counts_as_computing_from_its_first_bucket_until_it_waits(begin, comm, monkeypatch, wrapper):
-    """Else it would code its gradients at the cost of backward, and not while it waits for them."""
+    """Else it would not code its gradients while it waits for them."""
     monkeypatch.setattr(settings, "NODES", "1+1")
     monkeypatch.setattr(groups, "allowed_cores", lambda: [0])
     monkeypatch.setattr(progress._CpuUsage, "is_computing", lambda _: True)
-    for name, nanoseconds in {"POLL_INTERVAL_NS": 0, "RECENT_NS": 10**12, "STANDBY_NS": 10**13}.items():
-        monkeypatch.setattr(progress, name, nanoseconds)
-    monkeypatch.setattr(progress.engine, "computing_ns", 0)
+    monkeypatch.setattr(progress, "POLL_INTERVAL_NS", 0)
     layers = nn.Sequential(*(nn.Linear(600, 600, bias=False) for _ in range(2)))
     if wrapper == "torch":
         model = DistributedDataParallel(layers, process_group=begin(), bucket_cap_mb=1)
@@ -236,13 +234,11 @@ def test_a_rank_counts_as_computing_from_its_first_bucket_until_it_waits(begin, 
         model = hpcdl.torch.DistributedDataParallel(layers, comm.Dup(), bucket_cap_mb=1)
     for _ in range(2):  # both wrappers arrange their buckets after the first step
         model(torch.ones(600)).sum().backward()
-    computing = []
-
-    def computes_after(pause_ns):
-        return progress.now() + pause_ns < progress.engine.computing_ns + progress.RECENT_NS
+    monkeypatch.setattr(progress.engine, "computing_ns", 0)
+    reports = []
 
     def between_the_buckets(_):
-        computing.append(computes_after(2 * progress.RECENT_NS))
+        reports.append(progress.engine.computing_ns > 0)
         comm.Barrier()
 
     if comm.rank == 0:
@@ -251,4 +247,4 @@ def test_a_rank_counts_as_computing_from_its_first_bucket_until_it_waits(begin, 
     if comm.rank:  # so that rank 0's first bucket is pending
         comm.Barrier()
     loss.backward()
-    assert comm.bcast([*computing, progress.engine.computing_ns]) == [True, 0]
+    assert comm.bcast([*reports, progress.engine.computing_ns > 0]) == [True, False]

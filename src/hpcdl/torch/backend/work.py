@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.distributed import DistBackendError, Work
 from torch.futures import Future
 
-from hpcdl.comm.progress import end_computing, engine, keep_computing
+from hpcdl.comm.progress import engine, note_waiting
 from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS
 from hpcdl.diagnostics.record import ABOUT, need
 from hpcdl.torch.backend.futures import future_of
@@ -197,7 +197,6 @@ def _future_of(
         if in_backward():
             if not is_for_ddp:  # a hook may block on it sooner. To hurry now would take the core from backward
                 task.lane.start(at_once=True)
-            keep_computing()
             at_the_end_of_backward(partial(_complete, task, is_for_ddp=is_for_ddp))
         elif current.callback is None or current.callback.lane is not task.lane:  # else `Future.wait` drives it
             _complete(task, is_for_ddp=False)
@@ -210,8 +209,9 @@ def _complete(task: Task, *, is_for_ddp: bool) -> None:
     DDP waits at the end of the backward pass that has computed its last gradients, which this one may not be.
     """
     need(task.operation)
-    is_in_outer_pass = running_node() is not None
-    end_computing(may_continue=is_in_outer_pass)
-    drives = is_for_ddp and not is_in_outer_pass and not engine.is_urgent(task.lane)
+    is_outermost = running_node() is None  # no outer pass is running
+    if is_outermost:
+        note_waiting()
+    drives = is_for_ddp and is_outermost and not engine.is_urgent(task.lane)
     if not (drives and task.lane.wait(task, while_moving=True)):
         task.lane.hurry()

@@ -71,10 +71,11 @@ class BucketScheduler:
     """
 
     def __init__(self, buckets: Sequence[Bucket], *, between_nodes: bool, eager: bool) -> None:
-        from hpcdl.comm import progress  # starts MPI
+        from hpcdl.comm.progress import note_waiting, poll  # starts MPI
 
         self.sequential = SequentialHooks(eager=eager)
-        self._progress = progress
+        self._poll = poll
+        self._note_waiting = note_waiting
         self._buckets = buckets
         self.between_nodes = between_nodes
         self._bucket_of = [bucket.index for bucket in buckets for _ in bucket.slots]
@@ -169,12 +170,11 @@ class BucketScheduler:
     def poll(self) -> None:
         """Advance the non-blocking collectives. If gradient hooks are far apart, the progress thread takes over."""
         if self._calls:
-            self._progress.poll()
-            self._progress.keep_computing()
+            self._poll()
 
     def wait(self) -> None:
         """Wait until all started buckets are reduced."""
         while self._calls:
-            self._progress.end_computing()
+            self._note_waiting()
             self._calls.pop(0).wait()
         self.sequential.wait()
