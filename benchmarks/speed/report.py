@@ -285,16 +285,16 @@ def pair(entries: Sequence[Entry]) -> Iterator[str]:
 
 
 def coded(entries: Sequence[Entry]) -> Iterator[str]:
-    """Yield the cells between hosts in which the lossless code was on."""
-    if found := of(entries, "hosts", "pair"):
+    """Yield the cells between two hosts in which the lossless code was on."""
+    if found := [entry for entry in of(entries, "hosts", "pair") if entry["ranks"] == "2x1"]:
         launches = [
-            f"{layout(entry['ranks'], entry['variant'])}, {MPIS[entry['mpi']]}: {listed(cells)}"
+            f"under {MPIS[entry['mpi']]}, {listed(cells)}"
             for entry in found
             if (cells := [cell for cell in entry["results"] if cell.get("coded")])
         ]
         yield wrapped(
             "A slow spell of the machine can turn [the lossless code](coding.md) on, which costs time on so fast a "
-            f"link. The cells above in which it was on: {'. '.join(launches) or 'none'}."
+            f"link. Between 2 hosts of 1 rank it was on in these cells: {'; '.join(launches) or 'none'}."
         )
 
 

@@ -53,7 +53,7 @@ def test_a_cell_records_whether_any_rank_has_coded_and_the_page_lists_it(comm, m
     cells.append(speed_map.measure("allreduce", 1024, budget_s=0))
     assert [cell["coded"] for cell in cells] == [False, True]
     (paragraph,) = coded([{"part": "pair", "mpi": "mpich", "ranks": "2x1", "variant": "TCP", "results": cells}])
-    assert "MPICH: `allreduce` 1 KiB" in " ".join(paragraph.split()) and "16 B" not in paragraph
+    assert "MPICH, `allreduce` 1 KiB" in " ".join(paragraph.split()) and "16 B" not in paragraph
 
 
 @pytest.mark.parametrize("factor", [0, 1.01, float("nan")])
