@@ -86,7 +86,7 @@ from hpcdl.errors import HpcdlError, MismatchError, RankEndedError, RankFailedEr
 from hpcdl.preemption import preemption
 from hpcdl.startup import install_hooks
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 __all__ = [
     "HpcdlError",
