@@ -6,6 +6,7 @@ continues the work and returns numbers, which must agree. Further arguments name
 
 import io
 import json
+import logging
 import os
 import re
 import shutil
@@ -40,11 +41,12 @@ if WRITES and comm.rank == 0:
     novelties = find_spec("hpcdl.train"), hasattr(ht, "ShardedOptimizer"), hasattr(ht, "start_checkpoint")
     novelties += (Path(hpcdl.__file__).with_name("runtime").joinpath("reference.py").exists(),)
     novelties += (Path(ht.__file__).with_name("ddp").joinpath("copies.py").exists(),)
+    novelties += (Path(hpcdl.__file__).with_name("train").joinpath("export", "training_record.py").exists(),)
     Path("release").write_text(str(1 + sum(map(bool, novelties))))
 comm.Barrier()
 RELEASE = int(Path("release").read_text())
 """Which release wrote the files: 1 is 8368694, 2 is b8bc976, 3 is b33d3a6, 4 is 73688df, 5 is 45e7756 to
-25de798, and 6 is 800d6e9 or later."""
+25de798, 6 is 800d6e9, and 7 is 9ef2be3 or later."""
 FIRST = RELEASE == 1
 """That release had no task files and checkpoints in one mode only, and its --batch-size was each rank's."""
 FORGET = {1: "._forget", 2: "._forget", 3: ".saving.remove_before"}.get(RELEASE, ".pending.prune")
@@ -273,6 +275,20 @@ def train(folder: str, options: str, told: str = "", edit: str = "", alone: bool
     return began, model, [each["loss"] for each in compared if each.get("step") != began]
 
 
+def output(folder: str) -> object:
+    """Evaluate the stored model. Its record of the run must be read: another seed gets a warning, and its own none."""
+    if WRITES:
+        command(f"train lazy.py --epochs 1 --seed 3 --output {folder}")
+    with patch.object(logging.getLogger("hpcdl"), "warning") as warning:
+        printed = command(f"evaluate lazy.py --seed 3 --from {folder}")
+        assert not warning.called, warning.call_args_list
+        command(f"evaluate lazy.py --seed 4 --from {folder}")
+        assert comm.rank or "--seed 3" in str(warning.call_args_list), warning.call_args_list
+    figures = [float(each) for each in re.findall(r"\d+\.\d+", printed.splitlines()[-1])]
+    assert figures, printed
+    return figures
+
+
 def by_class(folder: str, name: str, schedule: str = "constant") -> object:
     """Resume loader.py in a trainer that is already built."""
     import hpcdl.train as ht
@@ -492,6 +508,8 @@ if RELEASE >= 5:
 if RELEASE >= 6:
     for kind in ("wrapper", "optimiser", "Horovod optimiser"):
         CASES[f"pickled {kind}"] = partial(pickled, kind=kind)
+if RELEASE >= 7:
+    CASES["the folder of --output"] = output
 
 
 def write_datasets() -> None:

@@ -26,6 +26,7 @@ RELEASES = [
     "216d903",
     "25de798",
     "800d6e9",
+    "9ef2be3",
 ]
 CONFLICTS = {
     "8368694": [
@@ -59,6 +60,8 @@ FORMATS = {
     "45e7756": ["train on samples that are loaded on demand"],
     # Wrappers and optimisers that were pickled whole.
     "800d6e9": ["pickled wrapper", "pickled optimiser", "pickled Horovod optimiser"],
+    # The record in --output, version 1.
+    "9ef2be3": ["the folder of --output"],
 }
 """For each release that changed a format, the cases of stored.py that CI runs."""
 HERE = Path(__file__).parent
