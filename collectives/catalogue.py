@@ -69,6 +69,8 @@ class Algorithm(Entry):
     """Computes the traffic pattern for the network model. A built-in algorithm without it is modelled as all-to-all."""
     ordered: bool = False
     """Whether a round adds all its terms, including the receiver's, from left to right in rank order."""
+    nodes: Nodes | None = None
+    """The ranks of each node, if a hierarchical algorithm is bound to them."""
 
     @property
     def reduce_scatter(self) -> ReduceScatter:
@@ -246,6 +248,7 @@ def _bound(outer: str, flat: str, nodes: Nodes | None, shares: tuple[int, ...] |
         whole=inter_node.whole,
         owners=bound_owners,
         ordered=inter_node.ordered,
+        nodes=nodes,
         writer=Writer.HIERARCHY,
         between=FLAT[flat],
         all_lanes=run is by_node,

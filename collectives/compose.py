@@ -7,6 +7,7 @@ Only the half that reduces is written in the algorithms. What follows it is made
 - reduce: each finished piece is dealt to the root;
 - all-gather and broadcast: reduce-scatter and reduce, mirrored.
 
+`by_node` has a reduce-scatter of its own, whose pieces need not be dealt, as they would then cross the network again.
 The scans have algorithms of their own. An exclusive scan is the scan of all ranks but the last, shifted by one rank.
 """
 
@@ -15,14 +16,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from numbers import Integral
 from typing import ClassVar, NamedTuple
 
 from hpcdl.compat.collectives import with_name
 
+from .algorithm_spec import Entry, Pattern, Writer
 from .algorithms.by_node import packed
-from .catalogue import SCANS, Algorithm, find, with_shares
+from .algorithms.owner_lanes import MOST_NODES, OwnerLanes, is_skewed, shares_of
+from .catalogue import FLAT, SCANS, Algorithm, find, with_shares
 from .schedule import (
     Copy,
     Function,
@@ -76,7 +79,8 @@ def program(
 
     The result has the reducing rounds, the span that this rank then holds fully reduced, and the rounds that distribute
     the results. An all-reduce is the reduce-scatter followed by its reverse. A reduce-scatter or reduce instead adds
-    one round, which sends each reduced piece to the rank where MPI's call would leave it.
+    one round, which sends each reduced piece to the rank where MPI's call would leave it, unless it is there
+    already.
 
     `me` and `root` are indices into `group`. In a reduce-scatter or an all-gather with uneven blocks, index r has the
     elements `edges[r]` to `edges[r + 1]`.
@@ -86,6 +90,17 @@ def program(
         return _scan(algorithm, group, me, span, exclusive=collective == "exscan")
     if collective not in COLLECTIVES:
         raise ValueError(f"no collective is called {collective!r}; there are {', '.join(COLLECTIVES + SCANS)}")
+    nothing = Span(span.lo, span.lo)
+    if lanes := owner_lanes(collective, algorithm, group, span, edges):
+        rounds = lanes.rounds(group[me])
+        if collective == "reduce_scatter":
+            return RankSchedule(rounds, lanes.blocks[group[me]], [])
+        return RankSchedule([], nothing, mirror(rounds))
+    if edges and collective == "reduce_scatter" and algorithm.writer is Writer.STREAM:
+        # Its sums do not depend on who adds them, so each rank adds its own block.
+        shares = tuple(hi - lo for lo, hi in pairwise(edges))
+        if any(shares) and not is_skewed(shares):
+            return RankSchedule(*drain(with_shares(algorithm, shares).reduce_scatter(group, me, span)), [])
     rooted = collective in ("reduce", "broadcast")
     if rooted:
         # The root comes first: that is where a tree ends.
@@ -100,7 +115,39 @@ def program(
     if collective in ("reduce_scatter", "reduce"):
         return RankSchedule(reducing, finished, [redistribution] if redistribution else [])
     # An all-gather is a reduce-scatter run backwards, and a broadcast is a reduce run backwards.
-    return RankSchedule([], Span(span.lo, span.lo), mirror([*reducing, redistribution]))
+    return RankSchedule([], nothing, mirror([*reducing, redistribution]))
+
+
+def has_owner_lanes(collective: str, algorithm: Entry, node_count: int, size: int) -> bool:
+    """Return whether an algorithm can run a collective in `OwnerLanes`.
+
+    Between the nodes it must send each node's share on its own anyway. The logarithmic algorithms do not: they join
+    many shares into one message, for which a lane must be one slice.
+    """
+    if not algorithm.all_lanes:
+        return False
+    flat = FLAT[algorithm.flat.name]
+    sends_single_shares = flat.in_order and flat.pattern in (Pattern.RING, Pattern.ALL)
+    # With one rank on each node, a reduce-scatter keeps the order of additions of the flat algorithm.
+    is_served = collective == "allgather" or (collective == "reduce_scatter" and node_count < size)
+    return sends_single_shares and is_served and 1 < node_count <= MOST_NODES
+
+
+def owner_lanes(
+    collective: str, algorithm: Algorithm, group: Sequence[int], span: Span, edges: Sequence[int] | None = None
+) -> OwnerLanes | None:
+    """Return the lanes in which a reduce-scatter or an all-gather runs, or None if its pieces are dealt in a round."""
+    nodes = algorithm.nodes
+    if nodes is None or not has_owner_lanes(collective, algorithm, len(nodes), len(group)):
+        return None
+    flat = FLAT[algorithm.flat.name]
+    spans = blocks(span.hi, len(group), edges) if edges else cut(span, len(group))
+    by_rank = dict(zip(group, spans, strict=True))
+    # A helper's partial sum would break `stream`'s order of additions, and a ring has no place for it.
+    with_helpers = flat.pattern is Pattern.ALL and not flat.ordered
+    if not with_helpers and is_skewed(shares_of(nodes, by_rank)):
+        return None
+    return OwnerLanes(nodes, by_rank, flat.reduce_scatter, with_helpers=with_helpers)
 
 
 def _scan(algorithm: Algorithm, group: Sequence[int], me: int, span: Span, *, exclusive: bool) -> RankSchedule:

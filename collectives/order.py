@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
 
+from .algorithms.by_node import places_by_node
 from .catalogue import FLAT, SCANS, Algorithm, resolve
 from .schedule import Rounds, Span
 
@@ -41,5 +42,10 @@ def reordered(algorithm: Algorithm, order: tuple[int, ...] | None, collective: s
         places = {rank: place for place, rank in enumerate(group)}
         return ((places[ranks[place]], piece) for place, piece in algorithm.owners(ranks, span, part))
 
+    nodes = algorithm.nodes
+    if nodes is not None:
+        nodes = tuple(tuple(order[place] for place in places) for places in places_by_node(order, nodes))
     # Block r no longer ends on rank r.
-    return replace(algorithm, gather=reduce_scatter, owners=owners if algorithm.owners else None, in_order=False)
+    return replace(
+        algorithm, gather=reduce_scatter, owners=owners if algorithm.owners else None, in_order=False, nodes=nodes
+    )

@@ -8,6 +8,7 @@ The module is not called choose, since importing it would then hide the function
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple
@@ -17,9 +18,11 @@ from hpcdl.collectives import COLLECTIVES
 from hpcdl.collectives.algorithm_spec import Auto, Pattern, Writer
 from hpcdl.collectives.catalogue import PAIRWISE, SCANS, entry_of
 from hpcdl.collectives.timing.topology import SWITCH, Dragonfly, FatTree, Torus
+from hpcdl.tuning.least_traffic import least_traffic_choice, needs_two_levels
 from hpcdl.tuning.model import (
     BUILT_IN,
     CLOSE,
+    FEW_GPU_NODES,
     HOST,
     KINDS,
     Links,
@@ -51,9 +54,6 @@ _PLACES = {
     "mixed": "in memory that differs between ranks",
 }
 
-FEW_GPU_NODES = 8
-"""Up to here a ring has at most 16 groups, and the launches do not matter."""
-
 
 def checked_bytes(nbytes: int, collective: str, dtype: str, kind: str) -> int:
     """Return nbytes as an int. Raise ValueError unless the arguments of `hpcdl.choose` describe a call."""
@@ -74,14 +74,21 @@ def choose_for(
     dtype: str = "float32",
     kind: str = "private",
     table: Table | None = None,
+    shares: Sequence[int] | None = None,
 ) -> str:
-    """Return the algorithm that `auto` takes. `nbytes` is cut to its 4 leading bits, so that the choice is cached."""
+    """Return the algorithm that `auto` takes. `nbytes` is cut to its 4 leading bits, so that the choice is cached.
+
+    `shares` has the elements that each node's ranks own, if the call has counts.
+    """
     rounded = nbytes >> (few := max(0, nbytes.bit_length() - 4)) << few
     if rides(collective, nbytes, shape, dtype, kind) and not _ruled(collective, rounded, shape, dtype, kind, table):
         is_tuned = table and table.rule(collective, shape.sizes, dtype, kind)
         if shape.over_tcp and not is_tuned and is_sent_in_halves(collective, shape.sizes, nbytes):
             return "ring"
         return "radix"  # every other algorithm needs the same messages for its check, and then its own
+    name = least_traffic_choice(collective, nbytes, shape, kind, shares or shape.sizes)
+    if name and not _ruled(collective, rounded, shape, dtype, kind, table):
+        return name
     return _choice(collective, rounded, shape, dtype, kind, table)
 
 
@@ -119,6 +126,8 @@ def _choice(collective: str, nbytes: int, shape: Shape, dtype: str, kind: str, t
     allowed = (Auto.BY_COST, Auto.ON_RACKS) if topology_of(shape, links) is not None else (Auto.BY_COST,)
     entries = [entry_of(name, collective) for name in candidates(collective, shape, kind)]
     entries = [entry for entry in entries if entry.flat.auto in allowed]
+    if needs_two_levels(collective, nbytes, shape):
+        entries = [entry for entry in entries if entry.between]
     if collective == "broadcast":  # where a tree sends no more bytes, it takes half the rounds
         entries.sort(key=lambda entry: entry.flat.pattern is not Pattern.TREE)
     able = [entry.name for entry in entries]
@@ -234,6 +243,7 @@ def explained(
         tuned,
         is_guessing=_is_guessing(shape, links),
         streamed=streamed,
+        sends_least=chosen == least_traffic_choice(collective, nbytes, shape, kind, shape.sizes),
         on_gpus=chosen == _gpu_choice(collective, shape, kind),
         in_halves=is_ring and kind in HOST and is_sent_in_halves(collective, shape.sizes, nbytes),
     )
@@ -254,6 +264,7 @@ def _reason(
     *,
     is_guessing: bool,
     streamed: bool,
+    sends_least: bool,
     on_gpus: bool,
     in_halves: bool,
 ) -> str:
@@ -263,6 +274,8 @@ def _reason(
     )
     if in_halves:
         explanation = "over TCP, MPI sends half of it at once, but would wait for the receiver before sending all of it"
+    if sends_least:
+        explanation = "it is long, and this sends the least that is possible between the nodes"
     if streamed:
         explanation = "it is long and there are few nodes, so it travels in a pipeline, which the predictions leave out"
     explanation = "it uses the links between all GPUs of the node at once" if on_gpus else explanation

@@ -13,7 +13,9 @@ from hpcdl.arrays.host import HALVES, ITEMSIZES
 from hpcdl.collectives import Algorithm, Cost, Link, Nodes, Topology, find, names, predicted, seconds
 from hpcdl.collectives.algorithm_spec import Auto, Pattern, Writer
 from hpcdl.collectives.algorithms.by_node import numbered
+from hpcdl.collectives.algorithms.owner_lanes import is_skewed
 from hpcdl.collectives.catalogue import SCANS, UNSCHEDULED, entry_of
+from hpcdl.collectives.compose import has_owner_lanes
 from hpcdl.collectives.radix import exchanges, radix_cost
 from hpcdl.collectives.timing.topology import SWITCH
 from hpcdl.tuning.short import is_short
@@ -82,6 +84,9 @@ LAUNCH_S = 25e-6
 ON_GPUS = BUILT_IN._replace(inside=Link(LAUNCH_S, 1 / 200e9, 1 / 450e9), between=Link(LAUNCH_S, 1 / 25e9, 1 / 450e9))
 """Estimates for nodes of A100s: NVLink, 200 Gbit/s for each GPU, and three passes over memory for an addition."""
 
+FEW_GPU_NODES = 8
+"""Up to here a ring has at most 16 groups, and the launches do not matter."""
+
 WHOLE_BYTES = 16 << 10
 """In shared memory, up to here every rank adds up everything: one barrier and more adding is quicker than two."""
 
@@ -149,6 +154,11 @@ def predict(name: str, collective: str, nbytes: int, shape: Shape, kind: str, li
     allreduce = predicted(name, nbytes, shape.sizes, intra_node_link(name, shape, kind, links), links.between, topology)
     if collective == "allreduce":
         return allreduce
+    if has_owner_lanes(collective, entry, len(shape.sizes), shape.size) and not is_skewed(shape.sizes):
+        # Nothing is dealt. But a lane has a piece for each node, and a rank of a small node carries several lanes.
+        inside_s = (len(shape.sizes) - 1) * (max(shape.sizes) - 1) * intra_node_link(name, shape, kind, links).alpha
+        between_s = (shape.size / min(shape.sizes) - len(shape.sizes)) * links.between.alpha
+        return allreduce / 2 + (inside_s + between_s) / 4  # a round's further messages cost a quarter each
     # One half of it; and another round where the pieces still have to be dealt to the ranks that want them.
     in_order = isinstance(entry, Algorithm) and entry.in_order
     dealt = entry.pattern is not Pattern.TREE if collective in ("reduce", "broadcast") else not in_order

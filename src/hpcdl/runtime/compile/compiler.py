@@ -16,11 +16,12 @@ from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Algorithm, RankSchedule, Span
 from hpcdl.collectives.algorithm_spec import Entry, Writer
 from hpcdl.collectives.catalogue import FLAT, PAIRWISE, SCANS, with_shares
+from hpcdl.collectives.compose import owner_lanes
 from hpcdl.collectives.order import reordered
 from hpcdl.comm.check import Cargo
 from hpcdl.comm.position import Position
 from hpcdl.kernel.lines import NodeRoutine
-from hpcdl.runtime.compile import by_node, messages, radix, relay, rounds
+from hpcdl.runtime.compile import by_node, by_owner, messages, radix, relay, rounds
 from hpcdl.runtime.compile.buffer_layout import as_radix, divisor_of, pieces_by_peer, vectors_of
 from hpcdl.runtime.compile.messages import segment_between_nodes
 from hpcdl.runtime.compile.one_node import node_writer, routine_of
@@ -89,6 +90,8 @@ def compile_call(
     # Only `radix` can carry its data in the check.
     is_short = (named_algorithm is None or named_algorithm.writer is Writer.RADIX) and can_piggyback(call, position, n)
     algorithm = choose_algorithm(named_algorithm, call, position, n * ITEMSIZES[call.dtype], is_short=is_short)
+    if call.collective == "allgatherv" and algorithm.writer is Writer.HIERARCHY:
+        call = call.as_allgather()
     code = Code(
         call, position, n, compared_name, algorithm, is_short, persistent, spared or {}, Script(call.dtype, call.op)
     )
@@ -156,10 +159,16 @@ def write_hierarchy(code: Code) -> None:
     rank = position.rank
     if _try_write_for_gpus(code, vectors):
         return
-    if code.in_memory:
-        node = node_writer(call, position)
+    node = node_writer(call, position) if code.in_memory else None
+    adds_streamed = is_streamed and call.op is not None
+    lanes = None
+    if node or adds_streamed:  # otherwise `_write_rounds` takes the whole schedule
+        lanes = owner_lanes(call.collective, algorithm, range(position.size), Span(0, code.n), call.edges)
+    if lanes:
+        by_owner.write(script, call, algorithm, vectors, node, lanes, rank, _pacing(code))
+    elif node:
         by_node.write(script, call, algorithm, vectors, node, nodes, rank, position.switch_order, _pacing(code))
-    elif is_streamed and call.op is not None:
+    elif adds_streamed:
         divisor = divisor_of(call, rank, position.size)
         by_node.write_streamed(script, call, algorithm, vectors, nodes, rank, divisor, _pacing(code))
     else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 from hpcdl.runtime.compile.straggler_votes import Ballot
@@ -25,3 +25,5 @@ class Pacing(NamedTuple):
     """Whether host arrays travel between nodes by RDMA, as on InfiniBand."""
     long_segments: bool = False
     """Whether they travel by a TCP that is as fast as the processor, in segments that need a rendezvous."""
+    longest_shares: Sequence[int] = ()
+    """What `stream` chooses its segments by, if the ranks do not all exchange the same shares."""

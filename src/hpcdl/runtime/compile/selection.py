@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from hpcdl import collectives
@@ -16,6 +16,7 @@ from hpcdl.runtime.compile.buffer_layout import is_short as fits_the_check
 from hpcdl.runtime.compile.relay import Relayed
 from hpcdl.runtime.compile.signature import AUTO, Signature
 from hpcdl.tuning.choice import choose_for
+from hpcdl.tuning.least_traffic import least_traffic_choice
 from hpcdl.tuning.model import HOST
 
 
@@ -62,12 +63,23 @@ def choose_algorithm(
     # On one node use shared memory, unless a tuning table decides. It does not cover the pairwise collectives.
     if in_memory and len(position.nodes) == 1 and (position.table is None or is_pairwise):
         return UNSCHEDULED["shared"]
+    kind = "device" if call.kind == "nccl" else call.kind  # same algorithm, so same bits, by NCCL or MPI
+    shares = node_shares(call, position)
     if is_pairwise:
         # `radix` combines short pieces into few messages; `direct` sends each piece straight to its rank.
-        return UNSCHEDULED["radix"] if is_short else FLAT["direct"]
-    kind = "device" if call.kind == "nccl" else call.kind  # same algorithm, so same bits, by NCCL or MPI
-    name = choose_for(call.collective, nbytes, position.shape, call.dtype, kind, position.table)
+        if is_short:
+            return UNSCHEDULED["radix"]
+        name = least_traffic_choice(call.collective, nbytes, position.shape, kind, shares) or "direct"
+    else:
+        name = choose_for(call.collective, nbytes, position.shape, call.dtype, kind, position.table, shares)
     return UNSCHEDULED.get(name) or collectives.find(name, position.size, call.collective, position.nodes)
+
+
+def node_shares(call: Signature, position: Position) -> Sequence[int]:
+    """Return numbers in proportion to what each node's ranks own of the call's vector."""
+    if call.collective in ("reduce_scatter", "allgather", "allgatherv") and type(call.counts) is tuple:
+        return [sum(call.counts[rank] for rank in node) for node in position.nodes]
+    return position.shape.sizes
 
 
 def shares_memory(call: Signature, position: Position) -> bool:

@@ -132,6 +132,12 @@ class Signature(NamedTuple):
             self.collective, "uint8", shape or (), out, self.op, self.algorithm, self.root, counts, self.kind
         )
 
+    def as_allgather(self) -> Signature:
+        """Return an allgatherv as the all-gather of a flat vector with uneven blocks."""
+        row = prod(self.shape[1:])
+        counts = tuple(count * row for count in self.counts)
+        return self._replace(collective="allgather", shape=(prod(self.shape),), out=(sum(counts),), counts=counts)
+
     def describe(self, algorithm: str, *, with_shape: bool = True) -> str:
         """Return the call as the ranks compare it, such as "allreduce sum of float32 1000 by auto".
 

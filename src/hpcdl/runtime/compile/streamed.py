@@ -84,7 +84,7 @@ class StreamWriter:
             return
         senders = sorted(step.peer for steps in reducing for step in steps if not isinstance(step, Send))
         self._senders = {peer: place for place, peer in enumerate(senders)}
-        window, early_window = self._choose_segments(share_lengths, longest_bytes)
+        window, early_window = self._choose_segments(self._pacing.longest_shares or share_lengths, longest_bytes)
         lagged_rounds = [(window, steps) for steps in distributing]
         if ballot and early_window > window:
             (steps,) = distributing

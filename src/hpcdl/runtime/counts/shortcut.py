@@ -34,14 +34,14 @@ from hpcdl.runtime.compile.messages import PEERS
 from hpcdl.runtime.compile.signature import AUTO
 from hpcdl.runtime.counts.between_nodes import carrying_check, fitting_bytes, short_bytes
 from hpcdl.runtime.host.programs import take_scratch
+from hpcdl.tuning.least_traffic import GATHERED_BYTES
 
 SHORT_BYTES = 60 << 10
 """The longest piece that travels with the check. Longer ones need a rendezvous over TCP, or repay a direct copy."""
 COMPARING_RANKS = 32
 """On a wider node the ranks vote: each would read the square of their number in lengths, to save one barrier."""
-ALLGATHERV_RANKS, GATHERED_BYTES = 16, 512 << 10
-"""Among more ranks, the logarithmic rounds of a compiled all-gather are faster than a message to each. Beyond this
-length, so is its one message for all ranks of a node."""
+ALLGATHERV_RANKS = 16
+"""Among more ranks, an `allgatherv` whose pieces do not travel with the check is always compiled."""
 
 
 class Description(NamedTuple):
@@ -108,8 +108,10 @@ def _limits(collective: str, position: Position) -> tuple[int, int]:
         fitting = fitting_bytes(collective, size, position.slot_bytes, 1, size - 1) if size <= COMPARING_RANKS else 0
         return min(SHORT_BYTES, fitting), sys.maxsize
     short = min(SHORT_BYTES, short_bytes(collective, position))
-    if collective != "allgatherv" or len(position.nodes) == size <= ALLGATHERV_RANKS:
+    if collective != "allgatherv" or len(position.nodes) == size == 2:
         return short, sys.maxsize
+    if len(position.nodes) == size <= ALLGATHERV_RANKS:  # a schedule sends less only if the pieces are uneven
+        return short, GATHERED_BYTES
     return short, max(short, GATHERED_BYTES // size if size <= ALLGATHERV_RANKS else 0)
 
 
