@@ -31,10 +31,17 @@ def of_raw_terms(x: Tensor, comm: MPI.Comm, requested: Any) -> str:
     return preferred("stream" if streams else "direct", requested)
 
 
+def tree_for(requested: Any, node_ranks: int) -> str:
+    """Return the tree by which an element reaches or leaves a node only once. `requested` is the user's choice."""
+    return preferred("by_node:tree" if node_ranks > 1 else "tree", requested)
+
+
 class NarrowSums:
     """Sums float vectors over `comm` with `algorithm`, sending them as the 16-bit `dtype`, scaled into its range."""
 
     dtype: torch.dtype | None = None
+    node_ranks = 1
+    """The most ranks of `comm` on a node, if there are several nodes and their traffic is to be the least."""
 
     def __init__(self, comm: MPI.Intracomm, algorithm: str | Callable[..., Any], dtype: torch.dtype | None) -> None:
         from hpcdl.runtime.compile.relay import relayed  # starts MPI
@@ -47,14 +54,16 @@ class NarrowSums:
     def summing_to_shares(self, x: Tensor) -> Calls[Tensor]:
         """Yield the collective calls of a reduce-scatter of `x`, and return this rank's shard of the sum."""
         narrow, scale = yield from self._narrowing(x)
-        algorithm = of_raw_terms(narrow, self.comm, "auto") if self.algorithm == "auto" else self._relayed
+        # The 16-bit terms of more than two ranks are longer than their sum in float32, which `auto` sends.
+        sends_terms = self.algorithm == "auto" and self.node_ranks <= 2
+        algorithm = of_raw_terms(narrow, self.comm, "auto") if sends_terms else self._relayed
         yield call("reduce_scatter", narrow, self.comm, algorithm=algorithm)
         return narrow[hpcdl.share(len(x), self.comm)].to(x.dtype).div_(scale)
 
     def summing_to_root(self, x: Tensor, root: int) -> Calls[None]:
         """Yield the collective calls that reduce `x` into the vector of `root`."""
         narrow, scale = yield from self._narrowing(x)
-        yield call("reduce", narrow, self.comm, root=root, algorithm=preferred("tree", self.algorithm))
+        yield call("reduce", narrow, self.comm, root=root, algorithm=tree_for(self.algorithm, self.node_ranks))
         if self.rank == root:
             x.copy_(narrow).div_(scale)
 

@@ -174,7 +174,8 @@ class Parameters:
             hpcdl.reduce_scatter(like.new_zeros(senders.size), senders, algorithm=algorithm)
         overlap_comms = self.overlap.communicators(rail, shares_copy=shares_copy) if self.overlap and overlaps else None
         dtype = self.wire_dtype if len(channel.nodes) > 1 else None
-        return Topology(self.comm, lane, lanes, Rail(rail, algorithm, dtype), node, overlap_comms)
+        node_ranks = max(map(len, channel.nodes)) if len(channel.nodes) > 1 and not shares_copy else 1
+        return Topology(self.comm, lane, lanes, Rail(rail, algorithm, dtype, node_ranks), node, overlap_comms)
 
     def set_algorithm(self, algorithm: str | Callable[..., Any]) -> None:
         """Switch all blocks to another algorithm (a collective call). If it is refused, nothing has changed."""

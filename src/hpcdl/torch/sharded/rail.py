@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor
 
-from hpcdl.runtime.compile.signature import preferred
 from hpcdl.torch.calls import Calls, call
-from hpcdl.torch.narrow_sums import NarrowSums
+from hpcdl.torch.narrow_sums import NarrowSums, tree_for
 from hpcdl.torch.sharded.layout import shifted
 
 if TYPE_CHECKING:
@@ -30,6 +29,12 @@ class Rail(NamedTuple):
     algorithm: str | Callable[..., Any]
     dtype: torch.dtype | None = None
     """The 16 bits in which wider gradients travel."""
+    node_ranks: int = 1
+    """The most of these ranks on one node, if they are on several."""
+
+    @property
+    def _tree(self) -> str:
+        return tree_for(self.algorithm, self.node_ranks)
 
     def reduce_scatter(self, flat: Tensor, shards: Sequence[slice]) -> Calls[None]:
         """Put the mean over the ranks into each rank's own shard; the other shards are left undefined."""
@@ -46,7 +51,7 @@ class Rail(NamedTuple):
             yield call("reduce_scatter", staged.view(-1), self.comm, op="mean", algorithm=self.algorithm)
             parts[self.comm.rank].copy_(staged[self.comm.rank])
         for owner, rest in _rests(flat, shards):
-            yield call("reduce", rest, self.comm, op="mean", root=owner, algorithm=preferred("tree", self.algorithm))
+            yield call("reduce", rest, self.comm, op="mean", root=owner, algorithm=self._tree)
 
     def reduce_scatter_to(self, out: Tensor, flat: Tensor, shards: Sequence[slice], *, keep: bool) -> Calls[None]:
         """Put the mean of this rank's shard into `out`. `flat` is just the shards; with `keep` it is only read."""
@@ -63,6 +68,7 @@ class Rail(NamedTuple):
 
     def _reduce_scatter_narrow(self, flat: Tensor, shards: Sequence[slice]) -> Calls[None]:
         wire = NarrowSums(self.comm, self.algorithm, self.dtype)
+        wire.node_ranks = self.node_ranks
         size = self.comm.size
         for parts in _common(flat, shards):
             total = yield from wire.summing_to_shares(torch.cat(parts))
@@ -84,7 +90,7 @@ class Rail(NamedTuple):
             for part, row in zip(parts, staged, strict=True):
                 part.copy_(row)
         for owner, rest in _rests(flat, shards):
-            yield call("broadcast", rest, self.comm, root=owner, algorithm=preferred("tree", self.algorithm))
+            yield call("broadcast", rest, self.comm, root=owner, algorithm=self._tree)
 
 
 def _covering_slice(shards: Sequence[slice]) -> slice:
