@@ -11,7 +11,7 @@ if __name__ != "hpcdl.collectives":
     # Under a second name there would be two classes Send, and isinstance would fail in silence.
     raise ImportError(f"import this package as hpcdl.collectives, not as {__name__}")
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 from .algorithms.by_node import packed
 from .catalogue import ALGORITHMS, Algorithm, find, names

@@ -1,5 +1,5 @@
 """What a schedule takes: counted, by closed forms, and on a clock."""
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 __getattr__ = old_names(__name__)

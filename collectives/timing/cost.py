@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, TypeAlias
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 from ..schedule import Reduce, Round, Send
 

@@ -81,8 +81,8 @@ from hpcdl.api import (
     waitall,
     zeros,
 )
-from hpcdl.compat.imports import old_names
 from hpcdl.errors import HpcdlError, MismatchError, RankEndedError, RankFailedError, UnsupportedArrayError
+from hpcdl.moved import old_names
 from hpcdl.preemption import preemption
 from hpcdl.startup import install_hooks
 

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdl.compat.imports import old_names
 from hpcdl.errors import HpcdlError
+from hpcdl.moved import old_names
 
 
 class DataError(HpcdlError, ValueError):

@@ -4,8 +4,8 @@ import os
 import re
 
 from hpcdl.comm.workers import disable_mpi_in_workers
-from hpcdl.compat.imports import install_finder
 from hpcdl.diagnostics.job_abort import install_abort_hook
+from hpcdl.moved import install_finder
 
 _LAUNCHER_VARIABLE = re.compile(r"(^|_)(O?MPI|PMI|SLURM|ALPS|PALS|MV2)")
 """Every MPI library learns of its job from such variables. It is wider than the launchers that hpcdl can name."""

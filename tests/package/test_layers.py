@@ -18,6 +18,8 @@ pytestmark = pytest.mark.real_start
 
 
 SOURCE = ROOT / "src" / "hpcdl"
+BOTTOM = ["moved"]
+"""Below all tiers."""
 HEART = [
     *(f"hpcdl.collectives.algorithms.{name}" for name in ("ring", "halving", "binary_blocks")),
     *("hpcdl.collectives.schedule", "hpcdl.collectives.timing.cost", "hpcdl.runtime.reference"),
@@ -33,7 +35,7 @@ PYTORCH = [
     *("torch.learner", "torch.sharded", "torch.__init__", "horovod"),
 ]
 OPTIONAL = ["simulate", "survive", "compress", "torch.pipeline", "sgd", "tasks", "train", "cli", "__main__"]
-LEVELS = [*ENGINE, *PYTORCH, *OPTIONAL]
+LEVELS = [*BOTTOM, *ENGINE, *PYTORCH, *OPTIONAL]
 """From the lowest up. A module has the level of the longest name that fits, so "torch" is that folder's loose modules.
 
 A file of compat/ has no level: its imports count as those of whoever imports it.
@@ -126,14 +128,14 @@ def test_imports_go_down_only() -> None:
 
 def test_the_heart_imports_no_later_tier() -> None:
     used = {other for module in HEART for other, where in imports(module) if where != "types"}
-    assert {other for other in used if other.startswith("hpcdl")} - set(HEART) == {"hpcdl.compat.imports"}
+    assert {other for other in used if other.startswith("hpcdl") and part_of(other) not in BOTTOM} <= set(HEART)
 
 
 def test_the_architecture_page_lists_the_packages_by_tier_and_in_order() -> None:
     table = (ROOT / "docs" / "explanation" / "architecture.md").read_text().partition("\n## ")[0]
-    rows = re.findall(r"^\| (engine|PyTorch|optional) \| `([\w/]+?)(?:/|\.py)`", table, re.MULTILINE)
+    rows = re.findall(r"^\| (bottom|engine|PyTorch|optional) \| `([\w/]+?)(?:/|\.py)`", table, re.MULTILINE)
     listed = [(tier, path.replace("/", ".")) for tier, path in rows]
-    tiers = {"engine": ENGINE, "PyTorch": PYTORCH, "optional": OPTIONAL}
+    tiers = {"bottom": BOTTOM, "engine": ENGINE, "PyTorch": PYTORCH, "optional": OPTIONAL}
     assert listed == [(tier, level) for tier in tiers for level in tiers[tier] if level in dict(map(reversed, listed))]
     folders = {folder.name for folder in SOURCE.iterdir() if (folder / "__init__.py").exists()}
     assert folders - {level for _, level in listed} == {"compat", "run"}
@@ -144,8 +146,8 @@ def test_no_file_imports_itself_by_way_of_others() -> None:
 
 
 def test_the_schedules_need_only_the_standard_library() -> None:
-    needed = {other for module in MODULES if part_of(module) == "collectives" for other in needs(module)}
-    foreign = {each for each in needed if not each.startswith("hpcdl.collectives")}
+    own = {module for module in MODULES if part_of(module) in (*BOTTOM, "collectives")}
+    foreign = {other for module in own for other in needs(module)} - own
     assert {each for each in foreign if each.partition(".")[0] not in sys.stdlib_module_names} == set()
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import hpcdl
-from hpcdl.compat.moved import ALL, MODULES, NAMES, RENAMED
+from hpcdl.moved.tables import ALL, MODULES, NAMES, RENAMED
 
 PICKLED = {
     "hpcdl.running.signature.Signature": "hpcdl.runtime.compile.signature",
@@ -29,6 +29,7 @@ PICKLED = {
     "hpcdl.train.classes.trainer.evaluate": "hpcdl.compat.train_classes",
     "hpcdl.torch.sharded.view.StateView": "hpcdl.torch.sharded.drop_in.view",
     "hpcdl.data.ImageSet": "hpcdl.compat.data",
+    "hpcdl.compat.imports.old_name": "hpcdl.moved",
     "hpcdl.run.master": "hpcdl.launch.environment",
 }
 """What an old pickle may name, and the module that defines it today."""
@@ -40,7 +41,7 @@ def check_attributes() -> None:
     assert hpcdl.run.options is import_module("hpcdl.launch.options")
     for old, new in MODULES.items():
         package, _, name = f"hpcdl.{old}".rpartition(".")
-        if old not in ("collectives.clock", "collectives.play") and package != "hpcdl.compat":
+        if old not in ("collectives.clock", "collectives.play"):
             assert getattr(import_module(package), name) is import_module(f"hpcdl.{new}"), old
 
 

@@ -22,8 +22,8 @@ from hpcdl.arrays.host import HALVES, INTEGERS, NUMPY, NUMPY_NAMES, TYPES, Actio
 from hpcdl.arrays.opaque import Opaque, opaque
 from hpcdl.arrays.torch import TorchFamily
 from hpcdl.collectives import Span
-from hpcdl.compat.imports import old_names
 from hpcdl.errors import UnsupportedArrayError
+from hpcdl.moved import old_names
 
 AnyFamily: TypeAlias = NumpyFamily | TorchFamily | CupyFamily
 TORCH = TorchFamily()

@@ -1,5 +1,5 @@
 """The hpcdl command."""
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 __getattr__ = old_names(__name__)

@@ -14,10 +14,10 @@ from hpcdl.collectives.schedule import bits
 from hpcdl.comm.channel import Channel, interrupted_buffers
 from hpcdl.comm.memory import ROW_BYTES
 from hpcdl.comm.start_and_wait import WHERE_BITS, Message, Started, code_of, start_check
-from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, NUMBER, About, Operation, begin, now
 from hpcdl.errors import MismatchError, UnsupportedArrayError, format_by_rank, in_step
 from hpcdl.kernel.instructions import PENDING
+from hpcdl.moved import old_names
 
 Result = TypeVar("Result")
 

@@ -7,8 +7,8 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from hpcdl.comm.waits import watched
-from hpcdl.compat.imports import old_names
 from hpcdl.errors import HpcdlError, MismatchError
+from hpcdl.moved import old_names
 
 if TYPE_CHECKING:
     from mpi4py import MPI

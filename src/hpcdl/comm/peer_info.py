@@ -18,8 +18,8 @@ from hpcdl.comm.memory import ROW_BYTES, exchange, label
 from hpcdl.comm.nodes import group_by, parse_nodes
 from hpcdl.comm.pending import keep_alive
 from hpcdl.comm.queues import Queues
-from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics import watch
+from hpcdl.moved import old_names
 from hpcdl.tuning import table
 
 PEER_INFO_BYTES = ROW_BYTES + 128

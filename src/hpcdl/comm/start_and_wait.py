@@ -12,10 +12,10 @@ from mpi4py import MPI
 
 from hpcdl.comm.backoff import Backoff, note_transfer
 from hpcdl.comm.tags import Tags
-from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import NUMBER, About, Operation
 from hpcdl.kernel import Port, Program, Routine, Run, Transfer
 from hpcdl.kernel.instructions import NUMBERED_TAGS, PENDING, PLAIN_TAG, SILENT_TAG
+from hpcdl.moved import old_names
 
 Started: TypeAlias = "Run | Transfer"
 """A call that a port of the kernel has started."""

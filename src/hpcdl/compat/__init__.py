@@ -1,5 +1,8 @@
-"""Import paths, names and flags of earlier releases, in terms of today's.
+"""Classes, flags and stored states of earlier releases, in terms of today's. `hpcdl.moved` serves their import paths.
 
-`moved.py` has the tables of what has moved, and `imports.py` serves them. The other files hold plain functions and
-classes. Nothing here changes another module: where an old spelling comes in, that module imports from here and says so.
+Nothing here changes another module: where an old spelling comes in, that module imports from here and says so.
 """
+
+from hpcdl.moved import old_names
+
+__getattr__ = old_names(__name__)

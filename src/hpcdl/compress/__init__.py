@@ -4,8 +4,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from hpcdl.compat.compress_catalogue import callable_locations
-from hpcdl.compat.imports import old_name
 from hpcdl.compress.catalogue import METHODS, make
+from hpcdl.moved import old_name
 
 if TYPE_CHECKING:
     from hpcdl.compress.chunked import ChunkedTopK

@@ -17,7 +17,7 @@ from time import perf_counter_ns
 from types import CodeType, FrameType
 from typing import Any, TypeAlias, TypeVar
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 Thing = TypeVar("Thing")
 

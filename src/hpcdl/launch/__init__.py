@@ -55,7 +55,6 @@ from hpcdl.comm import job_report
 from hpcdl.comm.launch import singleton_error
 from hpcdl.comm.nodes import group_by
 from hpcdl.comm.waits import watched
-from hpcdl.compat.imports import old_names
 from hpcdl.launch import children, script
 from hpcdl.launch.ending import Ending
 from hpcdl.launch.environment import master, prepare
@@ -63,6 +62,7 @@ from hpcdl.launch.node import Copy, Parent, connect
 from hpcdl.launch.options import Options, UsageError, disagreement, parse
 from hpcdl.launch.patching import after_import
 from hpcdl.launch.torchrun import launcher, logs
+from hpcdl.moved import old_names
 from hpcdl.preemption import keep_until_exit, record_requests
 
 if TYPE_CHECKING:

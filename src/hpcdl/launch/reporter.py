@@ -27,7 +27,7 @@ from typing import NoReturn
 
 from hpcdl.comm.job_report import RANK_VARIABLE, REQUESTS, TIMEOUT_S, VARIABLE, local_addresses, send
 from hpcdl.comm.launch import HYDRA, INTEL, OPEN_MPI, classify
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 SPREAD_S = 1.0
 """How long a signal may take to arrive from SLURM itself, at sites that signal every process."""

@@ -1,7 +1,7 @@
 """The entry point of `python -m hpcdl.run`; the launcher is `hpcdl.launch`."""
 
-from hpcdl.compat.imports import old_names
 from hpcdl.launch import main
+from hpcdl.moved import old_names
 
 __all__ = ["main"]
 

@@ -11,6 +11,6 @@ device/         running on a GPU
 counts/         calls whose pieces differ in length
 """
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 __getattr__ = old_names(__name__)

@@ -31,9 +31,9 @@ from hpcdl.comm.start_and_wait import (
     Started,
     start_check,
 )
-from hpcdl.compat.imports import old_names
 from hpcdl.diagnostics.record import ABOUT, CHECKED, ENDED, NUMBER, About, Operation, begin, now
 from hpcdl.kernel.instructions import BY_NUMBER, DONE, PLAIN_TAG
+from hpcdl.moved import old_names
 from hpcdl.runtime.arguments import Bound, bind, mark_modified, storage_of, with_counts
 from hpcdl.runtime.compile.script import FIRST_EXTRA_BUFFER, OUT, X
 from hpcdl.runtime.compiled import Compiled, compiled_for_kind

@@ -12,11 +12,11 @@ from mpi4py import MPI
 from hpcdl.comm.channel import interrupted_buffers, raise_interrupted
 from hpcdl.comm.progress import background, drive_all, engine, in_flight, wait
 from hpcdl.comm.start_and_wait import Waitable
-from hpcdl.compat.imports import old_names
 from hpcdl.compat.runtime_plan import OldPlanMembers
 from hpcdl.diagnostics.record import ENDED, STARTED, WAIT_STARTED, WAITS, About, Operation, begin, need, now
 from hpcdl.errors import HpcdlError, in_step
 from hpcdl.locks import TryLock
+from hpcdl.moved import old_names
 
 __all__ = ["NAMELESS", "Owner", "Plan", "Steps", "Work", "finish", "in_flight", "on_stream", "wait"]
 

@@ -6,7 +6,7 @@ Importing this starts no MPI and imports no torch.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from hpcdl.compat.imports import old_name
+from hpcdl.moved import old_name
 from hpcdl.sgd.averaging.pairs import matching
 from hpcdl.sgd.delays import Pace
 from hpcdl.sgd.federated.clients import asked, deal, dropped

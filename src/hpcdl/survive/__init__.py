@@ -5,7 +5,7 @@ Importing this starts no MPI; the first use of `Survivors` does.
 
 from typing import TYPE_CHECKING
 
-from hpcdl.compat.imports import old_name
+from hpcdl.moved import old_name
 from hpcdl.survive.faults import Fault
 from hpcdl.survive.raft import Node, stand_ins
 from hpcdl.survive.raft_messages import Membership, State

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 from hpcdl.tasks.messages import Message, chat_of, is_conversation, messages_of, text_of
 from hpcdl.tasks.records import Record
 from hpcdl.tasks.templates import Rendered, Template, common_prefix_length

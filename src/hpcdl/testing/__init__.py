@@ -3,7 +3,7 @@
 `@pytest.mark.ranks(2, 3)` and the argument `comm` are all that a test needs; the plugin comes with the package.
 """
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 from hpcdl.testing.launch import Job, run_ranks
 
 __all__ = ["Job", "run_ranks"]

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 
 def mpiexec() -> list[str]:

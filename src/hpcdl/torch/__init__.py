@@ -1,6 +1,6 @@
 """The PyTorch layer. Importing it registers the backend "hpcdl" with torch.distributed, but does not start MPI."""
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 from hpcdl.torch import backend
 from hpcdl.torch.backend import monitored_barrier
 from hpcdl.torch.checkpoint import (

@@ -6,7 +6,7 @@ Importing this imports no torch. The dataclasses of the modes and compression me
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from hpcdl.compat.imports import old_name
+from hpcdl.moved import old_name
 
 if TYPE_CHECKING:
     from hpcdl.compat.train_classes.averaged import Elastic, Federated, Local, Pairs

@@ -41,8 +41,8 @@ from hpcdl.cli.memory import check_memory
 from hpcdl.cli.plots import cannot_plot
 from hpcdl.comm.waits import watched
 from hpcdl.compat.cli_flags import add_old_bench_flags
-from hpcdl.compat.imports import old_names
 from hpcdl.errors import HpcdlError
+from hpcdl.moved import old_names
 from hpcdl.tuning.table import mpi
 from hpcdl.tuning.units import show_bytes
 

@@ -16,9 +16,9 @@ from hpcdl.cli.train.resolve import provisional
 from hpcdl.cli.train.survive import fit_alone, has_parent, join, run_surviving
 from hpcdl.comm.waits import watched
 from hpcdl.compat import cli_train as old_flags
-from hpcdl.compat.imports import old_names
 from hpcdl.errors import FaultyRankError
 from hpcdl.logs import logger
+from hpcdl.moved import old_names
 from hpcdl.preemption import SIGNALS
 from hpcdl.train.config import SurviveConfig
 from hpcdl.train.config.fields import ConfigError

@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from torch import nn
 
-from hpcdl.compat.imports import old_names
 from hpcdl.compat.train_classes.overrides import connect, is_overridden
 from hpcdl.data import Share
+from hpcdl.moved import old_names
 from hpcdl.sgd.delays import Pace
 from hpcdl.torch.learner import Learner
 from hpcdl.train.callbacks import Callback

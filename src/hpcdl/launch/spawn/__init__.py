@@ -4,6 +4,6 @@ This is loaded when the program imports torch, perhaps halfway through importing
 hpcdl.torch and imports nothing from there.
 """
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 __getattr__ = old_names(__name__)

@@ -1,5 +1,5 @@
 """Collectives whose pieces differ in length between the ranks, such as alltoallv and gatherv."""
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 __getattr__ = old_names(__name__)

@@ -1,5 +1,5 @@
 """Run compiled calls on GPU memory: by NCCL, by CUDA IPC, or by MPI. Start at call.py."""
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 __getattr__ = old_names(__name__)

@@ -9,8 +9,8 @@ from typing import TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdl.compat.imports import old_names
 from hpcdl.data import part
+from hpcdl.moved import old_names
 
 Numbers: TypeAlias = NDArray[np.int64]
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.compat.imports import old_name
+from hpcdl.moved import old_name
 from hpcdl_backend import register
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ broadcasts it in chunks, so only its node needs that file. A rank with a large s
 node-local disks must run where it ran before. Shards are read by whichever rank needs them.
 """
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.lazy import SavedTensor, Shard, read_into
 from hpcdl.torch.checkpoint.loading import Checkpoint, Content, load_checkpoint, load_content, read_newest

@@ -3,6 +3,6 @@
 Start with core.py and reduction.py, the path from a gradient hook to a collective. reducer.py attaches the features.
 """
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 __getattr__ = old_names(__name__)

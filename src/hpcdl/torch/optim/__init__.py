@@ -1,5 +1,5 @@
 """Optimisers, learning-rate schedules and loss scaling."""
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 __getattr__ = old_names(__name__)

@@ -8,7 +8,7 @@ from typing import TypeVar, cast
 import torch
 from torch.optim.optimizer import Optimizer
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 from hpcdl.torch.private import without_compiler
 
 Kind = TypeVar("Kind", bound=Optimizer)

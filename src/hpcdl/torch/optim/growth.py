@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 
 @dataclass(frozen=True)

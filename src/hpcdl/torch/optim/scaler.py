@@ -17,9 +17,9 @@ from torch.optim import Optimizer
 import hpcdl
 from hpcdl.arrays.device import HOST
 from hpcdl.comm.waits import watched
-from hpcdl.compat.imports import old_names
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.logs import logger
+from hpcdl.moved import old_names
 from hpcdl.torch.checksums import read
 from hpcdl.torch.finite import is_finite as is_finite
 from hpcdl.torch.optim.nonfinite_source import Bucket, Source, Witness, blame

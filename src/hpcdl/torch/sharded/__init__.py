@@ -1,6 +1,6 @@
 """An optimiser whose work and state are divided among the ranks."""
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 from hpcdl.torch.sharded.optimizer import ShardedOptimizer
 
 __all__ = ["ShardedOptimizer"]

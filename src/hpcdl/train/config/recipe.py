@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 from hpcdl.train.config.recipe_options import RecipeOptions
 
 if TYPE_CHECKING:

@@ -1,5 +1,5 @@
 """The training modes' strategies, which decide what happens around the steps. `base.Strategy` is their base class."""
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 __getattr__ = old_names(__name__)  # the modules that have moved

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task as Task

@@ -9,6 +9,6 @@ None of this is needed to understand how gradients, updates and state are sharde
 - `heap` keeps the C library from holding on to the memory that sharding has freed.
 """
 
-from hpcdl.compat.imports import old_names
+from hpcdl.moved import old_names
 
 __getattr__ = old_names(__name__)

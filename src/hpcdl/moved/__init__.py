@@ -1,4 +1,7 @@
-"""Serves the tables of `moved.py`: old paths to `import`, and old names to a module's `__getattr__`."""
+"""Serve the tables of `tables.py`: old paths to `import`, and old names to a module's `__getattr__`.
+
+Any module may import this package, which needs only the standard library. It loads a moved module when asked for it.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from types import ModuleType
 
-from hpcdl.compat.moved import ALL, MODULES, NAMES, PACKAGES, RENAMED
+from hpcdl.moved.tables import ALL, MODULES, NAMES, PACKAGES, RENAMED
 
 
 def install_finder() -> None:

@@ -1,6 +1,6 @@
 """Where the modules and names of earlier releases are today. All paths are below `hpcdl`."""
 
-from hpcdl.compat import moved_strategies
+from hpcdl.moved import strategies
 
 PACKAGES = {
     "choosing": "tuning",
@@ -146,7 +146,11 @@ MODULES = {
     "train.observed": "train.task.loss_calls",
     "train.options": "compat._train_options",
     "train.task_options": "train.task.options",
-    **{old.removeprefix("hpcdl."): new.removeprefix("hpcdl.") for old, new in moved_strategies.MOVED.items()},
+    **{old.removeprefix("hpcdl."): new.removeprefix("hpcdl.") for old, new in strategies.MOVED.items()},
+    # compat
+    "compat.imports": "moved",
+    "compat.moved": "moved.tables",
+    "compat.moved_strategies": "moved.strategies",
     # compat, as in release b33d3a6
     **{f"compat.cli_{name}": "compat.cli_flags" for name in ("bench", "draw", "explain", "selftest", "tune")},
     **{f"compat.sgd_{name}": "compat.sgd" for name in ("averaging", "federated", "federated_clients", "server")},
