@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import lru_cache, partial
 
-from hpcdl.compat.collectives import with_name
+from hpcdl.moved.keywords import with_name
 
 from .algorithm_spec import Auto, Entry, Pattern, Writer
 from .algorithms.binary_blocks import binary_blocks, binary_blocks_cost, binary_blocks_stages

@@ -20,7 +20,7 @@ from itertools import accumulate, pairwise
 from numbers import Integral
 from typing import ClassVar, NamedTuple
 
-from hpcdl.compat.collectives import with_name
+from hpcdl.moved.keywords import with_name
 
 from .algorithm_spec import Entry, Pattern, Writer
 from .algorithms.by_node import packed

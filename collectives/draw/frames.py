@@ -14,7 +14,7 @@ from hpcdl.collectives.catalogue import SCANS
 from hpcdl.collectives.compose import Schedule, schedule
 from hpcdl.collectives.schedule import Function, Reduce, Round, ScheduleError, Send, Span, cut, power_of_two
 from hpcdl.collectives.verifier import proved
-from hpcdl.compat.collectives import with_name
+from hpcdl.moved.keywords import with_name
 
 
 class Message(NamedTuple):

@@ -26,7 +26,7 @@ from heapq import heappop, heappush
 from random import Random
 from typing import NamedTuple
 
-from hpcdl.compat.collectives import with_name
+from hpcdl.moved.keywords import with_name
 
 from ..compose import Schedule, schedule
 from ..schedule import Function, Reduce, ScheduleError, Send

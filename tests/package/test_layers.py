@@ -147,7 +147,7 @@ def test_no_file_imports_itself_by_way_of_others() -> None:
 
 def test_the_schedules_need_only_the_standard_library() -> None:
     own = {module for module in MODULES if part_of(module) in (*BOTTOM, "collectives")}
-    foreign = {other for module in own for other in needs(module)} - own
+    foreign = {other for module in own for other, _ in imports(module)} - own
     assert {each for each in foreign if each.partition(".")[0] not in sys.stdlib_module_names} == set()
 
 

@@ -148,6 +148,7 @@ MODULES = {
     "train.task_options": "train.task.options",
     **{old.removeprefix("hpcdl."): new.removeprefix("hpcdl.") for old, new in strategies.MOVED.items()},
     # compat
+    "compat.collectives": "moved.keywords",
     "compat.imports": "moved",
     "compat.moved": "moved.tables",
     "compat.moved_strategies": "moved.strategies",
@@ -156,7 +157,7 @@ MODULES = {
     **{f"compat.sgd_{name}": "compat.sgd" for name in ("averaging", "federated", "federated_clients", "server")},
     **{f"compat.torch_optim_{name}": "compat.torch_optim" for name in ("growth", "light", "scaler")},
     "compat._values": "compat.cli_arguments",
-    "compat.collectives_draw": "compat.collectives",
+    "compat.collectives_draw": "moved.keywords",
     "compat.running_plan": "compat.runtime_plan",
     "compat.torch": "compat.torch_optim",
     "compat.train_surviving": "compat.train_classes",
