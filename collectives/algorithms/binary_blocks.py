@@ -2,6 +2,8 @@
 
 The ranks are split into blocks whose sizes are powers of two: 600 = 512 + 64 + 16 + 8.
 Source: Thakur, Rabenseifner and Gropp, IJHPCA 19 (2005), section 4.5; used by Goyal et al., arXiv 1706.02677.
+
+This file says who sends what to whom. `hpcdl/runtime/reference.py` turns that into Isend and Irecv, in 30 lines.
 """
 
 from __future__ import annotations

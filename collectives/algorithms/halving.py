@@ -2,6 +2,8 @@
 
 Source: Rabenseifner, "Optimization of collective reduction operations" (ICCS 2004); Thakur, Rabenseifner and
 Gropp, "Optimization of collective communication operations in MPICH" (IJHPCA 19, 2005), sections 4.4 and 4.5.
+
+This file says who sends what to whom. `hpcdl/runtime/reference.py` turns that into Isend and Irecv, in 30 lines.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Source: Patarasuk and Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations",
 J. Parallel Distrib. Comput. 69 (2009).
+
+This file says who sends what to whom. `hpcdl/runtime/reference.py` turns that into Isend and Irecv, in 30 lines.
 """
 
 from collections.abc import Sequence
