@@ -32,10 +32,11 @@ ENGINE = [
 ]
 PYTORCH = [
     *("launch", "run", "torch", "torch.optim", "torch.backend", "torch.checkpoint", "torch.exact", "torch.ddp"),
-    *("torch.learner", "torch.sharded", "torch.__init__", "horovod"),
+    *("torch.learner", "torch.sharded", "torch.__init__"),
 ]
-OPTIONAL = ["simulate", "survive", "compress", "torch.pipeline", "sgd", "tasks", "train", "cli", "__main__"]
-LEVELS = [*BOTTOM, *ENGINE, *PYTORCH, *OPTIONAL]
+OPTIONAL = ["horovod", "simulate", "survive", "compress", "torch.pipeline", "sgd", "tasks", "train"]
+TOP = ["cli", "__main__"]
+LEVELS = [*BOTTOM, *ENGINE, *PYTORCH, *OPTIONAL, *TOP]
 """From the lowest up. A module has the level of the longest name that fits, so "torch" is that folder's loose modules.
 
 A file of compat/ has no level: its imports count as those of whoever imports it.
@@ -131,11 +132,19 @@ def test_the_heart_imports_no_later_tier() -> None:
     assert {other for other in used if other.startswith("hpcdl") and part_of(other) not in BOTTOM} <= set(HEART)
 
 
+def test_the_commands_of_the_core_import_nothing_optional() -> None:
+    reached, todo = set(), {f"hpcdl.cli.{name}" for name in ("main", "run", "job", "start")}
+    while todo:
+        reached |= todo
+        todo = {other for module in todo for other in needs(module) if other in MODULES} - reached
+    assert {module for module in reached if LEVELS[level_of(module)] in OPTIONAL} == set()
+
+
 def test_the_architecture_page_lists_the_packages_by_tier_and_in_order() -> None:
     table = (ROOT / "docs" / "explanation" / "architecture.md").read_text().partition("\n## ")[0]
-    rows = re.findall(r"^\| (bottom|engine|PyTorch|optional) \| `([\w/]+?)(?:/|\.py)`", table, re.MULTILINE)
+    rows = re.findall(r"^\| (bottom|engine|PyTorch|optional|top) \| `([\w/]+?)(?:/|\.py)`", table, re.MULTILINE)
     listed = [(tier, path.replace("/", ".")) for tier, path in rows]
-    tiers = {"bottom": BOTTOM, "engine": ENGINE, "PyTorch": PYTORCH, "optional": OPTIONAL}
+    tiers = {"bottom": BOTTOM, "engine": ENGINE, "PyTorch": PYTORCH, "optional": OPTIONAL, "top": TOP}
     assert listed == [(tier, level) for tier in tiers for level in tiers[tier] if level in dict(map(reversed, listed))]
     folders = {folder.name for folder in SOURCE.iterdir() if (folder / "__init__.py").exists()}
     assert folders - {level for _, level in listed} == {"compat", "run"}
