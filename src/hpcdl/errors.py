@@ -14,9 +14,10 @@ class HpcdlError(Exception):
 
 
 class MismatchError(HpcdlError, RuntimeError):
-    """The ranks called different collectives, or the same one with different arguments; no data has moved.
+    """The ranks called different collectives, or the same one with different arguments.
 
-    `table` lists what each rank called.
+    `table` lists what each rank called. No data has moved, unless a persistent plan was involved: then the arrays may
+    hold partial results, and the communicator cannot be used again.
     """
 
     def __init__(self, message: str, table: Sequence[str] = ()) -> None:

@@ -114,8 +114,9 @@ def test_the_page_on_horovod_has_each_name() -> None:
 
 
 def test_the_page_on_environment_variables_has_each() -> None:
-    rows = re.findall(r"^\| `(\w+)`", (DOCS / "reference" / "environment.md").read_text(), re.MULTILINE)
-    assert rows == sorted(VARIABLES)
+    page = (DOCS / "reference" / "environment.md").read_text()
+    current, old = (re.findall(r"^\| `(\w+)`", part, re.MULTILINE) for part in page.split("\n## For job files"))
+    assert current == sorted(current) and sorted(current + old) == sorted(VARIABLES)
 
 
 @pytest.mark.parametrize("page", [pytest.param(page, id=str(page.relative_to(ROOT))) for page in pages.pages()])
