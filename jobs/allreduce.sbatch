@@ -9,7 +9,7 @@
 ##SBATCH --gpus-per-node=2        # one for each rank, for --buffers device
 #SBATCH --exclusive               # other jobs on the nodes would disturb the times
 #SBATCH --time=00:30:00           # SLURM ends the job after this
-#SBATCH --signal=B:USR1@1         # what a site sends at preemption, or if the limit is shortened; needs exec below
+#SBATCH --signal=B:USR1@1         # ask SLURM for SIGUSR1 before it preempts the job, or ends it at a shortened limit
 #SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch
 set -eo pipefail
 

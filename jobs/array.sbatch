@@ -9,7 +9,7 @@
 #SBATCH --ntasks-per-node=2       # ranks on each node
 #SBATCH --cpus-per-task=1         # cores, and so torch's threads, for each rank
 #SBATCH --time=00:30:00           # the limit of each run
-#SBATCH --signal=B:USR1@1         # what a site sends at preemption, or if the limit is shortened; needs exec below
+#SBATCH --signal=B:USR1@1         # ask SLURM for SIGUSR1 before it preempts the job, or ends it at a shortened limit
 #SBATCH --requeue                 # start again after status 75, or when a node is lost
 #SBATCH --open-mode=append        # and continue the log then
 #SBATCH --output=%x-%A_%a.log     # a log for each run, in the folder where you call sbatch

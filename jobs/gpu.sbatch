@@ -11,7 +11,7 @@
 #SBATCH --cpus-per-task=1         # a node's cores divided by its GPUs; --gres-flags=enforce-binding takes near ones
 #SBATCH --threads-per-core=1      # count whole cores, where nodes have hardware threads
 #SBATCH --time=00:10:00           # SLURM ends the job after this
-#SBATCH --signal=B:USR1@1         # what a site sends at preemption, or if the limit is shortened; needs exec below
+#SBATCH --signal=B:USR1@1         # ask SLURM for SIGUSR1 before it preempts the job, or ends it at a shortened limit
 #SBATCH --open-mode=append        # continue the log if the job is queued again
 #SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch
 set -eo pipefail

@@ -8,7 +8,7 @@
 #SBATCH --cpus-per-task=1         # cores, and so torch's threads, for each rank
 ##SBATCH --gpus-per-node=2        # one for each rank, to train on GPUs
 #SBATCH --time=01:00:00           # the limit; two minutes before it the ranks save, and the job is queued again
-#SBATCH --signal=B:USR1@1         # what a site sends at preemption, or if the limit is shortened; needs exec below
+#SBATCH --signal=B:USR1@1         # ask SLURM for SIGUSR1 before it preempts the job, or ends it at a shortened limit
 #SBATCH --requeue                 # start again after status 75, or when a node is lost
 #SBATCH --open-mode=append        # and continue the log then
 #SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch
