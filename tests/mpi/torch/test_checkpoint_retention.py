@@ -293,7 +293,9 @@ def save_and_be_killed(folder, comm, step, keep, calls):
 def damage(path, seed):
     draw = random.Random(seed)
     file = draw.choice(sorted(path.iterdir()))
-    draw.choice([flip, os.unlink, lambda file: os.truncate(file, file.stat().st_size // 2)])(file)
+    # A checkpoint that has lost its manifest is never removed, and so would take room beyond `keep`.
+    remove = flip if file.name == "manifest.json" else os.unlink
+    draw.choice([flip, remove, lambda file: os.truncate(file, file.stat().st_size // 2)])(file)
 
 
 MORE_SEEDS = [pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(3, 40)]
