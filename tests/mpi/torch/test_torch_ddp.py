@@ -230,6 +230,7 @@ def test_the_users_own_messages_may_be_under_way_beside_a_thread_of_ours(comm: M
     assert (total == comm.size).all()
 
 
+@pytest.mark.filterwarnings("ignore:This DataLoader will create")  # where a rank has one core
 def test_a_data_loaders_workers_do_no_harm(comm: MPI.Intracomm) -> None:
     ddp = DistributedDataParallel(network(), comm, overlap=True)
     loader = torch.utils.data.DataLoader(Numbers(WIDTH), 2, num_workers=2, multiprocessing_context="fork")
