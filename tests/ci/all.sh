@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# `make test-all`: CI's steps, the exhaustive cases, and repeats in other environments. Arguments name some of these parts.
+# `make test-all`: CI's steps, the exhaustive cases, and repeats in other environments.
+# It runs the parts that its arguments name, or else those that have not yet passed on this tree.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 . tests/ci/steps.sh
@@ -43,11 +44,52 @@ guests() {
     step make test-arm
 }
 
-[ $# -gt 0 ] || set -- ci exhaustive openmpi gpus versions guests
+parts=(ci exhaustive openmpi gpus versions guests)
+passed=build/test-passed  # a file for each part that has passed, with the state that it has passed in
+
+state() {  # a hash of the files that git does not ignore, committed or not, and of what else selects the cases
+    local index=$claimed/index tree
+    [ -e .git ] || return
+    rm -f "$index"
+    tree=$(export GIT_INDEX_FILE=$index; git read-tree HEAD && git add --all && git write-tree) || return
+    echo "$tree $UID ${TESTS-}|${ARGS-}|${TIERS-}|${MPI-}|${PYTHON-}|${MPIEXEC-}|${PYTEST_ADDOPTS-}" | git hash-object --stdin
+}
+
+parts_left() {
+    local now part
+    now=$(state)
+    for part in "${parts[@]}"; do
+        [[ $now && -e $passed/$part && $(<"$passed/$part") = "$now" ]] || echo "$part"
+    done
+}
+
+run_part() {
+    local before failures
+    before=$(state)
+    failures=$(grep -c FAILED "$steps")
+    rm -f "$passed/$1"
+    "$1"
+    [ "$(grep -c FAILED "$steps")" = "$failures" ] || return
+    if [ "$(state)" = "$before" ]; then
+        mkdir -p "$passed" && echo "$before" >"$passed/$1"
+    else
+        echo "== files have changed while $1 ran, so it must run again"
+    fi
+}
+
+say_what_is_left() {
+    local left=($(parts_left))
+    echo "== parts left on this tree: ${left[*]:-none}"
+}
+
 for part; do
-    [[ $part =~ ^(ci|exhaustive|openmpi|gpus|versions|guests)$ ]] ||
-        { echo "the parts are ci, exhaustive, openmpi, gpus, versions and guests, not $part" >&2; exit 2; }
+    [[ " ${parts[*]} " = *" $part "* ]] || { echo "the parts are ${parts[*]}, not $part" >&2; exit 2; }
 done
+trap say_what_is_left EXIT
+trap 'wait; exit 130' INT  # else Ctrl-C would only fail one step
+[ $# -gt 0 ] || set -- $(parts_left)
+[ $# -gt 0 ] || exit 0
+echo "== parts to run: $*"
 set_up && step make venv MPI=openmpi || exit 1
-for part; do "$part"; done
+for part; do run_part "$part"; done
 report
