@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import zip_longest
 from math import ceil
 from typing import NamedTuple
 
@@ -102,11 +103,15 @@ class OwnerLanes:
 
 
 def to_carriers(rank: int, lanes: Mapping[int, Sequence[Span]]) -> Round:
-    """Return the round in which a node's ranks add up each lane on its carrier, with the peers in `direct`'s order."""
+    """Return the round in which a node's ranks add up each lane on its carrier.
+
+    The first spans of all lanes go first, then the second ones, each time with the peers in `direct`'s order.
+    """
     ranks = [*lanes]
     me = ranks.index(rank)
     peers = [*ranks[me + 1 :], *ranks[:me]]
-    sends = [Send(peer, span) for peer in peers for span in lanes[peer]]
+    passes = zip_longest(*(lanes[peer] for peer in peers))
+    sends = [Send(peer, span) for spans in passes for peer, span in zip(peers, spans, strict=True) if span]
     return (*sends, *(Reduce(peer, span) for span in lanes[rank] for peer in reversed(peers)))
 
 
