@@ -24,7 +24,7 @@ from hpcdl.moved.keywords import with_name
 
 from .algorithm_spec import Entry, Pattern, Writer
 from .algorithms.by_node import packed
-from .algorithms.owner_lanes import MOST_NODES, OwnerLanes, is_skewed, shares_of
+from .algorithms.owner_lanes import MANY_NODES, MOST_NODES, OwnerLanes, is_skewed, shares_of
 from .catalogue import FLAT, SCANS, Algorithm, find, with_shares
 from .schedule import (
     Copy,
@@ -130,7 +130,13 @@ def has_owner_lanes(collective: str, algorithm: Entry, node_count: int, size: in
     sends_single_shares = flat.in_order and flat.pattern in (Pattern.RING, Pattern.ALL)
     # With one rank on each node, a reduce-scatter keeps the order of additions of the flat algorithm.
     is_served = collective == "allgather" or (collective == "reduce_scatter" and node_count < size)
-    return sends_single_shares and is_served and 1 < node_count <= MOST_NODES
+    most_nodes = MOST_NODES if _takes_helpers(flat) else MANY_NODES - 1
+    return sends_single_shares and is_served and 1 < node_count <= most_nodes
+
+
+def _takes_helpers(flat: Algorithm) -> bool:
+    """Return whether it is `direct`. A helper's sum would break `stream`'s order, and a ring has no place for it."""
+    return flat.pattern is Pattern.ALL and not flat.ordered
 
 
 def owner_lanes(
@@ -143,8 +149,7 @@ def owner_lanes(
     flat = FLAT[algorithm.flat.name]
     spans = blocks(span.hi, len(group), edges) if edges else cut(span, len(group))
     by_rank = dict(zip(group, spans, strict=True))
-    # A helper's partial sum would break `stream`'s order of additions, and a ring has no place for it.
-    with_helpers = flat.pattern is Pattern.ALL and not flat.ordered
+    with_helpers = _takes_helpers(flat)
     if not with_helpers and is_skewed(shares_of(nodes, by_rank)):
         return None
     return OwnerLanes(nodes, by_rank, flat.reduce_scatter, with_helpers=with_helpers)

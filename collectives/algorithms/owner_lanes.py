@@ -19,8 +19,9 @@ from typing import NamedTuple
 from ..lower_bounds import least_sent
 from ..schedule import Reduce, ReduceScatter, Round, Send, Span, Step
 
-MOST_NODES = 64
-"""A lane has a piece for each node. With more nodes, lanes are slices: delivering their sums adds under 2 %."""
+MANY_NODES, MOST_NODES = 32, 64
+"""A lane has a piece for each node, and so takes longer to compile than a slice. From the first number of nodes on,
+delivering even shares adds only 3 %, so only `direct` takes these lanes. Beyond the second number none does."""
 TOLERANCE = 1.02
 """A node may exceed the lower bound by this factor before it takes helpers, which cost a round."""
 

@@ -151,3 +151,9 @@ def test_a_bucket_on_many_nodes_takes_few_groups(sizes):
         for rank in (0, sum(sizes) - 1):
             script = nccl_script(collective, "auto", 25 << 18, "float32", sizes, rank)
             assert sum(bool(group.messages) for group in groups.groups_of(script)) <= 24
+
+
+def test_a_reduce_scatter_to_one_gpu_needs_less_scratch_than_its_vector():
+    nodes, n = collectives.packed([4] * 4, range(16)), 4 << 20
+    call = Signature("reduce_scatter", "float32", (n,), None, "sum", "auto", 0, (n, *[0] * 15), "nccl")
+    assert max(compile_call(call, Position(rank, nodes)).script.scratch_bytes for rank in range(16)) < 4 * n

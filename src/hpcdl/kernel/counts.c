@@ -13,7 +13,7 @@ static PyObject *collectives[COUNT(COLLECTIVES)], *tolist_name;
 
 enum { PORT, ROUTE, FORM, GIVEN, PATIENCE, ARGUMENTS };                                       /* of start_exchange */
 enum { COLLECTIVE, X, COUNTS, DISPLS, OUT, OUT_COUNTS, OUT_DISPLS, ROOT, ALGORITHM, FIELDS }; /* of Arguments */
-enum { ABOUT, CODE, KIND, SHORT_BYTES, MOST_BYTES, DESCRIPTION_FIELDS };                      /* of Description */
+enum { ABOUT, CODE, KIND, SHORT_BYTES, MOST_BYTES, SPREAD_PERCENT, DESCRIPTION_FIELDS };      /* of Description */
 enum { DESCRIBE, RANK, SIZE, SLOT_BYTES, PROGRAM, PLACE, NODE_SIZE, RECEIVERS, STORE, NEW_SCRATCH, ROUTE_FIELDS };
 
 PyObject *configure_counts(PyObject *Py_UNUSED(module), PyObject *new_array) {
@@ -212,6 +212,7 @@ static bool read_call(Exchange *self, PyObject *const *args) {
         self->collective++;
     if (self->collective == COUNT(collectives) || !(self->collective == ALLTOALLW ? read_lists_call : read_rows_call)(self, args)) return false;
     self->short_bytes = number_at(self->description, SHORT_BYTES), self->most_bytes = number_at(self->description, MOST_BYTES);
+    self->spread_percent = number_at(self->description, SPREAD_PERCENT);
     for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++)
         if ((int64_t)self->peers[rank].sent.bytes >> LENGTH_BITS) return false;
     return (self->given = PyObject_IsTrue(args[FORM]) ? snapshot(args[GIVEN]) : Py_NewRef(args[GIVEN]));

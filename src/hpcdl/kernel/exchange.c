@@ -132,6 +132,7 @@ static bool gets_what_it_expects(const Exchange *self, Py_ssize_t receiver) {
 /* Steps 2 and 3, up to the vote. Returns whether the exchange goes on, the same on all ranks. */
 bool accept_announcements(Exchange *self, PyThreadState **thread) {
     uint64_t kind = 0, kinds = 0;
+    Py_ssize_t shortest = PY_SSIZE_T_MAX;
     bool allocates = false;
     self->fits = true, self->votes = !self->short_bytes;
     for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
@@ -143,9 +144,11 @@ bool accept_announcements(Exchange *self, PyThreadState **thread) {
         self->fits &= received->bytes == (Py_ssize_t)theirs->to[self->rank].bytes;
         kinds += theirs->kinds, allocates |= theirs->allocates, self->votes |= theirs->may_overlap;
         self->longest = Py_MAX(self->longest, theirs->longest);
+        shortest = Py_MIN(shortest, (Py_ssize_t)theirs->longest);
         self->memory.is_direct &= theirs->offers_direct;
     }
-    if (kinds || (self->is_too_long = self->longest > self->most_bytes)) return false;
+    bool is_spread = self->longest - shortest >= shortest / 100 * self->spread_percent;
+    if (kinds || (self->is_too_long = self->longest > self->most_bytes && is_spread)) return false;
     self->votes |= allocates && self->longest > self->short_bytes;
     if (*thread) PyEval_RestoreThread(*thread); /* the result may have to be allocated */
     *thread = NULL;

@@ -67,6 +67,7 @@ typedef struct {
     Py_ssize_t rank, row_bytes;
     Py_ssize_t short_bytes; /* the longest piece that travels with the check; 0 if the ranks always vote instead */
     Py_ssize_t most_bytes;  /* with a longer piece, a compiled schedule is faster */
+    Py_ssize_t spread_percent; /* but only if that piece exceeds the shortest by this much */
     uint64_t kind;          /* a checksum of the type and the shape of a row, on which all must agree; 0 if unknown */
     uint64_t kinds;         /* for alltoallw, checksums of the types sent less those received: the ranks' add up to 0 */
     int collective, knows;

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hpcdl.collectives.algorithms.owner_lanes import MOST_NODES, is_skewed, needs_helpers
+from hpcdl.collectives.algorithms.owner_lanes import MANY_NODES, MOST_NODES, is_skewed, needs_helpers
 from hpcdl.tuning.model import FEW_GPU_NODES, HOST, Shape
 from hpcdl.tuning.streaming import LEAST_PART_BYTES, NODES, streamed_choice
 
@@ -15,8 +15,6 @@ GATHERED_BYTES = 512 << 10
 """From this length on, an `allgatherv` sends a piece to each node and not to each rank, which takes a round more."""
 CHAINED_BYTES = 256 << 10
 """With this much of a broadcast for each rank, filling the pipeline of a long chain adds less than a quarter."""
-MANY_NODES = 32
-"""On this many equal nodes, any algorithm may be taken: delivering its sums to their owners adds about 3 %."""
 
 
 def least_traffic_choice(collective: str, nbytes: int, shape: Shape, kind: str, shares: Sequence[int]) -> str | None:
@@ -27,7 +25,9 @@ def least_traffic_choice(collective: str, nbytes: int, shape: Shape, kind: str, 
     nodes = len(shape.sizes)
     has_lanes = 1 < nodes < shape.size
     if collective == "allgatherv" and nbytes >= GATHERED_BYTES:
-        return "by_node:direct" if has_lanes or (nodes <= MOST_NODES and needs_helpers(shares)) else None
+        if _is_long(nbytes, shape) and (has_lanes or needs_helpers(shares)):
+            return "by_node:direct"
+        return "by_node:circulant" if has_lanes else None  # it is quick to compile, and the counts may keep changing
     if collective == "broadcast" and kind in HOST and max(NODES) < nodes <= MOST_NODES:
         chain = "by_node:chain" if has_lanes else "chain"
         return chain if nbytes >= CHAINED_BYTES * shape.size else None

@@ -16,7 +16,7 @@ from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Algorithm, RankSchedule, Span
 from hpcdl.collectives.algorithm_spec import Entry, Writer
 from hpcdl.collectives.catalogue import FLAT, PAIRWISE, SCANS, with_shares
-from hpcdl.collectives.compose import owner_lanes
+from hpcdl.collectives.compose import has_owner_lanes, owner_lanes
 from hpcdl.collectives.order import reordered
 from hpcdl.comm.check import Cargo
 from hpcdl.comm.position import Position
@@ -295,8 +295,20 @@ def _try_write_for_gpus(code: Code, vectors: Vectors) -> bool:
     max_message_bytes = messages.MESSAGE_BYTES if by_mpi else None
     schedule = _rank_schedule(code)
     divisor = divisor_of(call, rank, size)
-    rounds.write(code.script, schedule, algorithm, vectors, rank, size, divisor, code.position.node, max_message_bytes)
+    node = code.position.node
+    imbalance = _lane_imbalance(code)
+    rounds.write(code.script, schedule, algorithm, vectors, rank, size, divisor, node, max_message_bytes, imbalance)
     return True
+
+
+def _lane_imbalance(code: Code) -> int:
+    """Return about how many times as long as an even lane the longest may be. All ranks get the same."""
+    sizes = code.position.shape.sizes
+    if not has_owner_lanes(code.call.collective, code.algorithm, len(sizes), sum(sizes)):
+        return 1
+    counts = code.call.counts
+    of_blocks = max(counts) * len(counts) / code.n if counts and code.n else 1
+    return round(of_blocks * max(sizes) / min(sizes))
 
 
 def _write_pairwise(code: Code) -> None:

@@ -22,6 +22,9 @@ from hpcdl.tuning.short import PIECES
 STRIPE_BYTES, MAX_STRIPES = 256 << 20, 8
 """A longer vector is reduced in stripes, one after the other, so that scratch and launches are both bounded."""
 
+SHORTEST_STRIPE_BYTES = 1 << 20
+"""Below this, a stripe's launches cost more than its scratch."""
+
 STREAMED_MESSAGES = 2
 """Over MPI, a stripe of `stream` has this many messages from each peer: one is copied while the other travels."""
 
@@ -39,11 +42,12 @@ def write(
     divisor: int,
     node: Collection[int],
     message_bytes: int | None = None,
+    imbalance: int = 1,
 ) -> None:
     """Append a rank's schedule for a GPU: the rounds that reduce, then those that distribute the result.
 
     `node` holds the ranks of its node. MPI's messages are cut at `message_bytes`. Without it they are NCCL's: whole,
-    and aligned as far as possible.
+    and aligned as far as possible. A rank may receive `imbalance` times its even part, so there are as many stripes.
     """
     finished, final = schedule.finished, vectors.target
     longest = message_bytes or max(1, 4 * script.itemsize * vectors.n)
@@ -70,6 +74,7 @@ def write(
         stripes = min(MAX_STRIPES, -(-vectors.n * script.itemsize // STRIPE_BYTES))
         if message_bytes and algorithm.ordered:
             stripes = -(-vectors.n * script.itemsize // (size * STREAMED_MESSAGES * message_bytes))
+        stripes = max(stripes, min(imbalance, MAX_STRIPES, vectors.n * script.itemsize // SHORTEST_STRIPE_BYTES))
         for number in range(stripes):
             stripe = Stripe(number, stripes, -(-vectors.n // (size * stripes)), max(1, longest // writer.itemsize))
             writer.write_stripe(schedule.reducing, finished, stripe)

@@ -42,6 +42,8 @@ COMPARING_RANKS = 32
 """On a wider node the ranks vote: each would read the square of their number in lengths, to save one barrier."""
 ALLGATHERV_RANKS = 16
 """Among more ranks, an `allgatherv` whose pieces do not travel with the check is always compiled."""
+UNEVEN_PERCENT = 5
+"""With one rank on each node, a schedule sends less than the kernel only if the pieces differ, and at most as much."""
 
 
 class Description(NamedTuple):
@@ -56,6 +58,8 @@ class Description(NamedTuple):
     """The longest piece that travels with the check. With 0, the ranks vote on whether the lengths fit."""
     most_bytes: int
     """With a longer piece, a compiled schedule moves the data."""
+    spread_percent: int
+    """But only if that piece exceeds the shortest by this much."""
 
 
 class Route(NamedTuple):
@@ -101,18 +105,18 @@ def _new_route(channel: Channel) -> Route | None:
     return Route(*common_fields, listing.load(), node.index(channel.rank), len(node), receivers, store, scratch)
 
 
-def _limits(collective: str, position: Position) -> tuple[int, int]:
-    """Return the `short_bytes` and the `most_bytes` of a collective."""
+def _limits(collective: str, position: Position) -> tuple[int, int, int]:
+    """Return the `short_bytes`, the `most_bytes` and the `spread_percent` of a collective."""
     size = position.size
     if position.checks_in_memory:
         fitting = fitting_bytes(collective, size, position.slot_bytes, 1, size - 1) if size <= COMPARING_RANKS else 0
-        return min(SHORT_BYTES, fitting), sys.maxsize
+        return min(SHORT_BYTES, fitting), sys.maxsize, 0
     short = min(SHORT_BYTES, short_bytes(collective, position))
     if collective != "allgatherv" or len(position.nodes) == size == 2:
-        return short, sys.maxsize
-    if len(position.nodes) == size <= ALLGATHERV_RANKS:  # a schedule sends less only if the pieces are uneven
-        return short, GATHERED_BYTES
-    return short, max(short, GATHERED_BYTES // size if size <= ALLGATHERV_RANKS else 0)
+        return short, sys.maxsize, 0
+    if len(position.nodes) == size <= ALLGATHERV_RANKS:
+        return short, GATHERED_BYTES, UNEVEN_PERCENT
+    return short, max(short, GATHERED_BYTES // size if size <= ALLGATHERV_RANKS else 0), 0
 
 
 def exchange_name(
