@@ -58,7 +58,7 @@ class Buffers:
         self._tensors = []  # listed anew in each step; do not keep buffers alive that the module replaces
         if tensors:
             with stream_ordered():  # the host need not wait for the last copies on a GPU's current stream
-                copy_from_root(tensors, self._comm, self.root)
+                copy_from_root([each.data for each in tensors], self._comm, self.root)  # a graph may have saved them
 
     def _kinds(self) -> dict[str, str]:
         """Return a description of each buffer's shape and type, by name."""

@@ -138,7 +138,7 @@ class FixedPointSums(ABC):
             if self._may_differ(now, before):
                 if counts:
                     self.add(index, _change(before, now))
-                now.copy_(before)
+                now.data.copy_(before)  # a retained graph may have saved it
 
     def add_changes(self, changes: Mapping[str, tuple[Tensor, Tensor]]) -> None:
         """Add what a micro-batch has changed in other buffers, given by name with their old and new values."""
@@ -186,7 +186,7 @@ class FixedPointSums(ABC):
             if self._counts[index]:
                 change = self._total(index).view(buffer.shape).to(buffer.device)
                 mean = _finite_base(buffer) + (change if buffer.is_floating_point() else change.round())
-                buffer.copy_(torch.where(change == 0, buffer, mean.to(buffer.dtype)))
+                buffer.data.copy_(torch.where(change == 0, buffer, mean.to(buffer.dtype)))
         self.grids = self._next_grids
 
     def _low_bits(self) -> int:
