@@ -10,6 +10,7 @@ of several ranks, as MPICH makes no progress on others, and COMM_WORLD may have 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from time import monotonic_ns, thread_time_ns
 
@@ -21,8 +22,11 @@ BUSY_RATIO = 2.5
 """A round has moved data if it takes this many times as long as an idle one."""
 BURST_ROUNDS = 4
 """This many busy rounds in a row count as a transfer. After a nap, cold caches slow the first ones."""
+IDLE_ROUNDS = 4
+"""Only this many short rounds in a row lower the idle time's estimate. A virtual machine's clock may read too little
+for one, and idle rounds would then pass for a transfer."""
 IDLE_DRIFT = 1.0005
-"""The idle time's estimate grows by this factor unless a round is as short: more connections make MPI slower."""
+"""The estimate grows by this factor unless the rounds are as short: more connections make MPI slower."""
 MAX_PREEMPTED_NS = 500_000
 """Pumping ends once its thread was off the processor for this long. An MPI that is set to yield when it is idle gives
 a computing thread a whole time slice at each call, and the switches would pass for work."""
@@ -33,6 +37,7 @@ class Pump:
 
     def __init__(self) -> None:
         self._idle_ns = 1e9
+        self._recent_ns = deque[int](maxlen=IDLE_ROUNDS)
         self.bursts = 0
         """How often MPI has been seen to move data."""
 
@@ -54,7 +59,9 @@ class Pump:
                 probe()
             cpu_ns = thread_time_ns()
             round_ns, previous_cpu_ns = cpu_ns - previous_cpu_ns, cpu_ns
-            self._idle_ns = min(max(round_ns, 1000), IDLE_DRIFT * self._idle_ns)
+            if round_ns > 0:  # else the clock has stood still
+                self._recent_ns.append(round_ns)
+                self._idle_ns = min(max(1000, *self._recent_ns), IDLE_DRIFT * self._idle_ns)
             if round_ns < BUSY_RATIO * self._idle_ns or monotonic_ns() - cpu_ns > off_cpu_ns + MAX_PREEMPTED_NS:
                 return False
             self.bursts += rounds + 1 == BURST_ROUNDS

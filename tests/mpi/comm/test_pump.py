@@ -1,5 +1,6 @@
 """The pump calls MPI for as long as that moves data."""
 
+import random
 import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -32,6 +33,48 @@ def test_it_stops_when_mpi_is_idle_or_yields_the_core(comm, monkeypatch, busy_ns
     assert not mine()
     clock.probes, clock.busy, clock.away = 0, busy_ns, away_ns
     assert (mine(), clock.probes) == (rounds > 1, rounds * pump.PROBES)
+
+
+class NoisyClock:
+    """A thread's clock on a virtual machine: rounds vary by a factor of 1.8, and some read nothing or too little."""
+
+    def __init__(self, monkeypatch, seed):
+        self.dice = random.Random(seed)
+        self.true_ns = self.shown_ns = self.busy_probes = self.still_readings = 0
+        request = SimpleNamespace(Test=self.probe, Complete=lambda: None, Wait=lambda: None)
+        monkeypatch.setattr(pump, "MPI", SimpleNamespace(Grequest=SimpleNamespace(Start=lambda: request)))
+        monkeypatch.setattr(pump, "thread_time_ns", self.read)
+        monkeypatch.setattr(pump, "monotonic_ns", lambda: self.true_ns)
+
+    def probe(self):
+        self.true_ns += int(900 * self.dice.uniform(1, 1.8)) + (5000 if self.busy_probes else 0)
+        self.busy_probes = max(self.busy_probes - 1, 0)
+
+    def read(self):
+        lot = self.dice.random()
+        if self.still_readings:
+            self.still_readings -= 1
+        elif lot < 0.01:
+            self.still_readings = self.dice.choice([0, 0, 1, 12])
+        else:
+            self.shown_ns = self.dice.randint(self.shown_ns, self.true_ns) if lot < 0.02 else self.true_ns
+        return self.shown_ns
+
+
+@pytest.mark.ranks(1)
+@pytest.mark.parametrize("seed", range(3))
+def test_a_noisy_clock_is_no_transfer_and_hides_none(comm, monkeypatch, seed):
+    clock = NoisyClock(monkeypatch, seed)
+    mine = pump.Pump()
+    assert not any(mine() for _ in range(3000))
+    assert mine.bursts == 0
+    clock.busy_probes = 10 * pump.MOST_ROUNDS * pump.PROBES
+    calls = 0
+    while clock.busy_probes:
+        mine()
+        calls += 1
+    # An exact clock takes 10 calls, and each wrong reading may end one early. One round in a call would take 640.
+    assert mine.bursts >= 10 and calls < 64
 
 
 @pytest.mark.ranks(2)
