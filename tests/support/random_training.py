@@ -3,7 +3,7 @@
 Seeded random models and training loops. Each program runs twice: as a plain torch loop whose gradients are averaged by
 MPI's own Allreduce, and through one of hpcdl's overlapping routes. Everything that it reads on the way (losses,
 averages, saved files, generated tokens, norms) is compared. Each all-gather is delayed, and after most steps one rank
-pauses, so that the others read parameters that are still in flight.
+pauses, so that the others read parameters that are still in flight. Some programs also take derivatives.
 The status is 1 for a wrong result or an error; a program that hangs prints its stack and ends the job.
 
 --seeds 5:6 --verbose repeats one program. --unpatched leaves hpcdl's thresholds and timing alone, which needs larger
@@ -29,6 +29,7 @@ from collections import Counter
 
 import torch
 import torch.nn.functional as F
+from derivatives import BY_PARAMETERS
 from limits import HANG_S
 from mpi4py import MPI
 from torch import nn
@@ -306,6 +307,11 @@ def plan_of(seed):
         "steps": dice.randint(6, 9),
     }
     plan["trap"] = dice.randrange(len(plan["blocks"]))
+    plan["derivative"] = dice.choice([None, *BY_PARAMETERS])  # of the loss through the route's wrapper
+    plan["derivative_at"] = dice.choice(["before backward", "after backward"])
+    plan["derivative_ranks"] = dice.choice([range(SIZE), [dice.randrange(SIZE)]])
+    if {"reentrant", "spectral_norm"} & {*plan["blocks"]}:  # torch refuses one, and the other's forward changes it
+        plan["derivative"] = None
     unfit = set()
     if {"reentrant", "recomputed", "listed"} & {*plan["blocks"]} or plan["lookup"] == "checkpoint":
         unfit |= {"vmap", "gradient_penalty", "validation_gradient"}
@@ -550,6 +556,11 @@ def run(seed, plan, kind):
             each.requires_grad_(not each.requires_grad)
             each.grad = None
 
+    def differentiate(moment):
+        if plan["derivative"] and plan["derivative_at"] == moment and RANK in plan["derivative_ranks"]:
+            value = BY_PARAMETERS[plan["derivative"]](route.call, torch.arange(8).view(2, 4) + RANK)
+            seen.append((f"derivative {moment}", value))
+
     initial = copy.deepcopy(model.state_dict())
     zero = {"set_to_none": "keep_zeros" not in habits}
     for step in range(plan["steps"]):
@@ -573,6 +584,7 @@ def run(seed, plan, kind):
                 loss = loss + loss_of()
                 if "gradient_penalty" in habits:
                     loss = loss + torch.autograd.grad(loss, model.places, create_graph=True)[0].square().sum()
+                differentiate("before backward")
                 if "two_losses" in habits:
                     (0.3 * loss).backward(retain_graph=True)
                 (loss / passes).backward()
@@ -591,6 +603,7 @@ def run(seed, plan, kind):
             else:
                 norm = nn.utils.clip_grad_norm_(model.parameters(), 0.5)
             seen.append((f"norm of step {step}", norm.clone()))
+        differentiate("after backward")
         if "clip_value" in habits:
             nn.utils.clip_grad_value_(model.parameters(), 0.02)
         if "edit_gradient" in habits and model.table.weight.grad is not None:

@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 from torch.amp.grad_scaler import OptState
+from torch.autograd.graph import get_gradient_edge
 from torch.utils._python_dispatch import _disable_current_modes, is_in_torch_dispatch_mode
 from torch.utils._pytree import tree_leaves
 
@@ -85,6 +86,28 @@ def will_accumulate(node: Any) -> bool:
         return False
 
 
+def accumulates_into(tensors: Iterable[torch.Tensor]) -> bool:
+    """Return whether the running pass is a training pass for these parameters, and does not only take a derivative.
+
+    A plain `backward()` is one if any is trainable, even if it reaches none on this rank. A pass that names its inputs
+    is one only if it will add to the `.grad` of one of them.
+    """
+    trainable = (each for each in tensors if each.requires_grad and each.is_leaf)
+    if _is_plain_backward():
+        return next(trainable, None) is not None
+    with outside_modes():  # under torch.func, a parameter has no node
+        return any(will_accumulate(get_gradient_edge(each).node) for each in trainable)
+
+
+def _is_plain_backward() -> bool:
+    """Return whether a tensor's hook runs in a pass that evaluates the whole graph. It is False in a leaf's hook."""
+    if not torch.autograd._is_checkpoint_valid():  # type: ignore[no-untyped-call]
+        return False
+    # That flag is also set in the hook of a tensor at which a derivative ends.
+    node = running_node()
+    return node is None or any(will_accumulate(each) for each, _ in node.next_functions if each is not None)
+
+
 def next_node_number() -> int:
     """Return the number that this thread's next node of autograd's graph gets; see `nodes_since`."""
     return int(torch.autograd._get_sequence_nr())  # type: ignore[attr-defined]
@@ -110,6 +133,11 @@ def checkpoint_state() -> object:
 def in_backward() -> bool:
     """Is this called in the midst of a backward pass? A checkpoint calls forward there, which nothing else tells."""
     return bool(torch._C._current_graph_task_id() != -1)
+
+
+def pass_number() -> int:
+    """Return a number that identifies the running backward pass."""
+    return int(torch._C._current_graph_task_id())
 
 
 def version(tensor: torch.Tensor) -> int:

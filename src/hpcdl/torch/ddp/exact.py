@@ -216,7 +216,7 @@ class ExactReducer(Reducer):
         for index, parameter in arrived:
             self._sums.add(index, parameter.grad)  # type: ignore[arg-type]
             parameter.grad = None
-        if arrived:  # else it was torch.autograd.grad, in the midst of a micro-batch
+        if arrived:  # else the pass has reached no parameter, and is no micro-batch
             self._sums.add_changes(self._guard.custom_buffers.take())
             self._sums.end_part()
             for _ in self._guard.custom_buffers.examine():

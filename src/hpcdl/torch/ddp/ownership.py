@@ -10,7 +10,7 @@ from typing import Any
 
 from hpcdl.logs import warn
 from hpcdl.torch.ddp.reducer import Reducer, reducers_of
-from hpcdl.torch.private import never_traced
+from hpcdl.torch.private import accumulates_into, never_traced
 
 _clock = count(1)
 """Orders the wrappers by their last use."""
@@ -64,9 +64,12 @@ class Link:
         return self.forward_at == reducer.reductions and not is_replaced
 
     def begin_backward(self, begin: Callable[[Any], None], *_: object) -> None:
-        """The hook on the outputs: call `begin(reducer)`, unless the wrapper is gone and nothing is due."""
+        """The hook on the outputs: call `begin(reducer)`, unless the wrapper is gone and nothing is due.
+
+        A pass that only takes a derivative is left alone.
+        """
         reducer = self._reducer
-        if reducer is None:
+        if reducer is None or not accumulates_into(reducer.all_parameters()):
             return
         if reducer.is_dropped:
             if not self._is_due(reducer):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import get_gradient_edge, register_multi_grad_hook
+from torch.autograd.graph import register_multi_grad_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
 import hpcdl
@@ -37,7 +37,7 @@ from hpcdl.torch.nested import moved
 from hpcdl.torch.norm import synchronise_in_place, unsynchronised_layers
 from hpcdl.torch.objects import NamedTensors, broadcast_parameters, copy_from_root
 from hpcdl.torch.optim.scaler import GradScaler
-from hpcdl.torch.private import in_backward, leaves_in, will_accumulate
+from hpcdl.torch.private import accumulates_into, in_backward, leaves_in
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -59,7 +59,8 @@ class DistributedDataParallel(nn.Module):
     node, in shared memory), which are all-reduced; when `backward` returns, the reduction is complete, and the
     buffers (running statistics) are rank 0's again. So clipping acts on the averaged gradients, every optimiser works,
     and all ranks stay bitwise identical. The constructor and every synchronising `backward` are collective calls;
-    `forward` is not, except the first one in training after a layer has changed.
+    `forward` is not, except the first one in training after a layer has changed. Nor is a pass that only takes a
+    derivative, such as `torch.autograd.grad`.
 
     - `comm`: an mpi4py intracommunicator, COMM_WORLD by default.
     - `bucket_cap_mb`: how many MiB of gradients are reduced at once. By default 25 on one node and with a hook that may
@@ -464,12 +465,10 @@ def _unpickled(  # the pickles of releases up to 0.6.0 hold this name
 
 
 def _connect_on_output(reference: weakref.ref[DistributedDataParallel], *_: object) -> None:
-    """The hook on a copy's outputs. A pass that only differentiates by the inputs needs no other rank."""
+    """The hook on a copy's outputs. A pass that only takes a derivative needs no other rank."""
     wrapper = reference()
-    if wrapper is not None and wrapper._needs_reducer():
-        nodes = [get_gradient_edge(each).node for each in wrapper._wrapped.parameters() if each.requires_grad]
-        if any(map(will_accumulate, nodes)):
-            wrapper.reducer.begin_backward()
+    if wrapper is not None and wrapper._needs_reducer() and accumulates_into(wrapper._wrapped.parameters()):
+        wrapper.reducer.begin_backward()
 
 
 def _connect_on_gradient(reference: weakref.ref[DistributedDataParallel], parameter: Tensor) -> None:

@@ -7,12 +7,13 @@ what runs at each extension point; `join()`, `same_result` and `find_unused_para
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
+from hpcdl.comm.communicators import interrupt_together
 from hpcdl.comm.communicators import own_communicator as own_communicator
 from hpcdl.torch.ddp import late, overflow, rebuild, unreduced, unused
 from hpcdl.torch.ddp.agreement import NEW_GRADIENT, GlobalStatus, Status
@@ -75,6 +76,7 @@ class Reducer(overflow.ScaledReducer):
     ) -> None:
         control_comm = own_communicator(comm)
         self.comm = own_communicator(comm, "gradients")
+        interrupt_together(control_comm, self.comm)
         self.average = average
         self.overlap = overlap
         self.gradient_as_bucket_view = gradient_as_bucket_view
@@ -202,6 +204,13 @@ class Reducer(overflow.ScaledReducer):
     def parameters(self) -> list[Tensor]:
         """Return the parameters that have a place in the reduction, also those frozen since."""
         return [each for _, each in self.reduced_parameters]
+
+    def all_parameters(self) -> Iterator[Tensor]:
+        """Yield `parameters`, and then those without a place yet. Listing these is slow, so it is done last."""
+        for _, parameter in self.reduced_parameters:
+            yield parameter
+        if self.changes:
+            yield from (each for each in self.changes.source.parameters() if id(each) not in self.index_of)
 
     @property
     def unused(self) -> list[str]:

@@ -167,7 +167,7 @@ class BucketReduction:
         )
         if status.reduces:
             # `sync.requested`, set by a forward pass, makes backward reduce. Keep it set if no rank has accumulated a
-            # gradient, as in torch.autograd.grad. The exchange adds NEW_GRADIENT to the `usage` of each fresh one.
+            # gradient. The exchange adds NEW_GRADIENT to the `usage` of each fresh one.
             if self._new_gradients or max(global_status.usage, default=0) >= NEW_GRADIENT:
                 self.sync.requested = False
                 self.reductions += 1

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from hpcdl.torch.embeddings import changed_rows
-from hpcdl.torch.private import as_instance, as_plain_tensors, in_backward, leaves_in
+from hpcdl.torch.private import accumulates_into, as_instance, as_plain_tensors, in_backward, leaves_in
 from hpcdl.torch.sharded.block import Block, Entry
 from hpcdl.torch.sharded.drop_in import heap
 from hpcdl.torch.sharded.drop_in.pending_parameters import Incoming, wait_for
@@ -148,8 +148,10 @@ class Gradients:
     def _add_pre_hooks(self) -> None:
         """Make backward call `make_local` before it accumulates. Only loops that reduce before the step need this."""
         while self._without_pre_hook:
-            parameter = self._without_pre_hook.pop().parameter
-            self._register_hook(parameter, Tensor.register_hook, _make_local_hook(weakref.ref(self)))
+            entry = self._without_pre_hook.pop()
+            self._register_hook(
+                entry.parameter, Tensor.register_hook, _make_local_hook(weakref.ref(self), weakref.ref(entry))
+            )
 
     def _register_hook(self, parameter: Tensor, register: Callable[..., Any], hook: Callable[[Tensor], None]) -> None:
         is_trainable = parameter.requires_grad
@@ -343,12 +345,20 @@ def _is_outside_slot(gradient: Tensor | None, slot: Slot) -> bool:
     return slot.view is None or not _is_current(gradient, slot) or gradient.data_ptr() != slot.view.data_ptr()
 
 
-def _make_local_hook(owner: Callable[[], Gradients | None]) -> Callable[[Tensor], None]:
-    """Return a hook that makes the gradients local before autograd adds to one. `owner` is a weak reference."""
+def _make_local_hook(
+    owner: Callable[[], Gradients | None], entry_ref: Callable[[], Entry | None]
+) -> Callable[[Tensor], None]:
+    """Return a hook that makes the gradients local before autograd adds to one. Both references are weak.
+
+    torch.autograd.grad calls it too, and adds nothing.
+    """
 
     @torch.utils.hooks.unserializable_hook  # type: ignore[untyped-decorator]
     def hook(_: Tensor) -> None:
-        if gradients := owner():
+        gradients = owner()
+        if gradients is None or gradients.stage is Stage.LOCAL:
+            return
+        if (entry := entry_ref()) and accumulates_into([entry.parameter]):
             gradients.make_local()
 
     return hook  # type: ignore[no-any-return]
