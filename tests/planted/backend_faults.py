@@ -109,5 +109,17 @@ BACKEND = [Fault(*row) for row in [
      "torch/backend/progress.py", "mpi/torch/test_torch_backend_callbacks",
      "if (entry := self.first()) is None:",
      "if not isinstance(entry := self.first(), Task):"),
+    ("a derivative begins a reduction",
+     "torch/ddp/ownership.py", "mpi/torch/test_autograd_uses",
+     "if reducer is None or not accumulates_into(reducer.all_parameters()):",
+     "if reducer is None:"),
+    ("a derivative by the model's output counts as a plain backward",
+     "torch/private.py", "mpi/torch/test_autograd_uses",
+     "return node is None or any(will_accumulate(each) for each, _ in node.next_functions if each is not None)",
+     "return True"),
+    ("every pass of torch's wrapper waits for its buckets",
+     "torch/backend/ddp_passes.py", "mpi/torch/test_torch_backend_interrupts",
+     " and self._latest == self._previous",
+     ""),
 ]]
 # fmt: on

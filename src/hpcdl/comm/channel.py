@@ -12,7 +12,7 @@ import os
 import threading
 import weakref
 from collections import OrderedDict, deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -40,6 +40,7 @@ from hpcdl.comm.start_and_wait import Message, Prepared, Queued, Started, code_o
 from hpcdl.comm.tags import Tags
 from hpcdl.comm.waits import counts_of, identify, waiting, watched
 from hpcdl.diagnostics import watch
+from hpcdl.diagnostics.job_abort import ends_job
 from hpcdl.diagnostics.record import ENDED, NUMBER, RUN, About, begin, copied, now
 from hpcdl.errors import HpcdlError
 from hpcdl.kernel import Port, Queue
@@ -80,6 +81,8 @@ class Channel(watch.ChannelCounts):
     """Where this node's ranks run their calls in shared memory. A persistent plan has its own."""
     board: Queue | None = None
     """The queue for the check if all ranks are on this node; otherwise None."""
+    partners: Iterable[Channel] = ()
+    """The channels that count as interrupted if this one is."""
     no_room = ""
     """Why this rank's slots could not grow, or ""."""
     _has_warned = False
@@ -282,6 +285,8 @@ class Channel(watch.ChannelCounts):
         if getattr(error, "in_step", False):
             return
         self.interrupted = True
+        for partner in copied(self.partners):  # their plans stay open, as another thread may be running one
+            partner.interrupted = True
         interrupted_buffers.append((arrays, self.pinned))
         for plan in copied(self.plans):
             plan.interrupt()
@@ -472,7 +477,7 @@ def _set_up_process() -> None:
     os.register_at_fork(after_in_child=gc.freeze)
     # At an implicit finalize no attribute is deleted: MPICH would complain of persistent requests. Only what is local
     # is freed here, since a dead rank would let a collective call hang.
-    atexit.register(_at_exit)
+    atexit.register(_ExitHandler())
     if MPI.COMM_WORLD.rank == 0:
         raise_open_file_limit(MPI.COMM_WORLD.size)
     if warning := world_size_warning(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0]):
@@ -486,6 +491,26 @@ def _on_finalize() -> None:
     for open_channel in copied(_channels):
         open_channel.clear_plan_cache()
         open_channel.check_program.Free()
+
+
+class _ExitHandler:
+    """Calls `_at_exit`. In place of gloo it does so last, since the program's own handlers may still use a group.
+
+    Handlers run in reverse order, so those from before MPI's start come after this one. But Python releases the
+    handlers only when all have run.
+    """
+
+    _is_due = False
+
+    def __call__(self) -> None:
+        if ends_job():  # a later handler may wait in MPI_Finalize, so the other ranks must be told now
+            _at_exit()
+        else:
+            self._is_due = True
+
+    def __del__(self) -> None:
+        if self._is_due:
+            _at_exit()
 
 
 def _at_exit() -> None:

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 import hpcdl
 from hpcdl.arrays.device import HOST
+from hpcdl.comm.communicators import interrupt_together
 from hpcdl.compat.compress_states import from_version_1, recut
 from hpcdl.compress import torch_ddp
 from hpcdl.compress.correction import correction_for
@@ -114,6 +115,7 @@ class Compression:
                 raise ValueError(f"by_node needs equally many ranks on all nodes, not {[*map(len, nodes)]}: use flat")
             self._nodes = [*map(list, nodes)]
             self._node_comm, comm = node_communicators(comm)
+            interrupt_together(self._comm, self._node_comm, comm)
         if algorithm is None:  # MPI's own all-reduce cannot carry payloads
             algorithm = reducer.allreduce.algorithm if reducer and reducer.allreduce.algorithm != "native" else "auto"
         self._wire_dtype = wire_dtype or (reducer.allreduce.requested_dtype if reducer else None)

@@ -56,6 +56,33 @@ def at_each_turn(place, *actions):
         yield
 
 
+@contextmanager
+def after_long_waits(*actions):
+    """Call the next action in each pause of the main thread's wait, once that wait has begun to sleep."""
+    remaining = list(actions)
+    pause = Backoff.pause
+
+    def acting(backoff, *arguments, **keywords):
+        if remaining and backoff.is_long and threading.current_thread() is threading.main_thread():
+            remaining.pop(0)()
+        pause(backoff, *arguments, **keywords)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Backoff, "pause", acting)
+        yield
+
+
+class Heads(torch.nn.Module):
+    """Two layers with a loss and a bucket each."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = torch.nn.ModuleList(torch.nn.Linear(600, 600, bias=False) for _ in range(2))
+
+    def forward(self, x):
+        return [layer(x).sum() for layer in self.layers]
+
+
 def raising(kind):
     def handler():
         raise kind
@@ -125,3 +152,40 @@ def test_an_interrupt_ends_the_wait_for_an_asynchronous_call_at_once(world, comm
         arrive(comm)
     work.wait()
     assert (x == 2).all()
+
+
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
+def test_torchs_wrapper_ends_its_pass_before_an_interrupt_comes_out_and_trains_on(world, comm, kind):
+    model = torch.nn.parallel.DistributedDataParallel(Heads(), bucket_cap_mb=1)
+    for step in range(4):
+        model.zero_grad()
+        loss = sum(model(torch.full((600,), comm.rank + 1.0)))
+        if step != 2:
+            loss.backward()
+        elif comm.rank:
+            arrive(comm)
+            loss.backward()
+        else:
+            arrivals = []
+            actions = raising(kind), lambda arrivals=arrivals: arrivals.append(comm.Ibarrier())
+            with after_long_waits(*actions), pytest.raises(kind):
+                loss.backward()
+            until(arrivals[0].Test)
+        assert all(each.grad.eq(1.5).all() for each in model.parameters())
+
+
+def test_torchs_wrapper_does_not_wait_in_a_pass_that_leaves_it_gradients_to_compute(world, comm):
+    model = torch.nn.parallel.DistributedDataParallel(Heads(), bucket_cap_mb=1)
+    for step in range(6):
+        model.zero_grad()
+        first, second = model(torch.full((600,), comm.rank + 1.0))
+        if step < 3:
+            (first + second).backward()
+        elif comm.rank:
+            arrive(comm)
+            (first + second).backward()
+        else:
+            second.backward()
+            arrive(comm)
+            first.backward()
+        assert all(each.grad.eq(1.5).all() for each in model.parameters())

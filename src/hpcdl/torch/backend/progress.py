@@ -32,6 +32,7 @@ from hpcdl.diagnostics.watch import retire, watch
 from hpcdl.errors import HpcdlError, RankEndedError, UnsupportedArrayError
 from hpcdl.locks import TryLock
 from hpcdl.runtime.plan import Steps
+from hpcdl.torch.backend.ddp_passes import DdpPasses
 from hpcdl.torch.private import dispatch_modes, without_dispatch_modes
 
 NO_LIMIT = timedelta(0)
@@ -236,6 +237,7 @@ class Lane:
         self._lock = TryLock()
 
     _callback_lock = cached_property(lambda self: TryLock())  # most lanes never need it
+    ddp_passes = cached_property(lambda self: DdpPasses())
 
     def first(self) -> Task | Callback | None:
         """Return the first entry, if there is one."""

@@ -132,7 +132,9 @@ class GroupWork(Work):
         """Return a future of the output tensors. It raises the operation's error, in C++ too."""
         if self._future is None:
             self._callbacks = []
-            self._future = _future_of([self], self._outputs, self._callbacks, is_for_ddp=called_by_ddp())
+            if is_for_ddp := called_by_ddp():
+                self._task.lane.ddp_passes.add(self._outputs)
+            self._future = _future_of([self], self._outputs, self._callbacks, is_for_ddp=is_for_ddp)
         return self._future
 
 
@@ -206,12 +208,37 @@ def _future_of(
 def _complete(task: Task, *, is_for_ddp: bool) -> None:
     """Leave a task to the progress thread, as the rank may block on its future now. Drive one of DDP's while it moves.
 
-    DDP waits at the end of the backward pass that has computed its last gradients, which this one may not be.
+    DDP waits at the end of the backward pass that has computed its last gradients, which this one may not be. If it is
+    known to be, wait here instead.
     """
     need(task.operation)
     is_outermost = running_node() is None  # no outer pass is running
     if is_outermost:
         note_waiting()
+    if is_for_ddp and task.lane.ddp_passes.will_wait():
+        _wait_for_bucket(task)
+        return
     drives = is_for_ddp and is_outermost and not engine.is_urgent(task.lane)
     if not (drives and task.lane.wait(task, while_moving=True)):
         task.lane.hurry()
+
+
+def _wait_for_bucket(task: Task) -> None:
+    """Wait in DDP's place, since after its own wait it would turn a signal handler's exception into a RuntimeError.
+
+    As with gloo, that exception comes out when DDP has ended the pass, so the program may go on training.
+    """
+    lane = task.lane
+    try:
+        lane.wait(task)
+    except BaseException as interrupt:
+        tasks = [task, *(each for each in lane.entries.copy() if isinstance(each, Task))]
+        lane.finish_interrupted(tasks[-1])
+        if any(each.error for each in tasks):  # DDP would raise that instead
+            raise
+        lane.hurry()  # in case a future is not complete yet
+        at_the_end_of_backward(partial(_raise, interrupt))  # after DDP's callback, which is queued already
+
+
+def _raise(error: BaseException) -> None:
+    raise error

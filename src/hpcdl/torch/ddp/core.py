@@ -14,12 +14,14 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
+from hpcdl.errors import HpcdlError
 from hpcdl.torch.ddp.extension_points import ExtensionPoints
 from hpcdl.torch.ddp.hooks import AllReduce
 from hpcdl.torch.ddp.overlap import BucketScheduler
@@ -141,7 +143,11 @@ class BucketReducer(BucketReduction):
         """At the end of a backward pass, reduce the gradients, or under `no_sync()` only move them to their buckets."""
         if will_reduce:
             start_time = perf_counter()
-            self.reduce()
+            try:
+                self.reduce()
+            except (KeyboardInterrupt, SystemExit) as interrupt:
+                self._tell_peers(interrupt)
+                raise
             self.waited_s += perf_counter() - start_time
             return
         if not self.user_gradients.tensors:
@@ -149,3 +155,11 @@ class BucketReducer(BucketReduction):
                 bucket.copy_gradients(self.extensions.store_gradient, will_reduce=False)
         self.user_gradients.tensors = {}
         self._reset()
+
+    def _tell_peers(self, interrupt: BaseException) -> None:
+        """Make the ranks that wait for an interrupted reduction raise, also if it stopped between two collectives."""
+        from hpcdl.comm.channel import channel
+
+        if self.control_comm.size > 1:  # a single rank can go on
+            with suppress(HpcdlError):  # a collective has marked the channel already
+                channel(self.control_comm).interrupt(interrupt)

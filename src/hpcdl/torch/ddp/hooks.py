@@ -12,6 +12,7 @@ from torch import Tensor
 import hpcdl
 from hpcdl.arrays.handoff import stream_ordered
 from hpcdl.collectives.catalogue import resolve
+from hpcdl.comm.communicators import interrupt_together
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.narrow_sums import of_raw_terms
 
@@ -177,6 +178,7 @@ class HalfPrecisionAllReduce:
         from hpcdl.runtime.compile.relay import UNSCHEDULED, relayed
 
         intra_node, inter_node, algorithm = _two_levels(comm, algorithm)
+        interrupt_together(comm, intra_node, inter_node)
         # `plan_memory` is where the collectives work, even if torch later moves the storage of `flat`.
         memory = bucket.flat if bucket.plan_memory is None else bucket.plan_memory
         self._flat = bucket.flat

@@ -146,7 +146,11 @@ class StepReducer(Reducer):
                 "optimizer.zero_grad() between steps, and after synchronize() call step() under "
                 "`with optimizer.skip_synchronize():`"
             )
-        super().reduce()
+        try:
+            super().reduce()
+        except (KeyboardInterrupt, SystemExit) as interrupt:
+            self._tell_peers(interrupt)
+            raise
         self.forget()
         self.watch.restart()
         if self.sums_once:
