@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -19,6 +20,9 @@ from hpcdl.launch.script import missing
 from hpcdl.launch.torchrun import nodes, supervisor
 from hpcdl.launch.torchrun.logs import new_run_folder
 from hpcdl.launch.torchrun.rendezvous import Node, Rendezvous
+
+PLACING = re.compile(r"--?(f|rmk|(launcher|bootstrap|host|machine)[\w-]*)(=.*)?")
+"""The options of Hydra by which a user says where or how the ranks start."""
 
 
 def is_rank() -> bool:
@@ -48,13 +52,23 @@ def launch_if_asked(options: Options) -> None:
         sys.exit(_launch_multi_node(options, python, range(tasks, tasks + 1) if tasks else options.nodes))
     count = _prepare_local_ranks(options)
     words, vendor = supervisor.mpiexec()
-    if not os.environ.get("MPIEXEC"):  # torchrun starts more ranks than cores; under SLURM, Hydra would use all nodes
-        if vendor == supervisor.OPEN_MPI:
-            words.append("--oversubscribe")
-        elif vendor:
-            words += ["-ppn", str(count)]
+    if not os.environ.get("MPIEXEC"):
+        words += _on_this_node(vendor, count, options.mpi_args)
     command = [*words, *options.mpi_args, "-n", str(count), *python]
     sys.exit(_run_with_restarts(options, lambda attempt: [*command, f"--attempt={attempt}", *escape(options.words())]))
+
+
+def _on_this_node(vendor: str, count: int, mpi_args: list[str]) -> list[str]:
+    """Return the options by which mpiexec starts that many ranks as torchrun would: here, whatever else runs here."""
+    if vendor == supervisor.OPEN_MPI:
+        return ["--oversubscribe"]
+    if not vendor:
+        return []
+    words = ["-ppn", str(count)]
+    # In a job, Hydra starts even local ranks as a step, which waits for the other steps. It takes no option twice.
+    if "SLURM_JOB_ID" in os.environ and not any(map(PLACING.fullmatch, mpi_args)):
+        words += ["-bootstrap" if vendor == supervisor.INTEL else "-launcher", "fork", "-hosts", "localhost"]
+    return words
 
 
 def _prepare_local_ranks(options: Options) -> int:
