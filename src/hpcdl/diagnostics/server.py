@@ -1,4 +1,4 @@
-"""The watchdog's TCP server: one JSON question and one JSON answer on each connection."""
+"""TCP servers for those who know a token: the watchdog's, which speaks JSON, and the one for a job's lines of words."""
 
 from __future__ import annotations
 
@@ -53,25 +53,19 @@ def decode(line: bytes | bytearray) -> Answer:
     return message
 
 
-class Server:
-    """Answers the questions of those who know its token. Without a free port it is silent, and `port` is 0."""
+class _TokenServer:
+    """Handles each connection that begins with its token, on a thread. Without a free port, `port` is 0."""
 
-    def __init__(
-        self,
-        answer: Callable[[Answer], Answer],
-        addresses: Sequence[str],
-        keep: Callable[[socket.socket], object] = socket.socket.close,
-        reserved: Sequence[str] = (),
-    ) -> None:
-        """Listen on these addresses, with one port. `keep` takes over each connection that asks to be a lifeline.
+    def __init__(self, token: str, addresses: Sequence[str], reserved: Sequence[str] = ()) -> None:
+        """Listen on these addresses, with one port.
 
         On the `reserved` addresses that port refuses connections until `open_reserved`, and no other socket gets it.
         """
-        self.token = secrets.token_hex(8)
-        self._answer, self._keep, self._pid = answer, keep, os.getpid()
+        self.token, self._pid = token, os.getpid()
         bound = bind_all([*addresses, *reserved])
         self.port = port_of(bound)
         self._reserved = [bound.pop(address) for address in [*bound] if address not in addresses]
+        self.addresses = [*bound]
         self._sockets: list[socket.socket] = []
         self._starting = threading.Lock()
         self._start([*bound.values()])
@@ -134,6 +128,24 @@ class Server:
             self._handle(connection)
 
     def _handle(self, connection: socket.socket) -> None:
+        raise NotImplementedError
+
+
+class Server(_TokenServer):
+    """The watchdog's server: one JSON question and one JSON answer on each connection."""
+
+    def __init__(
+        self,
+        answer: Callable[[Answer], Answer],
+        addresses: Sequence[str],
+        keep: Callable[[socket.socket], object] = socket.socket.close,
+        reserved: Sequence[str] = (),
+    ) -> None:
+        """Listen with a new token. `keep` takes over each connection that asks to be a lifeline."""
+        self._answer, self._keep = answer, keep
+        super().__init__(secrets.token_hex(8), addresses, reserved)
+
+    def _handle(self, connection: socket.socket) -> None:
         with connection, suppress(Exception):  # whatever comes over a socket
             connection.settimeout(READ_S)
             with connection.makefile("rb") as file:
@@ -141,6 +153,23 @@ class Server:
             if question["ask"] == "lifeline":
                 self._keep(connection.dup())
             connection.sendall(encode(self._answer(question)))
+
+
+class LineServer(_TokenServer):
+    """The server of hpcdl start and of each reporter: one line of words and one answer on each connection."""
+
+    def __init__(self, token: str, addresses: Sequence[str], answer: Callable[[list[str], str], str]) -> None:
+        """Listen. `answer` gets the words after the token and the sender's address, and may raise ValueError."""
+        self._answer = answer
+        super().__init__(token, addresses)
+
+    def _handle(self, connection: socket.socket) -> None:
+        with connection, suppress(OSError, ValueError):
+            connection.settimeout(READ_S)
+            with connection.makefile("rb") as file:
+                line = file.readline(512).decode("ascii")
+            if line.endswith("\n"):
+                connection.sendall(self._answer(line.split(), connection.getpeername()[0]).encode())
 
 
 class _UnauthenticatedConnections:
