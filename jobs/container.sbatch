@@ -24,8 +24,10 @@ IFS=' ' read -ra launch <<<"${LAUNCH:-srun --export=ALL --kill-on-bad-exit=1}"
 export SLURM_MPI_TYPE=${SLURM_MPI_TYPE:-pmix}   # the plugin for the image's MPI: pmix for Open MPI, pmi2 for MPICH
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$SRUN_CPUS_PER_TASK}
-export HPCDL_REPORT=$PWD/.hpcdl-$SLURM_JOB_ID/  # a folder for the ranks' notes: "requested" to stop, and "stopped"
+export HPCDL_REPORT=$PWD/.hpcdl-$SLURM_JOB_ID.notes/    # for the ranks' notes: "requested" to stop, and "stopped"
 rm -rf "$HPCDL_REPORT"
+trap 'rm -rf "$HPCDL_REPORT"' EXIT
+mkdir "$HPCDL_REPORT" || :                      # ranks that do not see it exit with 75, and the job is not queued again
 
 "${launch[@]}" ${IMAGE:+--container-image="$IMAGE" --container-mounts="$PWD:$PWD" --container-workdir="$PWD"} \
     "$PYTHON" -m hpcdl.run "$@" && status=0 || status=$?
@@ -33,5 +35,5 @@ if notes=$(ls "$HPCDL_REPORT" 2>/dev/null); then rm -r "$HPCDL_REPORT"; fi
 # A rank that has left its note exits with 0 in place of 75, so that srun does not kill those that still save.
 [[ $status = 75 || ($status = 0 && $notes = *stopped*) ]] || exit "$status"
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
-[[ $notes != *requested* ]] || scontrol requeue "$job" || echo "Submit job $job again to continue." >&2
+{ [[ $notes = *requested* ]] && scontrol requeue "$job"; } || echo "Submit job $job again to continue." >&2
 exit 75

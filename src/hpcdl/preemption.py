@@ -7,12 +7,10 @@ from __future__ import annotations
 
 import atexit
 import ctypes
-import os
 import signal
 import threading
 import weakref
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import partial
 from multiprocessing import resource_tracker
 from multiprocessing.process import BaseProcess
@@ -20,7 +18,7 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from hpcdl.api import plan_allreduce
-from hpcdl.comm.job_report import REQUESTS, listen, rank_destination, report_stopping
+from hpcdl.comm.job_report import listen, rank_destination, report_stopping
 from hpcdl.comm.signals import SIGACTION_BYTES
 from hpcdl.logs import host, logger
 
@@ -37,32 +35,15 @@ CODES = 1 << 10  # greater than any signal number, so that one integer can hold 
 _early_signals: set[int] = set()
 _stop_request = 0
 """The latest signal that has asked this process to stop, or 0."""
-_handled_signals: int | None = None
-"""The pipe to which Python writes the number of each signal that it handles."""
-
-
-def record_requests() -> None:
-    """Let `stop_request` also see the signals that the program handles by itself, without `preemption`."""
-    global _handled_signals
-    if _handled_signals is None and threading.current_thread() is threading.main_thread():
-        _handled_signals, writer = os.pipe()
-        for end in (_handled_signals, writer):
-            os.set_blocking(end, False)
-        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
 
 
 def stop_request() -> int:
-    """Return the signal that has asked this process to stop, or on which the ranks have agreed; 0 if there is none."""
-    global _stop_request
-    if _handled_signals is not None:
-        with suppress(BlockingIOError):
-            numbers = os.read(_handled_signals, 1 << 16)  # all that a pipe holds
-            _stop_request = next((number for number in reversed(numbers) if number in REQUESTS), _stop_request)
+    """Return the signal that `note_request` has recorded last, or 0. In a job, hpcdl start may know of others."""
     return _stop_request
 
 
 def note_request(number: int) -> None:
-    """Record a request to stop that has not passed through a signal handler of this process."""
+    """Record a request to stop that this process has seen, or on which the ranks have agreed."""
     global _stop_request
     _stop_request = number
 
@@ -70,6 +51,7 @@ def note_request(number: int) -> None:
 def keep_for_later(number: int, frame: FrameType | None) -> None:
     """Record a signal that arrives outside a `preemption` block. The next block treats it as a request to stop."""
     _early_signals.add(number)
+    note_request(number)
 
 
 def keep_until_exit(number: int) -> None:
@@ -307,3 +289,4 @@ class Preemption:
         """Record the first signal that this rank receives."""
         # A handler can run in the middle of a collective, so it only records the signal.
         self._received = self._received or number
+        note_request(number)

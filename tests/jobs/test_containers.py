@@ -62,7 +62,7 @@ def test_container_sbatch_takes_the_wrapper_and_launch_unedited(tmp_path, launch
 def test_container_sbatch_requeues_only_a_requested_stop_of_all_ranks(
     tmp_path, notes, srun_status, variables, status, requeued
 ):
-    programs = {"launch": f'mkdir "$HPCDL_REPORT"; cd "$HPCDL_REPORT"; touch {notes}; exit {srun_status}'}
+    programs = {"launch": f'cd "$HPCDL_REPORT"; touch {notes}; exit {srun_status}'}
     run = finished(tmp_path, template("container"), "my.py", programs=programs, **variables)
     assert (run.status, run.requeued, run.leftovers) == (status, requeued, [])
 
@@ -77,11 +77,14 @@ if MPI.COMM_WORLD.rank == 0:
     {saving}
 sys.exit(75)
 """
-AFTER_THE_OTHERS_STOP = "import glob, time\n    while not glob.glob('.hpcdl-7*'): time.sleep(0.02)\n    {}"
+AFTER_THE_OTHERS_STOP = """import glob, os, time
+    while not any(map(os.path.isfile, glob.glob(".hpcdl-7*") + glob.glob(".hpcdl-7*/stopped"))): time.sleep(0.02)
+    {}"""
 
 
+@pytest.mark.exhaustive(only="fails-9ef2be3")
 @pytest.mark.thorough
-@pytest.mark.parametrize("release", ["today", "800d6e9"])
+@pytest.mark.parametrize("release", ["today", "800d6e9", "9ef2be3"])
 @pytest.mark.parametrize(("last_line", "status"), [("print('saved')", 75), ("1 / 0", 1)], ids=["saves", "fails"])
 def test_in_a_container_a_rank_may_save_after_the_others_have_stopped(tmp_path, release, last_line, status):
     jobs = JOBS if release == "today" else files_of(release, tmp_path, "jobs") / "jobs"

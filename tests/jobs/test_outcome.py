@@ -44,6 +44,38 @@ def test_the_log_says_if_a_stop_has_killed_a_rank(ends, is_cut_off):
     assert outcome.status == 75 and ("a save may be incomplete" in outcome.warning) == is_cut_off
 
 
+@pytest.mark.parametrize(
+    ("ends", "launcher_status", "signal", "status"),
+    [
+        ((0, 0), 0, SIGTERM, 75),
+        ((), 0, SIGTERM, 75),
+        ((143, LOST), 15, SIGTERM, 75),
+        ((143, LOST), 143, SIGUSR1, 75),
+        ((), 143, SIGTERM, 75),
+        ((0, 0), 0, SIGUSR1, 0),
+        ((1, 143), 1, SIGTERM, 1),
+        ((137, 143), 137, SIGTERM, 137),
+        ((), 137, SIGTERM, 137),
+        ((0, LOST), 0, SIGTERM, 1),
+    ],
+)
+def test_a_preempted_job_continues_if_sigterm_has_ended_it_and_nothing_has_failed(
+    ends, launcher_status, signal, status
+):
+    report = report_of(ends, signal)
+    report.is_preempted = True
+    assert decide(report, launcher_status, is_asked=False, is_cancelled=False)[:2] == (status, status == 75)
+
+
+@pytest.mark.parametrize("has_timed_out", [False, True])
+@pytest.mark.parametrize(("ends", "launcher_status"), [((143, 137), 15), ((), 143), ((1, 143), 1), ((), 137)])
+def test_a_partly_stopped_job_continues_only_if_the_time_limit_has_ended_it(ends, launcher_status, has_timed_out):
+    report = report_of(ends, SIGUSR1, SIGTERM)
+    report.stopped, report.has_timed_out = {"0"}, has_timed_out
+    outcome = decide(report, launcher_status, is_asked=True, is_cancelled=False)
+    assert outcome.requeue == (has_timed_out and launcher_status in (15, 143))
+
+
 STATUSES = {
     "the launcher's own": (report_of((1, 143)), 3, 3),
     "a crashed launcher": (report_of((143, 2)), 139, 2),

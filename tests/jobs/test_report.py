@@ -2,9 +2,11 @@
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 
 import pytest
 from limits import HANG_S
@@ -30,9 +32,9 @@ MPIEXEC = {"PMI_RANK": "0", "PMI_SIZE": "1", "SLURM_STEP_ID": "0"}
 SRUN = MPIEXEC | {"PMI_JOBID": "7.0"}
 
 
-def start_rank(program, destination, launcher=MPIEXEC):
+def start_rank(program, destination, launcher=MPIEXEC, before=""):
     env = os.environ | launcher | {"HPCDL_REPORT": str(destination)}
-    return subprocess.Popen([sys.executable, "-c", RANK + program], env=env, start_new_session=True)
+    return subprocess.Popen([sys.executable, "-c", before + RANK + program], env=env, start_new_session=True)
 
 
 ENDS = {
@@ -69,18 +71,18 @@ def test_a_request_is_kept_until_the_rank_listens_and_under_srun_the_rank_is_the
     assert bool(report.started) == (launcher is MPIEXEC)
 
 
-# SIGUSR2 ends the program. Its child, like a DataLoader's worker, would die of any signal.
+# The program's child, like a DataLoader's worker, would die of any signal.
 COUNTS = """
 import subprocess, time
 received, child = [], subprocess.Popen(["sleep", "9999"])
 for number in {caught}:
     signal.signal(number, lambda number, _: received.append(number))
 job_report.listen(reports=True)
-while signal.SIGUSR2 not in received:
+while len(received) < len({expected}):
     time.sleep(0.02)
 is_spared = child.poll() is None
 child.kill()
-os._exit(0 if is_spared and received == {expected} else 1)
+os._exit(0 if is_spared and sorted(received) == sorted({expected}) else 1)
 """
 
 
@@ -96,7 +98,37 @@ def test_a_signal_from_the_job_reaches_the_rank_alone_and_once_or_else_its_subst
         assert collector.signal_ranks(signal.SIGTERM, signal.SIGUSR1)
         assert collector.signal_ranks(signal.SIGUSR2, signal.SIGUSR2)
         assert rank.wait(HANG_S) == 0
-    assert report.signals == {signal.SIGTERM, signal.SIGUSR2}
+    assert report.signals == {signal.SIGTERM} & {*expected}
+
+
+@pytest.mark.thorough
+def test_connections_without_the_token_delay_neither_a_signal_nor_a_report():
+    """If they were served in turn, the rank would not end within the test's time limit."""
+    patient = "from hpcdl.diagnostics import server; server.READ_S = 1e6\n"
+    program = COUNTS.format(caught=[12], expected=[12])
+    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        patch.setattr("hpcdl.diagnostics.server.READ_S", 1e6)
+        address = stack.enter_context((collector := Collector(report := Report())).serving(is_one_node=True))
+        rank = start_rank(program, address, before=patient)
+        stack.callback(rank.kill)
+        while not (report.is_listening and collector._ports):
+            assert rank.poll() is None
+            time.sleep(0.02)
+        for place in *collector._ports.values(), ("127.0.0.1", int(address.rpartition(":")[2])):
+            for _ in range(100):
+                stack.enter_context(socket.create_connection(place)).send(address[:1].encode())
+        assert collector.signal_ranks(signal.SIGUSR2, signal.SIGUSR2)
+        assert rank.wait(HANG_S) == 0 and [*report.ends.values()] == [0]
+
+
+def test_a_stopping_rank_is_told_of_a_request_and_a_missing_one_must_have_ended_well():
+    collector = two_ranks()
+    assert collector.record("a", "stopping", 0) == "ok"
+    collector.note_request(signal.SIGUSR1)
+    assert (collector.record("a", "stopping", 0), collector.record("a", "missing", 0)) == ("noted", "ok")
+    for status, answer in (75, "noted"), (137, "ok"):
+        collector.record("b", "ended", status)
+        assert collector.record("a", "missing", 0) == answer
 
 
 def test_no_signal_is_sent_unless_every_rank_has_a_reporter_that_accepts_it():

@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -14,6 +15,7 @@ from hpcdl.cli import start
 from hpcdl.cli.main import main
 from hpcdl.cli.start import job, ranks, survivors
 from hpcdl.cli.start.choice import OPEN_MPI
+from hpcdl.cli.start.idle_step import idle_step
 from hpcdl.cli.start.outcome import Outcome
 from hpcdl.cli.start.site import JobError
 from hpcdl.cli.start.supervisor import SIGNALS, Supervisor, lasted
@@ -194,9 +196,19 @@ def test_a_request_waits_for_ranks_that_are_sure_to_listen_however_slowly_they_s
     assert supervisor.run.call_args.kwargs["is_ready"]() == may_filter
 
 
+def test_the_idle_step_gets_none_of_the_ranks_options(tmp_path):
+    install(tmp_path / "bin", srun="env > new; mv new variables; cat")
+    names = "SLURM_CPUS_PER_GPU SLURM_GPUS_PER_NODE SLURM_NTASKS_PER_GPU SLURM_TRES_PER_TASK SLURM_GPU_BIND SRUN_OUTPUT"
+    with idle_step(os.environ | dict.fromkeys(names.split(), "2"), print, lambda: True):
+        while not (tmp_path / "variables").exists():
+            time.sleep(0.01)
+    passed = {line.partition("=")[0] for line in (tmp_path / "variables").read_text().splitlines()}
+    assert "SLURM_JOB_ID" in passed and not passed & {*names.split()}
+
+
 def test_a_shielded_program_outlives_the_signal():
     command = [
-        *ranks._python_tool("shield.py", signal.SIGUSR1),
+        *ranks.python_tool("shield.py", signal.SIGUSR1),
         sys.executable,
         "-Sc",
         "import os; os.kill(os.getpid(), 10); os._exit(3)",

@@ -1,4 +1,4 @@
-"""What a rank tells its job: that it listens for SIGUSR1, that it was asked to stop, and that it has stopped.
+"""What a rank tells its job: that it listens for SIGUSR1, that it is stopping, and that it has stopped.
 
 $HPCDL_REPORT is the address of hpcdl start, as in TOKEN@IP:PORT,IP:PORT, or the absolute path of a folder, with a slash
 at its end. `cli/start/report.py` is the other side. Under mpiexec each rank also has a `launch/reporter.py`.
@@ -20,16 +20,19 @@ STOPPED = 75
 REQUESTS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM)
 """The signals by which SLURM or a user can ask a program to stop."""
 TIMEOUT_S = 5.0
+NOTES = ".notes/"
+"""How the name ends of a folder that container.sbatch has created. That of 0.8.0 leaves it to the ranks."""
 RETRY_S = 60.0
 """How long a line is repeated, if an earlier one has arrived."""
 
 _destination = ""
 """Where this rank reports, once it listens."""
+_rank: int | None = None
 local_addresses: dict[str, str] = {}
 """For each address of hpcdl start that has answered, this node's end of the connection."""
 
 
-def send(destination: str, event: str, number: int = 0, *, pid: int | None = None) -> str:
+def send(destination: str, event: str, number: int = 0, *, pid: int | None = None, rank: int | None = None) -> str:
     """Send one line about the rank with this process ID, by default this process, to hpcdl start.
 
     Return the answer: "ok", "wait", "noted", or "" if it cannot be reached. Each line has a connection of its own, so
@@ -38,7 +41,8 @@ def send(destination: str, event: str, number: int = 0, *, pid: int | None = Non
     if os.path.isabs(destination):
         return ""
     token, _, places = destination.partition("@")
-    line = f"{token} {socket.gethostname()}:{pid or os.getpid()} {event} {number}\n"
+    sender = f"{socket.gethostname()}:{pid or os.getpid()}{'' if rank is None else f'/{rank}'}"
+    line = f"{token} {sender} {event} {number}\n"
     deadline = time.monotonic() + (RETRY_S if local_addresses else 0)
     while True:
         for place in sorted(places.split(","), key=lambda place: place not in local_addresses):
@@ -71,14 +75,18 @@ def release_signal() -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
 
 
-def listen(*, reports: bool) -> None:
-    """Receive SIGUSR1 from now on. Call it with a handler installed, once all ranks have started; a few report it."""
-    global _destination
-    if is_starting_in_job():
-        release_signal()
-        _destination = os.environ.pop(RANK_VARIABLE)  # programs that this one starts are no ranks
-        if reports:
-            send(_destination, "listening")
+def listen(*, reports: bool, rank: int | None = None, size: int = 0) -> bool:
+    """Receive SIGUSR1 from now on. Call it with a handler installed, once all ranks have started; a few report it.
+
+    `rank` and `size` are for the job's log. Return False if this rank is known to be out of hpcdl start's reach.
+    """
+    global _destination, _rank
+    if not is_starting_in_job():
+        return False
+    release_signal()
+    _destination = os.environ.pop(RANK_VARIABLE)  # programs that this one starts are no ranks
+    _rank = rank
+    return not reports or bool(_send_event("listening", size))
 
 
 def rank_destination() -> str:
@@ -86,31 +94,45 @@ def rank_destination() -> str:
     return _destination
 
 
-def report_stopping(number: int) -> None:
-    """Report that the ranks have agreed to stop because of this signal, which may have reached only one of them."""
-    if _destination.endswith("/"):
+def report_stopping(number: int) -> bool:
+    """Report that this rank is about to stop. Return whether hpcdl start answers that the job was asked to.
+
+    `number` is a signal that the ranks know of, which may have reached only one of them, or 0.
+    """
+    if number and _destination.endswith("/"):
         _leave_note("requested")
-    elif _destination:
-        send(_destination, "stopping", number)
+    return _send_event("stopping", number) == "noted"
 
 
-def report_stopped(number: int) -> bool:
-    """Report that this rank's program has exited with status 75, after this signal or, for 0, without a request.
+def report_missing() -> bool:
+    """Report that a rank has ended without notice. Return whether hpcdl start answers that it has only stopped."""
+    return _send_event("missing") == "noted"
+
+
+def report_stopped(number: int, *, is_finalized: bool = False) -> bool:
+    """Report that this rank's program has exited with status 75, after this signal if it knows of one.
 
     Return whether the job has taken note. The rank should then exit with 0: at any other status a launcher kills the
     remaining ranks, which may still be saving.
     """
     if not _destination.endswith("/"):
-        return bool(_destination) and send(_destination, "stopped", number) == "noted"
+        return _send_event("stopped", number) == "noted"
     if number in REQUESTS:
         _leave_note("requested")
-    return _leave_note("stopped")
+    # A folder that the ranks have created may be private to their container. The status must then reach the script,
+    # which is safe as long as MPI_Finalize waits for the other ranks.
+    return _leave_note("stopped") and (_destination.endswith(NOTES) or is_finalized)
+
+
+def _send_event(event: str, number: int = 0) -> str:
+    return send(_destination, event, number, rank=_rank) if _destination else ""
 
 
 def _leave_note(name: str) -> bool:
     """Create an empty file in the job's folder of notes, and return whether that was possible."""
     with suppress(OSError):
-        Path(_destination).mkdir(exist_ok=True)
+        if not _destination.endswith(NOTES):
+            Path(_destination).mkdir(exist_ok=True)
         Path(_destination, name).touch()
         return True
     return False

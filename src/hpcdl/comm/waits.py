@@ -72,7 +72,7 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: boo
     try:
         # A blocking call spins, and cannot raise the error about a lost rank. So the ranks meet before it.
         senders = array("i", [1])
-        if collective and (call in LONG_WAITS or not job_abort.ends_job()):
+        if collective and (call in LONG_WAITS or job_abort.may_raise_in_waits()):
             local_has_data = array("i", [has_data])
             request = keep_alive(comm.Iallreduce(local_has_data, senders), local_has_data, senders)
             Message(request, counts.check_errors, is_transfer=False).Wait()

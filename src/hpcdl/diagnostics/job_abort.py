@@ -11,6 +11,7 @@ import sys
 import termios
 import time
 from array import array
+from collections.abc import Callable
 from contextlib import redirect_stderr, suppress
 from io import StringIO
 from types import TracebackType
@@ -28,6 +29,7 @@ OTHER_REPORT_S = 2 * (READ_S + FORWARD_S)
 
 _console: list[tuple[int, str]] = []
 _ends_job = True
+_stop_checks: list[Callable[[], bool]] = []
 
 
 def also_report_to(descriptor: int, note: str) -> None:
@@ -61,6 +63,21 @@ def leave_ends_to_launcher() -> None:
 def ends_job() -> bool:
     """Return whether a failed rank is to end the whole job."""
     return _ends_job
+
+
+def spare_while(is_requested: Callable[[], bool]) -> None:
+    """Have `is_stopping` ask this function. hpcdl run calls it on all ranks."""
+    _stop_checks[:] = [is_requested]
+
+
+def may_raise_in_waits() -> bool:
+    """Return whether a lost rank may become an error in the others, and no abort. All ranks get the same answer."""
+    return not _ends_job or bool(_stop_checks)
+
+
+def is_stopping() -> bool:
+    """Return whether ranks leave because of a request to stop. An abort would then cut off those that still save."""
+    return any(is_requested() for is_requested in _stop_checks)
 
 
 def install_abort_hook() -> None:

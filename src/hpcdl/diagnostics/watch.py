@@ -28,7 +28,7 @@ from hpcdl.diagnostics import client, deadlock, finalizing, record
 from hpcdl.diagnostics.addresses import LOOPBACK, addresses, spans_nodes
 from hpcdl.diagnostics.counts import ChannelCounts, cross, has_entered, name_of, steady_order
 from hpcdl.diagnostics.exits import DESTROYED, DIED, ENDED_PROGRAM, NOTIFIED, Exits
-from hpcdl.diagnostics.job_abort import ends_job, report, wait_until_read
+from hpcdl.diagnostics.job_abort import ends_job, is_stopping, report, wait_until_read
 from hpcdl.diagnostics.peers import stalls
 from hpcdl.diagnostics.record import (
     ABOUT,
@@ -286,9 +286,10 @@ class Watch:
 
         Under an MPI launcher, print this rank's stack and end the job. Without one, or with `raises`, store an error
         (`channel.verdict`) for the waiting ranks to raise. The watchdog calls this again at each tick, and if this rank
-        may be unable to raise and still waits after STUCK_S seconds, it prints and exits after all.
+        may be unable to raise and still waits after STUCK_S seconds, it prints and exits after all. After a request to
+        stop, the ranks raise and the job is never ended from here.
         """
-        if raises or not ends_job():
+        if raises or not ends_job() or is_stopping():
             if channel.verdict is None and not operation[ENDED]:  # no error has been set for these waits yet
                 text = f"{name_of(channel, rank)} {event} {describe(operation)}"
                 deadlock.report_lost(self.client, channel, text, [*self.exits.lost])
@@ -305,8 +306,8 @@ class Watch:
         """Print the reason and this rank's stack, and end the job, unless the operation has ended after all."""
         # Many ranks may get here. Stagger them by rank, with a cap, so that the first ends the job before others print.
         time.sleep(0.1 * min(channel.rank, MOST_IN_TURN))
-        if operation[ENDED]:
-            return  # the lost rank had done its part
+        if operation[ENDED] or is_stopping():
+            return  # the lost rank had done its part, or others may be saving
         main = thread_frames().get(threading.main_thread().ident or 0)
         stack = "".join(traceback.format_stack(main)) if main else ""
         self._say(f"{reason}. {name_of(channel, channel.rank)} waits for it here, and ends the job:\n{stack.rstrip()}")
@@ -520,6 +521,11 @@ def is_reported_elsewhere(text: str) -> bool:
 def has_left(rank: int) -> bool:
     """Return whether that rank of the job has announced its exit to this one."""
     return _watch is not None and rank in _watch.exits.notices
+
+
+def has_lost_ranks() -> bool:
+    """Return whether any rank is known to have ended without notice."""
+    return _watch is not None and bool(_watch.exits.lost)
 
 
 def leave() -> None:

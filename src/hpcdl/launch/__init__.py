@@ -58,12 +58,13 @@ from hpcdl.comm.waits import watched
 from hpcdl.launch import children, script
 from hpcdl.launch.ending import Ending
 from hpcdl.launch.environment import master, prepare
+from hpcdl.launch.handlers import record_handled_requests
 from hpcdl.launch.node import Copy, Parent, connect
 from hpcdl.launch.options import Options, UsageError, disagreement, parse
 from hpcdl.launch.patching import after_import
 from hpcdl.launch.torchrun import launcher, logs
 from hpcdl.moved import old_names
-from hpcdl.preemption import keep_until_exit, record_requests
+from hpcdl.preemption import keep_until_exit
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -94,7 +95,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if world.rank == 0:
             print(__doc__.strip(), file=sys.stdout if options.help else sys.stderr)
         sys.exit(0 if options.help else 2)
-    record_requests()
     # A job's stop request must not kill a program that has no handler, or one that is already exiting.
     if job_report.is_starting_in_job() or "HPCDL_STOPPED" in os.environ:
         keep_until_exit(signal.SIGUSR1)
@@ -108,7 +108,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         log_folder = logs.attempt_folder(world, world_channel.node, options)
     except UsageError as error:
         _exit_with_usage_error(str(error), world.rank)
-    job_report.listen(reports=world.rank == world_channel.node[0])
+    is_heard = job_report.listen(reports=world.rank == world_channel.node[0], rank=world.rank, size=world.size)
+    if not all(watched(world).allgather(is_heard)):
+        record_handled_requests()
     _run(world, world_channel.node, options, log_folder)
 
 

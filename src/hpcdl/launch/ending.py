@@ -1,8 +1,9 @@
-"""End the job when a rank of hpcdl run fails, since the others would wait for it."""
+"""End the job when a rank of hpcdl run fails, since the others would wait for it; but not when it stops on request."""
 
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable
@@ -10,10 +11,11 @@ from contextlib import AbstractContextManager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.comm.job_report import STOPPED, report_stopped
+from hpcdl.comm.job_report import STOPPED, rank_destination, report_missing, report_stopped, report_stopping
 from hpcdl.comm.waits import watched
 from hpcdl.compat import stop_files
-from hpcdl.diagnostics.job_abort import report, report_to_console, wait_until_read
+from hpcdl.diagnostics.job_abort import report, report_to_console, spare_while, wait_until_read
+from hpcdl.errors import RankEndedError
 from hpcdl.preemption import stop_request
 
 if TYPE_CHECKING:
@@ -22,6 +24,31 @@ if TYPE_CHECKING:
 MAX_STAGGERED_RANKS = 10
 STOPPING_S = 30.0
 """How long the other ranks may take to exit with status 75 too, if nobody has asked the program to stop."""
+ASK_AGAIN_S = 1.0
+"""How often a rank asks during that time. SLURM's signal may reach it before it reaches hpcdl start."""
+
+
+def is_stop_requested() -> bool:
+    """Return whether the job was asked to stop, and has not lost a rank."""
+    from hpcdl.diagnostics.watch import has_lost_ranks
+
+    return report_missing() if has_lost_ranks() else bool(stop_request()) or report_stopping(0)
+
+
+def _is_finalized() -> bool:
+    from mpi4py import MPI
+
+    return MPI.Is_finalized()
+
+
+def _is_about_ended_rank(error: BaseException | None) -> bool:
+    """Return whether this is a RankEndedError, perhaps wrapped. An error that arose in handling one is not."""
+    if error is None:
+        return False
+    # torch's futures, and its spawn of ordinary processes, pass on only the text, which may have several tracebacks.
+    last_traceback = str(error).rpartition("Traceback (most recent call last)")[2]
+    is_quoted = f"{RankEndedError.__name__}: " in last_traceback
+    return isinstance(error, RankEndedError) or is_quoted or _is_about_ended_rank(error.__cause__)
 
 
 class Ending(AbstractContextManager[None]):
@@ -32,27 +59,45 @@ class Ending(AbstractContextManager[None]):
         self._rank = world.rank
         self.before_failure: Callable[[Any], None] = lambda code: None
         """Is called with the exit code before this rank waits for the others to exit."""
+        spare_while(is_stop_requested)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         """End the job if the program has raised, or has exited with a failure that the other ranks do not share."""
-        if isinstance(error, SystemExit):
+        if error is None:
+            self.exit_with(None)
+        elif isinstance(error, SystemExit):
             error.code = self.exit_with(error.code)
         elif type(error).__name__ == "ProcessExitedException" and getattr(error, "exit_code", 0) == STOPPED:
             raise SystemExit(self.exit_with(STOPPED))  # spawned workers have stopped in time
-        elif error is not None:
+        elif self.stops_too(error):
+            raise SystemExit(self.exit_with(STOPPED))
+        else:
             self._withdraw_stop()
             self._install_excepthook(trace)
 
+    def stops_too(self, error: BaseException) -> bool:
+        """Return whether this error only says that another rank has left after a request to stop. If so, log it."""
+        if not (self._has_peers() and _is_about_ended_rank(error) and is_stop_requested()):
+            return False
+        if self._rank < MAX_STAGGERED_RANKS:
+            reason = str(error).strip().partition("\n")[0]
+            report(f"hpcdl run: after the request to stop, rank {self._rank} stops too, perhaps unsaved: {reason}\n")
+        return True
+
     def exit_with(self, code: Any) -> Any:
         """Return the code with which this rank is to exit, for that of the program's SystemExit; or abort the job."""
-        if code in (None, 0) or os.getpid() != self._pid:
+        if os.getpid() != self._pid:
+            return code
+        if code in (None, 0):
+            # Lightning exits so when it is preempted. hpcdl start knows that by itself, but container.sbatch does not.
+            if stop_request() == signal.SIGTERM and rank_destination().endswith("/"):
+                report_stopped(signal.SIGTERM)
             return code
         self.before_failure(code)
-        # After a request to stop the other ranks may save for as long as they need. This one waits in MPI_Finalize.
-        request = stop_request() if code == STOPPED else 0
         if code != STOPPED:
             self._withdraw_stop()
-        if not request and self._has_peers() and not self._all_exit(code):
+        # After a request to stop the other ranks may save for as long as they need. This one waits in MPI_Finalize.
+        if self._has_peers() and not (code == STOPPED and is_stop_requested()) and not self._all_exit(code):
             with suppress(OSError, ValueError):
                 sys.stdout.flush()
             time.sleep(0.1 * min(self.world.rank, MAX_STAGGERED_RANKS))  # if all fail, only the first reports
@@ -63,8 +108,8 @@ class Ending(AbstractContextManager[None]):
         if code != STOPPED:
             report_to_console(f"rank {self._rank} exited with {code!r}\n")
             return code
-        stop_files.record_stop(request)
-        return 0 if report_stopped(request) else code
+        stop_files.record_stop(stop_request())
+        return 0 if report_stopped(stop_request(), is_finalized=_is_finalized()) else code
 
     def abort(self, message: str, status: int = 1) -> None:
         """Print the message and end all ranks."""
@@ -77,17 +122,23 @@ class Ending(AbstractContextManager[None]):
             stop_files.withdraw_stop()
 
     def _has_peers(self) -> bool:
-        from mpi4py import MPI
-
-        return os.getpid() == self._pid and not MPI.Is_finalized() and self.world.size > 1  # a fork is no rank
+        return os.getpid() == self._pid and not _is_finalized() and self.world.size > 1  # a fork is no rank
 
     def _all_exit(self, code: Any) -> bool:
-        """Return whether all ranks soon exit with a status too. That avoids an abort, which could truncate files."""
+        """Return whether all ranks soon exit with a status too. That avoids an abort, which could truncate files.
+
+        For status 75, also return True as soon as a request to stop is known.
+        """
         if not isinstance(code, int):
             return False
         request = self._exit_comm.Ibarrier()
         deadline = time.monotonic() + (STOPPING_S if code == STOPPED else 1)
+        asked_at = time.monotonic()
         while not request.Test():
+            if code == STOPPED and time.monotonic() > asked_at + ASK_AGAIN_S:
+                if is_stop_requested():
+                    return True
+                asked_at = time.monotonic()
             if time.monotonic() > deadline:
                 return False
             time.sleep(0.01)

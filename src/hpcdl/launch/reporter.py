@@ -11,12 +11,9 @@ import ctypes
 import os
 import re
 import resource
-import secrets
 import signal
-import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,8 +22,9 @@ from math import inf
 from pathlib import Path
 from typing import NoReturn
 
-from hpcdl.comm.job_report import RANK_VARIABLE, REQUESTS, TIMEOUT_S, VARIABLE, local_addresses, send
+from hpcdl.comm.job_report import RANK_VARIABLE, REQUESTS, VARIABLE, local_addresses, send
 from hpcdl.comm.launch import HYDRA, INTEL, OPEN_MPI, classify
+from hpcdl.diagnostics.server import LineServer
 from hpcdl.moved import old_names
 
 SPREAD_S = 1.0
@@ -49,10 +47,10 @@ def become_reporter() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     launch = classify({name: value for name, value in os.environ.items() if name != "HPCDL_DETECT"})
     if launch.by in (HYDRA, INTEL, OPEN_MPI) and not os.path.isabs(destination):
-        _run_rank(destination, launch.size or 1)
+        _run_rank(destination, launch.rank, launch.size or 1)
 
 
-def _run_rank(destination: str, size: int) -> NoReturn:
+def _run_rank(destination: str, rank_number: int | None, size: int) -> NoReturn:
     """Start the rank, report its start, its signals and its end, and exit as it has."""
     # The rank must get the chance to handle any signal that reaches both processes.
     awaited = signal.valid_signals() - JOB_CONTROL
@@ -69,11 +67,11 @@ def _run_rank(destination: str, size: int) -> NoReturn:
         os.kill(rank.pid, signal.SIGUSR1)
     with suppress(OSError):  # a rank that is bound to one core counts its node's cores by its parent's
         os.sched_setaffinity(0, os.sched_getaffinity(parent))
-    report = partial(send, destination, pid=rank.pid)
+    report = partial(send, destination, pid=rank.pid, rank=rank_number)
     signalled_at: dict[int, float] = {}
     if report("started", size):
         token = destination.partition("@")[0]
-        _accept_signals(token, report, partial(_pass_on, rank, signalled_at))
+        _accept_signals(token, report, partial(_pass_on, rank, report, signalled_at))
 
     # SIGCHLD has a higher number than a request to stop, and so comes after one.
     while (arrived := signal.sigwaitinfo(awaited)).si_signo != signal.SIGCHLD or rank.poll() is None:
@@ -103,23 +101,22 @@ def _prepare_rank(mask: set[int | signal.Signals]) -> None:
 def _accept_signals(token: str, report: Callable[[str, int], str], pass_on: Callable[[int, int], None]) -> None:
     """Open and report a port, at which hpcdl start can name a signal for the rank, and a substitute for it."""
 
-    def serve(server: socket.socket) -> None:
-        while True:
-            with suppress(OSError, ValueError):
-                with server.accept()[0] as connection:
-                    connection.settimeout(TIMEOUT_S)
-                    key, number, substitute = connection.recv(128).decode("ascii").split()
-                if secrets.compare_digest(key, token):
-                    pass_on(int(number), int(substitute))
+    def answer(words: list[str], address: str) -> str:
+        number, substitute = map(int, words)
+        pass_on(number, substitute)
+        return ""
 
-    address = next(iter(local_addresses.values()))
-    with suppress(OSError):
-        server = socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET)
-        threading.Thread(target=serve, args=[server], daemon=True).start()
-        report("port", server.getsockname()[1])
+    if port := LineServer(token, [next(iter(local_addresses.values()))], answer).port:
+        report("port", port)
 
 
-def _pass_on(rank: subprocess.Popen[bytes], signalled_at: dict[int, float], number: int, substitute: int) -> None:
+def _pass_on(
+    rank: subprocess.Popen[bytes],
+    report: Callable[[str, int], str],
+    signalled_at: dict[int, float],
+    number: int,
+    substitute: int,
+) -> None:
     """Send the rank a signal, or the substitute if it has no handler for that, unless it has just had the signal.
 
     Like SLURM by default, this spares the rank's children, such as the workers of a DataLoader.
@@ -128,6 +125,8 @@ def _pass_on(rank: subprocess.Popen[bytes], signalled_at: dict[int, float], numb
     time.sleep(SPREAD_S)
     if not has_signal(rank.pid, "SigCgt", number):
         number = substitute
+    elif number != substitute and rank.returncode is None:  # which of the two it gets decides what its status 0 means
+        report("signalled", number)
     if signalled_at.get(number, -inf) < duplicate_after and rank.returncode is None:
         signalled_at[number] = time.monotonic()
         os.kill(rank.pid, number)

@@ -1,7 +1,8 @@
 """hpcdl start: the one command of a job script, which runs a Python program on all ranks of the job.
 
 `choice.py` chooses the launcher, `ranks.py` runs it and collects the ranks' report, `outcome.py` judges that, and
-`job.py` knows the time limit and requeues.
+`job.py` knows the time limit and requeues. Only this process knows of every request to stop: `idle_step.py` tells it of
+SLURM's signals to the ranks.
 """
 
 from __future__ import annotations
@@ -143,7 +144,8 @@ def _start(arguments: argparse.Namespace) -> int:
         return epilog_status
     if outcome.status == STOPPED and not arguments.survive:
         name = f"job {os.environ['SLURM_JOB_ID']}"
-        if outcome.requeue and job.requeue(lambda: supervisor.is_cancelled or clock.is_within(-job.BACKSTOP_S)):
+        requeue = partial(job.requeue, lambda: supervisor.is_cancelled or clock.is_within(-job.BACKSTOP_S))
+        if outcome.is_queued or (outcome.requeue and requeue()):
             job.report(f"Stopped (status 75): {name} is queued again.")
         else:
             job.report(f"Stopped (status 75): this script has not queued {name} again. Submit it again to continue.")

@@ -113,6 +113,13 @@ def is_srun(launcher: list[str]) -> bool:
     return launcher[0].endswith("srun")
 
 
+def without(variables: Mapping[str, str], patterns: str) -> dict[str, str]:
+    """Return the variables whose names match none of the space-separated shell patterns."""
+    remaining = dict(variables)
+    _drop(remaining, patterns)
+    return remaining
+
+
 def shell_line(command: list[str], variables: Mapping[str, str], current: Mapping[str, str]) -> str:
     """Return a line that runs the command with `variables`, in a shell whose environment is `current`."""
     removed = [word for name in sorted(current.keys() - variables.keys()) for word in ("-u", name)]

@@ -26,6 +26,8 @@ ALIVE = ("RUNNING", "SIGNALING", "RESIZING", "SUSPENDED", "STOPPED", "CONFIGURIN
 BUSY = "timed out|unable to contact|connect|communication|zero bytes|temporarily|try again|standby|rate limit|busy"
 """What SLURM's commands print if the controller has not answered, as opposed to a refusal."""
 LONGEST_PAUSE_S = 60
+KILL_WAIT_S = 30
+"""SLURM's default."""
 
 
 class Record(NamedTuple):
@@ -42,9 +44,14 @@ def report(text: str) -> None:
         print(text, file=sys.stderr, flush=True)
 
 
+def note(text: str) -> None:
+    """Write a line about this job to its log."""
+    report(f"job {os.environ['SLURM_JOB_ID']}: {text}")
+
+
 def warn(text: str) -> None:
     """Write a warning to the job's log."""
-    report(f"job {os.environ['SLURM_JOB_ID']}: warning: {text}")
+    note(f"warning: {text}")
 
 
 def job_id() -> str:
@@ -81,6 +88,12 @@ def is_ending() -> bool:
 def has_timed_out() -> bool:
     """Return whether SLURM is ending the job because of its time limit."""
     return _squeue("%r")[-1:] == ["TimeLimit"]
+
+
+def kill_wait_s() -> float:
+    """Return the time between SLURM's SIGTERM and its SIGKILL."""
+    setting = re.search(r"^KillWait *= *(\d+)", output_of("scontrol", "show", "config"), re.MULTILINE)
+    return int(setting[1]) if setting else KILL_WAIT_S
 
 
 def requeue(is_too_late: Callable[[], bool]) -> bool:

@@ -10,6 +10,7 @@ from hpcdl.comm.job_report import STOPPED
 
 KILLED = (128 + SIGKILL, 128 + SIGTERM)
 """The statuses of ranks that a launcher ends, mostly because of something else."""
+UNSAVED_AT_LIMIT = "only some ranks have stopped before the time limit, so a save may be incomplete"
 
 
 @dataclass
@@ -25,11 +26,19 @@ class Report:
     is_listening: bool = False
     """Whether the program has begun, and SIGUSR1 is safe to send."""
     signals: set[int] = field(default_factory=set)
-    """The signals that reached ranks before any of them had failed or stopped."""
+    """The requests to stop: what hpcdl start has seen, and what reached ranks before any had failed or stopped."""
     ends: dict[str, int] = field(default_factory=dict)
     """The exit status of each rank that has ended, in that order."""
     stopped: set[str] = field(default_factory=set)
     """The ranks whose program has exited with 75. Their processes exit with 0, so that the launcher kills no other."""
+    is_preempted: bool = False
+    """Whether the job's steps have had SIGTERM while the job goes on, as when a grace time begins."""
+    has_timed_out: bool = False
+    """Whether SLURM is ending the job at its time limit, after which it may be queued again."""
+
+    def stopped_senders(self) -> set[str]:
+        """Return the ranks that have stopped, including those that have left by os._exit(75)."""
+        return self.stopped | {sender for sender, status in self.ends.items() if status == STOPPED}
 
 
 class Outcome(NamedTuple):
@@ -39,6 +48,8 @@ class Outcome(NamedTuple):
     requeue: bool = False
     warning: str = ""
     """For the log, where the status needs an explanation."""
+    is_queued: bool = False
+    """Whether the job has been queued again already, since SLURM was about to kill it."""
 
 
 def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled: bool) -> Outcome:
@@ -53,12 +64,15 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
 
     if _died_before_listening(report, launcher_status, failures, is_asked):
         return Outcome(STOPPED, requeue=not is_cancelled)
-    all_stopped = all_ended_well and (bool(report.stopped) or STOPPED in report.ends.values())
+    all_stopped = all_ended_well and bool(report.stopped_senders())
     # Where one rank stops and the others go on, it aborts the job with that status.
     if all_stopped or (launcher_status == STOPPED and set(failures) <= {*KILLED}):
         # A launcher that aborts sends SIGTERM too, so that is a request only if no rank was killed or lost.
         requests = report.signals - {SIGINT, SIGHUP} - (set() if all_stopped else {SIGTERM})
+        is_asked = is_asked or report.is_preempted
         return Outcome(STOPPED, (is_asked or bool(requests)) and not is_cancelled, _killed_ranks_warning(report))
+    if warning := _unfinished_warning(report, launcher_status, failures, all_ended_well):
+        return Outcome(STOPPED, not is_cancelled, warning)
 
     if launcher_status and all_ended_well and report.is_certain and len(report.ends) >= report.size:
         return Outcome(0, warning=f"the launcher's status is {launcher_status}, but every rank has exited with 0")
@@ -78,6 +92,19 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
         silent = f"{report.size - len(report.ends)} of {report.size} ranks have" if report.ends else "the ranks have"
         return Outcome(0, warning=f"{silent} sent no report, so the status 0 is only the launcher's")
     return Outcome(0)
+
+
+def _unfinished_warning(report: Report, launcher_status: int, failures: list[int], all_ended_well: bool) -> str:
+    """Return why the job is to continue later, if SLURM's SIGTERM has ended its ranks; else an empty string."""
+    first_failure = failures[0] if failures else 0 if report.started else launcher_status
+    died_of_sigterm = first_failure == 128 + SIGTERM and set(failures) <= {*KILLED}
+    if report.stopped_senders():
+        return UNSAVED_AT_LIMIT if died_of_sigterm and report.has_timed_out else ""
+    if not report.is_preempted:
+        return ""
+    if all_ended_well and SIGTERM in report.signals:  # as Lightning does; without a handler it gets SIGUSR1
+        return "the ranks have exited with 0 after a preemption's SIGTERM, so the program is taken to be unfinished"
+    return "a preemption's SIGTERM has ended the ranks, perhaps unsaved" if died_of_sigterm else ""
 
 
 def _killed_ranks_warning(report: Report) -> str:

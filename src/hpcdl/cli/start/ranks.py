@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import re
 import signal
-import subprocess
-import sys
-import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import ExitStack
 from functools import partial
 from itertools import pairwise
-from pathlib import Path
 
 from hpcdl.cli.start import job
 from hpcdl.cli.start.choice import OPEN_MPI, is_srun
+from hpcdl.cli.start.idle_step import idle_step, python_tool
 from hpcdl.cli.start.outcome import Outcome, Report, decide
+from hpcdl.cli.start.partial_stop import PartialStop
 from hpcdl.cli.start.report import Collector
 from hpcdl.cli.start.site import Mpi
-from hpcdl.cli.start.supervisor import KILL_AFTER_S, Supervisor, lasted
-from hpcdl.comm.job_report import REQUESTS, VARIABLE
+from hpcdl.cli.start.supervisor import Supervisor, lasted
+from hpcdl.comm.job_report import REQUESTS, STOPPED, VARIABLE
 
 ENTRY_POINTS = (("-m", "hpcdl"), ("-m", "hpcdl.run"))
 HUNG_AFTER_S = 30.0
@@ -62,11 +59,25 @@ def run_ranks(
         is_silent = not (will_report or report.started) and time.monotonic() >= patient_until
         return report.is_listening or is_silent
 
+    def deliver(number: int, substitute: int = 0) -> bool:
+        """Record a request, and send it through the reporters. Return False if there are none, or a firewall."""
+        substitute = substitute or number
+        collector.note_request(substitute)
+        return report.is_listening and collector.signal_ranks(number, substitute)
+
+    def may_requeue_at_limit() -> bool:
+        return (requeues_at_limit or supervisor.is_asked) and job.has_timed_out()
+
+    partial_stop = PartialStop(collector, may_requeue_at_limit)
+
     def pass_on(number: int) -> None:
         """Bring a signal that SLURM has sent to the job to the ranks of mpiexec. Those of srun have had it."""
+        is_preemption = number == signal.SIGTERM and not supervisor.is_cancelled
+        report.is_preempted |= is_preemption
+        if number == signal.SIGTERM:
+            partial_stop.note_sigterm()
         # A program that would die of SIGTERM while its job goes on is asked to stop instead.
-        is_request = number == signal.SIGTERM and not supervisor.is_cancelled
-        if report.is_listening and collector.signal_ranks(number, signal.SIGUSR1 if is_request else number):
+        if deliver(number, signal.SIGUSR1 if is_preemption and is_mpiexec else number):
             return
         if supervisor.is_cancelled and not (is_ready() and job.is_ending()):
             supervisor.terminate()
@@ -86,82 +97,50 @@ def run_ranks(
         return is_overdue()
 
     supervisor.on_sigterm = partial(pass_on, signal.SIGTERM)
+    supervisor.deliver = deliver
+    supervisor.on_tick = partial_stop.check
     with ExitStack() as stack:
         if can_report:
             is_one_node = variables.get("SLURM_JOB_NUM_NODES", "1") == "1"
             variables[VARIABLE] = stack.enter_context(collector.serving(is_one_node=is_one_node))
-            if is_mpiexec and "SLURM_JOB_NUM_NODES" in variables:
-                variables.setdefault("SLURM_OVERLAP", "1")  # before SLURM 22.05 the idle step would block mpiexec's
-                stack.enter_context(_idle_step(variables, on_step_signal))
+            if "SLURM_JOB_NUM_NODES" in variables:
+                if is_mpiexec:  # before SLURM 22.05 the idle step would block mpiexec's
+                    variables.setdefault("SLURM_OVERLAP", "1")
+                # Under srun it comes second, so that the ranks' step keeps its number and its options.
+                stack.enter_context(idle_step(variables, on_step_signal, lambda: is_mpiexec or report.is_listening))
         is_plain = is_plain and can_report and bool(variables[VARIABLE])
         will_report = is_plain and not may_filter
         report.is_certain = will_report and is_mpiexec
         if is_plain:  # importing hpcdl can take long, and only then does a rank block SIGUSR1 by itself
             blocked = [signal.SIGUSR1] if will_report else []
-            command = [*command[:python_at], *_python_tool("shield.py", *blocked), *command[python_at:]]
+            command = [*command[:python_at], *python_tool("shield.py", *blocked), *command[python_at:]]
         # Where SLURM sends SIGTERM to every process, Open MPI's mpiexec would kill the ranks, and MPICH's repeat it.
         if is_shielded := is_mpiexec and is_plain:
-            command = [*_python_tool("shield.py", signal.SIGTERM), *command]
+            command = [*python_tool("shield.py", signal.SIGTERM), *command]
         status = supervisor.run(command, variables, is_hung=is_hung, is_ready=is_ready, blocks_sigterm=is_shielded)
     if is_overdue():  # its status is only its answer to our signal
         status = 128 + signal.SIGKILL
+    if partial_stop.is_queued:
+        return Outcome(STOPPED, is_queued=True)
     judge = partial(decide, report, status, is_asked=supervisor.is_asked)
+    may_requeue = judge(is_cancelled=False).requeue or (report.signals and report.stopped_senders())
     # Only a requeue depends on the job's state. SLURM signals the ranks before this process, so it is asked.
-    if judge(is_cancelled=False).requeue and (supervisor.is_cancelled or job.is_ending()):
-        supervisor.is_cancelled = not (requeues_at_limit and job.has_timed_out())
+    if may_requeue and (supervisor.is_cancelled or job.is_ending()):
+        report.is_preempted = False
+        report.has_timed_out = may_requeue_at_limit()
+        supervisor.is_cancelled = not report.has_timed_out
     outcome = judge(is_cancelled=supervisor.is_cancelled)
-    if outcome.warning and can_report and is_mpiexec:
+    if outcome.warning and can_report and (is_mpiexec or outcome.status == STOPPED):
         job.warn(outcome.warning)
     return outcome
 
 
-def _python_tool(name: str, *signals: int) -> list[str]:
-    """Return the words that start a script of this package, with these signals as its argument, in milliseconds."""
-    script = Path(__file__).with_name(name)
-    return [sys.executable, "-I", "-S", str(script), ",".join(f"{number:d}" for number in signals) or ","]
-
-
 def _shielded_daemons(mpi: Mpi) -> dict[str, str]:
     """Return the variable that keeps signals to the job's steps from Open MPI's daemons."""
-    agent = _python_tool("shield.py", *REQUESTS)
+    agent = python_tool("shield.py", *REQUESTS)
     if any(" " in word for word in agent):  # Open MPI splits the value at spaces
         job.warn("Python or hpcdl has a space in its path, so a signal to the job's steps kills Open MPI's daemons")
         return {}
     if any(f"Open MPI v{major}." in mpi.version for major in "234"):
         return {"OMPI_MCA_orte_launch_agent": " ".join([*agent, "orted"])}
     return {"PRTE_MCA_prte_launch_agent": " ".join([*agent, "prted"])}
-
-
-@contextmanager
-def _idle_step(variables: Mapping[str, str], on_signal: Callable[[int], None]) -> Iterator[None]:
-    """Keep a step that only listens, and call `on_signal` on another thread for each signal that SLURM sends to it.
-
-    Preemption and scancel --signal go to the tasks of a job's steps. Those are mpiexec's daemons, if it has any.
-    """
-    command = ["srun", "--overlap", "--nodes=1", "--ntasks=1", "--mem=0", "--gres=none", "--mpi=none"]
-    command += ["--job-name=hpcdl-signals", *_python_tool("idle_task.py", *REQUESTS)]
-    variables = {name: value for name, value in variables.items() if not name.startswith("SLURM_GPUS")}
-    pipe = subprocess.PIPE
-    try:
-        step = subprocess.Popen(command, env=variables, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL)
-    except OSError:  # as in a container
-        yield
-        return
-    step_input, step_output = step.stdin, step.stdout
-    assert step_input and step_output
-
-    def listen() -> None:
-        with step_output:
-            for line in step_output:
-                if found := re.search(rb"hpcdl-signal (\d+)", line):
-                    on_signal(int(found[1]))
-
-    threading.Thread(target=listen, daemon=True).start()
-    try:
-        yield
-    finally:
-        step_input.close()  # which ends the task
-        with suppress(subprocess.TimeoutExpired):
-            step.wait(KILL_AFTER_S)
-        step.kill()
-        step.wait()

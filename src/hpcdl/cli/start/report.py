@@ -1,4 +1,4 @@
-"""Collect the lines that the ranks and their reporters send over TCP, and send signals to the ranks through those."""
+"""Collect the lines of the ranks and their reporters, say whether a stop was requested, and signal the ranks."""
 
 from __future__ import annotations
 
@@ -8,14 +8,13 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 
 from hpcdl.cli.start.outcome import Report
 from hpcdl.comm.job_report import STOPPED, TIMEOUT_S
 from hpcdl.diagnostics.addresses import addresses
+from hpcdl.diagnostics.server import LineServer
 
-CONNECTIONS, SILENT_S = 16, 2.0
-"""How many connections an address serves at once, and how long each may take to send its line."""
 HOLD_S = 20.0
 """Without a request to stop, how long a rank's end is kept from mpiexec, which would kill the ranks that still work."""
 SENDERS = 64
@@ -35,11 +34,20 @@ class Collector:
         self._working: set[str] = set()
         """The ranks with a reporter whose program has neither stopped nor ended."""
         self._ended_at: dict[str, float] = {}
+        self._rank_of: dict[str, int] = {}
+        self._size = 0
         self._is_closed = False
 
     def record(self, sender: str, event: str, number: int, address: str = "") -> str:
-        """Add an event to the report. Return "wait" if the sender is to keep its rank's end from the launcher."""
+        """Add an event to the report. Return the answer.
+
+        That is "wait" if the sender is to keep its rank's end from the launcher. To a rank that is stopping, or misses
+        another, it is "noted" if the ranks leave on request.
+        """
         report = self.report
+        sender, _, rank = sender.partition("/")
+        if rank:
+            self._rank_of[sender] = int(rank)
         if event == "started":
             report.started.add(sender)
             report.size = max(report.size, number)
@@ -48,8 +56,12 @@ class Collector:
             self._ports[sender] = address, number
         elif event == "listening":
             report.is_listening = True
+            self._size = number
         elif event in ("signalled", "stopping"):
             self._add_signal(number)
+            return "noted" if report.signals else "ok"
+        elif event == "missing":  # only a reporter can tell os._exit(75) from a death
+            return "noted" if report.signals and report.ends and not self._has_failed else "ok"
         elif event == "stopped":
             self._add_signal(number)
             report.stopped.add(sender)
@@ -58,6 +70,19 @@ class Collector:
         elif event == "ended":
             return self._record_end(sender, number)
         return "ok"
+
+    def note_request(self, number: int) -> None:
+        """Record a request to stop, before the ranks get it."""
+        with self._lock:
+            self.report.signals.add(number)
+
+    def stopped_ranks(self) -> list[bool]:
+        """Return for each rank whether it has stopped. The list is empty without a request, or after a failure."""
+        with self._lock:
+            if self._has_failed or not self.report.signals:
+                return []
+            stopped = {self._rank_of.get(sender) for sender in self.report.stopped_senders()}
+        return [rank in stopped for rank in range(self._size)]
 
     def _add_signal(self, number: int) -> None:
         if number and not (self._has_failed or self._has_exited_75):  # else it may be the launcher's, which aborts
@@ -92,7 +117,6 @@ class Collector:
             ports = [*self._ports.values()]
             if len(ports) + len(self.report.ends) < max(1, self.report.size):
                 return False
-            self._add_signal(number)
 
         def send(port: tuple[str, int]) -> bool:
             with suppress(OSError), socket.create_connection(port, TIMEOUT_S) as connection:
@@ -106,33 +130,17 @@ class Collector:
     @contextmanager
     def serving(self, *, is_one_node: bool) -> Iterator[str]:
         """Accept lines during the block. Yield the value of HPCDL_REPORT, which is empty if no port can be opened."""
-        with ExitStack() as stack:
-            places = []
-            for address in ["127.0.0.1"] if is_one_node else addresses():
-                with suppress(OSError):
-                    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-                    server = stack.enter_context(socket.create_server((address, 0), family=family, backlog=1 << 16))
-                    stack.callback(self._close, server)
-                    places.append(f"{address}:{server.getsockname()[1]}")
-                    for _ in range(CONNECTIONS):
-                        threading.Thread(target=self._serve, args=[server], daemon=True).start()
-            yield f"{self._token}@{','.join(places)}" if places else ""
+        server = LineServer(self._token, ["127.0.0.1"] if is_one_node else addresses(), self._answer)
+        places = ",".join(f"{address}:{server.port}" for address in server.addresses)
+        try:
+            yield f"{self._token}@{places}" if places else ""
+        finally:
+            with self._lock:
+                self._is_closed = True
+            server.close()
 
-    def _close(self, server: socket.socket) -> None:
+    def _answer(self, words: list[str], address: str) -> str:
+        """Record a line. The answer follows that, so the report is whole when the ranks exit."""
+        sender, event, number = words
         with self._lock:
-            self._is_closed = True
-        with suppress(OSError):
-            server.shutdown(socket.SHUT_RDWR)  # ends the waits in accept
-
-    def _serve(self, server: socket.socket) -> None:
-        """Record a line from each connection. The answer follows that, so the report is whole when the ranks exit."""
-        while not self._is_closed:
-            with suppress(OSError, ValueError), server.accept()[0] as connection:
-                connection.settimeout(SILENT_S)
-                line = connection.recv(512).decode("ascii")
-                token, sender, event, number = line.split()
-                if secrets.compare_digest(token, self._token) and line.endswith("\n"):
-                    address = connection.getpeername()[0]
-                    with self._lock:
-                        answer = "ok" if self._is_closed else self.record(sender, event, int(number), address)
-                    connection.sendall(answer.encode())
+            return "ok" if self._is_closed else self.record(sender, event, int(number), address)

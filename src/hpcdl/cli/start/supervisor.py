@@ -52,6 +52,10 @@ class Supervisor:
         """Polled while the launcher runs. Each time that one returns True, the ranks get SIGUSR1."""
         self.on_sigterm: Callable[[], None] = self.terminate
         """Is called when this process, or a launcher that blocks SIGTERM, has received that signal."""
+        self.deliver: Callable[[int], bool] = lambda number: False
+        """Is called with each SIGUSR1 or SIGUSR2 for the ranks. If it returns False, the launcher gets the signal."""
+        self.on_tick: Callable[[], None] = lambda: None
+        """Is called regularly while the launcher runs."""
         self.is_backstop: Callable[[], bool] = lambda: False
         """Whether a SIGUSR1 that has just arrived is not to count as a request."""
         self.is_asked = False
@@ -104,7 +108,8 @@ class Supervisor:
             self._forward_signals(process)
             if self._owes_request and is_ready():
                 self._owes_request = False
-                process.send_signal(signal.SIGUSR1)
+                self._request(process, signal.SIGUSR1)
+            self.on_tick()
             if is_hung():
                 self.terminate()
                 if not _has_ended(process, KILL_AFTER_S):
@@ -114,7 +119,7 @@ class Supervisor:
         return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
     def request_stop(self) -> None:
-        """Have the launcher send the ranks SIGUSR1, as soon as they are ready for it."""
+        """Send the ranks SIGUSR1, as soon as they are ready for it."""
         self.is_asked = self._owes_request = True
 
     def terminate(self) -> None:
@@ -122,13 +127,19 @@ class Supervisor:
         if self._launcher:
             self._launcher.send_signal(signal.SIGHUP if self._blocks_sigterm else signal.SIGTERM)
 
+    def _request(self, process: subprocess.Popen[bytes], number: int) -> None:
+        if not self.deliver(number):
+            process.send_signal(number)
+
     def _forward_signals(self, process: subprocess.Popen[bytes]) -> None:
-        """Act on the queued signals: SIGUSR1 is a request, SIGTERM goes to `on_sigterm`, and others to the launcher."""
+        """Act on the queued signals: SIGTERM goes to `on_sigterm`, requests to the ranks, others to the launcher."""
         while self._pending:
             number = self._pending.pop(0)
             if number == signal.SIGUSR1:
                 if not self.is_backstop():
                     self.request_stop()
+            elif number == signal.SIGUSR2:
+                self._request(process, number)
             elif number == signal.SIGTERM:
                 self.on_sigterm()
             elif not (number == signal.SIGINT and os.isatty(0)):  # a second Ctrl-C would make it kill the ranks

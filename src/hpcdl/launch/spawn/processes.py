@@ -26,12 +26,11 @@ from torch.multiprocessing.spawn import ProcessContext
 
 from hpcdl.comm.job_report import STOPPED
 from hpcdl.launch import children
-from hpcdl.launch.ending import STOPPING_S
+from hpcdl.launch.ending import STOPPING_S, is_stop_requested
 from hpcdl.launch.node import DONE, JOB, LEFT, SKIP, STOP, Copy, Parent
 from hpcdl.launch.spawn import pickling as carry
 from hpcdl.launch.spawn.reset_state import ModuleState
 from hpcdl.launch.spawn.worker import Worker, process_state_kept
-from hpcdl.preemption import stop_request
 
 TERMINATE_S = 10
 """How long a terminated worker may take to unwind before the job is aborted."""
@@ -238,7 +237,9 @@ class Team:
     def terminate(self, process: Process) -> None:
         """Interrupt a worker until it ends; abort the job if it does not."""
         if any(peer.exitcode == STOPPED for peer in self.processes):  # it may be writing the checkpoint
-            process.join(None if stop_request() else STOPPING_S)
+            process.join(STOPPING_S)
+            if process.is_alive() and is_stop_requested():
+                process.join()
         deadline = time.monotonic() + TERMINATE_S
         while process.is_alive() and time.monotonic() < deadline:
             process.stop()

@@ -24,6 +24,7 @@ import torch
 from torch import distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
+from hpcdl.comm.job_report import STOPPED
 from hpcdl.diagnostics import job_abort
 from hpcdl.launch import children
 from hpcdl.launch.node import ABSENT_S, SAMPLE_S, Copy, Parent
@@ -129,7 +130,9 @@ class Worker:
                 return (stop.code or 0) % 256
             print(stop.code, file=sys.stderr)
             return 1
-        except BaseException:
+        except BaseException as error:
+            if self.node.ending.stops_too(error):
+                return STOPPED
             text = traceback.format_exc()
             try:
                 with open(job.error_file, "wb") as file:  # where torch's ProcessContext looks

@@ -1,0 +1,46 @@
+"""Notice the requests to stop that a program handles by itself, where there is no hpcdl start to ask.
+
+That is in container.sbatch, behind a firewall, and under a plain mpiexec or srun.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+from functools import wraps
+from types import FrameType
+from typing import Any
+
+from hpcdl.comm.job_report import REQUESTS
+from hpcdl.preemption import note_request
+
+
+class _Recording:
+    """A program's handler, which first records its signal."""
+
+    def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
+        self.handler = handler
+
+    def __call__(self, number: int, frame: FrameType | None) -> object:
+        note_request(number)
+        return self.handler(number, frame)
+
+
+def record_handled_requests() -> None:
+    """Have the handlers that are installed from now on record their requests. The program sees them unchanged."""
+    install, look_up = signal.signal, signal.getsignal
+
+    @wraps(install)
+    def install_recording(signalnum: int, handler: Any) -> Any:
+        is_recorded = signalnum in REQUESTS and callable(handler)
+        return _unwrapped(install(signalnum, _Recording(handler) if is_recorded else handler))
+
+    @wraps(look_up)
+    def getsignal(signalnum: int) -> Any:
+        return _unwrapped(look_up(signalnum))
+
+    vars(signal).update(signal=install_recording, getsignal=getsignal)
+
+
+def _unwrapped(handler: Any) -> Any:
+    return handler.handler if isinstance(handler, _Recording) else handler

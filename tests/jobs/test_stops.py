@@ -1,0 +1,252 @@
+"""Real ranks that stop as people's programs do, with stand-ins for SLURM. cluster/stops.py has the whole table."""
+
+import os
+import signal
+import sys
+
+import pytest
+from cluster.stops import LIGHTNING, NOT_AGREED, PRELUDE, program
+from job_scripts import JOBS, Run, files_of, finished, template
+from limits import HANG_S
+
+from hpcdl.launch.reporter import has_signal
+from hpcdl.testing import run_ranks
+from hpcdl.testing.launch import is_open_mpi
+
+pytestmark = [pytest.mark.real_start, pytest.mark.thorough]
+
+STAND_INS = {
+    "srun": 'while [[ $1 = -* ]]; do shift; done; echo $$ >> tasks; exec "$@"',
+    "squeue": """[ -e ending ] || exec echo 7 RUNNING 1:00:00 1:00:00
+        [[ $* = *%r ]] && echo 7 TimeLimit || echo 7 COMPLETING 1:00:00 0:00""",
+    "scontrol": '[ "$1" = show ] && echo "KillWait = 10 sec" || echo "$@" >> scontrol.log',
+}
+QUEUED = ["requeue 7"]
+IMPATIENT = "import hpcdl.launch.ending, hpcdl.diagnostics.watch\nhpcdl.diagnostics.watch.STUCK_S = 0\n"
+
+
+class Job(Run):
+    """A job of one node, whose ranks hpcdl start launches by mpiexec. With LAUNCH="srun" it has one rank."""
+
+    def __init__(self, folder, text, ranks=2, programs=None, **env):
+        self.ranks = ranks
+        (folder / "my.py").write_text(text)
+        env = {"LAUNCH": "", "SLURM_JOB_NUM_NODES": "1", "SLURM_TASKS_PER_NODE": str(ranks)} | env
+        script = template("run", "unset SLURM_JOB_NODELIST")
+        super().__init__(folder, script, "my.py", programs=STAND_INS | (programs or {}), **env)
+
+    def until_ready(self):
+        self.until(lambda: len([*self.folder.glob("at-?")]) == self.ranks)
+
+    def ask(self):
+        self.until_ready()
+        self.process.send_signal(signal.SIGUSR1)
+
+    def signal_steps(self, number):
+        """Signal the tasks of the job's steps, once the idle one listens."""
+
+        def tasks():
+            return [*map(int, (self.folder / "tasks").read_text().split())]
+
+        self.until_ready()
+        self.until(lambda: sum(has_signal(pid, "SigCgt", signal.SIGUSR2) for pid in tasks()))
+        for pid in tasks():
+            os.kill(pid, number)
+
+    @property
+    def result(self):
+        return self.status, self.requeued, (self.folder / "saved-0").exists()
+
+
+DDP = """
+import torch
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+"""
+SPAWNS = """
+import torch
+
+def work(index):
+    torch.distributed.init_process_group("gloo", rank=index, world_size=2)
+    handle()
+    if index:
+        torch.distributed.barrier()
+    until(lambda: asked)
+    save()
+    sys.exit(75)
+
+torch.multiprocessing.spawn(work, nprocs=2)
+"""
+PEERS = {
+    "allreduce": program("own_flag"),
+    "handler": program("exiting_handler"),
+    "subprocess": program("subprocess"),
+    "os_exit": program("own_flag").replace("sys.exit", "os._exit"),
+    "exit_0": program("own_flag").replace("exit(75)", "exit()"),
+    "large": PRELUDE + NOT_AGREED.format(step="hpcdl.allreduce(numpy.ones(1 << 21))"),
+    "object": f"{PRELUDE}import hpcdl.torch\n" + NOT_AGREED.format(step="hpcdl.torch.broadcast_object(None)"),
+    "backward": PRELUDE + DDP + NOT_AGREED.format(step="model(torch.ones(2)).sum().backward()"),
+    "recv": PRELUDE + DDP + NOT_AGREED.format(step="torch.distributed.recv(torch.ones(2), 0)"),
+    "spawn": PRELUDE + SPAWNS,
+    "destroyed": PRELUDE
+    + DDP
+    + NOT_AGREED.format(step="torch.distributed.barrier()").replace(
+        "save()", "torch.distributed.destroy_process_group(); save(4)"
+    ),
+}
+
+
+@pytest.mark.exhaustive(but=["allreduce", "subprocess"])
+@pytest.mark.parametrize("case", PEERS)
+def test_a_job_continues_though_its_ranks_do_not_agree_on_a_step(tmp_path, case):
+    with Job(tmp_path, PEERS[case]) as job:
+        job.ask()
+        assert job.result == (75, QUEUED, True), job.log
+
+
+# Rank 0 leaves at once, rank 1 waits for it in a collective, and rank 2 saves until both have given up.
+THREE = f"""{IMPATIENT}{PRELUDE}
+import atexit
+hpcdl.launch.ending.STOPPING_S = 0
+handle()
+if rank == 1:
+    atexit.register(pathlib.Path("given up").touch)
+    hpcdl.allreduce(values)
+until(lambda: asked)
+if rank == 2:
+    until(lambda: "rank 2: not stopped" in open("log").read() and os.path.exists("given up"))
+    save(SECONDS)
+sys.exit(75)
+"""
+
+
+@pytest.mark.parametrize(
+    ("seconds", "result"), [("2", (75, QUEUED, True)), ("1 / 0", (1, [], False))], ids=["saves", "fails"]
+)
+def test_a_slow_save_decides_the_job_while_a_third_rank_waits_in_a_collective(tmp_path, seconds, result):
+    with Job(tmp_path, THREE.replace("SECONDS", seconds), ranks=3) as job:
+        job.ask()
+        assert job.result == result, job.log
+
+
+@pytest.mark.exhaustive(but="unasked")
+@pytest.mark.parametrize("case", ["unasked", "failed_save", "killed"])
+def test_a_rank_that_has_left_excuses_no_failure(tmp_path, case):
+    text = {
+        "unasked": PRELUDE + "ready()\nif rank: hpcdl.allreduce(values)",
+        "failed_save": PRELUDE + NOT_AGREED.format(step="try: hpcdl.allreduce(values)\n    finally: save(1 / 0)"),
+        "killed": program("own_flag").replace("sys.exit(75)", "os.kill(os.getpid(), 9)"),
+    }
+    with Job(tmp_path, text[case]) as job:
+        if case != "unasked":
+            job.ask()
+        assert job.status not in (0, 75) and not job.requeued, job.log
+
+
+@pytest.mark.exhaustive(but="killed")
+@pytest.mark.parametrize("at_limit", ["killed", "deaf"])
+def test_peers_in_mpi4pys_calls_are_named_at_once_and_the_job_is_queued_at_its_limit(tmp_path, at_limit):
+    action = {"killed": "SIG_DFL", "deaf": "SIG_IGN"}[at_limit]
+    text = program("own_flag_mpi4py").replace("sys.exit", f"signal.signal(signal.SIGTERM, signal.{action}); sys.exit")
+    with Job(tmp_path, text) as job:
+        job.ask()
+        job.until(lambda: "rank 0: stopped; rank 1: not stopped" in job.log)
+        assert not job.requeued
+        (tmp_path / "ending").touch()
+        job.process.terminate()
+        if at_limit == "deaf":
+            job.until(lambda: job.requeued)
+            job.process.send_signal(signal.SIGHUP)
+        assert job.result == (75, QUEUED, True) and "a save may be incomplete" in job.log, job.log
+
+
+EXITS_WITH_0 = f"{PRELUDE}handle()\nuntil(lambda: asked)\nraise SystemExit"
+PREEMPTED = {
+    "asyncio-srun": (program("asyncio"), (75, QUEUED, True)),
+    "exit_0-mpiexec": (EXITS_WITH_0, (75, QUEUED, False)),
+    "exit_0-srun": (EXITS_WITH_0, (75, QUEUED, False)),
+    "no_handler-srun": (program("no_handler"), (75, QUEUED, False)),
+    "finishes-mpiexec": (
+        f"{PRELUDE}ready()\nuntil(sys.modules['hpcdl.preemption'].stop_request)\nsave()",
+        (0, [], True),
+    ),
+}
+
+
+@pytest.mark.exhaustive(but=["asyncio-srun", "exit_0-mpiexec", "finishes-mpiexec"])
+@pytest.mark.parametrize("case", PREEMPTED)
+def test_a_preempted_job_continues_unless_it_has_finished(tmp_path, case):
+    text, result = PREEMPTED[case]
+    with Job(tmp_path, text, 1, LAUNCH="srun" * case.endswith("srun")) as job:
+        job.signal_steps(signal.SIGTERM)
+        assert job.result == result and "hpcdl-signals" not in job.log, job.log
+
+
+def test_the_log_says_why_the_idle_step_has_ended(tmp_path):
+    programs = {"srun": "echo srun: error: More processors requested than permitted >&2; exit 1"}
+    with Job(tmp_path, program("no_handler"), 1, programs) as job:
+        job.until(lambda: "scancel --signal may be missed: srun: error: More processors" in job.log)
+        (tmp_path / "finish").touch()
+        assert job.status == 0
+
+
+@pytest.mark.exhaustive(but="today-private")
+@pytest.mark.parametrize("case", ["private", "asyncio", "exit_0"])
+@pytest.mark.parametrize("release", ["today", "9ef2be3"])
+def test_a_stopped_container_job_ends_with_75(tmp_path, release, case):
+    jobs = JOBS if release == "today" else files_of(release, tmp_path, "jobs") / "jobs"
+    text = {"private": program("preemption"), "asyncio": program("asyncio"), "exit_0": EXITS_WITH_0}[case]
+    (tmp_path / "my.py").write_text(text.replace('f"at-{rank}")', 'f"at-{rank}"); signal.raise_signal(signal.SIGTERM)'))
+    (tmp_path / "private").mkdir()
+    # The same path names another folder inside the container.
+    launch = "HPCDL_REPORT=$PWD/private/${HPCDL_REPORT#$PWD/} " * (case == "private") + 'exec "$@"'
+    run = finished(tmp_path, (jobs / "container.sbatch").read_text(), "my.py", programs={"launch": launch})
+    assert (run.status, run.requeued, run.leftovers) == (75, QUEUED * (case != "private"), []), run.log
+
+
+OWN_HANDLER = f"""{IMPATIENT}{PRELUDE}
+hpcdl.launch.ending.STOPPING_S = 0
+assert signal.set_wakeup_fd(-1) == -1  # or trio warns
+handle(handler := lambda *_: None)
+assert signal.getsignal(signal.SIGTERM) is signal.signal(signal.SIGTERM, signal.SIG_DFL) is handler
+if sys.argv[1] == "asked":
+    signal.raise_signal(signal.SIGUSR1)
+if rank == 0:
+    time.sleep(2 if sys.argv[1] == "asked" else 9999)
+    print("saved")
+sys.exit(75)
+"""
+
+
+@pytest.mark.exhaustive(but="asked")
+@pytest.mark.parametrize("case", ["asked", "unasked"])
+def test_outside_a_job_a_handlers_request_spares_a_slow_save_and_a_lone_75_ends_the_ranks(case, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run = run_ranks(2, "-m", "hpcdl.run", "-c", OWN_HANDLER, case, timeout_s=HANG_S)
+    assert (run.returncode, "saved" in run.stdout) == (75, case == "asked"), run.stderr
+
+
+def test_two_runs_in_one_job_need_no_step(tmp_path):
+    meet = (
+        "import os, sys, time\nopen(sys.argv[1], 'w').close()\nwhile not os.path.exists(sys.argv[2]): time.sleep(0.1)"
+    )
+    (tmp_path / "meet.py").write_text(meet)
+    run = f"{sys.executable} -m hpcdl run --standalone --nproc-per-node 1 meet.py"
+    job = {} if is_open_mpi() else {"SLURM_NODELIST": "h1", "SLURM_NNODES": "1", "SLURM_JOBID": "7"}
+    done = finished(tmp_path, f"set -e; {run} a b & {run} b a; wait $!", programs={"srun": "exit 9"}, **job)
+    assert done.status == 0, done.log
+
+
+@pytest.mark.skipif(not LIGHTNING.exists(), reason="make test-all installs Lightning")
+def test_the_manuals_lightning_program_saves_and_continues(tmp_path):
+    text, path = (
+        program("lightning_as_in_the_manual"),
+        os.pathsep.join([str(LIGHTNING), os.environ.get("PYTHONPATH", "")]),
+    )
+    with Job(tmp_path, text, PYTHONPATH=path) as job:
+        job.signal_steps(signal.SIGTERM)
+        assert job.result == (75, QUEUED, True), job.log
+    steps = [int(line.split()[1]) for line in job.lines if line.startswith("step ")]
+    (tmp_path / "finish").touch()
+    with Job(tmp_path, text, PYTHONPATH=path) as job:
+        assert job.status == 0 and [line for line in job.lines if line.startswith("step ")] == [f"step {steps[-1] + 1}"]
