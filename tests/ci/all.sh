@@ -7,7 +7,13 @@ cd "$(dirname "$0")/../.." || exit 1
 
 bound_step() { step "${@:2}"; }  # unbound, for the races that need ranks to run at the same time
 
+lightning() {  # for the jobs that run it, and out of the other tests' sight
+    [ -e build/lightning ] || step .venv/bin/python -m pip install --quiet --no-deps --target build/lightning \
+        lightning==2.6.6 lightning-utilities torchmetrics pyyaml tqdm
+}
+
 exhaustive() {
+    lightning
     step make test-rest TIERS=exhaustive ARGS=--ignore=tests/cluster
     step make test-gpu TIERS=exhaustive
     step make test-finetune TIERS=exhaustive
@@ -19,6 +25,13 @@ openmpi() {
     step make test-thorough MPI=openmpi TESTS=tests/programs
     step make survive-demo MPI=openmpi
     step make cluster-test MPI=openmpi TIERS=quick,thorough,exhaustive
+}
+
+slurm() {  # the templates, the usual GPU options and a sample of endings on a current SLURM
+    local current=(tests/ci/current_slurm.sh env HPCDL_TEST_CLUSTER=1 .venv/bin/python -m pytest -rs)
+    step "${current[@]}" --all tests/cluster/test_templates.py -k test_a_template_
+    step "${current[@]}" --all tests/cluster/test_endings.py -k gpu_options
+    step "${current[@]}" --tiers=thorough tests/cluster/test_endings.py -k 'tasks and not gpu_options'
 }
 
 gpus() {  # another transport and order of kernels, for the tests that they can change
@@ -44,7 +57,7 @@ guests() {
     step make test-arm
 }
 
-parts=(ci exhaustive openmpi gpus versions guests)
+parts=(ci exhaustive openmpi slurm gpus versions guests)
 passed=build/test-passed  # a file for each part that has passed, with the state that it has passed in
 
 state() {  # a hash of the files that git does not ignore, committed or not, and of what else selects the cases

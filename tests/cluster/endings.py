@@ -1,6 +1,7 @@
 """The table of a job's endings: what is hit, by what and when, and what must come of it.
 
-test_endings.py runs it on SLURM. tests/jobs/test_outcome.py gives its evidence to the function that decides.
+test_endings.py runs it on SLURM. tests/jobs/test_outcome.py gives its evidence to the function that decides. stops.py
+adds how the program stops.
 """
 
 from signal import SIGTERM, SIGUSR1, SIGUSR2
@@ -134,7 +135,7 @@ TABLE = {
     "job-preempt_by_TERM-running": BY_TERM,
 }
 DIE_UNDER_LINUXPROC = ["daemons-TERM-starting", "daemons-TERM-usr1_handler"]
-"""Where SLURM signals every process, ranks without a handler for SIGTERM die, as under srun."""
+"""Where SLURM signals every process, ranks without a handler for SIGTERM die unsaved, as under srun."""
 CASES = [
     (name, launcher)
     for name, row in TABLE.items()

@@ -80,10 +80,17 @@ def missing() -> str:
     return f"there is no {lacking[0]}: apt-get install {DAEMONS[lacking[0]]}" if lacking else ""
 
 
+def version() -> tuple[int, ...]:
+    """Return the three numbers of SLURM's version."""
+    return tuple(map(int, re.findall(r"\d+", hosts.run(find("slurmd"), "-V"))[:3]))
+
+
 def build_tracker(folder: Path) -> Path:
     """Build proctrack/tasks for the installed SLURM in that folder. Return the folder of SLURM's own plugins."""
-    (linuxproc,) = Path("/usr/lib").glob("*/slurm-wlm/proctrack_linuxproc.so")
-    major, minor, micro = map(int, re.findall(r"\d+", hosts.run(find("slurmd"), "-V"))[:3])
+    programs = Path(find("slurmd")).parent
+    root = programs.parent if programs.name == "wrappers" else Path("/")  # as tests/ci/current_slurm.sh unpacks it
+    (linuxproc,) = root.glob("usr/lib/*/slurm-wlm/proctrack_linuxproc.so")
+    major, minor, micro = version()
     macros = [f"-DVERSION={major << 16 | minor << 8 | micro}", f'-DLINUXPROC="{linuxproc}"']
     options = ["-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o", f"{folder}/proctrack_tasks.so"]
     hosts.run("cc", *macros, *options, str(Path(__file__).with_name("tasks_only.c")))
@@ -112,6 +119,8 @@ class Slurm:
         known = {"names": NAMES, "addresses": ADDRESSES, "nodes": self.hosts.count, "folder": self.folder}
         known |= {"cpus": self.cpus, "tracker": self.tracker, "plugins": build_tracker(self.folder)}
         self.conf.write_text(CONFIGURATION.format(**known) + self.more)
+        if version() >= (24, 5):  # slurmd would set up cgroups, whatever the tracker
+            (self.folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
         for gpu in range(2):
             os.mknod(self.folder / f"gpu{gpu}", stat.S_IFCHR | 0o666, os.makedev(1, 3))  # as /dev/null
         (self.folder / "gres.conf").write_text(f"Name=gpu File={self.folder}/gpu[0-1]\nName=seat Count=1\n")

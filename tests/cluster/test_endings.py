@@ -16,7 +16,8 @@ import pytest
 from job_scripts import files_of, install, template
 from ulfm import IS_OURS, PYTHON
 
-from cluster.endings import CASES, COMPLETED, DIE_UNDER_LINUXPROC, FAILED, REQUEUED, TABLE
+from cluster import stops
+from cluster.endings import CASES, COMPLETED, DIE_UNDER_LINUXPROC, LAUNCHERS, REQUEUED, TABLE
 from cluster.hosts import NAMES, pids
 from cluster.slurm import LINUXPROC, PREEMPTION, PREEMPTION_BY_JOBS_SIGNAL, TASKS, Slurm, missing, until
 from cluster.test_jobs import OFI, WANTED, variables
@@ -112,7 +113,13 @@ PLAIN = """#!/bin/bash
 #SBATCH --signal=B:USR1@30
 exec srun --mpi=pmi2 --kill-on-bad-exit=1 "$PYTHON" "$@"
 """
-RELEASES = {"0.5.0": "216d903", "0.6.0": "25de798", "0.7.0": "800d6e9"}
+RELEASES = {"0.5.0": "216d903", "0.6.0": "25de798", "0.7.0": "800d6e9", "0.8.0": "9ef2be3"}
+GPU_OPTIONS = {
+    "cpus_per_gpu": "--gpus-per-node=1 --cpus-per-gpu=2",
+    "gres": "--gres=gpu:1 --cpus-per-task=2",
+    "gpus": "--gpus=2 --mem-per-gpu=256",
+    "per_task": "--gpus-per-task=1 --gpu-bind=none",
+}
 SITES = {TASKS: PREEMPTION, LINUXPROC: PREEMPTION + PREEMPTION_BY_JOBS_SIGNAL}
 """By tracker: a site with SLURM's defaults, and one that differs in both ways in which it signals."""
 PATIENCE_S = 25
@@ -178,7 +185,8 @@ def strike(slurm, job, target, cause, launcher):
         slurm.on(1, "scontrol", "update", f"JobId={number}", f"EndTime=now+{60 if cause == 'shortened' else 5}")
     elif cause.startswith("preempt"):
         slurm.on(1, "sbatch", "--nodes=2", "--gres=seat", "--output=/dev/null", "--wrap=true")
-        until(lambda: re.search(r"PreemptTime=\d", slurm.on(1, "scontrol", "show", "job", number)), job.logs, "grace")
+        has_begun = r"PreemptTime=\d|Restarts=1"  # ranks that die of the signal are queued again at once
+        until(lambda: re.search(has_begun, slurm.on(1, "scontrol", "show", "job", number)), job.logs, "grace")
 
 
 def play(slurm, folder, name, launcher, text, source=None):
@@ -186,7 +194,8 @@ def play(slurm, folder, name, launcher, text, source=None):
     target, cause, moment = name.split("-")
     if cause.endswith("by_TERM"):  # as in a job file without --signal, or at a site that does not send it
         text = re.sub("(?m)^#SBATCH --signal.*", "", text)
-    for file, content in {"sitecustomize.py": SITECUSTOMIZE, "my.py": PROGRAM, "job.sbatch": text}.items():
+    code = stops.program(moment) if moment in stops.PROGRAMS else PROGRAM
+    for file, content in {"sitecustomize.py": SITECUSTOMIZE, "my.py": code, "job.sbatch": text}.items():
         (folder / file).write_text(content)
     install(folder, **{"my.sh": EXECUTABLE})
     program = ["--no-python", "./my.sh"] if moment == "no_python" else ["my.py"]
@@ -194,7 +203,8 @@ def play(slurm, folder, name, launcher, text, source=None):
         names = "PATH,PYTHONPATH,ROW,MPIR_CVAR_CH4_NETMOD"
         program.insert(0, f"--launcher-args={'--export=' if launcher == 'srun' else '-genvlist '}{names}")
     env = variables(ROW=name, PYTHON=str(PYTHON) if launcher == "openmpi" else sys.executable)
-    env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(folder), source, env.get("PYTHONPATH")]))
+    lightning = str(stops.LIGHTNING) if moment.startswith("lightning") else ""
+    env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(folder), source, lightning, env.get("PYTHONPATH")]))
     if launcher == "srun":
         env |= OFI | {"LAUNCH": "" if moment == "filtered" else "srun --mpi=pmi2 --kill-on-bad-exit=1"}
     nodes = 1 if moment == "one_node" else 2
@@ -202,6 +212,10 @@ def play(slurm, folder, name, launcher, text, source=None):
     options += ["--distribution=cyclic"] if (launcher, moment) == ("srun", "filtered") else []  # hpcdl chooses srun
     options += ["--time=1" if cause == "limit" else "--time=30"]
     options += ["--partition=low", "--gres=seat"] if cause.startswith("preempt") else []
+
+    # Under srun the idle step starts when the program has begun.
+    is_unheard = text == PLAIN or moment in ("launching", "starting", "filtered") or target == "all"
+    has_idle_step = not source and not (launcher == "srun" and is_unheard)
 
     def have_reached(point):
         return len([*folder.glob(f"{point}-?")]) == 2
@@ -226,18 +240,21 @@ def play(slurm, folder, name, launcher, text, source=None):
             if moment == "saving" and cause != "limit" and wait_until_at("running"):
                 slurm.on(1, "scancel", "--batch", "--signal=USR1", str(job.number))
             if moment == "exiting" and wait_until_at("running"):
-                if launcher != "srun":
+                if has_idle_step:
                     until(lambda: idle_step_listens(job), job.logs, f"{name}: the idle step listens")
                 slurm.on(1, "scancel", "--signal=TERM", str(job.number))
             if wait_until_at("at"):
-                if launcher != "srun" and not source:  # the idle step starts beside the ranks
+                if has_idle_step:
                     until(lambda: idle_step_listens(job), job.logs, f"{name}: the idle step listens")
                 strike(slurm, job, target, cause, launcher)
                 time.sleep(4 if cause == "file" else 1)  # so that the blow tends to land at its moment
             if name != "job-limit-saving":
                 (folder / "go").touch()
+            if moment in stops.PROGRAMS and stops.expected(name, launcher)[0] == COMPLETED:
+                time.sleep(35 if cause == "shortened" else 3)  # until the request has come
+                (folder / "finish").touch()
             # Another release may never hear of the blow.
-            is_slow = cause == "limit" or moment in ("slow_save", "finalized")
+            is_slow = cause in ("limit", "shortened") or moment in ("own_flag_mpi4py", "slow_save", "finalized")
             give_up_at = time.monotonic() + (PATIENCE_S * (4 if is_slow else 1) if source else inf)
             until(lambda: has_ended() or time.monotonic() > give_up_at, job.logs, f"{name} has ended")
             return Result(job.states()[0], have_reached("saved"), job.log(), slurm.tracker)
@@ -250,8 +267,11 @@ def results(request, tmp_path_factory):
     """Start the selected cases of one tracker, several at once since they mostly sleep. Yield a future for each."""
     cases = [item.callspec.params for item in request.session.items if item.module is request.module]
     keys = [(case["name"], case["launcher"], case["version"]) for case in cases if case["results"] == request.param]
+    keys = [key for key in keys if stops.LIGHTNING.exists() or "lightning" not in key[0]]
     # A version is a job file's text, and the source that it runs if that is not today's.
     versions = {"today": (template("run"),), "plain": (PLAIN,)}
+    for version, options in GPU_OPTIONS.items():
+        versions[version] = (re.sub("(?m)^#SBATCH --cpus-per-task.*", f"#SBATCH {options}", template("run")),)
     for release in {version.removesuffix("_file") for _, _, version in keys} & RELEASES.keys():
         folder = files_of(RELEASES[release], tmp_path_factory.mktemp("release"), "jobs", "src", "collectives")
         text = (folder / "jobs" / "run.sbatch").read_text()
@@ -271,7 +291,7 @@ def results(request, tmp_path_factory):
 def expected(name, launcher, tracker):
     """Return a row's state, and whether its ranks save under this launcher and tracker."""
     if tracker == LINUXPROC and name in DIE_UNDER_LINUXPROC:
-        return FAILED, False
+        return REQUEUED, False
     row = TABLE[name]
     return row.state, row.saved and launcher not in row.unsaved
 
@@ -298,6 +318,50 @@ def test_a_job_ends_as_its_row_says(results, name, launcher, version):
     assert saved is None or result.saved == saved, result.log
     assert ("is queued again" in result.log) == (state == REQUEUED), result.log
     assert "a save may be incomplete" not in result.log, result.log
+
+
+def result_of(results, *key):
+    if key not in results:
+        pytest.skip("make test-all installs Lightning")
+    return results[key].result()
+
+
+default_site = pytest.mark.parametrize("results", [TASKS], indirect=True)
+
+
+@default_site
+@pytest.mark.exhaustive(but=["job-preempt-asyncio-srun-today-tasks"])
+@pytest.mark.parametrize(("name", "launcher", "version"), [(*case, "today") for case in stops.CASES])
+def test_a_job_continues_however_its_program_stops(results, name, launcher, version):
+    result = result_of(results, name, launcher, version)
+    assert (result.state, result.saved) == stops.expected(name, launcher), result.log
+    assert ("is queued again" in result.log) == (result.state == REQUEUED), result.log
+    assert ("a save may be incomplete" in result.log) == name.endswith("mpi4py"), result.log
+    assert "rank 0: stopped; rank 1: not stopped" in result.log or not name.endswith("mpi4py"), result.log
+
+
+@default_site
+@pytest.mark.exhaustive(but=["job-cancel-no_handler-openmpi-0.8.0-tasks"])
+@pytest.mark.parametrize(
+    ("name", "launcher", "version"), [(*case, version) for case in stops.CASES for version in ("0.7.0", "0.8.0")]
+)
+def test_no_release_does_better_however_the_program_stops(results, name, launcher, version):
+    result = result_of(results, name, launcher, version)
+    state, saved = stops.expected(name, launcher)
+    assert result.saved <= saved, result.log
+    assert result.state != REQUEUED or state == REQUEUED, result.log
+    assert not (result.state == COMPLETED and result.saved) or state == COMPLETED, result.log
+
+
+@default_site
+@pytest.mark.exhaustive(but=["step-TERM-agreed_flag-mpich-cpus_per_gpu-tasks"])
+@pytest.mark.parametrize(
+    ("name", "launcher", "version"),
+    [("step-TERM-agreed_flag", launcher, options) for launcher in LAUNCHERS for options in GPU_OPTIONS],
+)
+def test_the_usual_gpu_options_cost_no_signal(results, name, launcher, version):
+    result = results[name, launcher, version].result()
+    assert (result.state, result.saved) == (REQUEUED, True) and "hpcdl-signals" not in result.log, result.log
 
 
 NEEDS_HPCDL = "-file-|-filtered|-no_python"
