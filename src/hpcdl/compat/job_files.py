@@ -17,6 +17,7 @@ from pathlib import Path
 from hpcdl.cli.slurm import seconds_of
 from hpcdl.cli.start import job
 from hpcdl.cli.start.choice import choose, shell_line
+from hpcdl.cli.start.outcome import UNSAVED_AT_LIMIT
 from hpcdl.cli.start.ranks import run_ranks
 from hpcdl.cli.start.site import JobError, Mpi, Site
 from hpcdl.cli.start.supervisor import Supervisor
@@ -112,6 +113,8 @@ def _supervise(vendor: str, stop_file: str, shell_pid: str, script: str, *comman
         if found := re.search(r"^#SBATCH +--signal=B:(?:SIG)?USR1@(\d+)", text, re.MULTILINE):
             supervisor.stop_requests.append(job.Clock().alarm(lambda record: int(found[1])))
     outcome = run_ranks(supervisor, list(command), os.environ, Mpi(vendor), patience_s=0)
+    if outcome.warning == UNSAVED_AT_LIMIT and outcome.requeue:  # the shell takes SLURM's SIGTERM for a cancellation
+        job.requeue(lambda: False)
     if supervisor.is_asked or outcome.requeue:
         with suppress(OSError):
             Path(stop_file).touch()
