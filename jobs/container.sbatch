@@ -25,9 +25,7 @@ export SLURM_MPI_TYPE=${SLURM_MPI_TYPE:-pmix}   # the plugin for the image's MPI
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$SRUN_CPUS_PER_TASK}
 export HPCDL_REPORT=$PWD/.hpcdl-$SLURM_JOB_ID.notes/    # for the ranks' notes: "requested" to stop, and "stopped"
-rm -rf "$HPCDL_REPORT"
-trap 'rm -rf "$HPCDL_REPORT"' EXIT
-mkdir "$HPCDL_REPORT" || :                      # ranks that do not see it exit with 75, and the job is not queued again
+rm -rf "$HPCDL_REPORT" && mkdir "$HPCDL_REPORT" || :    # ranks that do not see it exit with 75, without a requeue
 
 "${launch[@]}" ${IMAGE:+--container-image="$IMAGE" --container-mounts="$PWD:$PWD" --container-workdir="$PWD"} \
     "$PYTHON" -m hpcdl.run "$@" && status=0 || status=$?
