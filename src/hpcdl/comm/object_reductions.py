@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import wraps
 from typing import Any
 
@@ -33,7 +33,12 @@ def before_first_reduction(action: Callable[[], object]) -> None:
 
         return reduction
 
+    wrap_methods(METHODS, wrap)
+
+
+def wrap_methods(names: Collection[str], wrap: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
+    """Replace these methods of all communicators by what `wrap` returns for each."""
     for comm_class in MPI.Comm, MPI.Intracomm, MPI.Intercomm:
         (namespace,) = gc.get_referents(vars(comm_class))  # an extension type refuses setattr
-        namespace.update({name: wrap(namespace[name]) for name in METHODS if name in namespace})
+        namespace.update({name: wrap(namespace[name]) for name in names if name in namespace})
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(comm_class))
