@@ -11,7 +11,7 @@ import logging
 import subprocess
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from types import FrameType, FunctionType
 from typing import Any
@@ -48,6 +48,17 @@ def interpreter_flags() -> list[str]:
 
 
 # Collection
+
+
+def resolved_arguments(config: pytest.Config) -> list[tuple[Path, tuple[str, ...]]]:
+    """During the collection, return each argument's file or folder, also with --pyargs, and the names after it."""
+    session: Any = config.pluginmanager.getplugin("session")
+    arguments = []
+    for argument in session._initial_parts:
+        path, names = argument if isinstance(argument, tuple) else (argument.path, argument.parts)  # since pytest 8.1
+        ids = getattr(argument, "parametrization", None)  # before pytest 9 they are part of the last name
+        arguments.append((path, (*names[:-1], names[-1] + ids) if ids else tuple(names)))
+    return arguments
 
 
 def fixture_name(value: Any, attribute: str) -> str | None:
@@ -134,6 +145,13 @@ def run_phases(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.T
     from _pytest.runner import runtestprotocol
 
     return runtestprotocol(item, nextitem=nextitem)
+
+
+def recording_warnings(item: pytest.Item) -> AbstractContextManager[None]:
+    """Return a context in which warnings pass this test's filters, and are reported as its own."""
+    from _pytest.warnings import catch_warnings_for_item
+
+    return catch_warnings_for_item(config=item.config, ihook=item.ihook, when="runtest", item=item)
 
 
 def tear_down_fixtures(session: pytest.Session, nextitem: pytest.Item | None) -> None:

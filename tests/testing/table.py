@@ -128,6 +128,16 @@ def actors(action):
     return ("all",) if ACTIONS[action][0] == "pass" or action == "skip" else ("all", "0", "1")
 
 
+def all_pairs():
+    """Without what would disturb the next test, as SystemExit in a teardown does in plain pytest, too."""
+    files = {}
+    for row, action in enumerate(each for each in ACTIONS if each not in (*ENDING, "sys_exit")):
+        for column, phase in enumerate([*PHASES][1:-1]):
+            who = actors(action)[(row + column) % len(actors(action))]
+            files[f"{action}_{phase}_{who}"] = source(action, who, PHASES[phase])
+    return files
+
+
 def run(mode, files, options, pattern=""):
     """Return pytest's output, and for each file its status, outcomes and messages, and whether its text was shown."""
     env = {name: value for name, value in environment().items() if name not in ("CI", "PYTEST_ADDOPTS")}

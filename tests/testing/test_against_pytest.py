@@ -6,7 +6,7 @@ from importlib.metadata import entry_points
 import pytest
 from testing import projects
 from testing.projects import write
-from testing.table import ACTIONS, ENDING, MODES, ONE, OPTIONS, PHASES, actors, oracle, run, source
+from testing.table import ACTIONS, ENDING, MODES, ONE, OPTIONS, PHASES, actors, all_pairs, oracle, run, source
 
 pytestmark = pytest.mark.thorough
 TESTS = [*PHASES][1:]
@@ -30,12 +30,7 @@ OPTIONS_IN_CI = "x-starter sw-mpiexec setup_show-starter live_log-starter W-star
 
 @pytest.mark.parametrize("mode", MODES)
 def test_all_pairs_of_an_action_a_phase_and_a_rank_in_one_run(mode):
-    """Without what would disturb the next test, as SystemExit in a teardown does in plain pytest, too."""
-    files = {}
-    for row, action in enumerate(each for each in ACTIONS if each not in (*ENDING, "sys_exit")):
-        for column, phase in enumerate(TESTS[:-1]):
-            who = actors(action)[(row + column) % len(actors(action))]
-            files[f"{action}_{phase}_{who}"] = source(action, who, PHASES[phase])
+    files = all_pairs()
     output, cells = run(mode, files, "-rA")
     expected = oracle(tuple(files.items()), "-rA", "")
     assert not {name: (cell, expected[name]) for name, cell in cells.items() if cell != expected[name]}, output[-3000:]

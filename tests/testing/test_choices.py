@@ -4,11 +4,13 @@ The oracle is pytest without the plugin, on the same files, in which `size` is 2
 """
 
 import json
+import random
 import re
 import shlex
 from importlib.util import find_spec
 
 import pytest
+from testing import table
 from testing.projects import run, run_here, use_launcher, write
 
 from hpcdl.testing.launch import environment, mpiexec
@@ -65,6 +67,9 @@ SIZED_CHOICES = {
     "name": ("test_it.py::test_root", 1),
     "id": ("test_it.py::test_root[1-np2]", 2),
     "method_id": ("test_it.py::TestIt::test_peer[1-np2]", 2),
+    "module": ("--pyargs test_it::test_root", 1),
+    "module_class": ("--pyargs test_it::TestIt", 1),
+    "module_id": ("--pyargs test_it::test_root[1-np2]", 2),
     "conditional_name": ("test_it.py::test_further", 2),
     "k": ("-k test_root", 1),
     "k_id": ("-k 'test_root and not 0'", 2),
@@ -178,7 +183,10 @@ def test_tests_that_exist_in_every_process(tmp_path, monkeypatch, kind, choice):
 
 @pytest.mark.parametrize(
     "choice",
-    [cell(choice, jobs=jobs, is_in_ci=choice == "k_other_file") for choice, (_, jobs) in SIZED_CHOICES.items()],
+    [
+        cell(choice, jobs=jobs, is_in_ci=choice in ("k_other_file", "module"))
+        for choice, (_, jobs) in SIZED_CHOICES.items()
+    ],
 )
 def test_cases_that_only_the_ranks_have(tmp_path, monkeypatch, choice):
     files = {"test_it": SIZED + ORDINARY, "test_other": "@pytest.mark.ranks(2)\ndef test_elsewhere(): pass"}
@@ -199,3 +207,92 @@ def test_a_listing_starts_no_job_for_cases_that_only_the_ranks_have(tmp_path, mo
     use_launcher(tmp_path, monkeypatch, "touch launched")
     done = run_here(tmp_path, option, "-o", "markers=far")
     assert done.status == 0 and not (tmp_path / "launched").exists(), done.output
+
+
+RESIZED = """
+pytestmark = pytest.mark.ranks(2)
+@pytest.mark.parametrize("length", [4 * size + 1, 4 * size + 2])
+def test_other_ids(length): assert length < 9
+@pytest.mark.parametrize("peer", range(1, size))
+def test_empty(peer): assert 0
+@pytest.mark.parametrize("length", [n for n in (2, 3, 4) if n % size == 0])
+def test_fewer(length): assert length == 2
+@pytest.mark.parametrize("root", range(size))
+@pytest.mark.parametrize("kind", ["a", pytest.param("b", marks=pytest.mark.far)])
+def test_product(kind, root): assert root == 0
+@pytest.fixture(params=range(size))
+def owner(request): return request.param
+class TestIt:
+    def test_fixture(self, owner): assert owner == 0
+"""
+FURTHER = "if size > 1:\n    @pytest.mark.ranks(2)\n    def test_further(): assert 0\n"
+SUITES = {
+    **{kind: {"test_it": HEAD + tests + ORDINARY} for kind, (tests, _) in KINDS.items()},
+    "sized": {"test_it": HEAD + SIZED + ORDINARY},
+    "resized": {"test_it": HEAD + RESIZED, "test_other": HEAD + ORDINARY + FURTHER},
+    "skips": {"test_it": HEAD + SKIPS_ALONE},
+    "options": {"test_it": table.source(body=table.SUITE)},
+    "pairs": {f"test_{name}": text for name, text in table.all_pairs().items()},
+}
+
+
+def listed_ids(folder, files, *words):
+    write(folder, **files)
+    (folder / "pytest.ini").write_text("[pytest]\nmarkers = far")
+    return re.findall(r"(?m)^test_\w+\.py::\S+$", run_here(folder, "--collect-only", "-q", *words).output)
+
+
+def failures(folder, *words, **options):
+    """Return the ids of a run's failures, without the ranks' part, and its output."""
+    done = run_here(folder, "-q", "-rfE", *words, **options)
+    failed = {*re.findall(r"(?m)^(?:FAILED|ERROR) (\S+)", without_size(done.output))}
+    assert done.status == bool(failed), done.output
+    return failed, done.output
+
+
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but=["resized-1", "resized-2"])
+@pytest.mark.parametrize("shards", [1, 2, 3])
+@pytest.mark.parametrize("suite", SUITES)
+def test_the_listed_ids_report_every_failure_together_or_in_shards(tmp_path, monkeypatch, suite, shards):
+    ids = listed_ids(tmp_path, SUITES[suite])
+    with monkeypatch.context() as patch:
+        patch.setenv("ORACLE", "1")
+        expected, _ = failures(tmp_path, "-o", "markers=far\nranks", load=())
+    random.Random(shards).shuffle(ids)
+    # With --ff, a run also looks for the failures of the one before it.
+    runs = [failures(tmp_path, "--ff", *shard) for first in range(shards) if (shard := ids[first::shards])]
+    assert expected and {name for failed, _ in runs for name in failed} == expected, [output for _, output in runs]
+
+
+@pytest.mark.thorough
+@pytest.mark.exhaustive
+@pytest.mark.skipif(not find_spec("xdist"), reason="pytest-xdist is not installed; make test-oldest has it")
+def test_the_listed_ids_report_every_failure_with_xdist(tmp_path):
+    ids = [name for name in listed_ids(tmp_path, SUITES["resized"]) if re.search(r"\[5-|\[3-|fixture|ordinary", name)]
+    done = run(tmp_path, "-p", "xdist", "-p", "hpcdl", "-n", "1", *ids, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+    failed = "test_other_ids[9 test_other_ids[10 test_fewer[4 TestIt::test_fixture[1 test_further"
+    assert {without_size(name).rstrip("]") for name, verdict in done.verdicts.items() if verdict == "failed"} == {
+        *failed.split()
+    }, done.output
+    assert "cannot add" not in done.output
+
+
+@pytest.mark.thorough
+def test_ids_that_leave_out_unlisted_cases_run_alone_and_warn(tmp_path):
+    files = {"test_it": HEAD + RESIZED, "test_other": HEAD + CLASS.format("") + KINDS["function"][0] + FURTHER}
+    ids = [*listed_ids(tmp_path, files, "-k", "product and not far"), "test_other.py::test_right[np2]"]
+    done = run_here(tmp_path, "-Werror", *ids)
+    assert done.verdicts == {"test_product[a-0-np2]": "passed", "test_right[np2]": "passed"}, done.output
+    left_out = re.findall("these arguments leave out (.*), which", done.output)
+    assert left_out == ["test_it.py::test_product[a-1-np2] and 1 more", "test_other.py::test_further[np2]"]
+
+
+@pytest.mark.thorough
+@pytest.mark.exhaustive
+def test_a_last_failure_that_the_ranks_lack_is_replaced_by_their_cases(tmp_path):
+    """It has that id if its job has died at the start."""
+    first_id = listed_ids(tmp_path, SUITES["resized"], "test_it.py")[0]
+    (tmp_path / ".pytest_cache/v/cache").mkdir(parents=True, exist_ok=True)
+    (tmp_path / ".pytest_cache/v/cache/lastfailed").write_text(json.dumps({first_id: True}))
+    assert failures(tmp_path, "--lf")[0] == {f"test_it.py::test_other_ids[{length}]" for length in (9, 10)}

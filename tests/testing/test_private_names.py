@@ -2,6 +2,7 @@
 
 import ast
 import re
+import warnings
 from importlib.util import find_spec
 
 import pytest
@@ -74,6 +75,28 @@ def test_pytest_and_pytest_timeout_have_the_private_names(tmp_path):
     words += ["--timeout=900", "-o", "timeout_func_only=true", "-o", "timeout_method=thread"]
     done = run_here(tmp_path, *words, load=["hpcdl_pytest", "pytest_timeout"])
     assert done.verdicts == {"test_it[1]": "passed"}, done.output
+
+
+def test_the_resolved_arguments_and_the_filters_of_a_test_are_known(tmp_path):
+    class Observer:
+        def pytest_itemcollected(self, item):
+            arguments[:] = private.resolved_arguments(item.config)
+
+        def pytest_runtest_protocol(self, item):
+            with private.recording_warnings(item):
+                warnings.warn("ignored", stacklevel=1)
+                warnings.warn("shown", stacklevel=1)
+            return True
+
+        def pytest_warning_recorded(self, warning_message, nodeid):
+            recorded.append((nodeid, str(warning_message.message)))
+
+    arguments, recorded = [], []
+    tests = "import pytest\n@pytest.mark.filterwarnings('always', 'ignore:ignored')\n"
+    write(tmp_path, test_it=tests + "@pytest.mark.parametrize('x', ['a::b', 'c'])\ndef test_it(x): pass")
+    run_here(tmp_path, "--pyargs", "test_it::test_it[a::b]", plugins=[Observer()])
+    assert arguments == [(tmp_path / "test_it.py", ("test_it[a::b]",))]
+    assert recorded == [("test_it.py::test_it[a::b]", "shown")]
 
 
 def test_the_phases_of_a_test_can_be_run_and_torn_down(tmp_path):

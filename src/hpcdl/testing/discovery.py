@@ -5,21 +5,21 @@ Usually it asks nothing, for the job that runs a file's tests also adds the case
 
 from __future__ import annotations
 
-import os
 import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 
+import hpcdl_pytest_private as private
 from hpcdl.testing.candidates import Candidate, Selector, SourceFile
 from hpcdl.testing.cases import Case, Function, Key, describe, function_of, key_of
 from hpcdl.testing.events import unpack_report, warn
 from hpcdl.testing.job import RankJob
 from hpcdl.testing.launch import mpiexec
 from hpcdl.testing.merge import merge
+from hpcdl.testing.picks import Picks
 from hpcdl.testing.selection import Request
 from hpcdl.testing.stand_ins import ItemFactory, StandIn, give_empty_module, scope_of
 from hpcdl_pytest_marks import ranks_of
@@ -52,7 +52,7 @@ class Discovery:
         """By path, the report of each file that has skipped itself or failed here, and not on the ranks."""
         self.further_files: dict[int, list[str]] = defaultdict(list)
         """By number of ranks, the files that a job collects although none of the starter's tests is in them."""
-        self.picks = _picks(config)
+        self.picks = Picks(private.resolved_arguments(config))
         self.last_failed: Collection[str] = ()
         if any(getattr(config.option, name, False) for name in ("lf", "failedfirst", "stepwise")):
             self.last_failed = config.cache.get("cache/lastfailed", ())
@@ -60,8 +60,13 @@ class Discovery:
 
     def request(self, items: Sequence[pytest.Item]) -> Request:
         """Return the request for a job that runs these tests, all of which need the same number of ranks."""
+        return self._request(items, ranks_of(items[0]))
+
+    def _request(self, items: Sequence[pytest.Item], size: int) -> Request:
         picks = None if self.runs_only_failures else self.picks
-        return Request(describe(items), dict(self.known_keys[ranks_of(items[0])]), picks)
+        failures = self.last_failed if self.runs_only_failures else ()
+        named_keys = {key_of(item) for item in items if self.picks.names(key_of(item)) or item.nodeid in failures}
+        return Request(describe(items), dict(self.known_keys[size]), picks, named_keys)
 
     def add_item(self, session: pytest.Session, case: Case) -> pytest.Item:
         """Return an item for a case that only the ranks have collected."""
@@ -81,6 +86,7 @@ class Discovery:
                 self.files[path] = file
             if path in self.files:
                 report = self._complete_file(file, collector, report)
+        self.picks.note(collector, report.result)
         for node in report.result:
             if isinstance(node, pytest.Item) and (size := ranks_of(node)):
                 self.known_keys[size][function_of(node)].add(key_of(node))
@@ -131,10 +137,13 @@ class Discovery:
 
     def _missing_names(self, file: pytest.Module, collector: pytest.Collector, nodes: Sequence[Any]) -> Iterator[str]:
         """Yield the children of a collector that the arguments or the last run's failures name, and that it lacks."""
-        failures = [nodeid for nodeid in self.last_failed if nodeid.startswith(f"{file.nodeid}::") and "np" in nodeid]
+        path = str(file.path)
+        nodeids = [nodeid for nodeid in self.last_failed if nodeid.startswith(f"{file.nodeid}::") and "np" in nodeid]
+        failures = [_key_for(path, nodeid) for nodeid in nodeids]
+        picks = [(*key[0][1:-1], key[1]) for key in failures if self.picks.includes(key, 0)]
         classes = scope_of(collector)[1:]
         present = {node.name for node in nodes} | {function_of(node)[-1] for node in nodes}
-        for pick in [*self.picks.get(str(file.path), ()), *(_split_nodeid(nodeid)[1] for nodeid in failures)]:
+        for pick in [*self.picks.by_file.get(path, ()), *picks]:
             if len(pick) > len(classes) and pick[: len(classes)] == classes and pick[len(classes)] not in present:
                 yield pick[len(classes)]
 
@@ -220,16 +229,22 @@ class Discovery:
         return doubts
 
     def _is_picked(self, candidate: Candidate) -> bool:
-        return Request(picks=self.picks).admits((candidate.function, "", 0))
+        return self.picks.includes((candidate.function, "", 0), candidate.size)
 
     def _add_listing(self, session: pytest.Session, listing: Listing, items: list[pytest.Item]) -> None:
         for report in listing.errors:
             session.ihook.pytest_collectreport(report=report)
+        paths = {case.function[0] for case in listing.cases}
+        additions: set[Key] = set()
+        for size in {case.size for case in listing.cases} - {0}:
+            request = self._request(
+                [item for item in items if ranks_of(item) == size and str(item.path) in paths], size
+            )
+            additions |= request.additions({case.key for case in listing.cases if case.size == size}, size)
         is_outdated = _outdated_by(listing.cases)
         items[:] = [item for item in items if not is_outdated(item)]
         for case in listing.cases:
-            is_new = Request(known_keys=self.known_keys[case.size], picks=self.picks).admits(case.key)
-            if case.size and is_new and case.key in listing.selected:
+            if case.key in additions and case.key in listing.selected:
                 items.append(self.add_item(session, case))
 
     # Asking the ranks
@@ -300,23 +315,10 @@ def _outdated_by(cases: Sequence[Case]) -> Callable[[Any], bool]:
     return lambda node: (function_of(node), ranks_of(node)) in functions and key_of(node) not in keys
 
 
-def _picks(config: pytest.Config) -> dict[str, list[tuple[str, ...]]]:
-    """Return for each file in pytest's arguments what follows its name there."""
-    picks = defaultdict(list)
-    for argument in config.args:
-        path, pick = _split_nodeid(str(argument))
-        picks[os.path.abspath(config.invocation_params.dir / path)].append(pick)
-    folders = [*filter(os.path.isdir, picks)]  # these include all tests of their files
-    for path in picks:
-        if any(map(Path(path).is_relative_to, folders)):
-            picks[path].append(())
-    return dict(picks)
-
-
-def _split_nodeid(nodeid: str) -> tuple[str, tuple[str, ...]]:
+def _key_for(path: str, nodeid: str) -> Key:
     name, bracket, ids = nodeid.partition("[")
-    path, *parts = name.split("::")
-    return path, (*parts[:-1], parts[-1] + bracket + ids) if parts else ()
+    function = path, *name.split("::")[1:]
+    return function, function[-1] + bracket + ids, 0
 
 
 def _skip_reason(report: Any) -> str:

@@ -48,7 +48,7 @@ def pack_warning(message: warnings.WarningMessage) -> list[Any]:
 
 
 def warn(text: str, path: str, line: int = 0) -> None:
-    """Warn during the collection. Under `filterwarnings = error` it stays a warning, and is no internal error."""
+    """Warn outside a test's phases. Under `filterwarnings = error` it stays a warning, and is no internal error."""
     try:
         warnings.warn_explicit(text, pytest.PytestWarning, path, line)
     except pytest.PytestWarning as warning:

@@ -9,7 +9,7 @@ import secrets
 import sys
 import traceback
 import unittest
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import partial
 from operator import itemgetter
@@ -22,13 +22,13 @@ from mpi4py import MPI
 
 import hpcdl_pytest_private as private
 from hpcdl.testing import world
-from hpcdl.testing.cases import key_of
-from hpcdl.testing.events import pack_exit, pack_report, pack_warning
+from hpcdl.testing.events import pack_exit, pack_report, pack_warning, warn
 from hpcdl.testing.examples import Outcome, in_lockstep, uses_hypothesis
+from hpcdl.testing.leftovers import MOST_KEPT, Communicators
 from hpcdl.testing.link import Link
 from hpcdl.testing.probe import BusyProbe
 from hpcdl.testing.requirements import NO_LIMIT_S, counts, limits_only_the_call, refuse_debugger, time_limit_s
-from hpcdl.testing.selection import Request, agree, exported, ordered, warn_of_replaced_values
+from hpcdl.testing.selection import Request, agree, exported, ordered, warn_of_replaced_values, warn_of_unlisted_cases
 from hpcdl.testing.sender import REPORTING, Sender
 from hpcdl.testing.watch import Watch, exists, now
 from hpcdl_pytest_marks import FOLDER, ROLE, START_LIMIT_S, UNCOLLECTED, ranks_mark, ranks_of
@@ -37,13 +37,12 @@ END_LIMIT_S = 90  # for Python and MPI to finalise, on a busy machine too
 FINISH_S = 2  # how long rank 0 lets the others finish their session first; a collective there may wait for it
 UNITTEST_FRAMES = r"/unittest/case\.py|/hpcdl_pytest_private\.py"
 first = itemgetter(0)
-COMM = pytest.StashKey[MPI.Intracomm]()
 
 
 class Decision(NamedTuple):
     """What follows from a step."""
 
-    has_failed: bool
+    keeps_comm: bool
     stops: bool
     error: BaseException | None = None
     """On rank 0, the exception that has ended a rank's run."""
@@ -63,6 +62,7 @@ class Rank:
 
         node = self.world.Split_type(MPI.COMM_TYPE_SHARED)
         self.link = Link(self.world.Dup(), is_one_node=node.size == self.size)
+        self.communicators = Communicators(self.world, self.link.comm)
         probe = BusyProbe(set(node.allgather(os.getpid())))
         node.Free()
         self.watch = Watch(self.link, probe, self.open("stacks") if self.folder else terminal, self.folder)
@@ -95,37 +95,54 @@ class Rank:
         return (self.size,) if self.size in wanted and not self.request.only_collects else wanted
 
     def communicator(self, item: pytest.Item) -> MPI.Intracomm:
-        """Return a new communicator for one test. It is freed after the test, unless that failed."""
+        """Return a new communicator for one test. It is freed after the test, unless it may still hold a message."""
         if MPI.Is_finalized():
             pytest.fail("there is no comm after MPI.Finalize: call that in a fixture of the session", pytrace=False)
-        comm = item.stash[COMM] = self.world.Dup()
-        return comm
+        return self.communicators.create()
 
-    def end_step(self, *, has_more: bool) -> Decision:
+    def reach_decision(self, value: object, decide: Callable[[list[Any]], object]) -> Any:
+        """Wait until all ranks have left the test, and return what `decide` returns on rank 0. Neither is a list."""
+
+        def decide_after_examples(values: list[Any]) -> object:
+            return [each for each in values if isinstance(each, list)] or decide(values)
+
+        answer: Any = []
+        while isinstance(answer, list):  # other ranks are still running examples of hypothesis
+            answer = self.link.decide_on_root(value, decide_after_examples)
+        self.watch.relax()
+        return answer
+
+    def check_leftovers(self, item: pytest.Item, *, has_failed: bool) -> bool:
+        """Warn of the messages that a test has left on `comm`. Return whether any may still be there (collective)."""
+        states = self.reach_decision("" if has_failed else self.communicators.state(), set)
+        if "" in states or len(states) > 1:
+            return True
+        findings, has_remains = self.communicators.inspect()
+        for finding in findings:
+            with private.recording_warnings(item):
+                warn(f"{item.nodeid} has left messages on comm: {finding}", str(item.path), (item.location[1] or 0) + 1)
+        return has_remains
+
+    def end_step(self, *, has_more: bool, keeps_comm: bool = False) -> Decision:
         """Wait for the other ranks after the collection or a test, and have rank 0 report it and decide."""
         session, errors = self.sender.session, []
         self.has_ended_a_step = True
 
         def decide(values: list[Any]) -> object:
-            if examples := [each for each in values if isinstance(each, list)]:
-                return examples
             errors.append(error := self.sender.report())
             is_asked = self.folder and has_more and exists(self.folder / "stop")
             stops_here = error or is_asked or session.shouldfail or session.shouldstop
             stops = stops_here or any(each.stops for each in values)
-            return Decision(any(each.has_failed for each in values), bool(stops))
+            return Decision(any(each.keeps_comm for each in values), bool(stops))
 
         properties = private.junit_properties(self.config)
         while properties and not self.sender.reports:
             self.emit("property", properties.pop(0))
         self.emit("end")
-        # After a timeout a starter launches new ranks, whose state is sound.
-        local_decision = Decision(self.sender.has_failed, stops=bool(self.folder and self.watch.has_timed_out))
-        answer: Any = []
-        while isinstance(answer, list):  # other ranks are still running examples of hypothesis
-            answer = self.link.decide_on_root(local_decision, decide)
-        self.watch.relax()
-        return Decision(answer.has_failed, answer.stops, *errors)
+        # After a timeout, or before MPI runs out of communicators, a starter launches new ranks, whose state is sound.
+        is_worn_out = self.watch.has_timed_out or self.communicators.kept_count >= MOST_KEPT
+        answer = self.reach_decision(Decision(keeps_comm, stops=bool(self.folder and is_worn_out)), decide)
+        return Decision(answer.keeps_comm, answer.stops, *errors)
 
     # Collection
 
@@ -145,15 +162,14 @@ class Rank:
         # Before other plugins see the tests: they add marks by name, and act on tests that are not to run here.
         items[:] = pool.values()
         yield
-        keys = ordered(self.request, pool, items)
+        keys = ordered(self.request, agreement, items)
         items[:] = [pool[key] for key in self.link.decide_on_root(keys if self.rank == 0 else None, first)]
         if self.folder and self.rank == 0:
-            extra_items = (
-                [*pool.values()] if only_collects else [item for item in items if self.request.admits(key_of(item))]
-            )
+            extra_items = [pool[key] for key in (pool if only_collects else keys) if key in agreement.additions]
             (self.folder / "plan").write_bytes(pickle.dumps((keys, exported(extra_items))))
         if self.rank == 0 and not only_collects:
             warn_of_replaced_values(agreement, keys)
+            warn_of_unlisted_cases(self.request, agreement, local_items)
         items[:] = [] if only_collects else items
         self.indices = {item: index for index, item in enumerate(items)}
         for item in items:
@@ -241,9 +257,11 @@ class Rank:
             item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
         watch.limit(limit_s, item.nodeid)
         watch.stage = "test"
+        has_exited = False
         try:
             yield
         except BaseException as error:
+            has_exited = True
             self.emit("exit", pack_exit(error, self.rank))
             watch.expect_others(has_failed=True)
             self.tear_down(item, nextitem)  # the others may wait in theirs
@@ -253,11 +271,9 @@ class Rank:
                 self.emit("stop", (name, reason))
         watch.limit(limit_s + START_LIMIT_S, item.nodeid)
         watch.renew_patience()
-        has_failed, stops, ending = self.end_step(has_more=nextitem is not None)
-        # After a failure, messages may still be pending on the test's communicator.
-        comm = item.stash.get(COMM, None)
-        if comm and not has_failed and not stops and not MPI.Is_finalized():
-            comm.Free()
+        has_remains = self.check_leftovers(item, has_failed=has_exited or self.sender.has_failed)
+        keeps_comm, stops, ending = self.end_step(has_more=nextitem is not None, keeps_comm=has_remains)
+        self.communicators.release(keep=keeps_comm or stops)
         if stops:
             self.emit("begin", {"rank": self.rank, "index": None, "nodeid": None, "s": limit_s})
             self.tear_down(item, None)

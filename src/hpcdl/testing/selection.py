@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence, Set
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
@@ -22,6 +22,7 @@ from hpcdl.testing.cases import (
     with_local_values,
 )
 from hpcdl.testing.events import warn
+from hpcdl.testing.picks import Picks
 from hpcdl.testing.stand_ins import ItemFactory
 from hpcdl_pytest_marks import ranks_of
 
@@ -36,16 +37,22 @@ class Request(NamedTuple):
     """Those that it has selected, in order."""
     known_keys: Mapping[Function, set[Key]] = {}
     """All cases that it has collected for this number of ranks."""
-    picks: Mapping[str, list[tuple[str, ...]]] | None = {}
-    """For each file in its arguments, what follows the file's name there. None if the ranks are to add no case."""
+    picks: Picks | None = Picks()
+    """Its arguments. None if these are to add no case."""
+    named_keys: Set[Key] = frozenset()
+    """The selected cases that its arguments or `--lf` name by their ids."""
     only_collects: bool = False
 
-    def admits(self, key: Key) -> bool:
+    def admits(self, key: Key, size: int) -> bool:
         """Return whether this is a case that only the ranks have, and that the starter's arguments include."""
-        function, name, _ = key
-        picks = [] if self.picks is None else self.picks.get(function[0], [()])
-        is_picked = any(pick in (function[1 : 1 + len(pick)], (*function[1:-1], name)) for pick in picks)
-        return is_picked and key not in self.known_keys.get(function, ())
+        is_picked = self.picks is not None and self.picks.includes(key, size)
+        return is_picked and key not in self.known_keys.get(key[0], ())
+
+    def additions(self, keys: Collection[Key], size: int) -> set[Key]:
+        """Return which of the ranks' cases join the selected ones. If they lack a named case, all its siblings do."""
+        lacking = {key[0] for key in self.named_keys if key not in keys}
+        admitted_keys = {key for key in keys if key[0] in lacking or self.admits(key, size)}
+        return admitted_keys - {case.key for case in self.cases}
 
 
 class Agreement(NamedTuple):
@@ -53,6 +60,8 @@ class Agreement(NamedTuple):
 
     items: dict[Key, pytest.Item]
     """This rank's item for each."""
+    additions: set[Key]
+    """Those that the starter has not selected."""
     replaced: dict[Key, set[str]]
     """The parameters for which some rank uses the value of another process."""
 
@@ -76,7 +85,7 @@ def agree(
     for item in items:
         groups[function_of(item)].append(item)
     functions = {case.function for case in request.cases}
-    functions |= {function_of(item) for item in items if request.admits(key_of(item))}
+    functions |= {function_of(item) for item in items if request.admits(key_of(item), link.size)}
     listed_groups = {function: group for function, group in groups.items() if function in functions}
     disputed, cases = _disputed_cases(link, session.config, listed_groups, request)
 
@@ -106,15 +115,18 @@ def agree(
         problem = skips[0].removeprefix("Skipped: ") if is_skipped else missing[case.key]
         pool[case.key] = factory.stand_in(session, case, problem, is_skipped=is_skipped)
     places = {function: place for place, function in enumerate(groups)}
-    keys = [key for key in pool if key in selected or request.admits(key)]
+    additions = request.additions(pool, link.size)
+    keys = [key for key in pool if key in selected or key in additions]
     keys.sort(key=lambda key: places.get(key[0], 0))
-    return Agreement({key: pool[key] for key in keys}, {key: replaced[key] for key in replaced.keys() - missing.keys()})
+    replaced = {key: replaced[key] for key in replaced.keys() - missing.keys()}
+    return Agreement({key: pool[key] for key in keys}, additions, replaced)
 
 
-def ordered(request: Request, pool: dict[Key, pytest.Item], selected_items: Sequence[pytest.Item]) -> list[Key]:
+def ordered(request: Request, agreement: Agreement, selected_items: Sequence[pytest.Item]) -> list[Key]:
     """Return the cases to run: the starter's in its order, and the selected ones it lacks after their siblings."""
+    pool = agreement.items
     keys = {item: key for key, item in pool.items()}
-    extra_keys = [keys[item] for item in selected_items if item in keys and request.admits(keys[item])]
+    extra_keys = [keys[item] for item in selected_items if keys.get(item) in agreement.additions]
     places = {case.key: place for place, case in enumerate(request.cases)}
     last = {key[0]: place for key, place in places.items()}
     all_keys = [case.key for case in request.cases if case.key in pool] + extra_keys
@@ -139,6 +151,29 @@ def warn_of_replaced_values(agreement: Agreement, keys: Sequence[Key]) -> None:
             "seed random values and sort sets.",
             function[0],
             (item.location[1] or 0) + 1,
+        )
+
+
+def warn_of_unlisted_cases(request: Request, agreement: Agreement, items: Sequence[pytest.Item]) -> None:
+    """Warn once for each file if ids select some of its cases, and leave out others that no listing shows."""
+    if request.picks is None:
+        return
+    named_functions = {key[0] for key in request.named_keys}
+    named_files = {function[0] for function in named_functions}
+    ids_by_file = defaultdict(list)
+    for item in items:
+        function, _, _ = key = key_of(item)
+        if key in agreement.items or key in request.known_keys.get(function, ()):
+            continue
+        is_listed = function in request.known_keys or request.picks.may_be_listed(function)
+        if function in named_functions or (function[0] in named_files and not is_listed):
+            ids_by_file[function[0]].append(item.nodeid)
+    for path, ids in ids_by_file.items():
+        suffix = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
+        warn(
+            f"these arguments leave out {ids[0]}{suffix}, which only the ranks collect, so that --collect-only does "
+            "not list them. To run them, name their function or their file.",
+            path,
         )
 
 
