@@ -133,6 +133,14 @@ def test_a_training_resumes_on_any_device(comm, folder, gpu, way):
         assert_same(result(loaded), result(saved), way, tolerance(way) * (first != then))
 
 
+def test_fit_restores_the_random_state_of_the_gpu(comm, gpu):
+    torch.manual_seed(7)
+    torch.rand(3, device=gpu)
+    state = torch.cuda.get_rng_state(gpu)
+    Synchronous(task(), comm, batch_size=16, recipe=Recipe(max_steps=1), device="cuda").fit()
+    assert torch.cuda.get_rng_state(gpu).equal(state)
+
+
 @pytest.mark.parametrize(("precision", "dtype"), [("bf16", torch.bfloat16), ("fp16", torch.float16)])
 def test_training_and_evaluation_compute_in_the_precision(comm, gpu, precision, dtype):
     seen, trained = set(), Synchronous(task(), comm, batch_size=16, precision=precision, device="auto")

@@ -17,6 +17,7 @@ from torch import nn
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.logs import is_log_handled, logger, warn
 from hpcdl.torch.checkpoint import CheckpointError
+from hpcdl.torch.random_states import keeping_random_states
 from hpcdl.train.callbacks import Callback, Output, Preemption, make_callbacks
 from hpcdl.train.checkpoint import callback_states, state
 from hpcdl.train.checkpoint.data_checksums import checksums_of
@@ -67,9 +68,11 @@ def fit(
     """Train a task to the end, and return the result on all ranks (a collective call).
 
     `comm` is COMM_WORLD by default, and `model` replaces the task's. Raise ValueError or CheckpointError, on all ranks,
-    if the run cannot start. A run that diverges or misses its target returns status 1.
+    if the run cannot start. A run that diverges or misses its target returns status 1. Afterwards the global random
+    generators have the states that they had before.
     """
-    return Run(task, config, comm, model=model, callbacks=callbacks).fit()
+    with keeping_random_states():  # also if the run cannot start
+        return Run(task, config, comm, model=model, callbacks=callbacks).fit()
 
 
 def prepare_task(task: Task, config: TrainConfig, comm: MPI.Intracomm) -> Task:
@@ -296,14 +299,14 @@ class Run:
     def save(self, folder: str | Path) -> Path:
         """Write a checkpoint and return its path (a collective call). On failure all ranks raise CheckpointError."""
         self.finish_saving()
-        with self._script_randomness.training_stream(self.device):
+        with self._script_randomness.training_stream():
             self.last_checkpoint = state.save(self, Path(folder))
         return self.last_checkpoint
 
     def start_saving(self, folder: str | Path) -> None:
         """As `save`, but return while a thread writes the checkpoint. `finish_saving` completes it."""
         self.finish_saving()
-        with self._script_randomness.training_stream(self.device):
+        with self._script_randomness.training_stream():
             self._pending_save = state.start_saving(self, Path(folder))
 
     def finish_saving(self, *, waits: bool = True) -> None:
@@ -326,7 +329,7 @@ class Run:
         `settings` or a different model. The device may change, and so may the optimiser's hyperparameters unless a
         schedule sets them.
         """
-        self._script_randomness.continue_stream(self.device)
+        self._script_randomness.continue_stream()
         checkpoint = state.resume(self, Path(folder))
         if checkpoint:
             self.resumed_from, self._metrics = checkpoint, None
@@ -356,10 +359,11 @@ class Run:
 
     def fit(self) -> Result:
         """Train to the end, and return the result (a collective call)."""
-        self._script_randomness.continue_stream(self.device)
-        result = self._fit()
-        if not self.strategy.fails_alone:  # some ranks may be dead
-            self._script_randomness.unite_streams(self.comm, self.device)
+        self._script_randomness.continue_stream()
+        try:
+            result = self._fit()
+        finally:
+            self._script_randomness.restore_script()
         if self._has_differing_data and self.is_main and not is_log_handled():  # nothing prints `result.lines`
             warn(DATA_REMINDER)
         return result
@@ -395,7 +399,7 @@ class Run:
 
     def train(self) -> Iterator[Figures]:
         """Train until the epoch or step limit is reached or the run is stopped. Yield each epoch's statistics."""
-        self._script_randomness.continue_stream(self.device)
+        self._script_randomness.continue_stream()
         self.check()
         try:
             self._resume_unfinished_step()

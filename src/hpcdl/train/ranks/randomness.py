@@ -1,24 +1,17 @@
-"""Random numbers that differ between the ranks while they train, and agree again afterwards."""
+"""Random numbers that differ between the ranks while they train, and are the script's own again afterwards."""
 
 from __future__ import annotations
 
-import pickle
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from zlib import crc32
 
 import numpy as np
 import torch
 
-from hpcdl.comm.waits import watched
-from hpcdl.torch.random_states import keeping_random_states, seed_all
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
-
-    from hpcdl.arrays.device import Device
+from hpcdl.torch.random_states import seed_all
 
 
 def separate_streams(seed: int, stream: int, step: int = 0) -> None:
@@ -31,55 +24,56 @@ def separate_streams(seed: int, stream: int, step: int = 0) -> None:
 
 
 class ScriptRandomness:
-    """The global generators of the script around a run. Create it before the run seeds them.
+    """Switches the global generators between a run and the script around it. Create it before the run seeds them.
 
-    A script that has seeded a generator equally on all ranks expects equal numbers from it after the run too, for
-    example for its next split of the data.
+    If equal runs left their states behind, the script's next random split would be the same after each of them.
     """
 
     def __init__(self) -> None:
-        self._initial_checksums = {
-            "torch": crc32(torch.get_rng_state().numpy().tobytes()),
-            "numpy": crc32(pickle.dumps(np.random.get_state(legacy=False))),
-            "python": crc32(pickle.dumps(random.getstate())),
-        }
-        self._training_states: dict[str, Any] = {}
-        """The states of this rank's stream that `unite_streams` has replaced."""
+        self._script_states = _get_states()
+        self._training_states: dict[str, Any] | None = None
+        """The states of this rank's stream while the script has the generators."""
 
-    def unite_streams(self, comm: MPI.Intracomm, device: Device) -> None:
-        """Give rank 0's state to each generator that was equal on all ranks at the start (a collective call)."""
-        states = _get_states(device)
-        checksums = watched(comm).allgather(self._initial_checksums)
-        root_states = watched(comm).bcast(states)
-        names = [name for name in checksums[0] if len({of_rank[name] for of_rank in checksums}) == 1]
-        if "torch" in names and "gpu" in states.keys() & root_states.keys():  # torch.manual_seed seeds both
-            names.append("gpu")
-        if comm.rank:
-            self._training_states = {name: states[name] for name in names}
-            _set_states({name: root_states[name] for name in names}, device)
+    def restore_script(self) -> None:
+        """Give the generators the states that the run found."""
+        self._training_states = _get_states()
+        _set_states(self._script_states)
 
-    def continue_stream(self, device: Device) -> None:
-        """Undo `unite_streams`, for a run that trains on."""
-        _set_states(self._training_states, device)
-        self._training_states = {}
+    def continue_stream(self) -> None:
+        """Undo `restore_script`, for a run that trains on."""
+        if self._training_states:
+            self._script_states = _get_states()
+            _set_states(self._training_states)
+            self._training_states = None
 
     @contextmanager
-    def training_stream(self, device: Device) -> Iterator[None]:
+    def training_stream(self) -> Iterator[None]:
         """Inside, the generators have the states with which this rank would train on, as a checkpoint needs."""
-        if not self._training_states:
+        is_restored = self._training_states is not None
+        self.continue_stream()
+        try:
             yield
-            return
-        with keeping_random_states():
-            _set_states(self._training_states, device)
-            yield
+        finally:
+            if is_restored:
+                self.restore_script()
 
 
-def _get_states(device: Device) -> dict[str, Any]:
-    states = {"torch": torch.get_rng_state(), "numpy": np.random.get_state(legacy=False), "python": random.getstate()}
-    return states if device.is_host else states | {"gpu": device.random_state()}
+def _get_states() -> dict[str, Any]:
+    return {
+        "torch": torch.get_rng_state(),
+        "gpus": [generator.get_state() for generator in torch.cuda.default_generators],
+        "numpy": np.random.get_state(legacy=False),
+        "python": random.getstate(),
+    }
 
 
-def _set_states(states: dict[str, Any], device: Device) -> None:
-    setters: dict[str, Any] = {"torch": torch.set_rng_state, "numpy": np.random.set_state, "python": random.setstate}
-    for name, state in states.items():
-        (device.set_random_state if name == "gpu" else setters[name])(state)
+def _set_states(states: dict[str, Any]) -> None:
+    torch.set_rng_state(states["torch"])
+    np.random.set_state(states["numpy"])
+    random.setstate(states["python"])
+    generators: tuple[torch.Generator, ...] = torch.cuda.default_generators
+    for index, generator in enumerate(generators):
+        if states["gpus"]:
+            generator.set_state(states["gpus"][index])
+        else:  # CUDA had not started, so the generator would have begun from the seed of torch.manual_seed
+            generator.manual_seed(torch.initial_seed())
