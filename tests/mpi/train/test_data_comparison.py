@@ -2,17 +2,22 @@
 
 import random
 import warnings
+from dataclasses import replace
+from functools import partial
+from itertools import count
 from unittest.mock import patch
 
 import numpy as np
 import pytest
+from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from torch.utils.data import DataLoader, Dataset, IterableDataset  # noqa: E402
 
 from hpcdl.data import DataError  # noqa: E402
-from hpcdl.train import Run, Task, fit  # noqa: E402
+from hpcdl.torch.random_states import generator_states  # noqa: E402
+from hpcdl.train import Run, Synchronous, Task, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -88,6 +93,63 @@ def test_augmentation_beyond_any_seed_is_accepted_and_does_not_hide_other_labels
     assert "other training samples" in warnings_at_start(comm, augmented(comm.rank))
 
 
+noise = np.random.default_rng()
+
+
+def add_noise(row):
+    """The trainer neither finds nor seeds a generator behind a helper. A forked worker repeats its numbers."""
+    return row + noise.normal()
+
+
+def noisy_loader(shift=0):
+    noise.bit_generator.state = np.random.PCG64().state  # test ranks are forks of one process
+    return DataLoader(Rows(16, lambda index: (add_noise(X[index]), (Y[index] + shift) % 4)), 8, num_workers=1)
+
+
+@pytest.mark.thorough
+def test_unseeded_augmentation_in_workers_is_accepted_and_does_not_hide_other_labels(comm):
+    assert not warnings_at_start(comm, noisy_loader(), noisy_loader())
+    assert "other training samples" in warnings_at_start(comm, noisy_loader(comm.rank))
+
+
+@pytest.mark.thorough
+def test_unseeded_augmentation_in_workers_is_no_change_of_the_data_on_resume(comm, folder):
+    with patch("hpcdl.logs.logger.warning") as warning:
+        for epochs in (1, 2):
+            options = {"epochs": epochs, "checkpoint": str(folder), "resume": True}
+            fit(Task("rows", model, noisy_loader()), config(**options), comm)
+    assert not warning.called
+
+
+def test_an_augmentation_that_repeats_itself_on_a_small_set_is_accepted(comm):
+    flips = iter([comm.rank] * 6 + [1 - comm.rank] * 100)  # equal in the first three passes
+    assert not warnings_at_start(comm, (X, Y), Rows(2, lambda index: (X[index] * next(flips), Y[index])))
+
+
+@pytest.mark.parametrize("draws_per_epoch", [None, 100])
+def test_equal_data_are_compared_by_one_read_of_each_sample(comm, draws_per_epoch):
+    samples = Rows(4, lambda index: (X[index], Y[index]))
+    sampler = draws_per_epoch and [0, 1, 2, 3] * (draws_per_epoch // 4)
+    assert not warnings_at_start(comm, (X, Y), DataLoader(samples, 2, sampler=sampler))
+    assert samples.reads == 4
+
+
+@pytest.mark.thorough
+def test_the_start_asks_a_worker_for_no_more_than_a_batch_at_once(comm, monkeypatch):
+    """Or else a DataLoader's timeout, which is chosen for one batch, would expire."""
+    sizes = []
+    sampler_iter = DataLoader._index_sampler.fget
+
+    def recorded(loader):
+        sizes.extend(sum(len(request.indices) for request in item.values()) for item in sampler_iter(loader))
+        return sampler_iter(loader)
+
+    monkeypatch.setattr(DataLoader, "_index_sampler", property(recorded))
+    loader = DataLoader(Rows(8, lambda index: (X[index], Y[index])), 2, num_workers=1)
+    assert not warnings_at_start(comm, loader, loader, batch_size=2)
+    assert max(sizes) == 2
+
+
 def test_a_collator_that_fails_on_a_single_damaged_sample_does_not_fail_the_start(comm):
     samples = Rows(200, lambda index: None if index == 199 else (X[index], Y[index]))
     loader = DataLoader(samples, 50, collate_fn=lambda batch: torch.utils.data.default_collate([*filter(None, batch)]))
@@ -118,21 +180,48 @@ def draws():
     return [torch.rand(()).item(), np.random.random(), random.random()]
 
 
-@pytest.mark.parametrize("mode", ["sync", "local", "federated"])
-@pytest.mark.thorough(but="sync")
-def test_the_generators_that_were_equal_before_fit_are_equal_after_it(comm, mode):
-    def draws_after_fit(python_seed):
-        torch.manual_seed(3)
-        np.random.seed(3)
-        random.seed(python_seed)
-        fit(Task("rows", model, (X, Y)), config(**MODES[mode]), comm)
-        return comm.allgather(draws())
+def seed_script(seed):
+    for seed_generator in (torch.manual_seed, np.random.seed, random.seed):
+        seed_generator(seed)
 
-    first, second = draws_after_fit(3)
-    assert first == second
-    assert mode == "federated" or first[2] == random.Random(3).random()  # which seeds the generators for each client
-    first_again, second = draws_after_fit(3 + comm.rank)
-    assert first_again == first and second[:2] == first[:2] and second[2] != first[2]
+
+def fit_twice(task, comm):
+    run = Run(task, config(), comm)
+    run.fit()
+    run.progress.epochs = 2
+    run.fit()
+
+
+def fit_and_fail(task, comm, failing_call):
+    calls = count()
+
+    def loss(model, batch):
+        assert next(calls) < failing_call or not model.training
+        return task.loss(model, batch)
+
+    make = task.make if failing_call else lambda: task.make().requires_grad_(False)
+    with pytest.raises(AssertionError if failing_call else ValueError):
+        fit(replace(task, make=make, loss=loss), config(), MPI.COMM_SELF)
+
+
+TRAININGS = {
+    **{mode: lambda task, comm, mode=mode: fit(task, config(**MODES[mode]), comm) for mode in MODES},
+    "class": lambda task, comm: Synchronous(task, comm).fit(),
+    "twice": fit_twice,
+    "refused": partial(fit_and_fail, failing_call=0),
+    "raised": partial(fit_and_fail, failing_call=2),
+}
+
+
+@pytest.mark.parametrize("training", TRAININGS)
+@pytest.mark.thorough(but="sync-np2")
+def test_fit_restores_the_random_states_that_it_found(comm, training):
+    for seed in (3, 4 + comm.rank):
+        seed_script(seed)
+        expected = draws()
+        seed_script(seed)
+        TRAININGS[training](Task("rows", model, (X, Y), epochs=1), comm)
+        assert draws() == expected
 
 
 @pytest.mark.thorough
@@ -142,9 +231,12 @@ def test_a_run_that_goes_on_after_fit_keeps_each_ranks_dropout(comm, folder):
     unbroken = fit(task, config(epochs=2), comm).model.state_dict()
     run = Run(task, config(), comm)
     run.fit()
+    draws()
+    script_states = generator_states()
     run.save(folder)
     run.progress.epochs = 2
     continued = run.fit().model
+    assert generator_states() == script_states
     resumed = fit(task, config(epochs=2, checkpoint=str(folder), resume=True), comm).model
     for trained in (continued, resumed):
         torch.testing.assert_close(trained.state_dict(), unbroken, rtol=0, atol=0)

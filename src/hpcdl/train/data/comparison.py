@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import chain
+from contextlib import closing
 from typing import Any
 
 from torch import Tensor, strided
@@ -20,7 +20,7 @@ LIKELY_CAUSES = (
     "in a folder's order (sort both), and a split, a shuffle or random data without a seed (seed it)"
 )
 COMPARED_SAMPLES = 32
-"""How many samples of each data set are loaded for the comparison."""
+"""How many samples of each data set are compared at most."""
 COMPARED_BYTES = 64 << 20
 """Data in memory up to this size is also compared whole, which takes about 0.1 s."""
 
@@ -78,15 +78,28 @@ def _difference(name: str, batches: IndexedBatches, group: Group) -> str | None:
 
 def _rank_with_other_samples(batches: IndexedBatches, group: Group) -> int | None:
     """Return the first rank that loads other values than rank 0, apart from random augmentation."""
-    fields = batches.sample_digests(COMPARED_SAMPLES)
-    if not _first_differing_rank(group.gather(digest(sorted(fields.items())))):
-        return None
-    # No seed reaches some augmentations. The fields that they change also differ when one rank loads them twice.
-    reloaded = batches.sample_digests(COMPARED_SAMPLES)
-    unstable = [name for name in fields | reloaded if fields.get(name) != reloaded.get(name)]
-    random_fields = set(chain(*group.gather(unstable)))
-    stable = sorted(item for item in fields.items() if item[0] not in random_fields)
-    return _first_differing_rank(group.gather(digest(stable)))
+    with closing(batches.sample_digests(COMPARED_SAMPLES)) as passes:
+        samples = next(passes)
+        random_fields = set[str]()
+        reloads = 0
+        while rank := _first_differing_rank(group.gather(_digest_without(samples, random_fields))):
+            # A few samples may well be flipped the same way twice, so they take several passes.
+            if reloads >= COMPARED_SAMPLES:
+                return rank
+            # No seed reaches some augmentations. The fields that they change also differ when a rank reloads them.
+            random_fields.update(*group.gather(_changed_fields(samples, next(passes))))
+            reloads += max(group.gather(len(samples)))
+    return None
+
+
+def _digest_without(samples: list[dict[str, str]], names: set[str]) -> str:
+    """Return one checksum of the samples' fields, apart from those with these names."""
+    return digest([sorted(item for item in fields.items() if item[0] not in names) for fields in samples])
+
+
+def _changed_fields(samples: list[dict[str, str]], reloaded: list[dict[str, str]]) -> set[str]:
+    """Return the names of the fields that have another checksum in some reloaded sample."""
+    return {name for old, new in zip(samples, reloaded, strict=True) for name, _ in old.items() ^ new.items()}
 
 
 def _difference_in_targets(batches: Batches, group: Group) -> str | None:

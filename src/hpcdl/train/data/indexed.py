@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import accumulate, count, repeat, tee
+from itertools import accumulate, chain, count, islice, repeat, tee
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -49,7 +49,7 @@ class _Digester(_Fetcher):
 
     def __getitem__(self, requests: dict[int, _Request]) -> dict[int, Any]:
         with preserving_generators(self._samples.generators):  # once for all, as it takes longer than most samples
-            if hasattr(self._samples.dataset, "set_epoch"):
+            if 0 in requests and hasattr(self._samples.dataset, "set_epoch"):
                 self._samples.dataset.set_epoch(0)
             return super().__getitem__(requests)
 
@@ -95,45 +95,48 @@ class IndexedBatches(Batches):
     @cached_property
     def probes(self) -> list[Probe]:
         """The first few samples as small batches, which do not depend on the position."""
-        return self.load_probes()
-
-    def load_probes(self) -> list[Probe]:
-        """Load the probes again."""
-        first_indices = self._epoch_order(0).indices[:PROBE_SAMPLES]
-        spans = probe_spans(len(first_indices), self._probe_size)
-        requests = [
-            {number: _Request(0, span.start, first_indices[span]) for number, span in enumerate(probe)}
-            for probe in spans
-        ]
-        # In a worker if there are any: a dataset may open files on first use, which forked workers must not share.
-        loaded = self._start_loader(requests) if self.loading.workers else map(self._fetcher.__getitem__, requests)
-        batches = [
-            [(len(span), data[number]) for number, span in enumerate(probe)]
-            for data, probe in zip(loaded, spans, strict=True)
-        ]
+        requests = self._probe_requests()
+        loaded = iter(next(self._load_passes([*chain(*requests)], self._fetcher)))
+        batches = [[(len(request.indices), next(loaded)) for request in probe] for probe in requests]
         return [Probe(whole, parts) for whole, *parts in batches]
 
     def is_repeatable(self) -> bool:
         """Return whether loading the probes again gives the same values."""
-        return digest(self.probes) == digest(self.load_probes())
+        expected = digest([data for probe in self.probes for _, data in (probe.full_batch, *probe.parts)])
+        passes = self._load_passes([*chain(*self._probe_requests())], self._fetcher)
+        # A new worker's first pass repeats the random numbers of the worker that has loaded the probes.
+        return all(digest(loaded) == expected for loaded in islice(passes, 2 if self.loading.workers else 1))
 
-    def sample_digests(self, count: int) -> dict[str, list[str]]:
-        """Load `count` samples, evenly spread over the first epoch. Return their checksums for each field of a batch.
+    def sample_digests(self, count: int) -> Generator[list[dict[str, str]]]:
+        """Load up to `count` samples, evenly spread over the first epoch, and yield the checksums of each one's fields.
 
-        Each is collated alone, and has the augmentation that it has in that epoch.
+        Each is collated alone, and has the augmentation that it has in that epoch. Every `next` loads them again.
         """
         indices = self._epoch_order(0).indices
-        positions = np.linspace(0, len(indices) - 1, count).astype(int).tolist()
-        requests = {
-            number: _Request(0, position, indices[position : position + 1]) for number, position in enumerate(positions)
-        }
-        digester = _Digester(self.samples, self.loading.seed)
-        if self.loading.workers:  # as in `load_probes`
-            (digests,) = self._start_loader([requests], digester, workers=1)
-        else:
-            digests = digester[requests]
-        names = {name for fields in digests.values() for name in fields}
-        return {name: [fields.get(name, "") for fields in digests.values()] for name in names}
+        spread = np.linspace(0, len(indices) - 1, count).astype(int).tolist()
+        positions = {indices[position]: position for position in spread}.values()  # one for each sample
+        requests = [_Request(0, position, indices[position : position + 1]) for position in positions]
+        return self._load_passes(requests, _Digester(self.samples, self.loading.seed))
+
+    def _probe_requests(self) -> list[list[_Request]]:
+        """Return the requests of each probe: that of its batch, and then those of the parts."""
+        first_indices = self._epoch_order(0).indices[:PROBE_SAMPLES]
+        spans = probe_spans(len(first_indices), self._probe_size)
+        return [[_Request(0, span.start, first_indices[span]) for span in probe] for probe in spans]
+
+    def _load_passes(self, requests: list[_Request], fetcher: _Fetcher) -> Generator[list[Any]]:
+        """Load these micro-batches for each `next`, always in the same process.
+
+        That is a worker if there are any: a dataset may open files on first use, which forked workers must not share.
+        """
+        items = [dict(enumerate(requests))]
+        loader = None
+        if self.loading.workers:  # an item for each micro-batch, as the DataLoader's `timeout` is meant for one batch
+            items = [{number: request} for number, request in enumerate(requests)]
+            loader = self._make_loader(items, fetcher, 1, persistent_workers=True)
+        while True:
+            loaded = map(fetcher.__getitem__, items) if loader is None else loader
+            yield [data for item in loaded for data in item.values()]
 
     def batch_of(self, indices: Indices, total: int) -> GlobalBatch:
         """Return a batch of `total` samples, of which this rank has those with these dataset indices."""
@@ -188,15 +191,10 @@ class IndexedBatches(Batches):
         # Used only once: a loss may change its batch in place, and a micro-batch may be computed again.
         return prefetched.pop(number) if number in prefetched else self._fetcher.load(requests[number])
 
-    def _start_loader(
-        self, requests: Any, fetcher: _Fetcher | None = None, workers: int | None = None
-    ) -> Iterator[dict[int, Any]]:
-        """Return an iterator over the loaded micro-batches of each step's requests."""
-        loading = self.loading
-        options = {"sampler": requests, "batch_size": None, "collate_fn": lambda item: item}
-        fetcher = fetcher or self._fetcher
-        workers = workers or loading.workers
-        return iter(make_loader(self.samples, fetcher, workers, loading.prefetch, loading.seed, **options))
+    def _make_loader(self, requests: Any, fetcher: _Fetcher, workers: int, **options: Any) -> Iterable[dict[int, Any]]:
+        """Return a DataLoader of the micro-batches of each step's requests."""
+        options |= {"sampler": requests, "batch_size": None, "collate_fn": lambda item: item}
+        return make_loader(self.samples, fetcher, workers, self.loading.prefetch, self.loading.seed, **options)
 
     def _generate(self) -> Generator[GlobalBatch]:
         """Yield the batches from the current position on, prefetched if there are workers or pinned memory."""
@@ -210,6 +208,7 @@ class IndexedBatches(Batches):
             def requests_to_prefetch(batch: GlobalBatch, requests: Iterable[Any]) -> dict[int, Any]:
                 return {number: request for number, request in enumerate(requests) if load_all or number in batch.own}
 
-            loaded = self._start_loader(requests_to_prefetch(batch, requests) for batch, requests in plan_ahead)
+            steps = (requests_to_prefetch(batch, requests) for batch, requests in plan_ahead)
+            loaded = iter(self._make_loader(steps, self._fetcher, self.loading.workers))
         for (batch, requests), prefetched in zip(plan, loaded, strict=False):
             yield replace(batch, load=partial(self._load_micro_batch, requests, prefetched))
