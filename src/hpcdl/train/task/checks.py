@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from hpcdl.data import DataError
 from hpcdl.logs import logger
 from hpcdl.torch.random_states import keeping_random_states, seed_all
+from hpcdl.train.data import slices
 from hpcdl.train.data.indexed import IndexedBatches
 from hpcdl.train.data.samples import READY_BATCHES
 from hpcdl.train.task.labels import IGNORE_INDEX, LABEL_KEYS, Labels, possible_labels
@@ -30,6 +31,7 @@ from hpcdl.train.task.training_mode import frozen_modules
 
 if TYPE_CHECKING:
     from hpcdl.train.data import Batches
+    from hpcdl.train.data.batches import Probe
     from hpcdl.train.ranks.group import Group
     from hpcdl.train.task.definition import Task
 
@@ -86,6 +88,8 @@ def check_task(
         try:
             passes, is_random = _run_probes(task, model, probes)
             loss, warning = _choose_weighting(task, model, passes, choices, is_random)
+            if warning and not _needs_pairs(passes) and any(map(slices.is_random, batches.probes)):
+                loss, warning = _check_slices(task, model, batches.probes, choices) or (loss, None)
         except Exception as error:  # the loss may need training mode, gradients or a certain batch size
             if batches.samples.is_unbatched:
                 raise DataError(f"{READY_BATCHES} ({type(error).__name__} in the loss: {error})") from error
@@ -229,6 +233,19 @@ def _run_probes(
             except Exception as error:  # it has a part of one sample, which not every model takes
                 logger.debug("the loss fails on a part of %d sample(s): %s", probe[1][0], error)
     return passes, is_random
+
+
+def _check_slices(
+    task: Task, model: nn.Module, probes: list[Probe], choices: list[Labels | None]
+) -> tuple[Loss, str | None] | None:
+    """As `_choose_weighting`, with slices of each batch as its parts. Return None if the loss cannot take those."""
+    try:
+        sliced = [[probe.full_batch, *probe.parts] for probe in map(slices.with_slices, probes)]
+        passes, is_random = _run_probes(task, model, sliced)
+    except Exception as error:
+        logger.debug("the loss of random data could not be checked on slices of a batch: %s", error)
+        return None
+    return _choose_weighting(task, model, passes, choices, is_random)
 
 
 def _mean_and_count(loss: Loss, probe_pass: _ProbePass) -> tuple[Any, float]:
