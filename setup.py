@@ -21,7 +21,8 @@ cuda_libraries = {
 }
 plot = ["matplotlib>=3.7"]
 log = ["tensorboardX>=2.6"]
-# expecttest is what torch's own distributed tests import; selenium presses keys on the page of hpcdl draw.
+# expecttest is what torch's own distributed tests import; selenium presses keys on the page of hpcdl draw; the example
+# tasks read their files with pandas and Pillow.
 test = [
     "pytest>=7.4",
     "pluggy>=1.2",
@@ -31,6 +32,8 @@ test = [
     "expecttest>=0.2",
     "selenium>=4.20",
     "safetensors>=0.4",
+    "pandas>=2.1",
+    "pillow>=10.0",
     *plot,
     *log,
 ]

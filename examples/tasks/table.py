@@ -1,55 +1,179 @@
 """Predict one column of a CSV table: mpiexec -n 2 hpcdl train examples/tasks/table.py --data wines.csv --label kind
 
-The first line names the columns. The label's column holds the classes, and all others hold numbers.
+The label's column holds the classes, and the others are inputs. Leave out those that give the answer away, as by
+--drop id. Reading the table needs pandas: pip install pandas.
 """
 
-import csv
-import math
+import json
+import logging
 from functools import cache
+from io import StringIO
+from itertools import product
+from pathlib import Path
+from typing import Literal, NamedTuple
 
+import pandas as pd
 import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
-EPOCHS = 20
+EPOCHS = 80  # a large table needs fewer
+MISSING = ["", "NA", "N/A", "n/a", "#N/A", "NaN", "nan", "NULL", "null", "?"]
+LIMIT = 10.0  # standard deviations: in a column that is nearly constant, a rare value would be thousands of them
+Names = tuple[str, ...]
+Mark = Literal[".", ","] | None
+log = logging.getLogger("hpcdl")  # hpcdl train prints its notes on rank 0
+
+
+class Table(NamedTuple):
+    """The inputs as numbers, each row's class, and notes on what was read."""
+
+    inputs: pd.DataFrame
+    labels: pd.Series
+    notes: list[str]
+
+
+def open_text(path: str) -> StringIO:
+    """Decode the file, and give it one kind of line ends: pandas misreads some rows after a lone carriage return."""
+    content = Path(path).read_bytes()
+    try:
+        text = content.decode("utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
+    except UnicodeDecodeError:
+        text = content.decode("cp1252", errors="replace")
+    if "\0" in text[:20]:
+        raise ValueError(f"{path} is no text file: unpack it, or save it as CSV")
+    return StringIO(text, newline=None)
+
+
+def read_cells(path: str, label: str) -> pd.DataFrame:
+    """Return the cells as stripped text. The header is the first row that has the label among other names."""
+    file = open_text(path)
+
+    def read(**options: object) -> pd.DataFrame:
+        file.seek(0)
+        return pd.read_csv(file, header=None, dtype=object, na_filter=False, skipinitialspace=True, **options)
+
+    rows = [[]]
+    for title_rows, separator in product(range(20), ",;\t|"):
+        try:
+            row = read(sep=separator, skiprows=title_rows, nrows=1).iloc[0]
+        except (pd.errors.EmptyDataError, pd.errors.ParserError):
+            continue
+        rows.append([name.strip() for name in row if name.strip()])
+        if len(rows[-1]) > 1 and label.strip().casefold() in map(str.casefold, rows[-1]):
+            cells = read(sep=separator, skiprows=title_rows).map(str.strip)
+            return cells[1:].set_axis([*cells.iloc[0]], axis=1)
+    found = listing(max(rows, key=len))
+    raise ValueError(f"{path} has no column {label!r} among {found}: name the column with --label, or add a header")
+
+
+def parse_numbers(cells: pd.DataFrame, decimal: Mark) -> pd.DataFrame:
+    """Return each cell's number, or NaN. Cells such as 1,5 or 1.5 show what 1,500 and 1.500 mean."""
+    codes, texts = pd.factorize(cells.to_numpy().ravel("F"), use_na_sentinel=False)
+    readings = {}
+    for mark, swapped in ((".", ".,"), (",", ",.")):
+        text = (
+            pd.Series(texts, dtype=object).str.translate(str.maketrans(".,\u2212", f"{swapped}-", "$€£%")).str.strip()
+        )
+        is_grouped = text.str.fullmatch(r"[-+]?[1-9]\d{0,2}([,'\s]\d{3})+(\.\d*)?", na=False)
+        text[is_grouped] = text[is_grouped].str.replace(r"[,'\s]", "", regex=True)
+        readings[mark] = pd.to_numeric(text, errors="coerce").astype(float).where(lambda number: number.abs() < 1e38)
+    points, commas = readings.values()
+    marks = [mark for mark in readings if readings[mark].count() > (points + commas).count()]
+    unclear = texts[(points - commas).abs() > 0]
+    if not decimal and len(marks) != 1 and len(unclear) and (marks or "," in "".join(unclear)):
+        raise ValueError(f"{listing(unclear)} may have decimals or thousands: pass --decimal . or --decimal ,")
+    numbers = commas.fillna(points) if (decimal or "".join(marks)) == "," else points.fillna(commas)
+    return pd.DataFrame(numbers.to_numpy()[codes].reshape(cells.shape, order="F"), cells.index, cells.columns)
 
 
 @cache
-def read_table(path: str, label: str) -> tuple[Tensor, Tensor]:
-    """Return the features and the class index of each row."""
-    with open(path, newline="", encoding="utf-8-sig") as file:  # Excel begins a file with a byte order mark
-        delimiter = max(",;\t", key=file.readline().count)
-        file.seek(0)
-        rows = list(csv.DictReader(file, delimiter=delimiter, skipinitialspace=True))
-    if len(rows) < 5 or label not in rows[0]:
-        raise ValueError(f"{path} needs a column {label!r} and at least 5 rows: name the column with --label")
-    names = [row.pop(label) for row in rows]
-    # Sorted, because a set has another order in each process, and so on each rank.
-    index_of = {name: index for index, name in enumerate(sorted(set(names)))}
-    features = [[number(text, column) for column, text in row.items()] for row in rows]
-    return torch.tensor(features), torch.tensor([index_of[name] for name in names])
+def read_table(path: str, label: str, drop: Names, decimal: Mark) -> Table:
+    """Return the table with a column of 0 and 1 for each value of a text column, and NaN for an empty number."""
+    cells = read_cells(path, label)
+    label, *dropped = [find_column(name, [*cells]) for name in (label, *drop)]
+    is_nameless = cells.columns.str.fullmatch(r"(Unnamed: \d+)?")  # such as pandas' row numbers
+    left_out = [*dropped, *(f"column {index + 1} (no name)" for index in is_nameless.nonzero()[0])]
+    cells = cells.mask(cells.isin(MISSING)).dropna(how="all")
+    is_total = cells.iloc[:, 0].isin(["Total", "total", "TOTAL"]) & ~cells.iloc[:, 0].duplicated(keep=False)
+    labels, cells = cells[label], cells.loc[:, ~is_nameless].drop(columns=[label, *dropped])
+    is_kept = labels.notna() & cells.notna().any(axis=1) & ~is_total
+    left_out += [f"{sum(~is_kept)} rows (no label, no input, or a total)"] if not is_kept.all() else []
+    labels, cells = categories(labels[is_kept]), cells[is_kept]
+    columns, hints = [], []
+    for (name, text), (_, numbers) in zip(cells.items(), parse_numbers(cells, decimal).items(), strict=True):
+        if numbers.count() == text.count() > 0:
+            columns.append(numbers)
+            if (numbers.diff()[1:] >= 1).all():
+                hints.append(f"{name} rises from row to row: if it is an id, pass --drop {name!r}")
+        elif numbers.count() > 0.9 * text.count() and numbers.nunique() > 10:
+            strays = listing(text[numbers.isna()].dropna().unique())
+            raise ValueError(f"the column {name!r} holds numbers, but also {strays}: empty those cells, or --drop it")
+        elif 0 < text.nunique() <= min(100, len(text) / 2):
+            columns.append(pd.get_dummies(categories(text), prefix=name, prefix_sep="=", dtype=float))
+        else:
+            left_out.append(f"{name} ({text.nunique()} different texts)")
+    counts = [f"{name} ({count})" for name, count in labels.value_counts(sort=False).items()]
+    if not columns or len(labels) < 5 or not 2 <= len(counts) <= max(20, len(labels) / 2):
+        found = f"{len(columns)} inputs, {len(labels)} rows and {len(counts)} classes: {listing(counts)}"
+        raise ValueError(f"{path} needs an input, 5 rows, and 2 or more classes that recur, but has {found}")
+    inputs = pd.concat(columns, axis=1)
+    notes = [f"inputs: {listing([*inputs])}", f"classes: {', '.join(counts)}"]
+    return Table(inputs, labels, [*notes, f"left out: {', '.join(left_out) or 'nothing'}", *hints])
 
 
-def number(text: str, column: str) -> float:
-    try:
-        value = float(text)
-    except (TypeError, ValueError):
-        value = math.nan
-    if not math.isfinite(value):
-        raise ValueError(f"the column {column!r} must hold numbers, got {text!r}")
-    return value
+def categories(text: pd.Series) -> pd.Series:
+    """Give "Red" and "red", or 1 and 1.0, their commonest spelling. The order is sorted, so all ranks agree."""
+    names = text.value_counts().index
+    keys = dict(zip(names, names.str.normalize("NFKC").str.replace(r"(?<=.)\.0*$", "", regex=True), strict=True))
+    keys = {name: key.casefold() if len(key) > 2 else key for name, key in keys.items()}  # "a" and "A" may differ
+    spellings = {key: name for name, key in reversed(keys.items())}
+    return text.map(keys).map(spellings).astype("category")
 
 
-def data(data: str, label: str = "label") -> tuple[DataLoader[tuple[Tensor, ...]], TensorDataset]:
+def find_column(name: str, names: list[str]) -> str:
+    matches = [each for each in names if each == name]
+    matches = matches or [each for each in names if each.casefold() == name.strip().casefold()]
+    if len(matches) != 1:
+        raise ValueError(f"one column must be named {name!r}, but the columns are {listing(names)}")
+    return matches[0]
+
+
+def listing(names: list[str]) -> str:
+    shortened = names if len(names) <= 40 else [*names[:20], f"({len(names) - 25} more)", *names[-5:]]
+    return ", ".join(shortened) or "none"
+
+
+def split_and_scale(table: Table) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
+    """Return the scaled inputs, the training and test rows, and the mean and scale of the training rows."""
+    x = torch.tensor(table.inputs.to_numpy("float32")).contiguous()
+    test, train = torch.randperm(len(x), generator=torch.Generator().manual_seed(0)).tensor_split([len(x) // 5])
+    x = torch.where(x.isnan(), x[train].nanmean(0).nan_to_num(), x)
+    mean, scale = x[train].mean(0), x[train].std(0)
+    scale[scale <= 1e-6 * mean.abs()] = 1  # constant, but for rounding
+    return ((x - mean) / scale).clamp(-LIMIT, LIMIT), train, test, mean, scale
+
+
+def data(
+    data: str, label: str = "label", drop: Names = (), decimal: Mark = None
+) -> tuple[DataLoader[tuple[Tensor, ...]], TensorDataset]:
     """Hold out a fifth of the rows for testing. The split has its own seed, so that --seed does not change it."""
-    features, labels = read_table(data, label)
-    order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
-    test, train = order.tensor_split([len(order) // 5])
-    scaled = (features - features[train].mean(0)) / features[train].std(0).clamp(min=1e-6)
-    loader = DataLoader(TensorDataset(scaled[train], labels[train]), batch_size=32, shuffle=True)
-    return loader, TensorDataset(scaled[test], labels[test])
+    table = read_table(data, label, drop, decimal)
+    for note in table.notes:
+        log.info(note)
+    x, train, test, _, _ = split_and_scale(table)
+    y = torch.tensor(table.labels.cat.codes.to_numpy("int64"))
+    return DataLoader(TensorDataset(x[train], y[train]), batch_size=32, shuffle=True), TensorDataset(x[test], y[test])
 
 
-def model(data: str, label: str = "label", width: int = 64) -> nn.Module:
-    features, labels = read_table(data, label)
-    return nn.Sequential(nn.Linear(features.shape[1], width), nn.ReLU(), nn.Linear(width, int(labels.max()) + 1))
+def model(data: str, label: str = "label", width: int = 64, drop: Names = (), decimal: Mark = None) -> nn.Module:
+    inputs, labels, _ = read_table(data, label, drop, decimal)
+    return nn.Sequential(nn.Linear(inputs.shape[1], width), nn.ReLU(), nn.Linear(width, labels.nunique()))
+
+
+def save(directory: Path, *, data: str, label: str = "label", drop: Names = (), decimal: Mark = None) -> None:
+    """Add to --output what it takes to prepare new rows, and to name the predicted classes."""
+    table = read_table(data, label, drop, decimal)
+    *_, mean, scale = split_and_scale(table)
+    scaling = {"inputs": [*table.inputs], "mean": mean.tolist(), "scale": scale.tolist(), "limit": LIMIT}
+    (directory / "data.json").write_text(json.dumps({"classes": [*table.labels.cat.categories], **scaling}))

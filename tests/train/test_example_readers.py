@@ -1,0 +1,226 @@
+"""The example tasks read files as people save them. The expected values come from the data that was written."""
+
+import json
+import random
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+pd = pytest.importorskip("pandas", reason="pandas is not installed")
+Image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
+
+from hpcdl.data import DataError  # noqa: E402
+from hpcdl.train.task.definition import read  # noqa: E402
+
+pytestmark = pytest.mark.thorough
+
+EXAMPLES = Path(__file__).parents[2] / "examples" / "tasks"
+CLASSES = ["None", "blå", "red"]
+
+
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    def load_task(example, data, **options):
+        """Return all inputs and labels, test set first, what `save` writes, and the notes."""
+        notes = []
+        monkeypatch.setattr("hpcdl.logs.logger.info", notes.append)
+        task = read(EXAMPLES / example, {"data": str(data), **options})
+        task.save(tmp_path)
+        task.train.dataset.augment = False
+        batches = [samples(np.arange(len(samples))) for samples in (task.test, task.train)]
+        x, y = (torch.cat(parts) for parts in zip(*batches, strict=True))
+        saved = json.loads((tmp_path / "data.json").read_text())
+        assert task.make()(x).shape == (len(y), len(saved["classes"]))
+        return x, y, saved, "\n".join(notes)
+
+    return load_task
+
+
+# ---- tables ----------------------------------------------------------------------------------------------------------
+
+
+def random_frame(dice):
+    columns = {
+        "größe, cm": [round(dice.uniform(-9, 9), 2) for _ in range(30)],
+        "mass": [dice.randint(900, 5000) for _ in range(30)],
+        "island": [dice.choice(["north", "south; far"]) for _ in range(30)],
+        "label": CLASSES * 10,
+    }
+    frame = pd.DataFrame(columns).astype({"mass": "Int64"})
+    for name in ("größe, cm", "mass", "island"):
+        frame.loc[dice.randrange(30), name] = None
+    return frame[dice.sample([*columns], 4)]
+
+
+def save_at_random(frame, dice, file):
+    """Write the frame in a random dialect, with rows and columns that hold no data."""
+    frame, decimal = frame.astype(object), dice.choice(".,")
+    separator = dice.choice(",;\t|")
+    grouping = dice.choice(["", " ", ".,".replace(decimal, "")])
+    frame["mass"] = frame["mass"].map(lambda mass: f"{mass:,}".replace(",", grouping), na_action="ignore")
+    frame["größe, cm"] = frame["größe, cm"].map(lambda size: str(size).replace(".", decimal), na_action="ignore")
+    frame.loc[2, "label"] = dice.choice(["red ", " red", "RED", "red\xa0", "red."])
+    frame.loc[30] = frame.loc[0]
+    frame.loc[30, "label"] = dice.choice([None, " ", "NA"])
+    frame = frame.rename(columns={"label": dice.choice(["label", "Label", " LABEL "])})
+    missing, end = dice.choice(["", "NA", "?"]), dice.choice(["\n", "\r\n", "\r"])
+    text = frame.to_csv(sep=separator, na_rep=missing, index=dice.random() < 0.5, lineterminator=end)
+    title = dice.choice(["", f"sep={separator}{end}", f"Birds, by label{end}{end}", f"Label{separator * 3}{end}"])
+    text = title + text + dice.choice(["", end, f"{separator * 3}{end}"])
+    file.write_bytes(text.encode(dice.choice(["utf-8", "utf-8-sig", "utf-16", "cp1252"])))
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_a_table_is_read_the_same_in_any_dialect(load, tmp_path, seed):
+    dice = random.Random(seed)
+    save_at_random(frame := random_frame(dice), dice, tmp_path / "t.csv")
+    x, y, saved, notes = load("table.py", tmp_path / "t.csv")
+    frame = frame.iloc[torch.randperm(30, generator=torch.Generator().manual_seed(0)).tolist()]
+    assert [saved["classes"][index] for index in y] == [*frame.pop("label")]
+    assert sorted(saved["inputs"]) == ["größe, cm", "island=north", "island=south; far", "mass"]
+    inputs = pd.get_dummies(frame, prefix_sep="=")[saved["inputs"]].astype(float)
+    assert saved["mean"] == pytest.approx([*inputs[6:].mean()], rel=1e-5, abs=1e-5)
+    expected = ((inputs - saved["mean"]) / saved["scale"]).fillna(0)
+    np.testing.assert_allclose(x, expected, atol=1e-4)  # float32
+    np.testing.assert_allclose(x[6:].std(0), 1, atol=1e-4)
+    assert "classes: None (10), blå (10), red (10)" in notes and re.search("left out: .*1 row", notes)
+
+
+def write(tmp_path, header, row, count=20):
+    (tmp_path / "t.csv").write_text("\n".join([header, *map(row, range(count)), ""]), encoding="utf-8")
+    return tmp_path / "t.csv"
+
+
+def test_a_rare_value_stays_within_the_limit(load, tmp_path):
+    def row(number):
+        rare = [255 if number == column else int(number == 39 - column) for column in range(40)]
+        return ",".join(map(str, [number % 2, 0.1 + (number == 4), *rare]))
+
+    file = write(tmp_path, ",".join(["label", *map(str, range(41))]), row, 40)
+    x, _, saved, _ = load("table.py", file)
+    assert x.abs().max() == saved["limit"] == 10 and min(saved["scale"]) > 0.1
+
+
+def test_row_numbers_names_and_dropped_columns_are_no_inputs(load, tmp_path):
+    file = write(tmp_path, ",Unnamed: 0,Id,name,x,label", lambda i: f"{i},{i},{i},n{i},{i % 3},{i // 10}")
+    assert "pass --drop 'Id'" in load("table.py", file)[3]
+    _, _, saved, notes = load("table.py", file, drop=("id",))
+    assert saved["inputs"] == ["x"]
+    assert "left out: Id, column 1 (no name), column 2 (no name), name (20 different texts)" in notes
+
+
+def test_spellings_of_one_class_and_a_row_of_totals_make_no_classes(load, tmp_path):
+    labels = ["1", "1", "1.0", "a", "a", "A", "A", "blå", "blå", "bla\u030a", "Total"]
+    file = write(tmp_path, "label,x", lambda number: f"{labels[number]},{number % 2}", len(labels))
+    assert "classes: 1 (3), A (2), a (2), blå (3)\n" in load("table.py", file)[3]
+
+
+@pytest.mark.parametrize(
+    ("header", "row", "options", "message"),
+    [
+        ("x;Kind", lambda i: f"{i};{i % 2}", {}, "no column 'label' among x, Kind: name the column with --label"),
+        ("5.1,3.5,setosa", lambda i: f"{i},1,a", {}, "among 5.1, 3.5, setosa: .* add a header"),
+        ("PK\3\4\0", str, {}, "is no text file"),
+        ("", lambda i: "", {}, "no column 'label'"),
+        ("x,label", lambda i: f"{i},{i % 2}", {"drop": ("y",)}, "named 'y', but the columns are x, label"),
+        ("label,x,label", lambda i: f"{i % 2},{i},0", {}, "one column must be named 'label'"),
+        ("x,label", lambda i: f"{i or 'n.d.'},{i % 2}", {}, "'x' holds numbers, but also n.d."),
+        ("x,label", lambda i: f"{i or 'inf'},{i % 2}", {}, "'x' holds numbers, but also inf"),
+        ("x,label", lambda i: f"{i},a", {}, r"1 classes: a \(20\)"),
+        ("x,label", lambda i: f"{i},5,{i % 2}", {}, "line 2"),
+        ("x;label", lambda i: f"{1 + i},250;{i % 2}", {}, "1,250, .* --decimal"),
+    ],
+)
+def test_an_unclear_table_is_refused_with_what_was_found(load, tmp_path, header, row, options, message):
+    with pytest.raises(DataError, match=message):
+        load("table.py", write(tmp_path, header, row), **options)
+
+
+@pytest.mark.parametrize(("decimal", "mean"), [(",", 1.25), (".", 1250)])
+def test_an_option_says_what_a_comma_means(load, tmp_path, decimal, mean):
+    file = write(tmp_path, "x;label", lambda number: f"1,250;{number % 2}")
+    assert load("table.py", file, decimal=decimal)[2]["mean"] == [mean]
+
+
+# ---- images ----------------------------------------------------------------------------------------------------------
+
+GREYS = np.full((8, 8), 255, "uint8")
+GREYS[:2], GREYS[2:, :3] = 0, 102  # no rotation or reflection leaves it as it is
+
+
+def save_turned(file, orientation, turn):
+    exif = Image.Exif()
+    exif[0x0112] = orientation
+    Image.fromarray(GREYS).transpose(turn).save(file, exif=exif)
+
+
+def save_transparent(file, mode):
+    Image.fromarray(np.dstack([0 * GREYS, 255 - GREYS])).convert(mode).save(file)
+
+
+IMAGES = {
+    "png": lambda file: Image.fromarray(GREYS).save(file),
+    "cmyk.TIFF": lambda file: Image.fromarray(GREYS).convert("CMYK").save(file),
+    "gif": lambda file: Image.fromarray(GREYS).save(file),
+    "turned.png": lambda file: save_turned(file, 6, Image.Transpose.ROTATE_90),
+    "turned.tif": lambda file: save_turned(file, 8, Image.Transpose.ROTATE_270),
+    "16.png": lambda file: Image.fromarray(GREYS.astype("uint16") * 257).save(file),
+    "16.tif": lambda file: Image.fromarray((GREYS.astype("uint16") * 257).astype(">u2")).save(file),
+    "12.tif": lambda file: Image.fromarray((GREYS / 255 * 4095).astype("uint16")).save(file),
+    "float.tif": lambda file: Image.fromarray(GREYS.astype("float32") / 255).save(file),
+    "rgba.png": lambda file: save_transparent(file, "RGBA"),
+    "la.png": lambda file: save_transparent(file, "LA"),
+    "palette.png": lambda file: (
+        Image.fromarray(GREYS + 2 * (GREYS == 255).astype("uint8")).convert("P").save(file, transparency=1)
+    ),
+    "white.png": lambda file: Image.fromarray(np.dstack([0 * GREYS + 255, GREYS])).save(file),
+}
+
+
+def write_images(root, folders, kind="png"):
+    for folder in folders:
+        (root / folder).mkdir(parents=True)
+        for number in range(3):
+            IMAGES[kind](root / folder / f"{number}.{kind}")
+    return root
+
+
+@pytest.mark.parametrize("kind", IMAGES)
+def test_an_image_is_read_as_a_viewer_shows_it(load, tmp_path, kind):
+    x, _, saved, _ = load("image_folder.py", write_images(tmp_path / "photos", "ab", kind), size=8)
+    np.testing.assert_allclose(x * saved["scale"] + saved["mean"], np.broadcast_to(GREYS, (6, 3, 8, 8)), atol=0.01)
+
+
+def test_subfolders_belong_to_their_class_and_the_rest_is_listed(load, tmp_path):
+    root = write_images(tmp_path / "photos", ["train/monday", "train/friday", "car", "__MACOSX/car", "car/.cache"])
+    (root / "car" / "linked").symlink_to(write_images(tmp_path / "elsewhere", "a"))
+    (root / "bus").mkdir()
+    for name in ("bus/1.heic", "car/._0.png", "labels.txt"):
+        (root / name).write_text("no image")
+    _, y, saved, notes = load("image_folder.py", f"{root}/")
+    assert saved["classes"] == ["car", "train"] and y.bincount().tolist() == [6, 6]
+    assert "classes: car (6), train (6)" in notes
+    assert "left out: bus (no image), 1 files *.heic in bus, 1 files outside the classes" in notes
+
+
+@pytest.mark.parametrize(
+    ("folders", "message"),
+    [
+        (["cats/a", "cats/b"], r"2 or more classes; classes: cats \(6\)"),
+        (["train/cat", "train/dog", "Val/cat"], "pass --data with the training set's folder"),
+    ],
+)
+def test_a_folder_without_classes_is_refused(load, tmp_path, folders, message):
+    with pytest.raises(DataError, match=message):
+        load("image_folder.py", write_images(tmp_path / "photos", folders))
+
+
+@pytest.mark.parametrize("length", [0, 50])
+def test_a_broken_image_is_named(load, tmp_path, length):
+    file = write_images(tmp_path / "photos", "ab") / "b" / "1.png"
+    file.write_bytes(file.read_bytes()[:length])
+    with pytest.raises(DataError, match=re.escape(f"cannot read the image {file}")):
+        load("image_folder.py", tmp_path / "photos")
