@@ -184,7 +184,7 @@ def test_without_ulfm_all_refuse_with_status_2(command: Callable[..., Any], fold
     done = command("train", "--survive", "--data", write_images(folder / "data"))
     assert done.returncode == 2
     (line,) = [line for line in done.stderr.splitlines() if "--survive" in line]
-    assert line.startswith("hpcdl: --survive: ") and re.search("mpiexec --with-ft ulfm.*docs/how-to/train.md", line)
+    assert line.startswith("hpcdl: --survive: ") and re.search("mpiexec --with-ft ulfm.*hpcdl job", line)
 
 
 @pytest.mark.parametrize(

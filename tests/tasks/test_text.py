@@ -138,4 +138,4 @@ def test_a_table_gets_a_note(tmp_path: Path, caplog: Any, name: str, line: str, 
     (tmp_path / name).write_text(line * 30)
     with caplog.at_level("INFO", "hpcdl"):
         text.load(str(tmp_path / name))
-    assert caplog.text.count("examples/tasks/table.py") == is_table
+    assert caplog.text.count("looks like a table") == is_table

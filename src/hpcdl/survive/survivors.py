@@ -589,7 +589,7 @@ class Survivors:
 
 def _check_ulfm() -> None:
     """Raise RuntimeError unless this is Open MPI 5 or later, with ULFM enabled and safe failure detector settings."""
-    instead = "Without it: checkpoints, and a job that is requeued (docs/how-to/train.md)"
+    instead = "Without it: checkpoints, and a job that is requeued (hpcdl job prints one)"
     vendor, version = MPI.get_vendor()
     if vendor != "Open MPI" or version < (5,):
         raise RuntimeError(
@@ -605,7 +605,7 @@ def _check_ulfm() -> None:
         )
     if setting("detector_thread").lower() in TRUE_VALUES:
         raise RuntimeError(
-            "the thread of Open MPI's detector corrupts the ranks' agreements (docs/reference/survival.md), and "
+            "the thread of Open MPI's detector corrupts the ranks' agreements, and "
             "is not needed here: start mpiexec without mpi_ft_detector_thread"
         )
 

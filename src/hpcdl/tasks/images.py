@@ -158,7 +158,7 @@ def _find_idx_file(folder: Path, name: str) -> Path:
             return matches[0]
     raise DataError(
         f"{folder} holds neither {name}.gz nor {name}, nor a file of a similar name. For a folder of image files, "
-        "write a task file: start from examples/tasks/image_folder.py in hpcdl's source"
+        "write a task file whose data() reads them, for example by torchvision's ImageFolder: see hpcdl train --help"
     )
 
 

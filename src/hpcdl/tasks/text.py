@@ -22,8 +22,8 @@ BIBLE = ("bible", "-f", "Gen1:1-Rev22:21")  # Debian's bible-kjv: all of it, eac
 TABLE_SUFFIXES = {".csv", ".tsv", ".xlsx", ".xls", ".ods", ".parquet", ".feather", ".npy", ".npz"}
 TABLE_NOTE = (
     "%s looks like a table, but the task text reads it as plain text: it trains a language model on its characters, "
-    "and predicts no column. To learn from the columns, write a task file: start from examples/tasks/table.py in "
-    "hpcdl's source"
+    "and predicts no column. To learn from the columns, write a task file whose data() reads them, for example by "
+    "pandas.read_csv: see hpcdl train --help"
 )
 
 

@@ -29,9 +29,9 @@ USAGE = "hpcdl train [TASK] [OPTIONS]"
 DESCRIPTION = """\
 Train a model on all ranks: mpiexec -n 4 hpcdl train task.py
 
-TASK is a Python file with the functions model() and data(), and optionally others such as loss(model, batch): see
-docs/how-to/train.md. The built-in tasks are digits (the default), text and finetune. The arguments of a task's
-functions are options too: hpcdl train TASK --help lists them.
+TASK is a Python file. Its model() returns a torch module, and its data() a training and a test set: each a Dataset, a
+DataLoader, or tensors of inputs and labels. loss(model, batch) is optional. The built-in tasks are digits (the
+default), text and finetune. The arguments of a task's functions are options too: hpcdl train TASK --help lists them.
 """
 COMMON = {
     "epochs": "",
