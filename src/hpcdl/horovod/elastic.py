@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 def _refuse(name: str) -> NoReturn:
     raise NotImplementedError(
         f"hpcdl has no hvd.elastic.{name}: train on a fixed number of ranks and resume from checkpoints, or see "
-        "docs/how-to/fault-tolerance.md for training that continues without failed ranks"
+        "hpcdl.survive for training that continues without failed ranks"
     )
 
 
