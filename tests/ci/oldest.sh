@@ -10,7 +10,7 @@ if [ ! "$venv/.prepared" -nt setup.py ] || [ ! "$venv/.prepared" -nt "$0" ]; the
     done
     echo "Setting up $venv, with 1 GB of downloads: some minutes, once"
     "$python" -m venv --clear "$venv"
-    oldest=$(grep -oE '"(numpy|mpi4py|mpich|rich|torch|pytest|pluggy|pytest-timeout)>=[^"]+' setup.py | tr -d '"' | sed 's/>=/==/')
+    oldest=$(grep -oE '"(numpy|mpi4py|mpich|rich|torch|pandas|pillow|pytest|pluggy|pytest-timeout)>=[^"]+' setup.py | tr -d '"' | sed 's/>=/==/')
     "$venv/bin/pip" install --quiet $(grep -v torch <<< "$oldest") pytest-xdist hypothesis tensorboardX safetensors tomli \
         filelock fsspec jinja2 networkx 'sympy>=1.13.3' typing-extensions nvidia-cuda-runtime-cu12
     "$venv/bin/pip" install --quiet --no-deps "$(grep torch <<< "$oldest")" mlxtend
