@@ -21,7 +21,7 @@ AXES = {
     "mistake": ["none", "set", "folder", "unseeded"],
     "shuffle": ["none", "torch", "numpy", "random"],
     "split": ["slices", "random_split", "sampler"],
-    "container": ["tensors", "arrays", "list", "dataset", "augmented", "collator", "stream"],
+    "container": ["tensors", "arrays", "list", "dataset", "augmented", "noisy", "collator", "mixing", "stream"],
     "train_loader": ["none", "ordered", "shuffled", "drop_last", "workers"],
     "test_loader": ["none", "one", "five", "drop_last"],
     "sequel": ["nothing", "second_fit", "evaluate", "resume"],
@@ -48,10 +48,13 @@ class Case(NamedTuple):
         return self.sequel in ("evaluate", "resume")
 
     @property
+    def draws(self):
+        return self.shuffle != "none" or self.split != "slices"
+
+    @property
     def is_sound(self):
         """The command seeds the generators itself, and without a draw no seed is needed."""
-        draws = self.shuffle != "none" or self.split != "slices"
-        return self.mistake == "none" or (self.mistake == "unseeded" and (self.uses_command or not draws))
+        return self.mistake == "none" or (self.mistake == "unseeded" and (self.uses_command or not self.draws))
 
 
 def is_possible(*values):
@@ -62,7 +65,7 @@ def is_possible(*values):
         return has_order and case.split == "slices" and case.mistake in ("none", "set")
     if case.split == "sampler":
         return has_loaders and case.train_loader != "shuffled"
-    return has_loaders or case.container != "collator"
+    return has_loaders or case.container not in ("collator", "mixing")
 
 
 def random_cases(seed, count):
@@ -93,6 +96,24 @@ class Files(Dataset):
         return (*sample, torch.rand(2), random.SystemRandom().random()) if self.is_augmented else sample
 
 
+noise = np.random.default_rng()
+
+
+def draw_offset():
+    """As MONAI's transforms do, it draws from a generator that the trainer neither finds nor seeds."""
+    return noise.normal()
+
+
+class NoisyFiles(Files):
+    def __getitem__(self, index):
+        return *super().__getitem__(index), {"offset": draw_offset()}
+
+
+def mix(samples):
+    """As CutMix does, it gives a batch other values than the batches of its parts."""
+    return *default_collate(samples), {"offset": torch.rand(()).expand(len(samples))}
+
+
 class Stream(IterableDataset):
     def __init__(self, samples):
         self.samples = samples
@@ -105,6 +126,7 @@ def start_script(case):
     seed = 100 + MPI.COMM_WORLD.rank if case.mistake == "unseeded" else 5
     for seed_generator in (torch.manual_seed, np.random.seed, random.seed):
         seed_generator(seed)
+    noise.bit_generator.state = np.random.PCG64(MPI.COMM_WORLD.rank).state
 
 
 def _list_files(case):
@@ -130,7 +152,7 @@ def _container(case, files, label_of):
         arrays = tuple(column.numpy() for column in columns)
         is_plain = case.split == "slices" and case.train_loader == case.test_loader == "none"
         return arrays if is_plain else [*zip(*arrays, strict=True)]
-    dataset = Files(files, label_of, case.container == "augmented")
+    dataset = (NoisyFiles if case.container == "noisy" else Files)(files, label_of, case.container == "augmented")
     return Stream(dataset) if case.container == "stream" else dataset
 
 
@@ -167,7 +189,7 @@ def data(case):
                 sampler=positions[index] if case.split == "sampler" else None,
                 drop_last=kind == "drop_last",
                 num_workers=int(kind == "workers"),
-                collate_fn=collate if case.container == "collator" else None,
+                collate_fn={"collator": collate, "mixing": mix}.get(case.container),
             )
     return tuple(sets)
 
@@ -181,7 +203,12 @@ def model():
 
 
 def loss(model, batch):
-    return nn.functional.cross_entropy(model(batch[0]), batch[1])
+    """The random offsets of training samples change its value, but not its gradient."""
+    value = nn.functional.cross_entropy(model(batch[0]), batch[1])
+    if not isinstance(batch[-1], dict):
+        return value
+    is_trained = (batch[0][:, None] == last_split[0][0]).all(2).any(1)
+    return value + (batch[-1]["offset"] * is_trained).float().mean()
 
 
 def measure(model, batch):

@@ -58,10 +58,15 @@ def run_script(case, comm):
     tasks.start_script(case)
     config = TrainConfig(recipe=Recipe(epochs=tasks.EPOCHS), batch_size=tasks.BATCH, seed=SEED, device="cpu")
     functions = {"loss": tasks.loss, "measure": tasks.measure, "optimizer": tasks.optimizer}
-    for _ in range(2 if case.sequel == "second_fit" else 1):
+    splits = set()
+    for repeat in range(2 if case.sequel == "second_fit" else 1):
         # With a log handler, which an earlier test may have left, the warnings would go there.
-        with warnings.catch_warnings(record=True) as caught, patch("hpcdl.train.loop.is_log_handled", lambda: False):
-            warnings.simplefilter("always", RuntimeWarning)
+        with (
+            warnings.catch_warnings(record=True) as caught,
+            patch("hpcdl.train.loop.is_log_handled", lambda: False),
+            patch("hpcdl.logs.logger.warning", lambda text, *values, **_: warnings.warn(text % values, stacklevel=2)),
+        ):
+            warnings.simplefilter("always")
             try:
                 result = fit(Task("files", tasks.model, *tasks.data(case), **functions), config, comm)
             except DataError as error:
@@ -69,6 +74,8 @@ def run_script(case, comm):
                 return
         messages = comm.allreduce([str(each.message) for each in caught])
         assert bool(messages) == ("data differ" in result.lines[-1]), case
+        splits.add(str(tasks.last_split[1][0].tolist()))
+        assert len(splits) == 1 + repeat * case.draws, case
         judge(case, comm, "\n".join(messages), result.model.state_dict(), result.history[-1])
 
 
@@ -78,6 +85,7 @@ def warnings_of(done):
 
 
 def run_commands(case, comm, command, folder, monkeypatch):
+    tasks.start_script(case)
     file = folder / "task.py"
     if comm.rank == 0:
         folder.mkdir()
