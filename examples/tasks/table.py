@@ -72,9 +72,8 @@ def parse_numbers(cells: pd.DataFrame, decimal: Mark) -> pd.DataFrame:
     codes, texts = pd.factorize(cells.to_numpy().ravel("F"), use_na_sentinel=False)
     readings = {}
     for mark, swapped in ((".", ".,"), (",", ",.")):
-        text = (
-            pd.Series(texts, dtype=object).str.translate(str.maketrans(".,\u2212", f"{swapped}-", "$€£%")).str.strip()
-        )
+        replacements = str.maketrans(".,\u2212", f"{swapped}-", "$€£%")
+        text = pd.Series(texts, dtype=object).str.translate(replacements).str.strip()
         is_grouped = text.str.fullmatch(r"[-+]?[1-9]\d{0,2}([,'\s]\d{3})+(\.\d*)?", na=False)
         text[is_grouped] = text[is_grouped].str.replace(r"[,'\s]", "", regex=True)
         readings[mark] = pd.to_numeric(text, errors="coerce").astype(float).where(lambda number: number.abs() < 1e38)
@@ -96,7 +95,7 @@ def read_table(path: str, label: str, drop: Names, decimal: Mark) -> Table:
     left_out = [*dropped, *(f"column {index + 1} (no name)" for index in is_nameless.nonzero()[0])]
     cells = cells.mask(cells.isin(MISSING)).dropna(how="all")
     is_total = cells.iloc[:, 0].isin(["Total", "total", "TOTAL"]) & ~cells.iloc[:, 0].duplicated(keep=False)
-    labels, cells = cells[label], cells.loc[:, ~is_nameless].drop(columns=[label, *dropped])
+    labels, cells = cells[label], cells.loc[:, ~is_nameless].drop(columns=[label, *dropped], errors="ignore")
     is_kept = labels.notna() & cells.notna().any(axis=1) & ~is_total
     left_out += [f"{sum(~is_kept)} rows (no label, no input, or a total)"] if not is_kept.all() else []
     labels, cells = categories(labels[is_kept]), cells[is_kept]

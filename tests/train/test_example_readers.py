@@ -107,9 +107,9 @@ def test_a_rare_value_stays_within_the_limit(load, tmp_path):
 def test_row_numbers_names_and_dropped_columns_are_no_inputs(load, tmp_path):
     file = write(tmp_path, ",Unnamed: 0,Id,name,x,label", lambda i: f"{i},{i},{i},n{i},{i % 3},{i // 10}")
     assert "pass --drop 'Id'" in load("table.py", file)[3]
-    _, _, saved, notes = load("table.py", file, drop=("id",))
+    _, _, saved, notes = load("table.py", file, drop=("id", "Unnamed: 0"))
     assert saved["inputs"] == ["x"]
-    assert "left out: Id, column 1 (no name), column 2 (no name), name (20 different texts)" in notes
+    assert "left out: Id, Unnamed: 0, column 1 (no name), column 2 (no name), name (20 different texts)" in notes
 
 
 def test_spellings_of_one_class_and_a_row_of_totals_make_no_classes(load, tmp_path):
@@ -124,6 +124,7 @@ def test_spellings_of_one_class_and_a_row_of_totals_make_no_classes(load, tmp_pa
         ("x;Kind", lambda i: f"{i};{i % 2}", {}, "no column 'label' among x, Kind: name the column with --label"),
         ("5.1,3.5,setosa", lambda i: f"{i},1,a", {}, "among 5.1, 3.5, setosa: .* add a header"),
         ("PK\3\4\0", str, {}, "is no text file"),
+        ("x,label", lambda i: "", {}, "0 rows"),
         ("", lambda i: "", {}, "no column 'label'"),
         ("x,label", lambda i: f"{i},{i % 2}", {"drop": ("y",)}, "named 'y', but the columns are x, label"),
         ("label,x,label", lambda i: f"{i % 2},{i},0", {}, "one column must be named 'label'"),
