@@ -63,7 +63,8 @@ def _fields(value: Any, parts: Sequence[Any], sizes: tuple[int, ...]) -> Iterato
         lengths = [*zip(*map(np.shape, (value, *parts)), strict=True)]
         if (sum(sizes), *sizes) in lengths:
             leading = [slice(None)] * lengths.index((sum(sizes), *sizes))
-            yield _Field(value, parts, [value[(*leading, span)] for span in spans])  # type: ignore[index]
+            indices = [(*leading, span) for span in spans]
+            yield _Field(value, parts, [value[index] for index in indices])  # type: ignore[index]
         else:
             yield _Field(value, parts, None)
     elif isinstance(value, list | tuple):
