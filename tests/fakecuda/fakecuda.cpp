@@ -38,13 +38,16 @@ namespace {
 enum Status { ok = 0, invalid_value = 1, out_of_memory = 2, invalid_image = 200, invalid_handle = 400, not_found = 500,
               not_ready = 600, illegal_address = 700, not_supported = 801 };
 
-const int devices = 2, version = 12090;
+const int most_devices = 4, version = 12090;
+const char *const posing = getenv("POSING_GPUS");  // by tests/posing/run.sh
+const int devices = posing ? atoi(posing) : most_devices;
 const size_t memory = size_t(1) << 36;  // of each device, in addresses: none is given out twice
 const bool at_random = getenv("FAKECUDA_ORDER") && !strcmp(getenv("FAKECUDA_ORDER"), "random");
 const bool open_to_host = getenv("FAKECUDA_AWARE") && atoi(getenv("FAKECUDA_AWARE"));
 
 std::mutex &mutex = *new std::mutex;  // held by every call that touches what follows
 thread_local int current = 0;
+thread_local int context = -1;  // the device whose context is current: none before the first call that needs one
 thread_local bool has_chosen = false;  // whether this thread has set its device, or allocated on it
 thread_local int last_error = 0;
 
@@ -59,7 +62,7 @@ std::atomic<long> counts[kinds];
 int fail(int status) { return last_error = status; }
 
 int status_of_call(int possible) {
-    counts[calls]++;
+    counts[calls]++, context = current;
     int fault = faults.of_call(possible);
     return !fault ? ok : fail(fault == lasting ? illegal_address : out_of_memory);
 }
@@ -171,7 +174,8 @@ Task task_of(void *event) {
     return known.imported ? latest_record(known) : known.last;
 }
 
-std::vector<Stream *> &streams = *new std::vector<Stream *>{new Stream{0, true, true}, new Stream{1, true, true}};
+std::vector<Stream *> &streams = *new std::vector<Stream *>{
+    new Stream{0, true, true}, new Stream{1, true, true}, new Stream{2, true, true}, new Stream{3, true, true}};
 std::deque<Task> &waiting = *new std::deque<Task>;
 
 Stream *stream_of(void *handle) {
@@ -179,7 +183,7 @@ Stream *stream_of(void *handle) {
     size_t number = reinterpret_cast<size_t>(handle);
     if (number <= legacy) return streams[size_t(current)];
     if (number != per_thread) return static_cast<Stream *>(handle);
-    thread_local Stream *of_this_thread[devices];
+    thread_local Stream *of_this_thread[most_devices];
     if (!of_this_thread[current]) streams.push_back(of_this_thread[current] = new Stream{current, true, false});
     return of_this_thread[current];
 }
@@ -284,7 +288,7 @@ API int cudaSetDevice(int device) {
     counts[calls]++;
     if (device < 0 || device >= devices) return fail(101);
     LOCKED;
-    return counts[contexts] |= 1 << device, current = device, has_chosen = true, ok;  // since CUDA 12 it makes a context
+    return counts[contexts] |= 1 << device, context = current = device, has_chosen = true, ok;  // as since CUDA 12
 }
 API int cuDevicePrimaryCtxGetState(int device, unsigned *flags, int *active) {
     LOCKED;
@@ -296,10 +300,11 @@ API int cudaDeviceGetAttribute(int *value, int attribute, int) {
 }
 API int cudaGetDeviceProperties_v2(void *properties, int) {
     memset(properties, 0, 368);  // the fields that CUDA 12 and 13 lay out alike
-    strcpy(static_cast<char *>(properties), "emulated device");
+    strcpy(static_cast<char *>(properties), posing ? "Posing GPU" : "emulated device");
     return ok;
 }
 API int cudaGetDeviceProperties(void *properties, int device) { return cudaGetDeviceProperties_v2(properties, device); }
+API int cudaDeviceGetPCIBusId(char *id, int size, int device) { return snprintf(id, size_t(size), "0000:%02x:00.0", device), ok; }
 API int cudaDeviceSynchronize() {
     MAY_FAIL(lasting);
     LOCKED;
@@ -468,6 +473,7 @@ API int cuLaunchKernel(void *function, unsigned, unsigned, unsigned, unsigned, u
 }
 
 API long fakecuda_count(int which) { return counts[which]; }
+API int fakecuda_context() { return context; }
 API void fakecuda_forget_contexts() { counts[contexts] = 0; }
 API void fakecuda_capture(void *stream, int on) {
     LOCKED;

@@ -10,7 +10,7 @@ from importlib.machinery import ExtensionFileLoader, PathFinder
 
 from fault_switch import Faults
 
-DEVICES = 2
+DEVICES = 4
 COUNTS = ("waits", "kernels", "downloads", "uploads", "bytes_down", "bytes_up", "pinned_bytes", "calls")
 
 
@@ -34,6 +34,11 @@ def faults():
 def contexts():
     """Return the devices that this process has made current, and so would have a CUDA context on."""
     return [index for index in range(DEVICES) if library().fakecuda_count(len(COUNTS)) >> index & 1]
+
+
+def context():
+    """Return the device whose context is current on this thread, or None, as on a thread that has not used CUDA."""
+    return None if (index := library().fakecuda_context()) < 0 else index
 
 
 def forget_contexts():

@@ -82,7 +82,7 @@ API int nvrtcCompileProgram(void *handle, int count, const char **options) {
     for (size_t at = 0; !source.compare(at, 15, "#include <cupy/"); at = source.find('\n', at) + 1)
         headers += source.substr(at, source.find('\n', at) + 1 - at);
     auto named = [](const std::string &content) {
-        return std::string(getenv("FAKECUDA_BUILT")) + "/" + std::to_string(std::hash<std::string>()(content));
+        return BUILT "/" + std::to_string(std::hash<std::string>()(content));
     };
     std::string first = named(headers + command + std::to_string(version)) + ".h", library = named(source + first) + ".so";
     if (!make(first + ".gch", first, headers, command + " -x c++-header", program.log) ||

@@ -1,9 +1,9 @@
 #!/bin/sh
-# Run a command in which CuPy has two emulated CUDA devices; see README.md.
+# Run a command in which CuPy has four emulated CUDA devices; see README.md.
 set -e
 here=$(cd "$(dirname "$0")" && pwd -P)
 built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/fakecuda  # git ignores it, and `make clean` removes it
-libraries=$built/$( (echo "$here"; cat "$here"/*.cpp "$here"/*.h) | cksum | cut -d' ' -f1)
+libraries=$built/$( (echo "$here" "$built"; cat "$here"/*.cpp "$here"/*.h) | cksum | cut -d' ' -f1)
 mkdir -p "$built"
 (
   flock 9
@@ -16,7 +16,7 @@ mkdir -p "$built"
   if [ ! -e "$libraries" ]; then
     mkdir -p "$libraries.new"
     "${CXX:-g++}" -std=c++17 -O2 -Wall -Wextra -Werror -fPIC -shared -fvisibility=hidden \
-      -DINCLUDE="\"$here/include\"" -o "$libraries.new/libfakecuda.so" "$here"/*.cpp -ldl -pthread
+      -DINCLUDE="\"$here/include\"" -DBUILT="\"$built\"" -o "$libraries.new/libfakecuda.so" "$here"/*.cpp -ldl -pthread
     for name in libcuda.so.1 libcudart.so.12 libnvrtc.so.12; do ln -sf libfakecuda.so "$libraries.new/$name"; done
     mv "$libraries.new" "$libraries"
   fi

@@ -64,7 +64,7 @@ struct Emulator {
     void (*advance)(void *launched);
 
     Emulator(const char *path, const std::string &prefix) {
-        void *library = path ? dlopen(path, RTLD_LAZY | RTLD_NOLOAD) : nullptr;
+        void *library = dlopen(path, RTLD_LAZY | RTLD_NOLOAD);
         auto find = [&](auto &function, const char *name) {
             *reinterpret_cast<void **>(&function) = library ? dlsym(library, (prefix + name).c_str()) : nullptr;
         };
@@ -76,7 +76,7 @@ struct Emulator {
 const Emulator *emulator(int number) {
     static std::atomic<const Emulator *> known[2];
     if (!known[number]) {
-        Emulator found = number ? Emulator(getenv("TORCHDEVICE_LIBRARY"), "torchdevice_") : Emulator("libcuda.so.1", "fakecuda_");
+        Emulator found = number ? Emulator("libtorchdevice.so", "torchdevice_") : Emulator("libcuda.so.1", "fakecuda_");
         if (found.launch) known[number] = new Emulator(found);
     }
     return known[number];
@@ -89,6 +89,7 @@ struct Pipe {
     std::atomic<bool> connected[2];
     std::atomic<size_t> size, written, read;
     std::atomic<int> type;
+    std::atomic<size_t> gpu;  // in the pipe from a rank to itself: a hash of its host and device
     char data[1 << 20];
 };
 
@@ -405,9 +406,18 @@ int meet(Comm *comm, UniqueId id) {
         return fail(invalid_argument, "no such id or rank");
     auto *meeting = comm->meeting = static_cast<Meeting *>(mmap(nullptr, nbytes, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0));
     close(file);
+    char host[256] = "";
+    gethostname(host, sizeof host - 1);
+    auto gpu_of = [&](int rank) -> auto & { return meeting->pipes[rank * size + rank].gpu; };
+    gpu_of(comm->rank) = std::hash<std::string>()(host + (" " + std::to_string(comm->device)));
     meeting->shared |= is_broken("shared"), meeting->arrived++;
     if (!await(comm, [&] { return meeting->arrived == size; })) return fail(remote_error, "a rank has not called ncclCommInitRank");
-    return meeting->shared ? fail(invalid_usage, "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 0") : success;
+    for (int rank = 0; rank < size; rank++)
+        for (int other = 0; other < rank; other++)
+            if (meeting->shared || gpu_of(rank) == gpu_of(other))
+                return fail(invalid_usage, "Duplicate GPU detected : rank " + std::to_string(other) + " and rank " +
+                                               std::to_string(rank) + " both on one CUDA device");
+    return success;
 }
 
 }  // namespace

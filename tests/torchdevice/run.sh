@@ -1,5 +1,5 @@
 #!/bin/sh
-# Run a command in which the CPU build of torch has two emulated CUDA devices; see README.md.
+# Run a command in which the CPU build of torch has four emulated CUDA devices; see README.md.
 set -e
 here=$(cd "$(dirname "$0")" && pwd -P)
 torch=$("${PYTHON:-python3}" -c 'from importlib.util import find_spec as f; print(*f("torch").submodule_search_locations if f("torch") else "")')
@@ -10,16 +10,18 @@ fi
 
 # Named after what it is built from, so environments with the same torch share it.
 built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/torchdevice
-library=$built/libtorchdevice-$(cat "$here/device.cpp" "$here/../fakecuda/fault_switch.h" "$torch/version.py" | cksum | cut -d' ' -f1).so
-mkdir -p "$built"
+folder=$built/$(cat "$here/device.cpp" "$here/../fakecuda/fault_switch.h" "$torch/version.py" | cksum | cut -d' ' -f1)
+library=$folder/libtorchdevice.so
+mkdir -p "$folder"
 [ -e "$library" ] || (
   flock 9
   [ ! -e "$library" ] || exit 0
-  "${CXX:-g++}" -std=c++20 -DNDEBUG -Wall -Wextra -Werror -fPIC -shared -fvisibility-inlines-hidden \
+  "${CXX:-g++}" -std=c++20 -DNDEBUG -Wall -Wextra -Werror -fPIC -shared -fvisibility-inlines-hidden -Wl,-soname,libtorchdevice.so \
     -isystem "$torch/include" -o "$library.new" "$here/device.cpp" -L"$torch/lib" -lc10 -ltorch_cpu
   mv "$library.new" "$library"
 ) 9>"$built/lock"
 
 export TORCHDEVICE_LIBRARY="$library" PYTHONPATH="$here${PYTHONPATH:+:$PYTHONPATH}:$here/../fakecuda"  # for fault_switch.py
+export LD_LIBRARY_PATH="$folder${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
 export HPCDL_CUDA_AWARE="${HPCDL_CUDA_AWARE:-${FAKECUDA_AWARE:-0}}"
 exec "$@"

@@ -1,7 +1,6 @@
 """What a process has asked of torch's emulated devices; see README.md."""
 
 import ctypes
-import os
 from contextlib import contextmanager
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -9,10 +8,10 @@ from pathlib import Path
 from fault_switch import Faults
 
 ctypes.CDLL(str(Path(PathFinder.find_spec("torch").origin).parent / "lib/libtorch_cpu.so"))
-library = ctypes.CDLL(os.environ["TORCHDEVICE_LIBRARY"])
+library = ctypes.CDLL("libtorchdevice.so")
 library.torchdevice_count.restype = library.torchdevice_of_stream.restype = ctypes.c_int64
 
-DEVICES = 2
+DEVICES = library.torchdevice_devices()
 COUNTS = ("waits", "kernels", "downloads", "uploads", "bytes_down", "bytes_up", "pinned_bytes", "calls")
 
 
@@ -52,6 +51,11 @@ def capturing(stream):
 def contexts():
     """Return the devices that this process has used, and so would have a CUDA context on."""
     return [index for index in range(DEVICES) if library.torchdevice_count(len(COUNTS)) >> index & 1]
+
+
+def context():
+    """Return the device whose context is current on this thread, or None, as on a thread that has not used CUDA."""
+    return None if (index := library.torchdevice_context()) < 0 else index
 
 
 def forget_contexts():

@@ -2,11 +2,15 @@
 
 import atexit
 import ctypes
+import os
 import time
 from types import SimpleNamespace
 
 import torch
 from torchdevice import DEVICES, captured, contexts, library
+
+NAME = "Posing GPU" if "POSING_GPUS" in os.environ else "emulated"
+MEMORY = 16 << 30
 
 
 class Stream(torch.Stream):
@@ -84,7 +88,8 @@ vars(torch.cuda).update(
     _device_count_nvml=lambda: DEVICES,
     _exchange_device=_set_device,
     _maybe_exchange_device=lambda index: library.torchdevice_exchange(index, False),
-    _get_device_properties=lambda _: SimpleNamespace(name="emulated", major=8, minor=0, total_memory=16 << 30),
+    _get_device_properties=lambda index: SimpleNamespace(name=NAME, uuid=index, major=8, minor=0, total_memory=MEMORY),
+    mem_get_info=lambda device=None: (MEMORY, MEMORY),
 )
 torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: bool(captured) and torch.cuda.current_stream() in captured
 torch.UntypedStorage.__new__, torch.UntypedStorage.resize_ = _new_storage, _resize_storage
