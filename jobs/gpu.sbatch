@@ -1,7 +1,7 @@
 #!/bin/bash
 # One rank for each GPU. sbatch gpu.sbatch sums an array with CuPy or torch, and fails if neither can use the GPUs.
-# sbatch gpu.sbatch --routes checks every route between two GPUs and two nodes, and prints its bandwidth beside NCCL's.
-# sbatch gpu.sbatch --report FILE does that briefly, examines the nodes, and writes a report without host or user names.
+# sbatch gpu.sbatch --report FILE is the acceptance run: it checks and times every route, algorithm and a training step.
+# sbatch gpu.sbatch --routes only times the routes between two GPUs and two nodes, beside NCCL's all-reduce.
 #SBATCH --job-name=hpcdl-gpu
 ##SBATCH --account=NAME           # who pays; remove one # to use such a line
 ##SBATCH --partition=NAME         # where the GPUs are
@@ -10,7 +10,7 @@
 #SBATCH --gpus-per-node=2         # the same number. --gpus-per-task would hide the other GPUs from NCCL
 #SBATCH --cpus-per-task=1         # a node's cores divided by its GPUs; --gres-flags=enforce-binding takes near ones
 #SBATCH --threads-per-core=1      # count whole cores, where nodes have hardware threads
-#SBATCH --time=00:10:00           # SLURM ends the job after this
+#SBATCH --time=00:20:00           # SLURM ends the job after this
 #SBATCH --signal=B:USR1@1         # ask SLURM for SIGUSR1 before it preempts the job, or ends it at a shortened limit
 #SBATCH --open-mode=append        # continue the log if the job is queued again
 #SBATCH --output=%x-%j.log        # the log, in the folder where you call sbatch

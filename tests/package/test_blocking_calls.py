@@ -29,7 +29,7 @@ OTHERWISE = {
     "arrays/handoff.py": "a wait for this process's own device work, and no MPI request",
     "cli/bench/host_cases.py:competitors": "`measure` watches each block of timed calls",
     "cli/bench/floor.py:two_barriers": "the same",
-    "cli/bench/on_device.py:_native": "the same",
+    "cli/bench/on_device.py:mpi_allreduce": "the same",
     "cli/doctor/devices.py": "a process alone, with a time limit",
     "horovod/functions.py": "run by a process set's round, after its watched barrier",
     "horovod/sets.py:_round": "the same",

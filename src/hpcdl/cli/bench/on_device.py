@@ -136,7 +136,7 @@ def compete_on_device(
         if "native" in options.algorithms:
             aware = _all_aware(comm, gpu)
             for name, target in ((NATIVE, x), (OUT_OF_PLACE, second)):
-                call = _native(comm, gpu, options.op, x, target, aware=aware)
+                call = mpi_allreduce(comm, gpu, options.op, x, target, aware=aware)
                 competitors[name._replace(buffers="device" if aware else "staged")] = checked_competitor(target, call)
         # Repeated in-place sums grow, so limit the calls in a row to those whose result can be checked exactly.
         most_calls = contents.exact_calls()
@@ -179,7 +179,9 @@ def competitor(gpu: Gpu, contents: Contents, x: Mirrored, out: Mirrored, launch:
     return Competitor(call, prepare, count_errors)
 
 
-def _native(comm: MPI.Intracomm, gpu: Gpu, op: str, x: Mirrored, out: Mirrored, *, aware: bool) -> Callable[[], object]:
+def mpi_allreduce(
+    comm: MPI.Intracomm, gpu: Gpu, op: str, x: Mirrored, out: Mirrored, *, aware: bool
+) -> Callable[[], object]:
     """Return a function that runs MPI_Allreduce from `x` into `out`.
 
     If MPI is CUDA-aware (`aware`), it gets the device pointers. Otherwise the function copies to the host and back, as

@@ -111,6 +111,25 @@ def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: obje
     return plan
 
 
+def nccl_allreduce(
+    comm: MPI.Intracomm, gpu: Gpu, contents: Contents, x: Mirrored, out: Mirrored, stack: ExitStack
+) -> Callable[[], object]:
+    """Return a function that launches ncclAllReduce directly, on the NCCL communicator that hpcdl has made for `comm`.
+
+    Nothing polls these calls for NCCL's errors, so a background thread watches them until `stack` closes.
+    """
+    from mpi4py import MPI
+
+    from hpcdl.comm.channel import channel
+
+    communicator = channel(comm).nccl.outcome.communicator
+    stream = gpu.device.handle(gpu.device.current_stream())
+    where = f"on rank {MPI.COMM_WORLD.rank} in a timed all-reduce"
+    stack.enter_context(communicator.unattended(where, gpu.device, channel(comm)))
+    arguments = x.address, out.address, contents.count, TYPES[contents.dtype.name], OPS[contents.op]
+    return partial(communicator.api.all_reduce, *arguments, communicator.handle, stream)
+
+
 def compete_on_routes(
     comm: MPI.Intracomm, options: BenchOptions, nbytes: int, gpu: Gpu, missing: dict[str, str]
 ) -> list[Row]:
@@ -120,10 +139,6 @@ def compete_on_routes(
     one, the reason is stored in `missing`. NCCL's own all-reduce is timed too if it is available, under two more
     labels: BY_NAME for a call through hpcdl, and DIRECTLY. Each row has its route or label under the key "buffers".
     """
-    from mpi4py import MPI
-
-    from hpcdl.comm.channel import channel
-
     contents = Contents(comm, nbytes, options.dtype, options.op)  # the test input and the expected results
     x = Mirrored(gpu, contents)  # a GPU array, with a host copy for filling and checking it
     out = x if options.in_place else Mirrored(gpu, contents)
@@ -140,22 +155,7 @@ def compete_on_routes(
         if any(name.buffers == "NCCL" for name in launches) and options.dtype in TYPES:
             planned = hpcdl.plan_allreduce(x.array, comm, algorithm="nccl", **keywords)  # type: ignore[arg-type]
             launches[Name("nccl", BY_NAME)] = plans.enter_context(planned)
-            # Also call ncclAllReduce directly, on hpcdl's NCCL communicator, to show the overhead of the plan.
-            communicator = channel(comm).nccl.outcome.communicator
-            # Nothing polls the direct calls for NCCL's errors, so `unattended` has a background thread watch them.
-            stream = gpu.device.handle(gpu.device.current_stream())
-            where = f"on rank {MPI.COMM_WORLD.rank} in a timed all-reduce"
-            plans.enter_context(communicator.unattended(where, gpu.device, channel(comm)))
-            arguments = (
-                x.address,
-                out.address,
-                contents.count,
-                TYPES[options.dtype],
-                OPS[options.op],
-                communicator.handle,
-                stream,
-            )
-            launches[Name("nccl", DIRECTLY)] = partial(communicator.api.all_reduce, *arguments)
+            launches[Name("nccl", DIRECTLY)] = nccl_allreduce(comm, gpu, contents, x, out, plans)
         competitors = {name: competitor(gpu, contents, x, out, launch) for name, launch in launches.items()}
         # Repeated in-place sums grow, so the input is reset after `most_calls`, before rounding would fail the check.
         # On many ranks float16 allows only one call, since NCCL rounds every partial sum to float16.

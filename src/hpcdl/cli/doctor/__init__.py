@@ -14,7 +14,7 @@ from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcdl.cli.collective_errors import in_a_line, refuse_if, rest, unwritable, versions
-from hpcdl.cli.doctor import bug_report, devices, fabric, launch, node, probe, routes, settings, start
+from hpcdl.cli.doctor import devices, fabric, launch, node, probe, routes, settings, start
 from hpcdl.cli.doctor.report import ERROR, Finding, as_json, as_text, merged, pluralise, status
 from hpcdl.cli.doctor.watch import STARTED, Child, End
 from hpcdl.cli.doctor.watch import watched as in_child
@@ -33,6 +33,7 @@ Exit status: 0 if no error was found; 1 if one was, or if a check could not run;
 --json prints one object: "format" is "hpcdl doctor 2", "status" the exit status, "ranks" the number of ranks, "hosts"
 the host names, and "seconds" the duration. "findings" is a list of objects with "level" (ok, note, warning, error),
 "topic", "seen" (the observation), "do" (the advice), "command" and "host". Each is a string, which may be empty.
+With --report, "verdict" is a list of the last lines: the verdict on the GPUs, and the settings to use.
 """
 
 
@@ -60,7 +61,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     extent(
         "--report",
         metavar="FILE",
-        help="also time each route for GPU arrays against NCCL, and write a bug report without host or user names",
+        help="the acceptance run for GPUs: also check and time every route beside NCCL and MPI, and a training step, "
+        "in up to about ten minutes; write a report without host or user names",
     )
 
 
@@ -103,6 +105,12 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     mpi = f"{vendor} {'.'.join(map(str, number))}"
     # Set if the launcher describes several processes, but each is alone in its COMM_WORLD.
     isolated = launch.check_world_size(launcher, size, vendor)
+    if isolated and launcher.rank:
+        file = None  # only the launcher's rank 0 reports
+    if file:
+        from hpcdl.cli.doctor import bug_report  # only now: it reads the settings, which `refused` has made valid
+
+        bug_report.begin(comm, Path(file))
 
     def run_check(check: Callable[..., Iterable[Finding]], *inputs: Any) -> None:
         """Call `check(*inputs)` and collect its findings.
@@ -158,7 +166,8 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     usable = {"torch", "cupy"}.intersection(
         *map(routes.usable_libraries, filter(None, watched(comm).allgather(device_facts)))
     )
-    if size > 1 and memory and not quick and usable:
+    has_gpus = bool(size > 1 and memory and usable)
+    if has_gpus and not file:  # the acceptance run checks more
         run_check(routes.about_routes, comm, max(usable), child)
     child.report_phase("comparing what torch computes")
     rest(comm)
@@ -180,20 +189,25 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
     child.report_phase("gathering what was found")
     rest(comm)
     all_findings = merged(chain.from_iterable(watched(comm).gather(findings) or []), len(hosts))
-    if file and not (isolated and launcher.rank):
-        has_gpus = bool(size > 1 and memory and usable)
-        all_findings += bug_report.write(
-            comm, Path(file), all_findings, device_facts, child, start_time, has_gpus=has_gpus
+    results = list[str]()
+    verdict = list[str]()
+    if file:
+        added, results, verdict = bug_report.write(
+            comm, Path(file), all_findings, device_facts, child, has_gpus=has_gpus
         )
+        all_findings += added
     outcome = status(all_findings)
     seconds = time.monotonic() - start_time
     if isolated and launcher.rank:
         outcome = 0  # the processes are not connected, so only the launcher's rank 0 reports and fails
     elif comm.rank == 0 and as_json_object:
-        print(as_json(all_findings, {"ranks": size, "hosts": hosts, "seconds": seconds}), flush=True)
+        facts = {"ranks": size, "hosts": hosts, "seconds": seconds} | ({"verdict": verdict} if verdict else {})
+        print(as_json(all_findings, facts), flush=True)
     elif comm.rank == 0:
         where = f"{pluralise(size, 'rank')} on {pluralise(len(hosts), 'host')}"
-        print(as_text(all_findings, f"hpcdl doctor: {where}, {seconds:.1f} s"), flush=True)
+        print(
+            as_text(all_findings, f"hpcdl doctor: {where}, {seconds:.1f} s"), *results, *verdict, sep="\n", flush=True
+        )
     child.report_phase("ending")
     return int(watched(comm).bcast(outcome))
 

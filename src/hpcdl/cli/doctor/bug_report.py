@@ -1,4 +1,4 @@
-"""hpcdl doctor --report: write versions, topology, findings and GPU bandwidths in a form fit for a bug report."""
+"""hpcdl doctor --report: write versions, topology, findings and the acceptance run in a form fit for a bug report."""
 
 from __future__ import annotations
 
@@ -8,37 +8,79 @@ import platform
 import re
 import socket
 import subprocess
+import sys
 import time
-import warnings
-from collections.abc import Iterator, Mapping, Sequence
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from hpcdl.arrays import nccl
-from hpcdl.cli.collective_errors import versions
+from hpcdl.cli.collective_errors import in_a_line, versions
+from hpcdl.cli.doctor.acceptance import Acceptance
 from hpcdl.cli.doctor.fabric import ADAPTERS
+from hpcdl.cli.doctor.gpu_checks import Result
 from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, pluralise
-from hpcdl.cli.doctor.watch import PHASE_S, Child
+from hpcdl.cli.doctor.verdict import Results, show
+from hpcdl.cli.doctor.watch import EXTRA_S, RAISED, Child
+from hpcdl.cli.gpu_example import REMEDY, sign_of_a_gpu
 from hpcdl.comm.launch import classify
 from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from hpcdl.cli.bench.host_cases import Row
-
-SIZES = 4 << 10, 1 << 20, (8 << 20) - 4, 8 << 20, 64 << 20
-"""The timed sizes, in bytes of float32. The first one's time includes connecting; the third is an odd length."""
-LIMIT_S = 90.0
-"""The time limit, counted from the doctor's start. A size that would exceed it is skipped."""
-SECONDS, ROUNDS = 0.2, 3
-ARRAYS = 8
-"""How many arrays of a size must fit into the GPU's free memory: the data, and the scratch of each route's plan."""
-
 VARIABLES = re.compile(r"NCCL_|FI_|MPICH_GPU|UCX_TLS|HPCDL_(NCCL|CUDA|NODES)|SLURM_(GPU_BIND|TRES_BIND|GPUS_PER)")
 PRIVATE = re.compile(r"SECRET|TOKEN|KEY|PASS|_ID$|HOST(?!_REG)|ADDR")
 """The variables whose values are redacted."""
+UNFINISHED = "Verdict: NOT FINISHED. Unless the run is still going on, it has crashed or hung at"
+
+
+class Progress:
+    """Shows each step of the acceptance run, and writes the report before it, so that a crash or a hang leaves one."""
+
+    def __init__(self, comm: MPI.Intracomm, child: Child, save: Callable[[list[str]], None]) -> None:
+        """`child` announces the steps to the parent process. `save` writes the report with these last lines."""
+        self._comm = comm
+        self._child = child
+        self._save = save
+        self._start_time = time.monotonic()
+        self._step = "its start"
+        self._remedy = ""
+
+    def begin(self, step: str, remedy: str, extra_s: float) -> None:
+        """Announce a step, which may take `extra_s` longer than other phases of the doctor (a collective call)."""
+        self._step = step
+        self._remedy = remedy
+        self._child.report_phase(step, do=remedy, **{EXTRA_S: extra_s})
+        self._save([f"{UNFINISHED}: {step}", f"Settings: {remedy}"])
+        watched(self._comm).Barrier()  # no rank may crash before the report names the step
+
+    def end(self, result: Result) -> None:
+        """Show the step's result on rank 0."""
+        if self._comm.rank == 0:
+            line = f"[{time.monotonic() - self._start_time:3.0f} s] {self._step}: {show(result)}"
+            print(line, file=sys.stderr, flush=True)
+
+    def fail(self, error: Exception) -> NoReturn:
+        """End this process after an error in a step. The other ranks may be blocked, so the launcher must end them."""
+        traceback.print_exc()
+        self._save([f"Verdict: FAILED: {in_a_line(error)}. That was at: {self._step}", f"Settings: {self._remedy}"])
+        self._child.report_phase(self._step, **{RAISED: in_a_line(error)})
+        sys.stderr.flush()
+        os._exit(1)
+
+
+def begin(comm: MPI.Intracomm, file: Path) -> None:
+    """Replace an earlier report, which would otherwise pass for this run's if the doctor ends early."""
+    if comm.rank == 0:
+        _write(file, [f"{UNFINISHED}: the checks of MPI and the nodes"])
+
+
+def _write(file: Path, lines: list[str]) -> None:
+    """Write the lines as a Markdown code block."""
+    file.write_text("\n".join(["```text", *lines, "```\n"]), encoding="utf-8")
 
 
 def write(
@@ -47,73 +89,36 @@ def write(
     findings: Sequence[Finding],
     probe_results: Mapping[str, Any],
     child: Child,
-    start_time: float,
     *,
     has_gpus: bool,
-) -> list[Finding]:
-    """Time the GPU routes on all ranks, and write the anonymised report on rank 0. Return the findings that this adds.
+) -> tuple[list[Finding], list[str], list[str]]:
+    """Make the acceptance run on all ranks, and write the anonymised report on rank 0.
 
-    A route is a transport for GPU arrays, such as NCCL. `probe_results` has the GPU libraries' facts from
-    `devices.probe_in_subprocess`, `child` announces each phase to the watching parent process, and `start_time` is the
-    doctor's. The file is rewritten after each size, so that it is useful even if a route crashes.
+    `findings` are the doctor's so far, and `probe_results` has the GPU libraries' facts from
+    `devices.probe_in_subprocess`. Return the findings that this adds, the lines of results, and those of the verdict.
     """
-    from hpcdl.cli.bench import routes
-
     names = _placeholders(comm)
-    lines = [*_header(comm, probe_results, has_gpus=has_gpus), *(anonymous(line, names) for line in _details(findings))]
+    header = [*_header(comm, probe_results, has_gpus=has_gpus)]
+    results = Results()
 
-    def save(*extra_lines: str) -> None:
-        """On rank 0, write the report's fixed lines and `extra_lines` to the file, as a Markdown code block."""
+    def save(last_lines: list[str]) -> None:
         if comm.rank == 0:
-            file.write_text("\n".join(["```text", *lines, "", *extra_lines, "```\n"]), encoding="utf-8")
+            details = _details([*findings, *results.findings])
+            lines = [*details, "", *results.lines(), "", *last_lines]
+            _write(file, [*header, *(anonymous(line, names) for line in lines)])
 
-    rows: list[Row] = []
-    save("the timing has not finished" if has_gpus else "no route was timed: that needs 2 ranks or more, with GPUs")
     if has_gpus:
-        for rows, notes in _measure(comm, child, start_time):
-            save(*(anonymous(note, names) for note in notes), *routes.table(rows))
-    failed_routes = ", ".join(dict.fromkeys(row["route"] for row in rows if row["wrong"]))
-    errors = (
-        [Finding(ERROR, "GPU route", f"sums are wrong by: {failed_routes}", "See the report")] if failed_routes else []
-    )
-    return [*errors, Finding(NOTE, "report", f"written to {file}")]
-
-
-def _measure(comm: MPI.Intracomm, child: Child, start_time: float) -> Iterator[tuple[list[Row], list[str]]]:
-    """Time the GPU routes at each size, and after each yield all rows so far and the notes on what is missing.
-
-    This is a collective call. It stops when the next size would exceed the time limit or a GPU's free memory.
-    """
-    from hpcdl.cli.bench import routes
-    from hpcdl.cli.bench.gpu import describe
-    from hpcdl.cli.bench.host_cases import BenchOptions
-    from hpcdl.tuning.units import show_bytes
-
-    child.report_phase("starting the libraries on the GPUs")
-    options = BenchOptions(["auto"], buffers="device", form="plan", seconds=SECONDS, iterations=(ROUNDS, 20))
-    gpus, _ = routes.gpus_of(comm, options)
-    notes = [describe(comm, gpu) for gpu in gpus]
-    rows = list["Row"]()
-    seconds_per_byte = 0.0
-    order = [(ranks, gpu.library) for ranks in routes.groups_of(comm) for gpu in gpus]
-    for nbytes in SIZES:
-        start = time.monotonic()
-        # Extrapolate from the last size. It must fit the total limit, and half the time after which the parent process
-        # takes a phase for hung.
-        is_late = bool(rows) and seconds_per_byte * nbytes > min(start_time + LIMIT_S - start, PHASE_S / 2)
-        if any(watched(comm).allgather(is_late or any(ARRAYS * nbytes > gpu.free_bytes for gpu in gpus))):
-            yield rows, [*notes, f"{show_bytes(nbytes)} and more: not timed, for lack of time or GPU memory"]
-            return
-        child.report_phase(f"timing the routes at {show_bytes(nbytes)}", do="hpcdl bench --routes times them alone")
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # the findings already report these
-            new_rows, missing = routes.measure_routes(comm, options, gpus, [nbytes])
-        if not rows:
-            notes += [f"{route}: not timed: {reason}" for route, reason in missing.items()]
-        # The first size's time includes connecting, so it predicts nothing.
-        seconds_per_byte = (time.monotonic() - start) / nbytes if rows else 0.0
-        rows = sorted(rows + new_rows, key=lambda row: order.index((row["ranks"], row["buffers"])))
-        yield rows, notes
+        progress = Progress(comm, child, save)
+        try:
+            Acceptance(comm, results, progress).run()
+        except Exception as error:
+            progress.fail(error)
+        results.findings += results.problems()
+    if comm.rank == 0 and comm.size > 1 and not results.sums and (sign := sign_of_a_gpu()):
+        results.findings.append(Finding(ERROR, "GPUs", f"{sign}, but nothing could be checked on them", REMEDY))
+    verdict = results.verdict([*results.findings, *findings])
+    save(verdict)
+    return [*results.findings, Finding(NOTE, "report", f"written to {file}")], results.lines(), verdict
 
 
 def _header(comm: MPI.Intracomm, probe_results: Mapping[str, Any], *, has_gpus: bool) -> Iterator[str]:
@@ -166,7 +171,7 @@ def anonymous(text: str, names: Mapping[str, str]) -> str:
 
     A domain that follows a name is removed with it.
     """
-    text = re.sub(r"(?<![\w/])(?!/dev/shm\b)~?/[^\s:,;'\")]+", "<path>", " ".join(text.split()))
+    text = re.sub(r"(?<![\w/])(?!/dev/shm\b)~?/[^\s:,;'\")]+", "<path>", re.sub(r"\s*\n\s*", " ", text))
     text = re.sub(r"\b\d{1,3}(\.\d{1,3}){3}\b|(?<!\w)[0-9a-f]{0,4}(:[0-9a-f]{0,4}){2,7}(?!\w)", "<address>", text)
     names_pattern = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
     return re.sub(rf"(?<![^\W_])({names_pattern})(\.[a-zA-Z][\w-]*)*(?![^\W_])", lambda match: names[match[1]], text)

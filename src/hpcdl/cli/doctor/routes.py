@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -15,6 +16,8 @@ from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+    from hpcdl.cli.bench.gpu import Gpu
 
 LENGTH = 1 << 18
 """The number of float32 elements in a test. MPI sends shorter messages by a different protocol."""
@@ -68,8 +71,6 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
     from hpcdl.cli.bench.gpu import find_gpu
     from hpcdl.cli.bench.routes import plan_on
     from hpcdl.cli.selftest.cases import put, read
-    from hpcdl.comm.channel import channel
-    from hpcdl.comm.cuda import mpi_reads_devices
     from hpcdl.runtime.device import routes
 
     child.report_phase(f"starting {library} on a GPU")
@@ -95,18 +96,29 @@ def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Fi
         findings.append(
             Finding(OK, "GPU route", observation) if is_correct else Finding(ERROR, "GPU route", observation, remedy)
         )
+    child.report_phase("describing the GPUs' route", do="")
+    findings += about_setup(comm, gpu)
+    if comm.rank == 0:
+        yield from findings
+
+
+def about_setup(comm: MPI.Intracomm, gpu: Gpu) -> Iterator[Finding]:
+    """Warn if NCCL is slow or may deadlock with MPI, and say how GPU arrays travel by default (a collective call)."""
+    from hpcdl.cli.bench.gpu import uses_nccl
+    from hpcdl.comm.channel import channel
+    from hpcdl.comm.cuda import mpi_reads_devices
+    from hpcdl.runtime.device import routes
+
+    with warnings.catch_warnings(), suppress(ValueError):  # on all ranks, under HPCDL_NCCL=require
+        warnings.simplefilter("ignore")
+        uses_nccl(comm, gpu, "float32")
     # The result of setting up NCCL for this communicator, if that was tried.
     outcome = channel(comm).nccl and channel(comm).nccl.outcome
     if outcome and outcome.slowness:
-        findings.append(Finding(WARNING, "NCCL", outcome.slowness))
+        yield Finding(WARNING, "NCCL", outcome.slowness)
     if outcome and outcome.communicator and mpi_reads_devices():
         observation = (
             "MPI reads device memory beside NCCL. If both move data at once, as in a pipeline, they can deadlock"
         )
-        findings.append(
-            Finding(NOTE, "NCCL", observation, "Set HPCDL_CUDA_AWARE=0, and on a Cray MPICH_GPU_SUPPORT_ENABLED=0")
-        )
-    child.report_phase("describing the GPUs' route", do="")
-    findings.append(Finding(OK, "GPU route", f"with auto, GPU arrays travel {routes.describe(comm, gpu.device)}"))
-    if comm.rank == 0:
-        yield from findings
+        yield Finding(NOTE, "NCCL", observation, "Set HPCDL_CUDA_AWARE=0, and on a Cray MPICH_GPU_SUPPORT_ENABLED=0")
+    yield Finding(OK, "GPU route", f"with auto, GPU arrays travel {routes.describe(comm, gpu.device)}")

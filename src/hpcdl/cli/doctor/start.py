@@ -16,7 +16,7 @@ from hpcdl.cli.doctor.fabric import about_locked_memory, fastest_adapter
 from hpcdl.cli.doctor.launch import launcher_for
 from hpcdl.cli.doctor.node import MIB, MORE_SHM, SHM
 from hpcdl.cli.doctor.report import ERROR, OK, Finding, as_json, as_text
-from hpcdl.cli.doctor.watch import STARTED, Child, End
+from hpcdl.cli.doctor.watch import RAISED, STARTED, Child, End
 from hpcdl.comm.launch import LAUNCHERS, Launch, classify
 
 TOO_OLD = "hpcdl needs mpi4py 4.1 or newer"
@@ -49,7 +49,7 @@ def report(end: End, as_object: bool) -> int:
     """
     started = STARTED in end.facts
     rank = classify().rank
-    if started and end.status is not None and end.status >= 0:
+    if started and end.status is not None and end.status >= 0 and RAISED not in end.facts:
         return end.status
     findings = [finding := explain(end, classify())]
     # With an RDMA adapter, a low limit on locked memory (ulimit -l) may be the cause.

@@ -15,7 +15,8 @@ from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
-STARTED = "MPI has started"
+STARTED, RAISED, EXTRA_S = "MPI has started", "error", "extra seconds"
+"""Facts that the child may send. The last extends the time limit of the phase that it comes with."""
 
 # The time limits of MPI's start and of each later phase. Starting a thousand processes from a slow disk takes a minute.
 START_S, PHASE_S = 120.0, 60.0
@@ -34,6 +35,8 @@ class End(NamedTuple):
     @property
     def description(self) -> str:
         """A phrase that describes how the child ended, such as "hung" or "was ended by signal 11"."""
+        if RAISED in self.facts:
+            return f"raised {self.facts[RAISED]}"
         if self.status is None:
             return "hung"
         return f"was ended by signal {-self.status}" if self.status < 0 else f"ended with status {self.status}"
@@ -78,7 +81,7 @@ def watched(start_s: float = START_S, phase_s: float = PHASE_S) -> Child | End:
             phase, facts = receiver.recv()
             all_facts |= facts
             if STARTED in all_facts:
-                limit = time.monotonic() + phase_s
+                limit = time.monotonic() + phase_s + facts.get(EXTRA_S, 0)
         os.kill(pid, signal.SIGKILL)
     except (EOFError, OSError):  # the child has exited, perhaps in the middle of a message
         stuck = False
