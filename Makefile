@@ -35,7 +35,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run run-gpu check-extras test-nvrtc test test-rest test-thorough test-all test-numpy test-oldest test-newest test-rdma test-cgroup test-arm planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
+.PHONY: help venv run run-gpu check-gpu check-extras test-nvrtc test test-rest test-thorough test-all test-numpy test-oldest test-newest test-rdma test-cgroup test-arm planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -43,9 +43,10 @@ help: ## list the targets and variables
 	@sed -n 's/^\([a-z-]*\):.*## /  \1\t/p' $(MAKEFILE_LIST) | expand -t 18
 	@echo 'Variables:'
 	@printf '  %s\n' \
-	  'NP=4           ranks for run (as many as there are cores, 2 to 8) and run-gpu (as there are GPUs)' \
+	  'NP=4           ranks for run (as many as there are cores, 2 to 8) and for run-gpu and check-gpu (as there are GPUs)' \
 	  'ARGS=          more arguments, as in make run ARGS="--algorithm ring"' \
 	  'PROGRAM=my.py  what run-gpu runs in place of examples/gpu.py' \
+	  'REPORT=        the file that check-gpu writes in place of gpu-report.md' \
 	  'TESTS=tests    what to test, as in make test TESTS=tests/mpi ARGS="-k np3"' \
 	  'NAME=speed     the study: the collectives against MPI; steps, training against gloo; a wrong name lists all' \
 	  'MPI=mpich      or openmpi, or impi (Intel MPI), each in an environment of its own' \
@@ -99,15 +100,24 @@ run: $(READY) ## train a network on NP ranks with our own all-reduce, and say ho
 	  '  docs/tutorial/first-training.md' \
 	  '      the tutorial: from your own script to a first job'
 
-# An emulator stands in for two GPUs where there is none, and installs what it needs into build/.
+# Emulators stand in for four GPUs where there is none, and install what they need into build/.
 PROGRAM ?= examples/gpu.py
-GPUS     = $(if $(FAKECUDA_ORDER),0,$(shell tests/gpu/count_gpus.sh))
+REPORT  ?= gpu-report.md
+GPUS     = $(shell FAKECUDA_ORDER=$(FAKECUDA_ORDER) tests/gpu/count_gpus.sh)
 GPU_NP   = $(if $(filter file,$(origin NP)),$(if $(filter 0 1,$(GPUS)),2,$(GPUS)),$(NP))
+# On real GPUs, install CuPy and NCCL, and set $venv to the environment that has them. IN_VENV moves a command there.
+INSTALL  = venv=$(if $(and $(VENV),$(filter-out 0,$(GPUS))),$$(PYTHON=$(PYTHON) MPI=$(MPI) tests/gpu/install.sh $(1)),$(VENV))
+IN_VENV  = $(if $(VENV),$(patsubst $(VENV)/bin/%,$${venv}/bin/%,$(1)),$(1))
 
 run-gpu: $(READY) ## sum a CuPy array by each algorithm, on the GPUs or, where there is none, on emulated ones
-	@venv=$(if $(and $(VENV),$(filter-out 0,$(GPUS))),$$(PYTHON=$(PYTHON) MPI=$(MPI) tests/gpu/install.sh),$(VENV)) && \
-	  PYTHON=$(PYTHON) $(if $(filter file,$(origin PROGRAM)),EMULATE=cupy) tests/gpu/run.sh \
-	  $(patsubst $(VENV)/bin/%,$${venv}/bin/%,$(MPIEXEC) -n $(GPU_NP) $(PYTHON)) $(PROGRAM) $(ARGS)
+	@$(call INSTALL) && PYTHON=$(PYTHON) $(if $(filter file,$(origin PROGRAM)),EMULATE=cupy) tests/gpu/run.sh \
+	  $(call IN_VENV,$(MPIEXEC) -n $(GPU_NP) $(PYTHON)) $(PROGRAM) $(ARGS)
+
+# The doctor also reports on machines without a GPU, which is no success here.
+check-gpu: $(READY) ## the acceptance run for GPUs: check and time every route and a training step; up to ten minutes
+	@$(call INSTALL) && PYTHON=$(PYTHON) tests/gpu/run.sh \
+	  $(call IN_VENV,$(MPIEXEC) -n $(GPU_NP) $(PYTHON)) -m hpcdl doctor --report "$(REPORT)" $(ARGS)
+	@grep -q '^Verdict: PASSED' "$(REPORT)"
 
 # Compile every kernel that CuPy generates for hpcdl with NVIDIA's and AMD's compilers, which need no GPU; ARGS="80 gfx942"
 ROCM_HOME ?= $(firstword $(wildcard /opt/rocm) build/rocm)
@@ -190,7 +200,9 @@ guard: $(READY)
 
 test-gpu: TESTS = tests/gpu
 test-gpu: $(READY) ## test CuPy and torch on a GPU or, where there is none, on emulated ones
-	PYTHON=$(PYTHON) tests/gpu/run.sh $(PYTHON) -m pytest --tiers=$(TIERS) $(TESTS) $(ARGS)
+	@$(call INSTALL,test) && export PYTHON=$(call IN_VENV,$(PYTHON)) && \
+	  tests/gpu/run.sh sh -c '"$$PYTHON" tests/gpu/require.py && exec "$$@"' sh \
+	  $$PYTHON -m pytest -rfEs --tiers=$(TIERS) $(TESTS) $(ARGS)
 
 test-finetune: TESTS = tests/finetune
 # Install Transformers and its relatives, download distilgpt2 and fine-tune it for a few steps

@@ -59,6 +59,43 @@ def test_cuda_is_chosen_by_the_driver_and_the_oldest_card(tmp_path, driver, capa
     assert bool(done.returncode) == (not venv) and f"supports up to CUDA {driver[:2]}" in done.stderr
 
 
+AMD_SMI = '#!/bin/sh\nfor n in 0 1 2; do echo "GPU[$n] : Device Name: MI250X"; echo "GPU[$n] : Device ID: 1"; done\n'
+
+
+def started(folder, command, **variables):
+    variables |= {"PATH": f"{folder}:{os.environ['PATH']}"}
+    return subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, timeout=HANG_S)
+
+
+@pytest.mark.parametrize(
+    ("files", "variables", "output"),
+    [
+        ({"rocm-smi": AMD_SMI}, {}, "AMD GPUs: 3\nemulator:\n"),
+        ({"rocm-smi": AMD_SMI}, {"ROCR_VISIBLE_DEVICES": "0,2"}, "AMD GPUs: 2\nemulator:\n"),
+        ({"nvidia-smi": SMI}, {"ROCR_VISIBLE_DEVICES": "0"}, "GPU 0: NVIDIA A100\nemulator:\n"),
+        ({"rocm-smi": AMD_SMI}, {"HIP_VISIBLE_DEVICES": "-1"}, ""),
+        ({"nvidia-smi": SMI}, {"CUDA_VISIBLE_DEVICES": ""}, ""),
+    ],
+)
+def test_a_machine_with_a_gpu_gets_no_emulator(tmp_path, files, variables, output):
+    write(tmp_path, {"nvidia-smi": "#!/bin/sh\n"} | files)
+    done = started(tmp_path, ["tests/gpu/run.sh", "sh", "-c", "echo emulator:$FAKECUDA_BUILT"], **variables)
+    assert (done.stdout, bool(done.returncode), "none is visible" in done.stderr) == (output, not output, not output)
+
+
+@pytest.mark.parametrize("target", ["run-gpu", "check-gpu", "test-gpu"])
+def test_each_target_for_gpus_installs_first_and_on_amd_asks_for_the_sites_cupy(tmp_path, target):
+    write(tmp_path, {"nvidia-smi": "#!/bin/sh\n", "rocm-smi": AMD_SMI, "bin/python": "#!/bin/sh\nexit 1\n"})
+    done = started(tmp_path, ["make", target, f"VENV={tmp_path}", "READY="])
+    assert done.returncode and "PYTHON=python3" in done.stderr and "emulating" not in done.stdout
+
+
+def test_the_gpu_tests_fail_without_their_libraries(tmp_path):
+    write(tmp_path, {"nvidia-smi": SMI, "cupy.py": "raise ImportError", "torch.py": "raise ImportError"})
+    done = started(tmp_path, ["make", "test-gpu", f"PYTHON={sys.executable}"], PYTHONPATH=str(tmp_path))
+    assert done.returncode and "CuPy cannot be imported" in done.stderr and "torch is not installed" in done.stderr
+
+
 @pytest.mark.thorough
 @pytest.mark.real_start
 @pytest.mark.parametrize("case", ["listed", "allocated", "example"])

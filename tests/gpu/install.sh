@@ -1,8 +1,17 @@
 #!/bin/sh
 # Install CuPy and NCCL for a CUDA version that the driver and all GPUs support, and print the environment that has them.
-# That is $PYTHON's, unless its torch or CuPy is for another version. For make run-gpu.
+# That is $PYTHON's, unless its torch or CuPy is for another version. For make run-gpu, check-gpu and test-gpu;
+# the last passes further extras, for a second environment.
 set -e
 exec 3>&1 >&2
+
+venv=$(dirname "$(dirname "$PYTHON")")
+if [ "$("$(dirname "$0")/vendor.sh")" = amd ]; then
+  "$PYTHON" -c 'import cupy' 2>/dev/null && echo "$venv" >&3 && exit
+  echo "This machine has AMD GPUs, and CuPy for ROCm is not installed for you. Load your site's, and name its Python and" \
+    "launcher: make ... PYTHON=python3 MPIEXEC=srun (docs/how-to/gpu.md). FAKECUDA_ORDER=late takes the emulators instead"
+  exit 1
+fi
 
 driver=$(nvidia-smi | sed -n 's/.*CUDA[A-Z ]* Version: *\([0-9][0-9]*\).*/\1/p' | head -n 1)
 capability=$(nvidia-smi --query-gpu=compute_cap --format=csv,noheader 2>/dev/null | grep -E '^[0-9]+\.[0-9]$' | sort -n | head -n 1)
@@ -24,17 +33,17 @@ why="CUDA 13 needs driver 580 and compute capability 7.5"
 if [ "$installed$cuda" = 1213 ]; then cuda=12 why="that is what is installed"; fi
 echo "Taking CUDA $cuda: $facts; $why"
 
-venv=$(dirname "$(dirname "$PYTHON")") extras=cuda$cuda
+extras=cuda$cuda
 if [ "${installed:-$cuda}" != $cuda ]; then  # the two versions of NCCL's library would overwrite each other
   echo "$venv has packages for CUDA $installed, which cannot run here. Using .venv-${MPI:-mpich}-cuda$cuda, which has no torch"
-  venv=.venv-${MPI:-mpich}-cuda$cuda extras=$extras,${MPI:-mpich} torch=
+  venv=.venv-${MPI:-mpich}-cuda$cuda extras=$extras,${MPI:-mpich}${1:+,$1} torch=
   [ -d "$venv" ] || "$PYTHON" -m venv --without-pip "$venv"
 fi
-if [ "$(cupy_of "$venv/bin/python")" != $cuda ] || ! "$venv/bin/python" -c 'import cupy, nccl' 2>/dev/null; then
+if [ "$(cupy_of "$venv/bin/python")" != $cuda ] || ! "$venv/bin/python" -c "import cupy, nccl${1:+, pytest, ml_dtypes}" 2>/dev/null; then
   echo "Installing CuPy and NCCL; some minutes, once"
   library=nvidia-nccl-cu$cuda
   [ -z "$torch" ] || library=  # a CUDA build of torch has brought it
   "$PYTHON" -m pip install --quiet 'pip>=22.3'  # for --python
-  "$PYTHON" -m pip --python "$venv/bin/python" install --quiet --constraint constraints.txt --editable ".[$extras]" $library
+  "$PYTHON" -m pip --python "$venv/bin/python" install --quiet --constraint constraints.txt --editable ".[$extras]" $library ${1:+ml-dtypes}
 fi
 echo "$venv" >&3

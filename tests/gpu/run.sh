@@ -1,15 +1,22 @@
 #!/bin/sh
 # Run a command on the GPU that is here or, where there is none, with CuPy and torch on emulated ones; see README.md.
 set -e
-if [ -z "$FAKECUDA_ORDER" ] && [ "$("$(dirname "$0")/count_gpus.sh")" != 0 ]; then
-  nvidia-smi -L
+vendor=$("$(dirname "$0")/vendor.sh")
+if [ "$vendor" ]; then
+  count=$("$(dirname "$0")/count_gpus.sh")
+  if [ "$count" = 0 ]; then
+    echo "This machine has a GPU ($vendor), but none is visible: check the driver, the job's request for GPUs, and" \
+      "the variables *_VISIBLE_DEVICES. FAKECUDA_ORDER=late takes the emulators instead" >&2
+    exit 1
+  fi
+  if [ "$vendor" = nvidia ]; then nvidia-smi -L; else echo "AMD GPUs: $count"; fi
   exec "$@"
 fi
 if [ "$(uname -sm)" != "Linux x86_64" ] || ! command -v "${CXX:-g++}" >/dev/null; then
   echo "No GPU, and the emulators need x86-64 Linux and g++" >&2
   exec "$@"
 fi
-echo "No GPU: emulating two, order ${FAKECUDA_ORDER:=late}, CUDA-aware MPI ${FAKECUDA_AWARE:=0}"
+echo "No GPU: emulating four, order ${FAKECUDA_ORDER:=late}, CUDA-aware MPI ${FAKECUDA_AWARE:=0}"
 export FAKECUDA_ORDER FAKECUDA_AWARE
 tests=$(dirname "$0")/..
 if [ "$EMULATE" = cupy ]; then  # torch's emulator takes long to build
