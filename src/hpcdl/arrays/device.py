@@ -28,9 +28,16 @@ CUDA_SUCCESS, CUDA_NOT_READY = 0, 600
 
 class _Thread(threading.local):
     restores_device = True
+    has_context = False
 
 
 _thread = _Thread()
+_latest_gpu: Device | None = None
+
+
+def latest_gpu() -> Device | None:
+    """Return the GPU on which this process has last started a collective, or None."""
+    return _latest_gpu
 
 
 def leave_device_unchosen() -> None:
@@ -98,6 +105,15 @@ class Device:
     def use(self) -> None:
         """Make it this thread's current device from here on."""
 
+    def bind_context(self) -> None:
+        """Make its CUDA context current on one of hpcdl's threads, for a library that relies on that, such as UCX."""
+        self.use()
+        if not _thread.has_context:
+            # A new thread's device is already GPU 0, and torch may skip setting it. Any other call binds the context.
+            self.record(self.communication_stream())
+            _thread.has_context = True
+        leave_device_unchosen()
+
     def current_stream(self) -> Stream:
         """Return this thread's current stream of the device."""
 
@@ -126,6 +142,9 @@ class Device:
 
     def ready(self, stream: Stream) -> Event:
         """Record an event after the caller's kernels on `stream`. Raise if that is being captured into a CUDA graph."""
+        global _latest_gpu
+        if not self.is_host:
+            _latest_gpu = self  # every call on a GPU begins here, before it hands MPI any pointer
         if self._is_capturing(stream):
             message = (
                 f"the current stream of {self} is being captured into a CUDA graph, and a collective cannot be: the "

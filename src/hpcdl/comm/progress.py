@@ -18,8 +18,9 @@ from typing import Any, Literal, Protocol, TypeVar
 
 from mpi4py import MPI
 
-from hpcdl.arrays.device import leave_device_unchosen
+from hpcdl.arrays.device import latest_gpu, leave_device_unchosen
 from hpcdl.comm.backoff import SHORTEST_NAP_S, Backoff
+from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.pump import pump
 from hpcdl.comm.signals import signals_postponed
@@ -138,6 +139,17 @@ _cpu_usage = _CpuUsage()
 def turn() -> bool:
     """Let MPI make progress, then advance the operations in flight. Return whether there may be more to do at once."""
     return pump() | drive_all()
+
+
+def _bind_gpu() -> None:
+    """Give one of hpcdl's threads the rank's GPU, before it calls an MPI that may hold pointers to GPU memory.
+
+    Any call of MPI advances all messages. UCX up to 1.18 copies in the calling thread's CUDA context, and fails if
+    there is none, as on a new thread.
+    """
+    if (device := latest_gpu()) and mpi_reads_devices(device.is_rocm):
+        with suppress(RuntimeError):  # the GPU has failed, which the calls on it raise
+            device.bind_context()
 
 
 def wait(request: Waitable, me: object = None) -> Literal[True]:
@@ -282,6 +294,7 @@ class Engine:
             # That is set anew in each pass, since a job that selects a GPU resets it.
             leave_device_unchosen()
             if self._jobs:
+                _bind_gpu()
                 self._run_detached(self._jobs.popleft(), lambda: bool(in_flight))
                 continue
             self.idle = not in_flight
@@ -352,6 +365,7 @@ class Engine:
         backoff = Backoff(self._nap, shares_core=True)
         was_urgent = False
         while self._has_work():
+            _bind_gpu()
             moved = turn()
             if not self.is_current():  # another thread has taken over, whose wake-up a nap here could take
                 return
@@ -438,6 +452,7 @@ def without_blocking(call: Callable[[], Result], check_errors: Callable[[], obje
 
     def run() -> None:
         try:
+            _bind_gpu()
             future.set_result(call())
         except BaseException as error:
             future.set_exception(error)
