@@ -7,6 +7,8 @@ reductions and of Iallgatherv do not refer to their buffers at all.
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
@@ -18,6 +20,16 @@ Request = TypeVar("Request", bound="MPI.Request")
 def keep_past_exit(value: object) -> None:
     """Never free a value: MPI_Finalize still delivers messages after Python has cleared its modules."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
+
+
+@contextmanager
+def kept_on_error(buffer: object) -> Iterator[None]:
+    """Never free a host buffer if the block raises: a copy from a GPU may still be on its way there."""
+    try:
+        yield
+    except BaseException:
+        keep_past_exit(buffer)
+        raise
 
 
 _pending: dict[int, tuple[MPI.Request, tuple[object, ...]]] = {}

@@ -14,6 +14,7 @@ from hpcdl.arrays import nccl
 from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.comm.pending import kept_on_error
 from hpcdl.comm.progress import poll_until
 from hpcdl.errors import HpcdlError, in_step
 from hpcdl.runtime import native
@@ -215,8 +216,9 @@ class DeviceCall:
     def _then_download(self, steps: Steps, memory: Any) -> Steps:
         """Run the steps, then copy the result from the GPU's `memory` to the host copy, and wait for that."""
         yield from steps
-        memory.download(0, len(self._host_copy), self._host_copy)
-        yield from self._wait_for_stream()  # CUDA 12 does not promise to wait, even for pageable memory
+        with kept_on_error(self._host_copy):
+            memory.download(0, len(self._host_copy), self._host_copy)
+            yield from self._wait_for_stream()  # CUDA 12 does not promise to wait, even for pageable memory
 
     def _wait_for_stream(self) -> Steps:
         """Return the steps that wait until the communication stream has finished its current work."""

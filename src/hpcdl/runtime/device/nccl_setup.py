@@ -19,6 +19,7 @@ from hpcdl.arrays.nccl import BYTE, ID_BYTES, Communicator
 from hpcdl.arrays.vector import Vector
 from hpcdl.comm.agreement import max_over_ranks, texts_of_all
 from hpcdl.comm.channel import Channel
+from hpcdl.comm.pending import kept_on_error
 from hpcdl.comm.progress import poll_until
 from hpcdl.kernel.instructions import NUMBERED_TAGS
 from hpcdl.logs import warn
@@ -304,8 +305,9 @@ class _Trial:
                 api.group_end()
         if not (self._wait(communicator) and self._wait(communicator, device.record(stream).query)):
             return self.problem
-        received.download(0, nbytes, downloaded := np.empty(nbytes, np.uint8))
-        device.synchronize()
+        with kept_on_error(downloaded := np.empty(nbytes, np.uint8)):
+            received.download(0, nbytes, downloaded)
+            device.synchronize()
         is_intact = np.array_equal(downloaded, _patterns([(peer, rank) for peer in peers]))
         return "" if is_intact else "a test pattern arrived changed through NCCL"
 

@@ -14,6 +14,7 @@ from hpcdl.arrays.vector import Vector
 from hpcdl.collectives import Span
 from hpcdl.collectives.radix import merged
 from hpcdl.comm.channel import Channel
+from hpcdl.comm.pending import kept_on_error
 from hpcdl.comm.progress import poll_until
 from hpcdl.kernel.instructions import Move
 from hpcdl.kernel.lines import Irecv, Post
@@ -44,10 +45,11 @@ def run(script: Script, channel: Channel, device: Device, x: Vector, out: Vector
         yield from poll_until(channel.pinned.is_idle, channel.check_errors)
     host_copies = pinned.host[: x.nbytes], pinned.host[out_offset:]
     memories: list[Any] = [x.device, out.device]
-    for buffer, (lo, hi) in downloads:
-        memories[buffer].download(lo, hi, host_copies[buffer][lo:hi])
     if downloads:
-        yield from poll_until(device.record(stream).query, channel.check_errors)
+        with kept_on_error(pinned.host):
+            for buffer, (lo, hi) in downloads:
+                memories[buffer].download(lo, hi, host_copies[buffer][lo:hi])
+            yield from poll_until(device.record(stream).query, channel.check_errors)
     scratch = programs.take_scratch(channel.spare, script.scratch_bytes)
     yield from programs.run(programs.program_of(script), channel.port, (*host_copies, scratch), tag, channel.waiting)
     for buffer, (lo, hi) in uploads:
