@@ -1,4 +1,4 @@
-"""Arrays on a GPU, CuPy's and torch's; the ranks may share one. `make test-gpu` emulates one where there is none."""
+"""Arrays on a GPU, CuPy's and torch's. `make test-gpu` emulates GPUs where there is none."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from hpcdl.runtime.device.kernels import Kernels
 @pytest.mark.ranks(2, 3)
 @pytest.mark.exhaustive(but="cupy-np3")
 def test_every_two_circumstances_meet_on_the_device(
-    comm: MPI.Intracomm, library: Library, monkeypatch: pytest.MonkeyPatch
+    comm: MPI.Intracomm, library: Library, take_route: Callable[[str], None], emulators: Any
 ) -> None:
-    if settings.NCCL is None:  # torch's on 2 ranks go by NCCL, the others by MPI
-        monkeypatch.setattr(settings, "NCCL", (library.name, comm.size) == ("cuda", 2))
-    if library.name == "cupy" and comm.size > 2:
+    if settings.NCCL is None:
+        take_route("nccl" if (library.name, comm.size) == ("cuda", 2) else "mpi")
+    if library.name == "cupy" and comm.size > 2 and emulators.cupy:
         pytest.skip("slow on the emulator; torch runs the same scripts")
     halves = ("float16",) if library.name == "cupy" else ("float16", "bfloat16")
     circumstances = {
@@ -60,21 +60,20 @@ def test_kernels_of_a_stream_have_ended_when_the_numbers_travel(comm: MPI.Intrac
 
 
 @pytest.mark.parametrize("form", ["plain", "i", "plan"])
-def test_arrays_need_not_be_on_the_current_device(comm: MPI.Intracomm, library: Library, form: str) -> None:
-    if min(comm.allgather(library.devices)) < 2:
-        pytest.skip("fewer than two GPUs")
-    if mpi_reads_devices():
-        pytest.skip("a CUDA-aware MPI wants the array's device to be current")
+def test_arrays_need_not_be_on_the_current_device(
+    comm: MPI.Intracomm, library: Library, other_gpu: int, monkeypatch: pytest.MonkeyPatch, form: str
+) -> None:
+    monkeypatch.setattr(settings, "CUDA_AWARE", False)  # such an MPI wants the array's device to be current
     mine = np.arange(1000, dtype="float32") + comm.rank
     right = sum(np.arange(1000) + rank for rank in range(comm.size))
     for algorithm in collectives.names(comm.size):
-        with library.on(1):
+        with library.on(other_gpu):
             x, base = library.ones(1000), library.ones(2000)
             put(x, mine)
             put(base[::2], mine)
         call("allreduce", form, x, comm, algorithm=algorithm)
         call("allreduce", form, base[::2], comm, algorithm=algorithm)
-        with library.on(1):
+        with library.on(other_gpu):
             assert (read(x) == right).all()
             assert (read(base)[::2] == right).all()
             assert (read(base)[1::2] == 1).all()
@@ -133,7 +132,7 @@ def test_an_array_of_another_library_is_reduced_in_its_own_memory(
     comm: MPI.Intracomm, cupy_library: Library, cupy: Any
 ) -> None:
     """Also on a device that is not the current one: cupy.asarray would copy, and the sum would go into the copy."""
-    with cupy_library.on(0 if mpi_reads_devices() else cupy_library.devices - 1):
+    with cupy_library.on((comm.rank + (not mpi_reads_devices())) % cupy_library.devices):
         foreign = Foreign(cupy_library.ones(1000))
     cupy.cuda.get_current_stream().synchronize()
     assert hpcdl.allreduce(foreign, comm) is foreign
@@ -183,8 +182,7 @@ def test_a_read_only_array_is_accepted_wherever_it_is_only_read(
 def test_the_selftest_is_right_about_device_arrays(
     library: Library, command: Callable[..., CompletedProcess[str]]
 ) -> None:
-    with library.on(0):  # it makes another one the current device
-        done = command("selftest", "--only", library.name, "--time", "2s")
+    done = command("selftest", "--only", library.name, "--time", "2s")
     assert done.returncode == 0, done.stdout + done.stderr
     assert library.name in done.stdout
 
@@ -206,7 +204,7 @@ def test_a_call_stays_on_the_stream_under_which_it_was_made(
         return x, hpcdl.iallreduce(x, own, algorithm="ring")
 
     def in_a_thread(own: MPI.Intracomm) -> Any:
-        with library.stream():
+        with library.on(comm.rank % library.devices), library.stream():
             x, work = fill_and_start(own)
             both_began.wait()
             work.wait()
@@ -330,11 +328,10 @@ def test_a_large_array_is_added_by_few_kernels(comm: MPI.Intracomm, cupy: Any, m
 
 
 def test_pinned_memory_is_a_few_pieces_under_the_devices_own_context(
-    comm: MPI.Intracomm, cupy_library: Library, cupy: Any, monkeypatch: pytest.MonkeyPatch
+    comm: MPI.Intracomm, cupy_library: Library, cupy: Any, take_route: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However long the array. Under another device's, each rank would take some hundred MB there."""
-    if mpi_reads_devices():
-        pytest.skip("no pinned memory")
+    take_route("staged")
     pinned, last = Asked(monkeypatch, cupy, cupy.cuda, "alloc_pinned_memory"), cupy_library.devices - 1
     with cupy_library.on(last):
         x = cupy_library.ones(10 << 20)

@@ -280,7 +280,7 @@ def test_torchs_wrappers_train_to_the_cpus_weights(world, comm, gpu, stream, nam
     assert_same(found, right, name, tolerance=5e-4)
 
 
-def test_later_messages_do_not_make_a_call_wait_for_later_kernels_and_keep_their_order(comm, world, gpu, torchdevice):
+def test_later_messages_do_not_make_a_call_wait_for_later_kernels_and_keep_their_order(comm, world, gpu):
     x, y, on_host = torch.ones(100_003, device=gpu), torch.ones(5, device=gpu), torch.full((5,), 3.0)
     hpcdl.allreduce(torch.ones(1, device=gpu), comm)
     if comm.rank:  # so that rank 0 starts its messages before the call can begin

@@ -85,10 +85,8 @@ def test_loading_opens_no_other_gpu(comm, folder, gpu, torchdevice):
         assert loaded.extra.device == CPU and torchdevice.contexts() == opened
 
 
-def test_the_random_state_is_that_of_the_models_gpu(comm, folder, gpu):
-    if torch.cuda.device_count() < 2:
-        pytest.skip("needs two GPUs")
-    other = torch.device("cuda", (gpu.index + 1) % torch.cuda.device_count())
+def test_the_random_state_is_that_of_the_models_gpu(comm, folder, gpu, other_gpu):
+    other = torch.device("cuda", other_gpu)
     model = network(other)
     torch.rand(3 + comm.rank, device=other)
     save_checkpoint(folder, model=model, comm=comm)

@@ -6,7 +6,6 @@ import torch
 from cases import call
 
 import hpcdl
-from hpcdl import settings
 from hpcdl.cli.selftest.cases import read
 
 pytestmark = pytest.mark.thorough(only="np2")
@@ -85,8 +84,8 @@ def test_on_three_ranks(comm, library, transport, rows):
 
 
 @pytest.mark.ranks(2, 3)
-def test_by_cuda_ipc(comm, cupy_library, by_mpi, monkeypatch):
-    monkeypatch.setattr(settings, "CUDA_IPC", True)
+def test_by_cuda_ipc(comm, cupy_library, take_route):
+    take_route("ipc")
     with cupy_library.stream():
         for rows, dtype in ((5, "float32"), (9001, "float16")):
             compare(comm, cupy_library, rows, dtype)

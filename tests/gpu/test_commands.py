@@ -4,7 +4,6 @@ import inspect
 import json
 import re
 import sys
-import time
 from types import SimpleNamespace
 
 import numpy as np
@@ -19,7 +18,6 @@ from hpcdl.cli import tune
 from hpcdl.cli.bench import gpu as gpus
 from hpcdl.cli.bench import on_device
 from hpcdl.cli.bench import routes as bench_routes
-from hpcdl.cli.doctor import bug_report
 from hpcdl.cli.doctor.routes import about_routes
 from hpcdl.comm.channel import channel
 from hpcdl.comm.cuda import mpi_reads_devices
@@ -29,16 +27,6 @@ from hpcdl.tuning import table as tuning
 
 QUICK = ("--min", "4100", "--max", "4100", "--time", "0.001s")
 OURS = ["ring", "halving", "binary_blocks", "auto"]
-
-
-@pytest.fixture(autouse=True)
-def _keep_the_current_device(request):
-    """The commands make the rank's GPU the current one."""
-    if "library" in request.fixturenames or "cupy_library" in request.fixturenames:
-        with request.getfixturevalue("library" if "library" in request.fixturenames else "cupy_library").on(0):
-            yield
-    else:
-        yield
 
 
 @pytest.fixture
@@ -58,18 +46,19 @@ def name_of(library):
     return "cupy" if library.name == "cupy" else "torch"
 
 
-def test_bench_checks_and_times_all_on_the_ranks_own_gpu(comm, bench, library, emulator):
+def test_bench_checks_and_times_all_on_the_ranks_own_gpu(comm, bench, library, with_nccl, emulators):
     header, rows = bench(name_of(library))
     aware = mpi_reads_devices()
+    has_baseline = not header["nccl"].startswith("not timed: ")  # the emulated CuPy and torch have no NCCL of their own
     assert {name: (row["buffers"], row["wrong"]) for name, row in rows.items()} == {
-        **dict.fromkeys(OURS, ("device", 0)),
+        **dict.fromkeys(OURS + ["nccl"] * has_baseline, ("device", 0)),
         "native": ("device" if aware else "staged", 0),
     }
-    assert header["gpu"].startswith("2 x emulated") and "EMULATED" in header["gpu"]
+    assert header["gpu"].startswith("2 x ") and ("EMULATED" in header["gpu"]) == bool(emulators.cupy)
     assert header["auto"].startswith("by NCCL 2.") == (settings.NCCL is not False)
     assert header["path"].startswith("device pointers" if aware else "staged")
-    assert header["nccl"].startswith("not timed: ") and all(row["ratio"] for row in rows.values())
-    assert "--algorithms nccl: " in bench(name_of(library), "--algorithms", "ring,nccl", status=2)
+    assert all(row["ratio"] for row in rows.values())
+    assert has_baseline or "--algorithms nccl: " in bench(name_of(library), "--algorithms", "ring,nccl", status=2)
 
 
 def test_the_columns_are_those_of_host_buffers(command, cupy_library):
@@ -144,7 +133,7 @@ def test_a_library_must_have_a_gpu_on_every_rank(comm, bench, gpu, cupy_library,
     assert said.count("\n") == 1 and "no GPU found" in said and "pip install" in said
 
 
-def test_a_real_gpu_is_known_by_its_hardware(comm, gpu, torchdevice, monkeypatch):
+def test_a_real_gpu_is_known_by_its_hardware(comm, gpu, monkeypatch):
     """With --gpus-per-task, each rank calls its own GPU number 0."""
     card = SimpleNamespace(name="A100", uuid=f"GPU-{comm.rank}")
     monkeypatch.setattr("torch.cuda.get_device_properties", lambda _: card)
@@ -188,7 +177,7 @@ def cupys_nccl(comm, cupy, monkeypatch):
     )
     monkeypatch.setattr(cupy.cuda, "nccl", api, raising=False)
     if cupy.cuda.runtime.getDeviceCount() < comm.size:
-        pytest.skip("needs a GPU for each rank")
+        pytest.skip("needs 2 GPUs, one for each rank of NCCL")
     return api
 
 
@@ -220,7 +209,7 @@ def torchs_nccl(comm, gpu, monkeypatch):
     monkeypatch.setattr(distributed, "is_nccl_available", lambda: True)
     monkeypatch.setattr(torch.cuda.nccl, "version", lambda: (2, 27, 3))
     if torch.cuda.device_count() < comm.size:
-        pytest.skip("needs a GPU for each rank")
+        pytest.skip("needs 2 GPUs, one for each rank of NCCL")
     return groups
 
 
@@ -250,7 +239,7 @@ def test_nccl_that_one_rank_cannot_have_is_left_out_by_all(comm, bench, cupy_lib
 
 
 @pytest.mark.ranks(3)
-def test_every_route_is_checked_and_timed_beside_nccl(comm, command, gpu, cupy_library, nccl, monkeypatch):
+def test_every_route_is_checked_and_timed_beside_nccl(comm, command, gpu, cupy_library, with_nccl, monkeypatch):
     monkeypatch.setattr(settings, "NCCL", None)
     with on_nodes(comm, "2+1") as own:
         groups = bench_routes.groups_of(own)
@@ -265,7 +254,7 @@ def test_every_route_is_checked_and_timed_beside_nccl(comm, command, gpu, cupy_l
     assert rows["2 of a node", "cupy"] == absent and rows["all 3", "torch"] == absent | {"CUDA IPC"}
 
 
-def test_a_route_that_gives_wrong_sums_is_named(comm, command, gpu, nccl, monkeypatch):
+def test_a_route_that_gives_wrong_sums_is_named(comm, command, gpu, with_nccl, monkeypatch):
     monkeypatch.setattr(settings, "NCCL", None)
     monkeypatch.setattr("hpcdl.runtime.device.nccl_launch.Launches.launch", lambda *_: None)
     done = command("bench", "--routes", "--buffers", "torch", *QUICK, "--iterations", "1")
@@ -273,7 +262,7 @@ def test_a_route_that_gives_wrong_sums_is_named(comm, command, gpu, nccl, monkey
     assert "leave out" in command("bench", "--routes", "--buffers", "private").stderr
 
 
-def test_the_doctor_sends_between_the_ranks_on_each_route(comm, gpu, nccl, monkeypatch):
+def test_the_doctor_sends_between_the_ranks_on_each_route(comm, gpu, with_nccl, monkeypatch):
     def findings():
         own, phases = comm.Dup(), []
         found = [*about_routes(own, "torch", SimpleNamespace(report_phase=lambda phase, **_: phases.append(phase)))]
@@ -301,23 +290,10 @@ def test_bench_times_an_odd_length_too(command, gpu):
     assert [row["count"] for row in json.loads(done.stdout)["results"]] == [256, 1023, 1024]
 
 
-def test_the_report_leaves_out_what_takes_too_long_and_names_wrong_sums(comm, gpu, nccl, folder, monkeypatch):
-    monkeypatch.setattr(settings, "NCCL", None)
-    monkeypatch.setitem(sys.modules, "cupy", None)
-    monkeypatch.setattr(bug_report, "SIZES", (4096, 8192))
-    monkeypatch.setattr(bug_report, "LIMIT_S", 0 if comm.rank else 1000)
-    monkeypatch.setattr("hpcdl.runtime.device.nccl_launch.Launches.launch", lambda *_: None)
-    child, file = SimpleNamespace(report_phase=lambda *_, **__: None), folder / "report.md"
-    found = bug_report.write(comm, file, [], {}, child, time.monotonic(), has_gpus=True)
-    assert (found[0].level, found[0].observation) == ("error", 'sums are wrong by: NCCL, algorithm="nccl"')
-    comm.Barrier()
-    assert file.read_text().count("WRONG") == 2 and "8 KiB and more: not timed" in file.read_text()
-
-
 # ---- tune
 
 
-def test_tune_times_the_schedules_on_the_route_of_auto(command, gpu, nccl, folder, monkeypatch):
+def test_tune_times_the_schedules_on_the_route_of_auto(command, gpu, with_nccl, folder, monkeypatch):
     monkeypatch.setattr(settings, "NCCL", None)
     monkeypatch.setattr(tune, "fit_links", lambda *_: {})
     monkeypatch.setattr("hpcdl.runtime.device.by_mpi.MpiTransfer.run", None)

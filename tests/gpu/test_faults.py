@@ -1,11 +1,16 @@
 """Any call of the CUDA runtime or of NCCL may fail on one rank: it raises, and no rank hangs or gets a wrong sum."""
 
+import gc
 import re
+import weakref
 from pathlib import Path
 
 import pytest
 from limits import HANG_S
 
+import hpcdl
+from hpcdl.arrays.cupy import CupyMemory
+from hpcdl.runtime.device import nccl_setup
 from hpcdl.testing.launch import run_ranks
 
 PROGRAM = str(Path(__file__).parents[1] / "support/gpu_faults.py")
@@ -60,6 +65,25 @@ def sweep_every_call(library, route, fault):
         forms.remove("first")  # a failed set-up is refused by name, as test_nccl.py shows
     raised = sweep(library, route, 1, [f"{form}:{fault}" for form in forms])
     assert any(raised.values()) or fault == "pinned memory"  # without which calls only get slower
+
+
+def test_a_host_buffer_outlives_a_download_that_an_error_has_abandoned(comm, cupy, with_nccl, monkeypatch):
+    """NCCL's test pattern is on its way to the host when the next call fails."""
+    targets, download = [], CupyMemory.download
+
+    def download_and_fail(memory, lo, hi, host):
+        download(memory, lo, hi, host)
+        targets.append(weakref.ref(host))
+        raise RuntimeError("out of memory")
+
+    monkeypatch.setattr(nccl_setup, "outcomes", {})
+    monkeypatch.setattr(nccl_setup, "warn", lambda _: None)
+    monkeypatch.setattr(hpcdl.settings, "NCCL", None)
+    monkeypatch.setattr(CupyMemory, "download", download_and_fail)
+    with pytest.raises(ValueError, match="out of memory"):
+        hpcdl.allreduce(cupy.ones(5, "float32"), comm, algorithm="nccl")
+    gc.collect()
+    assert targets and all(target() is not None for target in targets)
 
 
 FAILS_BEFORE_MPI_ALLREDUCE = """

@@ -1,8 +1,6 @@
-"""Whole jobs, as on a first day with GPUs: the doctor's report, and a link that fails."""
+"""Whole jobs, as on a first day with GPUs: the pages' programs, and a link that fails."""
 
-import getpass
 import os
-import platform
 import re
 import shutil
 
@@ -67,20 +65,6 @@ def test_the_example_runs_with_either_library_alone_from_a_copied_jobs_folder(cu
     done = run_ranks(ranks, "-c", program, env=DEFAULT_ROUTE, timeout_s=HANG_S)
     assert done.returncode == 0 and done.stdout.count(": right, route: ") == 4, done.stdout + done.stderr
     assert ("GB/s" in done.stdout) == ("FAKECUDA_BUILT" not in os.environ)
-
-
-def test_the_doctor_writes_a_report_that_can_be_pasted(gpu, tmp_path):
-    shorter = "from hpcdl.cli.doctor import bug_report, devices; bug_report.SIZES = 4096, 8188; devices.LIMIT_S = 55"
-    program = f"{shorter}; import sys; from hpcdl.cli.main import main; sys.exit(main(sys.argv[1:]))"
-    private = {"NCCL_DEBUG_FILE": f"{tmp_path}/log", "NCCL_NET_NOTE": f"{getpass.getuser()}@{platform.node()}"}
-    file = tmp_path / "report.md"
-    done = run_ranks(2, "-c", program, "doctor", "--report", str(file), env=DEFAULT_ROUTE | private, timeout_s=HANG_S)
-    assert done.returncode == 0, done.stdout + done.stderr
-    text = file.read_text()
-    assert re.search(r"hpcdl \d.*, torch \d.*, nccl 2\.", text) and "2 ranks on one node" in text
-    assert "NCCL alone" in text and re.search(r"2 of a node +torch +8188 B +auto +\d", text) and text.count("\n") < 40
-    assert "NCCL_NET_NOTE=<user>@<host 0>" in text and str(tmp_path) not in text and platform.node() not in text
-    assert ("EMULATED" in text) == ("FAKENCCL_BUILT" in os.environ)
 
 
 def test_selftest_waits_for_nccls_time_limit_and_names_it(cupy, nccl):

@@ -5,9 +5,7 @@ import pytest
 
 import hpcdl
 from hpcdl import settings
-from hpcdl.comm.cuda import mpi_reads_devices
 
-cupy = pytest.importorskip("cupy")
 pytestmark = pytest.mark.filterwarnings("ignore:.*staged through host memory")
 
 
@@ -15,11 +13,10 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*staged through host memory")
 def staged(monkeypatch):
     monkeypatch.setattr(settings, "NCCL", False)
     monkeypatch.setattr(settings, "CUDA_IPC", False)
-    if mpi_reads_devices():
-        pytest.skip("the page shows the staged route")
+    monkeypatch.setattr(settings, "CUDA_AWARE", False)
 
 
-def test_the_page_lists_the_frames_from_allreduce_to_the_first_message(comm):
+def test_the_page_lists_the_frames_from_allreduce_to_the_first_message(comm, cupy):
     x = cupy.ones(200_000, "float32")
     hpcdl.allreduce(x, comm, algorithm="ring")  # sets up the communicator
     expected = frames.listed("from allreduce to Isend")
@@ -35,7 +32,7 @@ def test_the_page_lists_the_frames_from_allreduce_to_the_first_message(comm):
     ],
     ids=["ring-short", "ring-long", "kernel"],
 )
-def test_the_page_lists_the_frames_that_branch_off(comm, title, fork, length):
+def test_the_page_lists_the_frames_that_branch_off(comm, cupy, title, fork, length):
     trunk, branch = frames.listed("from allreduce to Isend"), frames.listed(title)
     end = trunk.index(frames.named(*fork.split(":"))) + 1
     x, fresh = cupy.ones(length), comm.Dup()  # which has no cached plan

@@ -1,10 +1,12 @@
 """The device interface, and work that is handed to another thread."""
 
+import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 import torch
+from limits import HANG_S
 
 import hpcdl
 from hpcdl.arrays.device import HOST, choose_device, device_of
@@ -89,8 +91,8 @@ def test_the_host_does_not_wait(library, emulator):
     assert emulator.counts(before)["waits"] == 0
 
 
-def test_the_thread_opens_no_other_gpu(comm, library, emulator):
-    with library.on(1):
+def test_the_thread_opens_no_other_gpu(comm, library, emulator, other_gpu):
+    with library.on(other_gpu):
         emulator.forget_contexts()
         x = library.ones(100_003)
         handoff = Handoff(x)
@@ -111,15 +113,22 @@ SUMS_OF_ONES = {
 }
 
 
-@pytest.mark.parametrize("call", SUMS_OF_ONES)
-def test_the_progress_thread_opens_no_other_gpu(comm, library, emulator, transport, call):
+ALWAYS_BY_MPI = "native", "mixed"
+CALLS_BY_ROUTE = [(call, "mpi") for call in SUMS_OF_ONES]
+CALLS_BY_ROUTE += [(call, "nccl") for call in SUMS_OF_ONES if call not in ALWAYS_BY_MPI]
+
+
+@pytest.mark.parametrize(("call", "route"), CALLS_BY_ROUTE)
+def test_the_progress_thread_opens_no_other_gpu(comm, library, emulator, other_gpu, take_route, call, route):
     from hpcdl.comm.background_jobs import Jobs
     from hpcdl.comm.progress import in_flight
 
+    if call not in ALWAYS_BY_MPI:
+        take_route(route)
     for _ in range(2):  # the first call also sets up the communicator
         with library.on(0):
             Jobs().submit(device_of(library.ones(1)).use).result()  # where a new thread starts
-        with library.on(1):
+        with library.on(other_gpu):
             emulator.forget_contexts()
             time.sleep(0.02 * comm.rank)
             work = SUMS_OF_ONES[call](library.ones, comm)
@@ -129,7 +138,43 @@ def test_the_progress_thread_opens_no_other_gpu(comm, library, emulator, transpo
             assert 0 not in emulator.contexts()
 
 
-def test_a_job_keeps_the_gpu_that_it_chose(comm, cupy, fakecuda):
+class Neglected:
+    """An operation in flight that only notes that it was driven."""
+
+    def __init__(self):
+        self.was_driven = threading.Event()
+
+    def drive(self):
+        return bool(self.was_driven.set())
+
+    def is_neglected(self, _):
+        return True
+
+
+def test_the_progress_thread_has_the_arrays_context_whenever_it_drives_an_mpi_that_reads_gpus(
+    comm, library, emulator, by_mpi, monkeypatch
+):
+    """UCX up to 1.18 opens a peer's memory in the calling thread's context, and a new thread has none."""
+    from hpcdl.comm import progress
+
+    contexts, pump = [], progress.pump
+    monkeypatch.setattr(hpcdl.settings, "CUDA_AWARE", True)
+    # A call on this rank alone hands MPI no pointer, which the emulator's closed memory would not survive.
+    hpcdl.allreduce(library.ones(9), comm.Split(comm.rank))
+    with monkeypatch.context() as patch:
+        patch.setattr(progress, "pump", lambda: contexts.append(emulator.context()) or pump())
+        patch.setitem(progress.in_flight, operation := Neglected(), None)
+        (engine := progress.Engine()).wake()
+        assert operation.was_driven.wait(HANG_S)
+        engine.stop()
+    in_a_job = Future()
+    (engine := progress.Engine()).run(lambda: in_a_job.set_result(emulator.context()))
+    contexts.append(in_a_job.result(HANG_S))
+    engine.stop()
+    assert set(contexts) == {comm.rank} and in_a_thread(emulator.context) is None
+
+
+def test_a_job_keeps_the_gpu_that_it_chose(comm, cupy, other_gpu):
     from hpcdl.comm.background_jobs import Jobs
 
     with cupy.cuda.Device(1):
@@ -194,8 +239,8 @@ def test_a_request_for_the_stream_can_be_awaited_after_another_thread_has_finish
 
 
 @pytest.mark.parametrize("call", SUMS_OF_ONES)
-def test_a_thread_that_waits_for_a_call_opens_no_other_gpu(comm, library, emulator, call):
-    with library.on(1):
+def test_a_thread_that_waits_for_a_call_opens_no_other_gpu(comm, library, emulator, other_gpu, call):
+    with library.on(other_gpu):
         emulator.forget_contexts()
         for _ in range(3):
             time.sleep(0.02 * comm.rank)

@@ -23,10 +23,8 @@ SEGMENTS = 7 << 20
 
 
 @pytest.fixture(autouse=True)
-def own_gpu(comm, cupy_library, monkeypatch):
+def _ask_for_ipc(monkeypatch):
     monkeypatch.setattr(settings, "CUDA_IPC", True)
-    with cupy_library.on(comm.rank % cupy_library.devices):
-        yield
 
 
 def numbers(n, rank):
@@ -47,7 +45,8 @@ def through_host(fakecuda, comm, x, **options):
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.exhaustive(but="np3")
-def test_sums_are_right(comm, cupy):
+def test_sums_are_right(comm, cupy, take_route):
+    take_route("ipc")
     assert is_right(cupy, comm, SEGMENTS, "i", algorithm="ring")
     for algorithm in collectives.names(comm.size):
         for n, form in ((0, "plain"), (1, "i"), (100_003, "plan")):
@@ -67,7 +66,8 @@ def test_nothing_passes_through_host_memory_and_the_host_need_not_wait(comm, cup
     assert all((x.get() == comm.size).all() for x in arrays)
 
 
-def test_a_slot_is_not_refilled_before_the_peer_has_read_it(comm, cupy):
+def test_a_slot_is_not_refilled_before_the_peer_has_read_it(comm, cupy, take_route):
+    take_route("ipc")
     x = cupy.asarray(numbers(SEGMENTS, comm.rank))
     with stream_ordered():
         hpcdl.broadcast(x, comm)

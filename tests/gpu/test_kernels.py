@@ -21,7 +21,6 @@ from hpcdl.arrays.vector import CUPY, UserArray, check_op
 from hpcdl.cli.selftest.cases import read
 from hpcdl.comm import agreement, start_and_wait
 from hpcdl.comm.channel import channel
-from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime.compile import messages, rounds
 from hpcdl.runtime.device import on_host
 from hpcdl.runtime.native import OPS
@@ -30,9 +29,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*staged through host memory")
 
 
 @pytest.fixture(params=["nccl", "mpi", "ipc"])
-def route(request, monkeypatch):
-    monkeypatch.setattr(settings, "NCCL", request.param == "nccl")
-    monkeypatch.setattr(settings, "CUDA_IPC", request.param == "ipc")
+def route(request, take_route):
+    take_route(request.param)
     return request.param
 
 
@@ -138,11 +136,13 @@ def test_nothing_is_allocated_after_the_check(comm, library, route, monkeypatch,
 
 
 @pytest.mark.parametrize("name", ["allgather", "broadcast", "gather", "scatter", "alltoall", "allreduce"])
-def test_unaligned_arrays_and_an_out_on_another_gpu_allocate_nothing_after_the_check(comm, library, transport, name):
+def test_unaligned_arrays_and_an_out_on_another_gpu_allocate_nothing_after_the_check(
+    request, comm, library, transport, name
+):
     hpcdl.allreduce(library.ones(9), comm)
     x, options = library.ones(70_001)[1:], {}
     if name == "allreduce":
-        with library.on(library.devices - 1):
+        with library.on(request.getfixturevalue("other_gpu")):
             options["out"] = library.ones(70_000)
     with allocations_after_the_check(library, comm) as found:
         call(name, "plain", x, comm, **options)
@@ -190,9 +190,9 @@ def test_a_kernel_that_one_rank_cannot_load_is_an_error_on_all_before_any_data_m
 )
 @pytest.mark.thorough
 @pytest.mark.exhaustive(only="ring-False-6")
-def test_each_addition_is_one_kernel(comm, cupy, fakecuda, nccl, monkeypatch, algorithm, by_nccl, kernels):
+def test_each_addition_is_one_kernel(comm, cupy, fakecuda, take_route, monkeypatch, algorithm, by_nccl, kernels):
     """The messages are scaled: 400 KiB stand for 25 MiB."""
-    monkeypatch.setattr(settings, "NCCL", by_nccl)
+    take_route("nccl" if by_nccl else "mpi")
     monkeypatch.setattr(messages, "MESSAGE_BYTES", 64 << 10)
     x = cupy.ones(100 << 10, "float32")
     hpcdl.allreduce(x, comm, algorithm=algorithm, op="mean")  # which loads that kernel by a launch
@@ -247,9 +247,10 @@ def calls_before_the_first_launch(run, x, monkeypatch):
 @pytest.mark.ranks(4)
 @pytest.mark.thorough
 @pytest.mark.parametrize(("algorithm", "n"), [("auto", 1 << 14), ("ring", 1 << 16)])
-def test_a_plain_call_on_a_new_array_launches_nearly_as_soon_as_a_plan(comm, cupy, nccl, monkeypatch, algorithm, n):
-    if mpi_reads_devices() and algorithm == "ring":
-        pytest.skip("nothing is downloaded")
+def test_a_plain_call_on_a_new_array_launches_nearly_as_soon_as_a_plan(
+    comm, cupy, with_nccl, take_route, monkeypatch, algorithm, n
+):
+    take_route("nccl" if algorithm == "auto" else "staged")
     monkeypatch.setattr(settings, "NCCL", None)
     arrays = [cupy.ones(n, "float32") for _ in range(4)]
     runs = [partial(hpcdl.allreduce, x, comm, algorithm=algorithm) for x in arrays]
@@ -289,16 +290,16 @@ def test_a_sum_by_auto_depends_on_neither_length_nor_place(comm, library, route,
 
 
 @pytest.mark.ranks(3)
-def test_cupys_maximum_has_the_hosts_zeros_and_nans(comm, cupy, nccl, monkeypatch):
-    monkeypatch.setattr(settings, "NCCL", True)
+def test_cupys_maximum_has_the_hosts_zeros_and_nans(comm, cupy, take_route):
+    take_route("nccl")
     values = np.array([each[comm.rank] for each in product((0.0, -0.0, -1.0, np.nan), repeat=3)], "float32")
     found, right = hpcdl.allreduce(cupy.asarray(values), comm, op="max").get(), hpcdl.allreduce(values, comm, op="max")
     assert np.array_equal(found, right, equal_nan=True) and np.array_equal(np.signbit(found), np.signbit(right))
 
 
 @pytest.mark.ranks(3)
-def test_more_terms_than_a_kernel_takes_are_added_in_the_same_order(comm, cupy, nccl, monkeypatch):
-    monkeypatch.setattr(settings, "NCCL", True)
+def test_more_terms_than_a_kernel_takes_are_added_in_the_same_order(comm, cupy, take_route, monkeypatch):
+    take_route("nccl")
     monkeypatch.setattr(CUPY, "fused_terms", 2)
     for dtype in ("float32", "float16"):
         terms = [np.random.default_rng(rank).standard_normal(999).astype(dtype) for rank in range(3)]

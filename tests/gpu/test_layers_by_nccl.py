@@ -11,7 +11,6 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 import torch.distributed as dist  # noqa: E402
 from pretended import on_nodes  # noqa: E402
 
-import hpcdl  # noqa: E402
 import hpcdl.horovod as hvd  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, ShardedOptimizer  # noqa: E402
 
@@ -61,19 +60,20 @@ LAYERS = {
 
 @pytest.mark.parametrize("layer", LAYERS)
 @pytest.mark.thorough
-def test_a_step_moves_its_gradients_by_nccl(comm, folder, gpu, torchdevice, nccl, monkeypatch, layer):
-    monkeypatch.setattr(hpcdl.settings, "NCCL", None)
+def test_a_step_moves_its_gradients_by_nccl(comm, folder, gpu, auto_by_nccl, emulators, layer):
     model, x = torch.nn.Linear(WIDTH, WIDTH, device=gpu), torch.full((1, WIDTH), 1.0 + comm.rank, device=gpu)
     for each in model.parameters():
         torch.nn.init.zeros_(each)
     with LAYERS[layer](comm, model, folder) as (wrapped, optimizer):
         for _ in range(3):
-            copies, sent = torchdevice.counts(), nccl.counts()
+            before = emulators.cuda and (emulators.cuda.counts(), emulators.nccl.counts())
             optimizer.zero_grad()
             wrapped(x).sum().backward()
             optimizer.step()
-        copies, sent = torchdevice.counts(copies), nccl.counts(sent)
-    assert copies["bytes_down"] + copies["bytes_up"] <= 1024  # the sample of parameters that the ranks compare
-    assert sent["bytes_sent"] >= NBYTES // 2
-    assert bool(sent["collectives"]) == (layer == "NCCL's own")
+        if before:
+            copies, sent = emulators.cuda.counts(before[0]), emulators.nccl.counts(before[1])
+    if before:
+        assert copies["bytes_down"] + copies["bytes_up"] <= 1024  # the sample of parameters that the ranks compare
+        assert sent["bytes_sent"] >= NBYTES // 2
+        assert bool(sent["collectives"]) == (layer == "NCCL's own")
     assert (model.weight.cpu() == -4.5).all()

@@ -1,4 +1,4 @@
-"""GPU arrays over NCCL: the real nccl4py on the stand-in of tests/fakenccl."""
+"""GPU arrays over NCCL, through the real nccl4py: on real GPUs, or on the stand-in of tests/fakenccl."""
 
 import json
 import random
@@ -147,7 +147,7 @@ def test_plans_share_their_scratch_and_communicators_their_connection(comm, libr
 
 @pytest.mark.ranks(3)
 @pytest.mark.exhaustive(only="cupy")
-def test_the_bits_are_the_hosts_on_every_route(comm, library, nccl, monkeypatch):
+def test_the_bits_are_the_hosts_on_every_route(comm, library, with_nccl, monkeypatch):
     monkeypatch.setattr(rounds, "STRIPE_BYTES", 50_000)
     values = np.random.default_rng(comm.rank).standard_normal(70_001)
     with on_nodes(comm, "2+1") as own:
@@ -168,7 +168,7 @@ def test_the_bits_are_the_hosts_on_every_route(comm, library, nccl, monkeypatch)
 
 
 @pytest.mark.ranks(3)
-def test_long_arrays_travel_aligned_wherever_they_start(comm, library, nccl):
+def test_long_arrays_travel_aligned_wherever_they_start(comm, library, with_nccl, emulators):
     def values(n, dtype):
         return (np.random.default_rng([n, comm.rank]).standard_normal(n) * 9).astype(dtype)
 
@@ -178,10 +178,9 @@ def test_long_arrays_travel_aligned_wherever_they_start(comm, library, nccl):
         x = of_type(library, array_of(library, host), dtype)[skipped:]
         with routes.switched(comm, False):
             right = read(call(name, "plain", x * 1, comm))
-        before = nccl.counts()
-        assert read(call(name, "plain", x, comm)).tobytes() == right.tobytes(), (name, dtype)
-        counts = nccl.counts(before)
-        assert last_route() == "NCCL" and counts["unaligned_bytes"] < 0.01 * host.nbytes, (name, dtype, counts)
+        before = emulators.nccl and emulators.nccl.counts()
+        assert read(call(name, "plain", x, comm)).tobytes() == right.tobytes() and last_route() == "NCCL", (name, dtype)
+        assert not before or emulators.nccl.counts(before)["unaligned_bytes"] < 0.01 * host.nbytes, (name, dtype)
 
 
 # ---- one order
@@ -189,7 +188,7 @@ def test_long_arrays_travel_aligned_wherever_they_start(comm, library, nccl):
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 6))])
-def test_plans_and_communicators_may_start_in_any_order(comm, library, nccl, fresh, seed):
+def test_plans_and_communicators_may_start_in_any_order(comm, library, auto_by_nccl, fresh, seed):
     """Every pair of ranks has a communicator too, and each is first used here."""
     dice, pairs = random.Random(3 * seed + comm.rank), [comm.Split(comm.rank == out) for out in range(3)]
     arrays = [(library.ones(N + number), comm) for number in range(4)]
@@ -198,16 +197,15 @@ def test_plans_and_communicators_may_start_in_any_order(comm, library, nccl, fre
         hpcdl.barrier(pair)
         arrays.append((x := library.ones(N - number), pair))
         starts.append(lambda x=x, pair=pair: hpcdl.iallreduce(x, pair))
-    with nccl.patience(HANG_S):
-        for _ in range(3):
-            with stream_ordered() if dice.random() < 0.5 else nullcontext():
-                works = [start() for start in dice.sample(starts, len(starts))]
-            for work in dice.sample(works, len(works)):
-                work.wait()
+    for _ in range(3):
+        with stream_ordered() if dice.random() < 0.5 else nullcontext():
+            works = [start() for start in dice.sample(starts, len(starts))]
+        for work in dice.sample(works, len(works)):
+            work.wait()
     assert all((read(x) == own.size**3).all() for x, own in arrays)
 
 
-def test_a_plan_that_a_peer_has_not_started_or_does_not_drive_holds_up_no_other(comm, library, nccl):
+def test_a_plan_that_a_peer_has_not_started_or_does_not_drive_holds_up_no_other(comm, library, auto_by_nccl):
     first, second = (hpcdl.plan_allreduce(library.ones(n), comm) for n in (N, 5))
     early = first.start() if comm.rank == 0 else None
     assert (read(second()) == 2).all()
@@ -215,7 +213,7 @@ def test_a_plan_that_a_peer_has_not_started_or_does_not_drive_holds_up_no_other(
     assert (read(second()) == 4).all() and (read(late.result()) == 2).all()
 
 
-def test_threads_and_libraries_share_one_order(comm, gpu, cupy, nccl):
+def test_threads_and_libraries_share_one_order(comm, gpu, cupy, auto_by_nccl):
     import torch
 
     comms = [comm.Dup(), comm.Dup()]
@@ -228,11 +226,11 @@ def test_threads_and_libraries_share_one_order(comm, gpu, cupy, nccl):
                 hpcdl.allreduce(x, comms[number])
             return read(x)
 
-    with ThreadPoolExecutor(2) as pool, nccl.patience(HANG_S):
+    with ThreadPoolExecutor(2) as pool:
         assert all((each == 64).all() for each in pool.map(sums, (0, 1)))
 
 
-def test_one_librarys_launch_waits_for_the_others_kernels(comm, gpu, cupy, nccl):
+def test_one_librarys_launch_waits_for_the_others_kernels(comm, gpu, cupy, nccl, auto_by_nccl):
     import torch
 
     with cupy.cuda.Device(gpu.index), stream_ordered():
@@ -243,7 +241,7 @@ def test_one_librarys_launch_waits_for_the_others_kernels(comm, gpu, cupy, nccl)
         assert (read(x) == 2).all() and (read(y) == 2).all()
 
 
-def test_the_set_up_waits_for_earlier_launches(comm, library, nccl, fresh, monkeypatch):
+def test_the_set_up_waits_for_earlier_launches(comm, library, nccl, auto_by_nccl, fresh, monkeypatch):
     with stream_ordered():
         x = hpcdl.allreduce(library.ones(N), comm)
     pending = []
@@ -260,10 +258,11 @@ def test_the_set_up_waits_for_earlier_launches(comm, library, nccl, fresh, monke
 # ---- the default
 
 
-def test_auto_takes_nccl_and_a_named_schedule_only_if_told(comm, library, nccl, monkeypatch):
+def test_auto_takes_nccl_and_a_named_schedule_only_if_told(comm, library, with_nccl, emulators, monkeypatch):
     def by_nccl(algorithm):
-        before, x = nccl.counts(), hpcdl.allreduce(library.ones(N), comm, algorithm=algorithm)
-        assert (last_route() == "NCCL") == bool(nccl.counts(before)["groups"])
+        before = emulators.nccl and emulators.nccl.counts()
+        x = hpcdl.allreduce(library.ones(N), comm, algorithm=algorithm)
+        assert not before or (last_route() == "NCCL") == bool(emulators.nccl.counts(before)["groups"])
         assert (last_route() == "NCCL") == routes.describe(comm, device_of(x), algorithm).startswith("by NCCL 2.")
         return last_route() == "NCCL"
 
@@ -273,7 +272,7 @@ def test_auto_takes_nccl_and_a_named_schedule_only_if_told(comm, library, nccl, 
         assert [by_nccl(name) for name in names] == [number < taken for number in range(6)]
 
 
-def test_ranks_that_differ_in_the_variable_use_mpi(comm, library, nccl, monkeypatch):
+def test_ranks_that_differ_in_the_variable_use_mpi(comm, library, with_nccl, monkeypatch):
     monkeypatch.setattr(settings, "NCCL", bool(comm.rank))
     for form in ("plain", "i", "plan"):
         assert (read(call("allreduce", form, library.ones(N), comm)) == 2).all() and last_route() != "NCCL"
@@ -322,22 +321,39 @@ def test_all_fall_back_together_with_one_line(comm, gpu, nccl, fresh, monkeypatc
 
 
 @pytest.mark.parametrize("others_idle", [True, False])
-def test_ranks_that_share_a_gpu_while_others_idle_get_the_missing_line(comm, library, nccl, fresh, others_idle):
-    with library.on(0 if others_idle else comm.rank), nccl.broken("shared"), lines_of_all(comm) as lines:
-        assert (read(hpcdl.allreduce(library.ones(N), comm)) == 2).all()
+def test_ranks_that_share_a_gpu_while_others_idle_get_the_missing_line(
+    comm, library, with_nccl, fresh, monkeypatch, others_idle
+):
+    with library.on(0), lines_of_all(comm) as lines:
+        x = library.ones(N)
+        if not others_idle:
+            monkeypatch.setattr(type(device_of(x)), "count", lambda _: 1)
+        assert (read(hpcdl.allreduce(x, comm)) == 2).all()
     (line,) = lines
     missing = "cupy.cuda.Device(hpcdl.local_rank()" if library.name == "cupy" else "set_device(hpcdl.local_rank()"
     assert "share a GPU" in line and (missing in line) == others_idle
 
 
 @pytest.mark.parametrize("all_on_gpus", [True, False])
-def test_calls_that_first_exchange_their_lengths(comm, library, nccl, all_on_gpus):
-    x, before = library.ones(2 + comm.rank) if all_on_gpus or comm.rank else np.ones(2, "float32"), nccl.counts()
+def test_calls_that_first_exchange_their_lengths(comm, library, with_nccl, route_log, all_on_gpus):
+    x = library.ones(2 + comm.rank) if all_on_gpus or comm.rank else np.ones(2, "float32")
     assert read(hpcdl.iallgatherv(x, comm).result()).tolist() == [1] * 5
-    assert bool(nccl.counts(before)["groups"]) == all_on_gpus
+    assert (route_log.taken == {"NCCL"}) == all_on_gpus
 
 
-def test_a_trace_names_the_route(comm, library, nccl):
+@pytest.mark.filterwarnings("ignore:GPU arrays travel by MPI")
+def test_a_test_that_names_nccl_fails_if_its_data_falls_back(comm, library, take_route, route_log, fresh):
+    take_route("nccl")
+    with pytest.raises(AssertionError, match="but took"):
+        route_log.check()  # no data at all
+    with library.on(0):
+        assert (read(hpcdl.allreduce(library.ones(N), comm)) == 2).all()
+    with pytest.raises(AssertionError, match="but took"):
+        route_log.check()
+    route_log.expected = set()
+
+
+def test_a_trace_names_the_route(comm, library, with_nccl):
     hpcdl.plan_allreduce(library.ones(N), comm)()
     tracer = SimpleNamespace(_threads={}, _offset=0, start=0, rank=0)
     assert json.loads(Tracer._line(tracer, record.operations[-1]))["args"]["route"] == "NCCL"
@@ -370,14 +386,14 @@ def test_an_error_of_nccl_is_raised_and_frees_the_stream(comm, library, nccl, fr
     assert (read(hpcdl.allreduce(library.ones(N), comm)) == 2).all() and last_route() == "NCCL"
 
 
-def test_a_job_can_insist_on_nccl(comm, library, nccl, fresh, monkeypatch):
+def test_a_job_can_insist_on_nccl(comm, library, with_nccl, fresh, monkeypatch):
     monkeypatch.setattr(settings, "NCCL", True)
     monkeypatch.setattr(settings, "NCCL_REQUIRED", comm.rank == 1)
     assert (read(hpcdl.allreduce(library.ones(N), comm)) == 2).all() and last_route() == "NCCL"
     with pytest.raises(ValueError, match="HPCDL_NCCL=require, but not all ranks"):
         hpcdl.allreduce(library.ones(N) if comm.rank else np.ones(N, "float32"), comm)
     nccl_setup.outcomes.clear()
-    with nccl.broken("shared"), lines_of_all(comm) as lines:
+    with library.on(0), lines_of_all(comm) as lines:
         own = comm.Dup()
         for form in ("plain", "i", "plan"):
             with pytest.raises(ValueError, match=r"HPCDL_NCCL=require, but .* share a GPU"):
@@ -422,7 +438,7 @@ def test_a_slow_nccl_between_nodes_is_named_and_avoided(comm, gpu, nccl, fresh, 
         ([20], [0.5], True, "NCCL"),
     ],
 )
-def test_the_best_samples_decide(comm, gpu, nccl, fresh, monkeypatch, between, everywhere, warns, route):
+def test_the_best_samples_decide(comm, gpu, with_nccl, fresh, monkeypatch, between, everywhere, warns, route):
     """The clock is faked: MPI takes 10 ms, and NCCL these multiples, between the nodes and with a node's peers too."""
     import torch
 
@@ -509,7 +525,7 @@ def test_a_call_whose_kernels_an_abort_has_ended_raises(comm, library, nccl, fre
         work.wait()
 
 
-def test_a_launch_does_not_use_a_communicator_that_was_freed_meanwhile(comm, library, nccl, fresh, monkeypatch):
+def test_a_launch_does_not_use_a_communicator_that_was_freed_meanwhile(comm, library, with_nccl, fresh, monkeypatch):
     own = comm.Dup()
     hpcdl.allreduce(library.ones(N), own)
     communicator, ticket = channel(own).nccl.outcome.communicator, hpcdl.runtime.device.call.Ticket
@@ -528,12 +544,12 @@ def test_a_launch_does_not_use_a_communicator_that_was_freed_meanwhile(comm, lib
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("n", [0, 2, 3000, 3001])
 @pytest.mark.exhaustive(but=["0", "torch"])
-def test_nccls_own_collectives_give_the_hosts_results(comm, library, nccl, n):
+def test_nccls_own_collectives_give_the_hosts_results(comm, library, auto_by_nccl, emulators, n):
     cases = [("allreduce", op, "float32") for op in ("sum", "mean", "min", "max", "prod")]
     cases += [("allreduce", "sum", dtype) for dtype in ("float16", "int64", "complex64")]
     cases += [(name, "sum", "float32") for name in ("reduce", "reduce_scatter")]
     cases += [(name, None, "int16") for name in ("broadcast", "allgather", "gather")]
-    values, before = 3 * ((np.arange(n) + comm.rank) % 5), nccl.counts()
+    values, before = 3 * ((np.arange(n) + comm.rank) % 5), emulators.nccl and emulators.nccl.counts()
     for number, (name, op, dtype) in enumerate(cases * 2):
         options = ({"op": op} if op else {}) | ({"root": 1} if name in ("reduce", "broadcast", "gather") else {})
         host, x, outs = values.astype(dtype), of_type(library, array_of(library, values), dtype), (None, None)
@@ -544,10 +560,10 @@ def test_nccls_own_collectives_give_the_hosts_results(comm, library, nccl, n):
         right = call(name, "plain", host, comm, out=outs[0], **options)
         found = call(name, ("plain", "i", "plan")[number % 3], x, comm, out=outs[1], algorithm="nccl", **options)
         assert found is right is None or np.array_equal(read(found), right), (name, op, dtype)
-    assert nccl.counts(before)["collectives"] >= (24 if n else 0)
+    assert not before or emulators.nccl.counts(before)["collectives"] >= (24 if n else 0)
 
 
-def test_what_nccl_lacks_is_refused_by_name(comm, library, nccl, monkeypatch):
+def test_what_nccl_lacks_is_refused_by_name(comm, library, with_nccl, monkeypatch):
     x = library.ones(5)
     for name, given, options, said in (
         ("allreduce", x if comm.rank else np.ones(5, "float32"), {}, "nccl requires arrays on a GPU"),
@@ -562,7 +578,7 @@ def test_what_nccl_lacks_is_refused_by_name(comm, library, nccl, monkeypatch):
         hpcdl.allreduce(x, comm, algorithm="nccl")
 
 
-def test_the_numbers_are_those_of_the_binding(comm, nccl):
+def test_the_numbers_are_those_of_the_binding(comm, with_nccl):
     api = binding.load()
     assert {name: api.DataType[name.capitalize()] for name in binding.TYPES} == binding.TYPES
     assert {name: api.RedOp["Avg" if name == "mean" else name.capitalize()] for name in binding.OPS} == binding.OPS

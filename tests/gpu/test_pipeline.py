@@ -44,9 +44,8 @@ def filled_late(library, values):
 
 
 @pytest.fixture
-def staged():
-    if mpi_reads_devices():
-        pytest.skip("MPI gets device pointers")
+def staged(take_route):
+    take_route("staged")
 
 
 # ---- order
@@ -138,16 +137,13 @@ def test_the_share_of_a_packed_array_is_not_reused_too_early(comm, library):
 
 
 @pytest.mark.parametrize("form", ["plain", "i", "plan"])
-def test_out_may_lie_on_another_gpu(comm, library, transport, form):
-    if min(comm.allgather(library.devices)) < 2:
-        pytest.skip("fewer than two GPUs")
-    with library.on(1):
+def test_out_may_lie_on_another_gpu(comm, library, other_gpu, transport, form):
+    with library.on(other_gpu):
         out = library.ones(2 * LONG)[::2]
         library.synchronize()
-    with library.on(0):
-        x = filled_late(library, numbers(LONG, comm.rank))
-        assert call("allreduce", form, x, comm, out=out) is out
-    with library.on(1), library.stream():
+    x = filled_late(library, numbers(LONG, comm.rank))
+    assert call("allreduce", form, x, comm, out=out) is out
+    with library.on(other_gpu), library.stream():
         assert np.array_equal(read(out), total(LONG, comm))
 
 
@@ -160,7 +156,7 @@ def test_native_waits_for_the_kernels_that_fill_its_array(comm, library, library
 
 
 @pytest.mark.parametrize("how", ["plain", "handed over", "queued"])
-def test_a_later_call_does_not_make_an_earlier_one_wait_for_later_kernels(comm, gpu, torchdevice, transport, how):
+def test_a_later_call_does_not_make_an_earlier_one_wait_for_later_kernels(comm, gpu, transport, how):
     import torch
 
     from hpcdl.torch import calls
@@ -197,7 +193,7 @@ def test_a_later_call_does_not_make_an_earlier_one_wait_for_later_kernels(comm, 
     assert not waited and (read(x) == 2).all() and (read(y) == 4).all()
 
 
-def test_a_later_call_of_unknown_length_does_not_make_an_earlier_one_wait(comm, gpu, torchdevice, transport):
+def test_a_later_call_of_unknown_length_does_not_make_an_earlier_one_wait(comm, gpu, transport):
     import torch
 
     other, x, y = comm.Dup(), torch.ones(LONG, device=gpu), torch.ones(LONG + comm.rank, device=gpu)

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 import hpcdl
-from hpcdl import settings
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.handoff import Handoff, stream_ordered
 from hpcdl.cli.selftest.cases import read
@@ -189,22 +188,23 @@ CALLS = {
 
 
 @pytest.fixture(params=["nccl", "staged", "short", "ipc"])
-def route(request, monkeypatch):
-    monkeypatch.setattr(settings, "NCCL", request.param == "nccl")
-    monkeypatch.setattr(settings, "CUDA_IPC", request.param == "ipc")
+def route(request, library, take_route, monkeypatch):
+    if request.param == "ipc" and library.name != "cupy":
+        pytest.skip("CUDA IPC is for CuPy")
+    take_route("staged" if request.param == "short" else request.param)
     if request.param != "short":
         monkeypatch.setattr(on_host, "SHORT_BYTES", 0)
 
 
 def problems_of(library, comm, choice, call, place):
-    """Make a choice on the last GPU and call there, or with the first GPU current. Return what is wrong afterwards."""
+    """Make a choice on the next rank's GPU and call there, or with this rank's current. Return what is then wrong."""
     state_of, choices_of = LIBRARIES[library.name]
     with ExitStack() as stack:
-        stack.enter_context(library.on(library.devices - 1))
+        stack.enter_context(library.on((comm.rank + 1) % library.devices))
         for manager in choices_of()[choice]:
             stack.enter_context(manager)
         x = library.ones(N)
-        with library.on(0) if place == "another GPU" else nullcontext():
+        with library.on(comm.rank % library.devices) if place == "another GPU" else nullcontext():
             before = state_of()
             result = CALLS[call](x, comm)
             after = state_of()
@@ -269,7 +269,7 @@ def test_a_block_of_another_stream_returns_to_the_communication_stream(cupy):
 
 @pytest.mark.parametrize("place", ["the array's GPU", "another GPU"])
 @pytest.mark.parametrize("has_threads", [True, False])
-def test_a_training_step_leaves_what_it_found(comm, gpu, monkeypatch, place, has_threads):
+def test_a_training_step_leaves_what_it_found(request, comm, gpu, monkeypatch, place, has_threads):
     import torch
 
     from hpcdl.torch import DistributedDataParallel
@@ -277,7 +277,7 @@ def test_a_training_step_leaves_what_it_found(comm, gpu, monkeypatch, place, has
     if not has_threads:
         monkeypatch.setattr("hpcdl.comm.background_jobs.has_threads", lambda: False)
     model = DistributedDataParallel(torch.nn.Linear(3, 1, device=gpu))
-    current = gpu.index if place == "the array's GPU" else (gpu.index + 1) % torch.cuda.device_count()
+    current = gpu.index if place == "the array's GPU" else request.getfixturevalue("other_gpu")
     for name, managers in torch_choices().items():
         if name == "inference":
             continue

@@ -10,7 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-pytestmark = pytest.mark.usefixtures("torchdevice")
+pytestmark = pytest.mark.usefixtures("gpu")
+"""Those without the fixture `torchdevice` also run on real GPUs, which shows that the emulator has the right rules."""
 
 
 def raises(call):
@@ -21,7 +22,7 @@ def raises(call):
     return False
 
 
-def test_is_a_device():
+def test_is_a_device(other_gpu):
     x = torch.ones(3, device="cuda")
     assert x.is_cuda and x.data_ptr() and str(x + x) == "tensor([2., 2., 2.], device='cuda:0')"
     assert raises(x.numpy) and raises(lambda: x + torch.ones(3)) and raises(lambda: x + x.to("cuda:1"))
@@ -36,7 +37,7 @@ def test_host_cannot_read_it():
     assert ctypes.CDLL(None).write(os.pipe()[1], ctypes.c_void_p(x.data_ptr()), 4) == -1
 
 
-def test_trains_to_the_bits_of_the_cpu():
+def test_trains_to_the_bits_of_the_cpu(torchdevice):
     layers = nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(36, 3)
     one, x, y = nn.Sequential(*layers), torch.randn(8, 1, 8, 8), torch.arange(8) % 3
     for options in ({}, {"fused": True}):
@@ -58,7 +59,7 @@ def test_transformer_under_autocast():
     assert out.dtype == torch.float16 and all(each.grad.isfinite().all() for each in model.parameters())
 
 
-def test_copies_are_late():
+def test_copies_are_late(torchdevice):
     host = torch.zeros(3, pin_memory=True)
     host.copy_(torch.ones(3, device="cuda"), non_blocking=True)
     assert host.is_pinned() and host.sum() == 0
@@ -66,7 +67,7 @@ def test_copies_are_late():
     assert host.sum() == 3
 
 
-def test_streams_do_not_wait_for_each_other():
+def test_streams_do_not_wait_for_each_other(torchdevice):
     x, side = torch.zeros(3).cuda(), torch.cuda.Stream()
     with torch.cuda.stream(side):
         x += 1
@@ -75,7 +76,7 @@ def test_streams_do_not_wait_for_each_other():
     assert x.sum() == 3
 
 
-def test_record_stream_is_needed():
+def test_record_stream_is_needed(torchdevice):
     for recorded in (False, True):
         x, side = torch.ones(9999).cuda(), torch.cuda.Stream()
         with torch.cuda.stream(side):
@@ -88,7 +89,7 @@ def test_record_stream_is_needed():
         assert y[0] == 2 * recorded
 
 
-def test_backward_has_its_own_thread_and_the_stream_of_forward():
+def test_backward_has_its_own_thread_and_the_stream_of_forward(other_gpu):
     seen, side = [], torch.cuda.Stream(1)
     with torch.cuda.stream(side):
         x = torch.ones(3, device="cuda", requires_grad=True)
@@ -105,7 +106,7 @@ def test_random_numbers_are_the_devices_own():
     assert first.equal(nn.functional.dropout(x))
 
 
-def test_is_saved_and_copied():
+def test_is_saved_and_copied(other_gpu):
     x, file = torch.arange(5.0, device="cuda:1"), io.BytesIO()
     torch.save(x, file)
     assert torch.load(io.BytesIO(file.getvalue())).equal(x) and copy.deepcopy(x).equal(x)
@@ -122,3 +123,15 @@ def test_polling_counts_as_one_wait_for_the_stream_of_the_event(torchdevice):
         pass
     assert torchdevice.counts(before)["waits"] == torchdevice.waits_for(side) - waits == 1
     assert not torchdevice.pending(side)
+
+
+def test_a_lost_devices_copies_never_land(torchdevice):
+    """Their target may have been freed when the error was raised."""
+    x, host = torch.ones(3, device="cuda"), torch.zeros(3)
+    torchdevice.faults().arm("lasting", 2)  # the wait after the copy's launch
+    try:
+        assert raises(lambda: host.copy_(x))
+    finally:
+        torchdevice.faults().clear()
+    torch.cuda.synchronize()
+    assert not host.any()

@@ -15,6 +15,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from gpu_training import assert_same, network, numbers  # noqa: E402
 
+from hpcdl.arrays import nccl  # noqa: E402
 from hpcdl.arrays.device import device_of  # noqa: E402
 from hpcdl.cli.train import compare  # noqa: E402
 from hpcdl.compat.train_classes.exact import SameResult  # noqa: E402
@@ -243,20 +244,20 @@ def test_compare_times_steps_to_the_end_of_their_kernels(train, gpu, torchdevice
     assert len(pending) > 20 and not any(pending[1:])  # the first begins the comparison
 
 
-def test_the_header_names_the_route(train, nccl, monkeypatch):
+def test_the_header_names_the_route(train, with_nccl, emulators, monkeypatch):
     monkeypatch.setattr("hpcdl.runtime.device.nccl_setup.outcomes", {})
     monkeypatch.setattr("hpcdl.settings.CUDA_AWARE", False)
     for setting, words, said in (
-        (None, "", "by NCCL 2.27.3"),
-        (None, "--algorithm nccl", "by NCCL 2.27.3"),
+        (None, "", f"by NCCL {nccl.version()}"),
+        (None, "--algorithm nccl", f"by NCCL {nccl.version()}"),
         (None, "--algorithm ring", "staged through host memory (a named algorithm takes NCCL only with HPCDL_NCCL=1)"),
         (False, "", "staged through host memory (HPCDL_NCCL=0)"),
     ):
         monkeypatch.setattr("hpcdl.settings.NCCL", setting)
-        before, done = nccl.counts(), train(f"--device cuda {words}")
+        before, done = emulators.nccl and emulators.nccl.counts(), train(f"--device cuda {words}")
         assert done.returncode == 0, done.stderr
         assert printed(done.stdout)[0].endswith(f"collectives of GPU tensors {said}")
-        assert bool(nccl.counts(before)["collectives"]) == ("nccl" in words)
+        assert not before or bool(emulators.nccl.counts(before)["collectives"]) == ("nccl" in words)
     done = train("--device cpu --algorithm nccl")
     assert done.returncode == 2 and "nccl requires arrays on a GPU" in done.stderr
 

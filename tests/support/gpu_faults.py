@@ -208,7 +208,7 @@ class Sweep:
         self._launcher = launcher
         self._fault = fault
         self._switch = fakenccl.faults() if "nccl" in fault else emulator
-        self._is_first_call = form == "first"
+        self._is_first_call = form == "first" or fault == "pinned memory"  # which later calls take from a pool
         kind = {"ddp": Step, "counts": Gather}.get(form, Sum)
         self._make = partial(kind, library, algorithm=algorithm, form=form)
         self._job = None
@@ -388,6 +388,9 @@ def main():
             if not any(endings[-WORLD.size :]) and len(endings) >= WORLD.size:
                 break
         sweep._discard_job()
+        if not any(endings):
+            print(f"{form}:{fault}: the fault has never struck", file=sys.stderr, flush=True)
+            has_problems = True
         if WORLD.rank == 0:
             counts = {ending: endings.count(ending) for ending in ("right", "raised", "job ended")}
             print(f"{form}:{fault}: {counts}", flush=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
@@ -35,8 +36,8 @@ class Library(NamedTuple):
 def with_cupy() -> Library | str:
     try:
         import cupy
-    except ImportError:
-        return "CuPy is not installed (extras cuda12, cuda13)"
+    except ImportError as error:
+        return f"CuPy cannot be imported (extras cuda12, cuda13): {error}"
     try:
         devices = cupy.cuda.runtime.getDeviceCount()
     except cupy.cuda.runtime.CUDARuntimeError as error:
@@ -79,3 +80,43 @@ def with_torch() -> Library | str:
         lambda: torch.cuda._sleep(CYCLES),
         torch.cuda.synchronize,
     )
+
+
+def is_rocm() -> bool:
+    """Return whether the imported CuPy or torch is a build for AMD's GPUs."""
+    cupy, torch = sys.modules.get("cupy"), sys.modules.get("torch")
+    return bool((cupy and cupy.cuda.runtime.is_hip) or (torch and torch.version.hip))
+
+
+def why_no_nccl() -> str:
+    """Return why hpcdl cannot load NCCL, or ""."""
+    from hpcdl.arrays import nccl
+
+    try:
+        nccl.load()
+    except nccl.NcclUnavailable as error:
+        return str(error)
+    return ""
+
+
+class RouteLog:
+    """The routes that have carried a test's GPU arrays, and those that it has named."""
+
+    def __init__(self, monkeypatch: Any) -> None:
+        from hpcdl.runtime.device.call import DeviceCall
+
+        self.taken: set[str] = set()
+        self.expected: set[str] = set()
+        prepare = DeviceCall.prepare
+
+        def prepare_and_note(call: Any) -> Iterator[Any]:
+            yield from prepare(call)
+            if call.route and call.native is None:  # a single rank has no route, and MPI_Allreduce is always MPI's
+                self.taken.add(call.route)
+
+        monkeypatch.setattr(DeviceCall, "prepare", prepare_and_note)
+
+    def check(self) -> None:
+        """Fail if a route other than the expected ones has carried data, or if none has."""
+        if self.expected:
+            assert self.taken and self.taken <= self.expected, f"the test names {self.expected}, but took {self.taken}"
