@@ -290,6 +290,43 @@ def test_a_step_waits_once_for_the_compute_stream_and_a_scaler_once(comm, gpu, s
         assert torchdevice.waits_for(stream) - before <= 1 + scaled and not scaler.skipped
 
 
+def test_buffers_are_copied_by_few_calls_while_backwards_kernels_are_pending(
+    comm, gpu, stream, auto_by_nccl, torchdevice, monkeypatch
+):
+    net = nn.Sequential(*(nn.BatchNorm1d(2, device=gpu) for _ in range(53)))  # as many as ResNet-50 has
+    model, calls, copy = DistributedDataParallel(net, comm), [], torch._foreach_copy_
+    addresses = {each.data_ptr() for each in net.buffers()}
+
+    def noting(targets, sources):
+        if copied := sum(each.data_ptr() in addresses for each in targets):
+            calls.append((copied, torchdevice.waits_for(stream), torchdevice.pending(stream) > 0))
+        copy(targets, sources)
+
+    x = torch.arange(8.0, device=gpu).view(4, 2) * (comm.rank + 1)
+    model(x).sum().backward()
+    monkeypatch.setattr(torch, "_foreach_copy_", noting)
+    loss = model(x).sum()
+    waits = torchdevice.waits_for(stream)
+    loss.backward()
+    assert calls == ([(106, waits, True), (53, waits, True)] if comm.rank else [])
+    assert torchdevice.waits_for(stream) == waits and check_consistent(net, comm) is None
+
+
+@pytest.mark.parametrize("when", ["before forward", "through data", "during backward"])
+def test_ranks_whose_parameters_differ_are_found(comm, gpu, stream, when):
+    layer, x = nn.Linear(3, 1, bias=False, device=gpu), torch.ones(3, device=gpu)
+    model = DistributedDataParallel(layer, comm)
+
+    @torch.no_grad()
+    def change(*_):
+        (layer.weight.data if when == "through data" else layer.weight).add_(comm.rank)
+
+    model(x).sum().backward()
+    layer.weight.register_post_accumulate_grad_hook(change) if when == "during backward" else change()
+    with pytest.raises(hpcdl.MismatchError, match="as weight shows"):
+        model(x).sum().backward()
+
+
 def test_pinned_memory_does_not_grow_with_the_buckets(comm, gpu, torchdevice):
     def pinned(buckets):
         before = torchdevice.counts()

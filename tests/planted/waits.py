@@ -39,6 +39,11 @@ WAITS = [Fault(*row) for row in [
      "device.order(stream, device.current_stream())",
      "pass"),
 
+    ("a parameter's sample is downloaded before it is copied",
+     "torch/ddp/agreement.py", "gpu/test_ddp",
+     "early.copied.wait(stream)",
+     "pass"),
+
     # ---- a call's turn
     ("a call does not wait for the caller's kernels",
      "runtime/device/turn.py", "gpu/test_pipeline",

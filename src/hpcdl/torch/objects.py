@@ -251,15 +251,31 @@ def copy_from_root(tensors: Iterable[Tensor], comm: MPI.Comm | None, root: int) 
 
     comm_channel = channel(comm)
     for batch in batches(tensors):
-        flat = torch.cat([as_bytes(tensor) for tensor in batch])
+        raw = [as_bytes(tensor) for tensor in batch]
+        flat = torch.cat(raw)
         hpcdl.broadcast(flat, comm, root=root)
         if comm_channel.rank != root:
-            for tensor, piece in zip(batch, torch.split(flat, [one.nbytes for one in batch]), strict=True):
-                if tensor.is_inference():  # as a cache that was made during evaluation
-                    with torch.inference_mode():
-                        tensor.copy_(piece.view(tensor.dtype).view(tensor.shape))
-                else:
-                    tensor.copy_(piece.view(tensor.dtype).view(tensor.shape))
+            _unpack(flat, batch, raw)
+
+
+def _unpack(flat: Tensor, tensors: list[Tensor], raw: list[Tensor]) -> None:
+    """Copy consecutive bytes of `flat` into the tensors. `raw` has `as_bytes` of each, which is mostly a view.
+
+    All such views are written by one call, which on a GPU is a launch for dozens of tensors.
+    """
+    views = []
+    sources = []
+    for tensor, view, piece in zip(tensors, raw, torch.split(flat, [len(each) for each in raw]), strict=True):
+        if tensor.is_inference():  # as a cache that was made during evaluation
+            with torch.inference_mode():
+                tensor.copy_(piece.view(tensor.dtype).view(tensor.shape))
+        elif type(view) is Tensor and view.data_ptr() == tensor.data_ptr():
+            views.append(view)
+            sources.append(piece)
+        else:
+            tensor.copy_(piece.view(tensor.dtype).view(tensor.shape))
+    if views:
+        torch._foreach_copy_(views, sources)
 
 
 def batches(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:

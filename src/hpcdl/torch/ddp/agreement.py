@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
 import torch
 from torch import Tensor
 
 import hpcdl
+from hpcdl.arrays.device import Event, device_of
 from hpcdl.arrays.torch import lent
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.memory import zeros
@@ -87,6 +88,14 @@ FLAGS = 2 * len(FIELD_NAMES)
 """The length of the message before the usage codes: each field, and its negation."""
 
 
+class _EarlySample(NamedTuple):
+    """A copy of the elements that are compared next, made on their GPU when backward began."""
+
+    values: Tensor
+    copied: Event
+    version: int
+
+
 class StatusExchange:
     """Exchanges the ranks' `Status` for a list of parameters. Create it on all ranks."""
 
@@ -98,6 +107,20 @@ class StatusExchange:
         self._values = self._message.numpy()
         self._version: int | None = None
         """The version counter of the parameter that is compared next, as it was at the last exchange."""
+        self._early_sample: _EarlySample | None = None
+
+    def sample_early(self) -> None:
+        """Set aside the next sample if it lies on this thread's GPU. Call it as a backward pass that reduces begins.
+
+        Reading the parameter itself at the end of that pass would make the host wait for all the pass's kernels.
+        """
+        if self._named_parameters:
+            _, parameter = self._named_parameters[self._count % len(self._named_parameters)]
+            # Autograd's thread for one GPU does not have the program's stream of another.
+            if parameter.is_cuda and parameter.device.index == torch.cuda.current_device():
+                device = device_of(parameter)
+                values = _first_bytes(parameter).clone()
+                self._early_sample = _EarlySample(values, device.record(device.current_stream()), version(parameter))
 
     def exchange(self, status: Status, new_gradients: set[int], *, compare_parameters: bool) -> GlobalStatus:
         """Tell all ranks how each one's backward pass went: return the maximum and minimum of `status` (collective).
@@ -107,6 +130,7 @@ class StatusExchange:
         if backward raised on some ranks only, or if a checksum of one parameter's values differs between the ranks.
         """
         sampled_name = self._sample(status) if compare_parameters and self._named_parameters else ""
+        self._early_sample = None
         self._count += 1
         # The maximum of the negated fields gives their minimum in the same all-reduce.
         scalars = [getattr(status, name) for name in FIELD_NAMES]
@@ -141,9 +165,7 @@ class StatusExchange:
         """
         name, parameter = self._named_parameters[self._count % len(self._named_parameters)]
         if status.reduces:  # nothing is compared if this exchange only reports a failed backward or a changed layer
-            length = min(SAMPLE_ELEMENTS, parameter.numel())
-            sample = parameter.detach().as_strided(size=[length], stride=[1])
-            status.sample = crc32(lent(as_bytes(sample).cpu()).data)  # the CRC of its bytes, through a NumPy view
+            status.sample = crc32(lent(self._download(parameter)).data)  # the CRC of its bytes, through a NumPy view
             if self._version == version(parameter):
                 status.kept_by = self._comm.rank
             elif self._version is not None:
@@ -151,6 +173,21 @@ class StatusExchange:
         _, next_parameter = self._named_parameters[(self._count + 1) % len(self._named_parameters)]
         self._version = version(next_parameter)
         return name
+
+    def _download(self, parameter: Tensor) -> Tensor:
+        """Return the parameter's sample in host memory: the early one, unless the parameter has changed since."""
+        early = self._early_sample
+        if early is None or early.version != version(parameter):
+            return _first_bytes(parameter).cpu()
+        device = device_of(early.values)
+        with device.using_stream(stream := device.stream("samples")):
+            early.copied.wait(stream)
+            return early.values.cpu()
+
+
+def _first_bytes(parameter: Tensor) -> Tensor:
+    """Return the bytes of the elements that the ranks compare."""
+    return as_bytes(parameter.detach().as_strided(size=[min(SAMPLE_ELEMENTS, parameter.numel())], stride=[1]))
 
 
 def _diverged(name: str, updated_by: int, kept_by: int) -> str:

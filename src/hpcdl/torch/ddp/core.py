@@ -72,6 +72,8 @@ class BucketReducer(BucketReduction):
         # Only autograd holds the callback, so this reference dies when the pass ends, even by an exception.
         self.final_callback = weakref.ref(callback)
         self._reduction_pending = will_reduce
+        if will_reduce and self.compare_parameters:
+            self._status_exchange.sample_early()
 
     def is_reducing(self) -> bool:
         """Return whether a backward pass is running that will end with a reduction."""
