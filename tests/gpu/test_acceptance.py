@@ -12,7 +12,7 @@ from limits import HANG_S
 
 from hpcdl import settings
 from hpcdl.cli.doctor import acceptance, bug_report, ddp_step, gpu_checks
-from hpcdl.cli.doctor.gpu_checks import IPC, NCCL, POINTERS, RIGHT, STAGED, WRONG, Result
+from hpcdl.cli.doctor.gpu_checks import CORRECT, INCORRECT, IPC, NCCL, POINTERS, STAGED, Result
 from hpcdl.cli.doctor.verdict import Entry, Results
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime.device import nccl_setup
@@ -103,7 +103,7 @@ def test_a_run_that_has_checked_nothing_does_not_pass(comm, folder, monkeypatch,
     [
         ({STAGED: 9, NCCL: 1, POINTERS: 2, IPC: 3}, "HPCDL_NCCL=1 HPCDL_CUDA_AWARE=0 HPCDL_CUDA_IPC=0"),
         ({STAGED: 9, NCCL: 4, POINTERS: 2, IPC: 3}, "HPCDL_NCCL=0 HPCDL_CUDA_AWARE=1 HPCDL_CUDA_IPC=0"),
-        ({STAGED: 9, POINTERS: WRONG, IPC: 3}, "HPCDL_CUDA_AWARE=0 HPCDL_CUDA_IPC=1"),
+        ({STAGED: 9, POINTERS: INCORRECT, IPC: 3}, "HPCDL_CUDA_AWARE=0 HPCDL_CUDA_IPC=1"),
         ({STAGED: 2, NCCL: 3}, "HPCDL_NCCL=0"),
     ],
     ids=["nccl", "pointers", "ipc", "staged"],
@@ -112,7 +112,7 @@ def test_the_settings_choose_the_fastest_route_that_is_right(seconds, words):
     results = Results(all_ranks="all 4")
     for route, time in seconds.items():
         for nbytes in (1, 2):  # only the greater size counts
-            result = Result(WRONG) if time == WRONG else Result(RIGHT, "", time if nbytes == 2 else 1 / time)
+            result = Result(INCORRECT) if time == INCORRECT else Result(CORRECT, "", time if nbytes == 2 else 1 / time)
             results.sums[Entry("ring", route, "cupy", nbytes, "all 4")] = result
     assert results.verdict([])[1].startswith(f"Settings: export {words}  #")
 

@@ -39,7 +39,31 @@ SAMPLES = {
 }
 
 
-WHOLE = {f"{route}-{fault}": (route, fault) for route in ROUTES for fault in [*CUDA_FAULTS, *NCCL_FAULTS]}
+ALWAYS_ALLOCATE = ("strided", "counts", "ddp")
+
+
+def forms_of(route, fault):
+    """Return the forms of call in which a fault can strike on a route. A sweep in which it does not fails."""
+    forms = [*FORMS]
+    if route == "nccl between nodes":
+        forms = ["first", "blocking"]  # it differs in its set-up, which times NCCL
+    if route == "nccl's own":
+        forms.remove("first")  # a failed set-up is refused by name, as test_nccl.py shows
+    if fault == "pinned memory":  # each case is a first call
+        return [form for form in forms if form != "first"] if route in ("staged", "short", "nccl between nodes") else []
+    if fault == "device memory" and "nccl" in route:  # its calls share their scratch
+        return [form for form in forms if form in ("first", *ALWAYS_ALLOCATE)]
+    if fault == "device memory":  # a plan has its scratch, and the host adds short arrays
+        return [*ALWAYS_ALLOCATE] if route in ("short", "native") else [form for form in forms if form != "plan"]
+    return forms if "nccl" in route or fault in CUDA_FAULTS else []
+
+
+WHOLE = {
+    f"{route}-{fault}": (route, fault)
+    for route in ROUTES
+    for fault in [*CUDA_FAULTS, *NCCL_FAULTS]
+    if forms_of(route, fault)
+}
 
 
 @pytest.mark.thorough
@@ -54,15 +78,9 @@ def test_every_call_can_fail(library, emulator, part):
 
 
 def sweep_every_call(library, route, fault):
-    if fault in NCCL_FAULTS and "nccl" not in route:
-        pytest.skip("this route does not call NCCL")
     if route == "ipc" and library.name != "cupy":
         pytest.skip("CUDA IPC needs CuPy")
-    forms = [form for form in FORMS if form != "ddp" or library.name != "cupy"]
-    if route == "nccl between nodes":
-        forms = ["first", "blocking"]  # it differs in its set-up, which times NCCL
-    if route == "nccl's own":
-        forms.remove("first")  # a failed set-up is refused by name, as test_nccl.py shows
+    forms = [form for form in forms_of(route, fault) if form != "ddp" or library.name != "cupy"]
     raised = sweep(library, route, 1, [f"{form}:{fault}" for form in forms])
     assert any(raised.values()) or fault == "pinned memory"  # without which calls only get slower
 

@@ -263,8 +263,8 @@ def _unpack(flat: Tensor, tensors: list[Tensor], raw: list[Tensor]) -> None:
 
     All such views are written by one call, which on a GPU is a launch for dozens of tensors.
     """
-    views = []
-    sources = []
+    views: list[Tensor] = []
+    sources: list[Tensor] = []
     for tensor, view, piece in zip(tensors, raw, torch.split(flat, [len(each) for each in raw]), strict=True):
         if tensor.is_inference():  # as a cache that was made during evaluation
             with torch.inference_mode():

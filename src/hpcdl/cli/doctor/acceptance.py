@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable
 from functools import partial
 from itertools import product
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from hpcdl.arrays.nccl import NcclUnavailable
 from hpcdl.cli.bench.gpu import Gpu, describe, is_emulated, sharing
@@ -82,7 +82,7 @@ class Acceptance:
         if "halving" not in algorithms(comm.size):
             results.note(LEFT_OUT, "halving", f"it needs 2**k ranks, not {comm.size}; its variant folded ran instead")
         # All ranks come first. The group is None on the ranks that are not in it.
-        groups = {}
+        groups: dict[str, tuple[int, int, Any]] = {}
         for title, ranks in reversed(groups_of(comm).items()):
             group = watched(comm).Split(comm.rank not in ranks)
             groups[title] = ranks[0], len(ranks), group if comm.rank in ranks else None

@@ -114,7 +114,8 @@ def write(
         except Exception as error:
             progress.fail(error)
         results.findings += results.problems()
-    if comm.rank == 0 and comm.size > 1 and not results.sums and (sign := sign_of_a_gpu()):
+    should_have_sums = comm.rank == 0 and comm.size > 1
+    if should_have_sums and not results.sums and (sign := sign_of_a_gpu()):
         results.findings.append(Finding(ERROR, "GPUs", f"{sign}, but nothing could be checked on them", REMEDY))
     verdict = results.verdict([*results.findings, *findings])
     save(verdict)

@@ -9,7 +9,7 @@ import numpy as np
 
 from hpcdl.cli.bench.measure import Competitor, NumPyArray
 from hpcdl.cli.bench.peer import process_group
-from hpcdl.cli.doctor.gpu_checks import RIGHT, WRONG, Case, Result, check_and_time
+from hpcdl.cli.doctor.gpu_checks import CORRECT, INCORRECT, Case, Result, check_and_time
 from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:
@@ -28,18 +28,19 @@ def by_hpcdl(case: Case) -> Result:
 
     model = _network(case)
     result = _check_step(case, model, lambda: DistributedDataParallel(model, case.comm))
-    if result.outcome == RIGHT and (difference := check_consistent(model, case.comm)):
-        return Result(WRONG, difference)
+    if result.outcome == CORRECT and (difference := check_consistent(model, case.comm)):
+        return Result(INCORRECT, difference)
     return result
 
 
 def by_torch(backend: str, case: Case) -> Result:
     """Check and time a step under torch's wrapper, over this backend of torch.distributed."""
-    from torch.nn.parallel import DistributedDataParallel
+    from torch.nn import parallel
 
     model = _network(case)
+    wrapper: Any = parallel.DistributedDataParallel
     with process_group(case.comm, backend):
-        return _check_step(case, model, lambda: DistributedDataParallel(model, gradient_as_bucket_view=True))
+        return _check_step(case, model, lambda: wrapper(model, gradient_as_bucket_view=True))
 
 
 def _network(case: Case) -> nn.Module:
@@ -49,10 +50,10 @@ def _network(case: Case) -> nn.Module:
 
     torch.manual_seed(0)
     width = WIDTH if case.is_timed else EMULATED_WIDTH
-    network = nn.Sequential()
+    layers: list[nn.Module] = []
     for _ in range(LAYERS):
-        network.extend([nn.Linear(width, width, bias=False), nn.BatchNorm1d(width), nn.Tanh()])
-    return network.to(case.gpu.device.name)
+        layers += [nn.Linear(width, width, bias=False), nn.BatchNorm1d(width), nn.Tanh()]
+    return nn.Sequential(*layers).to(case.gpu.device.name)
 
 
 def _check_step(case: Case, model: nn.Module, wrap: Callable[[], nn.Module]) -> Result:
@@ -62,7 +63,7 @@ def _check_step(case: Case, model: nn.Module, wrap: Callable[[], nn.Module]) -> 
 
     shape = (BATCH, WIDTH) if case.is_timed else (EMULATED_BATCH, EMULATED_WIDTH)
     x = torch.randn(shape, generator=torch.Generator().manual_seed(case.comm.rank)).to(case.gpu.device.name)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)  # so that all steps have the same gradients
+    optimizer: Any = torch.optim.SGD(model.parameters(), lr=0.0)  # so that all steps have the same gradients
 
     def step(module: Any) -> None:
         optimizer.zero_grad()

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 STAGED, NCCL, POINTERS, IPC = ROUTES = "staged", "NCCL", "device pointers", "CUDA IPC"
 """In the order of the run: a crash on one route loses the later ones, so the least likely to crash comes first."""
-RIGHT, WRONG, FELL_BACK, LEFT_OUT = "right", "WRONG", "fell back", "left out"
+CORRECT, INCORRECT, FELL_BACK, LEFT_OUT = "right", "WRONG", "fell back", "left out"
 
 SECONDS, ROUNDS = 0.2, (3, 20)
 """The time to spend on one timing, and its fewest and most rounds."""
@@ -41,7 +41,7 @@ class Result(NamedTuple):
     """The outcome of a check, which is the same on all its ranks."""
 
     outcome: str
-    """RIGHT, WRONG, FELL_BACK or LEFT_OUT."""
+    """CORRECT, INCORRECT, FELL_BACK or LEFT_OUT."""
     reason: str = ""
     seconds: float = 0.0
     """The median time of a call on the slowest rank; 0 if it was not timed."""
@@ -82,8 +82,8 @@ def check_and_time(case: Case, call: Competitor, sent_bytes: float, most_calls: 
     if case.is_timed and not timing.error_count and timing.seconds[0] < SLOW_S:
         (timing,) = timed(case.comm, calls, SECONDS, most_calls, rounds=ROUNDS).values()
     if timing.error_count:
-        return Result(WRONG, f"{timing.error_count:,} elements differ")
-    return Result(RIGHT, "", median(timing.seconds) if case.is_timed else 0.0, sent_bytes)
+        return Result(INCORRECT, f"{timing.error_count:,} elements differ")
+    return Result(CORRECT, "", median(timing.seconds) if case.is_timed else 0.0, sent_bytes)
 
 
 def _test_data(case: Case) -> tuple[Contents, Mirrored]:

@@ -6,7 +6,18 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from hpcdl.cli.doctor.gpu_checks import FELL_BACK, IPC, LEFT_OUT, NCCL, POINTERS, RIGHT, ROUTES, STAGED, WRONG, Result
+from hpcdl.cli.doctor.gpu_checks import (
+    CORRECT,
+    FELL_BACK,
+    INCORRECT,
+    IPC,
+    LEFT_OUT,
+    NCCL,
+    POINTERS,
+    ROUTES,
+    STAGED,
+    Result,
+)
 from hpcdl.cli.doctor.report import ERROR, WARNING, Finding, pluralise
 from hpcdl.tuning.units import columns, show_bytes, show_seconds
 
@@ -59,7 +70,7 @@ class Results:
         rows: dict[tuple[str, str, int, str], dict[str, str]] = {}
         for entry, result in self.sums.items():
             rows.setdefault((entry.ranks, entry.library, entry.nbytes, entry.check), {})[entry.route] = show(result)
-        cells = [("ranks", "arrays", "size", "call", *ROUTES)]
+        cells: list[tuple[str, ...]] = [("ranks", "arrays", "size", "call", *ROUTES)]
         for (ranks, library, nbytes, check), row in sorted(rows.items(), key=lambda item: item[0][:3]):
             cells.append((ranks, library, show_bytes(nbytes), check, *(row.get(route, "-") for route in ROUTES)))
         title = "# nothing is timed on emulated GPUs" if self.is_emulated else "# median time, and bus bandwidth"
@@ -73,7 +84,7 @@ class Results:
         from hpcdl import settings
 
         results = {str(entry): result for entry, result in self.sums.items()} | self.steps
-        for outcome, noun in ((WRONG, "wrong result"), (FELL_BACK, "fallback")):
+        for outcome, noun in ((INCORRECT, "wrong result"), (FELL_BACK, "fallback")):
             if names := [name for name, result in results.items() if result.outcome == outcome]:
                 first = f"{names[0]} ({results[names[0]].reason})"
                 yield Finding(ERROR, "GPU route", f"{pluralise(len(names), noun)}; the first: {first}")
@@ -104,7 +115,7 @@ class Results:
     def _settings(self) -> str:
         """Return the variables that choose the best sound route and turn off the unsound ones, and the reason."""
         tried = {entry.route for entry in self.sums if entry.ranks == self.all_ranks}
-        unsound = {entry.route for entry, result in self.sums.items() if result.outcome != RIGHT}
+        unsound = {entry.route for entry, result in self.sums.items() if result.outcome != CORRECT}
         unsound |= {name for outcome, name in self.gaps if outcome == FELL_BACK}
         sound = [route for route in (NCCL, POINTERS, STAGED, IPC) if route in tried - unsound]
         if not sound:
