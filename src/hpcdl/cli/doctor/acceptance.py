@@ -14,7 +14,7 @@ from hpcdl.cli.bench.gpu import Gpu, describe, is_emulated, sharing
 from hpcdl.cli.bench.host_cases import BenchOptions
 from hpcdl.cli.bench.routes import gpus_of, groups_of, plan_on
 from hpcdl.cli.collective_errors import rest
-from hpcdl.cli.doctor import ddp_step
+from hpcdl.cli.doctor.ddp_step import by_hpcdl, by_torch
 from hpcdl.cli.doctor.gpu_checks import (
     FELL_BACK,
     IPC,
@@ -28,6 +28,7 @@ from hpcdl.cli.doctor.gpu_checks import (
     algorithms,
     checks,
 )
+from hpcdl.cli.doctor.progress import Progress
 from hpcdl.cli.doctor.routes import NO_POINTERS, about_setup
 from hpcdl.cli.doctor.verdict import Entry, Results
 from hpcdl.cli.doctor.watch import PHASE_S
@@ -37,8 +38,6 @@ from hpcdl.tuning.units import show_bytes
 
 if TYPE_CHECKING:
     from mpi4py import MPI
-
-    from hpcdl.cli.doctor.bug_report import Progress
 
 SIZES = 64 << 10, 25 << 20, 256 << 20
 """In bytes of float32: a short message, a bucket of gradients, and a whole model."""
@@ -145,8 +144,8 @@ class Acceptance:
             results.note(LEFT_OUT, "torch's DDP over its backend nccl", problem)
         backend = "hpcdl" if problem else "nccl"
         steps: dict[str, Callable[[Case], Result]] = {
-            "a step of hpcdl's DDP": ddp_step.by_hpcdl,
-            f"a step of torch's DDP over the backend {backend}": partial(ddp_step.by_torch, backend),
+            "a step of hpcdl's DDP": by_hpcdl,
+            f"a step of torch's DDP over the backend {backend}": partial(by_torch, backend),
         }
         for name, step in steps.items():
             self._progress.begin(name, "NCCL_DEBUG=INFO shows what NCCL does", PHASE_S + _setup_s())

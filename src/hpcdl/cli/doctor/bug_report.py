@@ -8,22 +8,19 @@ import platform
 import re
 import socket
 import subprocess
-import sys
-import time
-import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 from hpcdl.arrays import nccl
-from hpcdl.cli.collective_errors import in_a_line, versions
+from hpcdl.cli.collective_errors import versions
 from hpcdl.cli.doctor.acceptance import Acceptance
 from hpcdl.cli.doctor.fabric import ADAPTERS
-from hpcdl.cli.doctor.gpu_checks import Result
+from hpcdl.cli.doctor.progress import UNFINISHED, Progress
 from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, pluralise
-from hpcdl.cli.doctor.verdict import Results, show
-from hpcdl.cli.doctor.watch import EXTRA_S, RAISED, Child
+from hpcdl.cli.doctor.verdict import Results
+from hpcdl.cli.doctor.watch import Child
 from hpcdl.cli.gpu_example import REMEDY, sign_of_a_gpu
 from hpcdl.comm.launch import classify
 from hpcdl.comm.waits import watched
@@ -34,42 +31,6 @@ if TYPE_CHECKING:
 VARIABLES = re.compile(r"NCCL_|FI_|MPICH_GPU|UCX_TLS|HPCDL_(NCCL|CUDA|NODES)|SLURM_(GPU_BIND|TRES_BIND|GPUS_PER)")
 PRIVATE = re.compile(r"SECRET|TOKEN|KEY|PASS|_ID$|HOST(?!_REG)|ADDR")
 """The variables whose values are redacted."""
-UNFINISHED = "Verdict: NOT FINISHED. Unless the run is still going on, it has crashed or hung at"
-
-
-class Progress:
-    """Shows each step of the acceptance run, and writes the report before it, so that a crash or a hang leaves one."""
-
-    def __init__(self, comm: MPI.Intracomm, child: Child, save: Callable[[list[str]], None]) -> None:
-        """`child` announces the steps to the parent process. `save` writes the report with these last lines."""
-        self._comm = comm
-        self._child = child
-        self._save = save
-        self._start_time = time.monotonic()
-        self._step = "its start"
-        self._remedy = ""
-
-    def begin(self, step: str, remedy: str, extra_s: float) -> None:
-        """Announce a step, which may take `extra_s` longer than other phases of the doctor (a collective call)."""
-        self._step = step
-        self._remedy = remedy
-        self._child.report_phase(step, do=remedy, **{EXTRA_S: extra_s})
-        self._save([f"{UNFINISHED}: {step}", f"Settings: {remedy}"])
-        watched(self._comm).Barrier()  # no rank may crash before the report names the step
-
-    def end(self, result: Result) -> None:
-        """Show the step's result on rank 0."""
-        if self._comm.rank == 0:
-            line = f"[{time.monotonic() - self._start_time:3.0f} s] {self._step}: {show(result)}"
-            print(line, file=sys.stderr, flush=True)
-
-    def fail(self, error: Exception) -> NoReturn:
-        """End this process after an error in a step. The other ranks may be blocked, so the launcher must end them."""
-        traceback.print_exc()
-        self._save([f"Verdict: FAILED: {in_a_line(error)}. That was at: {self._step}", f"Settings: {self._remedy}"])
-        self._child.report_phase(self._step, **{RAISED: in_a_line(error)})
-        sys.stderr.flush()
-        os._exit(1)
 
 
 def begin(comm: MPI.Intracomm, file: Path) -> None:

@@ -10,7 +10,7 @@ import numpy as np
 from hpcdl.cli.bench.measure import Competitor, NumPyArray
 from hpcdl.cli.bench.peer import process_group
 from hpcdl.cli.doctor.gpu_checks import CORRECT, INCORRECT, Case, Result, check_and_time
-from hpcdl.comm.waits import watched
+from hpcdl.comm.waits import waiting
 
 if TYPE_CHECKING:
     from torch import nn
@@ -76,8 +76,9 @@ def _check_step(case: Case, model: nn.Module, wrap: Callable[[], nn.Module]) -> 
 
     step(model)
     means = [gradient / case.comm.size for gradient in gradients()]
-    for mean in means:
-        watched(case.comm).Allreduce(MPI.IN_PLACE, mean)
+    with waiting(case.comm, "Allreduce"):
+        for mean in means:
+            case.comm.Allreduce(MPI.IN_PLACE, mean)
 
     def count_errors(_: int) -> int:
         pairs = zip(gradients(), means, strict=True)
