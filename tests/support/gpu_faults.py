@@ -41,7 +41,7 @@ from hpcdl.runtime.device import ipc_lane, nccl_setup, nccl_speed, nccl_watch, o
 
 WORLD = MPI.COMM_WORLD
 LENGTH = 3000
-POLL_S = 0.002
+POLL_S, ABORT_S = 0.002, 5
 ROUTES = {
     # The settings, the algorithm, and the route that a plan must report.
     "nccl": ({"NCCL": True}, "auto", "NCCL"),
@@ -97,10 +97,12 @@ class Launcher:
             time.sleep(5 * POLL_S)
             if self._comm.Iprobe() and self._comm.recv() == self._serial:
                 self.has_ended = True
+                # Abort first: a repaired device would send what its lost kernels have never computed.
+                for thread in free_nccl():
+                    thread.join(ABORT_S if self._switch.has_struck() else 0)
                 self._switch.clear()
                 for channel in new_channels():
                     channel.verdict = hpcdl.HpcdlError("the job has ended")
-                free_nccl()
             if time.monotonic() > self._deadline:
                 stack = "".join(traceback.format_stack(sys._current_frames()[threading.main_thread().ident]))
                 print(f"{self.description}: rank {WORLD.rank} hangs\n{stack}", file=sys.stderr, flush=True)
@@ -195,9 +197,12 @@ NCCL_COMMUNICATORS = []
 
 def free_nccl():
     """Abort all communicators, each on a thread: one whose set-up was abandoned may be stuck in NCCL."""
+    threads = []
     while NCCL_COMMUNICATORS:
         with suppress(IndexError):  # the launcher's thread has taken the last
-            threading.Thread(target=NCCL_COMMUNICATORS.pop().free, daemon=True).start()
+            threads.append(threading.Thread(target=NCCL_COMMUNICATORS.pop().free, daemon=True))
+            threads[-1].start()
+    return threads
 
 
 class Sweep:
