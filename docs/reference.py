@@ -13,7 +13,7 @@ import mpi4py
 
 HERE = Path(__file__).resolve().with_name("reference")
 PAGES = {
-    "hpcdl": "Which collectives can I call on NumPy, torch and CuPy arrays?",
+    "hpcdl": "Which collectives and messages can I use on NumPy, torch and CuPy arrays?",
     "hpcdl.torch": "What is there for a PyTorch loop of my own?",
     "hpcdl.train": "What do I call to [train a task from Python](../../how-to/train-from-python.md)?",
     "hpcdl.compress": "Which classes [compress gradients](../../how-to/compression.md)?",

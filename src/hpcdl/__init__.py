@@ -17,6 +17,9 @@ Rules common to all collectives:
 - If any rank passes an unsupported array, all raise `UnsupportedArrayError`, which is a TypeError. For another invalid
   argument all raise ValueError. Both happen before any data moves.
 - Results are bitwise identical on all ranks, and between runs with the same ranks, sizes and algorithm.
+
+`send`, `recv`, `sendrecv`, `isend` and `irecv` take the same arrays, but are not collectives: they are mpi4py's own
+messages on `comm`, and follow MPI's rules.
 """
 
 from hpcdl import collectives
@@ -47,11 +50,13 @@ from hpcdl.api import (
     iexscan,
     igather,
     igatherv,
+    irecv,
     ireduce,
     ireduce_scatter,
     iscan,
     iscatter,
     iscatterv,
+    isend,
     local_rank,
     local_size,
     plan_allgather,
@@ -71,11 +76,14 @@ from hpcdl.api import (
     plan_scatter,
     plan_scatterv,
     rank,
+    recv,
     reduce,
     reduce_scatter,
     scan,
     scatter,
     scatterv,
+    send,
+    sendrecv,
     sent_bytes,
     share,
     size,
@@ -122,11 +130,13 @@ __all__ = [
     "iexscan",
     "igather",
     "igatherv",
+    "irecv",
     "ireduce",
     "ireduce_scatter",
     "iscan",
     "iscatter",
     "iscatterv",
+    "isend",
     "local_rank",
     "local_size",
     "plan_allgather",
@@ -147,11 +157,14 @@ __all__ = [
     "plan_scatterv",
     "preemption",
     "rank",
+    "recv",
     "reduce",
     "reduce_scatter",
     "scan",
     "scatter",
     "scatterv",
+    "send",
+    "sendrecv",
     "sent_bytes",
     "share",
     "size",

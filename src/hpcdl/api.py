@@ -1,4 +1,4 @@
-"""The public collectives. The docstring of the package has the rules common to all of them."""
+"""The public collectives and messages. The docstring of the package has the rules common to all collectives."""
 
 from __future__ import annotations
 
@@ -478,6 +478,67 @@ def plan_barrier(comm: Comm = None) -> Plan:
     return _plans.plan(comm, "allreduce", bytearray(b"\0"), "max", "auto")
 
 
+def send(x: Array, dest: int, comm: Comm = None, *, tag: int = 0) -> None:
+    """Send x to rank `dest` as one MPI message, as `comm.Send` does, and return once x may be changed.
+
+    `x` is any array that a collective takes, of any layout, on the host or on a GPU. Its elements go in C order, as the
+    current stream has written them. The message travels on `comm` itself, so MPI's rules hold, and the peer may receive
+    it with mpi4py. `dest` may be `MPI.PROC_NULL`. As in MPI, the two sides' types and shapes are not compared.
+
+    Raises ValueError or TypeError for an invalid argument, on this rank alone and before anything is sent.
+    """
+    _messages.isend(x, dest, comm, tag).wait()
+
+
+def isend(x: Array, dest: int, comm: Comm = None, *, tag: int = 0) -> Work:
+    """Start a non-blocking `send`, and return its `Work`. Do not write to x until that is complete.
+
+    For a GPU array it first waits for the current stream, and for the copy to the host if there is one.
+    """
+    return _messages.isend(x, dest, comm, tag)
+
+
+def recv(
+    x: Array, source: int | None = None, comm: Comm = None, *, tag: int | None = None, status: MPI.Status | None = None
+) -> Array:
+    """Receive one MPI message into x, as `comm.Recv` does, and return x. On a GPU the data is there for every stream.
+
+    None stands for `MPI.ANY_SOURCE` and `MPI.ANY_TAG`. With `MPI.PROC_NULL` as the `source`, x is not modified. A
+    `status` gets the message's source, tag and length. A shorter message fills the first elements of x in C order; a
+    longer one raises `MPI.Exception`. See `send` for the arrays and the other errors.
+    """
+    return _messages.irecv(x, source, comm, tag, status).result_or_cancel()
+
+
+def irecv(
+    x: Array, source: int | None = None, comm: Comm = None, *, tag: int | None = None, status: MPI.Status | None = None
+) -> Work:
+    """Start a non-blocking `recv`, and return its `Work`; `result()` waits for the message and returns x.
+
+    Do not touch x or `status` until `wait()` or `result()` has returned, or `is_completed()` is true.
+    """
+    return _messages.irecv(x, source, comm, tag, status)
+
+
+def sendrecv(
+    x: Array,
+    dest: int,
+    source: int | None = None,
+    comm: Comm = None,
+    *,
+    sendtag: int = 0,
+    recvtag: int | None = None,
+    status: MPI.Status | None = None,
+    out: Array = None,
+) -> Array:
+    """Send x to `dest` while receiving from `source`, and return what was received, in x or `out`.
+
+    It is `comm.Sendrecv`, or without `out` `comm.Sendrecv_replace`. `out` may have another type, length and device than
+    x, and may overlap it. See `send` and `recv` for the rest.
+    """
+    return _messages.sendrecv(x, dest, source, comm, x if out is None else out, sendtag, recvtag, status)
+
+
 def waitall(works: Iterable[Work | MPI.Request]) -> list[Any]:
     """Wait for any mix of `Work` objects and mpi4py requests. Return a list of the results, with None for a request.
 
@@ -632,10 +693,12 @@ if TYPE_CHECKING:
     from hpcdl.runtime import call as _calls
     from hpcdl.runtime import fast_paths as _running
     from hpcdl.runtime import persistent as _plans
+    from hpcdl.runtime import point_to_point as _messages
     from hpcdl.runtime.counts import call as _uneven
 else:
     _channels = _LazyModule("_channels", "hpcdl.comm.channel")
     _calls = _LazyModule("_calls", "hpcdl.runtime.call")
     _running = _LazyModule("_running", "hpcdl.runtime.fast_paths")
     _plans = _LazyModule("_plans", "hpcdl.runtime.persistent")
+    _messages = _LazyModule("_messages", "hpcdl.runtime.point_to_point")
     _uneven = _LazyModule("_uneven", "hpcdl.runtime.counts.call")

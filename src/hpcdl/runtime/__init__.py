@@ -9,6 +9,8 @@ proof/          plays what all ranks have compiled, symbolically
 host/           running on host memory
 device/         running on a GPU
 counts/         calls whose pieces differ in length
+
+point_to_point.py sends and receives single messages, and message_buffer.py turns any array into the buffer of one.
 """
 
 from hpcdl.moved import old_names

@@ -1,0 +1,102 @@
+"""Any array as the buffer of one MPI message: its own memory, a packed copy, or pinned memory for a GPU's data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import gcd
+
+import numpy as np
+from mpi4py import MPI
+
+from hpcdl.arrays.device import Device, Event, Stream, device_of
+from hpcdl.arrays.host import Array
+from hpcdl.arrays.pinned import Piece, Pool
+from hpcdl.arrays.vector import UserArray
+from hpcdl.comm.channel import interrupted_buffers
+from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.comm.progress import poll_until
+from hpcdl.runtime.plan import finish
+
+DATATYPES = {1: MPI.BYTE, 2: MPI.UINT16_T, 4: MPI.UINT32_T, 8: MPI.UINT64_T, 16: MPI.C_DOUBLE_COMPLEX}
+"""By their size. Counted in bytes, a message of 2 GiB would be too long for an MPI with 32-bit counts."""
+
+_pool = Pool()
+"""For all messages of the process. A communicator's own pool is part of its channel, whose set-up is collective."""
+
+
+class MessageBuffer:
+    """One side of a message. Call `open`, hand the result to MPI, and once MPI is done poll `complete`."""
+
+    _piece: Piece | None = None
+    """The host memory through which a GPU's data is staged."""
+    _delivered: Event | None = None
+    """The event after the copies that put a received message into the array."""
+
+    def __init__(self, x: Array, *, is_send: bool) -> None:
+        """Pack x if it is not contiguous, and mark the place in the current stream. Raise if x is unusable."""
+        self.array = UserArray(x, writable=not is_send, reduced=False)
+        self._is_send = is_send
+        self._device = device_of(self.array.flat)
+        self._ready = self._device.ready(self._device.current_stream())
+
+    def open(self, peer: int, *, must_copy: bool = False) -> object:
+        """Return the buffer for mpi4py. With `must_copy`, that of a send is never the array's own memory."""
+        array = self.array
+        datatype = DATATYPES[gcd(array.itemsize, max(DATATYPES))]
+        must_copy = must_copy and not array.packed
+        if peer == MPI.PROC_NULL or not array.nbytes:
+            return [bytearray(), datatype]
+        if array.device is None:
+            return [np.array(array.host) if must_copy else array.host, datatype]
+        if mpi_reads_devices(self._device.is_rocm) and not must_copy:
+            _wait_for(self._ready)  # MPI knows no streams, and earlier kernels may still read or write the array
+            return [array.device.bytes(0, array.nbytes), datatype]
+        self._piece = _host_memory(self._device, array.nbytes)
+        if self._is_send:
+            with self._copying(self._device.current_stream()) as stream:
+                array.device.download(0, array.nbytes, self._piece.host)
+                _wait_for(self._device.record(stream))
+        return [self._piece.host, datatype]
+
+    def complete(self, received_bytes: int) -> bool:
+        """Put what was received into the array, without blocking. Return whether it is there for every stream."""
+        if received_bytes and self._delivered is None:
+            # A stream of its own, so that kernels which the program has launched since do not delay the message.
+            with self._copying(self._device.stream("messages")) as stream:
+                self._ready.wait(stream)
+                if self._piece is not None and self.array.device is not None:
+                    self.array.device.upload(0, received_bytes, self._piece.host[:received_bytes])
+                self.array.unpack()  # after a short message, the rest of a packed copy holds the old values
+                self._delivered = self._device.record(stream)
+        if self._delivered is not None and not self._delivered.query():
+            return False
+        piece, self._piece = self._piece, None
+        if piece is not None:
+            _pool.give(piece)
+        return True
+
+    @contextmanager
+    def _copying(self, stream: Stream) -> Iterator[Stream]:
+        """Make a stream current. After an error, keep the memory that a copy on it may still use."""
+        try:
+            with self._device.using_stream(stream):
+                yield stream
+        except BaseException:
+            if not self._device.is_host:
+                interrupted_buffers.append(self)
+            raise
+
+
+def _wait_for(event: Event) -> None:
+    """Wait for the GPU, and meanwhile advance the collectives in flight, for which its stream may be waiting."""
+    finish(poll_until(event.query, lambda: None))
+
+
+def _host_memory(device: Device, nbytes: int) -> Piece:
+    """Return pinned memory from the pool, or from the array's library if it has no room; failing that, pageable."""
+    _pool.reserve(device, 1)  # one slab
+    try:
+        return _pool.take(nbytes, urgent=False) or Piece(device.pinned(nbytes))
+    except (MemoryError, RuntimeError):  # if the GPU has failed, the copy raises that again
+        return Piece(np.empty(nbytes, np.uint8))
