@@ -18,8 +18,9 @@ from hpcdl.runtime.native import MPI_OPS
 pytestmark = pytest.mark.ranks(2)
 needs_kernel = pytest.mark.skipif(not kernel.NATIVE, reason="only the C kernel has a shortcut")
 
-GUIDE = (ROOT / "docs/how-to/from-mpi4py.md").read_text()
-ROWS = re.findall(r"(?m)^\| `((?:np\.\w+\()?comm\.[^`]*)`[^|]*\| `(hpcdl\.[^`]*)`", GUIDE)
+GUIDE, MESSAGES = (ROOT / "docs/how-to/from-mpi4py.md").read_text().split("## Send and receive")
+ROW = re.compile(r"(?m)^\| `((?:np\.\w+\()?comm\.[^`]*)`[^|]*\| `(hpcdl\.[^`]*)`")
+ROWS = ROW.findall(GUIDE)
 LOWER_CASE = [row for row in ROWS if re.search(r"comm\.[a-z]", row[0])]
 UPPER_CASE = [row for row in ROWS if row not in LOWER_CASE]
 
@@ -71,6 +72,24 @@ def test_the_upper_case_rows_give_what_mpi4py_gives(comm):
         if "Exscan" in theirs and comm.rank == 0:  # where MPI's is undefined
             expected["y"][:] = -1
         assert all(np.array_equal(found[name], expected[name]) for name in ("x", "y", "piece", "whole")), ours
+
+
+def test_the_rows_of_messages_give_what_mpi4py_gives(comm):
+    """Rank 0 runs a row in each spelling, and rank 1 answers with mpi4py."""
+    rows = ROW.findall(MESSAGES)
+    assert len(rows) == MESSAGES.count("| `hpcdl.") == 6
+    for row in rows:
+        outcomes = []
+        for call in row:
+            x, y, status = np.arange(3.0) + 10 * comm.rank, np.zeros(3), MPI.Status()
+            tag = 0 if "replace" in row[0] else 7
+            if comm.rank == 0:
+                eval(call, {"hpcdl": hpcdl, "dest": 1, "source": 1, **locals()})
+            else:
+                dest, source = (0 if word in row[0].lower() else MPI.PROC_NULL for word in ("recv", "send"))
+                comm.Sendrecv(x, dest, tag, y, source, tag)
+            outcomes.append((x.tolist(), y.tolist(), status.source, status.tag, status.Get_count()))
+        assert outcomes[0] == outcomes[1], row
 
 
 def python_calls(comm, call):
