@@ -150,6 +150,24 @@ WAITS = [Fault(*row) for row in [
      "vector.device.synchronize()",
      "pass"),
 
+    # ---- sends and receives
+    ("a message is sent before it is downloaded",
+     "runtime/message_buffer.py", "gpu/test_messages",
+     "_wait_for(self._device.record(stream))",
+     "pass"),
+    ("a message is received before the kernels that use its array",
+     "runtime/message_buffer.py", "gpu/test_messages",
+     "self._ready.wait(stream)",
+     "pass"),
+    ("a receive ends before its upload",
+     "runtime/message_buffer.py", "gpu/test_messages",
+     "self._delivered is not None and not self._delivered.query()",
+     "False"),
+    ("MPI gets a message's pointer while kernels still use the memory",
+     "runtime/message_buffer.py", "FAKECUDA_AWARE=1 gpu/test_messages",
+     "_wait_for(self._ready)",
+     "pass"),
+
     # ---- NCCL
     ("a call is launched without its place in the order",
      "runtime/device/nccl_order.py", "mpi/runtime/test_nccl_order",
