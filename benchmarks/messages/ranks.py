@@ -56,7 +56,7 @@ def step_s(comm: MPI.Intracomm, step: Callable[[], object], repeats: int) -> flo
 
 def main() -> None:
     """Time every case, and print the medians on rank 0."""
-    seconds = float(sys.argv[1]) if sys.argv[1:] else 1.0
+    seconds = float(sys.argv[1]) if sys.argv[1:] else 0.7
     comm = MPI.COMM_WORLD
     rows = []
     for nbytes in SIZES:

@@ -487,7 +487,7 @@ def send(x: Array, dest: int, comm: Comm = None, *, tag: int = 0) -> None:
 
     Raises ValueError or TypeError for an invalid argument, on this rank alone and before anything is sent.
     """
-    _messages.isend(x, dest, comm, tag).wait()
+    _messages.isend(x, dest, comm, tag).result()
 
 
 def isend(x: Array, dest: int, comm: Comm = None, *, tag: int = 0) -> Work:
@@ -507,7 +507,7 @@ def recv(
     `status` gets the message's source, tag and length. A shorter message fills the first elements of x in C order; a
     longer one raises `MPI.Exception`. See `send` for the arrays and the other errors.
     """
-    return _messages.irecv(x, source, comm, tag, status).result_or_cancel()
+    return _messages.recv(x, source, comm, tag, status)
 
 
 def irecv(

@@ -22,35 +22,28 @@ from hpcdl.testing.launch import run_ranks
 N = 1000
 
 
-@pytest.fixture
-def own_gpu(comm, library):
-    with library.on(comm.rank % library.devices):
-        yield
-        library.synchronize()
-
-
 def filled_late(library, values):
     """Return an array that gets these values from a kernel that is still pending."""
     return message_programs.on_gpu(library, np.asarray(values, "float32"))
 
 
 @pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 30), marks=pytest.mark.exhaustive)], ids=str)
-def test_random_programs_give_what_mpi4py_gives(comm, library, own_gpu, library_stream, seeds):
+def test_random_programs_give_what_mpi4py_gives(comm, library, library_stream, seeds):
     message_programs.check_on_gpus(comm, seeds, [library])
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("ranks", "is_aware"), [(2, 1), pytest.param(3, 0, marks=pytest.mark.exhaustive)])
-def test_random_programs_with_both_libraries_give_what_mpi4py_gives(fakecuda, torchdevice, ranks, is_aware):
-    """It needs the emulators, on which any MPI can be made CUDA-aware."""
-    env = {"FAKECUDA_AWARE": str(is_aware), "HPCDL_CUDA_AWARE": str(is_aware)}
+def test_random_programs_with_both_libraries_give_what_mpi4py_gives(cupy, gpu, emulators, ranks, is_aware):
+    """The emulators can make any MPI CUDA-aware. On a real GPU, that is left to the detection."""
+    env = {"FAKECUDA_AWARE": str(is_aware), "HPCDL_CUDA_AWARE": str(is_aware)} if emulators.cupy or not is_aware else {}
     done = run_ranks(ranks, message_programs.__file__, "6", env=env, timeout_s=HANG_S)
     assert done.returncode == 0 and done.stdout.count("no difference") == ranks, done.stderr
 
 
 @pytest.mark.parametrize("step", [1, 2])
 @pytest.mark.parametrize("form", ["blocking", "polled"])
-def test_a_message_follows_the_callers_kernels_and_is_there_for_every_stream(comm, library, own_gpu, step, form):
+def test_a_message_follows_the_callers_kernels_and_is_there_for_every_stream(comm, library, step, form):
     values, peer = np.arange(step * N) + comm.rank, 1 - comm.rank
     with library.stream():
         y = filled_late(library, np.full(step * N, 7))
@@ -69,7 +62,7 @@ def test_a_message_follows_the_callers_kernels_and_is_there_for_every_stream(com
 
 
 @pytest.mark.parametrize("step", [1, 2])
-def test_a_receive_is_not_overwritten_by_earlier_kernels(comm, library, own_gpu, library_stream, step):
+def test_a_receive_is_not_overwritten_by_earlier_kernels(comm, library, library_stream, step):
     send = comm.Isend(np.zeros(N - 1, "float32"), 1 - comm.rank)
     y = filled_late(library, np.full(step * N, 7))
     hpcdl.recv(y[::step], 1 - comm.rank, comm)
@@ -82,12 +75,11 @@ def test_a_receive_does_not_wait_for_later_kernels(comm, gpu, stream, torchdevic
     y, other = torch.zeros(N, device=gpu), torch.zeros(N, device=gpu)
     work = hpcdl.irecv(y, 1 - comm.rank, comm)
     other += 1
-    comm.Send(np.ones(N, "float32"), 1 - comm.rank)
-    work.wait()
+    hpcdl.waitall([comm.Isend(np.ones(N, "float32"), 1 - comm.rank), work])
     assert torchdevice.pending(stream) and y.cpu().all()
 
 
-def test_only_the_message_is_copied_and_its_pinned_memory_is_reused(comm, library, own_gpu, emulator, monkeypatch):
+def test_only_the_message_is_copied_and_its_pinned_memory_is_reused(comm, library, emulator, monkeypatch):
     monkeypatch.setattr(message_buffer, "_pool", Pool())
     monkeypatch.setattr("hpcdl.arrays.pinned.SLAB_BYTES", 16 * N)
     x, y, peer = library.ones(N), library.ones(2 * N), 1 - comm.rank
@@ -103,7 +95,7 @@ def test_only_the_message_is_copied_and_its_pinned_memory_is_reused(comm, librar
 
 
 @pytest.mark.parametrize("can_pin", [True, False])
-def test_a_message_may_be_longer_than_the_pool(comm, library, own_gpu, monkeypatch, can_pin):
+def test_a_message_may_be_longer_than_the_pool(comm, library, monkeypatch, can_pin):
     def refuse(*_):
         raise MemoryError("out of memory")
 
@@ -118,13 +110,13 @@ def test_a_message_may_be_longer_than_the_pool(comm, library, own_gpu, monkeypat
     assert np.array_equal(read(x), np.arange(N) + 1 - comm.rank)
 
 
-def test_a_message_that_is_too_long_raises(comm, library, own_gpu):
+def test_a_message_that_is_too_long_raises(comm, library):
     with pytest.raises(MPI.Exception) as caught:
         hpcdl.sendrecv(library.ones(4), 1 - comm.rank, comm=comm, out=library.ones(3))
     assert caught.value.Get_error_class() == MPI.ERR_TRUNCATE
 
 
-def test_a_stream_that_is_being_captured_is_refused(comm, library, own_gpu, emulator):
+def test_a_stream_that_is_being_captured_is_refused(comm, library, emulator):
     x = library.ones(N)
     with library.stream(), emulator.capturing(device_of(x).current_stream()):
         for call in (hpcdl.isend, hpcdl.irecv, hpcdl.sendrecv):

@@ -316,15 +316,17 @@ def waitall(works: Iterable[Work | MPI.Request]) -> list[Any]:
     """
     works = list(works)
     for work in works:
-        if not isinstance(work, Work | MPI.Request):
+        if not isinstance(work, (Work, MPI.Request)):
             raise TypeError(f"waitall takes hpcdl's works and mpi4py's requests, got {work!r}")
-    results = list[Any]()
+    results: list[Any] = []
     errors = []
     for work in works:
         try:
-            if isinstance(work, MPI.Request):
+            if isinstance(work, Work):
+                results.append(work.result())
+            else:
                 wait(Message(work, lambda: None))
-            results.append(work.result() if isinstance(work, Work) else None)
+                results.append(None)
         except Exception as error:
             errors.append(error)
     if errors:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import gcd
+from typing import Any
 
 import numpy as np
 from mpi4py import MPI
@@ -28,6 +29,8 @@ _pool = Pool()
 class MessageBuffer:
     """One side of a message. Call `open`, hand the result to MPI, and once MPI is done poll `complete`."""
 
+    must_copy = False
+    """Whether MPI must not read the array's own memory, because a receive writes to it meanwhile."""
     _piece: Piece | None = None
     """The host memory through which a GPU's data is staged."""
     _delivered: Event | None = None
@@ -40,16 +43,15 @@ class MessageBuffer:
         self._device = device_of(self.array.flat)
         self._ready = self._device.ready(self._device.current_stream())
 
-    def open(self, peer: int, *, must_copy: bool = False) -> object:
-        """Return the buffer for mpi4py. With `must_copy`, that of a send is never the array's own memory."""
+    def open(self, peer: int) -> Any:
+        """Return the buffer for mpi4py. For a GPU's data, this may wait for the current stream."""
         array = self.array
         datatype = DATATYPES[gcd(array.itemsize, max(DATATYPES))]
-        must_copy = must_copy and not array.packed
         if peer == MPI.PROC_NULL or not array.nbytes:
             return [bytearray(), datatype]
         if array.device is None:
-            return [np.array(array.host) if must_copy else array.host, datatype]
-        if mpi_reads_devices(self._device.is_rocm) and not must_copy:
+            return [np.array(array.host) if self.must_copy else array.host, datatype]
+        if mpi_reads_devices(self._device.is_rocm) and not self.must_copy:
             _wait_for(self._ready)  # MPI knows no streams, and earlier kernels may still read or write the array
             return [array.device.bytes(0, array.nbytes), datatype]
         self._piece = _host_memory(self._device, array.nbytes)
