@@ -101,7 +101,7 @@ def _receive(
     except BaseException:
         if request:  # it would take a later receive's message
             keep_alive(request).Cancel()
-            request.Test(status)
+            request.Test()
         raise
 
 
@@ -142,6 +142,8 @@ def _checked_number(name: str, value: Any, highest: int, constants: list[str]) -
 
 class MessageWork(Work):
     """A send or a receive. Like MPI's request it needs no thread: whoever waits for it or tests it completes it."""
+
+    _received_bytes = 0
 
     def __init__(
         self,
@@ -212,12 +214,13 @@ class MessageWork(Work):
                         break
                 else:
                     return False
+                if self._buffer is not None and status is not None:
+                    self._received_bytes = status.Get_count()
         except MPI.Exception as error:
             self._error = error
         if self._buffer is not None:
-            received_bytes = 0 if status is None or self._error else status.Get_count()
             try:
-                if not self._buffer.complete(received_bytes):
+                if not self._buffer.complete(self._received_bytes):
                     return False
             except Exception as error:  # the GPU's
                 self._error = error
