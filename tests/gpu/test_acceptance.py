@@ -20,6 +20,7 @@ from hpcdl.testing.launch import run_ranks
 
 pytestmark = pytest.mark.thorough
 ALGORITHMS = "ring", "halving", "binary_blocks", "auto"
+MESSAGES = "sendrecv", "send, recv, strided"
 
 
 @pytest.fixture
@@ -55,6 +56,7 @@ def test_every_algorithm_is_checked_on_every_route_beside_nccl_mpi_and_torch(acc
     by_mpi = {STAGED, POINTERS} if mpi_reads_devices() else {STAGED}
     for library, routes in (("cupy", by_mpi | {NCCL, IPC}), ("torch", by_mpi | {NCCL})):
         expected = dict.fromkeys(ALGORITHMS, routes) | {"NCCL alone": {NCCL}, "MPI alone": by_mpi}
+        expected |= dict.fromkeys(MESSAGES, by_mpi)
         assert {call: table(report)["2 of a node", library, "4 KiB", call] for call in expected} == expected
     assert not errors and "a step of hpcdl's DDP: " in report and "a step of torch's DDP over the backend" in report
     assert ("left out: device pointers: MPI does not read" in report) != mpi_reads_devices()
@@ -81,6 +83,14 @@ def test_a_wrong_sum_fails_the_run_and_its_route_is_turned_off(accept, with_nccl
     errors, report = accept(without="cupy")
     assert "the first: ring by NCCL: torch, 4 KiB" in errors[0] and "a step of hpcdl's DDP: WRONG" in report
     assert "Verdict: FAILED" in report and "export HPCDL_NCCL=0" in report
+
+
+def test_a_message_that_does_not_arrive_fails_the_run(accept, monkeypatch):
+    monkeypatch.setattr(settings, "NCCL", False)
+    monkeypatch.setattr("hpcdl.runtime.message_buffer.MessageBuffer.complete", lambda *_: True)
+    errors, report = accept(without="torch")
+    assert "the first: sendrecv by staged: cupy, 4 KiB" in errors[0] and "Verdict: FAILED" in report
+    assert all(re.search(f"{call} +WRONG", report) for call in MESSAGES)
 
 
 def test_a_fallback_from_nccl_fails_the_run(comm, accept, nccl, monkeypatch):

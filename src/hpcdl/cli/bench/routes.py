@@ -66,7 +66,7 @@ def groups_of(comm: MPI.Intracomm) -> dict[str, Sequence[int]]:
 
 
 @contextmanager
-def _forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
+def forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
     """Within the block, make new plans for GPU arrays use `route` if possible, by disabling those preferred to it.
 
     The routes are NCCL, CUDA IPC, device pointers given to a CUDA-aware MPI, and staging through host memory. The
@@ -93,7 +93,7 @@ def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: obje
     from hpcdl.comm.channel import channel
     from hpcdl.runtime.device import routes
 
-    with _forced(comm, route):
+    with forced(comm, route):
         try:
             plan: Plan = hpcdl.plan_allreduce(x, comm, **options)  # type: ignore[arg-type]
         except ValueError as refusal:  # on all ranks, as under HPCDL_NCCL=require

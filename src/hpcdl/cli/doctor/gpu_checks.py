@@ -8,13 +8,16 @@ from functools import partial
 from statistics import median
 from typing import TYPE_CHECKING, NamedTuple
 
+import hpcdl
 from hpcdl.cli.bench.gpu import Gpu
-from hpcdl.cli.bench.measure import Competitor, Contents, measure, timed
+from hpcdl.cli.bench.measure import MOST_CALLS, Competitor, Contents, count_wrong, measure, timed
 from hpcdl.cli.bench.on_device import Mirrored, competitor, mpi_allreduce, usual_algorithms
-from hpcdl.cli.bench.routes import nccl_allreduce, plan_on
+from hpcdl.cli.bench.routes import forced, nccl_allreduce, plan_on
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+    from hpcdl.arrays.host import Array
 
 STAGED, NCCL, POINTERS, IPC = ROUTES = "staged", "NCCL", "device pointers", "CUDA IPC"
 """In the order of the run: a crash on one route loses the later ones, so the least likely to crash comes first."""
@@ -71,6 +74,8 @@ def checks(size: int) -> list[Check]:
         Check('algorithm="nccl"', partial(_by_algorithm, "nccl"), (NCCL,), on_pairs=True),
         Check("NCCL alone", _by_nccl_alone, (NCCL,), on_pairs=True),
         Check("MPI alone", _by_mpi_alone, (STAGED, POINTERS)),
+        Check("sendrecv", partial(_by_messages, _shift_whole), (STAGED, POINTERS)),
+        Check("send, recv, strided", partial(_by_messages, _shift_views), (STAGED, POINTERS)),
     ]
 
 
@@ -120,3 +125,34 @@ def _by_mpi_alone(case: Case) -> Result:
     contents, x = _test_data(case)
     launch = mpi_allreduce(case.comm, case.gpu, "sum", x, x, aware=case.route == POINTERS)
     return _check_sum(case, contents, x, launch)
+
+
+def _by_messages(shift: Callable[[Array, Array, int, int, MPI.Intracomm], object], case: Case) -> Result:
+    """Check `shift`, by which each rank sends an array to the next one round a ring."""
+    contents, x = _test_data(case)
+    out = Mirrored(case.gpu, contents)
+    source = (contents.rank - 1) % contents.size
+    launch = partial(shift, x.array, out.array, (contents.rank + 1) % contents.size, source, case.comm)
+
+    def count_errors(_: int) -> int:
+        out.download()
+        case.gpu.device.synchronize()
+        return count_wrong(out.host, contents.drawn(source))
+
+    call = competitor(case.gpu, contents, x, out, launch)._replace(count_errors=count_errors)
+    with forced(case.comm, case.route):
+        return check_and_time(case, call, case.nbytes, MOST_CALLS)
+
+
+def _shift_whole(x: Array, out: Array, dest: int, source: int, comm: MPI.Intracomm) -> None:
+    hpcdl.sendrecv(x, dest, source, comm, out=out)
+
+
+def _shift_views(x: Array, out: Array, dest: int, source: int, comm: MPI.Intracomm) -> None:
+    """Move the even elements by `isend` and `recv`, and then the odd ones by `send` and `irecv`."""
+    work = hpcdl.isend(x[::2], dest, comm)
+    hpcdl.recv(out[::2], source, comm)
+    work.wait()
+    work = hpcdl.irecv(out[1::2], source, comm)
+    hpcdl.send(x[1::2], dest, comm)
+    work.wait()
