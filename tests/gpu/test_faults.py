@@ -104,6 +104,15 @@ def test_a_host_buffer_outlives_a_download_that_an_error_has_abandoned(comm, cup
     assert targets and all(target() is not None for target in targets)
 
 
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="cupy-staged-7")
+@pytest.mark.parametrize(("route", "stride"), [("staged", 7), ("staged", 1), ("pointers", 1)])
+def test_every_call_of_a_send_or_receive_can_fail(library, emulator, route, stride):
+    faults = CUDA_FAULTS if route == "staged" else CUDA_FAULTS[:-1]  # pointers need no pinned memory
+    raised = sweep(library, route, stride, [f"messages:{fault}" for fault in faults])
+    assert raised.pop("messages:pinned memory", 0) == 0 and all(raised.values())
+
+
 FAILS_BEFORE_MPI_ALLREDUCE = """
 import cupy, fakecuda, hpcdl
 from hpcdl.runtime.device.call import DeviceCall

@@ -5,6 +5,7 @@ import time
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from itertools import count
 
 import numpy as np
@@ -157,6 +158,23 @@ def handed_over(x, comm):
     return x
 
 
+def by_blocking_messages(x, comm):
+    """A view of x goes to the peer's host, and gets what the peer's host has sent."""
+    peer = 1 - comm.rank
+    works = [hpcdl.irecv(np.zeros(N // 2, "float32"), peer, comm)]
+    hpcdl.send(x[::2], peer, comm)
+    works.append(hpcdl.isend(2 * works[0].result(), peer, comm))
+    received = hpcdl.recv(x[::2], peer, comm)
+    hpcdl.waitall(works)
+    return received
+
+
+def by_non_blocking_messages(x, comm):
+    peer, host = 1 - comm.rank, np.zeros(N, "float32")
+    hpcdl.waitall([hpcdl.isend(x, peer, comm), comm.Irecv(host, peer)])
+    return hpcdl.waitall([hpcdl.irecv(x, peer, comm), comm.Isend(2 * host, peer)])[0]
+
+
 def after_a_mismatch(x, comm):
     with pytest.raises(hpcdl.MismatchError):
         hpcdl.allreduce(x[comm.rank :], comm)
@@ -185,6 +203,11 @@ CALLS = {
     "mismatch": after_a_mismatch,
     "refusal": after_a_refusal,
 }
+MESSAGES = {
+    "send and recv": by_blocking_messages,
+    "isend and irecv": by_non_blocking_messages,
+    "sendrecv": lambda x, comm: hpcdl.sendrecv(hpcdl.allreduce(x, comm), 1 - comm.rank, comm=comm),
+}
 
 
 @pytest.fixture(params=["nccl", "staged", "short", "ipc"])
@@ -206,7 +229,7 @@ def problems_of(library, comm, choice, call, place):
         x = library.ones(N)
         with library.on(comm.rank % library.devices) if place == "another GPU" else nullcontext():
             before = state_of()
-            result = CALLS[call](x, comm)
+            result = (CALLS | MESSAGES)[call](x, comm)
             after = state_of()
         problems = [f"{name} changed" for name in before if after[name] != before[name]]
         if not np.all(read(result * 1) == comm.size):  # a kernel on the program's stream, as the next would be
@@ -223,6 +246,8 @@ def test_a_call_leaves_what_it_found(comm, library, route, extent):
     if extent == "sample":
         cases = [*cases[::17], (choices[2], "handed over", "another GPU")]
         cases += [(choice, "stream-ordered by the progress thread", PLACES[0]) for choice in choices[8:9]]
+    messages = [(choice, call, place) for choice in choices for call in MESSAGES for place in PLACES]
+    cases += messages[::13] if extent == "sample" else messages
     own = comm.Dup()
     problems = []
     with ThreadPoolExecutor(1) as thread:
@@ -234,7 +259,8 @@ def test_a_call_leaves_what_it_found(comm, library, route, extent):
     assert not problems, "\n".join(problems)
 
 
-def test_a_call_that_fails_on_the_gpu_leaves_what_it_found(comm, library, emulator):
+@pytest.mark.parametrize("call", [hpcdl.allreduce, partial(hpcdl.sendrecv, dest=0)], ids=["allreduce", "sendrecv"])
+def test_a_call_that_fails_on_the_gpu_leaves_what_it_found(comm, library, emulator, call):
     """The n-th call of the runtime fails. A rank is alone in its communicator, so that no other has to find out."""
     state_of, choices_of = LIBRARIES[library.name]
     switch = emulator.faults()
@@ -249,7 +275,7 @@ def test_a_call_that_fails_on_the_gpu_leaves_what_it_found(comm, library, emulat
             before = state_of()
             switch.arm("passing", n)
             with suppress(RuntimeError, hpcdl.UnsupportedArrayError):
-                hpcdl.allreduce(x, alone, out=out)
+                call(x, comm=alone, out=out)
             has_struck = switch.has_struck()
             switch.clear()
             assert state_of() == before, n

@@ -34,8 +34,9 @@ from hpcdl.arrays.handoff import stream_ordered
 from hpcdl.cli.selftest.cases import put, read
 from hpcdl.comm import channel as channels
 from hpcdl.comm.progress import in_flight
+from hpcdl.comm.waits import counts_of
 from hpcdl.diagnostics import watch
-from hpcdl.runtime import native
+from hpcdl.runtime import message_buffer, native
 from hpcdl.runtime.compile import messages
 from hpcdl.runtime.device import ipc_lane, nccl_setup, nccl_speed, nccl_watch, on_host
 
@@ -160,6 +161,44 @@ class Gather(Sum):
         return np.array_equal(read(self._result), np.concatenate(parts))
 
 
+class Shift(Sum):
+    """Each form of message, to the next rank: half of an array contiguous, and the rest in two strided views."""
+
+    has_own_kernels = True
+    """As after an error in the program's own code, the peer of a rank that fails waits until the job ends."""
+
+    def __init__(self, library, comm, algorithm, form):
+        super().__init__(library, comm, algorithm, form)
+        self._out = library.ones(2 * LENGTH)
+        counts_of(comm).check_errors = channels.channel(comm).check_errors  # by which the launcher ends a wait
+        message_buffer._pool = pinned.Pool()
+
+    def fill(self, seed):
+        self._values = np.arange(2 * LENGTH, dtype="float32") + seed
+        put(self._whole, self._values + WORLD.rank)
+
+    def run(self):
+        x, out, comm = self._whole, self._out, self._comm
+        dest, source = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
+        try:
+            hpcdl.sendrecv(x[:LENGTH], dest, source, comm, out=out[:LENGTH])
+            send = hpcdl.isend(x[LENGTH::2], dest, comm)
+            hpcdl.recv(out[LENGTH::2], source, comm)
+            receive = hpcdl.irecv(out[LENGTH + 1 :: 2], source, comm)
+            hpcdl.send(x[LENGTH + 1 :: 2], dest, comm)
+            hpcdl.waitall([send, receive])
+        except Exception as error:
+            MESSAGE_ERRORS.append(error)
+            raise
+
+    def is_right(self):
+        return np.array_equal(read(self._out), self._values + (WORLD.rank - 1) % WORLD.size)
+
+
+MESSAGE_ERRORS = []
+"""Their frames keep the works that never complete. If those were dropped, they would stay in flight."""
+
+
 class Step:
     """The forward and backward pass of DistributedDataParallel, with two buckets."""
 
@@ -214,7 +253,7 @@ class Sweep:
         self._fault = fault
         self._switch = fakenccl.faults() if "nccl" in fault else emulator
         self._is_first_call = form == "first" or fault == "pinned memory"  # which later calls take from a pool
-        kind = {"ddp": Step, "counts": Gather}.get(form, Sum)
+        kind = {"ddp": Step, "counts": Gather, "messages": Shift}.get(form, Sum)
         self._make = partial(kind, library, algorithm=algorithm, form=form)
         self._job = None
         self._seeds = count(1)
