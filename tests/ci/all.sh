@@ -38,7 +38,7 @@ slurm() {  # the templates, the usual GPU options and a sample of endings on a c
 gpus() {  # another transport and order of kernels, for the tests that they can change
     local gpu=(make test-gpu TIERS=quick,thorough,exhaustive)
     step "${gpu[@]}" MPI=openmpi FAKECUDA_ORDER=random FAKECUDA_AWARE=1 HPCDL_NCCL=0 \
-        TESTS="$(echo tests/gpu/test_{arrays,backend,collectives,commands,ddp,handoff,ipc,pipeline,torchdevice}.py)"
+        TESTS="$(echo tests/gpu/test_{arrays,backend,collectives,commands,ddp,handoff,ipc,messages,pipeline,torchdevice}.py)"
     step "${gpu[@]}" MPI=openmpi FAKECUDA_ORDER=random TESTS="$(echo tests/gpu/test_{nccl,layers_by_nccl,compress}.py)"
     step "${gpu[@]}" FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
     step "${gpu[@]}" MPI=openmpi TESTS=tests/gpu/test_collectives.py
