@@ -6,12 +6,11 @@ collective, and nothing needs the communicator's channel.
 
 from __future__ import annotations
 
-from numbers import Integral
 from typing import Any
 
 from mpi4py import MPI
 from mpi4py.MPI import ANY_SOURCE, ANY_TAG, COMM_WORLD, Intracomm
-from numpy import ndarray
+from numpy import integer, ndarray
 
 from hpcdl.arrays.host import NUMPY_NAMES, Array
 from hpcdl.arrays.vector import shares_memory
@@ -134,7 +133,9 @@ def _checked(comm: Any, peer: Any, tag: Any, is_send: bool, status: object = Non
 
 def _checked_number(name: str, value: Any, highest: int, constants: list[str]) -> int:
     """Return an int from 0 to `highest`, or the value of one of MPI's `constants`; otherwise raise ValueError."""
-    if isinstance(value, Integral) and (0 <= value <= highest or value in [getattr(MPI, each) for each in constants]):
+    if isinstance(value, (int, integer)) and (
+        0 <= value <= highest or value in [getattr(MPI, each) for each in constants]
+    ):
         return int(value)
     alternatives = "".join(f", or MPI.{each}" for each in constants)
     raise ValueError(f"{name} must be an integer from 0 to {highest}{alternatives}; got {value!r}")
