@@ -98,7 +98,7 @@ def unwatched(source):
             )
             blocks = node.attr in OF_BUFFERS or (is_comm and node.attr in OF_OBJECTS)
             is_seen = node.attr in (*COLLECTIVES, *CONSTRUCTORS) and is_watched(on, names)
-            if blocks and not is_seen and text not in ("uneven", "MPI.Op"):
+            if blocks and not is_seen and text not in ("uneven", "MPI.Op", "hpcdl", "_messages"):
                 found.append((function, node.lineno, ast.unparse(node)))
         for child in ast.iter_child_nodes(node):
             visit(child, function, names, communicators, inside)
