@@ -14,7 +14,8 @@ def least_sent(collective: str, shares: Sequence[float]) -> float:
     >>> least_sent("reduce_scatter", [6, 6, 3]), least_sent("allgather", [6, 6, 3]), least_sent("allreduce", [6, 6, 3])
     (12, 10.0, 20.0)
     """
-    n, nodes = sum(shares), len(shares)
+    n = sum(shares)
+    nodes = len(shares)
     if nodes == 1:
         return 0
     # Every element crosses between nodes at least nodes - 1 times, and some node sends at least the average.

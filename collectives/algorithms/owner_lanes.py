@@ -78,7 +78,8 @@ class OwnerLanes:
 
     def between_nodes(self, rank: int) -> list[Round]:
         """Return the rounds in which a rank reduces its lane with the other nodes' carriers."""
-        here, count = self.node_of(rank), len(self.nodes)
+        here = self.node_of(rank)
+        count = len(self.nodes)
         carried = [piece for piece in self._pieces if self.carrier(piece, here) == rank]
         kept = defaultdict[int, list[Piece]](list)
         for piece in carried:
@@ -137,7 +138,8 @@ def _collectors(shares: Sequence[int], *, with_helpers: bool) -> list[list[tuple
     if not (with_helpers and needs_helpers(shares)):
         return [[(node, share)] for node, share in enumerate(shares)]
     # A node receives its share from count - 1 others. Each element left to a helper moves count - 2 of these there.
-    count, bound = len(shares), least_sent("allgather", shares)
+    count = len(shares)
+    bound = least_sent("allgather", shares)
     room = [ceil((bound - (count - 1) * share) / (count - 2)) for share in shares]
     divided = []
     for node, share in enumerate(shares):
