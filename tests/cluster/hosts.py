@@ -32,6 +32,8 @@ BRIDGE, OTHER = "bridge", "other"  # where all are plugged in, and where those a
 NAMESPACES, LOCK = Path("/run/netns"), Path("/run/hpcdl-hosts.lock")
 HERE = str(Path(__file__).resolve())
 WAIT_S = 60
+CONGESTION = "cubic"
+"""Linux's usual congestion control. A host's route names it, as a namespace inherits the machine's, which may differ."""
 
 # $0 is the name, $1 what is in /etc/hosts, $2 the command. The second /dev/shm hides the file in the first one, which
 # must stay: a host's command runs commands on other hosts, and nothing can be mounted over a file that was removed.
@@ -96,6 +98,7 @@ class Hosts:
             ip("-n", host, "addr", "add", f"{ADDRESSES}{number}/24", "dev", "eth0")
             for link in ("lo", "eth0"):
                 ip("-n", host, "link", "set", link, "up")
+            ip("-n", host, "route", "replace", f"{ADDRESSES}0/24", "dev", "eth0", "congctl", CONGESTION)
             if self.rate:
                 self.limit(number, self.rate)
         if self.delay_s:

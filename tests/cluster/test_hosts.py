@@ -46,6 +46,17 @@ with socket.create_server(("", 7777)) as server:
 """
 SEND = f"import socket; socket.create_connection(('{ADDRESSES}1', 7777)).sendall(bytes(4_000_000))"
 
+CONGESTION = """
+import socket, sys
+if sys.argv[1:]:
+    connection = socket.create_connection((sys.argv[1], 7777))
+else:
+    server = socket.create_server(("", 7777))
+    print("listening", flush=True)
+    connection, _ = server.accept()
+print(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(bytes(1)).decode())
+"""
+
 REACH = """
 import socket, sys, time
 began = time.monotonic()
@@ -133,6 +144,20 @@ def test_a_host_has_a_name_and_a_shm_of_its_own_and_sends_and_receives_no_faster
             assert int(received) == 4_000_000
             assert float(seconds) >= 0.75 * 4_000_000 / (100e6 / 8)  # bursts save 7 %
             ip(*f"netns exec {NAMES}2 tc qdisc replace dev eth0 root pfifo".split())  # now the receiver's end alone
+
+
+def test_both_ends_of_a_connection_use_cubic_and_the_machines_default_is_unchanged() -> None:
+    default = Path("/proc/sys/net/ipv4/tcp_congestion_control")
+    before = default.read_text()
+    with Hosts(2) as hosts:
+        hosts.cut(2)
+        hosts.mend(2)
+        server = hosts.command(1, [sys.executable, "-c", CONGESTION])
+        with subprocess.Popen(server, stdout=subprocess.PIPE, text=True) as process:
+            assert process.stdout and process.stdout.readline() == "listening\n"
+            assert said(hosts.command(2, [sys.executable, "-c", CONGESTION, f"{ADDRESSES}1"])) == "cubic\n"
+            assert process.stdout.readline() == "cubic\n"
+        assert default.read_text() == before
 
 
 def test_with_a_delay_an_answer_takes_it_there_and_back() -> None:
