@@ -164,6 +164,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     option = parser.add_argument
     option("--only", nargs="+", choices=PARTS, default=PARTS, help="the parts to measure")
     option("--mpi", nargs="+", choices=MPIS, default=MPIS)
+    option("--ranks", nargs="+", help="measure only these layouts, as in: 2 2x1 2x2")
     option("--sizes", help="passed to map.py")
     option("--seconds", help="passed to map.py")
     option("--report", action="store_true", help="measure nothing; write the page and the picture from the JSON")
@@ -180,6 +181,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     with tempfile.TemporaryDirectory() as scratch:
         for job in jobs():
             if options.report or job.part not in options.only or job.mpi not in options.mpi:
+                continue
+            if options.ranks and job.ranks not in options.ranks:
                 continue
             if reason := unavailable(job):
                 print(f"{job.key}: skipped, {reason}", flush=True)
