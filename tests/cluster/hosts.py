@@ -33,7 +33,7 @@ NAMESPACES, LOCK = Path("/run/netns"), Path("/run/hpcdl-hosts.lock")
 HERE = str(Path(__file__).resolve())
 WAIT_S = 60
 CONGESTION = "cubic"
-"""Linux's usual congestion control. A host's route names it, as a namespace inherits the machine's, which may differ."""
+"""Linux's usual congestion control. A host's routes name it, as a namespace inherits the machine's, which may differ."""
 
 # $0 is the name, $1 what is in /etc/hosts, $2 the command. The second /dev/shm hides the file in the first one, which
 # must stay: a host's command runs commands on other hosts, and nothing can be mounted over a file that was removed.
@@ -98,7 +98,8 @@ class Hosts:
             ip("-n", host, "addr", "add", f"{ADDRESSES}{number}/24", "dev", "eth0")
             for link in ("lo", "eth0"):
                 ip("-n", host, "link", "set", link, "up")
-            ip("-n", host, "route", "replace", f"{ADDRESSES}0/24", "dev", "eth0", "congctl", CONGESTION)
+            for route in f"{ADDRESSES}0/24", f"local {ADDRESSES}{number} table local":  # to the others, and to itself
+                ip(*f"-n {host} route replace {route} dev eth0 src {ADDRESSES}{number} congctl {CONGESTION}".split())
             if self.rate:
                 self.limit(number, self.rate)
         if self.delay_s:

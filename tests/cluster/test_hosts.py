@@ -146,7 +146,8 @@ def test_a_host_has_a_name_and_a_shm_of_its_own_and_sends_and_receives_no_faster
             ip(*f"netns exec {NAMES}2 tc qdisc replace dev eth0 root pfifo".split())  # now the receiver's end alone
 
 
-def test_both_ends_of_a_connection_use_cubic_and_the_machines_default_is_unchanged() -> None:
+@pytest.mark.parametrize("client", [1, 2], ids=["same_host", "other_host"])
+def test_both_ends_of_a_connection_use_cubic_and_the_machines_default_is_unchanged(client: int) -> None:
     default = Path("/proc/sys/net/ipv4/tcp_congestion_control")
     before = default.read_text()
     with Hosts(2) as hosts:
@@ -155,7 +156,7 @@ def test_both_ends_of_a_connection_use_cubic_and_the_machines_default_is_unchang
         server = hosts.command(1, [sys.executable, "-c", CONGESTION])
         with subprocess.Popen(server, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout and process.stdout.readline() == "listening\n"
-            assert said(hosts.command(2, [sys.executable, "-c", CONGESTION, f"{ADDRESSES}1"])) == "cubic\n"
+            assert said(hosts.command(client, [sys.executable, "-c", CONGESTION, f"{ADDRESSES}1"])) == "cubic\n"
             assert process.stdout.readline() == "cubic\n"
         assert default.read_text() == before
 
