@@ -6,12 +6,13 @@ import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from statistics import geometric_mean
+from typing import Any
 
 HERE = Path(__file__).parent
-SUMMARY_HEAD = ("hpcdl's time / the other's", "one node", "two nodes")
+SUMMARY_HEAD = ("hpcdl's time / the other's", "one node of 2 ranks", "two nodes of 1 rank", "two nodes of 2 ranks")
 
-Summary = Mapping[str, tuple[Sequence[float], Sequence[float]]]
-"""For each label, hpcdl's time over the other's in each case on one node, and in each case on two nodes."""
+Summary = Mapping[str, Sequence[Sequence[float]]]
+"""For each label and each layout of `SUMMARY_HEAD`, hpcdl's time over the other's in each case."""
 
 
 def commit() -> str:
@@ -21,6 +22,11 @@ def commit() -> str:
     except OSError:
         return "unknown"
     return done.stdout.strip() or "unknown"
+
+
+def congestion(entries: Iterable[Mapping[str, Any]]) -> str:
+    """Name the TCP congestion control under which these entries were measured between hosts."""
+    return " and ".join(sorted({entry.get("congestion", "unknown").upper() for entry in entries}))
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -39,5 +45,5 @@ def summary_table(summary: Summary) -> str:
     rows = []
     for label, columns in summary.items():
         if counts := [str(len(ratios)) for ratios in columns if ratios]:
-            rows.append([label, *map(show_mean, columns), f"geometric mean of {' and of '.join(counts)} cases"])
-    return table([*SUMMARY_HEAD, "method"], rows)
+            rows.append([label, *map(show_mean, columns), ", ".join(counts)])
+    return table([*SUMMARY_HEAD, "cases in each mean"], rows)

@@ -19,7 +19,7 @@ sys.path.append(str(HERE.parents[1]))
 
 from benchmarks.reporting import commit, table  # noqa: E402
 from benchmarks.standard.report import MPIS  # noqa: E402
-from benchmarks.standard.run import FOLDERS, ROOT, Hosts, machine, missing, run, variables  # noqa: E402
+from benchmarks.standard.run import FOLDERS, ROOT, Hosts, machine_with_hosts, missing, run, variables  # noqa: E402
 from benchmarks.steps.run import GLOO  # noqa: E402
 
 MODELS = {"resnet18": "ResNet-18", "distilgpt2": "distilgpt2"}
@@ -97,7 +97,7 @@ def measure(key: str, more: list[str]) -> dict[str, Any]:
         line = hosts.mpiexec(mpi, bin_dir, setting.ranks_per_host, line, extra=unbound, own_cores=setting.hosts < 4)
         if problem := run(line, variables(mpi) | GLOO | {"PYTHONPATH": str(ROOT / "src"), "HF_HUB_OFFLINE": "1"}):
             raise RuntimeError(f"{key}: {problem}")
-        return {"machine": machine(), "commit": commit(), "cases": json.loads(output.read_text())}
+        return {"machine": machine_with_hosts(), "commit": commit(), "cases": json.loads(output.read_text())}
 
 
 def download(chosen: list[str]) -> None:

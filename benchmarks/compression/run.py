@@ -31,7 +31,7 @@ from benchmarks.reporting import commit
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[1] / "tests"))
 
-from cluster.hosts import Hosts, missing  # noqa: E402
+from cluster.hosts import CONGESTION, Hosts, missing  # noqa: E402
 
 from hpcdl.tasks import images  # noqa: E402
 
@@ -325,11 +325,12 @@ def accuracy(methods: Sequence[str] = ()) -> dict[str, Any]:
         chosen += TEXT
     first, *rest = trainings([run for run in chosen if not methods or run.method in methods])
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    software = f"Python {platform.python_version()}, torch {version('torch')}"
     return {
         **first,
         "runs": rest,
         "courses": {name: asdict(course) for name, course in COURSES.items()},
-        "machine": f"{cores} cores, Python {platform.python_version()}, torch {version('torch')}",
+        "machine": f"{cores} cores, TCP with {CONGESTION.upper()}, {software}",
         "date": time.strftime("%Y-%m-%d"),
     }
 

@@ -21,7 +21,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 from hpcdl.choosing.units import show_bytes
 
 from benchmarks.named.rounds import calls, nodes_of, rounds
-from benchmarks.reporting import table
+from benchmarks.reporting import congestion, table
 from benchmarks.scale.run import sizes_of
 from benchmarks.speed.run import LAYOUTS, Job, measure, unavailable
 from benchmarks.standard.report import MPIS
@@ -110,6 +110,7 @@ def page(entries: Mapping[str, Mapping[str, Any]]) -> str:
         .format(
             commit=", ".join(sorted({entry["commit"] for entry in measured.values()})),
             machine="; ".join(sorted({entry["machine"] for entry in measured.values()})),
+            congestion=congestion(measured.values()),
             summary=table(["against", "geometric mean", "cells slower", "worst"], summary),
             problems="".join(["\n", *problems]) if problems else "",
             same=table(

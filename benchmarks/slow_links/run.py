@@ -131,7 +131,7 @@ def measured(jobs: Jobs, earlier: Links) -> dict[str, Any]:
             for name, found in json.loads(results.read_text()).items():
                 its[name] |= found
     return {
-        "machine": f"{standard.machine()}, torch {version('torch')}, MPICH",
+        "machine": f"{standard.machine_with_hosts()}, torch {version('torch')}, MPICH",
         "date": time.strftime("%Y-%m-%d"),
         "commit": commit(),
         "links": links,

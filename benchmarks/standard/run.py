@@ -38,7 +38,7 @@ from benchmarks.standard.report import (
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
 
-from cluster.hosts import Hosts, missing
+from cluster.hosts import CONGESTION, Hosts, missing
 
 from hpcdl.cli.bench.report import plot
 from hpcdl.testing.launch import left_over, marked_pids
@@ -216,6 +216,11 @@ def machine() -> str:
     models = [text for text in Path("/proc/cpuinfo").read_text().splitlines() if text.startswith("model name")]
     model = f" ({models[0].partition(':')[2].strip()})" if models else ""
     return f"{cores} cores{model}, {memory} GiB of memory, {platform.system()} on {platform.machine()}"
+
+
+def machine_with_hosts() -> str:
+    """Describe the machine and its hosts' TCP, for a study that runs between hosts throughout."""
+    return f"{machine()}, TCP with {CONGESTION.upper()}"
 
 
 def draw_plots(outcomes: Sequence[Outcome], plots: Path) -> None:

@@ -19,7 +19,7 @@ sys.path.append(str(HERE.parents[1]))
 
 from benchmarks.reporting import commit, table  # noqa: E402
 from benchmarks.standard.report import MPIS  # noqa: E402
-from benchmarks.standard.run import FOLDERS, ROOT, Hosts, machine, missing, run, variables  # noqa: E402
+from benchmarks.standard.run import FOLDERS, ROOT, Hosts, machine_with_hosts, missing, run, variables  # noqa: E402
 
 GLOO = {"MASTER_ADDR": "10.77.0.1", "MASTER_PORT": "29611", "GLOO_SOCKET_IFNAME": "eth0"}
 UNSHAPED = 0
@@ -60,7 +60,14 @@ def measure(mbit: int, count: int, mpi: str, more: list[str]) -> dict[str, Any]:
         if problem := run(line, variables(mpi) | GLOO | {"PYTHONPATH": str(ROOT / "src")}):
             raise RuntimeError(problem)
         cases = json.loads(output.read_text())
-    return {"mbit": mbit, "hosts": count, "mpi": mpi, "machine": machine(), "commit": commit(), "cases": cases}
+    return {
+        "mbit": mbit,
+        "hosts": count,
+        "mpi": mpi,
+        "machine": machine_with_hosts(),
+        "commit": commit(),
+        "cases": cases,
+    }
 
 
 def cell(found: dict[str, Any] | None) -> str:
