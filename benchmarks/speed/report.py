@@ -11,7 +11,7 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.reporting import Summary, summary_table
+from benchmarks.reporting import Summary, congestion, summary_table
 from benchmarks.scale.run import sizes_of
 from benchmarks.speed.picture import Band, Cells, show_ratio
 from benchmarks.speed.rows import (
@@ -39,14 +39,18 @@ NAMED_ALGORITHMS = ("ring", "halving", "binary_blocks")
 AUTO = "Collectives by the default algorithm / MPI's own"
 SHORT = f"Ring, halving and binary blocks below {show_bytes(LONG_BYTES)} / MPI's all-reduce, which takes fewer rounds"
 LONG = f"Ring, halving and binary blocks from {show_bytes(LONG_BYTES)} / MPI's all-reduce"
+GIGABIT = "Long collectives by the default algorithm at 1 Gbit/s / MPI's own"
 FUNNELED = "Collectives by the default algorithm / MPICH at the thread level `funneled`"
 """The rows of the summary."""
 SUMMARY_METHOD = (
-    "Each figure is a geometric mean, for 2 ranks with a core each: on one host, or on two that talk by plain TCP. "
+    "Each figure is a geometric mean. Two nodes are hosts that talk by plain TCP, with no limit on the rate unless the "
+    "row names one. Two ranks have a core each. Four ranks share the two cores, which can slow an MPI that spins more "
+    "than hpcdl. The default thread level of mpi4py turns off MPICH's shared-memory "
+    "collectives, and `funneled` turns them on. "
     "A case is one call at one size under one MPI. The summary counts the calls of the maps below and those of "
     "[Other calls](#other-calls) that are compared with MPI, and keeps the named algorithms apart, so its means "
-    "differ from those of the maps. Between hosts `halving` was not timed; on 2 ranks `binary_blocks` sends the same "
-    "messages."
+    "differ from those of the maps. Between hosts `halving` was not timed; on 2 or 4 ranks `binary_blocks` sends the "
+    "same messages."
 )
 THREAD_LEVEL = (
     "Unless marked, this page has mpi4py's default level, `multiple`, which turns off MPICH's shared-memory "
@@ -118,15 +122,18 @@ def ratios_of(entries: Sequence[Entry], label: str) -> list[float]:
 
 
 def summary_ratios(entries: Sequence[Entry]) -> Summary:
-    """Return the cases with a core for each rank and no added latency, over all MPIs and then for each."""
+    """Return the cases of the summary's layouts without added latency, over all MPIs and then for each."""
     current = [entry for entry in entries if entry["code"] == "current"]
-    one_node = of(current, "map")
-    two_nodes = [entry for entry in of(current, "hosts") if (entry["ranks"], entry["variant"]) == ("2x1", "TCP")]
-    rows = {label: (ratios_of(one_node, label), ratios_of(two_nodes, label)) for label in (AUTO, SHORT, LONG)}
+
+    def by_layout(label: str, some: Sequence[Entry]) -> list[list[float]]:
+        return [ratios_of([each for each in some if each["ranks"] == ranks], label) for ranks in ("2", "2x1", "2x2")]
+
+    maps = [entry for entry in of(current, "map", "hosts") if entry["variant"] in ("", "TCP")]
+    rows = {label: by_layout(label, maps) for label in (AUTO, SHORT, LONG)}
+    rows[GIGABIT] = by_layout(AUTO, of(current, "long"))
     for mpi, name in MPIS.items():
-        columns = [[entry for entry in column if entry["mpi"] == mpi] for column in (one_node, two_nodes)]
-        rows[AUTO.replace("MPI's own", name)] = ratios_of(columns[0], AUTO), ratios_of(columns[1], AUTO)
-    return rows | {FUNNELED: (ratios_of(of(current, "funneled"), AUTO), [])}
+        rows[AUTO.replace("MPI's own", name)] = by_layout(AUTO, [entry for entry in maps if entry["mpi"] == mpi])
+    return rows | {FUNNELED: by_layout(AUTO, of(current, "funneled"))}
 
 
 def overview(entries: Sequence[Entry]) -> Iterator[str]:
@@ -153,17 +160,19 @@ def is_in_map(cell: Entry) -> bool:
     return cell["row"].removesuffix("_out") not in LONG_ONLY or cell["size"] >= LONG_BYTES
 
 
-def layout(ranks: str, link: str) -> str:
-    """Return hosts and their link in words."""
+def layout(*entries: Entry) -> str:
+    """Return in words the hosts and the link that these entries share."""
+    ranks, link = entries[0]["ranks"], entries[0]["variant"]
     sizes = sizes_of(ranks)
     each = f"{sizes[0]} rank{'s' * (sizes[0] > 1)}" if len(set(sizes)) == 1 else f"{ranks} ranks"
-    return f"{len(sizes)} hosts of {each}, {'plain TCP' if link == 'TCP' else f'{link} apart'}"
+    return f"{len(sizes)} hosts of {each}, {'plain TCP' if link == 'TCP' else f'{link} apart'} ({congestion(entries)})"
 
 
 def between_hosts(entries: Sequence[Entry], ranks: str, link: str) -> Band:
     """Return the map of one layout."""
     found = [each for each in of(entries, "hosts") if (each["ranks"], each["variant"]) == (ranks, link)]
-    return layout(ranks, link), [(MPIS[each["mpi"]], [*filter(is_in_map, each["results"])]) for each in found]
+    panels = [(MPIS[each["mpi"]], [*filter(is_in_map, each["results"])]) for each in found]
+    return layout(*found) if found else "", panels
 
 
 def hosts(entries: Sequence[Entry]) -> Iterator[str]:
@@ -172,7 +181,7 @@ def hosts(entries: Sequence[Entry]) -> Iterator[str]:
     for entry in of(entries, "hosts"):
         cells = [*filter(is_in_map, entry["results"])]
         named = [cell for cell in entry["results"] if not is_in_map(cell)]
-        where = layout(entry["ranks"], entry["variant"]), show_bytes(max(cell["size"] for cell in cells))
+        where = layout(entry), show_bytes(max(cell["size"] for cell in cells))
         rows.append([*where, MPIS[entry["mpi"]], *summary(cells), mean(named) if named else "-"])
     if rows:
         yield "## Between hosts"
@@ -180,7 +189,9 @@ def hosts(entries: Sequence[Entry]) -> Iterator[str]:
         yield table(["hosts", "up to", "against", *SUMMARY, "short by name"], rows)
         yield wrapped(
             "Hosts are network namespaces on one machine, so all ranks share its cores, and with them the switch that "
-            "delays each frame. The root of the broadcast rotates. MPI's root does not wait for the other ranks, "
+            "delays each frame. CUBIC and BBR name TCP's congestion control: CUBIC is Linux's usual one, and under BBR "
+            "hpcdl's long messages can stall. "
+            "The root of the broadcast rotates. MPI's root does not wait for the other ranks, "
             "whereas hpcdl's waits for the consistency check; `benchmarks/speed/broadcast_floor.c` measures the least "
             "that this can cost. The last column is the geometric mean of "
             f"`ring` and `binary_blocks` below {show_bytes(LONG_BYTES)}, which are not in the map: they take "
@@ -223,10 +234,9 @@ def over_equal(entries: Sequence[Entry]) -> Iterator[str]:
     """Yield what counts cost over equal pieces."""
     rows = []
     for entry in of(entries, "over_equal"):
-        ranks, link = entry["ranks"], entry["variant"]
         started = [cell for cell in entry["results"] if cell["row"].startswith("i")]
         blocking = [cell for cell in entry["results"] if cell not in started]
-        where = (link or "one host") if ranks.isdigit() else layout(ranks, link)
+        where = (entry["variant"] or "one host") if entry["ranks"].isdigit() else layout(entry)
         rows.append([where, MPIS[entry["mpi"]], *summary(blocking)[::2], show_ratio(started[0]["ratio"])])
     if rows:
         yield "The `v` calls over hpcdl's own calls with equal pieces, of 64 B to 32 KiB each. Both are given `out`."
@@ -280,7 +290,7 @@ def pair(entries: Sequence[Entry]) -> Iterator[str]:
             ratios.setdefault(cell["size"], {})[title] = show_ratio(cell["ratio"])
     if ratios:
         titles = [*next(iter(ratios.values()))]
-        yield "All-reduces between 2 hosts of 1 rank, by plain TCP, at more sizes:"
+        yield f"All-reduces between 2 hosts of 1 rank, by plain TCP ({congestion(of(entries, 'pair'))}), at more sizes:"
         yield table(["size", *titles], ([show_bytes(size), *map(row.get, titles)] for size, row in ratios.items()))
 
 
@@ -301,13 +311,34 @@ def coded(entries: Sequence[Entry]) -> Iterator[str]:
 def limited(entries: Sequence[Entry]) -> Iterator[str]:
     """Yield the long all-reduces that name an algorithm, on a link with a limited rate."""
     if found := of(entries, "limited"):
-        yield f"Named all-reduces over MPI's default, between hosts of 1 rank that send {found[0]['variant']}:"
+        link = f"{found[0]['variant']} ({congestion(found)})"
+        yield f"Named all-reduces over MPI's default, between hosts of 1 rank that send {link}:"
         titles = [f"`{cell['row'].removeprefix('fresh_')}` {show_bytes(cell['size'])}" for cell in found[0]["results"]]
         rows = (
             [len(sizes_of(each["ranks"])), MPIS[each["mpi"]], *(show_ratio(cell["ratio"]) for cell in each["results"])]
             for each in found
         )
         yield table(["hosts", "against", *titles], rows)
+
+
+def long_calls(entries: Sequence[Entry]) -> Iterator[str]:
+    """Yield the long calls by `auto` on a link with a limited rate, with a row for each layout, call and size."""
+    found = of(entries, "long")
+    rows: dict[tuple[str, str, str], dict[str, str]] = {}
+    for entry in found:
+        for cell in entry["results"]:
+            case = entry["ranks"], f"`{call_of(cell)}`", show_bytes(cell["size"])
+            times = f"{cell['us'] / 1e3:.1f} / {cell['baseline_us'] / 1e3:.1f}"
+            rows.setdefault(case, {})[entry["mpi"]] = f"{show_ratio(cell['ratio'])} ({times})"
+    if rows:
+        yield "## Long calls at 1 Gbit/s"
+        yield wrapped(
+            f"The default algorithm against MPI's own call, between hosts that send 1 Gbit/s ({congestion(found)}). "
+            "In brackets are the milliseconds of hpcdl and of MPI. Sums use [lossless compression](coding.md) where it "
+            "pays. The counts of `allgatherv` change at every call, from half to one and a half times an even share."
+        )
+        lines = ([*case, *(row.get(mpi, "-") for mpi in MPIS)] for case, row in rows.items())
+        yield table(["hosts x ranks", "call", "size", *MPIS.values()], lines)
 
 
 def with_counts(entries: Sequence[Entry]) -> Iterator[str]:
@@ -329,7 +360,8 @@ def with_counts(entries: Sequence[Entry]) -> Iterator[str]:
         yield table(["calls", "against", *SUMMARY], rows)
         yield from by_call(of(entries, "counts"))
     if between := [*by_call(of(entries, "counts_hosts"))]:
-        yield "The same calls between 2 hosts, by plain TCP. MPI's gather and scatter wait for no reply."
+        link = f"plain TCP ({congestion(of(entries, 'counts_hosts'))})"
+        yield f"The same calls between 2 hosts, by {link}. MPI's gather and scatter wait for no reply."
         yield from between
 
 
@@ -435,6 +467,7 @@ def page(entries: Sequence[Entry]) -> str:
         *pair(entries),
         *coded(entries),
         *limited(entries),
+        *long_calls(entries),
         *fabric(entries),
         *with_counts(entries),
         *over_equal(entries),

@@ -50,6 +50,7 @@ GROUPS = {
     "extra": EXTRA,
     "own": OWN,
     "hosts": tuple(HOSTS),
+    "long": ("allreduce", "rotating_broadcast", "allgather", "reduce_scatter", "allgatherv"),
     "fabric": tuple(FABRIC),
     "counts": COUNTS,
     "over_equal": OVER_EQUAL,

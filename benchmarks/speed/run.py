@@ -27,15 +27,15 @@ from benchmarks.speed.picture import draw
 from benchmarks.speed.report import against_release, between_hosts, of, on_fabric, page
 from benchmarks.speed.rows import FABRIC, FABRIC_RUNS, HOSTS, MAP, STAND_IN
 from benchmarks.standard.report import MPIS
-from benchmarks.standard.run import BENCHMARKS, FOLDERS, ROOT, Measurement, machine, missing, on_all_ranks
+from benchmarks.standard.run import BENCHMARKS, CONGESTION, FOLDERS, ROOT, Measurement, machine, missing, on_all_ranks
 
 RELEASE = "b8bc976"
 PARTS = ("map", "counts", "fresh", "lengths", "memory", "fully_shard", "ranks", "once", "hosts", "counts_hosts")
-PARTS += ("fabric", "over_equal", "instructions", "funneled", "spellings", "pair", "limited")
+PARTS += ("fabric", "over_equal", "instructions", "funneled", "spellings", "pair", "limited", "long")
 AS_FABRIC = {"HPCDL_NODES": "1+1", "HPCDL_RDMA": "1"}
 LAYOUTS = {
     ("2x1", "TCP"): "4MiB",
-    ("2x2", "TCP"): "256KiB",
+    ("2x2", "TCP"): "4MiB",
     ("4x1", "500 us"): "16KiB",
     ("3x1", "TCP"): "256KiB",
     ("6x1", "500 us"): "16KiB",
@@ -104,6 +104,8 @@ def jobs() -> Iterator[Job]:
     for ranks, mpi in product(("2x1", "4x1"), MPIS):
         command = "map.py --rows ring,fresh_halving,binary_blocks --sizes 4MiB,25MiB --seconds 1"
         yield Job("limited", mpi, command, ranks, variant="1 Gbit/s")
+    for ranks, mpi in product(("2x1", "2x2"), MPIS):
+        yield Job("long", mpi, "map.py --rows long --sizes 768KiB,6MiB,24MiB --seconds 1", ranks, variant="1 Gbit/s")
     for run, mpi in product(range(FABRIC_RUNS), ("mpich", "openmpi")):
         command = f"map.py --rows fabric --sizes {','.join(sizes)} --seconds 0.1"
         yield Job("fabric", mpi, command, variant=f"{STAND_IN}, run {run + 1}")
@@ -138,6 +140,7 @@ def measure(job: Job, map_options: Sequence[str], scratch: Path) -> dict[str, An
     program, *arguments = job.command.split()
     arguments += map_options if program == "map.py" else []
     entry = job._asdict() | {"command": " ".join([program, *arguments]), "machine": machine(), "commit": commit()}
+    entry |= {"congestion": CONGESTION} if job.is_on_hosts else {}
     try:
         source = unpack(RELEASE, scratch) if job.code == "release" else ROOT / "src"
         variables = {"PYTHONPATH": str(source)} | ({"HPCDL_KERNEL": "0"} if job.code == "no kernel" else {})

@@ -164,9 +164,9 @@ def main() -> None:
     everybody = torch.stack([kind.sample(size) for _ in range(count * comm.size)])
     batch = everybody.chunk(comm.size)[comm.rank]
 
-    def make() -> nn.Module:
+    def make(way: str) -> nn.Module:
         model = initial(kind)
-        if options.padded:
+        if options.padded and not way.startswith("fully_shard"):  # it replaces the parameters that hold the padding
             pad(model, 2 * allreduce_s)
         return model
 
@@ -189,7 +189,7 @@ def main() -> None:
             elif name.startswith(("alone", "gloo", "backend")):
                 model.zero_grad()
 
-    models = {name: make() for name in options.ways if name != "train"}
+    models = {name: make(name) for name in options.ways if name != "train"}
     steps = {name: stepper(name) for name in models}
     differences = {}
     for name, step in steps.items():
@@ -212,7 +212,7 @@ def main() -> None:
     if "train" in options.ways:
         total = WARM_UP + options.rounds
         data = torch.utils.data.DataLoader(everybody.repeat(total + 1, *[1] * (everybody.ndim - 1)), len(everybody))
-        task = Task(options.model, make, train=data, loss=kind.loss, optimizer=kind.optimizer)
+        task = Task(options.model, lambda: make("train"), train=data, loss=kind.loss, optimizer=kind.optimizer)
         fit(task, TrainConfig(recipe=Recipe(max_steps=total), threads=1), callbacks=[Compare()])
         del rounds.times["train"][0]
     else:

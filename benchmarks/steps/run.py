@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 HERE = Path(__file__).resolve().parent
 sys.path.append(str(HERE.parents[1]))
 
-from benchmarks.reporting import Summary, commit, summary_table, table  # noqa: E402
+from benchmarks.reporting import Summary, commit, congestion, summary_table, table  # noqa: E402
 from benchmarks.standard.report import MPIS  # noqa: E402
-from benchmarks.standard.run import FOLDERS, ROOT, Hosts, machine, missing  # noqa: E402
+from benchmarks.standard.run import CONGESTION, FOLDERS, ROOT, Hosts, machine, missing  # noqa: E402
 
 GLOO = {"MASTER_ADDR": "10.77.0.1", "MASTER_PORT": "29611", "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1"}
 TOLERANCE = 1e-2
@@ -28,7 +28,7 @@ backward pass takes about twice as long as the all-reduce. The machine's speed v
 PADDED = """**On 4x1 and 2x2 the computation is padded**, as there are more ranks than cores: the batch is tiny, and
 each layer sleeps in proportion to its parameters. Each layer's backward ends at a fixed time, all together after twice
 the all-reduce's; forward sleeps half as long. That absorbs the processor time of hooks and of TCP, for gloo too.
-Open MPI yields there, as by default."""
+Open MPI yields there, as by default. `fully_shard` is not padded, so its step there is mostly communication."""
 BACKEND = "A training step of larger models, in unchanged DDP scripts / over gloo"
 WRAPPER = "hpcdl's own DDP or trainer / torch's DDP over gloo"
 TUNED = "hpcdl's own DDP or trainer / torch's DDP with its best bucket size"
@@ -64,15 +64,15 @@ class Job(NamedTuple):
 
 def jobs() -> Iterator[Job]:
     """Yield the complete set. The larger models have fewer ways, as each holds a copy."""
-    ours = "ddp,train,sharded,backend,horovod"
+    ours, fully_shard = "ddp,train,sharded,backend,horovod", "fully_shard gloo,fully_shard backend"
     for mpi in "mpich", "openmpi":
-        whole = f"alone,gloo,gloo 1,gloo 2,gloo 4,{ours},backend 2,fully_shard gloo,fully_shard backend"
+        whole = f"alone,gloo,gloo 1,gloo 2,gloo 4,{ours},backend 2,{fully_shard}"
         yield Job("transformer", "2x1", mpi, whole, 21)
         yield Job(AUTOCAST, "2x1", mpi, f"alone,{','.join(BUCKET_WAYS)},ddp", 21)
         yield Job("resnet18", "2x1", mpi, f"alone,gloo,gloo 2,gloo 8,{ours},backend 2", 15)
         yield Job("distilgpt2", "2x1", mpi, "alone,gloo,gloo 8,ddp,train,sharded,backend", 7)
         for layout in "4x1", "2x2":
-            yield Job("transformer", layout, mpi, f"alone,gloo,gloo 1,gloo 2,{ours}", 5)
+            yield Job("transformer", layout, mpi, f"alone,gloo,gloo 1,gloo 2,{ours},{fully_shard}", 5)
             yield Job("resnet18", layout, mpi, "alone,gloo,gloo 2,ddp,train,sharded,backend", 5)
             yield Job("distilgpt2", layout, mpi, "alone,gloo,gloo 8,ddp,train", 3)
             yield Job("distilgpt2", layout, mpi, "alone,gloo,ddp,sharded,backend", 3, "second")
@@ -95,7 +95,7 @@ def measure(job: Job) -> dict[str, Any]:
         found: dict[str, Any] = json.loads(output.read_text())
     if wrong := {name: each for name, each in found["differences"].items() if not each < TOLERANCE}:
         raise RuntimeError(f"{job.key}: the parameters differ from gloo's: {wrong}")
-    return found | {"commit": commit(), "machine": machine()}
+    return found | {"commit": commit(), "machine": machine(), "congestion": CONGESTION}
 
 
 def figures(seconds: dict[str, list[float]]) -> dict[str, float]:
@@ -110,21 +110,26 @@ def figures(seconds: dict[str, list[float]]) -> dict[str, float]:
         found[f"hidden {way}"] = 1 - (times[way] - times["alone"]) / times["allreduce"]
     low, _, high = quantiles(seconds["gloo"] * 2, method="inclusive")  # doubled, so that one round is enough
     found["spread ms"] = 1e3 * (high - low)
+    found["rounds"] = len(seconds["gloo"])
     return found | {f"{name} ms": 1e3 * times[name] for name in ("alone", "allreduce", "gloo")}
 
 
-def summary_cases(entries: dict[str, Any], label: str) -> Iterator[tuple[str, float]]:
-    """Yield the model and the ratio of each case in a row of the summary. Only 2x1 has real computation."""
+def summary_cases(entries: dict[str, Any], label: str, layout: str) -> Iterator[tuple[str, float]]:
+    """Yield the model and the ratio of each case of one layout in a row of the summary."""
     for key, entry in entries.items():
-        model, layout, *_ = key.split()
-        if layout == "2x1" and model != AUTOCAST:
+        model, its_layout, *_ = key.split()
+        if its_layout == layout and model != AUTOCAST:
             ratios = figures(entry["seconds"])
             yield from ((model, ratios[name]) for name in SUMMARY[label] if name in ratios)
 
 
 def summary_ratios(entries: dict[str, Any]) -> Summary:
     """Return the ratios of each row of the summary, all of which were measured on two nodes."""
-    return {label: ([], [ratio for _, ratio in summary_cases(entries, label)]) for label in SUMMARY}
+
+    def ratios(label: str, layout: str) -> list[float]:
+        return [ratio for _, ratio in summary_cases(entries, label, layout)]
+
+    return {label: ([], ratios(label, "2x1"), ratios(label, "2x2")) for label in SUMMARY}
 
 
 def buckets_table(entries: dict[str, Any]) -> str:
@@ -132,7 +137,7 @@ def buckets_table(entries: dict[str, Any]) -> str:
     rows = []
     for job in jobs():
         entry = entries.get(job.key, {})
-        if {*BUCKET_WAYS} <= {*entry.get("sent_bytes", ())}:
+        if job.layout == "2x1" and {*BUCKET_WAYS} <= {*entry.get("sent_bytes", ())}:
             times = [median(entry["seconds"][way]) for way in BUCKET_WAYS]
             ratios = [f"{seconds / times[0]:.2f}" for seconds in times[1:]]
             megabytes = [f"{entry['sent_bytes'][way] / 1e6:.1f}" for way in ("gloo", "backend", "backend 2")]
@@ -163,7 +168,6 @@ def page(entries: dict[str, Any]) -> str:
     }
     against |= {"fully_shard backend / fully_shard gloo": "fully_shard: backend / gloo"}
     times = {"alone ms": "no communication", "allreduce ms": "all-reduce", "gloo ms": "gloo", "spread ms": "its spread"}
-    rounds = sorted({len(each["seconds"]["gloo"]) for each in entries.values()})
     return (
         (HERE / "template.md")
         .read_text()
@@ -172,11 +176,11 @@ def page(entries: dict[str, Any]) -> str:
             ratios=rows(against, ".2f"),
             buckets=buckets_table(entries),
             hidden=rows({f"hidden {way}": name for way, name in (ours | {"sharded": "sharded"}).items()}, ".0%"),
-            times=rows(times, ",.0f"),
+            times=rows(times | {"rounds": "rounds"}, ",.0f"),
             machine=", ".join(sorted({each["machine"] for each in entries.values()})),
             commits=", ".join(sorted({each["commit"] for each in entries.values()})),
+            congestion=congestion(entries.values()),
             tolerance=TOLERANCE,
-            rounds=" to ".join(dict.fromkeys(map(str, rounds[:1] + rounds[-1:]))),
             computation="\n\n".join(dict.fromkeys(REAL if job.layout == "2x1" else PADDED for job, _ in known)),
         )
     )

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from statistics import geometric_mean, median, quantiles
 from typing import Any
 
-from benchmarks.reporting import Summary, summary_table, table
+from benchmarks.reporting import Summary, congestion, summary_table, table
 
 HEAD = """\
 # Under torchrun
@@ -14,16 +14,18 @@ HEAD = """\
 How much faster is an unchanged script with `HPCDL_REPLACE_GLOO=1` than over gloo?
 `make bench NAME=torchrun` wrote this page at commit {commits}, on {machines}.
 
-Two ranks of one thread are started by plain torchrun, on one node or on two hosts, which are network namespaces of one
-machine. The backends take turns in the same processes. "None" is torch's fake backend, which does nothing: no backend
-reaches its steps, as its ranks never wait for each other and it adds nothing up."""
+Ranks of one thread are started by plain torchrun: two on one node, or one or two on each of two hosts, which are
+network namespaces of one machine. The backends take turns in the same processes. "None" is torch's fake backend, which
+does nothing: no backend reaches its steps, as its ranks never wait for each other and it adds nothing up."""
+PROGRAM_KINDS = ("programs", "programs-hosts", "programs-2x2-hosts")
+"""The parts that time training steps, in the order of the summary's layouts."""
 SCRIPTS = "A training step of small, unchanged torch.distributed scripts / over gloo"
 SUMMARY = """\
 ## Summary
 
 {table}
 
-Each figure is the geometric mean over the programs below. Below 1, hpcdl is faster."""
+Each figure is the geometric mean over the programs below, between hosts at 1 Gbit/s. Below 1, hpcdl is faster."""
 PROGRAMS = """\
 ## Training steps {where}
 
@@ -35,9 +37,9 @@ CALLS = """\
 Microseconds, as the 2nd percentile of calls that follow each other, torch's own Python included. "Function" is the same
 by hpcdl's own function, or for messages by MPI's `Sendrecv`. "None" passes through torch's dispatcher, which hpcdl's
 group does not, so a single call can beat it."""
-BBR = """\
-The measuring machine's TCP uses BBR. Under it, unlike under Reno, a pipeline's step over hpcdl can stall for
-about 100 ms."""
+FOUR_RANKS = """\
+The four ranks share the machine's two cores. On more than two ranks the backends add in different orders, so their
+weights can differ by rounding. DLRM has 24 tables here."""
 START = """\
 ## Long all-reduces, and the start
 
@@ -67,12 +69,12 @@ def parts_of(stored: dict[str, Any], kind: str) -> list[dict[str, Any]]:
 
 
 def summary_ratios(stored: dict[str, Any]) -> Summary:
-    """Return each program's step over hpcdl divided by its step over gloo, on one node and on two."""
+    """Return each program's step over hpcdl divided by its step over gloo, in each layout."""
 
     def medians(kind: str) -> list[float]:
         return [ratios(row, "hpcdl")[1] for part in parts_of(stored, kind) for row in part["found"].values()]
 
-    return {SCRIPTS: (medians("programs"), medians("programs-hosts"))}
+    return {SCRIPTS: [*map(medians, PROGRAM_KINDS)]}
 
 
 def programs(where: str, found: dict[str, Any]) -> list[str]:
@@ -81,16 +83,18 @@ def programs(where: str, found: dict[str, Any]) -> list[str]:
     for row in found.values():
         low, middle, high = ratios(row, "hpcdl")
         times = [f"{median(row['ms'][way]):.1f}" for way in ("gloo", "hpcdl", "none")]
-        rows.append([row["about"], *times, f"{middle:.2f} ({low:.2f} to {high:.2f})", f"{ratios(row, 'none')[1]:.2f}"])
+        ratio, limit = f"{middle:.2f} ({low:.2f} to {high:.2f})", f"{ratios(row, 'none')[1]:.2f}"
+        rows.append([row["about"], *times, ratio, limit, str(len(row["ms"]["gloo"]))])
     means = [geometric_mean(ratios(row, way)[1] for row in found.values()) for way in ("hpcdl", "none")]
-    rows.append([f"geometric mean of the {len(found)}", "", "", "", *(f"**{each:.2f}**" for each in means)])
+    if len(found) > 1:
+        rows.append([f"geometric mean of the {len(found)}", "", "", "", *(f"**{each:.2f}**" for each in means), ""])
     differ = [name for name, row in found.items() if not row["equal"]]
     bits = (
         f"The weights differ from gloo's in {', '.join(differ)}."
         if differ
         else "All end with gloo's weights, bit for bit."
     )
-    head = "program", "gloo, ms", "hpcdl", "none", "hpcdl / gloo", "the limit: none / gloo"
+    head = "program", "gloo, ms", "hpcdl", "none", "hpcdl / gloo", "the limit: none / gloo", "rounds"
     return [PROGRAMS.format(where=where, bits=bits), table(head, rows)]
 
 
@@ -119,7 +123,9 @@ def generation(_: str, found: dict[str, Any]) -> list[str]:
 
 SECTIONS = (
     ("programs", programs, "on one node"),
-    ("programs-hosts", programs, "between two hosts at 1 Gbit/s"),
+    ("programs-hosts", programs, "between two hosts of one rank, at 1 Gbit/s"),
+    ("programs-2x2-hosts", programs, "between two hosts of two ranks, at 1 Gbit/s"),
+    ("programs-fast-hosts", programs, "between two hosts of one rank, without a limit on the rate"),
     ("calls", calls, "on one node"),
     ("calls-hosts", calls, "between two hosts, by TCP without a limit on the rate"),
     ("start", start, ""),
@@ -139,6 +145,7 @@ def page(stored: dict[str, Any]) -> str:
     for kind, section, where in SECTIONS:
         if parts := parts_of(stored, kind):
             blocks += section(where, {name: row for part in parts for name, row in part["found"].items()})
-            blocks += [BBR] * (kind == "programs-hosts")
-            blocks.append(f"With {distinct(parts, 'versions')}.")
+            blocks += [FOUR_RANKS] * ("2x2" in kind)
+            tcp = f", and TCP's congestion control {congestion(parts)}" if "hosts" in kind else ""
+            blocks.append(f"With {distinct(parts, 'versions')}{tcp}.")
     return "\n\n".join(blocks) + "\n"

@@ -1,7 +1,7 @@
 """The backend against gloo under plain torchrun: `make bench NAME=torchrun ARGS="PART ..."` writes torchrun.md.
 
 A part replaces its own figures in torchrun.json, and the page is made from that file. Without ARGS all parts run, in
-about a quarter of an hour. Those between hosts need root.
+about twenty minutes. Those between hosts need root.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 sys.path += [str(ROOT), str(ROOT / "tests")]
 
-from cluster.hosts import ADDRESSES, Hosts  # noqa: E402
+from cluster.hosts import ADDRESSES, CONGESTION, Hosts  # noqa: E402
 
 from benchmarks.reporting import commit  # noqa: E402
 from benchmarks.standard.run import machine  # noqa: E402
@@ -65,12 +65,13 @@ def on_one_node(python: str, script: str, *words: object) -> Any:
     return json.loads(subprocess.check_output(command, env=ENVIRONMENT, timeout=LIMIT_S).splitlines()[-1])
 
 
-def on_two_hosts(rate: str, python: str, script: str, *words: object) -> Any:
-    """Return what rank 0 prints, with one torchrun and one worker on each of two hosts."""
+def on_two_hosts(rate: str, workers: int, python: str, script: str, *words: object) -> Any:
+    """Return what rank 0 prints, with one torchrun and so many workers on each of two hosts."""
     with Hosts(2, rate) as hosts, ExitStack() as stack:
         launchers = []
         for node in range(2):
             options = f"--nnodes 2 --node-rank {node} --master-addr {ADDRESSES}1 --master-port 29500".split()
+            options += ["--nproc-per-node", str(workers)]
             command = hosts.command(node + 1, [python, *TORCHRUN, *options, str(HERE / script), *map(str, words)])
             env = ENVIRONMENT | {"GLOO_SOCKET_IFNAME": "eth0"}
             launchers.append(stack.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.PIPE)))
@@ -112,12 +113,14 @@ def worker(launch: Callable[..., Any], *words: object) -> Callable[[str], Any]:
 
 PARTS: dict[str, Callable[[str], Any]] = {
     "calls": worker(on_one_node, "calls.py", CALL_S),
-    "calls-hosts": worker(partial(on_two_hosts, ""), "calls.py", CALL_S),
+    "calls-hosts": worker(partial(on_two_hosts, "", 1), "calls.py", CALL_S),
     **{f"programs-{n}": worker(on_one_node, "programs.py", PROGRAM_S, *PROGRAMS[n - 1]) for n in (1, 2, 3)},
     **{
-        f"programs-hosts-{n}": worker(partial(on_two_hosts, "1gbit"), "programs.py", PROGRAM_S, *PROGRAMS[n - 1])
+        f"{kind}-{n}": worker(partial(on_two_hosts, "1gbit", workers), "programs.py", PROGRAM_S, *PROGRAMS[n - 1])
+        for kind, workers in (("programs-hosts", 1), ("programs-2x2-hosts", 2))
         for n in (1, 2)
     },
+    "programs-fast-hosts": worker(partial(on_two_hosts, "", 1), "programs.py", 4 * PROGRAM_S, "ddp_wide"),
     "start": start_and_long_calls,
     "generation": generation_speeds,
 }
@@ -139,6 +142,7 @@ def main() -> None:
         python = sys.executable if part == "generation" else given.python or newest_with_mpich()
         versions = subprocess.check_output([python, "-c", VERSIONS], text=True).strip()
         stored[part] = {"commit": commit(), "machine": machine(), "versions": versions, "found": PARTS[part](python)}
+        stored[part] |= {"congestion": CONGESTION} if "hosts" in part else {}
         file.write_text(
             "{\n" + ",\n".join(f'"{name}": {json.dumps(stored[name])}' for name in sorted(stored)) + "\n}\n"
         )

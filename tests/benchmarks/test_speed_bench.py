@@ -16,7 +16,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 # Modules that start MPI are imported inside the tests that run on ranks.
 from benchmarks.speed import data as speed_data  # noqa: E402
 from benchmarks.speed import run as speed  # noqa: E402
-from benchmarks.speed.report import coded, fabric, with_counts  # noqa: E402
+from benchmarks.speed.report import coded, fabric, long_calls, with_counts  # noqa: E402
 from benchmarks.speed.rows import GROUPS, MAP, OVER_EQUAL, SIZES, WITH_OUT  # noqa: E402
 from benchmarks.speed.timing import WrongResultError, block  # noqa: E402
 
@@ -190,6 +190,23 @@ def test_a_job_asks_for_its_thread_level_and_fails_at_another(
 
     assert measured(None)["header"]["thread_level"] == level
     assert measured("single")["problem"] == f"MPI ran at the thread level single, not {level}"
+
+
+def test_long_calls_are_timed_on_two_hosts_of_two_ranks_and_listed_with_their_congestion_control() -> None:
+    jobs = [job for job in speed.jobs() if (job.part, job.ranks, job.variant) == ("long", "2x2", "1 Gbit/s")]
+    cells = [{"row": row, "size": 6 << 20, "ratio": 1.5, "us": 3e4, "baseline_us": 2e4} for row in GROUPS["long"]]
+    page = "\n".join(long_calls([job._asdict() | {"congestion": "cubic", "results": cells} for job in jobs[:2]]))
+    for call in ("allreduce", "broadcast", "allgather", "reduce_scatter", "allgatherv"):
+        assert f"| 2x2 | `{call}` | 6 MiB | 1.50 (30.0 / 20.0) | 1.50 (30.0 / 20.0) | - |" in page
+    assert "(CUBIC)" in page
+
+
+def test_only_the_chosen_layouts_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(speed, "unavailable", lambda job: "")
+    monkeypatch.setattr(speed, "measure", invented)
+    assert speed.main(["--folder", str(tmp_path), "--only", "long", "hosts", "--ranks", "2x2"]) == 0
+    entries = json.loads((tmp_path / "speed.json").read_text()).values()
+    assert {(entry["part"], entry["ranks"]) for entry in entries} == {("long", "2x2"), ("hosts", "2x2")}
 
 
 def test_the_fabrics_cells_are_medians_and_both_kinds_of_sums_have_their_mean() -> None:

@@ -44,7 +44,17 @@ def test_autocast_has_its_steps_and_bytes_for_both_bucket_sizes_and_is_not_in_th
     sent_bytes = {"gloo": 25e6, "backend": 10e6, "gloo 2": 26e6, "backend 2": 20e6}
     entries = {"autocast 2x1 mpich": {"seconds": seconds, "sent_bytes": sent_bytes}}
     assert "| autocast | MPICH | 0.90 | 0.80 | 0.70 | 25.0 | 10.0 | 20.0 |" in run.buckets_table(entries)
-    assert not [*run.summary_cases(entries, run.BACKEND)]
+    assert not [*run.summary_cases(entries, run.BACKEND, "2x1")]
+
+
+def test_the_summary_keeps_the_layouts_apart_and_the_page_names_each_congestion_control():
+    def entry(backend_s, congestion):
+        seconds = {"alone": [3.0], "allreduce": [2.0], "gloo": [4.0], "backend": [backend_s]}
+        return {"seconds": seconds, "parameters": 1, "machine": "", "commit": "", "congestion": congestion}
+
+    cases = {"2x1": entry(5, "cubic"), "2x2": entry(2, "cubic"), "4x1": entry(1, "bbr")}
+    text = run.page({f"resnet18 {layout} mpich": each for layout, each in cases.items()})
+    assert f"| {run.BACKEND} |  | 1.25 | 0.50 | 1, 1 |" in text and "BBR and CUBIC" in text
 
 
 def test_each_model_and_layout_times_every_way_that_the_readme_compares():
