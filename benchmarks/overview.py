@@ -1,4 +1,4 @@
-"""Write the README's figures of speed and draw its picture: python benchmarks/overview.py
+"""Write the README's table of speed, its picture, and the page overview.md: python benchmarks/overview.py
 
 It measures nothing, and reads speed.json, torchrun.json, steps.json and racks.json in results/.
 """
@@ -16,7 +16,8 @@ from typing import Any, NamedTuple
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.reporting import SUMMARY_HEAD, show_mean, table
+from benchmarks.bars import BLUE, ORANGE, bars, svg
+from benchmarks.reporting import SUMMARY_HEAD, congestion, show_mean, table
 from benchmarks.speed import report as speed
 from benchmarks.speed.picture import show_ratio, text
 from benchmarks.speed.report import Entry, of, sizes_of
@@ -28,7 +29,7 @@ from hpcdl.tuning.units import show_bytes
 
 RESULTS = Path(__file__).resolve().with_name("results")
 README = RESULTS.parents[1] / "README.md"
-WIDTH, LINE = 880, 22  # pixels; a README shows this width unscaled
+WIDTH, LINE = 880, 22  # pixels; a page shows this width unscaled
 LEFT, RIGHT, MEAN, SLOWER, WORST = 244, 530, 556, 616, 672
 TICKS = (0.125, 0.25, 0.5, 1, 2, 4, 8)
 LOWEST, HIGHEST = 0.1, 10
@@ -36,21 +37,40 @@ LEGEND = (
     "Each dot is one case, such as one call at one size. The black bar is the geometric mean of its row. "
     "Named: ring, halving and binary blocks."
 )
-BLUE, ORANGE = "#2b7bba", "#e8590c"
 NAMED = {name: name.replace("_", " ") for name in speed.NAMED_ALGORITHMS}
 """The calls that name an algorithm, in words."""
 CALLS = dict.fromkeys(("allreduce", "iallreduce", "planned", "fresh", "torch", "float16", "bfloat16"), "all-reduce")
 CALLS |= {"allgather": "all-gather", "alltoall": "all-to-all"}
 
-TABLE_ROWS = (speed.AUTO, speed.SHORT, speed.LONG, torchrun.SCRIPTS, steps.BACKEND)
-"""The rows of the studies' summaries that the README's table repeats."""
-NOTES = """\
-In the last row gloo already fills the link. With hpcdl's own DDP or trainer, that step takes {} of torch's time, or
-{} if torch's bucket size is tuned. Against MPICH alone, the one-node figure in the first row is {}. That is at mpi4py's
-default thread level, which turns off MPICH's shared-memory collectives. With them on, it is {}.
+TABLE_ROWS = {
+    speed.AUTO: "default collectives / MPI",
+    speed.SHORT: "ring, halving, blocks: short / MPI",
+    speed.LONG: "ring, halving, blocks: long / MPI",
+    torchrun.SCRIPTS: "small unchanged scripts / gloo",
+    steps.BACKEND: "larger models, unchanged DDP / gloo",
+}
+"""The rows of the studies' summaries that the README's table repeats, with their labels in its picture."""
+PAGE = """\
+# Speed at a glance
+
+Where does hpcdl win, and where does it lose? The picture shows every case behind
+[the README's table](../../README.md#speed), and results with more ranks than cores, added latency and a simulated
+cluster. `python benchmarks/overview.py` wrote this page.
+
+![Each measured case as a dot, with the mean and the worst case of each row](overview.svg)
+
+The pages [against MPI](speed.md), [under torchrun](torchrun.md), [training steps between hosts](steps.md) and
+[simulated racks](racks.md) give the commands, hardware and methods, and their summaries have further means.
+
+- **Default** is [`auto`](../../docs/reference/auto.md). On one node it sums host arrays in shared memory, unless a
+  tuning table says otherwise. Ring, halving and binary blocks always send messages.
+- **`funneled`** is a thread level of MPI. mpi4py's default level turns off MPICH's shared-memory collectives, so
+  [hpcdl's lead over MPICH](speed.md#summary) is smaller at `funneled`.
+- **With larger models and one rank on a node**, gloo already fills the link. hpcdl's own DDP or trainer
+  [gains by choosing its buckets](steps.md#summary), and ties with torch's DDP if that one's bucket size is tuned.
+- **Emulated nodes** are network namespaces of one machine. Their TCP has Linux's usual congestion control,
+  CUBIC.{other_tcp}
 """
-NOTED_ROWS = (steps.WRAPPER, steps.TUNED, speed.AUTO.replace("MPI's own", "MPICH"), speed.FUNNELED)
-"""The paragraph below the table, and the rows whose first figures it quotes."""
 
 
 class Cell(NamedTuple):
@@ -73,42 +93,55 @@ def load(study: str) -> Any:
     return json.loads((RESULTS / f"{study}.json").read_text())
 
 
-def figures() -> dict[str, tuple[str, list[str]]]:
-    """Return the page and the means, on one node and on two, of each row of the studies' summaries."""
+def table_rows() -> Iterator[tuple[str, str, Sequence[Sequence[float]]]]:
+    """Yield the label and the page of each row of the README's table, and its ratios in each layout."""
     summaries = {
         "speed": speed.summary_ratios([*load("speed").values()]),
         "torchrun": torchrun.summary_ratios(load("torchrun")),
         "steps": steps.summary_ratios(load("steps")),
     }
-    return {
-        label: (f"benchmarks/results/{study}.md", [*map(show_mean, columns)])
-        for study, summary in summaries.items()
-        for label, columns in summary.items()
-    }
+    for study, summary in summaries.items():
+        yield from ((label, f"{study}.md", columns) for label, columns in summary.items() if label in TABLE_ROWS)
 
 
 def with_figures(readme: str) -> str:
-    """Return the README with its table and the next paragraph rewritten. Raise ValueError unless it has one table."""
-    before, after = re.split(r"(?m)(?:^\|.*\n)+\n(?:.+\n)+", readme)
-    all_figures = figures()
-    rows = []
-    for label in TABLE_ROWS:
-        page, means = all_figures[label]
-        rows.append([f"[{label}]({page})", *means])
-    links = [f"[{means[0] or means[1]}]({page})" for page, means in (all_figures[label] for label in NOTED_ROWS)]
-    return f"{before}{table(SUMMARY_HEAD, rows)}\n\n{NOTES.format(*links)}{after}"
+    """Return the README with its table of speed rewritten. Raise ValueError unless it has one such table."""
+    before, after = re.split(rf"(?m)^\| {re.escape(SUMMARY_HEAD[0])}.*\n(?:\|.*\n)*", readme)
+    rows = [[f"[{label}](benchmarks/results/{page})", *map(show_mean, ratios)] for label, page, ratios in table_rows()]
+    return f"{before}{table(SUMMARY_HEAD, rows)}\n{after}"
+
+
+def summary_picture() -> str:
+    """Return the SVG of the README's table."""
+    means = {
+        TABLE_ROWS[label]: [geometric_mean(ratios) if ratios else None for ratios in columns]
+        for label, _, columns in table_rows()
+    }
+    return bars(SUMMARY_HEAD, means)
+
+
+def page() -> str:
+    """Return overview.md, which names the rows that were not measured under CUBIC."""
+    entries = of([*load("speed").values()], "hosts", "limited", "long")
+    if not (others := [entry for entry in entries if congestion([entry]) != "CUBIC"]):
+        return PAGE.format(other_tcp="")
+    rows = ", ".join(sorted({f'"{condition(entry)}"' for entry in others}))
+    return PAGE.format(other_tcp=f" But these rows of collectives have cases under {congestion(others)}: {rows}.")
 
 
 def condition(entry: Entry) -> str:
     """Return in words how an entry differs from two ranks with a core each and plain TCP."""
     if entry["part"] == "funneled":
         return "MPICH at funneled"
-    if entry["part"] == "limited":
-        return f"{len(sizes_of(entry['ranks']))} nodes at {entry['variant']}"
+    if entry["part"] in ("limited", "long"):
+        nodes = "2 x 2 ranks" if entry["ranks"] == "2x2" else f"{len(sizes_of(entry['ranks']))} nodes"
+        return f"{nodes} at {entry['variant']}"
     if entry["variant"] not in ("", "TCP"):
         return "added latency"
     if entry["ranks"] in ("2", "2x1"):
         return "2 ranks"
+    if entry["ranks"] == "2x2":
+        return "2 x 2 ranks"
     return "more nodes than cores" if entry["ranks"].endswith("x1") else "more ranks than cores"
 
 
@@ -135,29 +168,34 @@ def cell_of(result: Entry) -> Cell:
 def scripts(parts: dict[str, Any]) -> Panel:
     """Return the training steps of whole programs under torchrun."""
     rows = {
-        f"unchanged scripts, {nodes}": [
+        f"unchanged scripts, {layout}": [
             Cell(torchrun.ratios(times, "hpcdl")[1], program.replace("_", " "))
             for part in torchrun.parts_of(parts, kind)
             for program, times in part["found"].items()
         ]
-        for kind, nodes in (("programs", "one node"), ("programs-hosts", "two nodes"))
+        for kind, layout in zip(torchrun.PROGRAM_KINDS, ("one node", "two nodes", "2 x 2 ranks"), strict=True)
     }
     title = "A step of programs with DDP, sharding, tensor or pipeline parallelism, against gloo"
     return Panel(title, "between nodes at 1 Gbit/s", rows)
 
 
 def larger_models(entries: dict[str, Any]) -> Panel:
-    """Return the training steps whose computation is real."""
+    """Return the training steps on two nodes."""
     labels = {
-        steps.BACKEND: "torch's DDP, unchanged, over hpcdl",
+        steps.BACKEND: "unchanged DDP",
         steps.WRAPPER: "hpcdl's DDP or trainer",
-        steps.TUNED: "the same, with torch tuned",
+        steps.TUNED: "the same, torch tuned",
     }
     rows = {
-        short_label: [Cell(ratio, model) for model, ratio in steps.summary_cases(entries, label)]
+        short_label + suffix: [Cell(ratio, model) for model, ratio in steps.summary_cases(entries, label, layout)]
+        for layout, suffix in (("2x1", ""), ("2x2", ", 2 x 2 ranks"))
         for label, short_label in labels.items()
     }
-    return Panel("A step of larger models, against torch's DDP over gloo", "2 emulated nodes at 1 Gbit/s", rows)
+    return Panel(
+        "A step of larger models, against torch's DDP over gloo",
+        "2 emulated nodes at 1 Gbit/s; on 2 x 2 ranks, padded by sleeping",
+        rows,
+    )
 
 
 def racks(cases: Sequence[Entry]) -> Panel:
@@ -177,7 +215,7 @@ def panels() -> list[Panel]:
     current = [each for each in load("speed").values() if each["code"] == "current"]
     return [
         collectives("Collectives on one node, against MPI's own", of(current, "map", "funneled", "ranks")),
-        collectives("Collectives between emulated nodes, against MPI's own", of(current, "hosts", "limited")),
+        collectives("Collectives between emulated nodes, against MPI's own", of(current, "hosts", "limited", "long")),
         scripts(load("torchrun")),
         larger_models(load("steps")),
         racks(load("racks")),
@@ -234,13 +272,11 @@ def picture(shown: Sequence[Panel]) -> str:
         y += height
     lines.append(text(WIDTH / 2, y + 14, LEGEND))
     y += 24
-    head = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{y}" viewBox="0 0 {WIDTH} {y}" '
-        'font-family="Helvetica, Arial, sans-serif" font-size="12" text-anchor="middle" fill="#111">'
-    )
-    return "\n".join([head, f'<rect width="{WIDTH}" height="{y}" fill="white"/>', *lines, "</svg>\n"])
+    return svg(WIDTH, y, lines)
 
 
 if __name__ == "__main__":
     (RESULTS / "overview.svg").write_text(picture(panels()), encoding="utf-8")
+    (RESULTS / "overview.md").write_text(page(), encoding="utf-8")
+    (RESULTS / "summary.svg").write_text(summary_picture(), encoding="utf-8")
     README.write_text(with_figures(README.read_text(encoding="utf-8")), encoding="utf-8")

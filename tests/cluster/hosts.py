@@ -33,7 +33,7 @@ NAMESPACES, LOCK = Path("/run/netns"), Path("/run/hpcdl-hosts.lock")
 HERE = str(Path(__file__).resolve())
 WAIT_S = 60
 CONGESTION = "cubic"
-"""Linux's usual congestion control. A host's routes name it, as a namespace inherits the machine's, which may differ."""
+"""Linux's usual congestion control. A host's routes name it, since a namespace inherits the machine's."""
 
 # $0 is the name, $1 what is in /etc/hosts, $2 the command. The second /dev/shm hides the file in the first one, which
 # must stay: a host's command runs commands on other hosts, and nothing can be mounted over a file that was removed.

@@ -89,11 +89,26 @@ def copied(page: Path, folder: Path, env: Mapping[str, str], on: Callable[[list[
     output = dict(zip(said[1::2], said[2::2], strict=True))
     for command, shown in pairwise(found):
         if command.language == "sh" and shown.language == "text":
-            for line in shown.text.splitlines():
-                # Ranks print when they like, also into each other's lines.
-                pattern = ".*".join(map(re.escape, line.split("...")))
-                printed = output[str(command.number)]
-                assert re.search(pattern, printed), f"{shown}: there is no {line!r} in\n{printed}"
+            assert_printed(shown, output[str(command.number)])
+
+
+def assert_printed(shown: Block, printed: str) -> None:
+    """Assert that each line of the block was printed, apart from a console's commands; `...` is anything."""
+    for line in shown.text.splitlines():
+        # Ranks print when they like, also into each other's lines.
+        pattern = ".*".join(map(re.escape, line.split("...")))
+        assert line.startswith("$ ") or re.search(pattern, printed), f"{shown}: there is no {line!r} in\n{printed}"
+
+
+def readme_use(word: str) -> tuple[str, Block]:
+    """Return the README's first program or console with this word, as text to run, and the block with its output."""
+    found = blocks(ROOT / "README.md")
+    block = next(each for each in found if word in each.text)
+    if block.language == "console":
+        return "\n".join(re.findall(r"(?m)^\$ (.*)", block.text)), block
+    shown = found[block.number + 1]
+    assert shown.language == "text" and shown.text.strip(), f"{block} is not followed by what it prints"
+    return block.text, shown
 
 
 SPEED_UPS = {"PYTHONPATH": str(ROOT / "tests" / "startup")}

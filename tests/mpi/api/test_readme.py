@@ -19,6 +19,8 @@ from hpcdl.testing import run_ranks
 from hpcdl.testing.launch import environment, mpiexec
 
 BLOCKS = [block for page in pages.pages() for block in pages.blocks(page) if block.language == "python"]
+README = pages.ROOT / "README.md"
+README_PROGRAMS = [block for block in BLOCKS if block.page == README and block.start[0] > 1 and not block.why_not]
 
 FOR_TORCHS_GROUPS = [block for block in BLOCKS if "-m hpcdl.run" in block.text.partition("\n")[0]]
 
@@ -26,7 +28,7 @@ FOR_TORCHS_GROUPS = [block for block in BLOCKS if "-m hpcdl.run" in block.text.p
 def started_on(ranks: int) -> pytest.MarkDecorator:
     """The blocks whose own first line says so."""
     blocks = [block for block in BLOCKS if not block.why_not and block.start[0] == ranks]
-    blocks = [block for block in blocks if block not in FOR_TORCHS_GROUPS]
+    blocks = [block for block in blocks if block not in FOR_TORCHS_GROUPS + README_PROGRAMS]
     return pytest.mark.parametrize("block", blocks, ids=str)
 
 
@@ -59,6 +61,44 @@ def test_a_program_for_two_ranks_runs(block: pages.Block, folder: Path, monkeypa
 @started_on(3)
 def test_a_program_for_three_ranks_runs(block: pages.Block, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run(block.text, folder, monkeypatch)
+
+
+@pytest.mark.parametrize("block", README_PROGRAMS, ids=str)
+def test_a_program_of_the_readme_prints_what_it_shows(block: pages.Block, tmp_path: Path) -> None:
+    if "torch" in block.text:
+        pytest.importorskip("torch", reason="torch is not installed")
+    ranks, name = block.start
+    program, shown = pages.readme_use(name)
+    (tmp_path / name).write_text(program)
+    done = run_ranks(ranks, name, cwd=tmp_path, timeout_s=HANG_S)
+    fails = "Error: " in shown.text
+    assert bool(done.returncode) == fails, done.stderr
+    pages.assert_printed(shown, done.stderr if fails else done.stdout)
+
+
+def typed(line: str, folder: Path) -> str:
+    """What a reader's command prints, in the environment of this Python."""
+    readers = {name: value for name, value in environment().items() if not name.startswith(("HPCDL_", "PYTEST_"))}
+    readers["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{readers['PATH']}"
+    done = subprocess.run(
+        ["bash", "-ec", line], cwd=folder, env=readers, timeout=HANG_S, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.mark.thorough
+def test_the_readmes_test_passes(tmp_path: Path) -> None:
+    program, shown = pages.readme_use("pytest test_sum.py")
+    (tmp_path / "test_sum.py").write_text(program)
+    pages.assert_printed(shown, typed("pytest test_sum.py", tmp_path))
+
+
+@pytest.mark.thorough
+def test_the_readmes_torchrun_line_prints_what_it_shows() -> None:
+    pytest.importorskip("torch", reason="torch is not installed")
+    line, shown = pages.readme_use("torchrun")
+    pages.assert_printed(shown, typed(line, pages.ROOT))
 
 
 @pytest.mark.thorough
