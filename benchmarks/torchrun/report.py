@@ -39,7 +39,8 @@ by hpcdl's own function, or for messages by MPI's `Sendrecv`. "None" passes thro
 group does not, so a single call can beat it."""
 FOUR_RANKS = """\
 The four ranks share the machine's two cores. On more than two ranks the backends add in different orders, so their
-weights can differ by rounding. DLRM has 24 tables here."""
+weights can differ by rounding. DLRM has 24 tables here. The pipeline's "none" is no limit here: it adds the
+bubble of ranks that have a core each."""
 START = """\
 ## Long all-reduces, and the start
 
