@@ -71,7 +71,8 @@ def backward_to_inputs(model, x):
 
 def frozen_backward(model, x):
     model.requires_grad_(False)
-    model(x).sin().sum().backward()
+    with evaluating(model):
+        model(x).sin().sum().backward()
     model.requires_grad_(True)
     return x.grad
 

@@ -89,12 +89,12 @@ def will_accumulate(node: Any) -> bool:
 def accumulates_into(tensors: Iterable[torch.Tensor]) -> bool:
     """Return whether the running pass is a training pass for these parameters, and does not only take a derivative.
 
-    A plain `backward()` is one if any is trainable, even if it reaches none on this rank. A pass that names its inputs
-    is one only if it will add to the `.grad` of one of them.
+    A plain `backward()` is one, even if it reaches none on this rank. A pass that names its inputs is one only if it
+    will add to the `.grad` of one of them.
     """
-    trainable = (each for each in tensors if each.requires_grad and each.is_leaf)
     if _is_plain_backward():
-        return next(trainable, None) is not None
+        return True
+    trainable = (each for each in tensors if each.requires_grad and each.is_leaf)
     with outside_modes():  # under torch.func, a parameter has no node
         return any(will_accumulate(get_gradient_edge(each).node) for each in trainable)
 

@@ -336,6 +336,26 @@ def test_a_plain_backward_takes_part_where_it_reaches_no_parameter(comm, is_copy
     assert model.module.weight.grad.eq(0.5).all()
 
 
+def test_a_frozen_critic_in_training_mode_keeps_the_same_statistics_on_all_ranks(comm):
+    critic = DistributedDataParallel(nn.BatchNorm1d(2, momentum=1), comm).requires_grad_(False)
+    critic(torch.full((4, 2), comm.rank + 1.0, requires_grad=True)).sum().backward()
+    assert comm.allgather(critic.module.running_mean.tolist()) == [[1, 1]] * 2
+
+
+def test_a_rank_that_freezes_all_its_layers_for_a_step_takes_part(comm):
+    model = DistributedDataParallel(nn.Linear(2, 2), comm).requires_grad_(comm.rank == 0)
+    model(torch.ones(2, requires_grad=True)).sum().backward()
+    assert model.module.weight.grad.eq(0.5).all()
+
+
+def test_a_frozen_copy_in_training_mode_needs_no_other_rank(comm):
+    teacher = copy.deepcopy(DistributedDataParallel(nn.Linear(2, 2), comm)).requires_grad_(False)
+    if comm.rank == 0:
+        x = torch.ones(2, requires_grad=True)
+        teacher(x).sum().backward()
+        torch.testing.assert_close(x.grad, teacher.module.weight.sum(0))
+
+
 def test_layers_that_are_unfrozen_behind_reentrant_checkpoints_are_summed_once(comm):
     class Blocks(nn.ModuleList):
         def forward(self, x):

@@ -287,15 +287,20 @@ class DistributedDataParallel(nn.Module):
         # block. The outputs' gradients are computed first, and always in the outermost pass.
         found = [outputs] if isinstance(outputs, Tensor) else _tensors(outputs)
         tensors = [each for each in found if each.grad_fn is not None]
-        if tensors and is_connected:
+        # A pass through a frozen module only takes a derivative, but in training mode its buffers must be copied.
+        if tensors and is_connected and (self.module.training or not self._is_frozen()):
             register_multi_grad_hook(tensors, self._ownership.output_hook(begin), mode="any")
-        elif tensors:
+        elif tensors and not self._is_frozen():
             register_multi_grad_hook(tensors, partial(_connect_on_output, weakref.ref(self)), mode="any")
         return outputs
 
+    def _is_frozen(self) -> bool:
+        """Return whether the module has no trainable parameter, except ignored ones."""
+        return not any(each.requires_grad for each in self._wrapped.parameters())
+
     def _before_first_training(self) -> None:
         """Do what must wait for the first forward pass in training, since the module may change until then."""
-        if not any(each.requires_grad for each in self._wrapped.parameters()):
+        if self._is_frozen():
             return  # a frozen copy, such as a moving average
         self._has_trained = True
         self._synchronise_norms()  # the module may have been converted since it was wrapped
