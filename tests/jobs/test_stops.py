@@ -182,6 +182,15 @@ def test_a_preempted_job_continues_unless_it_has_finished(tmp_path, case):
         assert job.result == result and "hpcdl-signals" not in job.log, job.log
 
 
+@pytest.mark.exhaustive(but="own_flag")
+@pytest.mark.parametrize("way", ["own_flag", "asyncio"])
+def test_under_srun_a_signal_to_one_rank_is_a_request(tmp_path, way):
+    with Job(tmp_path, program(way), 1, LAUNCH="srun") as job:
+        job.until_ready()
+        os.kill(int((tmp_path / "at-0").read_text()), signal.SIGUSR1)
+        assert job.result == (75, QUEUED, True), job.log
+
+
 def test_the_log_says_why_the_idle_step_has_ended(tmp_path):
     programs = {"srun": "echo srun: error: More processors requested than permitted >&2; exit 1"}
     with Job(tmp_path, program("no_handler"), 1, programs) as job:

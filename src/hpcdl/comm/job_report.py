@@ -75,18 +75,18 @@ def release_signal() -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
 
 
-def listen(*, reports: bool, rank: int | None = None, size: int = 0) -> bool:
+def listen(*, reports: bool, rank: int | None = None, size: int = 0) -> None:
     """Receive SIGUSR1 from now on. Call it with a handler installed, once all ranks have started; a few report it.
 
-    `rank` and `size` are for the job's log. Return False if this rank is known to be out of hpcdl start's reach.
+    `rank` and `size` are for the job's log.
     """
     global _destination, _rank
-    if not is_starting_in_job():
-        return False
-    release_signal()
-    _destination = os.environ.pop(RANK_VARIABLE)  # programs that this one starts are no ranks
-    _rank = rank
-    return not reports or bool(_send_event("listening", size))
+    if is_starting_in_job():
+        release_signal()
+        _destination = os.environ.pop(RANK_VARIABLE)  # programs that this one starts are no ranks
+        _rank = rank
+        if reports:
+            _send_event("listening", size)
 
 
 def rank_destination() -> str:

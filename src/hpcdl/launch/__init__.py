@@ -108,9 +108,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         log_folder = logs.attempt_folder(world, world_channel.node, options)
     except UsageError as error:
         _exit_with_usage_error(str(error), world.rank)
-    is_heard = job_report.listen(reports=world.rank == world_channel.node[0], rank=world.rank, size=world.size)
-    if not all(watched(world).allgather(is_heard)):
-        record_handled_requests()
+    record_handled_requests()
+    job_report.listen(reports=world.rank == world_channel.node[0], rank=world.rank, size=world.size)
     _run(world, world_channel.node, options, log_folder)
 
 

@@ -1,6 +1,7 @@
-"""Notice the requests to stop that a program handles by itself, where there is no hpcdl start to ask.
+"""Notice the requests to stop that a program handles by itself.
 
-That is in container.sbatch, behind a firewall, and under a plain mpiexec or srun.
+hpcdl start does not see a signal to one of srun's ranks or steps. And there is no hpcdl start to ask in
+container.sbatch, behind a firewall, or under a plain mpiexec or srun.
 """
 
 from __future__ import annotations
