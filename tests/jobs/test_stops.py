@@ -10,6 +10,7 @@ from job_scripts import JOBS, Run, files_of, finished, template
 from limits import HANG_S
 
 from hpcdl.launch.reporter import has_signal
+from hpcdl.launch.torchrun.launcher import _on_this_node
 from hpcdl.testing import run_ranks
 from hpcdl.testing.launch import is_open_mpi
 
@@ -242,8 +243,15 @@ def test_two_runs_in_one_job_need_no_step(tmp_path):
     (tmp_path / "meet.py").write_text(meet)
     run = f"{sys.executable} -m hpcdl run --standalone --nproc-per-node 1 meet.py"
     job = {} if is_open_mpi() else {"SLURM_NODELIST": "h1", "SLURM_NNODES": "1", "SLURM_JOBID": "7"}
-    done = finished(tmp_path, f"set -e; {run} a b & {run} b a; wait $!", programs={"srun": "exit 9"}, **job)
+    script = f"set -e; export SLURM_TASK_PID=$$; {run} a b & {run} b a; wait $!"
+    done = finished(tmp_path, script, programs={"srun": "exit 9"}, **job)
     assert done.status == 0, done.log
+
+
+def test_sallocs_shell_leaves_it_to_hydra_to_find_the_jobs_node(monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.delenv("SLURM_TASK_PID", raising=False)
+    assert _on_this_node("MPICH", 2, []) == ["-ppn", "2"]
 
 
 @pytest.mark.skipif(not LIGHTNING.exists(), reason="make test-all installs Lightning")

@@ -66,7 +66,8 @@ def _on_this_node(vendor: str, count: int, mpi_args: list[str]) -> list[str]:
         return []
     words = ["-ppn", str(count)]
     # In a job, Hydra starts even local ranks as a step, which waits for the other steps. It takes no option twice.
-    if "SLURM_JOB_ID" in os.environ and not any(map(PLACING.fullmatch, mpi_args)):
+    # But salloc's shell, which is no task of SLURM's, may be on a login node: only a step reaches the job's node.
+    if "SLURM_TASK_PID" in os.environ and not any(map(PLACING.fullmatch, mpi_args)):
         words += ["-bootstrap" if vendor == supervisor.INTEL else "-launcher", "fork", "-hosts", "localhost"]
     return words
 
