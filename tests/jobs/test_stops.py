@@ -171,6 +171,10 @@ PREEMPTED = {
         f"{PRELUDE}ready()\nuntil(sys.modules['hpcdl.preemption'].stop_request)\nsave()",
         (0, [], True),
     ),
+    "ignores-srun": (
+        "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)" + program("no_handler"),
+        (0, [], True),
+    ),
 }
 
 
@@ -180,6 +184,8 @@ def test_a_preempted_job_continues_unless_it_has_finished(tmp_path, case):
     text, result = PREEMPTED[case]
     with Job(tmp_path, text, 1, LAUNCH="srun" * case.endswith("srun")) as job:
         job.signal_steps(signal.SIGTERM)
+        if case.startswith("ignores"):
+            (tmp_path / "finish").touch()
         assert job.result == result and "hpcdl-signals" not in job.log, job.log
 
 

@@ -104,6 +104,11 @@ def report_stopping(number: int) -> bool:
     return _send_event("stopping", number) == "noted"
 
 
+def report_finished() -> None:
+    """Report that this rank's program ignores SIGTERM, so that its exit with 0 is no answer to that signal."""
+    _send_event("finished")
+
+
 def report_missing() -> bool:
     """Report that a rank has ended without notice. Return whether hpcdl start answers that it has only stopped."""
     return _send_event("missing") == "noted"

@@ -11,7 +11,14 @@ from contextlib import AbstractContextManager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.comm.job_report import STOPPED, rank_destination, report_missing, report_stopped, report_stopping
+from hpcdl.comm.job_report import (
+    STOPPED,
+    rank_destination,
+    report_finished,
+    report_missing,
+    report_stopped,
+    report_stopping,
+)
 from hpcdl.comm.waits import watched
 from hpcdl.compat import stop_files
 from hpcdl.diagnostics.job_abort import report, report_to_console, spare_while, wait_until_read
@@ -33,6 +40,15 @@ def is_stop_requested() -> bool:
     from hpcdl.diagnostics.watch import has_lost_ranks
 
     return report_missing() if has_lost_ranks() else bool(stop_request()) or report_stopping(0)
+
+
+def _report_exit_with_0() -> None:
+    """Tell the job whether this exit may be the answer to a preemption's SIGTERM, as Lightning's is."""
+    if stop_request() != signal.SIGTERM:
+        if signal.getsignal(signal.SIGTERM) == signal.SIG_IGN:
+            report_finished()
+    elif rank_destination().endswith("/"):  # hpcdl start knows of that signal by itself, but container.sbatch does not
+        report_stopped(signal.SIGTERM)
 
 
 def _is_finalized() -> bool:
@@ -89,9 +105,7 @@ class Ending(AbstractContextManager[None]):
         if os.getpid() != self._pid:
             return code
         if code in (None, 0):
-            # Lightning exits so when it is preempted. hpcdl start knows that by itself, but container.sbatch does not.
-            if stop_request() == signal.SIGTERM and rank_destination().endswith("/"):
-                report_stopped(signal.SIGTERM)
+            _report_exit_with_0()
             return code
         self.before_failure(code)
         if code != STOPPED:

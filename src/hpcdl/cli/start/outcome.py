@@ -33,6 +33,8 @@ class Report:
     """The ranks whose program has exited with 75. Their processes exit with 0, so that the launcher kills no other."""
     is_preempted: bool = False
     """Whether the job's steps have had SIGTERM while the job goes on, as when a grace time begins."""
+    has_finished: bool = False
+    """Whether a program that ignores SIGTERM has exited with 0."""
     has_timed_out: bool = False
     """Whether SLURM is ending the job at its time limit, after which it may be queued again."""
 
@@ -100,7 +102,7 @@ def _unfinished_warning(report: Report, launcher_status: int, failures: list[int
     died_of_sigterm = first_failure == 128 + SIGTERM and set(failures) <= {*KILLED}
     if report.stopped_senders():
         return UNSAVED_AT_LIMIT if died_of_sigterm and report.has_timed_out else ""
-    if not report.is_preempted:
+    if report.has_finished or not report.is_preempted:
         return ""
     if all_ended_well and SIGTERM in report.signals:  # as Lightning does; without a handler it gets SIGUSR1
         return "the ranks have exited with 0 after a preemption's SIGTERM, so the program is taken to be unfinished"

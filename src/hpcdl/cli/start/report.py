@@ -62,6 +62,8 @@ class Collector:
             return "noted" if report.signals else "ok"
         elif event == "missing":  # only a reporter can tell os._exit(75) from a death
             return "noted" if report.signals and report.ends and not self._has_failed else "ok"
+        elif event == "finished":
+            report.has_finished = True
         elif event == "stopped":
             self._add_signal(number)
             report.stopped.add(sender)
