@@ -220,6 +220,17 @@ def test_a_stopped_container_job_ends_with_75(tmp_path, release, case):
     assert (run.status, run.requeued, run.leftovers) == (75, QUEUED * (case != "private"), []), run.log
 
 
+def test_a_released_container_job_is_queued_though_srun_terminates_a_rank_that_is_exiting(tmp_path):
+    text = """import atexit, signal, sys
+atexit.register(signal.raise_signal, signal.SIGTERM)
+signal.signal(signal.SIGUSR1, lambda *_: sys.exit(75))
+signal.raise_signal(signal.SIGUSR1)
+"""
+    script = (files_of("9ef2be3", tmp_path, "jobs") / "jobs" / "container.sbatch").read_text()
+    run = finished(tmp_path, script, "-c", text, programs={"launch": 'exec "$@"'})
+    assert (run.status, run.requeued) == (75, QUEUED), run.log
+
+
 OWN_HANDLER = f"""{IMPATIENT}{PRELUDE}
 hpcdl.launch.ending.STOPPING_S = 0
 assert signal.set_wakeup_fd(-1) == -1  # or trio warns

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import signal
 import sys
@@ -104,6 +105,9 @@ class Ending(AbstractContextManager[None]):
         """Return the code with which this rank is to exit, for that of the program's SystemExit; or abort the job."""
         if os.getpid() != self._pid:
             return code
+        if stop_request() and rank_destination().endswith("/"):
+            # In a container another rank may exit with 75 itself. srun's SIGTERM would then turn this exit into 143.
+            atexit.register(signal.signal, signal.SIGTERM, signal.SIG_IGN)
         if code in (None, 0):
             _report_exit_with_0()
             return code
