@@ -118,11 +118,46 @@ def job():
 @pytest.mark.parametrize("kind", ["sound", "send", "bcast", "fails", "next", "last"])
 def test_it(comm, kind):
     comm.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: note(kind)), True)
-    if comm.rank == 0 and kind == "send": comm.send(0, 1)
+    if comm.rank == 0 and kind == "send":
+        comm.send(0, 1)
+    if comm.rank == 1 and kind == "sound":
+        assert comm.size == 2  # only one rank of the first job covers this line
     if comm.rank == 0 and kind == "bcast": comm.bcast(0)
     assert kind != "fails"
 """
     write(tmp_path, test_it=tests)
-    done = run(tmp_path)
+    done = run(tmp_path, "--cov=.")
     assert "1 failed, 5 passed, 2 warnings" in done.output, done.output
+    assert re.search(r"test_it.py .* 100%", done.output), done.output
     assert (tmp_path / "events").read_text().split() == ["job", "sound", "send", "job", "last"]
+
+
+def test_the_check_does_not_depend_on_what_a_suite_replaces_in_mpi4py(tmp_path):
+    tests = """
+import pytest
+from unittest import mock
+from mpi4py import MPI
+@pytest.fixture(scope="session", autouse=True)
+def replacements():
+    MPI.pickle.__init__(str.encode, lambda data: bytes(data).decode())
+    with mock.patch("mpi4py.MPI.Status"): yield
+def test_send(comm): comm.rank or comm.send("left", 1)
+def test_bcast(comm): assert comm.bcast("text") == "text"
+"""
+    write(tmp_path, test_it=tests)
+    done = run(tmp_path)
+    assert done.status == 0 and "2 passed" in done.output and warned_tests(done.output) == {"send"}, done.output
+
+
+def test_a_timeout_interrupts_a_test_inside_a_counted_collective(tmp_path):
+    tests = """
+import time, pytest
+class Slow:
+    def __reduce__(self): time.sleep(600)
+@pytest.mark.ranks(1)
+@pytest.mark.timeout(1)
+def test_it(comm): comm.bcast(Slow())
+"""
+    write(tmp_path, test_it=tests)
+    done = run(tmp_path)
+    assert "Failed: Timeout (>1.0s)" in done.output and "ranks ended" not in done.output, done.output

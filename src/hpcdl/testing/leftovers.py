@@ -7,12 +7,13 @@ contexts, so only a communicator that may still hold a message is kept from reus
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import wraps
 from typing import Any
 
 from mpi4py import MPI
+from mpi4py.MPI import Status  # bound here, so that tests' mocks do not replace it
 
 from hpcdl.comm.object_reductions import wrap_methods
 
@@ -51,19 +52,20 @@ class Communicators:
             return ""
         return "open" if self.current else "freed"
 
-    def inspect(self) -> tuple[list[str], bool]:
+    def inspect(self, calls_by_rank: Sequence[Counter[str]]) -> tuple[list[str], bool]:
         """Describe what a test has left, and return whether some of it stays (collective, with equal `state`)."""
         # If the test has freed its communicator, MPICH gives its context to the next one.
         comm = self.current = self.current or self.world.Dup()
-        # These messages pass between all pairs of ranks, behind those of the test.
-        calls_by_rank = self.control.alltoall([dict(self.calls)] * self.control.size)
+        # These messages pass between all pairs of ranks, behind those of the test. Alltoall may skip some pairs, and
+        # alltoall would use MPI.pickle, which a suite may have replaced.
+        self.control.Alltoallv(bytes(self.control.size), bytearray(self.control.size))
         findings = []
         for call in sorted({call for calls in calls_by_rank for call in calls}):
-            counts = [calls.get(call, 0) for calls in calls_by_rank]
+            counts = [calls[call] for calls in calls_by_rank]
             if min(counts) < max(counts):
                 findings.append(f"the numbers of completed calls of {call} differ between the ranks: {counts}")
         has_remains = bool(findings)
-        status = MPI.Status()
+        status = Status()
         with suppress(MPI.Exception):  # the test may have revoked it
             if comm.Iprobe(status=status):
                 findings.append(
@@ -83,14 +85,14 @@ class Communicators:
 
     def _add_counting(self, method: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(method)
-        def collective(comm: MPI.Comm, /, *arguments: Any, **keywords: Any) -> Any:
+        def counted_collective(comm: MPI.Comm, /, *arguments: Any, **keywords: Any) -> Any:
             __tracebackhide__ = True
             result = method(comm, *arguments, **keywords)
             if comm == self.current:
                 self.calls[_describe_call(method.__name__, arguments, keywords)] += 1
             return result
 
-        return collective
+        return counted_collective
 
 
 def _describe_call(name: str, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> str:
@@ -102,7 +104,7 @@ def _describe_call(name: str, arguments: tuple[Any, ...], keywords: dict[str, An
 
 def _drain(comm: MPI.Intracomm) -> bool:
     """Receive the short messages that have arrived. Return whether those were all."""
-    status = MPI.Status()
+    status = Status()
     while comm.Iprobe(status=status):
         if status.count > SHORT_BYTES:
             return False

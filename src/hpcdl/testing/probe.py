@@ -13,6 +13,7 @@ from contextlib import suppress
 from types import FrameType
 
 PROBE, REPLY = signal.SIGURG, signal.SIGWINCH  # by default both are ignored
+WRAPPERS = ("run_example", "counted_collective")  # the plugin's own functions around a test's code; they do not wait
 
 
 class BusyProbe:
@@ -53,7 +54,7 @@ def is_communicating(frame: FrameType | None) -> bool:
         package = frame.f_globals.get("__name__", "").partition(".")[0]
         if package in ("_pytest", "pluggy", "hypothesis", "importlib"):
             return False
-        if package in ("hpcdl", "mpi4py") and frame.f_code.co_name != "run_example":
+        if package in ("hpcdl", "mpi4py") and frame.f_code.co_name not in WRAPPERS:
             return True
         frame = frame.f_back
     return False

@@ -44,6 +44,8 @@ class Decision(NamedTuple):
 
     keeps_comm: bool
     stops: bool
+    only_renews: bool = False
+    """Whether the job stops only because the remaining tests need new ranks."""
     error: BaseException | None = None
     """On rank 0, the exception that has ended a rank's run."""
 
@@ -114,10 +116,11 @@ class Rank:
 
     def check_leftovers(self, item: pytest.Item, *, has_failed: bool) -> bool:
         """Warn of the messages that a test has left on `comm`. Return whether any may still be there (collective)."""
-        states = self.reach_decision("" if has_failed else self.communicators.state(), set)
-        if "" in states or len(states) > 1:
+        state = "" if has_failed else self.communicators.state()
+        states, calls = zip(*self.reach_decision((state, self.communicators.calls), tuple), strict=True)
+        if "" in states or len({*states}) > 1:
             return True
-        findings, has_remains = self.communicators.inspect()
+        findings, has_remains = self.communicators.inspect(calls)
         for finding in findings:
             with private.recording_warnings(item):
                 warn(f"{item.nodeid} has left messages on comm: {finding}", str(item.path), (item.location[1] or 0) + 1)
@@ -132,8 +135,8 @@ class Rank:
             errors.append(error := self.sender.report())
             is_asked = self.folder and has_more and exists(self.folder / "stop")
             stops_here = error or is_asked or session.shouldfail or session.shouldstop
-            stops = stops_here or any(each.stops for each in values)
-            return Decision(any(each.keeps_comm for each in values), bool(stops))
+            only_renews = not stops_here and any(each.stops for each in values)
+            return Decision(any(each.keeps_comm for each in values), bool(stops_here or only_renews), only_renews)
 
         properties = private.junit_properties(self.config)
         while properties and not self.sender.reports:
@@ -142,7 +145,7 @@ class Rank:
         # After a timeout, or before MPI runs out of communicators, a starter launches new ranks, whose state is sound.
         is_worn_out = self.watch.has_timed_out or self.communicators.kept_count >= MOST_KEPT
         answer = self.reach_decision(Decision(keeps_comm, stops=bool(self.folder and is_worn_out)), decide)
-        return Decision(answer.keeps_comm, answer.stops, *errors)
+        return Decision(answer.keeps_comm, answer.stops, answer.only_renews, *errors)
 
     # Collection
 
@@ -272,13 +275,15 @@ class Rank:
         watch.limit(limit_s + START_LIMIT_S, item.nodeid)
         watch.renew_patience()
         has_remains = self.check_leftovers(item, has_failed=has_exited or self.sender.has_failed)
-        keeps_comm, stops, ending = self.end_step(has_more=nextitem is not None, keeps_comm=has_remains)
+        keeps_comm, stops, only_renews, ending = self.end_step(has_more=nextitem is not None, keeps_comm=has_remains)
         self.communicators.release(keep=keeps_comm or stops)
         if stops:
             self.emit("begin", {"rank": self.rank, "index": None, "nodeid": None, "s": limit_s})
             self.tear_down(item, None)
-            self.end_step(has_more=False)
-            session.shouldstop = session.shouldstop or (not session.shouldfail and "stopped")
+            if self.end_step(has_more=False).only_renews and only_renews:
+                del session.items[session.items.index(item) + 1 :]  # pytest-cov saves nothing of an interrupted run
+            else:
+                session.shouldstop = session.shouldstop or (not session.shouldfail and "stopped")
         if self.sender.reports:
             item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
         self.is_in_step = stops or nextitem is None
