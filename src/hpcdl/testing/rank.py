@@ -44,8 +44,6 @@ class Decision(NamedTuple):
 
     keeps_comm: bool
     stops: bool
-    only_renews: bool = False
-    """Whether the job stops only because the remaining tests need new ranks."""
     error: BaseException | None = None
     """On rank 0, the exception that has ended a rank's run."""
 
@@ -135,8 +133,8 @@ class Rank:
             errors.append(error := self.sender.report())
             is_asked = self.folder and has_more and exists(self.folder / "stop")
             stops_here = error or is_asked or session.shouldfail or session.shouldstop
-            only_renews = not stops_here and any(each.stops for each in values)
-            return Decision(any(each.keeps_comm for each in values), bool(stops_here or only_renews), only_renews)
+            stops = stops_here or any(each.stops for each in values)
+            return Decision(any(each.keeps_comm for each in values), bool(stops))
 
         properties = private.junit_properties(self.config)
         while properties and not self.sender.reports:
@@ -145,7 +143,7 @@ class Rank:
         # After a timeout, or before MPI runs out of communicators, a starter launches new ranks, whose state is sound.
         is_worn_out = self.watch.has_timed_out or self.communicators.kept_count >= MOST_KEPT
         answer = self.reach_decision(Decision(keeps_comm, stops=bool(self.folder and is_worn_out)), decide)
-        return Decision(answer.keeps_comm, answer.stops, answer.only_renews, *errors)
+        return Decision(answer.keeps_comm, answer.stops, *errors)
 
     # Collection
 
@@ -275,15 +273,13 @@ class Rank:
         watch.limit(limit_s + START_LIMIT_S, item.nodeid)
         watch.renew_patience()
         has_remains = self.check_leftovers(item, has_failed=has_exited or self.sender.has_failed)
-        keeps_comm, stops, only_renews, ending = self.end_step(has_more=nextitem is not None, keeps_comm=has_remains)
+        keeps_comm, stops, ending = self.end_step(has_more=nextitem is not None, keeps_comm=has_remains)
         self.communicators.release(keep=keeps_comm or stops)
         if stops:
             self.emit("begin", {"rank": self.rank, "index": None, "nodeid": None, "s": limit_s})
             self.tear_down(item, None)
-            if self.end_step(has_more=False).only_renews and only_renews:
-                del session.items[session.items.index(item) + 1 :]  # pytest-cov saves nothing of an interrupted run
-            else:
-                session.shouldstop = session.shouldstop or (not session.shouldfail and "stopped")
+            self.end_step(has_more=False)
+            session.shouldstop = session.shouldstop or (not session.shouldfail and "stopped")
         if self.sender.reports:
             item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
         self.is_in_step = stops or nextitem is None
