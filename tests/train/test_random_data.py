@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from torch import nn  # noqa: E402
 from torch.nn.functional import cross_entropy, one_hot  # noqa: E402
-from torch.nn.utils.rnn import pad_sequence  # noqa: E402
+from torch.nn.utils.rnn import pack_sequence, pad_sequence  # noqa: E402
 from torch.utils.data import DataLoader, Dataset, IterableDataset, default_collate  # noqa: E402
 
 from hpcdl.train.config import TrainConfig  # noqa: E402
@@ -144,3 +144,15 @@ def test_joined_graphs_are_reported_unless_they_are_random():
 
     assert "(sum, count)" in check(by_node, SEQUENCES, join)[1]
     assert not check(by_graph, SEQUENCES, lambda graphs: join(graphs, 1))[1]
+
+
+@pytest.mark.thorough
+def test_a_collator_that_only_rearranges_samples_does_not_hide_a_wrong_loss():
+    def bags(sequences):
+        return torch.cat(sequences), torch.tensor([0, *map(len, sequences[:-1])]).cumsum(0)
+
+    def packed(sequences):
+        return pack_sequence(sequences, enforce_sorted=False)
+
+    assert "It is a sum" in check(lambda model, batch: model(batch[0]).square().sum(), SEQUENCES, bags)[1]
+    assert "(sum, count)" in check(lambda model, batch: model(batch.data).square().mean(), SEQUENCES, packed)[1]

@@ -100,10 +100,11 @@ class IndexedBatches(Batches):
         batches = [[(len(request.indices), next(loaded)) for request in probe] for probe in requests]
         return [Probe(whole, parts) for whole, *parts in batches]
 
-    def is_repeatable(self) -> bool:
-        """Return whether loading the probes again gives the same values."""
+    def is_repeatable(self, seed: int | None = None) -> bool:
+        """Return whether loading the probes again, with `seed` in place of the run's, gives the same values."""
+        fetcher = self._fetcher if seed is None else _Fetcher(self.samples, seed)
         expected = digest([data for probe in self.probes for _, data in (probe.full_batch, *probe.parts)])
-        passes = self._load_passes([*chain(*self._probe_requests())], self._fetcher)
+        passes = self._load_passes([*chain(*self._probe_requests())], fetcher)
         # A new worker's first pass repeats the random numbers of the worker that has loaded the probes.
         return all(digest(loaded) == expected for loaded in islice(passes, 2 if self.loading.workers else 1))
 

@@ -89,7 +89,11 @@ def check_task(
             passes, is_random = _run_probes(task, model, probes)
             loss, warning = _choose_weighting(task, model, passes, choices, is_random)
             if warning and not _needs_pairs(passes) and any(map(slices.is_random, batches.probes)):
-                loss, warning = _check_slices(task, model, batches.probes, choices) or (loss, None)
+                if checked := _check_slices(task, model, batches.probes, choices):
+                    loss, warning = checked
+                # A collator may only have rearranged the samples, as by packing sequences.
+                elif not (isinstance(batches, IndexedBatches) and batches.is_repeatable(loading.seed + 1)):
+                    warning = None
         except Exception as error:  # the loss may need training mode, gradients or a certain batch size
             if batches.samples.is_unbatched:
                 raise DataError(f"{READY_BATCHES} ({type(error).__name__} in the loss: {error})") from error
