@@ -9,6 +9,7 @@ import os
 import random
 import re
 from collections import Counter
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
@@ -47,7 +48,10 @@ def read_image(path: Path) -> Image.Image:
     """Return the image upright, as a viewer shows it."""
     try:
         with Image.open(path) as image:
-            return ImageOps.exif_transpose(image)
+            image.load()
+            with suppress(Exception):  # faulty EXIF data leave the pixels usable
+                ImageOps.exif_transpose(image, in_place=True)
+            return image.copy()
     except Exception as error:  # Pillow's decoders raise many kinds
         raise OSError(f"cannot read the image {path}: {error}. Repair or remove it") from error
 
@@ -80,7 +84,7 @@ def list_images(root: str) -> tuple[dict[str, int], list[tuple[Path, int]], list
     for parent, folders, names in os.walk(root, followlinks=True):
         folders[:] = [name for name in folders if not name.startswith(SYSTEM_NAMES)]
         for path in (Path(parent, name) for name in names if not name.startswith(SYSTEM_NAMES)):
-            if parent == root:
+            if Path(parent) == Path(root):
                 others["files outside the classes"] += 1
             elif path.suffix.lower() in SUFFIXES:
                 paths[path.relative_to(root).parts[0]].append(path)
@@ -101,7 +105,7 @@ def data(data: str, size: int = 32) -> tuple[DataLoader[tuple[Tensor, int]], Ima
     notes = [f"classes: {classes or 'none'}", f"left out: {', '.join(left_out) or 'nothing'}"]
     if len(counts) < 2 or len(files) < 5:
         raise ValueError(f"{data} needs 5 images, and a subfolder for each of 2 or more classes; {'; '.join(notes)}")
-    if all(re.search(rf"(?im)(^|_)({split})(_|$)", "\n".join(counts)) for split in SPLITS):
+    if len(counts) < 5 and all(re.search(rf"(?im)(^|_)({split})(_|$)", "\n".join(counts)) for split in SPLITS):
         raise ValueError(f"{data} holds training and test sets, {classes}: pass --data with the training set's folder")
     for note in [f"inputs: {len(files)} images, as RGB of {size} x {size} pixels", *notes]:
         log.info(note)

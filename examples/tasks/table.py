@@ -6,12 +6,14 @@ The label's column holds the classes, and the others are inputs. Leave out those
 
 import json
 import logging
+from contextlib import suppress
 from functools import cache
 from io import StringIO
 from itertools import product
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+import numpy as np
 import pandas as pd
 import torch
 from torch import Tensor, nn
@@ -61,14 +63,18 @@ def read_cells(path: str, label: str) -> pd.DataFrame:
             continue
         rows.append([name.strip() for name in row if name.strip()])
         if len(rows[-1]) > 1 and label.strip().casefold() in map(str.casefold, rows[-1]):
-            cells = read(sep=separator, skiprows=title_rows).map(str.strip)
-            return cells[1:].set_axis([*cells.iloc[0]], axis=1)
+            # As one array: pandas takes a millisecond for each separate column of text.
+            cells = np.frompyfunc(str.strip, 1, 1)(read(sep=separator, skiprows=title_rows).to_numpy())
+            return pd.DataFrame(cells[1:], columns=[*cells[0]], dtype=object)
     found = listing(max(rows, key=len))
     raise ValueError(f"{path} has no column {label!r} among {found}: name the column with --label, or add a header")
 
 
 def parse_numbers(cells: pd.DataFrame, decimal: Mark) -> pd.DataFrame:
     """Return each cell's number, or NaN. Cells such as 1,5 or 1.5 show what 1,500 and 1.500 mean."""
+    if decimal != ",":
+        with suppress(ValueError):  # plain numbers need none of the slow string operations below
+            return cells.astype(float).where(lambda number: number.abs() < 1e38)
     codes, texts = pd.factorize(cells.to_numpy().ravel("F"), use_na_sentinel=False)
     readings = {}
     for mark, swapped in ((".", ".,"), (",", ",.")):

@@ -3,6 +3,7 @@
 import json
 import random
 import re
+import struct
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +14,7 @@ pd = pytest.importorskip("pandas", reason="pandas is not installed")
 Image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
 
 from hpcdl.data import DataError  # noqa: E402
-from hpcdl.train.task.definition import read  # noqa: E402
+from hpcdl.train.task.definition import load_functions, read  # noqa: E402
 
 pytestmark = pytest.mark.thorough
 
@@ -104,6 +105,12 @@ def test_a_rare_value_stays_within_the_limit(load, tmp_path):
     assert x.abs().max() == saved["limit"] == 10 and min(saved["scale"]) > 0.1
 
 
+def test_plain_numbers_are_read_without_string_operations_on_each_cell(load, tmp_path, monkeypatch):
+    monkeypatch.delattr(pd, "to_numeric")  # the last of them
+    file = write(tmp_path, "x,y,label", lambda number: f"1.250,{'' if number == 3 else -2e-3},{number % 2}")
+    assert load("table.py", file)[2]["mean"] == pytest.approx([1.25, -2e-3])
+
+
 def test_row_numbers_names_and_dropped_columns_are_no_inputs(load, tmp_path):
     file = write(tmp_path, ",Unnamed: 0,Id,name,x,label", lambda i: f"{i},{i},{i},n{i},{i % 3},{i // 10}")
     assert "pass --drop 'Id'" in load("table.py", file)[3]
@@ -158,6 +165,12 @@ def save_turned(file, orientation, turn):
     Image.fromarray(GREYS).transpose(turn).save(file, exif=exif)
 
 
+def save_turned_with_a_faulty_tag(file):
+    """The camera's name is a number, which Pillow reads but cannot write back."""
+    tags = struct.pack("<IHHHIfHHIII", 8, 2, 0x010F, 11, 1, 1.0, 0x0112, 3, 1, 6, 0)
+    Image.fromarray(GREYS).transpose(Image.Transpose.ROTATE_90).save(file, exif=b"Exif\0\0II*\0" + tags)
+
+
 def save_transparent(file, mode):
     Image.fromarray(np.dstack([0 * GREYS, 255 - GREYS])).convert(mode).save(file)
 
@@ -168,6 +181,8 @@ IMAGES = {
     "gif": lambda file: Image.fromarray(GREYS).save(file),
     "turned.png": lambda file: save_turned(file, 6, Image.Transpose.ROTATE_90),
     "turned.tif": lambda file: save_turned(file, 8, Image.Transpose.ROTATE_270),
+    "faulty-tag.png": save_turned_with_a_faulty_tag,
+    "faulty-exif.png": lambda file: Image.fromarray(GREYS).save(file, exif=b"Exif\0\0no header here"),
     "16.png": lambda file: Image.fromarray(GREYS.astype("uint16") * 257).save(file),
     "16.tif": lambda file: Image.fromarray((GREYS.astype("uint16") * 257).astype(">u2")).save(file),
     "12.tif": lambda file: Image.fromarray((GREYS / 255 * 4095).astype("uint16")).save(file),
@@ -205,6 +220,18 @@ def test_subfolders_belong_to_their_class_and_the_rest_is_listed(load, tmp_path)
     assert saved["classes"] == ["car", "train"] and y.bincount().tolist() == [6, 6]
     assert "classes: car (6), train (6)" in notes
     assert "left out: bus (no image), 1 files *.heic in bus, 1 files outside the classes" in notes
+
+
+def test_classes_of_imagenet_are_not_taken_for_training_and_test_sets(load, tmp_path):
+    classes = ["bullet_train", "goldfish", "tabby", "teapot", "test_tube"]
+    assert load("image_folder.py", write_images(tmp_path / "photos", classes))[2]["classes"] == classes
+
+
+def test_a_path_object_is_read_as_its_text_is(tmp_path):
+    root = write_images(tmp_path / "photos", "ab")
+    IMAGES["png"](root / "cover.png")
+    train, test = load_functions(EXAMPLES / "image_folder.py")["data"](root)
+    assert len(train.dataset) + len(test) == 6
 
 
 @pytest.mark.parametrize(
