@@ -327,6 +327,19 @@ def test_ranks_whose_parameters_differ_are_found(comm, gpu, stream, when):
         model(x).sum().backward()
 
 
+def test_weight_noise_that_backward_removes_is_no_mismatch(comm, gpu, stream):
+    layer = nn.Linear(3, 1, bias=False, device=gpu)
+    model, clean = DistributedDataParallel(layer, comm), layer.weight.detach().clone()
+
+    def restore(_):
+        layer.weight.data.copy_(clean)
+
+    layer.weight.register_hook(restore)
+    layer.weight.data.add_(comm.rank)
+    model(torch.ones(3, device=gpu)).sum().backward()
+    assert layer.weight.grad.tolist() == [[1, 1, 1]]
+
+
 def test_pinned_memory_does_not_grow_with_the_buckets(comm, gpu, torchdevice):
     def pinned(buckets):
         before = torchdevice.counts()

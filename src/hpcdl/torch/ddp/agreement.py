@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -151,10 +152,16 @@ class StatusExchange:
             raise in_step(MismatchError(problem))
         # A rank sends no checksum if its backward raised, or if it has a layer that needs a new bucket (`changed`).
         has_samples = sampled_name and status.reduces and not global_status.changed
-        if has_samples and global_status.sample != lowest.sample:
+        if has_samples and global_status.sample != lowest.sample and (global_status.raised or self._still_differs()):
             # The error names a rank that has modified the parameter since the last exchange, and one that has not.
             raise in_step(MismatchError(_diverged(sampled_name, global_status.updated_by, global_status.kept_by)))
         return global_status
+
+    def _still_differs(self) -> bool:
+        """Compare the last sampled parameter as it is now (collective): a write through `.data` has no version."""
+        _, parameter = self._named_parameters[(self._count - 1) % len(self._named_parameters)]
+        checksum = crc32(lent(_first_bytes(parameter).cpu()).data)
+        return bool(hpcdl.allreduce(np.array([checksum, -checksum], np.int64), self._comm, op="max").sum())
 
     def _sample(self, status: Status) -> str:
         """Put a checksum of one parameter's first elements into the status, and return that parameter's name.
