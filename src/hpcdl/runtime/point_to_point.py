@@ -216,7 +216,7 @@ class MessageWork(Work):
                 else:
                     return False
                 if self._buffer is not None and status is not None:
-                    self._received_bytes = status.Get_count()
+                    self._received_bytes = status.Get_elements(MPI.BYTE)  # Open MPI's Get_count has 32 bits
         except MPI.Exception as error:
             self._error = error
         if self._buffer is not None:

@@ -5,6 +5,7 @@ import gc
 import time
 import tracemalloc
 import weakref
+from types import SimpleNamespace
 
 import message_programs
 import numpy as np
@@ -86,6 +87,14 @@ def test_the_defaults_are_the_world_any_source_and_any_tag(comm):
     assert hpcdl.recv(np.array([9, 9]), status=status).tolist() == [1 - comm.rank, 9]
     assert (status.source, status.tag, status.Get_count(MPI.INT64_T)) == (1 - comm.rank, point_to_point.MAX_TAG, 1)
     assert work.result() is None and work.has_ended
+
+
+def test_the_length_of_a_message_beyond_32_bits_is_known(comm):
+    lengths = []
+    request = SimpleNamespace(Test=lambda status: status.Set_elements(MPI.BYTE, 3 << 30) or True)
+    buffer = SimpleNamespace(complete=lambda nbytes: lengths.append(nbytes) or True)
+    point_to_point.MessageWork(request, (comm, 0, 0), buffer, np.zeros(1)).wait()
+    assert lengths == [3 << 30]
 
 
 def test_a_contiguous_array_is_not_copied(comm):
