@@ -11,6 +11,7 @@ import pytest
 from limits import HANG_S
 
 from hpcdl import settings
+from hpcdl.arrays.device import GPU_COUNT, GPU_LISTS
 from hpcdl.cli.doctor import acceptance, bug_report, ddp_step, gpu_checks
 from hpcdl.cli.doctor.gpu_checks import CORRECT, INCORRECT, IPC, NCCL, POINTERS, STAGED, Result
 from hpcdl.cli.doctor.verdict import Entry, Results
@@ -101,9 +102,14 @@ def test_a_fallback_from_nccl_fails_the_run(comm, accept, nccl, monkeypatch):
     assert "Verdict: FAILED" in report and "export HPCDL_NCCL=0" in report
 
 
-@pytest.mark.parametrize(("sign", "verdict"), [(None, "NO GPU WAS TESTED"), ("the job was given GPUs", "FAILED")])
-def test_a_run_that_has_checked_nothing_does_not_pass(comm, folder, monkeypatch, sign, verdict):
-    monkeypatch.setattr(bug_report, "sign_of_a_gpu", lambda: sign)
+@pytest.mark.parametrize(("visible", "verdict"), [("", "NO GPU WAS TESTED"), ("0", "FAILED")])
+def test_a_run_that_has_checked_nothing_does_not_pass(comm, folder, tmp_path, monkeypatch, visible, verdict):
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho 'GPU 0: NVIDIA A100'\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    for name in (GPU_COUNT, *GPU_LISTS):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     _, _, lines = bug_report.write(comm, folder / "report.md", [], {}, None, has_gpus=False)
     assert comm.bcast(lines)[-1].startswith(f"Verdict: {verdict}")
 

@@ -41,8 +41,8 @@ if TYPE_CHECKING:
 
 SIZES = 64 << 10, 25 << 20, 256 << 20
 """In bytes of float32: a short message, a bucket of gradients, and a whole model."""
-LIMIT_S = 540.0
-"""After this time only the first size is still checked, so that the run ends in about ten minutes."""
+LIMIT_S = 420.0
+"""After this time only the first size is still checked, so that the whole doctor fits a job of ten minutes."""
 ARRAYS = 3
 """How many arrays of a size must fit into a rank's share of its GPU: the data, and a plan's scratch."""
 SLOWEST_BYTES_PER_S = 4 << 20

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.arrays import nccl
+from hpcdl.arrays.device import granted_gpus
 from hpcdl.cli.collective_errors import versions
 from hpcdl.cli.doctor.acceptance import Acceptance
 from hpcdl.cli.doctor.fabric import ADAPTERS
@@ -21,7 +22,7 @@ from hpcdl.cli.doctor.progress import UNFINISHED, Progress
 from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding, pluralise
 from hpcdl.cli.doctor.verdict import Results
 from hpcdl.cli.doctor.watch import Child
-from hpcdl.cli.gpu_example import REMEDY, sign_of_a_gpu
+from hpcdl.cli.gpu_example import REMEDY
 from hpcdl.comm.launch import classify
 from hpcdl.comm.waits import watched
 
@@ -76,8 +77,9 @@ def write(
             progress.fail(error)
         results.findings += results.problems()
     should_have_sums = comm.rank == 0 and comm.size > 1
-    if should_have_sums and not results.sums and (sign := sign_of_a_gpu()):
-        results.findings.append(Finding(ERROR, "GPUs", f"{sign}, but nothing could be checked on them", REMEDY))
+    if should_have_sums and not results.sums and (granted := granted_gpus()):
+        observation = f"the job was given GPUs ({granted}), but nothing could be checked on them"
+        results.findings.append(Finding(ERROR, "GPUs", observation, REMEDY))
     verdict = results.verdict([*results.findings, *findings])
     save(verdict)
     return [*results.findings, Finding(NOTE, "report", f"written to {file}")], results.lines(), verdict
