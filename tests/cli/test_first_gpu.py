@@ -1,6 +1,7 @@
 """The way to a first real GPU, with stand-ins for nvidia-smi, CuPy, torch and pip."""
 
 import os
+import shutil
 import subprocess
 import sys
 
@@ -81,6 +82,13 @@ def test_a_machine_with_a_gpu_gets_no_emulator(tmp_path, files, variables, outpu
     write(tmp_path, {"nvidia-smi": "#!/bin/sh\n"} | files)
     done = started(tmp_path, ["tests/gpu/run.sh", "sh", "-c", "echo emulator:$FAKECUDA_BUILT"], **variables)
     assert (done.stdout, bool(done.returncode), "none is visible" in done.stderr) == (output, not output, not output)
+
+
+@pytest.mark.skipif(shutil.which("nvidia-smi") is not None, reason="this machine has nvidia-smi")
+def test_a_container_with_a_gpu_needs_no_nvidia_smi(tmp_path):
+    write(tmp_path, {"ls": "#!/bin/sh\necho /dev/nvidia0\n"})
+    done = started(tmp_path, ["tests/gpu/run.sh", "sh", "-c", "echo emulator:$FAKECUDA_BUILT"])
+    assert (done.stdout, done.returncode) == ("NVIDIA GPUs: 1\nemulator:\n", 0), done.stderr
 
 
 @pytest.mark.parametrize("target", ["run-gpu", "check-gpu", "test-gpu"])

@@ -9,7 +9,7 @@ if [ "$vendor" ]; then
       "the variables *_VISIBLE_DEVICES. FAKECUDA_ORDER=late takes the emulators instead" >&2
     exit 1
   fi
-  if [ "$vendor" = nvidia ]; then nvidia-smi -L; else echo "AMD GPUs: $count"; fi
+  if [ "$vendor" = amd ]; then echo "AMD GPUs: $count"; else nvidia-smi -L 2>/dev/null || echo "NVIDIA GPUs: $count"; fi
   exec "$@"
 fi
 if [ "$(uname -sm)" != "Linux x86_64" ] || ! command -v "${CXX:-g++}" >/dev/null; then
