@@ -269,7 +269,8 @@ def _unpack(flat: Tensor, tensors: list[Tensor], raw: list[Tensor]) -> None:
         if tensor.is_inference():  # as a cache that was made during evaluation
             with torch.inference_mode():
                 tensor.copy_(piece.view(tensor.dtype).view(tensor.shape))
-        elif type(view) is Tensor and view.data_ptr() == tensor.data_ptr():
+        # A view that was made in inference mode does not count as a write to its tensor for autograd.
+        elif type(view) is Tensor and view.data_ptr() == tensor.data_ptr() and not view.is_inference():
             views.append(view)
             sources.append(piece)
         else:

@@ -84,6 +84,18 @@ def test_all_ranks_get_the_roots_parameters_of_any_type_and_layout(comm: MPI.Int
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.parametrize("in_inference_mode", [False, True])
+def test_autograd_notices_that_parameters_were_overwritten(comm, in_inference_mode):
+    weights = [torch.ones(3, requires_grad=True) for _ in range(2)]
+    loss = (weights[0] * weights[1]).sum()
+    with torch.inference_mode(in_inference_mode):
+        broadcast_parameters(weights, comm)
+    if comm.rank:
+        with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+            loss.backward()
+
+
+@pytest.mark.ranks(2)
 def test_parameters_of_any_length_travel_in_batches(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     for limit in (1, 16, 1000):
         monkeypatch.setattr(objects, "BATCH_BYTES", limit)
