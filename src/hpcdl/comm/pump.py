@@ -15,6 +15,7 @@ from collections.abc import Callable
 from time import monotonic_ns, thread_time_ns
 
 from mpi4py import MPI
+from mpi4py.MPI import REQUEST_NULL
 
 PROBES, MOST_ROUNDS = 4, 64
 """The calls in one timed round, and the most rounds in a row."""
@@ -37,6 +38,8 @@ class Pump:
 
     def __init__(self) -> None:
         self._idle_ns = 1e9
+        self._null_ns = 1e9
+        """What `_time_null_round` gave when the idle time was last lowered."""
         self._recent_ns = deque[int](maxlen=IDLE_ROUNDS)
         self.bursts = 0
         """How often MPI has been seen to move data."""
@@ -60,12 +63,32 @@ class Pump:
             cpu_ns = thread_time_ns()
             round_ns, previous_cpu_ns = cpu_ns - previous_cpu_ns, cpu_ns
             if round_ns > 0:  # else the clock has stood still
-                self._recent_ns.append(round_ns)
-                self._idle_ns = min(max(1000, *self._recent_ns), IDLE_DRIFT * self._idle_ns)
+                self._learn(round_ns)
             if round_ns < BUSY_RATIO * self._idle_ns or monotonic_ns() - cpu_ns > off_cpu_ns + MAX_PREEMPTED_NS:
                 return False
-            self.bursts += rounds + 1 == BURST_ROUNDS
+            if rounds + 1 == BURST_ROUNDS:
+                # A virtual core can run several times as slowly for a while, which slows a null round too.
+                if min(self._recent_ns) < BUSY_RATIO * self._idle_ns * _time_null_round() / self._null_ns:
+                    return False
+                self.bursts += 1
+                previous_cpu_ns = thread_time_ns()
         return True
+
+    def _learn(self, round_ns: int) -> None:
+        """Update the estimate of an idle round's time."""
+        self._recent_ns.append(round_ns)
+        self._idle_ns *= IDLE_DRIFT
+        if (longest_ns := max(1000, *self._recent_ns)) < self._idle_ns:
+            self._idle_ns = longest_ns
+            self._null_ns = _time_null_round()
+
+
+def _time_null_round() -> int:
+    """Return the nanoseconds of a round of tests that make no progress, and so measure only the core's speed."""
+    began_ns = thread_time_ns()
+    for _ in range(PROBES):
+        REQUEST_NULL.Test()
+    return max(1000, thread_time_ns() - began_ns)
 
 
 pump = Pump()

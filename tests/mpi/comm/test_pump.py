@@ -77,6 +77,26 @@ def test_a_noisy_clock_is_no_transfer_and_hides_none(comm, monkeypatch, seed):
     assert mine.bursts >= 10 and calls < 64
 
 
+@pytest.mark.ranks(1)
+def test_a_core_that_runs_slowly_for_a_while_is_no_transfer_and_hides_none(comm, monkeypatch):
+    clock = SimpleNamespace(ns=0, slowdown=1, busy_ns=0)
+
+    def spend(ns):
+        clock.ns += clock.slowdown * ns
+
+    request = SimpleNamespace(Test=lambda: spend(900 + clock.busy_ns), Complete=lambda: None, Wait=lambda: None)
+    null = SimpleNamespace(Test=lambda: spend(600))
+    monkeypatch.setattr(pump, "MPI", SimpleNamespace(Grequest=SimpleNamespace(Start=lambda: request)))
+    monkeypatch.setattr(pump, "REQUEST_NULL", null)
+    monkeypatch.setattr(pump, "thread_time_ns", lambda: clock.ns)
+    monkeypatch.setattr(pump, "monotonic_ns", lambda: clock.ns)
+    mine = pump.Pump()
+    for clock.slowdown in (1, 5, 1, 3):
+        assert not any(mine() for _ in range(50)) and mine.bursts == 0
+    clock.busy_ns = 5000
+    assert mine() and mine.bursts == 1
+
+
 @pytest.mark.ranks(2)
 def test_it_alone_delivers_a_long_message_and_leaves_unreceived_ones(comm):
     sent, received, peer = np.ones(1 << 20, np.uint8), np.zeros(1 << 20, np.uint8), 1 - comm.rank
