@@ -88,6 +88,7 @@ def typed(line: str, folder: Path) -> str:
 
 
 @pytest.mark.thorough
+@pytest.mark.real_start  # pytest warns if hpcdl's modules are imported before it
 def test_the_readmes_test_passes(tmp_path: Path) -> None:
     program, shown = pages.readme_use("pytest test_sum.py")
     (tmp_path / "test_sum.py").write_text(program)
