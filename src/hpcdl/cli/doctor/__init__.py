@@ -167,7 +167,7 @@ def examine(arguments: argparse.Namespace, child: Child) -> int:
         *map(routes.usable_libraries, filter(None, watched(comm).allgather(device_facts)))
     )
     has_gpus = bool(size > 1 and memory and usable)
-    if has_gpus and not file:  # the acceptance run checks more
+    if has_gpus and not quick and not file:  # the acceptance run checks more
         run_check(routes.about_routes, comm, max(usable), child)
     child.report_phase("comparing what torch computes")
     rest(comm)
