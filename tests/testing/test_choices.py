@@ -266,7 +266,6 @@ def test_the_listed_ids_report_every_failure_together_or_in_shards(tmp_path, mon
 
 
 @pytest.mark.thorough
-@pytest.mark.exhaustive
 @pytest.mark.skipif(not find_spec("xdist"), reason="pytest-xdist is not installed; make test-oldest has it")
 def test_the_listed_ids_report_every_failure_with_xdist(tmp_path):
     ids = [name for name in listed_ids(tmp_path, SUITES["resized"]) if re.search(r"\[5-|\[3-|fixture|ordinary", name)]
@@ -289,7 +288,6 @@ def test_ids_that_leave_out_unlisted_cases_run_alone_and_warn(tmp_path):
 
 
 @pytest.mark.thorough
-@pytest.mark.exhaustive
 def test_a_last_failure_that_the_ranks_lack_is_replaced_by_their_cases(tmp_path):
     """It has that id if its job has died at the start."""
     first_id = listed_ids(tmp_path, SUITES["resized"], "test_it.py")[0]

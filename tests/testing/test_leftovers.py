@@ -86,7 +86,7 @@ import random
 @pytest.fixture(scope="session", autouse=True)
 def job():
     MPI.COMM_WORLD.rank or open("jobs", "a").write("job ")
-@pytest.mark.parametrize("number", range(5000))
+@pytest.mark.parametrize("number", range({tests}))
 def test_it(comm, number):
     exchange(comm, number)
     if comm.rank == 0:
@@ -95,14 +95,17 @@ def test_it(comm, number):
 """
 
 
-@pytest.mark.exhaustive
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="short")
 @pytest.mark.parametrize(
-    ("ranks", "share", "jobs"), [(2, 0.02, 1), (0, 0.02, 1), (0, 0.5, 7)], ids=["mpiexec", "started", "started-often"]
+    ("ranks", "share", "jobs", "tests"),
+    [(2, 0.02, 1, 5000), (0, 0.02, 1, 5000), (0, 0.5, 7, 5000), (2, 0.1, 1, 100)],
+    ids=["mpiexec", "started", "started-often", "short"],
 )
-def test_a_suite_may_have_more_tests_than_mpi_has_communicators(tmp_path, ranks, share, jobs):
-    write(tmp_path, test_it=HEAD + LONG_SUITE.format(share=share))
+def test_a_suite_may_have_more_tests_than_mpi_has_communicators(tmp_path, ranks, share, jobs, tests):
+    write(tmp_path, test_it=HEAD + LONG_SUITE.format(share=share, tests=tests))
     done = run(tmp_path, "-q", "-Wignore::pytest.PytestWarning", ranks=ranks)
-    assert done.status == 0 and "5000 passed" in done.output, done.output[-3000:]
+    assert done.status == 0 and f"{tests} passed" in done.output, done.output[-3000:]
     assert len((tmp_path / "jobs").read_text().split()) == jobs
 
 

@@ -61,10 +61,11 @@ def test_the_defaults_learn_iris_and_the_manuals_program_predicts_with_the_outpu
         assert program["names"] == ["0", "2", "1"]
 
 
-@pytest.mark.exhaustive
-def test_the_test_loss_of_mnist_as_a_table_stays_below_one(comm, command, folder):
+@pytest.mark.exhaustive(only="default")
+@pytest.mark.parametrize("options", [["--epochs", 2], ["--target-accuracy", 0.9]], ids=["short", "default"])
+def test_the_test_loss_of_mnist_as_a_table_stays_below_one(comm, command, folder, options):
     train = public_table("mnist_5k.csv.gz", map(str, range(784)), comm, folder)
-    assert command(*train, "--log-dir", folder, "--target-accuracy", 0.9).returncode == 0
+    assert command(*train, "--log-dir", folder, *options).returncode == 0
     records = map(json.loads, (folder / "log.jsonl").read_text().splitlines())
     assert max(record["test_loss"] for record in records if record["kind"] == "epoch") < 1
 
