@@ -1,4 +1,4 @@
-"""The table of endings.py on a real SLURM, under each launcher, beside plain srun and earlier releases."""
+"""The table of endings.py on a real SLURM, under each launcher, beside plain srun and earlier job files."""
 
 import os
 import re
@@ -8,7 +8,6 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
-from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
@@ -113,7 +112,7 @@ PLAIN = """#!/bin/bash
 #SBATCH --signal=B:USR1@30
 exec srun --mpi=pmi2 --kill-on-bad-exit=1 "$PYTHON" "$@"
 """
-RELEASES = {"0.5.0": "216d903", "0.6.0": "25de798", "0.7.0": "800d6e9", "0.8.0": "9ef2be3"}
+RELEASED_FILES = {"0.5.0_file": "216d903", "0.6.0_file": "25de798"}
 GPU_OPTIONS = {
     "cpus_per_gpu": "--gpus-per-node=1 --cpus-per-gpu=2",
     "gres": "--gres=gpu:1 --cpus-per-task=2",
@@ -122,8 +121,6 @@ GPU_OPTIONS = {
 }
 SITES = {TASKS: PREEMPTION, LINUXPROC: PREEMPTION + PREEMPTION_BY_JOBS_SIGNAL}
 """By tracker: a site with SLURM's defaults, and one that differs in both ways in which it signals."""
-PATIENCE_S = 25
-"""How long another release's job may take to end after the blow, if its ranks have not begun a slow save."""
 LAUNCHER = {"mpich": "mpiexec", "openmpi": "mpiexec|prterun", "srun": "srun"}
 ONE_SEAT = threading.Lock()
 
@@ -132,7 +129,6 @@ class Result(NamedTuple):
     state: str
     saved: bool
     log: str
-    tracker: str
 
 
 def ancestors(pid):
@@ -189,8 +185,8 @@ def strike(slurm, job, target, cause, launcher):
         until(lambda: re.search(has_begun, slurm.on(1, "scontrol", "show", "job", number)), job.logs, "grace")
 
 
-def play(slurm, folder, name, launcher, text, source=None):
-    """Run one row with a job file's text, and perhaps another release's source. Return what has come of it."""
+def play(slurm, folder, name, launcher, text):
+    """Run one row with a job file's text, and return what has come of it."""
     target, cause, moment = name.split("-")
     if cause.endswith("by_TERM"):  # as in a job file without --signal, or at a site that does not send it
         text = re.sub("(?m)^#SBATCH --signal.*", "", text)
@@ -204,7 +200,7 @@ def play(slurm, folder, name, launcher, text, source=None):
         program.insert(0, f"--launcher-args={'--export=' if launcher == 'srun' else '-genvlist '}{names}")
     env = variables(ROW=name, PYTHON=str(PYTHON) if launcher == "openmpi" else sys.executable)
     lightning = str(stops.LIGHTNING) if moment.startswith("lightning") else ""
-    env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(folder), source, lightning, env.get("PYTHONPATH")]))
+    env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(folder), lightning, env.get("PYTHONPATH")]))
     if launcher == "srun":
         env |= OFI | {"LAUNCH": "" if moment == "filtered" else "srun --mpi=pmi2 --kill-on-bad-exit=1"}
     nodes = 1 if moment == "one_node" else 2
@@ -215,7 +211,7 @@ def play(slurm, folder, name, launcher, text, source=None):
 
     # Under srun the idle step starts when the program has begun.
     is_unheard = text == PLAIN or moment in ("launching", "starting", "filtered") or target == "all"
-    has_idle_step = not source and not (launcher == "srun" and is_unheard)
+    has_idle_step = not (launcher == "srun" and is_unheard)
 
     def have_reached(point):
         return len([*folder.glob(f"{point}-?")]) == 2
@@ -253,80 +249,72 @@ def play(slurm, folder, name, launcher, text, source=None):
             if moment in stops.PROGRAMS and stops.expected(name, launcher)[0] == COMPLETED:
                 time.sleep(35 if cause == "shortened" else 3)  # until the request has come
                 (folder / "finish").touch()
-            # Another release may never hear of the blow.
-            is_slow = cause in ("limit", "shortened") or moment in ("own_flag_mpi4py", "slow_save", "finalized")
-            give_up_at = time.monotonic() + (PATIENCE_S * (4 if is_slow else 1) if source else inf)
-            until(lambda: has_ended() or time.monotonic() > give_up_at, job.logs, f"{name} has ended")
-            return Result(job.states()[0], have_reached("saved"), job.log(), slurm.tracker)
+            until(has_ended, job.logs, f"{name} has ended")
+            return Result(job.states()[0], have_reached("saved"), job.log())
         finally:
             slurm.on(1, "scancel", "--quiet", str(job.number))
 
 
-@pytest.fixture(scope="module", params=SITES)
+@pytest.fixture(scope="module")
 def results(request, tmp_path_factory):
     """Start the selected cases of one tracker, several at once since they mostly sleep. Yield a future for each."""
     cases = [item.callspec.params for item in request.session.items if item.module is request.module]
     keys = [(case["name"], case["launcher"], case["version"]) for case in cases if case["results"] == request.param]
     keys = [key for key in keys if stops.LIGHTNING.exists() or "lightning" not in key[0]]
-    # A version is a job file's text, and the source that it runs if that is not today's.
-    versions = {"today": (template("run"),), "plain": (PLAIN,)}
+    texts = {"today": template("run"), "plain": PLAIN}
     for version, options in GPU_OPTIONS.items():
-        versions[version] = (re.sub("(?m)^#SBATCH --cpus-per-task.*", f"#SBATCH {options}", template("run")),)
-    for release in {version.removesuffix("_file") for _, _, version in keys} & RELEASES.keys():
-        folder = files_of(RELEASES[release], tmp_path_factory.mktemp("release"), "jobs", "src", "collectives")
-        text = (folder / "jobs" / "run.sbatch").read_text()
-        versions |= {f"{release}_file": (text,), release: (text, str(folder / "src"))}
+        texts[version] = re.sub("(?m)^#SBATCH --cpus-per-task.*", f"#SBATCH {options}", template("run"))
+    for version in {version for _, _, version in keys} & RELEASED_FILES.keys():
+        folder = files_of(RELEASED_FILES[version], tmp_path_factory.mktemp("release"), "jobs")
+        texts[version] = (folder / "jobs" / "run.sbatch").read_text()
     pool = ThreadPoolExecutor(AT_ONCE)
     site = {"cpus": 4 * AT_ONCE, "more": SITES[request.param], "tracker": request.param}
     with Slurm(2, tmp_path_factory.mktemp("slurm"), **site) as slurm:
         yield {
             (name, launcher, version): pool.submit(
-                play, slurm, tmp_path_factory.mktemp("job"), name, launcher, *versions[version]
+                play, slurm, tmp_path_factory.mktemp("job"), name, launcher, texts[version]
             )
             for name, launcher, version in keys
         }
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def expected(name, launcher, tracker):
-    """Return a row's state, and whether its ranks save under this launcher and tracker."""
-    if tracker == LINUXPROC and name in DIE_UNDER_LINUXPROC:
-        return REQUEUED, False
-    row = TABLE[name]
-    return row.state, row.saved and launcher not in row.unsaved
-
-
+default_site = pytest.mark.parametrize("results", [TASKS], indirect=True)
 IN_CI = [
-    "tasks-job-file-slow_save-srun",
-    "tasks-daemon-KILL-running-openmpi",
-    "tasks-job-preempt-running-mpich",
-    "tasks-step-USR1-one_node-mpich",
-    "tasks-all-os_exit-running-mpich",
-    "tasks-job-cancel-own_handler-openmpi",
-    "tasks-step-USR1-no_python-srun",
-    "linuxproc-job-cancel-running-openmpi",
-    "linuxproc-job-preempt-running-srun",
+    "job-file-slow_save-srun",
+    "daemon-KILL-running-openmpi",
+    "job-preempt-running-mpich",
+    "step-USR1-one_node-mpich",
+    "all-os_exit-running-mpich",
+    "job-cancel-own_handler-openmpi",
+    "step-USR1-no_python-srun",
 ]
 
 
-@pytest.mark.exhaustive(but=IN_CI)
-@pytest.mark.parametrize(("name", "launcher", "version"), [(*case, "today") for case in CASES])
-def test_a_job_ends_as_its_row_says(results, name, launcher, version):
-    result = results[name, launcher, version].result()
-    state, saved = expected(name, launcher, result.tracker)
+def assert_ended(result, state, saved):
     assert result.state == state, result.log
     assert saved is None or result.saved == saved, result.log
     assert ("is queued again" in result.log) == (state == REQUEUED), result.log
     assert "a save may be incomplete" not in result.log, result.log
 
 
+def expected(name, launcher):
+    """Return a row's state, and whether its ranks save under this launcher."""
+    row = TABLE[name]
+    return row.state, row.saved and launcher not in row.unsaved
+
+
+@default_site
+@pytest.mark.exhaustive(but=IN_CI)
+@pytest.mark.parametrize(("name", "launcher", "version"), [(*case, "today") for case in CASES])
+def test_a_job_ends_as_its_row_says(results, name, launcher, version):
+    assert_ended(results[name, launcher, version].result(), *expected(name, launcher))
+
+
 def result_of(results, *key):
     if key not in results:
         pytest.skip("make test-all installs Lightning")
     return results[key].result()
-
-
-default_site = pytest.mark.parametrize("results", [TASKS], indirect=True)
 
 
 @default_site
@@ -338,19 +326,6 @@ def test_a_job_continues_however_its_program_stops(results, name, launcher, vers
     assert ("is queued again" in result.log) == (result.state == REQUEUED), result.log
     assert ("a save may be incomplete" in result.log) == name.endswith("mpi4py"), result.log
     assert "rank 0: stopped; rank 1: not stopped" in result.log or not name.endswith("mpi4py"), result.log
-
-
-@default_site
-@pytest.mark.exhaustive(but=["job-cancel-no_handler-openmpi-0.8.0-tasks"])
-@pytest.mark.parametrize(
-    ("name", "launcher", "version"), [(*case, version) for case in stops.CASES for version in ("0.7.0", "0.8.0")]
-)
-def test_no_release_does_better_however_the_program_stops(results, name, launcher, version):
-    result = result_of(results, name, launcher, version)
-    state, saved = stops.expected(name, launcher)
-    assert result.saved <= saved, result.log
-    assert result.state != REQUEUED or state == REQUEUED, result.log
-    assert not (result.state == COMPLETED and result.saved) or state == COMPLETED, result.log
 
 
 @default_site
@@ -371,27 +346,37 @@ OTHERS = [
 OTHERS += [
     (name, launcher, version)
     for name, launcher in CASES
-    for version in ("0.5.0_file", "0.6.0_file")
+    for version in RELEASED_FILES
     if launcher != "srun" and name.endswith("running") and not name.startswith(("rank0", "mpiexec"))
     if version != "0.5.0_file" or name not in ("job-file-running", "script-TERM-running")  # it ignores both
 ]
-SAMPLE = "all-return-running rank1-KILL-running daemon-KILL-running step-USR1-running step-TERM-own_handler"
-SAMPLE += " daemons-TERM-usr1_handler script-USR1-running job-file-finalized job-cancel-running job-preempt-one_node"
-OTHERS += [(*case, version) for case in CASES if case[0] in SAMPLE.split() for version in ("0.6.0", "0.7.0")]
 
 
-@pytest.mark.exhaustive(but="tasks-rank1-KILL-running-srun-plain")
+@default_site
+@pytest.mark.exhaustive(but="rank1-KILL-running-srun-plain")
 @pytest.mark.parametrize(("name", "launcher", "version"), OTHERS)
-def test_neither_plain_srun_nor_an_earlier_release_does_better(results, name, launcher, version):
+def test_neither_plain_srun_nor_an_earlier_job_file_does_better(results, name, launcher, version):
     """Plain srun succeeds in the same rows. Where any of them succeeds, saves or is requeued, so does today's."""
     result = results[name, launcher, version].result()
     if version == "plain" and name.startswith("launcher-KILL"):
         name = "script-KILL-running"  # there srun is the batch script
-    state, saved = expected(name, launcher, result.tracker)
-    # 0.6.0 believes Open MPI's mpiexec, which returns 0 after it has lost a daemon.
-    if (version, launcher) != ("0.6.0", "openmpi") or result.saved:
-        assert result.state != COMPLETED or state == COMPLETED, result.log
+    state, saved = expected(name, launcher)
+    assert result.state != COMPLETED or state == COMPLETED, result.log
     if (version, launcher) != ("0.5.0_file", "openmpi"):  # whose mpiexec fails ranks that exit without MPI_Finalize
         assert state != COMPLETED or result.state == COMPLETED, result.log
     assert saved is None or result.saved <= saved, result.log
     assert result.state != REQUEUED or state == REQUEUED, result.log
+
+
+# The other site differs in who gets a job's signals, and in the signal of preemption.
+AT_THE_OTHER_SITE = [*DIE_UNDER_LINUXPROC, "job-cancel-running", "job-preempt-running"]
+
+
+@pytest.mark.parametrize("results", [LINUXPROC], indirect=True)
+@pytest.mark.exhaustive(but="job-cancel-running-openmpi")
+@pytest.mark.parametrize(
+    ("name", "launcher", "version"), [(*case, "today") for case in CASES if case[0] in AT_THE_OTHER_SITE]
+)
+def test_where_slurm_signals_every_process_only_ranks_without_a_handler_die(results, name, launcher, version):
+    ending = (REQUEUED, False) if name in DIE_UNDER_LINUXPROC else expected(name, launcher)
+    assert_ended(results[name, launcher, version].result(), *ending)

@@ -92,7 +92,7 @@ AFTER = ["", 'echo "then $?"', "exit 0", "false", "rm -f out"]
 
 @pytest.mark.exhaustive(but=["2", "5"])
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", range(120))
+@pytest.mark.parametrize("seed", range(len(AROUND)))
 def test_lines_around_the_command_give_the_status_and_log_of_plain_bash(tmp_path, seed):
     random = Random(seed)
     head, command = template(random.choice(["run", "train", "allreduce"]), after="").split('\n\n"$PYTHON"')
