@@ -247,6 +247,31 @@ def test_a_rank_that_computes_for_longer_than_the_detector_waits_is_no_loss() ->
     assert done.stdout.splitlines() == ["6.0"] * 9, done
 
 
+ALL_FAIL = """
+import os, sys, time, types
+from hpcdl.cli.main import die
+from hpcdl.diagnostics import job_abort
+from mpi4py import MPI
+
+def wait_for_turn(seconds):  # which never comes, however slow rank 0 is
+    if seconds >= 1:
+        open(f"waits-{MPI.COMM_WORLD.rank}", "w").close()
+        time.sleep(1e6)
+
+job_abort.time = types.SimpleNamespace(monotonic=time.monotonic, sleep=wait_for_turn)
+while MPI.COMM_WORLD.rank == 0 and len(os.listdir()) < 2:
+    time.sleep(0.01)
+"""
+
+
+@loses_ranks
+@pytest.mark.parametrize("failure", ["1 / 0", "die(ValueError())"], ids=["program", "command"])
+def test_only_one_rank_aborts_when_all_fail_outside_a_group(failure: str, tmp_path: Path) -> None:
+    done = run_ranks(3, "-c", ALL_FAIL + failure, options=ulfm(), cwd=tmp_path, timeout_s=HANG_S)
+    assert done.returncode == 1, done.stderr
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["waits-1", "waits-2"]
+
+
 @loses_ranks
 def test_where_ranks_could_not_rely_on_the_detector_they_do_not_begin() -> None:
     begins = "from hpcdl.survive import Survivors\nwith Survivors() as survivors: print(survivors.size)"

@@ -20,7 +20,7 @@ from hpcdl.cli.collective_errors import Refused, complain, refuse_if
 from hpcdl.cli.launch import terminal
 from hpcdl.comm import errors as verdict
 from hpcdl.comm.launch import classify, under_launcher
-from hpcdl.diagnostics.job_abort import report, wait_until_read
+from hpcdl.diagnostics.job_abort import abort_job, report
 from hpcdl.errors import VariableError
 from hpcdl.logs import speaker
 
@@ -175,8 +175,7 @@ def run(name: str, arguments: argparse.Namespace) -> int:
         complain(None, line)
     else:  # the other ranks may be waiting for this one
         complain(None, f"{speaker(comm)}{line}")
-        wait_until_read()
-        comm.Abort(2)
+        abort_job(comm, 2)
     return 2
 
 
@@ -214,6 +213,5 @@ def die(error: BaseException) -> int:
             # Show the cursor again: rank 0's progress bar may have hidden it, and rank 0 is about to be killed.
             sys.stderr.write("\033[?25h")
             sys.stderr.flush()
-        wait_until_read()  # an abort discards output that the launcher has not forwarded yet
-        comm.Abort(status)
+        abort_job(comm, status)
     return status

@@ -15,9 +15,12 @@ from collections.abc import Callable
 from contextlib import redirect_stderr, suppress
 from io import StringIO
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpcdl.errors import RankEndedError
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 CAUSE_FIRST_S = 0.5
 """How long a rank that raises RankEndedError delays its report, so that the original error comes first."""
@@ -25,6 +28,8 @@ READ_S, FORWARD_S = 2.0, 0.3
 """How long the launcher's process on this node may take to read a rank's output, and then to forward it."""
 OTHER_REPORT_S = 2 * (READ_S + FORWARD_S)
 """How long a rank waits for the abort when another rank is printing the same error."""
+ULFM_TURN_S, ULFM_TURNS = 1.0, 10
+"""Under ULFM, how long a rank waits for each lower rank to abort the job, and for how many of them at most."""
 
 
 _console: list[tuple[int, str]] = []
@@ -113,6 +118,15 @@ def wait_until_read(*extra_descriptors: int) -> None:
     time.sleep(FORWARD_S)
 
 
+def abort_job(world: MPI.Intracomm, status: int) -> None:
+    """End all ranks, once the launcher has forwarded this rank's output."""
+    wait_until_read()
+    # Under ULFM, Open MPI 5's mpiexec may hang, or return 0, if several ranks abort at the same moment.
+    if "OMPI_MCA_mpi_ft_enable" in os.environ:
+        time.sleep(ULFM_TURN_S * min(world.rank, ULFM_TURNS))
+    world.Abort(status)
+
+
 def _unread(descriptor: int) -> int:
     """Return the number of unread bytes in a pipe."""
     count = array("i", [0])
@@ -159,5 +173,4 @@ class _Abort:
         collected = isinstance(sys.stderr, StringIO) and sys.__stderr__ is not None
         with redirect_stderr(sys.__stderr__ if collected else sys.stderr):
             report(f"{heading}\n{text.getvalue()}")
-            wait_until_read()
-        world.Abort(130 if issubclass(kind, KeyboardInterrupt) else 1)
+            abort_job(world, 130 if issubclass(kind, KeyboardInterrupt) else 1)

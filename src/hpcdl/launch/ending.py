@@ -22,7 +22,7 @@ from hpcdl.comm.job_report import (
 )
 from hpcdl.comm.waits import watched
 from hpcdl.compat import stop_files
-from hpcdl.diagnostics.job_abort import report, report_to_console, spare_while, wait_until_read
+from hpcdl.diagnostics.job_abort import abort_job, report, report_to_console, spare_while
 from hpcdl.errors import RankEndedError
 from hpcdl.preemption import stop_request
 
@@ -132,8 +132,7 @@ class Ending(AbstractContextManager[None]):
     def abort(self, message: str, status: int = 1) -> None:
         """Print the message and end all ranks."""
         report(f"{message}\n")
-        wait_until_read()
-        self.world.Abort(status)
+        abort_job(self.world, status)
 
     def _withdraw_stop(self) -> None:
         if os.getpid() == self._pid:
