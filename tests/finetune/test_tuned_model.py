@@ -67,9 +67,8 @@ def loss_of(done):
 def test_a_tuned_base_model_stops_and_its_predictions_are_its_answers(adapter, prepare, command, folder):
     held = [chat(QUESTION, "Elsewhere."), chat("Hm?", "No."), chat(QUESTION, "In /scratch.")]
     task = [*prepare(train=[chat(QUESTION, "In /scratch.")] * 8, held=held), *adapter]
-    done = succeeded(
-        command("train", *task, "--data", "train.jsonl", "--lr", 0.01, "--max-steps", 60, "--output", "tuned")
-    )
+    schedule = "--lr", 0.003, "--max-steps", 200  # at 0.01 the adapter may diverge, depending on the CPU's rounding
+    done = succeeded(command("train", *task, "--data", "train.jsonl", *schedule, "--output", "tuned"))
     assert done.stderr.count("answers end with <|im_end|>") == 1
     page = (ROOT / "docs" / "how-to" / "fine-tune.md").read_text("utf-8")
     exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], reader := {})
