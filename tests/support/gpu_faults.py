@@ -350,7 +350,9 @@ class Sweep:
         if TEXTS.get(self._fault, "out of memory").lower() not in outcome.text.lower():
             problems.append(f"the error does not name the fault: {outcome}")
         is_own = outcome.error_class in ("CUDARuntimeError", "CUDADriverError", "AcceleratorError")
-        if self._fault == "lasting" and not is_own and "NCCL has failed" not in outcome.text:
+        # A fault on the progress thread may come before the program's next call, which is then refused.
+        is_quoted = any(words in outcome.text for words in ("NCCL has failed", "The cause was AcceleratorError"))
+        if self._fault == "lasting" and not (is_own or is_quoted):
             problems.append(f"the error is not the library's: {outcome}")
         return problems
 

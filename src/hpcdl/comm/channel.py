@@ -77,6 +77,8 @@ class Channel(watch.ChannelCounts):
     """The set-up, until it has ended. Before that only `rank` and `size` are known."""
     failure: HpcdlError | None = None
     """Why the set-up has failed. Later calls raise it again."""
+    cause = ""
+    """The first error that interrupted a call, as text. It may have struck on another thread, unseen by the program."""
     queues: Queues | None = None
     """Where this node's ranks run their calls in shared memory. A persistent plan has its own."""
     board: Queue | None = None
@@ -284,8 +286,11 @@ class Channel(watch.ChannelCounts):
         """
         if getattr(error, "in_step", False):
             return
+        if not (self.cause or isinstance(error, GeneratorExit)):  # which only closes the steps of a failed call
+            self.cause = f"{error!r}"
         self.interrupted = True
         for partner in copied(self.partners):  # their plans stay open, as another thread may be running one
+            partner.cause = partner.cause or self.cause
             partner.interrupted = True
         interrupted_buffers.append((arrays, self.pinned))
         for plan in copied(self.plans):
@@ -438,7 +443,7 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
     if waits and attached.opening is not None:
         attached.wait_until_open()
     if attached.interrupted:
-        raise_interrupted(attached.failure)
+        raise_interrupted(attached.cause, attached.failure)
     if attached.opening is None:
         if len(recent) >= _RECENT_COMMUNICATORS:
             recent.clear()
@@ -457,11 +462,11 @@ def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
     return attached  # type: ignore[no-any-return]
 
 
-def raise_interrupted(failure: HpcdlError | None = None) -> NoReturn:
+def raise_interrupted(cause: str, failure: HpcdlError | None = None) -> NoReturn:
     """Raise the set-up's `failure`, or else the error about an interrupted call."""
     raise failure or HpcdlError(
         "a collective on this communicator was interrupted half-way, so the messages of one call could be mistaken "
-        "for another's: continue with a new communicator, as from comm.Dup()"
+        f"for another's: continue with a new communicator, as from comm.Dup(). The cause was {cause or 'an interrupt'}"
     )
 
 

@@ -39,7 +39,7 @@ class _Deferred(Work):
         """Start the real call, now that the set-up has ended, and keep its work or its error."""
         try:
             if self._channel.interrupted:
-                raise_interrupted(self._channel.failure)
+                raise_interrupted(self._channel.cause, self._channel.failure)
             self._work = start()
         except Exception as error:
             self._error = error
@@ -90,5 +90,5 @@ class _Deferred(Work):
         if self._error is not None:
             raise self._error
         if self._work is None:
-            raise_interrupted()
+            raise_interrupted(self._channel.cause)
         return self._work

@@ -153,7 +153,7 @@ class Plan(OldPlanMembers):
     def _refuse(self) -> NoReturn:
         """Raise HpcdlError if the plan was interrupted, or RuntimeError if it is closed or in flight."""
         if self.state == "interrupted":
-            raise_interrupted()
+            raise_interrupted(getattr(self._owner, "cause", ""))
         hint = "wait for its work first" if self.state == "in flight" else "make another"
         raise in_step(RuntimeError(f"this plan is {self.state}; {hint}"))
 
@@ -286,10 +286,10 @@ class Work:
     def _fail(self, error: BaseException, *arrays: object) -> None:
         """End the work with an error. After an interrupt its communicator is unusable, and later waits say so."""
         self._error, self._done = error, True
-        if steps := getattr(self, "_steps", None):
-            steps.close()  # the error may have come from a request, outside the steps
         if not getattr(error, "in_step", False) and hasattr(self._channel, "interrupt"):
             self._channel.interrupt(error, self, arrays)
+        if steps := getattr(self, "_steps", None):
+            steps.close()  # the error may have come from a request, outside the steps
         if not isinstance(error, Exception):
             self._error = HpcdlError(f"this collective was interrupted half-way by {error!r}")
         self._operation[ENDED] = now()

@@ -264,7 +264,7 @@ def test_who_was_interrupted_is_told_so_at_the_next_call_and_so_are_those_who_wa
             with pytest.raises(Alarm):
                 way(own, plan)
             for again in ways:
-                with pytest.raises(hpcdl.HpcdlError, match="interrupted half-way"):
+                with pytest.raises(hpcdl.HpcdlError, match=r"interrupted half-way.*The cause was Alarm"):
                     again(own, plan)
         comm.Barrier()
         if comm.rank:
@@ -278,7 +278,7 @@ def test_who_was_interrupted_is_told_so_at_the_next_call_and_so_are_those_who_wa
         patch.setattr("hpcdl.comm.peer_info.exchange", ring)  # in the very first call
         with pytest.raises(Alarm):
             hpcdl.allreduce(x, own)
-    with pytest.raises(hpcdl.HpcdlError, match="interrupted half-way"):
+    with pytest.raises(hpcdl.HpcdlError, match=r"interrupted half-way.*The cause was Alarm"):
         hpcdl.allreduce(x, own)
     own.Free()
 

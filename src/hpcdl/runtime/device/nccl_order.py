@@ -107,7 +107,7 @@ class Ticket:
         previous_request = self._request
         try:
             if self._channel.interrupted and not self._done:
-                raise_interrupted()
+                raise_interrupted(self._channel.cause)
             while not self._done and (self._request is None or self._request.Test()):
                 self._request = next(self._steps, None)
                 self._done = self._request is None
