@@ -38,7 +38,9 @@ def check(root, record):
         print(f"{duration:5.0f} CPU s {name}")
     ran = cases["passed"] | cases["failed"]
     selected, every = ran | cases["skipped"], functions(root)
-    missing = (cases["quick"] | cases["thorough"]) - selected | every - {case.partition("[")[0] for case in selected}
+    wanted = cases["quick"] | cases["thorough"]
+    collected = {case.partition("[")[0] for case in wanted | cases["exhaustive"] | selected}
+    missing = wanted - selected | every - collected
     # A test skips where the machine lacks something, such as root or a GPU.
     skipped = {case for case in selected - ran if case.partition("[")[0] in every}
     for what, names in ("only skipped", skipped), ("never selected", missing), ("no case has this id", cases["stale"]):

@@ -29,12 +29,15 @@ class TestGroup:
     @pytest.mark.parametrize("seed", range(3))
     def test_first_case(self, seed): pass
 
+@pytest.mark.exhaustive
+def test_costly(): pass
+
 def test_skips(): pytest.skip("needs a GPU")
 """
 
 
 @pytest.mark.thorough
-def test_ci_runs_every_function_and_notices_a_step_that_is_missing(tmp_path, capsys):
+def test_ci_runs_every_case_of_its_tiers_and_notices_a_step_or_a_file_that_is_missing(tmp_path, capsys):
     for folder in "tests/startup", "tests/support":
         shutil.copytree(ROOT / folder, tmp_path / folder)
     shutil.copy(ROOT / "tests/conftest.py", tmp_path / "tests")
@@ -54,10 +57,15 @@ def test_ci_runs_every_function_and_notices_a_step_that_is_missing(tmp_path, cap
     record.unlink()
     step("tests/test_some.py")
     status, printed = step("--tiers=thorough")
-    assert status == 0 and "only skipped: tests/test_some.py::test_skips\n6 cases of 5" in printed
+    assert status == 0 and "only skipped: tests/test_some.py::test_skips\n6 cases of 6" in printed
     assert [line.rpartition("::test_")[2] for line in record.read_text().splitlines() if line.startswith("passed")] == [
         *("quick", "only_exhaustive[0]", "partly_exhaustive[1]", "partly_exhaustive[2]", "first_case[0]")
     ]
+
+    (forgotten := tmp_path / "tests/test_forgotten.py").write_text(TESTS)
+    status, printed = step("tests/test_some.py")
+    assert status == 1 and "never selected: tests/test_forgotten.py::test_costly" in printed
+    forgotten.unlink()
 
     (tmp_path / "tests/test_some.py").write_text(TESTS.replace('"2"', '"renamed"'))
     status, printed = step("--all")
