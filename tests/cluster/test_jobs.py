@@ -68,7 +68,7 @@ def trained(job: Job) -> tuple[dict[int, str], dict[str, bytes]]:
 def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_of_a_node(
     slurm: Slurm, tmp_path: Path
 ) -> None:
-    env = variables()
+    env = variables(**fork_server.variables())
     job = slurm.submit(f"--nodes={NODES}", ONE_A_NODE, *TRAIN, cwd=tmp_path, env=env)
     job.wait_for(f" +1/{EPOCHS} ")
     slurm.on(1, "scancel", "--batch", "--signal=USR1", str(job.number))
@@ -182,7 +182,8 @@ def test_hpcdl_job_writes_a_job_that_sbatch_takes_and_tells_of_one_that_it_does_
 
 
 def test_a_loop_of_ones_own_is_stopped_queued_again_and_finished(slurm: Slurm, tmp_path: Path) -> None:
-    job = slurm.submit(ONE_A_NODE, RUN, ROOT / "examples" / "own_loop.py", "--epochs=8", cwd=tmp_path, env=variables())
+    env = variables(**fork_server.variables())
+    job = slurm.submit(ONE_A_NODE, RUN, ROOT / "examples" / "own_loop.py", "--epochs=8", cwd=tmp_path, env=env)
     job.wait_for("epoch 1: ")
     slurm.on(1, "scancel", "--batch", "--signal=USR1", str(job.number))
     job.wait("PENDING")
@@ -251,6 +252,7 @@ def test_each_rank_takes_the_gpu_of_its_local_rank(slurm: Slurm, tmp_path: Path)
 
 
 @needs_ulfm
+@pytest.mark.exhaustive
 def test_the_others_finish_the_training_when_a_node_is_lost(slurm: Slurm, tmp_path: Path) -> None:
     # Ranks on few cores may be silent for long, above all while they start.
     env = variables(SILENT="10", INTERFACE="eth0", PYTHON=str(PYTHON))

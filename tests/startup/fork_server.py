@@ -16,7 +16,7 @@ from importlib.machinery import PathFinder
 
 FOLDER = "TEST_FORK_SERVER"
 """Holds the servers' sockets, and the file `setup`."""
-PRELOADED = ("numpy", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.checkpoint", "peft")
+PRELOADED = ("pytest", "numpy", "torch._dynamo", "torch.distributed.fsdp", "torch.distributed.checkpoint", "peft")
 """Up to the first that is not installed. peft, which imports Transformers, is only there for tests/finetune."""
 READ_AT_START = ("PYTHON", "TORCH_", "OMP_", "MKL_", "CUDA_", "FAKECUDA_", "HF_", "LD_", "MALLOC_", "LANG", "LC_")
 """Prefixes of the variables that the server's Python and its libraries have read already."""
