@@ -19,6 +19,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_a_first_sum_on_gpus_from_make_to_sbatch(tmp_path: Path) -> None:
     clone = tmp_path / "clone"
     (clone / ".venv").mkdir(parents=True)

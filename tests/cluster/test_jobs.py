@@ -96,7 +96,7 @@ def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_
 
 
 @needs_mpich
-@pytest.mark.exhaustive(but="2")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "machines", [((2, 1), (1, 1)), ((3, 1), (2, 1), (2, 2)), ((4, 1), (3, 1), (4, 2))], ids=["2", "4", "8"]
 )
@@ -210,6 +210,7 @@ def test_srun_tests_on_the_ranks_that_it_has(slurm: Slurm, tmp_path: Path) -> No
     assert job.log().count("1 failed, 1 passed, 1 skipped") == 1 and "Rank 1 of 3 failed" in job.log(), job.log()
 
 
+@pytest.mark.exhaustive
 @needs_mpich
 def test_a_sweep_has_a_log_for_each_value_in_one_folder(slurm: Slurm, tmp_path: Path) -> None:
     env, words = variables(VALUES="ring halving"), "-m hpcdl train --epochs 1 --algorithm {} --log-dir by-{}"
@@ -221,6 +222,7 @@ def test_a_sweep_has_a_log_for_each_value_in_one_folder(slurm: Slurm, tmp_path: 
     assert [(each["algorithm"], each["ranks"]) for each in found] == [("halving", 2), ("ring", 2)]
 
 
+@pytest.mark.exhaustive
 def test_a_training_on_two_nodes_sums_its_short_arrays_in_the_checks_messages(slurm: Slurm, tmp_path: Path) -> None:
     env, words = variables(HPCDL_TRACE=str(tmp_path / "trace.json")), ("--epochs=1", "--model=cnn")
     env |= fork_server.variables()
@@ -239,6 +241,7 @@ def test_sbatch_reads_a_quoted_value_as_it_was_given(slurm: Slurm, tmp_path: Pat
     assert slurm.on(1, "squeue", "-h", "--states=all", f"--jobs={job.number}", "-o", "%k") == f"{value}\n"
 
 
+@pytest.mark.exhaustive
 @needs_mpich
 def test_each_rank_takes_the_gpu_of_its_local_rank(slurm: Slurm, tmp_path: Path) -> None:
     """SLURM's GPUs are not real here, and a job that cannot use those that it was given fails."""
@@ -318,6 +321,7 @@ srun --nodes=1 --ntasks=1 -w "${nodes[1]}" $PYTHON -m hpcdl run --standalone --n
 """
 
 
+@pytest.mark.exhaustive
 def test_srun_may_start_one_launcher_a_node_as_for_torchtitan(slurm: Slurm, tmp_path: Path) -> None:
     (tmp_path / "group.py").write_text(GROUP)
     (script := tmp_path / "launchers.sbatch").write_text(LAUNCHERS)

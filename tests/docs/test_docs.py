@@ -43,7 +43,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_the_site_is_whole_and_needs_no_network(site: Path) -> None:
     made = {str(page.relative_to(site).with_suffix(".md")) for page in site.rglob("*.html")}
     assert {str(page.relative_to(ROOT)) for page in pages.pages()} <= made
@@ -52,7 +52,7 @@ def test_the_site_is_whole_and_needs_no_network(site: Path) -> None:
         assert not fetched, f"{page.relative_to(site)}: {fetched}"
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("module", ["", "torch", "train", "compress", "sgd", "survive", "collectives", "testing"])
 def test_the_reference_has_all_that_is_public_with_a_word_on_each(site: Path, module: str) -> None:
     html = (site / "docs" / "reference" / "api" / f"{module or 'hpcdl'}.html").read_text()
@@ -62,7 +62,7 @@ def test_the_reference_has_all_that_is_public_with_a_word_on_each(site: Path, mo
         assert re.search(entry, html, re.DOTALL), f"hpcdl.{module} has {name}, of which the reference says nothing"
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_the_site_says_what_each_command_takes(site: Path) -> None:
     html = (site / "docs" / "reference" / "commands.html").read_text()
     for name in COMMANDS:
@@ -71,7 +71,7 @@ def test_the_site_says_what_each_command_takes(site: Path) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("chromedriver"), reason="apt-get install chromium chromium-driver")
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_no_line_is_cut_off_from_a_phone_to_a_wide_screen(site: Path) -> None:
     webdriver = pytest.importorskip("selenium.webdriver")
     options = webdriver.ChromeOptions()

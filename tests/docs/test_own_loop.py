@@ -13,7 +13,7 @@ EXAMPLE = (ROOT / "examples" / "own_loop.py").read_text()
 SIGNAL = "step += 1; step == 40 and hpcdl.rank() and __import__('signal').raise_signal(10)"
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_stopped_in_an_epoch_it_goes_on_to_the_same_bits_on_other_ranks(tmp_path: Path) -> None:
     (tmp_path / "calm.py").write_text(EXAMPLE)
     (tmp_path / "stops.py").write_text(EXAMPLE.replace("step += 1", SIGNAL))

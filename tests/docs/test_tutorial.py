@@ -10,7 +10,7 @@ import pytest
 from hpcdl.testing.launch import is_open_mpi
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not (pages.ROOT / ".git").exists(), reason="only git knows which files are the repository's")
 @pytest.mark.skipif(is_open_mpi(), reason="the tutorial sets up MPICH")
 @pytest.mark.parametrize("venv", ["reused", pytest.param("new", marks=pytest.mark.exhaustive)])

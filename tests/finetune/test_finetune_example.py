@@ -141,6 +141,7 @@ print(model(line, labels=line).loss.item() / pretrained(line, labels=line).loss.
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.ranks(2)
 def test_the_output_generates_text_without_hpcdl(comm, folder, command):
     """The second run writes into the first one's folder: the adapter must not be loaded instead of the new model."""

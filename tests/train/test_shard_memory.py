@@ -107,12 +107,14 @@ def measured(shard, ranks, folder):
     return done, found
 
 
+@pytest.mark.exhaustive
 def test_a_sharded_model_trains_under_a_cap_at_which_a_plain_one_fails(tmp_path):
     done, each_rank = measured("model", 4, tmp_path)
     assert done.returncode and "allocate memory" in done.stderr, done.stderr
     assert max(each_rank) < 8
 
 
+@pytest.mark.exhaustive
 def test_a_sharded_optimiser_keeps_no_second_copy(tmp_path):
     done, (node, _) = measured("optimizer", 2, tmp_path)  # on few ranks a copy is a larger part of the whole
     assert done.returncode == 0, done.stderr

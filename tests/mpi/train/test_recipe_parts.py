@@ -170,7 +170,7 @@ def test_compiled_blocks_train_the_same_model(comm, folder, layout, monkeypatch)
     assert uncompiled < calls
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_torchs_own_compiler_trains_the_model_of_the_plain_loop(comm, folder):
     case = generate(0, batches="pair", micro_batch=None)
     options = {"compile": True, "shard": "optimizer", "overlap": "on"}
