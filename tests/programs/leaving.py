@@ -177,7 +177,8 @@ def work(folder, backend, event, call, size, when, rank):
     signal.signal(signal.SIGUSR1, lambda *_: None)
     os.environ["HPCDL_REPLACE_GLOO"] = "1" if backend == "hpcdl" else ""
     # gloo itself sometimes misses the death of a rank that it is sending to.
-    timeout = timedelta(seconds=60) if (backend, call) == ("gloo", "shift") else NEVER
+    may_miss = backend == "gloo" and (call == "shift" or when.isdecimal())
+    timeout = timedelta(seconds=60) if may_miss else NEVER
     dist.init_process_group("gloo", f"file://{folder}/store", timeout, size, rank)
     assert dist.group.WORLD.name() == backend
     run = prepared(call, rank)
