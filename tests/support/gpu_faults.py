@@ -105,8 +105,8 @@ class Launcher:
                 for channel in new_channels():
                     channel.verdict = hpcdl.HpcdlError("the job has ended")
             if time.monotonic() > self._deadline:
-                stack = "".join(traceback.format_stack(sys._current_frames()[threading.main_thread().ident]))
-                print(f"{self.description}: rank {WORLD.rank} hangs\n{stack}", file=sys.stderr, flush=True)
+                stacks = "\n".join("".join(traceback.format_stack(frame)) for frame in sys._current_frames().values())
+                print(f"{self.description}: rank {WORLD.rank} hangs\n{stacks}", file=sys.stderr, flush=True)
                 watch.end_job()
 
 
@@ -253,6 +253,8 @@ class Sweep:
         self._fault = fault
         self._switch = fakenccl.faults() if "nccl" in fault else emulator
         self._is_first_call = form == "first" or fault == "pinned memory"  # which later calls take from a pool
+        # The peer's call has returned, and its stream waits for the failed GPU: a limit that the reference names.
+        self._blocks_streams = settings.CUDA_IPC and (form, fault) == ("stream-ordered", "lasting")
         kind = {"ddp": Step, "counts": Gather, "messages": Shift}.get(form, Sum)
         self._make = partial(kind, library, algorithm=algorithm, form=form)
         self._job = None
@@ -261,7 +263,7 @@ class Sweep:
 
     def attempt(self, job):
         """Run the job once, read its result as a program would, and return all ranks' outcomes."""
-        may_strand_others = job.has_own_kernels
+        may_strand_others = job.has_own_kernels or self._blocks_streams
         try:
             try:
                 job.run()
@@ -276,6 +278,8 @@ class Sweep:
             outcome = Outcome("job ended")
         # After an error in the program's own code, the others may wait until this rank exits.
         self._wait_for_all(exits=outcome.ending == "raised" and may_strand_others)
+        if self._blocks_streams and any(WORLD.allgather(self._launcher.has_ended)) and outcome.ending == "wrong":
+            outcome = Outcome("job ended")  # the repaired device has released the stream before this rank has heard
         return WORLD.allgather(outcome)
 
     def _disarm(self):
@@ -417,6 +421,7 @@ def main():
     with hpcdl.plan_allreduce(library.ones(LENGTH), WORLD.Dup(), algorithm=algorithm) as plan:
         assert plan.route == route_name, plan.route
         plan()
+    nccl_setup.outcomes.clear()  # else the first case would skip the set-up
     gc.freeze()  # CuPy collects garbage when memory runs out
     has_problems = False
     for form, fault in (each.split(":") for each in sweeps):
