@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -50,7 +50,14 @@ class SequentialHooks:
             handoff = Handoff(bucket.flat)
             self._handoffs.append(handoff)
             job = partial(handoff.run, job)
-        self._futures.append(self._jobs.submit(job))
+        self._futures.append(self._jobs.submit(partial(self._run_after, self._futures[-1:], job)))
+
+    @staticmethod
+    def _run_after(previous: list[Future[Any]], job: Callable[[], object]) -> None:
+        """Run a job unless the previous one has failed: the other ranks may still wait in that one's collective."""
+        for future in previous:
+            future.result()
+        job()
 
     def wait(self) -> None:
         """Wait until all hooks have returned, and make the current streams wait for their kernels."""
