@@ -53,6 +53,8 @@ DUPLICATE_TAGS = {"native": PLAIN_TAG + 5, "grouped": PLAIN_TAG + 6}
 """The tags by which `Channel.other_steps` creates its duplicates."""
 
 FREED_MESSAGE = "the communicator was freed while an operation on it was in progress"
+CAUSE_CHARACTERS = 500
+"""How much of the error that has interrupted a channel is repeated in later errors, and sent to the other ranks."""
 
 
 class _ClosedPort:
@@ -77,8 +79,6 @@ class Channel(watch.ChannelCounts):
     """The set-up, until it has ended. Before that only `rank` and `size` are known."""
     failure: HpcdlError | None = None
     """Why the set-up has failed. Later calls raise it again."""
-    cause = ""
-    """The first error that interrupted a call, as text. It may have struck on another thread, unseen by the program."""
     queues: Queues | None = None
     """Where this node's ranks run their calls in shared memory. A persistent plan has its own."""
     board: Queue | None = None
@@ -287,7 +287,7 @@ class Channel(watch.ChannelCounts):
         if getattr(error, "in_step", False):
             return
         if not (self.cause or isinstance(error, GeneratorExit)):  # which only closes the steps of a failed call
-            self.cause = f"{error!r}"
+            self.cause = f"{error!r}"[:CAUSE_CHARACTERS]
         self.interrupted = True
         for partner in copied(self.partners):  # their plans stay open, as another thread may be running one
             partner.cause = partner.cause or self.cause
@@ -466,7 +466,7 @@ def raise_interrupted(cause: str, failure: HpcdlError | None = None) -> NoReturn
     """Raise the set-up's `failure`, or else the error about an interrupted call."""
     raise failure or HpcdlError(
         "a collective on this communicator was interrupted half-way, so the messages of one call could be mistaken "
-        f"for another's: continue with a new communicator, as from comm.Dup(). The cause was {cause or 'an interrupt'}"
+        f"for another's: continue with a new communicator, as from comm.Dup(). The cause was {cause or 'unknown'}"
     )
 
 

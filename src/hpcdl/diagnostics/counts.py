@@ -44,6 +44,8 @@ class ChannelCounts:
     peers: Sequence[Peer]
     interrupted = False
     """Whether this rank has left a collective half-way."""
+    cause = ""
+    """The first error that interrupted a call, as text. It may have struck on another thread, unseen by the program."""
     verdict: HpcdlError | None = None
     """The error that the watchdog has set for this rank's waits to raise."""
     last_number = 0

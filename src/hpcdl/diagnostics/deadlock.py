@@ -24,7 +24,7 @@ def report_crossed(client: Client, channel: ChannelCounts, identity: Identity) -
 def report_interruption(client: Client, channel: ChannelCounts) -> None:
     """Have the ranks that wait for this one raise an error, if it has left a collective half-way."""
     if channel.interrupted and channel.verdict is None:
-        _fail_all(client, channel, {"interrupted": channel.rank})
+        _fail_all(client, channel, {"interrupted": channel.rank, "cause": channel.cause})
 
 
 def report_lost(client: Client, channel: ChannelCounts, text: str, died: list[int]) -> None:
@@ -41,7 +41,7 @@ def fail(channel: ChannelCounts, reason: Answer) -> None:
     elif "interrupted" in reason:
         channel.verdict = RankEndedError(
             f"{name_of(channel, reason['interrupted'])} was interrupted in a collective, and enters no other on this "
-            "communicator: continue with a new one, as from comm.Dup()"
+            f"communicator: continue with a new one, as from comm.Dup(). The cause was {reason['cause'] or 'unknown'}"
         )
     else:
         table = [reason["rows"][number] for number in reason["table"]]

@@ -268,7 +268,7 @@ def test_who_was_interrupted_is_told_so_at_the_next_call_and_so_are_those_who_wa
                     again(own, plan)
         comm.Barrier()
         if comm.rank:
-            with pytest.raises(hpcdl.RankEndedError, match="interrupted"):
+            with pytest.raises(hpcdl.RankEndedError, match=r"interrupted.*The cause was Alarm"):
                 go_on(own)
         comm.Barrier()
         own.Free()
