@@ -340,6 +340,21 @@ def test_weight_noise_that_backward_removes_is_no_mismatch(comm, gpu, stream):
     assert layer.weight.grad.tolist() == [[1, 1, 1]]
 
 
+def test_no_bucket_is_reduced_after_one_has_failed(comm, gpu):
+    """A rank that went on would wait in the next bucket's call, while its peers wait in the one that it has missed."""
+    seen = []
+
+    def reduce(bucket):
+        seen.append(bucket.index)
+        raise RuntimeError("out of memory")
+
+    ddp = DistributedDataParallel(nn.Linear(2, 2, device=gpu), comm, overlap=True, **SMALL)
+    ddp.reducer.hook = reduce
+    with pytest.raises(RuntimeError, match="out of memory"):
+        ddp(torch.ones(1, 2, device=gpu)).sum().backward()
+    assert seen == [0] and len(ddp.reducer.buckets) > 1
+
+
 def test_pinned_memory_does_not_grow_with_the_buckets(comm, gpu, torchdevice):
     def pinned(buckets):
         before = torchdevice.counts()

@@ -102,19 +102,20 @@ def test_a_hook_gets_the_buckets_in_order_and_its_result_counts(comm: MPI.Intrac
         ddp.register_comm_hook(None, hook)
 
 
-def test_no_bucket_is_reduced_after_one_has_failed(comm):
-    """A rank that went on would wait in the next bucket's call, while its peers wait in the one that it has missed."""
+def test_a_rank_whose_hook_fails_after_its_exchange_still_joins_the_later_buckets(comm):
+    """The other ranks then finish their step, and the program can tell them of the error."""
     seen = []
 
     def reduce(bucket):
         seen.append(bucket.index)
-        raise RuntimeError("out of memory")
+        if bucket.index == 0:
+            raise ValueError("not finite")
 
     ddp = DistributedDataParallel(network(), comm, overlap=True, **SMALL)
     ddp.reducer.hook = reduce
-    with pytest.raises(RuntimeError, match="out of memory"):
+    with pytest.raises(ValueError, match="not finite"):
         loss_of(ddp, data(0, comm.rank)).backward()
-    assert seen == [0] and len(ddp.reducer.buckets) > 1
+    assert seen == [*range(len(ddp.reducer.buckets))] != [0]
 
 
 def test_copies_and_pickles_train_on(comm: MPI.Intracomm) -> None:

@@ -32,6 +32,7 @@ class SequentialHooks:
         self._futures: list[Future[Any]] = []
         self._writers: dict[Bucket, set[Stream]] = {}
         self._handoffs: list[Handoff] = []
+        self._has_failed = False
 
     def note_stream(self, bucket: Bucket) -> None:
         """Note that the current stream writes to the bucket. Autograd gives each gradient the stream of its forward."""
@@ -49,15 +50,18 @@ class SequentialHooks:
             self.wait_for_writers(bucket)
             handoff = Handoff(bucket.flat)
             self._handoffs.append(handoff)
-            job = partial(handoff.run, job)
-        self._futures.append(self._jobs.submit(partial(self._run_after, self._futures[-1:], job)))
+            job = partial(self._run_on_gpu, handoff, job)
+        self._futures.append(self._jobs.submit(job))
 
-    @staticmethod
-    def _run_after(previous: list[Future[Any]], job: Callable[[], object]) -> None:
-        """Run a job unless the previous one has failed: the other ranks may still wait in that one's collective."""
-        for future in previous:
-            future.result()
-        job()
+    def _run_on_gpu(self, handoff: Handoff, job: Callable[[], object]) -> None:
+        """Run a job unless an earlier one has failed, as by a CUDA error: the peers may wait in that one's call."""
+        if self._has_failed:
+            return
+        try:
+            handoff.run(job)
+        except BaseException:
+            self._has_failed = True
+            raise
 
     def wait(self) -> None:
         """Wait until all hooks have returned, and make the current streams wait for their kernels."""
