@@ -13,7 +13,7 @@ import threading
 import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Iterable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn
@@ -286,8 +286,10 @@ class Channel(watch.ChannelCounts):
         """
         if getattr(error, "in_step", False):
             return
-        if not (self.cause or isinstance(error, GeneratorExit)):  # which only closes the steps of a failed call
-            self.cause = f"{error!r}"[:CAUSE_CHARACTERS]
+        cause = error.__context__ if isinstance(error, GeneratorExit) else error  # a failed wait closes the steps
+        if cause is not None and not self.cause:
+            with suppress(Exception):  # of the program's own __repr__
+                self.cause = f"{cause!r}"[:CAUSE_CHARACTERS]
         self.interrupted = True
         for partner in copied(self.partners):  # their plans stay open, as another thread may be running one
             partner.cause = partner.cause or self.cause

@@ -23,7 +23,7 @@ from hpcdl.comm.channel import _channels, channel
 from hpcdl.runtime.chain import Chain
 from hpcdl.runtime.compile.messages import SEGMENT_BYTES
 from hpcdl.runtime.compile.windowed import WINDOW
-from hpcdl.runtime.plan import Plan, in_flight
+from hpcdl.runtime.plan import Plan, finish, in_flight
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -280,6 +280,33 @@ def test_who_was_interrupted_is_told_so_at_the_next_call_and_so_are_those_who_wa
             hpcdl.allreduce(x, own)
     with pytest.raises(hpcdl.HpcdlError, match=r"interrupted half-way.*The cause was Alarm"):
         hpcdl.allreduce(x, own)
+    own.Free()
+
+
+class Unprintable(Exception):
+    def __repr__(self):
+        raise AttributeError("no such attribute")
+
+
+@pytest.mark.parametrize(("error", "cause"), [(Alarm(), "Alarm"), (Unprintable(), "unknown")], ids=["plain", "no repr"])
+def test_an_error_in_a_blocking_wait_stays_itself_and_is_named_later(comm, error, cause):
+    own = comm.Dup()
+    hpcdl.barrier(own)
+
+    def steps():
+        try:
+            yield
+        except BaseException as closing:
+            channel(own).interrupt(closing)
+            raise
+
+    def wait(request):
+        raise error
+
+    with pytest.raises(type(error)):
+        finish(steps(), wait)
+    with pytest.raises(hpcdl.HpcdlError, match=f"The cause was {cause}"):
+        hpcdl.barrier(own)
     own.Free()
 
 
