@@ -272,6 +272,28 @@ def test_only_one_rank_aborts_when_all_fail_outside_a_group(failure: str, tmp_pa
     assert sorted(path.name for path in tmp_path.iterdir()) == ["waits-1", "waits-2"]
 
 
+INTERRUPTED_IN_ITS_WAIT = """
+import time, types
+from hpcdl.diagnostics import job_abort
+from mpi4py import MPI
+
+def sleep(seconds):
+    if seconds >= 1:
+        raise KeyboardInterrupt
+
+job_abort.time = types.SimpleNamespace(monotonic=time.monotonic, sleep=sleep)
+if MPI.COMM_WORLD.rank == 1:
+    1 / 0
+MPI.COMM_WORLD.Barrier()
+"""
+
+
+@loses_ranks
+def test_a_signal_does_not_cancel_an_abort_that_waits_for_its_turn() -> None:
+    done = run_ranks(2, "-c", INTERRUPTED_IN_ITS_WAIT, options=ulfm(), timeout_s=HANG_S)
+    assert done.returncode == 1 and "sys.excepthook" not in done.stderr, done.stderr
+
+
 @loses_ranks
 def test_where_ranks_could_not_rely_on_the_detector_they_do_not_begin() -> None:
     begins = "from hpcdl.survive import Survivors\nwith Survivors() as survivors: print(survivors.size)"

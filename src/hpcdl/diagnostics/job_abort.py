@@ -120,11 +120,13 @@ def wait_until_read(*extra_descriptors: int) -> None:
 
 def abort_job(world: MPI.Intracomm, status: int) -> None:
     """End all ranks, once the launcher has forwarded this rank's output."""
-    wait_until_read()
-    # Under ULFM, Open MPI 5's mpiexec may hang, or return 0, if several ranks abort at the same moment.
-    if "OMPI_MCA_mpi_ft_enable" in os.environ:
-        time.sleep(ULFM_TURN_S * min(world.rank, ULFM_TURNS))
-    world.Abort(status)
+    try:
+        wait_until_read()
+        # Under ULFM, Open MPI 5's mpiexec may hang, or return 0, if several ranks abort at the same moment.
+        if os.environ.get("OMPI_MCA_mpi_ft_enable", "0") not in ("0", "false"):  # noqa: SIM112
+            time.sleep(ULFM_TURN_S * min(world.rank, ULFM_TURNS))
+    finally:  # also if a signal handler raises
+        world.Abort(status)
 
 
 def _unread(descriptor: int) -> int:
