@@ -45,7 +45,7 @@ class SequentialHooks:
 
     def reduce(self, hook: Hook, bucket: Bucket) -> None:
         """Queue `hook(bucket)` after the earlier jobs, and return at once."""
-        job = partial(hook, bucket)
+        job: Callable[[], object] = partial(hook, bucket)
         if not bucket.device.is_host:
             self.wait_for_writers(bucket)
             handoff = Handoff(bucket.flat)
