@@ -136,7 +136,7 @@ def first_failure(folder: Path, arguments: list[str], variables: dict[str, str])
         output.seek(0)
         said = output.read()
     failed = re.search(r"^(?:FAILED|ERROR) (.+?)(?: - |$)", said, re.MULTILINE)
-    if status == 1 and failed:
+    if failed and (status == 1 or "::" in failed[1]):  # a KeyboardInterrupt that escapes from a test gives status 2
         return failed[1].removeprefix("tests/")
     if status not in (0, 5):  # else all have passed, or there was none; a file that cannot be read tells nothing
         print(f"pytest {' '.join(arguments)} ended with status {status}:\n{said[-3000:]}", file=sys.stderr)
