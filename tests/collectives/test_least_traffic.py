@@ -62,12 +62,13 @@ def excess(collective, nodes, kind, counts=None, root=0):
     return max(sent.values()) / least, algorithm.name
 
 
-def allowed(collective, name, sizes, counts, kind):
+def allowed(collective, name, nodes, counts, kind):
     """Return the limit of that ratio. docs/reference/auto.md gives the reason for each exception."""
-    count = len(sizes)
+    sizes, count = [*map(len, nodes)], len(nodes)
+    is_regular = min(sizes) == max(sizes) and nodes == placed(sizes, "consecutive", None)
     if collective == "broadcast" and kind == "device" and count > 2:
         return 2
-    if collective == "allreduce" and name == "ring" and min(sizes) < max(sizes):
+    if collective == "allreduce" and name == "ring" and not is_regular:
         return max(sizes) * count / (count - 1)
     if collective == "reduce_scatter" and max(sizes) == 1:
         adds_on_owners = name in ("ring", "circulant", "stream") if counts is None else name == "stream"
@@ -85,6 +86,15 @@ def test_the_calls_of_sharded_training_send_the_least(sizes, kind):
             counts = (BLOCK,) * sum(sizes) if collective == "allgatherv" else None
             ratio, name = excess(collective, nodes, kind, counts)
             assert ratio <= 1.05, (collective, name, nodes)
+
+
+@pytest.mark.parametrize(
+    ("collective", "sizes", "kind"),
+    [("allgather", (2,) * 43, "private"), ("reduce_scatter", (2,) * 47, "private"), ("allgather", (1,) * 36, "device")],
+)
+def test_many_equal_nodes_send_the_least_with_ranks_dealt_in_turn(collective, sizes, kind):
+    ratio, name = excess(collective, placed(sizes, "in turn", None), kind)
+    assert ratio <= 1.05, name
 
 
 @pytest.mark.parametrize(
@@ -106,7 +116,7 @@ def test_every_collective_sends_the_least_on_any_nodes(most_nodes, draws):
         counts = drawn_counts(dice, sum(sizes)) if has_counts else None
         root = dice.randrange(sum(sizes)) if collective in ("reduce", "broadcast") else 0
         ratio, name = excess(collective, nodes, kind, counts, root)
-        assert ratio <= allowed(collective, name, sizes, counts, kind), (collective, name, kind, nodes, counts)
+        assert ratio <= allowed(collective, name, nodes, counts, kind), (collective, name, kind, nodes, counts)
 
 
 @pytest.mark.parametrize("name", ["by_node", "by_node:stream", "by_node:direct", "stream"])

@@ -38,7 +38,8 @@ class Position:
     @cached_property
     def shape(self) -> Shape:
         """The communicator as the choice of an algorithm sees it; equal on all ranks."""
-        return Shape(tuple(map(len, self.nodes)), self.memory, self.over_tcp)
+        is_consecutive = all(node[-1] - node[0] < len(node) for node in self.nodes)
+        return Shape(tuple(map(len, self.nodes)), self.memory, self.over_tcp, is_consecutive)
 
     @cached_property
     def size(self) -> int:

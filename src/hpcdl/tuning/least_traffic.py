@@ -51,10 +51,10 @@ def _choice_for_blocks(collective: str, nbytes: int, shape: Shape, kind: str, sh
     gathers = collective == "allgather"
     avoids_ring = kind not in HOST and nodes > FEW_GPU_NODES  # NCCL would launch a group for each of its rounds
     if nodes == shape.size:  # a reduce-scatter then keeps its algorithm, and so its bits
-        return "direct" if gathers and avoids_ring and nodes < MANY_NODES else None
+        return "direct" if gathers and avoids_ring else None
     if is_skewed(shares) or (gathers and needs_helpers(shares)):
         return "by_node:direct"
-    if nodes >= MANY_NODES and min(shape.sizes) == max(shape.sizes):
+    if nodes >= MANY_NODES and min(shape.sizes) == max(shape.sizes) and shape.is_consecutive:
         return None
     if avoids_ring:
         return "by_node:direct" if gathers else "by_node:stream"

@@ -33,6 +33,8 @@ class Shape(NamedTuple):
     memory: bool
     over_tcp: bool = True
     """Whether the messages between nodes travel without RDMA."""
+    is_consecutive: bool = True
+    """Whether each node's ranks are numbered consecutively. The cost model assumes so."""
 
     @property
     def size(self) -> int:
