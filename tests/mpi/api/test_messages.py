@@ -2,6 +2,7 @@
 
 import array
 import gc
+import threading
 import time
 import tracemalloc
 import weakref
@@ -206,7 +207,8 @@ def test_a_rank_that_waits_for_a_message_advances_its_collectives(fresh, monkeyp
 
 def test_an_interrupt_cancels_a_blocking_receive_but_not_a_work(fresh, monkeypatch):
     def interrupt(*_):
-        raise KeyboardInterrupt
+        if threading.current_thread() is threading.main_thread():  # no signal reaches the progress thread
+            raise KeyboardInterrupt
 
     abandoned = np.zeros(4)
     work = hpcdl.irecv(np.zeros(2), fresh.rank, fresh, tag=1)

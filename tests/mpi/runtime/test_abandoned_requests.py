@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import subprocess
 import sys
+import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,7 +31,8 @@ class Interrupted(BaseException):
 
 
 def interrupt(*_: object) -> None:
-    raise Interrupted
+    if threading.current_thread() is threading.main_thread():  # no signal reaches the progress thread
+        raise Interrupted
 
 
 class Stuck:
