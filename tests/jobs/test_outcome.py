@@ -38,6 +38,14 @@ def test_one_ranks_stop_is_no_stop_if_another_dies_while_it_saves(ends, launcher
     assert outcome.status not in (0, 75) and not outcome.requeue
 
 
+@pytest.mark.parametrize(("end", "status"), [(137, 75), (LOST, 75), (1, 9)])
+def test_a_rank_that_has_stopped_may_be_killed_for_another_ones_os_exit(end, status):
+    """MPICH's mpiexec then returns 75, or the number of its own signal."""
+    report = report_of((75, end), SIGUSR1)
+    report.stopped = {"1"}
+    assert decide(report, 9, is_asked=True, is_cancelled=False)[:2] == (status, status == 75)
+
+
 @pytest.mark.parametrize(("ends", "is_cut_off"), [((75, 75), False), ((75, 137), True), ((75, LOST), True)])
 def test_the_log_says_if_a_stop_has_killed_a_rank(ends, is_cut_off):
     outcome = decide(report_of(ends, SIGUSR1), 75, is_asked=True, is_cancelled=False)

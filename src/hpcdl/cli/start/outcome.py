@@ -67,8 +67,11 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
     if _died_before_listening(report, launcher_status, failures, is_asked):
         return Outcome(STOPPED, requeue=not is_cancelled)
     all_stopped = all_ended_well and bool(report.stopped_senders())
-    # Where one rank stops and the others go on, it aborts the job with that status.
-    if all_stopped or (launcher_status == STOPPED and set(failures) <= {*KILLED}):
+    # Where one rank stops and the others go on, it aborts the job with that status. After os._exit(75), mpiexec kills
+    # the ranks that wait in MPI_Finalize, and may return the number of that signal.
+    has_left_abruptly = STOPPED in report.ends.values() and report.started <= report.stopped_senders()
+    is_aborted = launcher_status == STOPPED or has_left_abruptly
+    if all_stopped or (is_aborted and set(failures) <= {*KILLED}):
         # A launcher that aborts sends SIGTERM too, so that is a request only if no rank was killed or lost.
         requests = report.signals - {SIGINT, SIGHUP} - (set() if all_stopped else {SIGTERM})
         is_asked = is_asked or report.is_preempted
