@@ -215,3 +215,12 @@ def test_hydra_does_not_give_this_nodes_gpus_to_a_node_that_has_others(other, is
     answers = HYDRA | {"srun --ntasks-per-node=1 printenv": f"srun: a warning\n2,3\n{other}\n"}
     launch = chosen(MPICH, GPUS | {"SLURM_JOB_NUM_NODES": "2"}, answers)
     assert (launch.launcher[:3] == ["env", "-u", "CUDA_VISIBLE_DEVICES"]) == is_withheld
+
+
+@pytest.mark.parametrize(
+    ("gpus", "nodes", "value"),
+    [("SLURM_GPUS", "3", "1"), ("SLURM_GPUS", "1", None), ("SLURM_GPUS_PER_NODE", "3", None)],
+)
+def test_open_mpis_daemons_span_all_nodes_where_a_step_takes_all_gpus(gpus, nodes, value):
+    launch = chosen(OPEN_MPI, {gpus: "3", "SLURM_JOB_NUM_NODES": nodes}, PRTERUN)
+    assert launch.variables.get("PRTE_MCA_ras_base_launch_orted_on_hn") == value

@@ -100,6 +100,10 @@ def choose(
             warnings.append(f"{launcher[0]} cannot apply {' '.join(placement)}: {remedy}")
         # mpiexec starts one SLURM task on each node, which needs the resources of all ranks there, not those of one.
         _drop(variables, PER_TASK)
+        if mpi.vendor == OPEN_MPI and "SLURM_GPUS" in variables and variables.get("SLURM_JOB_NUM_NODES", "1") != "1":
+            # With --gpus each step asks for all of the job's GPUs, so that of the daemons must include this node.
+            for prefix in "PRTE", "OMPI":  # from and before Open MPI 5
+                variables.setdefault(f"{prefix}_MCA_ras_base_launch_orted_on_hn", "1")
     if variables.get("SLURM_JOB_GPUS"):
         warnings += _gpu_warnings(variables, site, mpi)
         # Hydra's mpiexec gives this node's list of GPUs to all ranks, so unset it if other nodes have other GPUs.
