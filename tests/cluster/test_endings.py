@@ -188,6 +188,7 @@ def strike(slurm, job, target, cause, launcher):
 def play(slurm, folder, name, launcher, text):
     """Run one row with a job file's text, and return what has come of it."""
     target, cause, moment = name.split("-")
+    is_plain = text == PLAIN
     if cause.endswith("by_TERM"):  # as in a job file without --signal, or at a site that does not send it
         text = re.sub("(?m)^#SBATCH --signal.*", "", text)
     code = stops.program(moment) if moment in stops.PROGRAMS else PROGRAM
@@ -210,7 +211,7 @@ def play(slurm, folder, name, launcher, text):
     options += ["--partition=low", "--gres=seat"] if cause.startswith("preempt") else []
 
     # Under srun the idle step starts when the program has begun.
-    is_unheard = text == PLAIN or moment in ("launching", "starting", "filtered") or target == "all"
+    is_unheard = is_plain or moment in ("launching", "starting", "filtered") or target == "all"
     has_idle_step = not (launcher == "srun" and is_unheard)
 
     def have_reached(point):
