@@ -224,7 +224,7 @@ def test_what_fails_hangs_or_is_missing_is_a_problem_and_not_an_end(
 
 
 @pytest.mark.skipif(not (standard.ROOT / ".venv" / "bin" / "mpiexec").exists(), reason="there is no .venv")
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_quick_run_measures_and_writes_it_up_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     committed = (standard.RESULTS / "standard.md").read_bytes()
     every = [one for one in standard.measurements(True) if one.mpi == "mpich"]

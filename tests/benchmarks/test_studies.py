@@ -117,7 +117,7 @@ def test_the_page_on_modes_has_what_was_measured() -> None:
     assert "| sync: all-reduce of every gradient | 1000 | 2 | 2.0 | 86.00 |" in page
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not (find_spec("torch") and find_spec("mlxtend")), reason="torch or mlxtend is not installed")
 def test_a_variant_is_trained_and_timed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sgd_variants, "STEP_MS", 1)

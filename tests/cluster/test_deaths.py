@@ -42,7 +42,7 @@ TABLE = {
 
 
 @pytest.mark.parametrize("part", TABLE)
-@pytest.mark.exhaustive(only=["between", "new_group", "during"])
+@pytest.mark.exhaustive(only=["between", "new_group", "during", "pairs"])
 def test_when_a_rank_on_another_host_dies_the_survivors_fare_as_with_gloo(tmp_path, part):
     pytest.importorskip("torch")
     cases, variables = TABLE[part]

@@ -65,6 +65,7 @@ def trained(job: Job) -> tuple[dict[int, str], dict[str, bytes]]:
     return {int(epoch): line for epoch, line in found}, {name: each.numpy().tobytes() for name, each in state.items()}
 
 
+@pytest.mark.exhaustive
 def test_a_training_goes_on_to_the_same_bits_after_its_limit_and_after_the_loss_of_a_node(
     slurm: Slurm, tmp_path: Path
 ) -> None:
@@ -117,6 +118,7 @@ def test_a_training_goes_on_on_as_many_ranks_as_there_are(slurm: Slurm, tmp_path
     assert losses == pytest.approx(losses_in(alone.stdout), rel=0.01)
 
 
+@pytest.mark.exhaustive
 def test_a_cancelled_training_leaves_no_process_and_is_not_queued_again(slurm: Slurm, tmp_path: Path) -> None:
     mark = f"HPCDL_TEST_JOB={tmp_path}"
     words = ["--nodes=2", ONE_A_NODE, *TRAIN, "--epochs", "10000"]
@@ -156,6 +158,7 @@ os.write(1, f"rank {hpcdl.rank()} on {socket.gethostname()} sees {os.environ.get
 
 
 @needs_mpich
+@pytest.mark.exhaustive
 def test_the_distribution_and_the_gpu_binding_that_sbatch_is_given_hold(slurm: Slurm, tmp_path: Path) -> None:
     (tmp_path / "places.py").write_text(PLACES)
     options = "--distribution=cyclic", "--gpus-per-node=2", "--gpu-bind=map_gpu:1,0"
@@ -282,6 +285,7 @@ hpcdl.allreduce(np.ones(3))
 
 
 @needs_mpich
+@pytest.mark.exhaustive
 def test_a_lost_rank_that_slurm_was_told_to_ignore_is_noticed_by_the_others(slurm: Slurm, tmp_path: Path) -> None:
     (tmp_path / "loses.py").write_text(LOSES)
     script = 'srun --mpi=pmi2 --kill-on-bad-exit=0 "$PYTHON" loses.py'

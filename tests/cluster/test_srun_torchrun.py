@@ -44,8 +44,7 @@ def result(log):
 
 
 @pytest.mark.parametrize(("per_node", "launcher", "backend"), [(2, HPCDL_RUN, "hpcdl"), (1, TORCHRUN, "gloo")])
-@pytest.mark.thorough
-@pytest.mark.exhaustive(only="1")
+@pytest.mark.exhaustive
 def test_two_nodes_get_the_weights_of_hpcdl_run_and_of_gloo_or_a_remedy(slurm, tmp_path, per_node, launcher, backend):
     if is_open_mpi():
         log = trained(slurm, tmp_path / "ours", TORCHRUN, 1, "hpcdl", "FAILED")

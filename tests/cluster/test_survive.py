@@ -41,8 +41,7 @@ def hosts() -> Iterator[Hosts]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.thorough
-@pytest.mark.exhaustive(but="hosts 1 and 3 are parted from 2 and 4")
+@pytest.mark.exhaustive
 def test_whatever_is_lost_those_with_a_quorum_go_on_and_the_others_raise(kind: str, hosts: Hosts) -> None:
     found = survive_soak.on_hosts(hosts, dict(survive_soak.kinds_across())[kind], limit_s=HANG_S)
     assert found.wrong() == []

@@ -128,6 +128,7 @@ def test_a_released_job_file_is_requeued_and_fails_at_a_crash(slurm, tmp_path, r
     requeue_then_crash(slurm, tmp_path, text, [] if is_first else ["my.py"], env, stop)
 
 
+@pytest.mark.exhaustive
 def test_the_epilog_outlasts_kill_wait_and_the_job_runs_in_a_read_only_folder(slurm, tmp_path):
     """Each node has another, empty file system there."""
     (tmp_path / "my.py").write_text(PROGRAM)

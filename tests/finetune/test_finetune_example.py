@@ -126,7 +126,7 @@ def assert_plain_gradient(comm, tmp_path, is_pretrained):
 
 @pytest.mark.ranks(1, 3)
 @pytest.mark.parametrize("model", ["small", "pretrained"])
-@pytest.mark.exhaustive(but="small-np3")
+@pytest.mark.exhaustive
 def test_it_is_so_on_other_numbers_of_ranks(comm, tmp_path, model):
     assert_plain_gradient(comm, tmp_path, model == "pretrained")
 

@@ -64,6 +64,7 @@ def loss_of(done):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("adapter", [[], ["--lora", 8, "--lora-targets", "all-linear,lm_head"]], ids=["all", "lora"])
+@pytest.mark.exhaustive(only="all")
 def test_a_tuned_base_model_stops_and_its_predictions_are_its_answers(adapter, prepare, command, folder):
     held = [chat(QUESTION, "Elsewhere."), chat("Hm?", "No."), chat(QUESTION, "In /scratch.")]
     task = [*prepare(train=[chat(QUESTION, "In /scratch.")] * 8, held=held), *adapter]
@@ -84,6 +85,7 @@ def test_a_tuned_base_model_stops_and_its_predictions_are_its_answers(adapter, p
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.exhaustive
 def test_a_validation_file_is_scored_whole_and_on_the_adapters_base(prepare, command, folder):
     train, held = (
         [{"text": f"{name} text {n}"} for n in range(count)] for name, count in (("train", 40), ("held", 19))
@@ -135,6 +137,7 @@ def test_wrong_options_of_the_adapter_are_refused(saved_model, tmp_path):
         ("float32", "bf16", "float32"),
     ],
 )
+@pytest.mark.exhaustive(but="bfloat16-bf16-bfloat16")
 def test_frozen_weights_keep_their_16_bits_under_a_16_bit_precision(stored, precision, held, prepare, command, folder):
     task = [*prepare(getattr(torch, stored), train=[chat("a", "b")] * 20), "--lora", 4, "--data", "train.jsonl"]
     weights = load_file(folder / "base" / "model.safetensors")
@@ -170,6 +173,7 @@ print(peak() - before)
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 @pytest.mark.real_start
+@pytest.mark.exhaustive
 def test_loading_takes_little_more_memory_than_the_file(saved_model, tmp_path):
     small, large = (saved_model(tmp_path / str(each), TEMPLATE, torch.bfloat16, width=each) for each in (32, 2560))
     before = (tmp_path / "2560" / "model.safetensors").read_bytes()

@@ -94,6 +94,7 @@ def test_a_wrong_line_is_refused_by_name(words):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.exhaustive(but="0")
 def test_any_line_is_understood_or_refused_in_one_line(seed):
     random = Random(seed)
     values = [

@@ -7,6 +7,7 @@ from pages import ROOT
 from hpcdl.testing import run_ranks
 
 thorough = pytest.mark.thorough
+exhaustive = pytest.mark.exhaustive
 
 
 @pytest.mark.parametrize(
@@ -14,8 +15,8 @@ thorough = pytest.mark.thorough
     [
         (3, "0:2", {"HPCDL_NODES": "2+1"}),
         pytest.param(2, "2:6", {}, marks=thorough),
-        pytest.param(4, "6:9", {"HPCDL_NODES": "0,1,0,1"}, marks=thorough),
-        pytest.param(3, "9:12", {"HPCDL_NODES": "1+2", "HPCDL_KERNEL": "0"}, marks=thorough),
+        pytest.param(4, "6:9", {"HPCDL_NODES": "0,1,0,1"}, marks=exhaustive),
+        pytest.param(3, "9:12", {"HPCDL_NODES": "1+2", "HPCDL_KERNEL": "0"}, marks=exhaustive),
         pytest.param(3, "12:15", {"HPCDL_SHARED": "0"}, marks=thorough),
     ],
     ids=str,

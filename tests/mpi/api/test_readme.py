@@ -157,7 +157,7 @@ def test_an_example_learns(
     assert re.fullmatch(says, "".join(comm.allgather(capsys.readouterr().out)))  # from one rank alone
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_the_example_of_a_pipeline_lowers_the_loss() -> None:
     done = run_ranks(4, "-m", "hpcdl.run", str(pages.ROOT / "examples" / "pipeline.py"), timeout_s=HANG_S)
     losses = [float(loss) for loss in re.findall(r"^epoch \d: loss (\S+) over 4 ranks$", done.stdout, re.MULTILINE)]

@@ -249,7 +249,7 @@ def nodes(comm):
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.ranks(2, 3)
 @pytest.mark.thorough
-@pytest.mark.exhaustive(only=["np3", "copy", "compression", "horovod"])
+@pytest.mark.exhaustive(only=["np3", "copy", "compression", "horovod", "sharded", "optimizer"])
 def test_every_two_uses_give_the_gradients_of_one_process_and_the_bytes_of_an_ordinary_loop(nodes, route):
     for case in all_cases():
         if case.route == route:

@@ -159,7 +159,7 @@ def reloaded(value):
 @pytest.mark.parametrize("nodes", ["2", "1+1"])
 @pytest.mark.parametrize("seeds", [range(2), range(2, 12), range(12, 100)], ids=["few", "more", "many"])
 @pytest.mark.thorough(but="few-2")
-@pytest.mark.exhaustive(only="many")
+@pytest.mark.exhaustive(only=["many", "more"])
 def test_a_life_ends_with_the_weights_of_torchs_wrapper(comm, begin, seeds, nodes):
     begin("gloo")
     for seed in seeds:

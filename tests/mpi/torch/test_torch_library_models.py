@@ -135,7 +135,7 @@ def test_a_subclass_keeps_its_behaviour_and_gets_global_statistics(comm, kind):
             torch.testing.assert_close(kept.eval()(x), plain.eval()(x))
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_converted_subclass_may_be_compiled(comm):
     plain = network(Pasted, Activated)
     model = DistributedDataParallel(convert_sync_batchnorm(copy.deepcopy(plain), comm), comm)

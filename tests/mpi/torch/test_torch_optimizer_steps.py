@@ -281,8 +281,7 @@ def test_accumulation_evaluation_and_other_phases_are_quiet(comm, wrap, messages
     assert not messages()
 
 
-@pytest.mark.thorough
-@pytest.mark.exhaustive(but="optimizer-step")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("what", ["step", "all"])
 def test_a_compiled_step_is_reduced(comm, wrap, what):
     ours, one = nn.Linear(5, 1).double(), nn.Linear(5, 1).double()

@@ -19,7 +19,7 @@ from hpcdl.torch.sharded.drop_in import heap  # noqa: E402
 pytestmark = pytest.mark.real_start
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_memory_while_training_saving_and_resuming():
     """In bytes a parameter, of which 4 * 2 + 12 are needed. A further copy of the parameters adds 4."""
     found = memory_of(2, "transformer")  # new ranks, whose baseline has nothing of earlier tests
@@ -43,7 +43,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it is about glibc's malloc")
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_activations_are_not_mapped_anew_in_each_step_unless_the_user_says_so():
     ours, users = (
         run_ranks(1, "-c", PAGE_FAULTS, env=env, timeout_s=HANG_S) for env in ({}, {"MALLOC_TRIM_THRESHOLD_": "0"})

@@ -61,7 +61,7 @@ def test_the_defaults_learn_iris_and_the_manuals_program_predicts_with_the_outpu
         assert program["names"] == ["0", "2", "1"]
 
 
-@pytest.mark.exhaustive(only="default")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("options", [["--epochs", 2], ["--target-accuracy", 0.9]], ids=["short", "default"])
 def test_the_test_loss_of_mnist_as_a_table_stays_below_one(comm, command, folder, options):
     train = public_table("mnist_5k.csv.gz", map(str, range(784)), comm, folder)

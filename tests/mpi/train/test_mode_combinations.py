@@ -92,10 +92,9 @@ def test_density_1_is_the_uncompressed_run_and_16_bits_are_close_to_it(comm, mod
     assert "ratio" not in plain.history[-1]
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.ranks(3)
 @every_mode
-@pytest.mark.exhaustive(but="local")
 def test_every_method_learns_on_fewer_bytes(comm, mode):
     mode = deterministic(mode, comm)
     for name, kind in COMPRESSIONS.items():
@@ -218,10 +217,9 @@ def test_options_of_dgcs_momentum_are_refused_where_the_optimiser_keeps_it(comm)
         run(BackupWorkersConfig(backups=0, compress=DGCConfig(nesterov=True)), comm, clip_norm=1.0)
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize(("stages", "split"), [(2, 1), (1, 2)])
-@pytest.mark.exhaustive(only="1-2")
 def test_replicas_of_stages_and_of_split_layers_compress_their_sum(comm, stages, split):
     mode = PipelineConfig(stages=stages, split=split)
     plain, dense = run(mode, comm), run(replace(mode, compress=TopKConfig(density=1.0)), comm)

@@ -182,8 +182,8 @@ def check_seed(seed, comm):
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(range(len(OPTIMISERS)), marks=pytest.mark.thorough),
-        pytest.param(range(len(OPTIMISERS), 60), marks=pytest.mark.exhaustive),
+        pytest.param(range(1), marks=pytest.mark.thorough),
+        pytest.param(range(1, 60), marks=pytest.mark.exhaustive),
     ],
     ids=str,
 )

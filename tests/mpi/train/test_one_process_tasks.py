@@ -132,7 +132,7 @@ def test_a_sound_task_equals_a_plain_loop_and_gets_no_warning(check):
     check(pairs("none"))
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_task_that_differs_between_processes_gets_a_message_with_the_cause(check):
     check(each_mistake_with_each_choice())
 

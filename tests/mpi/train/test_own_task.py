@@ -74,10 +74,9 @@ def test_every_mode_trains_a_users_model(train: Train, folder: Path, mode: str, 
     assert last_loss(done) < 1.09  # a guess comes to 1.10
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["cnn", "gpt"])
 @pytest.mark.parametrize("limit", [["--max-steps", 4], pytest.param([], marks=pytest.mark.exhaustive)], ids=str)
-@pytest.mark.exhaustive(only="gpt")
 def test_the_examples_are_trained_in_every_mode(train: Train, name: str, limit: list[object]) -> None:
     for mode in MODES:
         backups = ["--backups", 0] * (mode == "backup-workers")

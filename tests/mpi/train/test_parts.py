@@ -54,7 +54,7 @@ def check_layout(comm, folder, layout, seed):
 
 @every_layout
 @pytest.mark.thorough(but="replicated")
-@pytest.mark.exhaustive(only="replicas of a stage")
+@pytest.mark.exhaustive(only=["replicas of a stage", "split layers-np2"])
 def test_it_is_the_plain_loop_also_after_a_resume(comm, folder, layout):
     check_layout(comm, folder, layout, 4 * [*LAYOUTS].index(layout))
 

@@ -172,7 +172,7 @@ def uneven(optimizer, dtype=torch.float64):
 
 
 @pytest.mark.ranks(4)
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_sharded_split_layers_resume_in_any_layout_to_the_result_of_a_plain_loop(comm, folder):
     task = uneven(lambda parameters: torch.optim.AdamW(parameters, lr=0.01))
     layouts = [(1, 2, True), (1, 2, True), (2, 1, False), (2, 2, True), (1, 2, False), (1, 2, True), (2, 1, True)]
@@ -190,10 +190,9 @@ def test_sharded_split_layers_resume_in_any_layout_to_the_result_of_a_plain_loop
         assert_same_model(model, expected, case=(steps, mode))
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.exhaustive(only="dtype1")
 def test_sharding_split_layers_halves_the_state_and_a_resume_changes_no_bit(comm, folder, dtype):
     """16-bit parameters get master weights, so only the others have the bits of the unsharded run."""
 

@@ -66,6 +66,7 @@ def test_a_norm_below_the_limit_is_not_clipped(comm):
 
 
 @pytest.mark.ranks(4)  # so that the parts of a layer are not the default group
+@pytest.mark.exhaustive
 def test_split_layers_train_again_after_the_process_group_was_destroyed(comm, folder, begin):
     case = generate(1, batches="pair")
     for _ in range(10):  # so that the first run's groups have names that the second run's do not

@@ -155,8 +155,7 @@ def test_recomputed_blocks_keep_only_their_inputs_and_are_copied_with_the_model(
 
 
 @pytest.mark.parametrize("layout", ["replicated", "sharded optimiser", "sharded model", "stages"])
-@pytest.mark.thorough
-@pytest.mark.exhaustive(but="sharded optimiser")
+@pytest.mark.exhaustive
 def test_compiled_blocks_train_the_same_model(comm, folder, layout, monkeypatch):
     compiled = torch.compile
     monkeypatch.setattr(torch, "compile", lambda function: compiled(function, backend="aot_eager"))  # no C++

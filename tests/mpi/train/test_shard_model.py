@@ -44,7 +44,7 @@ def test_gradients_travel_in_the_wires_dtype(comm, folder, dtype, algorithm):
     assert not torch.equal(narrow[-1].bias, wide[-1].bias)
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_compressed_gradients_stay_near_the_plain_ones_and_resume_to_the_same_bits(comm, folder):
     case = generate(12, dtype=torch.float32)
     options = case.options() | {"recipe": Recipe(epochs=2)}
@@ -118,7 +118,7 @@ def test_16_bit_runs_follow_the_unsharded_one(comm, dtype, precision):
     assert ours[-1].loss == pytest.approx(theirs[-1].loss, rel=0.05)
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_resumed_run_keeps_its_algorithm_unless_another_is_asked_for(comm, folder):
     check_resumed_algorithm(comm, folder, SHARDED)
 

@@ -64,7 +64,7 @@ def fused(parameters):
     ],
     ids=["fused", "lars", "fp16"],
 )
-@pytest.mark.exhaustive(but="fused")
+@pytest.mark.exhaustive
 def test_same_result_has_the_unsharded_bits_also_when_resumed_on_other_ranks(
     comm, folder, make, optimizer, precision, mode
 ):
