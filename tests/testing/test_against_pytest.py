@@ -99,4 +99,5 @@ def test_ranks_that_die_before_their_first_test_show_the_reason(tmp_path, death,
     ranks = 2 * (mode == "mpiexec")
     done = projects.run(tmp_path, "-p", "hpcdl", "-rN", ranks=ranks, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
     assert done.status != 0 and "passed" not in done.verdicts.values(), done.output
-    assert done.output.count("said-it!") == 1 or (ranks and "said-it!" in done.output), done.output
+    may_repeat = ranks or death == "exit"  # pytest itself says that twice, in lines that the ranks can interleave
+    assert done.output.count("said-it!") == 1 or (may_repeat and "said-it!" in done.output), done.output
