@@ -14,7 +14,6 @@ lightning() {  # for the jobs that run it, and out of the other tests' sight
 
 exhaustive() {
     lightning
-    step .venv/bin/python -m pytest --all tests/jobs/test_stops.py -k lightning
     step make test-rest TIERS=exhaustive ARGS=--ignore=tests/cluster
     step make test-gpu TIERS=exhaustive
     step make test-finetune TIERS=exhaustive

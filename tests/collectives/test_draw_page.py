@@ -93,6 +93,7 @@ def reader(browser: Any, file: Path) -> Iterator[Reader]:
     assert [entry for entry in browser.get_log("browser") if entry["level"] != "INFO"] == []
 
 
+@pytest.mark.exhaustive
 def test_the_page_with_all_schedules_is_below_256_kib(file: Path) -> None:
     assert file.stat().st_size < 1 << 18
 
@@ -110,7 +111,7 @@ def test_the_page_with_all_schedules_is_below_256_kib(file: Path) -> None:
         ("by_master:ring, 8 ranks a node", 64, [8] * 8),
     ],
 )
-@pytest.mark.exhaustive(but="ring-64-None")
+@pytest.mark.exhaustive
 def test_the_pages_numbers_are_the_schedules(reader: Reader, name: str, ranks: int, nodes: list[int] | None) -> None:
     asked = evenly(name.split(",")[0], ranks, nodes=nodes)
     rounds = drawn(asked).rounds

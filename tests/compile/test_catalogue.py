@@ -107,7 +107,7 @@ for algorithm, n in (("star", 5), ("auto", 20_000)):
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_new_algorithm_is_drawn_proved_simulated_run_and_chosen(tmp_path):
     package = shutil.copytree(PACKAGE, tmp_path / "hpcdl", ignore=shutil.ignore_patterns("torch", "train"))
     (package / "collectives/algorithms/star.py").write_text(STAR)

@@ -107,7 +107,7 @@ def test_what_cannot_be_proved_is_refused(words, capsys):
     assert REFUSED[words] in capsys.readouterr().err
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.real_start
 def test_compiling_and_proving_need_no_mpi():
     code = "import sys; sys.modules['mpi4py'] = None; from hpcdl.cli.main import main; sys.exit(main(sys.argv[1:]))"

@@ -106,6 +106,7 @@ def run(end: End) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize("ends", [ENDS, MORE_ENDS], ids=["some", "more"])
 @pytest.mark.thorough
 @pytest.mark.real_start
+@pytest.mark.exhaustive(only="more")
 def test_a_rank_that_ends_out_of_turn_ends_the_job_and_is_named(ends: dict[str, End]) -> None:
     found = side_by_side(lambda how: run(ends[how]), ends)
     for how, done in found.items():
@@ -235,7 +236,7 @@ for step in range(3 + hpcdl.rank()):
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 def test_trainings_end_as_other_programs_do(tmp_path: Path) -> None:
     train = ["train", "--data", str(write_images(tmp_path / "data")), "--epochs", "100000"]

@@ -25,7 +25,7 @@ ENDS = {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_job_ends_after_a_call_of_very_many_messages():
     """MPICH queues the acknowledgements that do not fit its shared memory, and the sender waits for them."""
 

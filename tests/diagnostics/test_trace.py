@@ -68,6 +68,7 @@ def check(file: Path) -> None:
     ids=["some", "more"],
 )
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="more")
 def test_all_ranks_operations_are_in_one_whole_file_also_after_a_crash(ends: tuple[str, ...], tmp_path: Path) -> None:
     def traced(end: str) -> Any:
         (folder := tmp_path / str(ends.index(end))).mkdir()

@@ -32,7 +32,7 @@ def test_random_programs_give_what_mpi4py_gives(comm, library, library_stream, s
     message_programs.check_on_gpus(comm, seeds, [library])
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("ranks", "is_aware"), [(2, 1), pytest.param(3, 0, marks=pytest.mark.exhaustive)])
 def test_random_programs_with_both_libraries_give_what_mpi4py_gives(cupy, gpu, emulators, ranks, is_aware):
     """The emulators can make any MPI CUDA-aware. On a real GPU, that is left to the detection."""

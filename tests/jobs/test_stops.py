@@ -272,6 +272,7 @@ def test_sallocs_shell_leaves_it_to_hydra_to_find_the_jobs_node(monkeypatch):
 
 
 @pytest.mark.skipif(not LIGHTNING.exists(), reason="make test-all installs Lightning")
+@pytest.mark.exhaustive
 def test_the_manuals_lightning_program_saves_and_continues(tmp_path):
     text, path = (
         program("lightning_as_in_the_manual"),

@@ -169,7 +169,7 @@ def test_allreduce_leaves_its_measurements(tmp_path):
 
 
 @needs_torch
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_array_trains_with_the_value_of_its_number(tmp_path):
     sweep = ARRAY | {"OPTION": "--algorithm", "VALUES": "ring halving", "LAUNCH": "srun"}
     run = finished(tmp_path, template("array"), "--epochs=1", "--data", str(write_images(tmp_path)), **sweep)
@@ -179,7 +179,7 @@ def test_array_trains_with_the_value_of_its_number(tmp_path):
 
 
 @needs_torch
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_gpu_says_which_rank_takes_which(tmp_path):
     run = finished(tmp_path, template("gpu"), LAUNCH="srun", CUDA_VISIBLE_DEVICES="")
     assert re.search(r"^rank 1 on \S+: local rank 1, CUDA_VISIBLE_DEVICES .*, would take cuda:1$", run.log, re.M)

@@ -132,7 +132,7 @@ def on_ranks(nodes, variables, *program):
     return output(*mpiexec(), "-n", str(sum(map(int, nodes.split("+")))), "env", *settings, sys.executable, *program)
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_the_kernel_is_clean_under_the_address_and_undefined_behaviour_sanitizers(sanitized):
     tests = ["tests/kernel/test_arithmetic.py", "tests/kernel/test_queue.py", "-k", "not torch", "-s"]
     program = "import sys, pytest, hpcdl.kernel._native as kernel; print(kernel.__file__); sys.exit(pytest.main())"

@@ -161,7 +161,7 @@ def fuzz(*program, mutations, seed=0):
     assert count == len(cases(seed)) and min(refused, accepted) > 20 * mutations
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not CAN_COMPILE, reason="there is no C compiler")
 def test_no_input_makes_the_code_leave_its_buffers(tmp_path, monkeypatch):
     if not Path(subprocess.check_output(["cc", "-print-file-name=libasan.so"], text=True).strip()).exists():

@@ -105,7 +105,7 @@ for _ in range(2):
     assert found[:3] == found[3:] and len(found) == 6 and float(found[2]) < float(found[0])
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_it_learns_the_same_over_gloo() -> None:
     # In a start of its own: where a process goes on behind gloo's group, torch 2.13 may wait for ever. DDP's reducer
     # frees the group while it holds Python's lock, which a thread of that group wants.

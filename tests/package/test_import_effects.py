@@ -114,6 +114,7 @@ CONDITIONS_MET = (
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("way", "stages"), [("library", 6), ("run", 1)])
+@pytest.mark.exhaustive(only="library-6")
 def test_each_later_stage_changes_what_the_page_lists(way, stages, tmp_path):
     pytest.importorskip("torch")
     done = run_ranks(2, str(Path(__file__).with_name("process_snapshots.py")), way, str(tmp_path), timeout_s=HANG_S)

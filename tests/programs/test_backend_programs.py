@@ -61,6 +61,7 @@ def run(folder, text):
 
 @needs_torch
 @pytest.mark.real_start
+@pytest.mark.exhaustive
 def test_groups_are_made_again_whoever_is_late_and_the_program_ends_with_messages_pending(tmp_path):
     run(tmp_path, TRIALS)
 
@@ -126,6 +127,7 @@ print("done")
 
 
 @pytest.mark.skipif(os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") < 10 << 30, reason="needs 10 GiB")
+@pytest.mark.exhaustive
 def test_more_than_two_to_the_31_elements_are_summed(tmp_path):
     done = run_ranks(2, "-c", LONG, cwd=tmp_path, timeout_s=HANG_S)
     assert done.returncode == 0 and done.stdout.count("done") == 2, done.stderr

@@ -40,6 +40,7 @@ def run(folder, main, ranks=2, status=0, **env):
 
 
 @pytest.mark.real_start
+@pytest.mark.exhaustive
 def test_spawn_means_what_it_means_under_python(tmp_path):
     """spawning.txt is the output of `python spawning.py`, which takes a minute to start all its interpreters."""
     done = run_ranks(2, "-m", "hpcdl.run", str(HERE / "spawning.py"), cwd=tmp_path, timeout_s=HANG_S)
@@ -112,6 +113,7 @@ if rank == 1:
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 @pytest.mark.real_start(only="spawn")
+@pytest.mark.exhaustive(only="spawn")
 def test_workers_started_as_processes_train_once(tmp_path, method):
     main = f"""
 workers = [mp.get_context({method!r}).Process(target=work, args=(rank, "env://")) for rank in range(2)]

@@ -85,13 +85,14 @@ def test_under_mpiexec_the_variable_takes_mpis_ranks():
 
 @pytest.mark.parametrize("backend", ["gloo", "hpcdl"])
 @pytest.mark.real_start(only="hpcdl")
+@pytest.mark.exhaustive(only="hpcdl")
 def test_hpcdl_run_gives_these_weights_and_its_option_overrules_the_variable(tmp_path, weights, backend):
     launcher = ("-m", "hpcdl", "run", "--nproc-per-node", "2", "--backend", backend)
     assert trained(tmp_path, launcher, "gloo", HPCDL_REPLACE_GLOO="1")[0][:3] == [backend, "0", weights]
 
 
 @pytest.mark.parametrize("seed", range(10))
-@pytest.mark.exhaustive(but="0")
+@pytest.mark.exhaustive
 def test_after_kills_at_random_moments_torchrun_ends_with_the_same_weights_and_leaves_nothing(tmp_path, weights, seed):
     """One kill comes so many seconds after init_process_group is called, and one at a step."""
     rng = random.Random(seed)
@@ -236,6 +237,7 @@ def with_broken(folder, backend, ranks, names, **variables):
 @pytest.mark.parametrize(
     ("ranks", "names"), [("01", NEEDED + OPTIONAL), ("1", [*NEEDED[1:3], NEEDED[-1]])], ids=["all", "one"]
 )
+@pytest.mark.exhaustive(only="all")
 def test_under_the_variable_a_broken_private_name_leaves_all_ranks_with_gloo_and_one_line(tmp_path, ranks, names):
     for name, found, said in with_broken(tmp_path, "gloo", ranks, names, HPCDL_REPLACE_GLOO="1"):
         backend, line = ("hpcdl", REPLACED) if name in OPTIONAL else ("gloo", "stays with gloo")

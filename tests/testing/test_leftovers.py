@@ -109,6 +109,7 @@ def test_a_suite_may_have_more_tests_than_mpi_has_communicators(tmp_path, ranks,
     assert len((tmp_path / "jobs").read_text().split()) == jobs
 
 
+@pytest.mark.exhaustive
 def test_only_communicators_with_messages_are_kept_and_too_many_of_them_renew_the_ranks(tmp_path):
     tests = """
 import sys, pytest

@@ -5,7 +5,7 @@ import pytest
 from pretended import on_nodes
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.ranks(3)
 def test_late_ranks_change_no_bit(comm):
     with on_nodes(comm, "1+1+1") as on:
