@@ -30,6 +30,7 @@ MOST_REQUESTS = 1000
 def check_counts(sizes, rank, root, cases):
     from benchmarks.scale.played import first_use, function_calls, measure, played
 
+    hpcdl.barrier()  # a process's first call opens more, whatever the job's size
     with played(sizes, rank) as comm:
         assert first_use(comm).descriptors <= 1  # the watch's socket
         for name, nbytes, algorithm in cases:

@@ -64,11 +64,11 @@ def choose_algorithm(
     if in_memory and len(position.nodes) == 1 and (position.table is None or is_pairwise):
         return UNSCHEDULED["shared"]
     kind = "device" if call.kind == "nccl" else call.kind  # same algorithm, so same bits, by NCCL or MPI
+    # `radix` combines short pieces into few messages; `direct` sends each piece straight to its rank.
+    if is_pairwise and is_short:
+        return UNSCHEDULED["radix"]
     shares = node_shares(call, position)
     if is_pairwise:
-        # `radix` combines short pieces into few messages; `direct` sends each piece straight to its rank.
-        if is_short:
-            return UNSCHEDULED["radix"]
         name = least_traffic_choice(call.collective, nbytes, position.shape, kind, shares) or "direct"
     else:
         name = choose_for(call.collective, nbytes, position.shape, call.dtype, kind, position.table, shares)
@@ -78,7 +78,7 @@ def choose_algorithm(
 def node_shares(call: Signature, position: Position) -> Sequence[int]:
     """Return numbers in proportion to what each node's ranks own of the call's vector."""
     if call.collective in ("reduce_scatter", "allgather", "allgatherv") and type(call.counts) is tuple:
-        return [sum(call.counts[rank] for rank in node) for node in position.nodes]
+        return [sum(map(call.counts.__getitem__, node)) for node in position.nodes]
     return position.shape.sizes
 
 
