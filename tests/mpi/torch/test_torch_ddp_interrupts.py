@@ -14,7 +14,7 @@ from torch import nn  # noqa: E402
 
 from hpcdl.comm.backoff import Backoff  # noqa: E402
 from hpcdl.compress import Compression, TopK  # noqa: E402
-from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402
+from hpcdl.torch import DistributedDataParallel, DistributedOptimizer, broadcast_parameters  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -24,6 +24,7 @@ def trainer(route, comm):
     model = nn.Sequential(nn.Linear(600, 600), nn.Linear(600, 600))
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     if route == "optimizer":
+        broadcast_parameters(model.state_dict(), comm=comm)
         reducer = DistributedOptimizer(optimizer, comm=comm)._synchronizer.reducer
     else:
         options = {
