@@ -183,7 +183,8 @@ def check_seed(seed, comm):
     "seeds",
     [
         pytest.param(range(1), marks=pytest.mark.thorough),
-        pytest.param(range(1, 60), marks=pytest.mark.exhaustive),
+        # In parts, since sharded and pipelined runs keep communicators until the process group is destroyed.
+        *(pytest.param(range(first, first + 10), marks=pytest.mark.exhaustive) for first in range(1, 60, 10)),
     ],
     ids=str,
 )
