@@ -38,7 +38,9 @@ def least_traffic_choice(collective: str, nbytes: int, shape: Shape, kind: str, 
 
 def needs_two_levels(collective: str, nbytes: int, shape: Shape) -> bool:
     """Return whether a flat algorithm is ruled out, as it could cross between nodes once for each rank."""
-    return collective in ("reduce", "broadcast") and _is_long(nbytes, shape) and len(shape.sizes) < shape.size
+    is_rooted = collective in ("reduce", "broadcast")
+    has_scattered_blocks = collective in ("reduce_scatter", "allgather") and not shape.is_consecutive
+    return (is_rooted or has_scattered_blocks) and _is_long(nbytes, shape) and len(shape.sizes) < shape.size
 
 
 def _is_long(nbytes: int, shape: Shape) -> bool:
@@ -51,10 +53,10 @@ def _choice_for_blocks(collective: str, nbytes: int, shape: Shape, kind: str, sh
     gathers = collective == "allgather"
     avoids_ring = kind not in HOST and nodes > FEW_GPU_NODES  # NCCL would launch a group for each of its rounds
     if nodes == shape.size:  # a reduce-scatter then keeps its algorithm, and so its bits
-        return "direct" if gathers and avoids_ring else None
+        return "direct" if gathers and avoids_ring and nodes < MANY_NODES else None
     if is_skewed(shares) or (gathers and needs_helpers(shares)):
         return "by_node:direct"
-    if nodes >= MANY_NODES and min(shape.sizes) == max(shape.sizes) and shape.is_consecutive:
+    if nodes >= MANY_NODES and min(shape.sizes) == max(shape.sizes):
         return None
     if avoids_ring:
         return "by_node:direct" if gathers else "by_node:stream"
