@@ -10,6 +10,7 @@ import sys
 import time
 import warnings
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -31,7 +32,8 @@ def check_counts(sizes, rank, root, cases):
     from benchmarks.scale.played import first_use, function_calls, measure, played
 
     hpcdl.barrier()  # a process's first call opens more, whatever the job's size
-    with played(sizes, rank) as comm:
+    # On a busy machine a call lasts long enough for the watchdog to open a connection of its own.
+    with patch("hpcdl.diagnostics.watch.Watch._tick"), played(sizes, rank) as comm:
         assert first_use(comm).descriptors <= 1  # the watch's socket
         for name, nbytes, algorithm in cases:
             row = measure(comm, name, nbytes, root, algorithm)
