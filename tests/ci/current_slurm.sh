@@ -6,6 +6,7 @@ root=$PWD/build/slurm-trixie
 libraries=$root/usr/lib/x86_64-linux-gnu
 
 [ -e "$root/usr/bin/srun" ] || SUITE=trixie tests/guests/unpack.sh "$root" amd64 slurmctld slurmd slurm-client
+rm -f "$libraries"/slurm-wlm/mpi_pmix*  # in this unpacked copy it loads, but its steps hang
 mkdir -p "$root/wrappers"
 # Its programs need its newer C library, which the processes that they start must not inherit.
 # They act by their own name, and slurmctld runs its own path again.
