@@ -12,13 +12,18 @@ lightning() {  # for the jobs that run it, and out of the other tests' sight
         lightning==2.6.6 lightning-utilities torchmetrics pyyaml tqdm
 }
 
-exhaustive() {
-    lightning
-    step make test-rest TIERS=exhaustive ARGS=--ignore=tests/cluster
+# `exhaustive` names these three parts together. Steps that mostly use one core, or sleep, run beside each other.
+ranks() { step make test-rest TIERS=exhaustive TESTS=tests/mpi; }
+races() { beside gpus_and_models explorer; }
+launchers() { lightning; beside on_hosts on_this_host; }
+
+gpus_and_models() {
     step make test-gpu TIERS=exhaustive
     step make test-finetune TIERS=exhaustive
-    step make cluster-test TIERS=exhaustive
 }
+explorer() { step make test-rest TIERS=exhaustive TESTS=tests/races; }
+on_hosts() { step make cluster-test TIERS=exhaustive; }
+on_this_host() { step make test-rest TIERS=exhaustive ARGS="$(echo --ignore=tests/{cluster,mpi,races})"; }
 
 openmpi() {
     step make test MPI=openmpi TESTS=tests/mpi
@@ -58,7 +63,7 @@ guests() {
     step make test-arm
 }
 
-parts=(ci exhaustive openmpi slurm gpus versions guests)
+parts=(ci ranks races launchers openmpi slurm gpus versions guests)
 passed=build/test-passed  # a file for each part that has passed, with the state that it has passed in
 
 state() {  # a hash of the files that git does not ignore, committed or not, and of what else selects the cases
@@ -96,6 +101,7 @@ say_what_is_left() {
     echo "== parts left on this tree: ${left[*]:-none}"
 }
 
+set -- ${*/#exhaustive/ranks races launchers}
 for part; do
     [[ " ${parts[*]} " = *" $part "* ]] || { echo "the parts are ${parts[*]}, not $part" >&2; exit 2; }
 done

@@ -76,6 +76,11 @@ def test_a_stopped_run_continues_with_the_part_that_it_was_in(tree, signal, expe
     assert run(tree) == (0, left, ["none"])
 
 
+def test_the_exhaustive_cases_have_one_name_and_pass_in_three_parts(tree):
+    status, parts, left = run(tree, "exhaustive", AT="make test-gpu TIERS=exhaustive", ACTION="exit 1")
+    assert (status, parts) == (1, ["ranks", "races", "launchers"]) and {*parts} & {*left} == {"races"}
+
+
 def test_a_named_part_runs_although_it_has_passed(tree):
     assert "gpus" not in run(tree, "gpus")[2]
     status, parts, left = run(tree, "gpus", AT=STEP_OF_GPUS, ACTION="exit 1")
