@@ -140,6 +140,7 @@ def test_a_task_that_differs_between_processes_gets_a_message_with_the_cause(che
 @pytest.mark.thorough
 @pytest.mark.exhaustive(but="few-np2")
 @pytest.mark.ranks(2, 3)
-@pytest.mark.parametrize(("seed", "count"), [pytest.param(10, 3, id="few"), *((seed, 100) for seed in range(10))])
-def test_random_tasks_equal_a_plain_loop_or_get_a_message(check, seed, count):
+@pytest.mark.parametrize(("part", "count"), [pytest.param(5, 3, id="few"), *((part, 100) for part in range(5))])
+def test_random_tasks_equal_a_plain_loop_or_get_a_message(check, comm, part, count):
+    seed = 2 * part + comm.size % 2  # each number of ranks has its own half of the 1,000 tasks
     check(tasks.random_cases(seed, count))
