@@ -32,6 +32,7 @@ DURING = [f"killed:{call}:2:{ms}" for call in ("buckets", "long", "asynchronous"
 LIBFABRIC = {"MPIR_CVAR_CH4_NETMOD": "ofi"}
 TABLE = {
     "pairs": (PAIRS, {}),
+    "sample": (AT_ONCE[:2], {}),
     "at_once": (AT_ONCE, {}),
     "libfabric": (PAIRS[:2], LIBFABRIC),
     "between": (BETWEEN, {}),
@@ -42,7 +43,7 @@ TABLE = {
 
 
 @pytest.mark.parametrize("part", TABLE)
-@pytest.mark.exhaustive(only=["between", "new_group", "during", "pairs"])
+@pytest.mark.exhaustive(only=["between", "new_group", "during", "pairs", "at_once"])
 def test_when_a_rank_on_another_host_dies_the_survivors_fare_as_with_gloo(tmp_path, part):
     pytest.importorskip("torch")
     cases, variables = TABLE[part]

@@ -184,6 +184,7 @@ def test_hpcdl_job_writes_a_job_that_sbatch_takes_and_tells_of_one_that_it_does_
     assert "Invalid feature specification" in slurm.on(1, *command, "--constraint=a|b")
 
 
+@pytest.mark.exhaustive
 def test_a_loop_of_ones_own_is_stopped_queued_again_and_finished(slurm: Slurm, tmp_path: Path) -> None:
     env = variables(**fork_server.variables())
     job = slurm.submit(ONE_A_NODE, RUN, ROOT / "examples" / "own_loop.py", "--epochs=8", cwd=tmp_path, env=env)

@@ -38,6 +38,7 @@ MODULES = Path("/usr/share/modules/init/bash")
 @pytest.mark.skipif(
     not (MODULES.exists() and shutil.which("mpiexec.openmpi")), reason="apt-get install environment-modules openmpi-bin"
 )
+@pytest.mark.exhaustive
 def test_a_cluster_with_a_module_of_its_own_mpi_and_no_internet(tmp_path: Path) -> None:
     """This machine is the login node; the four hosts reach nothing but each other."""
     for name in ("clone", "bin", "mpi", "modules"):

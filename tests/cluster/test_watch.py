@@ -76,6 +76,7 @@ hpcdl.allreduce(np.ones(3))
 
 
 @pytest.mark.skipif(is_open_mpi(), reason="Open MPI's launcher ends the job when it misses a daemon")
+@pytest.mark.exhaustive
 def test_the_stall_report_names_a_first_host_that_is_down() -> None:
     """It prints how late the report is, which the manual bounds by 10 s."""
     with Hosts(3) as hosts:

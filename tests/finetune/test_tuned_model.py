@@ -64,7 +64,7 @@ def loss_of(done):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("adapter", [[], ["--lora", 8, "--lora-targets", "all-linear,lm_head"]], ids=["all", "lora"])
-@pytest.mark.exhaustive(only="all")
+@pytest.mark.exhaustive
 def test_a_tuned_base_model_stops_and_its_predictions_are_its_answers(adapter, prepare, command, folder):
     held = [chat(QUESTION, "Elsewhere."), chat("Hm?", "No."), chat(QUESTION, "In /scratch.")]
     task = [*prepare(train=[chat(QUESTION, "In /scratch.")] * 8, held=held), *adapter]

@@ -177,7 +177,7 @@ def test_the_doctor_shows_progress_and_writes_a_report_that_can_be_pasted(cupy, 
 
 
 @pytest.mark.real_start
-@pytest.mark.exhaustive(but="crash")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["crash", "hang", "error"])
 def test_a_route_that_does_not_finish_is_named(cupy, with_nccl, tmp_path, fault):
     (file := tmp_path / "report.md").write_text("Verdict: PASSED, in an earlier run")

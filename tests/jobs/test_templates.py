@@ -187,7 +187,7 @@ def test_gpu_says_which_rank_takes_which(tmp_path):
 
 
 @needs_torch
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_train_stops_at_a_signal_with_a_checkpoint_and_is_queued_again(tmp_path):
     words = "--epochs", "100000", "--data", str(write_images(tmp_path))
     with Run(tmp_path, template("train"), *words, LAUNCH="srun", PYTHON=sys.executable) as run:

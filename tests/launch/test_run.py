@@ -178,7 +178,7 @@ def test_a_rank_that_others_wait_for_in_vain_ends_the_job(tmp_path: Path, begin:
     assert run.returncode != 0 and re.search(says, run.stderr), run.stderr
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="finds the ranks in /proc")
 def test_a_second_ctrl_c_ends_the_job_while_a_rank_waits_for_a_stuck_one(tmp_path: Path) -> None:
     there = tmp_path / "there"

@@ -268,7 +268,7 @@ CALLS = (
     "bystanders",
 )
 PAIRS = [f"{EVENTS[i]}:{CALLS[j]}:{2 + (i + j) % 2}" for i in range(5) for j in range(5)]
-SAMPLE = PAIRS[2::3]  # has each of their events and calls
+SAMPLE = ["killed:backward:2", "exits:asynchronous:2", "destroys:recv:3"]
 OTHERS = [f"{event}:{call}:3" for event in EVENTS for call in CALLS if f"{event}:{call}:3" not in PAIRS]
 OTHERS += [f"killed:{call}:3" for call in ("new_group", "meeting", "creating", "opening")]
 

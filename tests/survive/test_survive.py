@@ -187,6 +187,7 @@ def test_what_was_not_promised_is_found() -> None:
 
 
 @loses_ranks
+@pytest.mark.exhaustive
 def test_a_rank_that_is_late_is_no_loss_and_one_that_is_frozen_is() -> None:
     patient, cold = played(
         {"policy": "exact", "ranks": 3, "faults": [kill(1, 15) | {"kind": "delay", "seconds": 6.0}]},

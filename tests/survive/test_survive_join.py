@@ -76,6 +76,7 @@ def test_new_ranks_join_with_new_numbers_and_the_state_of_a_peer_and_more_may_jo
 
 
 @loses_ranks
+@pytest.mark.exhaustive
 def test_ranks_that_have_joined_are_survived_as_others_are_and_so_is_the_one_that_has_the_state(tmp_path: Path) -> None:
     after = "total(); survivors.rank in (0, 5) and die()"
     told = "has mine sum 26 members (1, 3, 4) lost [2, 0, 5]"
@@ -83,6 +84,7 @@ def test_ranks_that_have_joined_are_survived_as_others_are_and_so_is_the_one_tha
 
 
 @loses_ranks
+@pytest.mark.exhaustive
 def test_who_cannot_be_joined_stays_without(tmp_path: Path) -> None:
     """A member is lost while others are started, or what was started never joins."""
     # Rank 1 dies in place of its Spawn: the members have agreed to grow, and nobody can join without it.

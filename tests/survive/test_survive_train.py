@@ -68,6 +68,7 @@ def test_where_rank_0_is_lost_another_one_prints_logs_and_saves(data: str, tmp_p
 
 @loses_ranks
 @needs_torch
+@pytest.mark.exhaustive
 def test_without_a_quorum_it_ends_with_status_1_and_can_be_resumed_by_fewer(data: str, tmp_path: Path) -> None:
     words = f"--survive --data {data} --epochs 4 --batch-size 128 --base-batch 128 --resume "
     words += f"--checkpoint {tmp_path}/saved --log-dir {tmp_path} --status {tmp_path}/status"
@@ -107,6 +108,7 @@ def test_lost_and_joining_ranks_and_stops_do_not_change_the_model(data: str, tmp
 
 @loses_ranks
 @needs_torch
+@pytest.mark.exhaustive
 def test_whoever_is_killed_at_whatever_message_and_replaced_or_not_the_model_is_one(data: str) -> None:
     words, chance = f"--data {data} --batch-size 48 --epochs 3", Random(0)
     sha = trained(1, f"{words} --same-result").stdout.splitlines()[-1]
@@ -157,6 +159,7 @@ def test_a_rank_that_computes_wrong_numbers_leaves_the_others(data: str) -> None
 
 @loses_ranks
 @needs_torch
+@pytest.mark.exhaustive
 def test_a_lost_rank_is_replaced_and_the_new_one_by_another(data: str, tmp_path: Path) -> None:
     words = f"--survive --data {data} --epochs 4 --replace --schedule onecycle --log-dir {tmp_path}"
     done = trained(3, f"{words} --fault 1:60 --fault 3:80")
@@ -170,6 +173,7 @@ def test_a_lost_rank_is_replaced_and_the_new_one_by_another(data: str, tmp_path:
 
 @loses_ranks
 @needs_torch
+@pytest.mark.exhaustive
 def test_a_rank_that_cannot_begin_is_not_replaced_for_ever(data: str) -> None:
     done = trained(3, f"--survive --data {data} --epochs 2 --replace --fault 1:60 --fault 3:0")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -214,7 +218,7 @@ def test_a_fault_counts_ranks_from_0() -> None:
 
 @loses_ranks
 @needs_torch
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_federated_rounds_lose_and_gain_ranks_and_resume_to_the_same_model(data: str, tmp_path: Path) -> None:
     words = f"--data {data} --batch-size 16 --mode federated --clients 6 --compress topk --checkpoint {tmp_path}"
     first = trained(3, f"{words}/parts --epochs 2 --survive --replace --fault 0:40")
@@ -227,7 +231,7 @@ def test_federated_rounds_lose_and_gain_ranks_and_resume_to_the_same_model(data:
 
 @loses_ranks
 @needs_torch
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_compare_measures_the_ranks_that_are_left_also_if_one_fails_meanwhile(data: str, tmp_path: Path) -> None:
     start = ("-c", PLANTED.replace("== 4", "== 3").replace("WHAT", "raise KeyError('fed up')"))
     done = trained(4, f"--survive --compare --data {data} --max-steps 3 --fault 0:10 --status {tmp_path}/status", start)

@@ -245,6 +245,7 @@ def test_under_mpiexec_a_hang_ends_at_its_limit_with_the_stacks_of_all_ranks(pro
 
 @pytest.mark.real_start
 @pytest.mark.parametrize("name", ["before_a_barrier_in_its_teardown", "while_rank_0_holds_the_interpreter"])
+@pytest.mark.exhaustive
 def test_under_mpiexec_a_stuck_rank_hides_no_failure(project, name):
     done = run(project, f"dying.py::test_fails_{name}", ranks=2)
     assert done.status != 0 and "AssertionError: rank 1 has a reason" in done.output, done.output
@@ -285,6 +286,7 @@ def test_coverage_measures_all_ranks(project, ranks):
 
 
 @pytest.mark.parametrize("page", ["test-your-own-mpi-code.md", "write-your-own.md"])
+@pytest.mark.exhaustive(only="write-your-own.md")
 def test_the_commands_of_a_page_print_what_it_shows(page, tmp_path):
     here = {name: value for name, value in environment().items() if not name.startswith("HPCDL_")}
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"

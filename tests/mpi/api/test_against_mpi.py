@@ -35,6 +35,7 @@ def laid_out(dice, x):
 
 
 @pytest.mark.usefixtures("small_pieces")
+@pytest.mark.exhaustive(only="np4")
 def test_collectives_of_schedules(comm):
     alike, mine = Random(comm.size), np.random.default_rng(comm.rank)
     for on in clusters(comm):

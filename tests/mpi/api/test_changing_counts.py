@@ -359,10 +359,9 @@ for step in range(2):
 
 
 @needs_kernel
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.skipif((sys.platform, platform.machine()) != ("linux", "x86_64"), reason="has its system calls' numbers")
 @pytest.mark.parametrize("name", ["gatherv", "allgatherv"])
-@pytest.mark.exhaustive(only="gatherv")
 def test_long_pieces_arrive_where_a_rank_may_not_copy_between_processes(name):
     ended = run_ranks(2, "-c", WITHOUT_DIRECT_COPIES, name, timeout_s=HANG_S)
     assert ended.returncode == 0, ended.stdout + ended.stderr

@@ -286,8 +286,7 @@ def test_a_hook_replaced_on_one_rank_during_training_is_an_error_on_all(nodes):
 
 
 @pytest.mark.parametrize("compiled", ["module", "wrapper"])
-@pytest.mark.thorough
-@pytest.mark.exhaustive(only="wrapper")
+@pytest.mark.exhaustive
 def test_a_compiled_model_has_the_bits_of_no_overlap(nodes, compiled):
     class Traceable(Model):
         def forward(self, tokens):

@@ -127,7 +127,7 @@ def check(comm, command, folder, monkeypatch):
     return check_cases
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_sound_task_equals_a_plain_loop_and_gets_no_warning(check):
     check(pairs("none"))
 
