@@ -15,7 +15,7 @@ run() {
     echo "== $*"
     ranks "$@" >/tmp/output 2>&1
     [[ $? =~ ^(${STATUS:-0})$ ]] || fail "$*"
-    grep -v 'UCX  WARN  IB' /tmp/output | tail -n 40
+    grep -av 'UCX  WARN  IB' /tmp/output | tail -n 40
     for n in "${!hosts[@]}"; do
         after=($(counters $((n + 1))))
         local mib=$(((after[0] - before[2 * n]) >> 20)) packets=$((after[1] - before[2 * n + 1]))
@@ -53,7 +53,7 @@ doctor() {
 DOCTOR='from hpcdl.cli import doctor, main; doctor.devices.probe_in_subprocess = lambda: {"ended": ""}; raise SystemExit(main.main(["doctor"]))'  # without torch
 
 locked_memory() (
-    ulimit -S -l 131072
+    ulimit -S -l 163840  # UCX's pools and its cached registrations reach 128.3 MiB in sums.py
     run 4 mpich 1+1 -c "$DOCTOR"
     says 'RDMA between nodes'
     says 'warning locked memory.*ulimit -S -l hard'
