@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from limits import HANG_S
 
+from hpcdl.launch.reporter import has_signal
 from hpcdl.testing import Job, run_ranks
 
 pytest.importorskip("torch", reason="torch is not installed")
@@ -199,6 +200,27 @@ def test_a_second_ctrl_c_ends_the_job_while_a_rank_waits_for_a_stuck_one(tmp_pat
                     job.process.wait(3)
         assert job.process.wait(HANG_S) != 0
     assert "KeyboardInterrupt" in (tmp_path / "output").read_text()
+
+
+@pytest.mark.thorough
+@pytest.mark.real_start
+@pytest.mark.skipif(sys.platform != "linux", reason="finds the rank's threads in /proc")
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1], ids=["TERM", "USR1"])
+def test_an_executable_gets_sruns_signal_whichever_thread_of_the_rank_takes_it(number: int) -> None:
+    program = "trap 'exit 75' TERM USR1; echo ready; while kill -0 $PPID; do sleep 0.1; done"
+    command = [sys.executable, *RUN, "--no-python", "sh", "-c", program]
+    env = os.environ | {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "1", "SLURM_PROCID": "0"}
+    with subprocess.Popen(command, env=env, stdout=subprocess.PIPE) as rank:
+        try:
+            assert rank.stdout.readline() == b"ready\n"
+            while not has_signal(rank.pid, "SigCgt", number):
+                time.sleep(0.05)
+            threads = {*map(int, os.listdir(f"/proc/{rank.pid}/task"))} - {rank.pid}
+            # Linux offers a signal first to the thread that kill names.
+            os.kill(max(each for each in threads if not has_signal(each, "SigBlk", number)), number)
+            assert rank.wait(HANG_S) == 75
+        finally:
+            rank.kill()
 
 
 def test_a_jobs_warning_that_comes_while_the_program_starts_is_not_lost(tmp_path: Path) -> None:

@@ -122,21 +122,25 @@ def _run_executable(command: list[str]) -> None:
     if os.environ["RANK"] == "0":
         print(f"hpcdl: {command[0]} gets torchrun's variables, but its collectives are torch's own", file=sys.stderr)
     process = subprocess.Popen(command)
-    for signum in (signal.SIGINT, *REQUESTS):
-        signal.signal(signum, lambda *_: None)
+    signal.signal(signal.SIGINT, lambda *_: None)
     # mpiexec signals a rank's whole process group. srun and a job's reporter, as its parent, signal only this process.
     if sys.platform == "linux" and (rank_destination() or classify().by == SRUN):
         _forward_parents_signals(process)
+    else:
+        for signum in REQUESTS:
+            signal.signal(signum, lambda *_: None)
     status = process.wait()
     sys.exit(128 - status if status < 0 else status)
 
 
 def _forward_parents_signals(process: subprocess.Popen[bytes]) -> None:
     """Pass this process's signals from its parent on to the child, until that has ended."""
+    for signum in REQUESTS:  # one that another thread takes has no known sender, and must not be lost
+        signal.signal(signum, lambda number, _: process.send_signal(number))
     awaited = {*REQUESTS, signal.SIGCHLD}
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
     while process.poll() is None:
-        arrived = signal.sigtimedwait(awaited, 1.0)  # between two waits, another thread may take SIGCHLD
+        arrived = signal.sigtimedwait(awaited, 1.0)  # between two waits, another thread may take a signal
         if arrived and arrived.si_signo in REQUESTS:
             note_request(arrived.si_signo)
             if arrived.si_pid == os.getppid():
