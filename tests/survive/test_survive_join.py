@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
 from beside import side_by_side
 from limits import HANG_S
 from ulfm import loses_ranks, open_mpi  # noqa: F401  open_mpi is a fixture
