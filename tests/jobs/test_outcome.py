@@ -59,9 +59,11 @@ def test_the_log_says_if_a_stop_has_killed_a_rank(ends, is_cut_off):
         ((), 0, SIGTERM, 75),
         ((143, LOST), 15, SIGTERM, 75),
         ((143, LOST), 143, SIGUSR1, 75),
+        ((143, 14), 143, SIGTERM, 75),  # Open MPI aborts a rank whose peer's socket has closed
         ((), 143, SIGTERM, 75),
         ((0, 0), 0, SIGUSR1, 0),
         ((1, 143), 1, SIGTERM, 1),
+        ((143, 1), 1, SIGTERM, 1),  # a rank that aborts the job may be the last to end
         ((137, 143), 137, SIGTERM, 137),
         ((), 137, SIGTERM, 137),
         ((0, LOST), 0, SIGTERM, 1),
@@ -76,7 +78,9 @@ def test_a_preempted_job_continues_if_sigterm_has_ended_it_and_nothing_has_faile
 
 
 @pytest.mark.parametrize("has_timed_out", [False, True])
-@pytest.mark.parametrize(("ends", "launcher_status"), [((143, 137), 15), ((), 143), ((1, 143), 1), ((), 137)])
+@pytest.mark.parametrize(
+    ("ends", "launcher_status"), [((143, 137), 15), ((143, 14), 143), ((), 143), ((1, 143), 1), ((), 137)]
+)
 def test_a_partly_stopped_job_continues_only_if_the_time_limit_has_ended_it(ends, launcher_status, has_timed_out):
     report = report_of(ends, SIGUSR1, SIGTERM)
     report.stopped, report.has_timed_out = {"0"}, has_timed_out

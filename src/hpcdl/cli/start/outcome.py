@@ -102,7 +102,9 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
 def _unfinished_warning(report: Report, launcher_status: int, failures: list[int], all_ended_well: bool) -> str:
     """Return why the job is to continue later, if SLURM's SIGTERM has ended its ranks; else an empty string."""
     first_failure = failures[0] if failures else 0 if report.started else launcher_status
-    died_of_sigterm = first_failure == 128 + SIGTERM and set(failures) <= {*KILLED}
+    # Open MPI may abort the peers of a dead rank. Its mpiexec still returns the status of the cause.
+    has_no_other_cause = set(failures) <= {*KILLED} or launcher_status == 128 + SIGTERM
+    died_of_sigterm = first_failure == 128 + SIGTERM and has_no_other_cause
     if report.stopped_senders():
         return UNSAVED_AT_LIMIT if died_of_sigterm and report.has_timed_out else ""
     if report.has_finished or not report.is_preempted:
