@@ -149,7 +149,7 @@ def test_a_rank_that_has_left_excuses_no_failure(tmp_path, case):
 def test_peers_in_mpi4pys_calls_are_named_at_once_and_the_job_is_queued_at_its_limit(tmp_path, at_limit):
     action = {"killed": "SIG_DFL", "deaf": "SIG_IGN"}[at_limit]
     text = program("own_flag_mpi4py").replace("sys.exit", f"signal.signal(signal.SIGTERM, signal.{action}); sys.exit")
-    with Job(tmp_path, text) as job:
+    with Job(tmp_path, text, shell=("env", "--default-signal=HUP", "bash")) as job:  # the tests may run under nohup
         job.ask()
         job.until(lambda: "rank 0: stopped; rank 1: not stopped" in job.log)
         assert not job.requeued
