@@ -223,6 +223,23 @@ def test_an_executable_gets_sruns_signal_whichever_thread_of_the_rank_takes_it(n
             rank.kill()
 
 
+LISTS_CALLS = """
+import builtins
+from hpcdl.comm import waits
+from hpcdl.launch import main
+builtins.calls, waiting = [], waits.waiting
+waits.waiting = lambda comm, call, **options: calls.append(call) or waiting(comm, call, **options)
+main(["-c", "print(calls[-1])"])
+"""
+
+
+@pytest.mark.thorough
+def test_the_ranks_last_call_before_the_program_is_a_barrier() -> None:
+    """Over libfabric, about one Iallreduce in a thousand returns with its data unsent, and its peer then hangs."""
+    run = run_ranks(2, "-c", LISTS_CALLS, timeout_s=HANG_S)
+    assert (run.returncode, run.stdout.split()) == (0, ["Barrier"] * 2), run.stderr
+
+
 def test_a_jobs_warning_that_comes_while_the_program_starts_is_not_lost(tmp_path: Path) -> None:
     early = "import signal, sys, hpcdl\nsignal.raise_signal(signal.SIGUSR1)\n"
     script = write(tmp_path, early + "with hpcdl.preemption() as stop:\n    sys.exit(75 * stop())\n")

@@ -149,7 +149,7 @@ def _run(world: MPI.Intracomm, node_ranks: Sequence[int], options: Options, log_
         options.program.insert(1, f"--local-rank={node_ranks.index(world.rank)}")
     if options.kind == "stdin":  # which launchers connect to rank 0 only
         options.source = watched(world).bcast(sys.stdin.buffer.read() if world.rank == 0 else None)
-        watched(world).Barrier()  # as in master(): the program may never call MPI
+    watched(world).Barrier()  # last, as in master(): the program may wait for its peers without calling MPI
     with ending:
         script.run(options)
 
