@@ -237,7 +237,7 @@ sys.exit(main(["selftest", "--only", "tree,int16,sum,contiguous,9,plain", "--lim
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("what", "says"),
     [

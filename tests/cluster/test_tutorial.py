@@ -22,6 +22,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_a_first_sbatch_in_what_the_first_page_has_set_up(tmp_path: Path) -> None:
     folder = pages.copy_of_the_repository(tmp_path)
     (folder / ".venv").symlink_to(sys.prefix)  # as make venv would make it, which tests/docs/test_tutorial.py does

@@ -93,6 +93,7 @@ def test_the_stall_report_names_a_first_host_that_is_down() -> None:
     assert re.search(rf"rank\S* [01].* \({NAMES}1\) (does not answer|cannot be reached)", report), report
 
 
+@pytest.mark.exhaustive
 def test_a_rank_of_another_host_is_missed_by_its_hosts_name_and_a_trace_of_two_hosts_is_one_file(
     tmp_path: Path,
 ) -> None:

@@ -104,9 +104,8 @@ def run(end: End) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("ends", [ENDS, MORE_ENDS], ids=["some", "more"])
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.real_start
-@pytest.mark.exhaustive(only="more")
 def test_a_rank_that_ends_out_of_turn_ends_the_job_and_is_named(ends: dict[str, End]) -> None:
     found = side_by_side(lambda how: run(ends[how]), ends)
     for how, done in found.items():

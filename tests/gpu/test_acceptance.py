@@ -164,6 +164,7 @@ sys.exit(main(["doctor", *sys.argv[1:]]))
 
 
 @pytest.mark.real_start
+@pytest.mark.exhaustive
 def test_the_doctor_shows_progress_and_writes_a_report_that_can_be_pasted(cupy, with_nccl, tmp_path):
     private = {"NCCL_DEBUG_FILE": f"{tmp_path}/log", "NCCL_NET_NOTE": f"{getpass.getuser()}@{platform.node()}"}
     file, env = tmp_path / "report.md", {"HPCDL_NCCL": ""} | private

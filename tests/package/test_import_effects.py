@@ -156,7 +156,7 @@ print((resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before) / len(blocks
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="mallopt is glibc's")
 @pytest.mark.parametrize(("function", "blocks"), [("keep_freed_memory", 100), ("return_freed_memory", 1)])
 def test_mallopt_decides_whether_freed_memory_is_faulted_in_again(function, blocks):

@@ -110,6 +110,7 @@ print("done")
 
 
 @needs_torch
+@pytest.mark.exhaustive
 def test_horovods_names_are_where_horovod_has_them(tmp_path):
     run(tmp_path, MODULES)
 

@@ -237,7 +237,7 @@ def with_broken(folder, backend, ranks, names, **variables):
 @pytest.mark.parametrize(
     ("ranks", "names"), [("01", NEEDED + OPTIONAL), ("1", [*NEEDED[1:3], NEEDED[-1]])], ids=["all", "one"]
 )
-@pytest.mark.exhaustive(only="all")
+@pytest.mark.exhaustive
 def test_under_the_variable_a_broken_private_name_leaves_all_ranks_with_gloo_and_one_line(tmp_path, ranks, names):
     for name, found, said in with_broken(tmp_path, "gloo", ranks, names, HPCDL_REPLACE_GLOO="1"):
         backend, line = ("hpcdl", REPLACED) if name in OPTIONAL else ("gloo", "stays with gloo")

@@ -243,6 +243,7 @@ def test_the_status_that_a_rank_leaves_with_is_the_jobs_which_can_see_that_its_r
 
 
 @loses_ranks
+@pytest.mark.exhaustive
 def test_a_rank_that_computes_for_longer_than_the_detector_waits_is_no_loss() -> None:
     done = run("if comm.rank == 1 == step: time.sleep(4)", ulfm(detector_s=3))
     assert done.stdout.splitlines() == ["6.0"] * 9, done

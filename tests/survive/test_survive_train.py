@@ -96,6 +96,7 @@ def test_without_a_quorum_it_ends_with_status_1_and_can_be_resumed_by_fewer(data
 
 @loses_ranks
 @needs_torch
+@pytest.mark.exhaustive
 def test_lost_and_joining_ranks_and_stops_do_not_change_the_model(data: str, tmp_path: Path) -> None:
     words = f"--data {data} --batch-size 48 --checkpoint {tmp_path}"
     whole = trained(1, f"{words}/whole --epochs 3 --same-result")

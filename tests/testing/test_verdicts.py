@@ -179,6 +179,7 @@ def test_under_mpiexec_all_tests_run_on_its_ranks_unless_they_are_marked_for_oth
     assert not [name for name in by_hand.verdicts if "np2" in name]
 
 
+@pytest.mark.exhaustive
 def test_after_a_death_the_remaining_tests_get_new_ranks_and_none_runs_twice(dying):
     assert re.search(
         r"The 2 ranks ended while this test ran, with status -?[1-9]", failure(dying, "test_rank_1_exits[np2]")
@@ -188,37 +189,44 @@ def test_after_a_death_the_remaining_tests_get_new_ranks_and_none_runs_twice(dyi
     assert not [*(dying.folder / ".pytest_cache/d/ranks").iterdir()]
 
 
+@pytest.mark.exhaustive
 def test_a_hang_ends_at_its_limit_with_the_stacks_of_all_ranks(dying):
     text = failure(dying, "test_hangs[np2]")
     assert re.search(r"Rank 0 of 2 is still at dying.py::test_hangs\[np2\] after 2 s:\n.*in test_hangs\n", text)
     assert "Failed: Timeout (>2.0s)" in text and "Rank 1 of 2 failed" in text and "/pluggy/" not in text
 
 
+@pytest.mark.exhaustive
 def test_a_timeout_interrupts_ranks_that_are_not_in_mpi(dying):
     text = failure(dying, "test_sleeps[np2]")
     assert "Rank 1 failed there, too: Failed: Timeout (>2.0s)" in text and "ranks ended" not in text
 
 
 @pytest.mark.parametrize("name", ["before_a_barrier_in_its_teardown", "while_rank_0_holds_the_interpreter"])
+@pytest.mark.exhaustive
 def test_a_stuck_rank_hides_no_failure(dying, name):
     text = failure(dying, f"test_fails_{name}[np2]")
     assert "AssertionError: rank 1 has a reason" in text and "not all ranks finished it" in text
 
 
+@pytest.mark.exhaustive
 def test_a_barrier_in_unittests_tear_down_hides_no_failure(dying):
     text = failure(dying, "TestUnittest::test_fails_before_a_barrier_in_tear_down[np2]")
     assert text.count("AssertionError: rank 1 has a reason") == 1 and "not all ranks finished it" in text
 
 
+@pytest.mark.exhaustive
 def test_ranks_that_have_all_failed_finish_a_slow_teardown(dying):
     assert "abnormally" not in failure(dying, "test_fails_everywhere_before_a_slow_teardown[np2]")
 
 
+@pytest.mark.exhaustive
 def test_a_hang_at_exit_fails_the_last_test(dying):
     assert dying.verdicts["test_skipped[np1]"] == "skipped"
     assert "had to be killed" in failure(dying, "test_hangs_at_exit[np1]")
 
 
+@pytest.mark.exhaustive
 def test_a_rank_that_has_failed_ends_the_job_with_its_error_and_the_others_stacks(dying):
     name = "test_fails_while_the_other_computes[np2]"
     assert dying.verdicts[name] == "skipped failed"  # its subtest, and itself
@@ -229,6 +237,7 @@ def test_a_rank_that_has_failed_ends_the_job_with_its_error_and_the_others_stack
     assert "in test_fails_while_the_other_computes" in stacks and "in sleep_for_ever" in stacks
 
 
+@pytest.mark.exhaustive
 def test_a_skip_on_one_rank_fails_without_a_timeout_and_a_slow_rank_may_still_skip(dying):
     assert dying.verdicts["test_skips_late[np2]"] == "skipped", dying.output
     text = failure(dying, "test_skips_while_the_other_waits[np2]")

@@ -219,7 +219,7 @@ def test_last(finalizes): pass
 
 
 @pytest.mark.parametrize(("ranks", "level"), [(0, "single"), (3, "multiple")], ids=["started", "mpiexec"])
-@pytest.mark.exhaustive(only="mpiexec")
+@pytest.mark.exhaustive
 def test_ranks_that_cannot_connect_to_rank_0_report_by_mpi(tmp_path, ranks, level):
     write(tmp_path, conftest=FIREWALL, test_it=WITHOUT_TCP)
     done = run(tmp_path, "--show-capture=no", ranks=ranks, LEVEL=level)

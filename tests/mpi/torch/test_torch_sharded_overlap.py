@@ -444,7 +444,7 @@ def test_scripted_layers_and_functions_get_the_new_values(nodes, slow_network):
     close(torch.jit._state._python_cu.doubled(twins.ours.head.bias), 2 * twins.plain.head.bias)
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.filterwarnings("ignore")
 def test_a_model_may_be_compiled_while_its_parameters_are_on_their_way(nodes, slow_network):
     twins = Twins(nodes, **OVERLAP).train(2)
