@@ -10,6 +10,8 @@ from hpcdl.comm.job_report import STOPPED
 
 KILLED = (128 + SIGKILL, 128 + SIGTERM)
 """The statuses of ranks that a launcher ends, mostly because of something else."""
+LOST_PEER = 14
+"""Open MPI's MPI_ERR_UNKNOWN, with which it aborts a rank when a peer's socket closes."""
 UNSAVED_AT_LIMIT = "only some ranks have stopped before the time limit, so a save may be incomplete"
 
 
@@ -101,10 +103,9 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
 
 def _unfinished_warning(report: Report, launcher_status: int, failures: list[int], all_ended_well: bool) -> str:
     """Return why the job is to continue later, if SLURM's SIGTERM has ended its ranks; else an empty string."""
-    first_failure = failures[0] if failures else 0 if report.started else launcher_status
-    # Open MPI may abort the peers of a dead rank. Its mpiexec still returns the status of the cause.
-    has_no_other_cause = set(failures) <= {*KILLED} or launcher_status == 128 + SIGTERM
-    died_of_sigterm = first_failure == 128 + SIGTERM and has_no_other_cause
+    causes = [status for status in failures if status != LOST_PEER]
+    first_failure = causes[0] if causes else 0 if report.started else launcher_status
+    died_of_sigterm = first_failure == 128 + SIGTERM and set(causes) <= {*KILLED}
     if report.stopped_senders():
         return UNSAVED_AT_LIMIT if died_of_sigterm and report.has_timed_out else ""
     if report.has_finished or not report.is_preempted:
