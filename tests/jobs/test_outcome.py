@@ -81,6 +81,15 @@ def test_a_preempted_job_continues_if_sigterm_has_ended_it_and_nothing_has_faile
     assert decide(report, launcher_status, is_asked=False, is_cancelled=False)[:2] == (status, status == 75)
 
 
+@pytest.mark.parametrize("stopped", [{"0"}, {"0", "1"}])
+@pytest.mark.parametrize(("ends", "launcher_status"), [((), 143), ((143, 137), 15), ((), 137), ((), 1)])
+def test_a_preemptions_sigterm_may_reach_a_rank_after_all_have_stopped(ends, launcher_status, stopped):
+    report = report_of(ends, SIGTERM)
+    report.size, report.stopped, report.is_preempted = 2, stopped, True
+    outcome = decide(report, launcher_status, is_asked=False, is_cancelled=False)
+    assert outcome.requeue == (len(stopped) == 2 and launcher_status in (15, 143))
+
+
 @pytest.mark.parametrize("has_timed_out", [False, True])
 @pytest.mark.parametrize(
     ("ends", "launcher_status"), [((143, 137), 15), ((143, 14), 143), ((), 143), ((1, 143), 1), ((), 137)]

@@ -163,8 +163,12 @@ def test_peers_in_mpi4pys_calls_are_named_at_once_and_the_job_is_queued_at_its_l
 
 
 EXITS_WITH_0 = f"{PRELUDE}handle()\nuntil(lambda: asked)\nraise SystemExit"
+KILLED_AT_EXIT = """import atexit, signal
+atexit.register(lambda: (signal.signal(signal.SIGTERM, signal.SIG_DFL), signal.raise_signal(signal.SIGTERM)))
+"""
 PREEMPTED = {
     "asyncio-srun": (program("asyncio"), (75, QUEUED, True)),
+    "killed_at_exit-srun": (KILLED_AT_EXIT + program("agreed_flag"), (75, QUEUED, True)),
     "exit_0-mpiexec": (EXITS_WITH_0, (75, QUEUED, False)),
     "exit_0-srun": (EXITS_WITH_0, (75, QUEUED, False)),
     "no_handler-srun": (program("no_handler"), (75, QUEUED, False)),

@@ -22,7 +22,7 @@ class Report:
     is_certain: bool = False
     """Whether each rank is sure to have a reporter, and the launcher is plain mpiexec, with no verdict of its own."""
     size: int = 0
-    """The number of ranks, according to those that have started."""
+    """The number of ranks, according to those that have started or listen."""
     started: set[str] = field(default_factory=set)
     """The ranks that have a reporter. Under srun there are none."""
     is_listening: bool = False
@@ -106,6 +106,9 @@ def _unfinished_warning(report: Report, launcher_status: int, failures: list[int
     causes = [status for status in failures if status != LOST_PEER]
     first_failure = causes[0] if causes else 0 if report.started else launcher_status
     died_of_sigterm = first_failure == 128 + SIGTERM and set(causes) <= {*KILLED}
+    # Ranks that agree on a request may all stop before SLURM's signal reaches the last node.
+    if died_of_sigterm and report.is_preempted and 0 < report.size <= len(report.stopped):
+        return "a preemption's SIGTERM has ended ranks that had stopped already, and were exiting"
     if report.stopped_senders():
         return UNSAVED_AT_LIMIT if died_of_sigterm and report.has_timed_out else ""
     if report.has_finished or not report.is_preempted:

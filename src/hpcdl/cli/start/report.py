@@ -35,7 +35,6 @@ class Collector:
         """The ranks with a reporter whose program has neither stopped nor ended."""
         self._ended_at: dict[str, float] = {}
         self._rank_of: dict[str, int] = {}
-        self._size = 0
         self._is_closed = False
 
     def record(self, sender: str, event: str, number: int, address: str = "") -> str:
@@ -56,7 +55,7 @@ class Collector:
             self._ports[sender] = address, number
         elif event == "listening":
             report.is_listening = True
-            self._size = number
+            report.size = max(report.size, number)
         elif event in ("signalled", "stopping"):
             self._add_signal(number)
             return "noted" if report.signals else "ok"
@@ -84,7 +83,7 @@ class Collector:
             if self._has_failed or not self.report.signals:
                 return []
             stopped = {self._rank_of.get(sender) for sender in self.report.stopped_senders()}
-        return [rank in stopped for rank in range(self._size)]
+        return [rank in stopped for rank in range(self.report.size)]
 
     def _add_signal(self, number: int) -> None:
         if number and not (self._has_failed or self._has_exited_75):  # else it may be the launcher's, which aborts
