@@ -62,7 +62,7 @@ def test_the_log_says_if_a_stop_has_killed_a_rank(ends, is_cut_off):
         ((143, 14), 143, SIGTERM, 75),  # Open MPI aborts a rank whose peer's socket has closed
         ((), 143, SIGTERM, 75),
         ((143, 14), 14, SIGTERM, 75),
-        ((14, 143), 14, SIGTERM, 75),
+        ((14, 143), 14, SIGTERM, 14),
         ((14, 14), 14, SIGTERM, 14),
         ((143, 139), 143, SIGTERM, 139),
         ((0, 0), 0, SIGUSR1, 0),

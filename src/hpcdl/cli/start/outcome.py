@@ -103,9 +103,8 @@ def decide(report: Report, launcher_status: int, *, is_asked: bool, is_cancelled
 
 def _unfinished_warning(report: Report, launcher_status: int, failures: list[int], all_ended_well: bool) -> str:
     """Return why the job is to continue later, if SLURM's SIGTERM has ended its ranks; else an empty string."""
-    causes = [status for status in failures if status != LOST_PEER]
-    first_failure = causes[0] if causes else 0 if report.started else launcher_status
-    died_of_sigterm = first_failure == 128 + SIGTERM and set(causes) <= {*KILLED}
+    first_failure = failures[0] if failures else 0 if report.started else launcher_status
+    died_of_sigterm = first_failure == 128 + SIGTERM and set(failures) <= {*KILLED, LOST_PEER}
     # Ranks that agree on a request may all stop before SLURM's signal reaches the last node.
     if died_of_sigterm and report.is_preempted and 0 < report.size <= len(report.stopped):
         return "a preemption's SIGTERM has ended ranks that had stopped already, and were exiting"
