@@ -205,6 +205,7 @@ def test_every_set_is_run_by_lines_that_bench_understands_and_every_comparison_i
 
 
 @pytest.mark.real_start
+@pytest.mark.thorough
 def test_what_fails_hangs_or_is_missing_is_a_problem_and_not_an_end(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -148,7 +148,7 @@ print([name for name in ("mpi4py.MPI", "torch", "rich", "matplotlib") if name in
 
 
 @pytest.mark.parametrize("launch", [{"HPCDL_DETECT": "0"}, {"SLURM_STEP_ID": "0", "SLURM_NTASKS": "1"}])
-@pytest.mark.thorough(but="launch0")
+@pytest.mark.thorough
 def test_help_draw_and_simulate_start_neither_mpi_nor_torch(launch: dict[str, str]) -> None:
     environ = os.environ | launch
     done = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, timeout=HANG_S, env=environ)
@@ -209,6 +209,7 @@ log.info("alone")
 """
 
 
+@pytest.mark.thorough
 def test_log_lines_tell_rank_and_host_and_only_rank_0_says_how_it_goes() -> None:
     done = run_ranks(2, "-c", LOGS, timeout_s=HANG_S)
     # Each rank's lines in order; whose come first is the launcher's affair.

@@ -280,6 +280,7 @@ def test_the_watcher_tells_how_its_child_ended() -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="only Linux lets a child end with its parent")
+@pytest.mark.thorough
 def test_the_child_ends_with_its_watcher() -> None:
     def wait_for(processes: int) -> None:
         end = time.monotonic() + HANG_S

@@ -43,7 +43,7 @@ TABLE = {
 
 
 @pytest.mark.parametrize("part", TABLE)
-@pytest.mark.exhaustive(only=["between", "new_group", "during", "pairs", "at_once"])
+@pytest.mark.exhaustive(only=["between", "new_group", "during", "pairs", "at_once", "libfabric"])
 def test_when_a_rank_on_another_host_dies_the_survivors_fare_as_with_gloo(tmp_path, part):
     pytest.importorskip("torch")
     cases, variables = TABLE[part]

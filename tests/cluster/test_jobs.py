@@ -142,6 +142,7 @@ assert hpcdl.local_rank() == hpcdl.rank() % 2
 """
 
 
+@pytest.mark.exhaustive
 def test_a_job_is_what_its_file_says_also_from_an_interactive_session(slurm: Slurm, tmp_path: Path) -> None:
     (tmp_path / "where.py").write_text(WHERE)
     session = ["srun", "--mpi=pmi2", "-n1", "-c3", "--mem=100", "--cpu-bind=mask_cpu:0x1"]
@@ -206,6 +207,7 @@ def test_is_skipped(comm): pytest.skip("on all ranks")
 
 
 @needs_mpich
+@pytest.mark.exhaustive
 def test_srun_tests_on_the_ranks_that_it_has(slurm: Slurm, tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(ON_THREE_RANKS)
     (script := tmp_path / "test.sbatch").write_text(f"#!/bin/bash\nsrun --mpi=pmi2 {sys.executable} -m pytest\n")
@@ -350,6 +352,7 @@ if os.environ["SLURM_ARRAY_TASK_ID"] == "1":
 """
 
 
+@pytest.mark.exhaustive
 def test_the_last_task_of_an_array_requeues_no_other(slurm: Slurm, tmp_path: Path) -> None:
     (tmp_path / "my.py").write_text(STOPS_ONCE)
     job = slurm.submit("--array=0-1", "--nodes=1", ONE_A_NODE, RUN, "my.py", cwd=tmp_path, env=variables())

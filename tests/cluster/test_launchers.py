@@ -81,6 +81,7 @@ def test_torchtitans_line_starts_each_nodes_ranks_from_its_own_launcher(hosts, t
     assert (tmp_path / ".hpcdl-launch-secret").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.exhaustive
 def test_variables_name_the_nodes_and_all_launchers_end_with_the_status_of_the_last_restart(hosts, tmp_path):
     common = {"PET_NNODES": "2", "PET_MASTER_ADDR": f"{NAMES}1", "PET_MASTER_PORT": "29511", "PET_MAX_RESTARTS": "1"}
     own = [{"PET_NODE_RANK": str(node), "PET_NPROC_PER_NODE": str(node + 1)} for node in (0, 1)]

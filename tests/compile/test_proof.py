@@ -77,6 +77,7 @@ FORMS = {
 
 
 @pytest.mark.parametrize("words", FORMS)
+@pytest.mark.thorough
 def test_the_command_lists_the_forms_that_it_has_played(words, capsys):
     assert main(["verify", *words.split(), "--compiled"]) == 0
     verdict, *forms = capsys.readouterr().out.splitlines()

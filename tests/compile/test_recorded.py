@@ -12,8 +12,7 @@ SIZES = {"3": [3], "sample": SAMPLE, "others": [size for size in range(1, 18) if
 
 
 @pytest.mark.parametrize("sizes", SIZES.values(), ids=SIZES)
-@pytest.mark.thorough(only="sample")
-@pytest.mark.exhaustive(only="others")
+@pytest.mark.exhaustive(but="3")
 def test_the_scripts_and_routines_are_those_recorded(sizes):
     command = [sys.executable, Path(__file__).with_name("record.py"), *map(str, sizes)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S)

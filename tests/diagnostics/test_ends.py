@@ -126,7 +126,7 @@ MPI.COMM_WORLD.allreduce(1)  # which holds the GIL, so this rank's watchdog cann
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.real_start
 def test_a_rank_that_exits_while_another_is_in_a_call_of_mpi4pys_says_so(tmp_path: Path) -> None:
     report = r"hpcdl: rank 1 \S+ has ended its program, and has waited 0.5 s in MPI_Finalize for rank 2 .* -m mpi4py"

@@ -75,7 +75,7 @@ def load(tiny, tmp_path):
 
 
 @pytest.mark.parametrize(("kind", "size"), [*((kind, 128) for kind in KINDS), ("messages", 36)])
-@pytest.mark.exhaustive(only=["conversations", "strings", "36"])
+@pytest.mark.exhaustive(only=["conversations", "strings", "36", "text"])
 def test_tokens_and_masks_are_those_of_trl(kind, size, load, tiny, tmp_path):
     trl = pytest.importorskip("trl")
     options = {"max_length": size, "assistant_only_loss": kind == "messages", "use_cpu": True, "bf16": False}

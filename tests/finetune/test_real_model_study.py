@@ -34,7 +34,7 @@ def test_a_seed_changes_only_the_order_and_no_block_comes_twice(size):
     assert len({*first} | held_out) == 40 + 3 and seen(0, 20)[0] == first
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_runs_are_stored_as_they_end_and_resumed(size, tmp_path, monkeypatch):
     def study(*names):
         monkeypatch.setattr(run, "RUNS", {name: every[name] for name in names})

@@ -68,6 +68,7 @@ def test_every_algorithm_is_checked_on_every_route_beside_nccl_mpi_and_torch(acc
 
 
 @pytest.mark.ranks(3)
+@pytest.mark.exhaustive
 def test_what_is_left_out_is_named(comm, accept, monkeypatch):
     monkeypatch.setattr(settings, "NCCL", False)
     monkeypatch.setattr(acceptance, "SIZES", (4096, 8192, 1 << 50))

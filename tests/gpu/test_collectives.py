@@ -84,6 +84,7 @@ def test_on_three_ranks(comm, library, transport, rows):
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.exhaustive(only="np2")
 def test_by_cuda_ipc(comm, cupy_library, take_route):
     take_route("ipc")
     with cupy_library.stream():

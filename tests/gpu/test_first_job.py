@@ -59,7 +59,7 @@ def test_a_pages_program_with_cupy_runs(cupy, block, tmp_path):
 
 @pytest.mark.parametrize(("ranks", "hidden"), [(3, "torch"), (2, "cupy")])
 @pytest.mark.real_start
-@pytest.mark.exhaustive(only="3-torch")
+@pytest.mark.exhaustive
 def test_the_example_runs_with_either_library_alone_from_a_copied_jobs_folder(cupy, gpu, tmp_path, ranks, hidden):
     file = shutil.copy(pages.ROOT / "jobs" / "gpu.py", tmp_path)
     program = f"import runpy, sys; sys.modules[{hidden!r}] = None; runpy.run_path({file!r}, run_name='__main__')"
@@ -68,6 +68,7 @@ def test_the_example_runs_with_either_library_alone_from_a_copied_jobs_folder(cu
     assert ("GB/s" in done.stdout) == ("FAKECUDA_BUILT" not in os.environ)
 
 
+@pytest.mark.exhaustive
 def test_selftest_waits_for_nccls_time_limit_and_names_it(cupy, nccl):
     """A case's limit is shorter than NCCL's, as by default."""
     env = DEFAULT_ROUTE | {"FAKENCCL_BROKEN": "silent", "HPCDL_NCCL_SECONDS": "1"}

@@ -272,6 +272,7 @@ def test_a_plain_call_on_a_new_array_launches_nearly_as_soon_as_a_plan(
 @pytest.mark.ranks(2, 4)
 @pytest.mark.thorough
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", pytest.param("float16", marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive(only=["bfloat16-np4", "float32-np2"])
 def test_a_sum_by_auto_depends_on_neither_length_nor_place(comm, library, route, monkeypatch, dtype):
     if route == "ipc" and library.name != "cupy":
         pytest.skip("CUDA IPC is for CuPy")

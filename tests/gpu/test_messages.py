@@ -124,8 +124,8 @@ def test_a_stream_that_is_being_captured_is_refused(comm, library, emulator):
                 call(x, 1 - comm.rank, comm=comm)
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize("ranks", [3, pytest.param(2, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("ranks", [3, 2])
 def test_the_heat_example_equals_one_process_and_numpy(cupy, ranks):
     done = run_ranks(ranks, str(ROOT / "examples/heat.py"), timeout_s=HANG_S)
     assert done.returncode == 0 and "equals that of one process" in done.stdout, done.stderr

@@ -95,7 +95,7 @@ def check(tmp_path_factory):
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
-@pytest.mark.exhaustive(only="2")
+@pytest.mark.exhaustive
 def test_the_memory_orders_of_the_c_kernel_suffice_and_are_needed(check, ranks):
     source = (KERNEL / "queue.c").read_text()
     (load,), (store,) = (

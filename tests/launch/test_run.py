@@ -172,6 +172,7 @@ def test_a_rank_that_exits_with_a_status_ends_the_job_with_it(tmp_path: Path) ->
     ],
     ids=["does not come", "ends", "raises without hpcdl.run"],
 )
+@pytest.mark.exhaustive(only="does not come")
 def test_a_rank_that_others_wait_for_in_vain_ends_the_job(tmp_path: Path, begin: str, rest: str, says: str) -> None:
     shorter = "dist.group.WORLD.set_timeout(timedelta(seconds=2))\n"  # only now: the start may take longer
     script = write(tmp_path, f"{begin}{START}{shorter}{rest}\ndist.all_reduce(torch.ones(1))\n")

@@ -112,9 +112,8 @@ CONDITIONS_MET = (
 """How the conditions of the rows begin that apply to process_snapshots.py."""
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("way", "stages"), [("library", 6), ("run", 1)])
-@pytest.mark.exhaustive(only="library-6")
 def test_each_later_stage_changes_what_the_page_lists(way, stages, tmp_path):
     pytest.importorskip("torch")
     done = run_ranks(2, str(Path(__file__).with_name("process_snapshots.py")), way, str(tmp_path), timeout_s=HANG_S)

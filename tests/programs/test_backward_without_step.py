@@ -28,7 +28,7 @@ main([0, 1])
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_the_last_backward_pass_may_have_no_step():
     done = run_ranks(2, "-c", PROGRAM, env={"HPCDL_NODES": "1+1"}, timeout_s=HANG_S)
     assert (done.returncode, done.stderr) == (0, "")

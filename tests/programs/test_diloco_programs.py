@@ -30,7 +30,7 @@ if sys.argv[1] == "finalize":
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 def test_it_ends_cleanly_with_the_same_model():
     def run(how):

@@ -290,7 +290,7 @@ def test_other_rank_waits(n):
 
 
 @LAUNCHES
-@pytest.mark.exhaustive(only="mpiexec")
+@pytest.mark.exhaustive
 def test_unittest_and_hypothesis_run_on_ranks(tmp_path, ranks):
     write(tmp_path, test_classes=UNITTEST, test_examples=EXAMPLES, constants=f"VALUES = {[*range(1234, 1299)]}")
     write(tmp_path, test_stuck="" if ranks else STUCK)

@@ -67,6 +67,7 @@ mp.spawn(divmod, (node,), count)
     assert "ProcessRaisedException" in errors and "ZeroDivisionError" in errors
 
 
+@pytest.mark.exhaustive
 def test_all_ranks_go_on_if_the_program_communicates_after_spawn(tmp_path):
     main = """
 from mpi4py import MPI
@@ -134,6 +135,7 @@ print("after")
 
 
 @pytest.mark.real_start
+@pytest.mark.exhaustive
 def test_workers_get_the_top_level_seed_and_the_parents_globals_and_may_stop_in_time(tmp_path):
     main = """
 for LEVEL in (1, 2):

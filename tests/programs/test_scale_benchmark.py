@@ -10,7 +10,7 @@ from pages import ROOT
 from hpcdl.testing.launch import environment
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_it_plays_a_rank_and_runs_real_ones():
     words = [
         "--shapes",

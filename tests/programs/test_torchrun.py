@@ -71,6 +71,7 @@ def test_the_variable_moves_a_script_of_gloo_to_hpcdl_with_the_same_weights_and_
 
 
 @pytest.mark.real_start
+@pytest.mark.exhaustive
 def test_torchrun_starts_and_ends_real_processes_on_the_backend(tmp_path, weights):
     assert trained(tmp_path, (*TORCHRUN, "--standalone"), "hpcdl")[0] == ["hpcdl", "0", weights, "2"]
 
@@ -202,6 +203,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.exhaustive
 def test_spawned_workers_run_hpcdls_own_layers_and_one_that_fails_does_not_wait_for_the_others(tmp_path):
     (tmp_path / "spawned.py").write_text(SPAWNED)
     assert "ValueError: planned" in run(tmp_path, "spawned.py", str(tmp_path / "store")).stdout
@@ -244,6 +246,7 @@ def test_under_the_variable_a_broken_private_name_leaves_all_ranks_with_gloo_and
         assert found == [[backend, 1.0]] * 2 and said.count("\n") == 1 and line in said, (name, found, said)
 
 
+@pytest.mark.exhaustive
 def test_without_the_variable_a_broken_private_name_changes_nothing_for_gloo(tmp_path):
     for name, found, said in with_broken(tmp_path, "gloo", "01", NEEDED + OPTIONAL):
         assert (found, said) == ([["gloo", 1.0]] * 2, ""), name
@@ -298,6 +301,7 @@ for call in lambda: dist.all_reduce(torch.ones(1), group=group), lambda: dist.re
 """
 
 
+@pytest.mark.exhaustive
 def test_under_mpiexec_too_a_destroyed_group_and_an_ended_sender_are_errors():
     done = run_ranks(2, "-c", LEAVES_IN_ORDER, timeout_s=HANG_S)
     assert (done.returncode, len(re.findall(r"(?m)^rank 1 \S+ has", done.stdout))) == (0, 2), done.stderr

@@ -53,7 +53,7 @@ PRINTED = {"clean": "got 5.0 5.0\n", "status": "got 5.0 5.0\n", "alone": ""}
 
 
 @pytest.mark.parametrize("end", STATUS)
-@pytest.mark.exhaustive(only=["gives_up", "alone", "waiting_peer", "raises"])
+@pytest.mark.exhaustive(only=["gives_up", "alone", "waiting_peer", "raises", "status", "clean"])
 def test_an_exit_with_any_status_completes_them_and_its_wait_is_bounded(tmp_path, end):
     """Except for "clean" and "status", rank 1 never enters the collectives."""
     pytest.importorskip("torch")

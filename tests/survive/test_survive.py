@@ -74,6 +74,7 @@ def test_the_loop_on_the_page_goes_on_without_a_rank_that_is_killed_while_it_com
 
 
 @loses_ranks
+@pytest.mark.exhaustive
 def test_eight_ranks_go_on_until_two_are_left() -> None:
     faults = [kill(rank, 35 * (number + 1)) for number, rank in enumerate([7, 3, 5, 1, 6, 2])]
     (group,) = played({"policy": "exact", "ranks": 8, "faults": faults, "steps": 20})
@@ -84,6 +85,7 @@ def test_eight_ranks_go_on_until_two_are_left() -> None:
 
 
 @loses_ranks
+@pytest.mark.exhaustive
 def test_what_cannot_be_promised_is_raised_by_all_and_the_next_goes_on() -> None:
     five = {"policy": "exact", "ranks": 5, "steps": 4}
     pair, twice, first, raises, half, quorum = played(
@@ -297,6 +299,7 @@ def test_a_signal_does_not_cancel_an_abort_that_waits_for_its_turn() -> None:
 
 
 @loses_ranks
+@pytest.mark.exhaustive
 def test_where_ranks_could_not_rely_on_the_detector_they_do_not_begin() -> None:
     begins = "from hpcdl.survive import Survivors\nwith Survivors() as survivors: print(survivors.size)"
     # The variable alone, behind MPI's start: the thread itself would crash some starts of this test.

@@ -25,7 +25,7 @@ ROWS_IN_CI = [
     *("fail-collection-1-starter", "error-collection-1-mpiexec", "warn-collection-1-starter"),
     *("sys_exit-collection-1-mpiexec", "pytest_exit-call-1-mpiexec", "pytest_exit-setup_module-0-starter"),
 ]
-OPTIONS_IN_CI = "x-starter sw-mpiexec setup_show-starter live_log-starter W-starter timeout-mpiexec pdb-starter".split()  # noqa: SIM905
+OPTIONS_IN_CI = ["x-starter", "W-starter", "timeout-mpiexec", "pdb-starter"]
 
 
 @pytest.mark.parametrize("mode", MODES)

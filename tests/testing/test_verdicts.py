@@ -295,7 +295,7 @@ def test_coverage_measures_all_ranks(project, ranks):
 
 
 @pytest.mark.parametrize("page", ["test-your-own-mpi-code.md", "write-your-own.md"])
-@pytest.mark.exhaustive(only="write-your-own.md")
+@pytest.mark.exhaustive
 def test_the_commands_of_a_page_print_what_it_shows(page, tmp_path):
     here = {name: value for name, value in environment().items() if not name.startswith("HPCDL_")}
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"

@@ -158,6 +158,7 @@ def test_a_suite_starts_and_finalizes_mpi_and_x_lets_it_tear_down(tmp_path, rank
     assert re.findall(r'name="rank" value="(\d)"', next(tmp_path.glob("report-*.xml")).read_text()) == ["0", "1"]
 
 
+@pytest.mark.exhaustive
 def test_under_mpiexec_a_conftest_may_finalize_mpi_and_all_ranks_get_the_status(tmp_path):
     conftest = "def pytest_sessionfinish():\n    from mpi4py import MPI\n    MPI.COMM_WORLD.Barrier(), MPI.Finalize()"
     write(tmp_path, conftest=conftest, test_it="def test_it(comm): assert comm.rank == 0")
@@ -247,6 +248,7 @@ def test_all_files_exist(comm, monkeypatch):
 
 
 @LAUNCHES
+@pytest.mark.exhaustive(only="mpiexec")
 def test_functions_that_a_test_has_replaced_do_not_change_its_verdict(tmp_path, ranks):
     write(tmp_path, test_it=PATCHES)
     done = run(tmp_path, ranks=ranks)
@@ -269,6 +271,7 @@ def pytest_sessionfinish(session):
     assert done.status == 1 and [*done.verdicts] == ["test_it[np2]"], done.output
 
 
+@pytest.mark.exhaustive
 def test_a_test_that_is_defined_only_on_more_ranks_than_its_neighbours_have_runs(tmp_path):
     tests = """
 import pytest

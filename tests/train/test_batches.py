@@ -126,6 +126,7 @@ LOADERS = {
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", LOADERS)
+@pytest.mark.exhaustive(only="stream, worker_init_fn")
 def test_the_global_batches_are_the_loaders_before_and_after_a_resume_on_other_ranks(name, tmp_path):
     make, loader = LOADERS[name], LOADERS[name]()
     expected = [batch.tolist() for _ in range(3) for batch in loader]

@@ -45,7 +45,7 @@ def strike(folder: Path, ranks: int, who: int, kind: str, words: str, options: t
     return run_ranks(ranks, "-c", program, "train", "--data", data, *words.split(), options=options, timeout_s=HANG_S)
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @needs_ulfm
 @pytest.mark.usefixtures("open_mpi")
 class TestLost:
@@ -57,7 +57,6 @@ class TestLost:
     )
 
     @pytest.mark.parametrize("mode", ["parameter-server", "backup-workers"])
-    @pytest.mark.exhaustive
     def test_a_killed_worker_is_named_and_the_others_go_on(self, mode: str, tmp_path: Path) -> None:
         words = f"--mode {mode} --epochs 6 --step-time 2ms --lr 0.02 --target-accuracy 0.5"
         done = strike(tmp_path, 4, 2, "SIGKILL", words)

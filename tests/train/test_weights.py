@@ -29,6 +29,7 @@ def said(caplog, monkeypatch):
 
 @pytest.mark.parametrize("seed", range(60))
 @pytest.mark.thorough(but="0")
+@pytest.mark.exhaustive(but=[str(seed) for seed in range(16)])
 def test_the_ranks_weighted_gradients_are_those_of_the_plain_loop(seed, said):
     case, ranks = generate(seed), 1 + seed % 4
     expected, model, config = plain_loop(case), case.model(), TrainConfig(**case.options())

@@ -62,6 +62,7 @@ def test_collectives_of_schedules(comm):
 
 
 @pytest.mark.usefixtures("small_pieces")
+@pytest.mark.exhaustive(only="np4")
 def test_gather_scatter_and_alltoall(comm):
     alike, mine = Random(comm.size), np.random.default_rng(comm.rank)
     for on in clusters(comm):
@@ -91,6 +92,7 @@ def test_gather_scatter_and_alltoall(comm):
 
 
 @pytest.mark.usefixtures("small_pieces")
+@pytest.mark.exhaustive(only="np4")
 def test_unequal_lengths(comm):
     alike, mine = Random(comm.size), np.random.default_rng(comm.rank)
     for on in clusters(comm):

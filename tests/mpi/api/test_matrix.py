@@ -27,8 +27,7 @@ def test_every_two_circumstances_meet(comm: MPI.Intracomm) -> None:
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("algorithm", [name for name in hpcdl.algorithms() if name != "halving"])
-@pytest.mark.thorough
-@pytest.mark.exhaustive(but=["ring", "binary_blocks", "shared"])
+@pytest.mark.exhaustive
 def test_every_three_circumstances_meet_of_which_one_is_the_algorithm(comm: MPI.Intracomm, algorithm: str) -> None:
     check_all(comm, every_two(comm, algorithm=[algorithm]))
 

@@ -14,7 +14,7 @@ exhaustive = pytest.mark.exhaustive
     ("ranks", "seeds", "variables"),
     [
         (3, "0:2", {"HPCDL_NODES": "2+1"}),
-        pytest.param(2, "2:6", {}, marks=thorough),
+        pytest.param(2, "2:6", {}, marks=exhaustive),
         pytest.param(4, "6:9", {"HPCDL_NODES": "0,1,0,1"}, marks=exhaustive),
         pytest.param(3, "9:12", {"HPCDL_NODES": "1+2", "HPCDL_KERNEL": "0"}, marks=exhaustive),
         pytest.param(3, "12:15", {"HPCDL_SHARED": "0"}, marks=thorough),

@@ -99,7 +99,7 @@ def reduced(name, wire):
 
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.thorough(but="dgc")
-@pytest.mark.exhaustive(only=["np2", "np4", "np7", "np8"])
+@pytest.mark.exhaustive(only=["np2", "np4", "np5", "np7", "np8"])
 def test_a_method_sends_only_along_the_schedule_and_gets_the_same_sums(comm, name):
     expected, _ = reduced(name, Wire(comm))
     for algorithm in schedules(comm.size):

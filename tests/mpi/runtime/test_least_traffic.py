@@ -35,6 +35,7 @@ def all_counts(size):
 
 
 @pytest.mark.parametrize("form", ["", "i"])
+@pytest.mark.exhaustive(only="np5")
 def test_a_reduce_scatter_sends_each_nodes_sums_once(comm, form, monkeypatch):
     for layout in LAYOUTS[comm.size]:
         traffic = NodeTraffic(monkeypatch, comm, layout)
@@ -56,6 +57,7 @@ def test_a_reduce_scatter_sends_each_nodes_sums_once(comm, form, monkeypatch):
 
 
 @pytest.mark.parametrize("form", ["", "i"])
+@pytest.mark.exhaustive(only="np5")
 def test_an_allgatherv_sends_each_piece_to_each_node_once(comm, form, monkeypatch):
     for layout in [*LAYOUTS[comm.size], "+".join("1" * comm.size)]:
         traffic = NodeTraffic(monkeypatch, comm, layout)

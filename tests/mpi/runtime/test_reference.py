@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.ranks(2, 3, 4, 7), pytest.mark.thorough(only=["np4", "
 
 
 @pytest.mark.parametrize("name", [*FLAT, "radix", "by_node", "by_master", "by_node:stream", "by_master:stream"])
-@pytest.mark.exhaustive(only="np7")
+@pytest.mark.exhaustive(only=["np7", "np4"])
 def test_the_fast_path_gives_the_bits_of_the_reference(comm, monkeypatch, name):
     monkeypatch.setattr("hpcdl.settings.SHARED", False)  # in shared memory, by_node adds in rank order instead
     dice, rank, size = random.Random(name), comm.rank, comm.size

@@ -109,6 +109,7 @@ def test_averaging_gives_the_unsharded_model(sites, name, how):
 
 
 @pytest.mark.parametrize("compress", ["topk", "powersgd", "qsgd", "signsgd"])
+@pytest.mark.exhaustive(only=["signsgd", "qsgd"])
 def test_shards_may_be_compressed(comm, sites, compress):
     model = sites.model("fully_shard")
     optimizer, diloco = SGD(model.parameters()), sgd.DiLoCo(model, sites.between, every=2, compress=compress)

@@ -138,9 +138,8 @@ def test_after_a_peer_has_ended_only_the_calls_that_need_it_fail(world, comm, mo
     comm.Barrier()
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("end", ["shutdown", "abort"])
-@pytest.mark.exhaustive(only="abort")
 def test_a_receive_fails_when_its_peer_has_left_the_group(world, comm, monkeypatch, end):
     """The ranks compare their counts of messages, to tell whether one is still in transit."""
     monkeypatch.setattr("hpcdl.diagnostics.messages.IN_TRANSIT_S", 10 * HANG_S)

@@ -122,7 +122,7 @@ def test_a_late_peer_gets_nothing_that_is_written_after_the_interrupt(group, com
 
 @pytest.mark.parametrize("name", ["all_reduce", "broadcast", "recv"])
 @pytest.mark.thorough
-@pytest.mark.exhaustive(only="all_reduce")
+@pytest.mark.exhaustive(only=["all_reduce", "2-recv", "1+1-broadcast"])
 def test_a_second_interrupt_gets_out_and_the_peer_raises(group, comm, name):
     call, _ = CALLS[name]
     x = torch.ones(LENGTH)

@@ -340,7 +340,7 @@ def test_the_recorder_tells_exposed_time_from_hidden(nodes, how):
     assert hidden == 0 if how == "blocking" else hidden >= computed
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_resumed_run_keeps_its_buckets(nodes, folder, monkeypatch):
     task = Task("wide", wide, train=everything(0, 8), loss=loss_of)
 

@@ -517,6 +517,7 @@ def test_a_short_dev_shm_leaves_private_copies(comm, monkeypatch, has_room_for_p
 )
 @pytest.mark.parametrize("make", [SGD, WHOLE], ids=["cut", "dealt"])
 @pytest.mark.thorough(but="cut-ring")
+@pytest.mark.exhaustive(only="dealt")
 def test_any_algorithm(comm, algorithm, make):
     for shares in False, True:
         twins = Twins(comm, make, algorithm=algorithm, share_parameters=shares)

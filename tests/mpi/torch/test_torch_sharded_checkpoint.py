@@ -24,7 +24,7 @@ def short_tiles(monkeypatch):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.ranks(2, 4)
 @pytest.mark.thorough(but="torch.float32-shared-cut-np2")
-@pytest.mark.exhaustive(only=["shared-dealt-np4", "private-cut-np4", "nodes-cut-np4"])
+@pytest.mark.exhaustive(only=["shared-dealt-np4", "private-cut-np4", "nodes-cut-np4", "private-dealt-np4"])
 def test_a_resumed_training_has_the_same_bits(comm, folder, make, placement, dtype):
     with placed(comm, placement) as (own, options):
         first, second = (Twins(own, make, partial(Network, dtype=dtype), **options) for _ in range(2))

@@ -219,9 +219,8 @@ def test_a_random_program_has_the_unsharded_result(comm, kind, seed):
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(2, 6))
-@pytest.mark.exhaustive(but="2-fused")
 def test_many_random_programs_have_the_unsharded_result(comm, kind, seed):
     run_random_program(comm, kind, seed, 80)
 

@@ -113,10 +113,9 @@ OTHERS = (
 )
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("mode", EVERY_MODE)
-@pytest.mark.exhaustive(but="sync")
 def test_each_mode_honours_all_that_it_does_not_refuse(train: Train, folder: Path, mode: str) -> None:
     common = f"--epochs 2 --mode {mode} --log-dir {folder}/log" + " --backups 0" * (mode == "backup-workers")
     common += " --every 2" * (mode == "elastic")  # else its centre, which is evaluated, would not move in so few steps

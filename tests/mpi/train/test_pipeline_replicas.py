@@ -113,7 +113,7 @@ def test_overlap_sums_sparse_late_and_missing_gradients(comm, compress):
             torch.testing.assert_close(ours.grad.to_dense(), theirs.grad.to_dense(), rtol=1e-12, atol=1e-12)
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.ranks(4)
 def test_a_run_resumes_on_other_stages_with_and_without_sharding(comm, folder):
     case = generate(1, batches="pair", container="collator", batch_size=8, micro_batch=1, tied=True, drop_last=False)

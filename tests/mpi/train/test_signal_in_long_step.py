@@ -161,7 +161,7 @@ def test_a_long_step_is_abandoned(comm, folder, mode):
 
 
 @pytest.mark.parametrize("mode", ["exact", "exact model", "exact pipeline"])
-@pytest.mark.exhaustive(but="exact")
+@pytest.mark.exhaustive
 def test_exact_sums_are_abandoned_while_they_repeat_a_step_with_other_scales(comm, folder, mode):
     class Shrinking(Watcher):
         def forward(self, module, inputs):
@@ -190,7 +190,7 @@ def test_gpipe_is_abandoned_among_its_backward_passes(comm, folder):
     [{"overlap": "on"}, {"stages": 4, "layer": Codebook}, {"split": 2}, {"same_result": True}],
     ids=["replicas", "four stages", "split", "exact"],
 )
-@pytest.mark.exhaustive(but="replicas")
+@pytest.mark.exhaustive
 def test_all_stages_and_replicas_abandon_a_step_at_the_same_pass(comm, folder, options):
     assert_resumes(comm, folder, (1, 3), within=14, **PIPELINE | options)
 
@@ -218,6 +218,7 @@ def test_a_large_parameter_is_copied_once_the_first_step_has_changed_it(comm, fo
     assert_resumes(comm, folder, (step, 3), is_abandoned=step > 0, layer=Codebook, batch_size=96)
 
 
+@pytest.mark.exhaustive
 def test_an_abandoned_round_leaves_the_checkpoint_of_a_round_that_was_cut_short_as_it_was(comm, folder):
     options = FEDERATED | {"compress": "topk", "schedule": "constant"}
     whole = train(comm, Watcher(), **options)
@@ -228,6 +229,7 @@ def test_an_abandoned_round_leaves_the_checkpoint_of_a_round_that_was_cut_short_
     torch.testing.assert_close(state_of(train(comm, Watcher(), folder, **options)), state_of(whole), rtol=0, atol=0)
 
 
+@pytest.mark.exhaustive
 def test_a_rank_without_a_client_abandons_the_round_too(comm, folder):
     class First(Watcher):
         def on_start(self, run):
