@@ -12,7 +12,7 @@ fi
 cc -E - <<< '#include <stdlib.h>' &>/dev/null || debian+=(gcc libc6-dev)
 [ -e "$(python3 -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ] || debian+=(python3-dev)
 command -v g++ >/dev/null || debian+=(g++)  # compiles kernels for the emulated GPU
-command -v chromedriver >/dev/null || debian+=(chromium chromium-driver)  # the page of hpcdl draw
+command -v chromedriver >/dev/null || debian+=(chromium chromium-driver)  # the page of hpcdl draw, in make test-all
 command -v aarch64-linux-gnu-gcc >/dev/null || [ "$(uname -m)" != x86_64 ] || debian+=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross)
 command -v qemu-aarch64 >/dev/null || debian+=(qemu-user)  # runs the kernel's arithmetic for Arm
 [ -e /usr/include/relacy ] || debian+=(relacy-dev)  # checks its flags under a weak memory model

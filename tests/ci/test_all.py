@@ -70,7 +70,7 @@ def test_only_the_part_that_has_failed_runs_again(tree):
 
 
 @pytest.mark.parametrize(("signal", "expected_status"), [("INT", 130), ("TERM", -15)])
-@pytest.mark.exhaustive(only="INT-130")
+@pytest.mark.exhaustive
 def test_a_stopped_run_continues_with_the_part_that_it_was_in(tree, signal, expected_status):
     status, parts, left = run(tree, AT=STEP_OF_GPUS, ACTION=f"kill -{signal} $PPID")
     assert (status, left) == (expected_status, parts[parts.index("gpus") :])

@@ -303,6 +303,7 @@ def test_a_lost_rank_that_slurm_was_told_to_ignore_is_noticed_by_the_others(slur
 
 
 @pytest.mark.parametrize("launch", ["", "srun --mpi=pmi2"][: 1 if OPEN_MPI else 2])
+@pytest.mark.exhaustive(only="srun --mpi=pmi2")
 def test_the_ranks_get_the_jobs_environment_whatever_sbatch_exports(slurm: Slurm, tmp_path: Path, launch: str) -> None:
     edit = f"export FROM_A_MODULE=1 MPIR_CVAR_CH4_NETMOD=ofi LAUNCH='{launch}'; PYTHON={sys.executable}"
     (tmp_path / "run.sbatch").write_text(template("run", edit))

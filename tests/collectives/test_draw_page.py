@@ -20,7 +20,7 @@ OPTIONS = """--headless --no-sandbox --disable-gpu --disable-quic --no-first-run
 LEFT, UP, RIGHT, DOWN, HOME, END, ESCAPE = "\ue012\ue013\ue014\ue015\ue011\ue010\ue00c"  # as WebDriver names keys
 
 pytestmark = [
-    pytest.mark.thorough,
+    pytest.mark.exhaustive,
     pytest.mark.skipif(not BROWSER or not DRIVER, reason="needs Debian's chromium and chromium-driver"),
 ]
 
@@ -93,7 +93,6 @@ def reader(browser: Any, file: Path) -> Iterator[Reader]:
     assert [entry for entry in browser.get_log("browser") if entry["level"] != "INFO"] == []
 
 
-@pytest.mark.exhaustive
 def test_the_page_with_all_schedules_is_below_256_kib(file: Path) -> None:
     assert file.stat().st_size < 1 << 18
 
@@ -111,7 +110,6 @@ def test_the_page_with_all_schedules_is_below_256_kib(file: Path) -> None:
         ("by_master:ring, 8 ranks a node", 64, [8] * 8),
     ],
 )
-@pytest.mark.exhaustive
 def test_the_pages_numbers_are_the_schedules(reader: Reader, name: str, ranks: int, nodes: list[int] | None) -> None:
     asked = evenly(name.split(",")[0], ranks, nodes=nodes)
     rounds = drawn(asked).rounds

@@ -48,6 +48,7 @@ def random_call(dice):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in (1, 2, 3))])
+@pytest.mark.exhaustive(only=["2", "3"])
 def test_random_calls_are_compiled_right(seed, monkeypatch):
     dice = random.Random(seed)
     for _ in range(60 if seed == 0 else 150):

@@ -85,7 +85,7 @@ def tokenizers_texts(tokenizer, fields):
 
 
 @pytest.mark.parametrize("every", [5, 1], ids=["each fifth", "all"])
-@pytest.mark.exhaustive(only="all")
+@pytest.mark.exhaustive
 def test_every_template_of_trl_is_trained_rightly_or_refused(bytewise, every):
     files = sorted(Path(pytest.importorskip("trl").__file__).with_name("chat_templates").glob("*.jinja"))
     refused, longer, unended = Counter(), Counter(), Counter()

@@ -274,6 +274,7 @@ TRAININGS = {
 
 
 @pytest.mark.parametrize("name", TRAININGS)
+@pytest.mark.exhaustive(only=["default-zero", "default-views", "default-fp16_compress_hook"])
 def test_torchs_wrappers_train_to_the_cpus_weights(world, comm, gpu, stream, name):
     found, right = (TRAININGS[name](device, comm.rank) for device in (gpu, "cpu"))
     # A real GPU rounds its products otherwise, by 16 bits with the hook. A gradient that is not reduced is 0.01 off.

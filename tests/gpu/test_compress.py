@@ -69,6 +69,7 @@ def assert_like_the_cpus(comm, name, found, right):
 
 
 @every_method
+@pytest.mark.exhaustive(only="default")
 def test_gradients_are_the_cpus(comm, gpu, stream, name):
     found, right = (gradients(comm, compressed(comm, name, device)[0], range(3)) for device in (gpu, CPU))
     assert_like_the_cpus(comm, name, found, right)

@@ -34,7 +34,7 @@ def sweep(library, route, stride, sweeps):
 
 
 SAMPLES = {
-    "cupy": [("ipc", 4, ["first:lasting"]), ("nccl", 2, ["plan:lasting", "stream-ordered:nccl passing"])],
+    "cupy": [("ipc", 8, ["first:lasting"]), ("nccl", 4, ["plan:lasting", "stream-ordered:nccl passing"])],
     "cuda": [("staged", 9, ["non-blocking:lasting", "blocking:device memory"])],
 }
 
@@ -104,8 +104,7 @@ def test_a_host_buffer_outlives_a_download_that_an_error_has_abandoned(comm, cup
     assert targets and all(target() is not None for target in targets)
 
 
-@pytest.mark.thorough
-@pytest.mark.exhaustive(but="cupy-staged-7")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("route", "stride"), [("staged", 7), ("staged", 1), ("pointers", 1)])
 def test_every_call_of_a_send_or_receive_can_fail(library, emulator, route, stride):
     faults = CUDA_FAULTS if route == "staged" else CUDA_FAULTS[:-1]  # pointers need no pinned memory

@@ -292,6 +292,7 @@ def test_ranks_that_differ_in_the_variable_use_mpi(comm, library, with_nccl, mon
         ("old", "nccl4py 0.3.1 is too old: pip install 'hpcdl[nccl]' (on rank 1)"),
     ],
 )
+@pytest.mark.exhaustive(only=["hidden", "mute"])
 def test_all_fall_back_together_with_one_line(comm, gpu, nccl, fresh, monkeypatch, how, said):
     import torch
 

@@ -118,6 +118,7 @@ FEATURES = summed, several_passes_and_clipping, closure, lars, scaler_with_optim
 
 
 @pytest.mark.parametrize("feature", [*FEATURES, grouped, broadcasts, metrics])
+@pytest.mark.exhaustive(only="default")
 def test_the_result_is_the_cpus(comm, gpu, stream, feature):
     as_on_the_cpu(lambda device: feature(comm, device), gpu)
 

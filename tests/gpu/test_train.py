@@ -117,6 +117,9 @@ def losses(done):
 
 
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.exhaustive(
+    only=["default-fp16 topk", "default-lars", "default-powersgd", "default-same result, fp16, an idle rank"]
+)
 def test_a_training_gives_the_cpus_result(comm, gpu, stream, way):
     found = result(trainer(comm, way, "cuda"))
     assert {each.device for each in found[1]} == {gpu}

@@ -124,7 +124,7 @@ sys.exit(75)
 @pytest.mark.parametrize(
     ("seconds", "result"), [("2", (75, QUEUED, True)), ("1 / 0", (1, [], False))], ids=["saves", "fails"]
 )
-@pytest.mark.exhaustive(only="fails")
+@pytest.mark.exhaustive
 def test_a_slow_save_decides_the_job_while_a_third_rank_waits_in_a_collective(tmp_path, seconds, result):
     with Job(tmp_path, THREE.replace("SECONDS", seconds), ranks=3) as job:
         job.ask()

@@ -106,6 +106,7 @@ def test_the_memory_orders_of_the_c_kernel_suffice_and_are_needed(check, ranks):
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.exhaustive
 def test_the_fences_of_the_numpy_path_suffice(check, ranks):
     assert len(re.findall(r"^ +fence\(\)$", (KERNEL / "twin.py").read_text(), re.M)) == ALL_FENCES.bit_length()
     assert check(ranks, "relaxed", "relaxed", ALL_FENCES) is None

@@ -12,7 +12,7 @@ from hpcdl import settings
 from hpcdl.testing import run_ranks
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_the_bits_are_the_same_without_the_c_kernel():
     from limits import HANG_S  # which the ranks do not find
 

@@ -149,7 +149,7 @@ def test_a_rank_that_raises_ends_the_job_and_shows_why(tmp_path: Path) -> None:
     assert "rank 1 of 3" in run.stderr
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_rank_that_exits_with_a_status_ends_the_job_with_it(tmp_path: Path) -> None:
     script = "import sys\nfrom mpi4py import MPI\nMPI.COMM_WORLD.rank and sys.exit(CODE)\nMPI.COMM_WORLD.Barrier()\n"
     run = run_ranks(2, *RUN, write(tmp_path, script.replace("CODE", "3")), timeout_s=HANG_S)

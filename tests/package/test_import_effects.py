@@ -87,6 +87,7 @@ def test_the_pages_lines_undo_it():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("has_lightning", [False, True])
+@pytest.mark.exhaustive(only="True")
 def test_torchs_plugin_changes_what_the_page_lists(has_lightning, tmp_path):
     torch = pytest.importorskip("torch")
     conditions = ["always"]

@@ -54,7 +54,7 @@ def repository(tmp_path_factory):
         ),
     ],
 )
-@pytest.mark.exhaustive(only="zip")
+@pytest.mark.exhaustive(only=["zip", "editable-False"])
 def test_the_installed_package_has_its_algorithms(repository, tmp_path, form, links):
     clone, target = tmp_path / "clone", tmp_path / "target"
     run("git", "clone", "-c", f"core.symlinks={links}", repository, clone, cwd=tmp_path)

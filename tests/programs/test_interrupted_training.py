@@ -21,7 +21,7 @@ def endings(folder, cases):
 
 
 @pytest.mark.parametrize("seeds", [range(1), range(1, 10)], ids=["few", "many"])
-@pytest.mark.exhaustive(only="many")
+@pytest.mark.exhaustive
 def test_a_signalled_loop_catches_gloos_exception_and_ends_as_with_gloo(tmp_path, seeds):
     expected = {}
     for seed in seeds:

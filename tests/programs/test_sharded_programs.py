@@ -31,7 +31,7 @@ if "finalize" in ending:
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "ending",
     [

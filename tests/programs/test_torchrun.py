@@ -150,6 +150,7 @@ def test_a_member_that_stops_while_mpi_makes_the_group_is_an_error_at_the_timeou
     assert re.match(r"DistBackendError: rank 0 \S+ has waited 0.2 s for MPI to connect the ranks 0, 1", first), said
 
 
+@pytest.mark.exhaustive
 def test_a_killed_rank_ends_the_others_calls_and_one_that_is_done_does_not(tmp_path):
     killed, early_end, said = workers(tmp_path, "killed:3", "early_end:3")
     assert killed[1] == "died" and all(re.search(r"Error: rank 1 \S+ is gone", each) for each in killed[::2]), said

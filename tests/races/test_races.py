@@ -67,7 +67,7 @@ def test_no_stop_gives_a_wrong_result(case):
         pytest.param(4, "2+2", "--first 300 --rounds 100 --oracle loop", id="four"),
     ],
 )
-@pytest.mark.exhaustive(but=["sample", "shaken"])
+@pytest.mark.exhaustive(but="sample")
 def test_random_calls_give_the_results_of_gloo(ranks, nodes, options):
     printed = run(ranks, "fuzz_backend.py", *options.split(), nodes=nodes)
     assert int(re.search(r"(\d+) calls, \d+ by_gloo, 0 failures", printed)[1]) > 50

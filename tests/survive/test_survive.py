@@ -231,6 +231,7 @@ def test_what_one_rank_cannot_serve_or_calls_otherwise_all_refuse() -> None:
 
 
 @loses_ranks
+@pytest.mark.exhaustive
 def test_a_rank_that_ends_its_program_is_lost_to_the_others_and_ends_alone() -> None:
     ends = ("raise KeyError('fed up')", "sys.exit()", "sys.exit(3)")
     for end, done in side_by_side(lambda end: run(f"if comm.rank == 1: {end}"), ends).items():

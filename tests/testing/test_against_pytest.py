@@ -21,10 +21,7 @@ ROWS = [
     for who in actors(action)
     for mode in MODES
 ]
-ROWS_IN_CI = [
-    *("fail-collection-1-starter", "error-collection-1-mpiexec", "warn-collection-1-starter"),
-    *("sys_exit-collection-1-mpiexec", "pytest_exit-call-1-mpiexec", "pytest_exit-setup_module-0-starter"),
-]
+ROWS_IN_CI = ["fail-collection-1-starter", "sys_exit-collection-1-mpiexec", "pytest_exit-call-1-mpiexec"]
 OPTIONS_IN_CI = ["x-starter", "W-starter", "timeout-mpiexec", "pdb-starter"]
 
 

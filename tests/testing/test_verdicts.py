@@ -281,6 +281,7 @@ def test_under_mpiexec_a_file_that_one_rank_skips_fails_its_tests(project):
 
 @pytest.mark.skipif(not find_spec("pytest_cov"), reason="pytest-cov is not installed")
 @pytest.mark.parametrize("ranks", [0, 2])
+@pytest.mark.exhaustive(only="0")
 def test_coverage_measures_all_ranks(project, ranks):
     done = run(
         project,

@@ -19,6 +19,7 @@ needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not in
 @needs_torch
 @pytest.mark.parametrize("mode", ["sync", "gossip", "parameter-server"])
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="gossip")
 def test_a_signal_to_the_launcher_stops_all_with_status_75(tmp_path: Path, mode: str) -> None:
     data, folder = write_images(tmp_path / "data"), tmp_path / "checkpoints"
     run = f"-m hpcdl train --data {data} --mode {mode} --epochs 100000 --checkpoint {folder}"

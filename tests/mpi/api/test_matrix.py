@@ -33,8 +33,7 @@ def test_every_three_circumstances_meet_of_which_one_is_the_algorithm(comm: MPI.
 
 
 @pytest.mark.ranks(*SHAPES)
-@pytest.mark.thorough
-@pytest.mark.exhaustive(only=["np4", "np5"])
+@pytest.mark.exhaustive
 def test_every_two_circumstances_meet_on_nodes(comm: MPI.Intracomm) -> None:
     for nodes in SHAPES[comm.size]:
         with on_nodes(comm, nodes) as duplicate:

@@ -124,6 +124,7 @@ def test_the_tutorials_ranks_drop_out_others(
 
 @loses_ranks
 @pytest.mark.parametrize("block", [block for block in BLOCKS if "ULFM" in block.why_not], ids=str)
+@pytest.mark.exhaustive
 def test_a_program_that_loses_or_gains_ranks_runs(block: pages.Block, tmp_path: Path) -> None:
     ranks, name = block.start
     (tmp_path / name).write_text(block.text)

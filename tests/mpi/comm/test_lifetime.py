@@ -231,8 +231,7 @@ def ring(*_: object) -> None:
 
 
 @pytest.mark.parametrize("shared", [True, False])
-@pytest.mark.thorough
-@pytest.mark.exhaustive(only="True")
+@pytest.mark.exhaustive
 def test_who_was_interrupted_is_told_so_at_the_next_call_and_so_are_those_who_wait_for_him(
     shared: bool, comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch
 ) -> None:

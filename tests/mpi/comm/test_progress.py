@@ -379,7 +379,7 @@ for late, is_same, algorithm in (0, True, "auto"), (1, False, "auto"), (2, False
 
 
 @pytest.mark.skipif(not kernel.NATIVE, reason="it takes the C kernel")
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_first_call_does_not_hold_up_the_first_reduction_of_objects():
     """In that reduction mpi4py duplicates the communicator, and holds the GIL."""
     done = run_ranks(3, "-c", HOLDING_THE_GIL, timeout_s=HANG_S)

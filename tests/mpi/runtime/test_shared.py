@@ -352,6 +352,7 @@ def test_numbers_are_added_in_the_order_of_the_ranks(comm: MPI.Intracomm) -> Non
 
 @pytest.mark.ranks(3, 4, 5)
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="np4")
 def test_the_form_of_a_call_changes_no_bit(comm: MPI.Intracomm) -> None:
     """And all ranks get the same. Not for every map of ranks to nodes: that is an order of adding."""
     values = np.random.default_rng(comm.rank).standard_normal(40_003).astype(np.float32)

@@ -145,6 +145,7 @@ def test_with_outer_rate_1_no_momentum_and_no_delay_it_is_local_sgd(comm):
         "in a residual-bf16",
     ]
 )
+@pytest.mark.exhaustive(only=["in the model-onebit", "in the model-bf16"])
 def test_nothing_unsent_is_lost(comm, compress, merging):
     """With outer rate 1 and no momentum, the consensus has moved by the mean of all steps, whenever it is taken."""
     model = network()

@@ -85,7 +85,9 @@ AVERAGINGS = {
 @pytest.mark.parametrize(
     ("name", "how"), [*((name, "fully_shard") for name in AVERAGINGS), ("streaming", "tensor parallel")]
 )
-@pytest.mark.exhaustive(only=["diloco-fully_shard", "streaming-tensor parallel"])
+@pytest.mark.exhaustive(
+    only=["diloco-fully_shard", "streaming-tensor parallel", "local bf16-fully_shard", "elastic-fully_shard"]
+)
 def test_averaging_gives_the_unsharded_model(sites, name, how):
     def trained(how):
         model, seen = sites.model(how), []

@@ -126,6 +126,7 @@ def gradients(loop, wrap, rank):
 @pytest.mark.exhaustive(
     only=["textbook-2", "no_sync-1+1", "gan-2", "skipping_scaler-1+1", "clipping-2", "two_losses-1+1"]
 )
+@pytest.mark.exhaustive(only=["nanogpt-2", "logging_process-1+1", "flag_off_for_a_second_forward-1+1"])
 def test_a_loop_has_the_gradients_of_torchs_wrapper(comm, begin, loop, nodes):
     begin("gloo")
 

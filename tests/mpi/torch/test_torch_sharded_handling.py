@@ -212,7 +212,7 @@ def run_random_program(comm, kind, seed, length):
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.thorough)])
 @pytest.mark.thorough
-@pytest.mark.exhaustive(but=["0-fused", "sgd", "0-lars", "0-by name", "0-own methods"])
+@pytest.mark.exhaustive(but=["0-fused", "0-sgd", "0-lars", "0-by name", "0-own methods"])
 def test_a_random_program_has_the_unsharded_result(comm, kind, seed):
     run_random_program(comm, kind, seed, 25 + 25 * seed)
 

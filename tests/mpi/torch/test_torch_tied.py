@@ -130,6 +130,7 @@ def play(ddp, comm, seed):
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only=["2", "3"])
 def test_random_steps_have_the_bits_of_no_overlap(nodes, seed):
     dtype = [torch.float32, torch.float64, torch.bfloat16, torch.float32][seed]
     torch.set_default_dtype(dtype)
@@ -144,6 +145,7 @@ def test_random_steps_have_the_bits_of_no_overlap(nodes, seed):
 @pytest.mark.ranks(5)
 @pytest.mark.parametrize("layout", ["3+2", "3+1+1"])
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only="3+1+1")
 def test_nodes_of_several_ranks_have_them_too(comm, layout):
     with on_nodes(comm, layout) as nodes:
         early, plain = pair(nodes, algorithm="by_node:stream", bucket_cap_mb=0.1)

@@ -65,6 +65,7 @@ def test_the_header_shows_a_checksum_only_of_data_that_it_covers(train):
         ("--data set", None, "the folder of --data"),
     ],
 )
+@pytest.mark.exhaustive(only=["change1", "change3"])
 def test_a_resume_warns_of_changed_data_and_of_nothing_else(train, comm, folder, words, change, named):
     words = f"{words} --checkpoint saved --resume --max-steps"
     for more in ("1", "2", "3 --micro-batch 2", "4"):

@@ -382,7 +382,16 @@ def test_workers_push_the_16_bits_of_the_precision_and_resume_to_the_same_bits(c
     ids=lambda mode: type(mode).__name__,
 )
 @pytest.mark.thorough
-@pytest.mark.exhaustive(only=["SyncConfig1", "SameResultConfig", "ElasticConfig", "DiLoCoConfig"])
+@pytest.mark.exhaustive(
+    only=[
+        "SyncConfig1",
+        "SameResultConfig",
+        "ElasticConfig",
+        "DiLoCoConfig",
+        "LocalConfig",
+        "SameResultFederatedConfig",
+    ]
+)
 def test_a_resumed_run_keeps_its_algorithm_if_that_can_serve_the_new_ranks(comm, folder, mode):
     two = comm.Split(0 if comm.rank < 2 else MPI.UNDEFINED)
     for algorithm, expected in (("halving", "auto"), ("ring", "ring")):

@@ -84,6 +84,7 @@ SCHEDULES = {
 
 @pytest.mark.parametrize(("kind", "options"), SCHEDULES.values(), ids=SCHEDULES)
 @pytest.mark.thorough
+@pytest.mark.exhaustive(only=["cyclic", "step"])
 def test_a_schedule_resumes_to_the_bit(comm: MPI.Intracomm, folder: Path, kind: str, options: Any) -> None:
     whole, rates = trainer(noise(40), comm, kind=kind, **options), []
     list(whole.train(3, lambda _: rates.append([group["lr"] for group in whole.optimizer.param_groups])))

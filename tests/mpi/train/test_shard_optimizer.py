@@ -21,6 +21,7 @@ SHARDED = SyncConfig(shard="optimizer")
 @pytest.mark.parametrize("optimizer", ["sgd", "adam", "rmsprop", "adagrad", "lars", None])
 @pytest.mark.thorough
 @pytest.mark.exhaustive(but="np3")
+@pytest.mark.exhaustive(only=["rmsprop", "adagrad"])
 def test_every_optimiser_steps_as_unsharded_with_unused_weights_buffers_and_a_schedule(comm, folder, optimizer):
     recipe = Recipe(epochs=2, optimizer=optimizer, schedule="cosine", warmup_steps=2, weight_decay=0.1)
     options = {"recipe": recipe, "batch_size": 8, "micro_batch": 4, "clip_norm": 0.5}
@@ -42,7 +43,7 @@ def test_options_of_the_all_reduce_are_honoured(comm, options):
     ("dtype", "precision"), [(torch.float32, "bf16"), (torch.float32, "fp16"), (torch.bfloat16, "fp32")], ids=str
 )
 @pytest.mark.thorough
-@pytest.mark.exhaustive(but=["fp16-np3", "torch.bfloat16-fp32-np3"])
+@pytest.mark.exhaustive(but="fp16-np3")
 def test_16_bit_runs_follow_the_unsharded_one_and_resume_to_the_same_bits(comm, folder, dtype, precision):
     task, options = awkward(dtype), {"recipe": Recipe(epochs=3, optimizer="sgd"), "batch_size": 8}
     options |= {"precision": precision, "clip_norm": 1.0}

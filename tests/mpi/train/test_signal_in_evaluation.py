@@ -173,6 +173,7 @@ def test_a_signal_to_a_worker_or_a_further_server_alone_ends_the_last_evaluation
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("mode", ["local", "diloco", "gossip", "elastic"])
+@pytest.mark.exhaustive(only=["gossip", "elastic"])
 def test_a_signal_does_not_wait_for_a_distant_averaging(comm, folder, mode):
     class Signal(Callback):
         def on_step(self, run, result):

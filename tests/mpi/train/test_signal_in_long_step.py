@@ -155,7 +155,7 @@ def assert_resumes(comm, folder, at, *, is_abandoned=True, within=12, kind=Watch
 
 
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.exhaustive(but=["plain", "dgc", "local", "diloco"])
+@pytest.mark.exhaustive(but=["plain", "dgc", "diloco"])
 def test_a_long_step_is_abandoned(comm, folder, mode):
     assert_resumes(comm, folder, (1, 3), **MODES[mode])
 
@@ -180,6 +180,7 @@ def test_a_step_is_abandoned_beside_an_overlapped_all_gather(comm, folder):
         assert_resumes(apart, folder, (1, 3), shard="optimizer", overlap="on")
 
 
+@pytest.mark.exhaustive
 def test_gpipe_is_abandoned_among_its_backward_passes(comm, folder):
     assert_resumes(comm, folder, (1, 49), **MODES["gpipe"])
 
