@@ -51,7 +51,7 @@ def test_the_fast_products_give_the_gradients_of_autocast(tmp_path):
     assert (mixed - right).norm() < 0.5 * (plain - right).norm()
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_the_ranks_count_saved_bytes_and_compare_bits(tmp_path):
     pytest.importorskip("torch")
     port = "29573"  # below the range from which outgoing connections take theirs

@@ -14,7 +14,7 @@ sys.path.append(str(ROOT))
 from benchmarks.messages import run
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_each_call_is_timed_at_each_size():
     done = run_ranks(2, str(run.HERE / "ranks.py"), "0", timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr

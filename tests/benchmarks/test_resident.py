@@ -71,6 +71,7 @@ def test_pages_that_one_process_unmaps_during_the_measurement_count_once(pair):
 
 
 @pytest.mark.parametrize(("before", "after"), [(SHARED, PRIVATE), (PRIVATE, SHARED)])
+@pytest.mark.thorough
 def test_data_that_moves_during_the_measurement_counts_once(pair, monkeypatch, before, after):
     def while_private(*args, real=resident.status_bytes):
         execute(pair[0], PRIVATE)

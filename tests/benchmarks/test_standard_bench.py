@@ -166,7 +166,7 @@ def test_overlap_is_computed_from_the_times_beside_it() -> None:
             assert row[f"{how}_overlap"] == pytest.approx(percent, abs=0.1)
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_gloo_and_the_floor_compete_in_the_same_ranks() -> None:
     pytest.importorskip("torch", reason="torch is not installed")
     given = ("--max", "64", "--algorithms", "native", "--peer", "gloo", "--floor", "--threads", "single")

@@ -76,7 +76,7 @@ compression.work([*runs, compression.Run("images", "topk", 1e30)], Path(sys.argv
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 def test_what_is_asked_for_is_trained(tmp_path: Path) -> None:
     images, results = write_images(tmp_path / "images", train=300), tmp_path / "results.jsonl"

@@ -262,7 +262,7 @@ print(end.status, end.phase, *end.facts)
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_the_watcher_tells_how_its_child_ended() -> None:
     def ended(code: str) -> str:
         run = [sys.executable, "-c", WATCH, code]

@@ -50,6 +50,7 @@ def write(folder, files):
         ("12.4", "3.7", "", "", ""),
     ],
 )
+@pytest.mark.thorough
 def test_cuda_is_chosen_by_the_driver_and_the_oldest_card(tmp_path, driver, capabilities, torch, installed, venv):
     write(tmp_path, {"nvidia-smi": SMI, ".venv/bin/python": PYTHON})
     variables = {"DRIVER": driver, "CAPABILITIES": capabilities, "TORCH": torch, "PYTHON": ".venv/bin/python"}
@@ -78,6 +79,7 @@ def started(folder, command, **variables):
         ({"nvidia-smi": SMI}, {"CUDA_VISIBLE_DEVICES": ""}, ""),
     ],
 )
+@pytest.mark.thorough
 def test_a_machine_with_a_gpu_gets_no_emulator(tmp_path, files, variables, output):
     write(tmp_path, {"nvidia-smi": "#!/bin/sh\n"} | files)
     done = started(tmp_path, ["tests/gpu/run.sh", "sh", "-c", "echo emulator:$FAKECUDA_BUILT"], **variables)
@@ -92,12 +94,14 @@ def test_a_container_with_a_gpu_needs_no_nvidia_smi(tmp_path):
 
 
 @pytest.mark.parametrize("target", ["run-gpu", "check-gpu", "test-gpu"])
+@pytest.mark.thorough
 def test_each_target_for_gpus_installs_first_and_on_amd_asks_for_the_sites_cupy(tmp_path, target):
     write(tmp_path, {"nvidia-smi": "#!/bin/sh\n", "rocm-smi": AMD_SMI, "bin/python": "#!/bin/sh\nexit 1\n"})
     done = started(tmp_path, ["make", target, f"VENV={tmp_path}", "READY="])
     assert done.returncode and "PYTHON=python3" in done.stderr and "emulating" not in done.stdout
 
 
+@pytest.mark.thorough
 def test_the_gpu_tests_fail_without_their_libraries(tmp_path):
     write(tmp_path, {"nvidia-smi": SMI, "cupy.py": "raise ImportError", "torch.py": "raise ImportError"})
     done = started(tmp_path, ["make", "test-gpu", f"PYTHON={sys.executable}"], PYTHONPATH=str(tmp_path))

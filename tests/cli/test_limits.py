@@ -34,6 +34,7 @@ TOO_LARGE = {
 
 
 @pytest.mark.parametrize(("line", "why"), TOO_LARGE.items(), ids=[line[:50] for line in TOO_LARGE])
+@pytest.mark.thorough
 def test_what_is_too_large_is_refused_without_allocating(line, why, capsys, monkeypatch):
     monkeypatch.setenv("HPCDL_DETECT", "0")
     with pytest.raises(SystemExit):
@@ -80,6 +81,7 @@ def test_the_tightest_limit_of_machine_and_cgroups_counts(files, tmp_path, monke
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a limit on the address space")
 @pytest.mark.real_start
+@pytest.mark.thorough
 def test_ulimit_counts():
     line = 'ulimit -v 1200000; OPENBLAS_NUM_THREADS=1 exec "$0" -m hpcdl verify ring 4000'
     done = subprocess.run(["sh", "-c", line, sys.executable], capture_output=True, text=True, timeout=HANG_S)

@@ -30,6 +30,7 @@ SAME = {
 
 
 @pytest.mark.parametrize(("old", "new"), SAME.items())
+@pytest.mark.thorough
 def test_an_old_command_line_prints_what_its_translation_does(old, new, capsys, monkeypatch):
     monkeypatch.setenv("HPCDL_DETECT", "0")
     said = [(main(line.split()), capsys.readouterr()) for line in (old, new)]

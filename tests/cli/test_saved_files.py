@@ -45,6 +45,7 @@ def told(tmp_path, capsys, monkeypatch):
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("command", READERS)
+@pytest.mark.thorough
 def test_every_form_of_a_file_gives_the_clean_result(told, command, form):
     clean = told(command, READERS[command].encode())
     assert clean[0] == 0 and told(command, FORMS[form](READERS[command])) == clean

@@ -169,6 +169,7 @@ def test_the_distribution_and_the_gpu_binding_that_sbatch_is_given_hold(slurm: S
     assert places <= set(job.log().splitlines()), job.log()
 
 
+@pytest.mark.exhaustive
 def test_ranks_that_start_alone_end_the_job(slurm: Slurm, tmp_path: Path) -> None:
     (tmp_path / "places.py").write_text(PLACES)
     job = slurm.submit(RUN, "places.py", cwd=tmp_path, env=variables(LAUNCH="srun --mpi=none"))

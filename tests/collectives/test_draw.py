@@ -41,6 +41,7 @@ def schedules(size: int, collective: str = "allreduce") -> list[Schedule]:
 
 @pytest.mark.parametrize("collective", collectives.COLLECTIVES)
 @pytest.mark.parametrize("size", SIZES)
+@pytest.mark.thorough
 def test_the_messages_drawn_are_those_counted_and_the_end_is_what_playing_gives(collective: str, size: int) -> None:
     for asked in [*schedules(size, collective), schedule("binary_blocks", size, 27, collective=collective)]:
         drawing = drawn(asked)

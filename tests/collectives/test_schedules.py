@@ -313,7 +313,7 @@ def mistakes(rounds: list[Round], at: int, size: int) -> Iterator[tuple[str, lis
 
 
 @pytest.mark.parametrize("collective", collectives.COLLECTIVES)
-@pytest.mark.thorough(but=["allreduce", "reduce_scatter"])
+@pytest.mark.thorough
 def test_a_broken_schedule_is_found_out(collective: str) -> None:
     for size in (3, 4):
         for name, rank in product(collectives.names(size, collective), range(size)):

@@ -31,7 +31,7 @@ def rounds_of_the_check(signatures, positions):
 
 
 @pytest.mark.parametrize(("name", "sizes"), CASES, ids=str)
-@pytest.mark.thorough(only="ring-(2, 2, 2, 2, 2, 2, 2, 2)")
+@pytest.mark.thorough
 def test_the_check_adds_no_network_round(name, sizes):
     for n, dtype in ((3, "float32"), (1001, "float32"), (1001, "bfloat16"), (14_000, "float32")):
         call = calls(name, nodes_of(sizes), -(-n // (max(sizes) if name == "doubling" else 1)), dtype)

@@ -64,6 +64,7 @@ def played(scripts, arrays):
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(2, 8))])
+@pytest.mark.thorough
 def test_every_schedule_gives_the_hosts_bits(monkeypatch, seed):
     dice = random.Random(seed)
     monkeypatch.setattr(groups, "LEAST_ALIGNED_BYTES", 16)

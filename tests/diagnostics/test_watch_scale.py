@@ -81,7 +81,7 @@ def connections(monkeypatch):
     return ports
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_rank_that_ends_after_all_that_it_notifies_is_not_taken_for_killed(job):
     job = job(67)
     for each in job.watches[:2:-1]:

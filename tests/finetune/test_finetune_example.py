@@ -44,6 +44,7 @@ def samples_of(file, **options):
 
 
 @pytest.mark.ranks(2)  # as the others: a start of its own would import Transformers again
+@pytest.mark.exhaustive
 def test_a_text_is_the_same_however_it_was_saved(comm, tmp_path):
     file, tokenizer = tmp_path / "my text.txt", AutoTokenizer.from_pretrained(MODEL)
     spaced = "\r\n\r\n \t\r\n".join(LINES)

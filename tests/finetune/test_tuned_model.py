@@ -137,7 +137,7 @@ def test_wrong_options_of_the_adapter_are_refused(saved_model, tmp_path):
         ("float32", "bf16", "float32"),
     ],
 )
-@pytest.mark.exhaustive(but="bfloat16-bf16-bfloat16")
+@pytest.mark.exhaustive
 def test_frozen_weights_keep_their_16_bits_under_a_16_bit_precision(stored, precision, held, prepare, command, folder):
     task = [*prepare(getattr(torch, stored), train=[chat("a", "b")] * 20), "--lora", 4, "--data", "train.jsonl"]
     weights = load_file(folder / "base" / "model.safetensors")

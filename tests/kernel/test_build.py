@@ -100,7 +100,7 @@ def output(*command, cwd=ROOT, **variables):
     return done.stdout.strip()
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_without_a_compiler_the_package_builds_and_says_that_it_runs_on_numpy(tmp_path):
     pytest.importorskip("setuptools", reason="setuptools is not installed")
     sources(tmp_path)

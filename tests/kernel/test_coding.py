@@ -170,7 +170,7 @@ def test_no_input_makes_the_code_leave_its_buffers(tmp_path, monkeypatch):
     fuzz(build(tmp_path, "cc", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"), mutations=60)
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.skipif(
     not (shutil.which("aarch64-linux-gnu-gcc") and shutil.which("qemu-aarch64")),
     reason="apt-get install gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user",

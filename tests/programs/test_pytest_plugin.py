@@ -137,6 +137,7 @@ def test_alone(cache):
 """
 
 
+@pytest.mark.exhaustive
 def test_fixtures_and_limits_work_on_ranks_and_a_broken_file_fails_only_its_own_tests(tmp_path):
     rank = "os.environ.get('PMI_RANK', os.environ.get('PMIX_RANK'))"
     broken = f"import os\nassert {rank} != '1', 'no library'\ndef test_broken(comm): pass"

@@ -122,6 +122,7 @@ def test_the_ways_to_ask_for_the_backend(tmp_path):
     assert lightning == [["none", "none", "started"]]
 
 
+@pytest.mark.exhaustive
 def test_mpi_starts_once_and_all_ranks_learn_why_a_group_is_refused(tmp_path):
     (first, second, third), alone, other, _ = workers(tmp_path, "worlds:3", "alone:3", "other_mpi:2")
     assert first[0] == first[3] == second[0] == second[2] == "hpcdl"
@@ -137,6 +138,7 @@ def test_under_the_variable_those_groups_stay_with_gloo(tmp_path):
     assert alone == ["gloo"] * 2 and said.count("stays with gloo") == 3
 
 
+@pytest.mark.exhaustive
 def test_if_mpi_cannot_start_or_lacks_threads_the_variable_leaves_all_ranks_with_gloo_and_one_line(tmp_path):
     failing, serialized, named, said = workers(
         tmp_path, "failing_init_of_gloo:2", "serialized_of_gloo:2", "failing_init:2"

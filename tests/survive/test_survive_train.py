@@ -137,6 +137,7 @@ FLIPS = PLANTED.replace("WHAT", "next(self.model.parameters()).register_hook(lam
 
 @loses_ranks
 @needs_torch
+@pytest.mark.exhaustive
 def test_a_rank_that_raises_ends_alone_with_its_traceback(data: str) -> None:
     done = trained(3, f"--survive --data {data} --epochs 1", ("-c", RAISES))
     assert done.returncode == 0, done.stderr
@@ -147,6 +148,7 @@ def test_a_rank_that_raises_ends_alone_with_its_traceback(data: str) -> None:
 
 @loses_ranks
 @needs_torch
+@pytest.mark.exhaustive
 def test_a_rank_that_computes_wrong_numbers_leaves_the_others(data: str) -> None:
     done = trained(3, f"--survive --audit 0.1 --data {data} --epochs 3", ("-c", FLIPS))
     assert done.returncode == 0, done.stderr

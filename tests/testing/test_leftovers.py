@@ -95,8 +95,7 @@ def test_it(comm, number):
 """
 
 
-@pytest.mark.thorough
-@pytest.mark.exhaustive(but="short")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("ranks", "share", "jobs", "tests"),
     [(2, 0.02, 1, 5000), (0, 0.02, 1, 5000), (0, 0.5, 7, 5000), (2, 0.1, 1, 100)],
@@ -136,6 +135,7 @@ def test_it(comm, kind):
     assert (tmp_path / "events").read_text().split() == ["job", "sound", "send", "job", "last"]
 
 
+@pytest.mark.exhaustive
 def test_the_check_does_not_depend_on_what_a_suite_replaces_in_mpi4py(tmp_path):
     tests = """
 import pytest

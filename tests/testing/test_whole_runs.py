@@ -168,6 +168,7 @@ def test_under_mpiexec_a_conftest_may_finalize_mpi_and_all_ranks_get_the_status(
 
 
 @pytest.mark.real_start
+@pytest.mark.exhaustive
 def test_ctrl_c_reaches_the_ranks_which_tear_down(tmp_path):
     tests = """
 import pathlib, time, pytest

@@ -103,7 +103,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_data_loaders_workers_may_import_all_anew(tmp_path: Path) -> None:
     """Forked ones are tested in mpi/torch/test_torch_ddp_options.py."""
     (tmp_path / "script.py").write_text(LOADS)

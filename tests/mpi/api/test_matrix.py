@@ -117,8 +117,7 @@ def sums(comm: MPI.Intracomm, algorithms: Sequence[str]) -> dict[str, bytes]:
 
 
 @pytest.mark.ranks(2, 3, 4)
-@pytest.mark.thorough
-@pytest.mark.exhaustive(but="np3")
+@pytest.mark.exhaustive
 def test_the_bits_do_not_depend_on_the_pieces(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     """On the wire, through the staging area and in place: pieces so short that there are many, or none at all."""
     able = {"": [*collectives.names(comm.size), "shared"]}

@@ -73,8 +73,7 @@ def test_a_function_serves_like_a_name(comm: MPI.Intracomm) -> None:
 
 
 @pytest.mark.ranks(2, 3, 5)
-@pytest.mark.thorough
-@pytest.mark.exhaustive(but="np3")
+@pytest.mark.exhaustive
 def test_long_messages_of_one_round_are_kept_apart_and_nobody_waits_in_a_circle(comm: MPI.Intracomm) -> None:
     """What comes from a peer is longer than the scratch that it passes through."""
     for function in (in_parts, by_the_second) if comm.size == 3 else (in_parts,):

@@ -54,8 +54,7 @@ def test_pieces_with_counts_are_forwarded_through_all_rounds(comm, max_radix):
             assert np.array_equal(hpcdl.allgatherv(np.full(table[0, comm.rank], comm.rank), on), ranks.repeat(table[0]))
 
 
-@pytest.mark.thorough
-@pytest.mark.exhaustive(but="2-np3")
+@pytest.mark.exhaustive
 def test_every_short_call_takes_radix_and_gives_what_direct_does(comm, max_radix):
     chance = random.Random(0)
     for on in layouts(comm):

@@ -222,7 +222,7 @@ def test_a_sharded_model_goes_on_on_more_or_fewer_ranks(
         assert losses == pytest.approx(whole, rel=1e-9)
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_shard_that_is_damaged_or_cannot_be_written_leaves_the_checkpoint_before(
     comm: MPI.Intracomm, folder: Path, request: pytest.FixtureRequest
 ) -> None:

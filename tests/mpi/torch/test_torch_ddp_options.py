@@ -180,7 +180,7 @@ def test_a_compiled_wrapper_follows_one_process(comm: MPI.Intracomm) -> None:
     follow(comm, torch.compile(DistributedDataParallel(network(), comm), backend="eager"), network())
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_compiled_wrapper_is_not_compiled_again_in_later_steps(comm: MPI.Intracomm) -> None:
     torch.compiler.reset()
     module = nn.Linear(1, 1)

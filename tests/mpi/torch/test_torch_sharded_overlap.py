@@ -146,6 +146,7 @@ def test_on_one_node_a_shared_copy_has_nothing_to_overlap(comm):
         twins.check()
 
 
+@pytest.mark.thorough
 def test_whole_tensors_are_dealt_evenly_over_all_buckets(nodes):
     layers = nn.Sequential(*(nn.Linear(16, 16, bias=False) for _ in range(6)))
     optimizer = ShardedOptimizer(WHOLE(layers.parameters()), layers, comm=nodes, **OVERLAP)

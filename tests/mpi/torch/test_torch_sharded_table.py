@@ -230,6 +230,7 @@ def test_one_rank_may_look_up_rows_while_the_others_are_in_mpi(nodes):
     close(found, twins.plain.embedding(tokens))
 
 
+@pytest.mark.thorough
 def test_a_lookup_that_fails_or_writes_to_the_table_is_torchs(nodes, slow_table):
     twins = stepped(twins_on(nodes))
     with pytest.raises(IndexError):

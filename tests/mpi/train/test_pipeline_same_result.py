@@ -111,7 +111,7 @@ def test_it_has_the_bits_of_one_process(comm, mode, options):
     assert digest(awkward(), comm, mode, **options) == alone(awkward(), comm, **options)
 
 
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 @pytest.mark.ranks(4)
 def test_a_run_resumes_on_other_stages_to_the_same_bits(comm, folder):
     files = {"checkpoint": folder, "resume": True}

@@ -56,7 +56,7 @@ def test_16_bit_runs_follow_the_unsharded_one_and_resume_to_the_same_bits(comm, 
 
 
 @pytest.mark.ranks(3)
-@pytest.mark.thorough
+@pytest.mark.exhaustive
 def test_a_resumed_run_keeps_its_algorithm_unless_another_is_asked_for(comm, folder):
     check_resumed_algorithm(comm, folder, SHARDED)
 
