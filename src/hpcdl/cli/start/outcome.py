@@ -107,7 +107,7 @@ def _unfinished_warning(report: Report, launcher_status: int, failures: list[int
     died_of_sigterm = first_failure == 128 + SIGTERM and set(failures) <= {*KILLED, LOST_PEER}
     # Ranks that agree on a request may all stop before SLURM's signal reaches the last node.
     if died_of_sigterm and report.is_preempted and 0 < report.size <= len(report.stopped):
-        return "a preemption's SIGTERM has ended ranks that had stopped already, and were exiting"
+        return "a preemption's SIGTERM has ended ranks that were exiting, so a save in a thread may be incomplete"
     if report.stopped_senders():
         return UNSAVED_AT_LIMIT if died_of_sigterm and report.has_timed_out else ""
     if report.has_finished or not report.is_preempted:
