@@ -214,7 +214,8 @@ def test_an_executable_gets_sruns_signal_whichever_thread_of_the_rank_takes_it(n
     with subprocess.Popen(command, env=env, stdout=subprocess.PIPE) as rank:
         try:
             assert rank.stdout.readline() == b"ready\n"
-            while not has_signal(rank.pid, "SigCgt", number):
+            # Its handler is installed last. MPICH has caught SIGUSR1 since before the child started.
+            while not has_signal(rank.pid, "SigCgt", signal.SIGTERM):
                 time.sleep(0.05)
             threads = {*map(int, os.listdir(f"/proc/{rank.pid}/task"))} - {rank.pid}
             # Linux offers a signal first to the thread that kill names.
