@@ -57,6 +57,12 @@ def test_no_stop_gives_a_wrong_result(case):
     (SAMPLES | WHOLE)[case]()
 
 
+def test_no_stop_in_the_progress_of_messages_gives_a_wrong_result():
+    """A sample may miss the one place where a task is seen as done too early, so all of this file's are tried."""
+    hit, seen = explore(["messages"], "--rounds", 2, "--only", "backend/progress.py", nodes="2")["messages"]
+    assert hit > seen / 4
+
+
 @pytest.mark.parametrize(
     ("ranks", "nodes", "options"),
     [
