@@ -223,13 +223,15 @@ def test_a_monitored_barrier_names_who_is_missing(world: Any, comm: MPI.Intracom
 # ---- groups that are not made --------------------------------------------------------------------------------------
 
 
-def test_ranks_and_backends_that_do_not_fit_are_refused(begin: Callable[..., Any], comm: MPI.Intracomm) -> None:
+def test_ranks_and_backends_that_do_not_fit_are_refused(
+    begin: Callable[..., Any], comm: MPI.Intracomm, monkeypatch
+) -> None:
     with pytest.raises(HpcdlError, match=f"MPI knows it as rank {comm.rank} of 3: give init_process_group"):
         begin(rank=(comm.rank + 1) % 3)
-    # Where gloo comes first, who is refused leaves it while others may still be on their way into it.
-    refused = r"cannot be mixed with another \(.*:gloo\)"
-    for mixed, why in (("cpu:hpcdl,cuda:gloo", refused), ("cpu:gloo,cuda:hpcdl", f"{refused}|connectFullMesh")):
-        with pytest.raises((ValueError, RuntimeError), match=why):
+    # Else a refused rank leaves gloo while others are still connecting, and they wait until gloo's timeout.
+    monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")
+    for mixed in "cpu:hpcdl,cuda:gloo", "cpu:gloo,cuda:hpcdl":
+        with pytest.raises((ValueError, RuntimeError), match=r"cannot be mixed with another \(.*:gloo\)"):
             begin(mixed)
     begin("cpu:hpcdl,cuda:hpcdl")
 
