@@ -1,6 +1,7 @@
 """A rank that updates a wrapper's parameters without a reduction warns once, and a sound loop never does."""
 
 import copy
+import gc
 import warnings
 from contextlib import contextmanager
 
@@ -96,6 +97,15 @@ def test_a_group_with_a_learning_rate_of_zero_does_not_excuse_the_others(comm):
     with warned(1):
         assign(model, by_autograd(model))
         SGD([{"params": first.parameters(), "lr": 0}, {"params": last.parameters()}], 0.1).step()
+
+
+def test_a_module_that_is_wrapped_again_still_warns(comm):
+    first = wrapped(comm)
+    model = DistributedDataParallel(first.module, comm)
+    del first
+    with warned(1):
+        assign(model, by_autograd(model))
+        SGD(model.parameters(), 0.1).step()
 
 
 def test_one_rank_has_nothing_to_reduce(comm):
@@ -212,6 +222,17 @@ def test_local_training_after_the_wrapper_is_deleted_is_silent(comm):
     model = wrapped(comm)
     validation_loss = loss_of(model)  # its graph keeps the wrapper's hooks
     model = model.module
+    with warned(0):
+        loss_of(model).backward()
+        SGD(model.parameters(), 0.1).step()
+    assert validation_loss.requires_grad
+
+
+def test_a_loss_that_is_kept_from_a_replaced_wrapper_does_not_disturb_the_next_step(comm):
+    model = wrapped(comm)
+    validation_loss = loss_of(model)
+    model = DistributedDataParallel(model.module, comm)
+    gc.collect()  # frees the first reducer, while the loss keeps its watch
     with warned(0):
         loss_of(model).backward()
         SGD(model.parameters(), 0.1).step()
