@@ -256,7 +256,8 @@ def test_without_the_variable_a_broken_private_name_changes_nothing_for_gloo(tmp
 
 
 def test_a_program_that_names_hpcdl_learns_torchs_version_and_the_remedy(tmp_path):
-    for name, found, _ in with_broken(tmp_path, "hpcdl", "01", [NEEDED[2], NEEDED[8], NEEDED[-1]]):
+    names = [NEEDED[2], NEEDED[8], "torch._C._dynamo.eval_frame.set_code_exec_strategy", NEEDED[-1]]
+    for name, found, _ in with_broken(tmp_path, "hpcdl", "01", names):
         assert all(re.search(r"with torch 2\.\d+.*Upgrade hpcdl", each) for each in found), (name, found)
 
 
