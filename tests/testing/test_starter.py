@@ -220,8 +220,8 @@ def test_stacks_are_shown_by_rank_without_pytests_frames_and_idle_threads(tmp_pa
     def thread(name, *files):
         return "".join([f"Thread {name}:\n", *(f'  File "{file}", line 1 in f\n' for file in files)])
 
-    pytests = ["/a/pluggy/b.py", "/a/_pytest/b.py", "/a/pytest/__main__.py", "<frozen runpy>"]
-    idle, busy = thread("idle", "/a/threading.py"), thread("busy", "/my.py", "/a/threading.py")
+    pytests = ["/a/pluggy/b.py", "/a/_pytest/b.py", "/a/pytest/__main__.py", "<frozen runpy>", rank_main.__file__]
+    idle, busy = thread("idle", "/a/threading.py"), thread("busy", "/my/testing/rank_main.py", "/a/threading.py")
     (tmp_path / "stacks-10").write_text(thread("ten", "/test_it.py"))
     (tmp_path / "stacks-2").write_text("\n".join([idle, busy, thread("main", "/test_it.py", *pytests)]))
     (tmp_path / "stacks-0").touch()
