@@ -82,7 +82,12 @@ def evaluations(comm, folder):
     return [(each["kind"], each["step"], each["test_loss"]) for each in records if "test_loss" in each]
 
 
-def assert_resumes(comm, folder, signals, stop_at=None, **options):
+def without_update_5(events):
+    """A server's worker continues during evaluation 4. If it is fast, step 6's event also sums up update 5."""
+    return [event[:2] if event[:2] == ("step", 6) else event for event in events if event[:2] != ("step", 5)]
+
+
+def assert_resumes(comm, folder, signals, stop_at=None, compared=list, **options):
     whole = train(comm, folder / "whole", unbroken := Watcher(stop_at=stop_at), **options)
     events = []
     for at in signals:
@@ -91,7 +96,7 @@ def assert_resumes(comm, folder, signals, stop_at=None, **options):
         events += watcher.events
     resumed = train(comm, folder / "broken", watcher := Watcher(stop_at=stop_at), **options)
     assert resumed.status == 0 and resumed.stopped_by == whole.stopped_by
-    assert events + watcher.events == unbroken.events
+    assert compared(events + watcher.events) == compared(unbroken.events)
     assert evaluations(comm, folder / "broken") == evaluations(comm, folder / "whole")
     for one, other in zip(resumed.model.parameters(), whole.model.parameters(), strict=True):
         assert one.is_meta or local(one).equal(local(other))
@@ -103,7 +108,8 @@ def assert_resumes(comm, folder, signals, stop_at=None, **options):
 def test_interrupted_evaluations_are_repeated_once(comm, folder, mode):
     """By steps, twice in a row; at an epoch's end; both at one step; and the last, inside an epoch."""
     signals = [3, 3, 6, 7] if mode == "federated" else [2, 2, 3, 6, 7]
-    assert_resumes(comm, folder, signals, eval_every=2, **MODES[mode])
+    compared = without_update_5 if mode == "server" else list
+    assert_resumes(comm, folder, signals, compared=compared, eval_every=2, **MODES[mode])
 
 
 @pytest.mark.thorough
