@@ -266,7 +266,7 @@ def test_a_growing_batch_is_that_of_the_synchronous_mode_also_after_a_resume(com
 
     class Stop(Callback):
         def on_step(self, run, result):
-            if run.progress.step == 15:
+            if run.progress.crossed(15):
                 run.stop("a test")
 
     run(mode, comm, callbacks=[Stop()], recipe=recipe, drop_last=drop_last, checkpoint=folder)

@@ -50,7 +50,7 @@ def values_of(model):
 
 class Fail(Stop):
     def on_step(self, run, result):
-        if run.progress.step == self.step:
+        if run.progress.crossed(self.step):
             run.fail("the test")
 
 
