@@ -89,7 +89,7 @@ def on_gpus(user, variables=""):
     _, shown = user.save(user.clone, "import cupy")
     user.type(f"make run-gpu PROGRAM=ring.py {variables}", shown)
     user.type(f"make run-gpu {variables}", "ring: right")
-    # MPICH leaves a file when a job aborts, as in the README's mistake and in `make test`. The doctor rightly warns.
+    # MPICH leaves a file when a job aborts, as in the README's mistake. The doctor rightly warns.
     user.type("find /dev/shm -maxdepth 1 -user $USER -name 'mpich_shm_*' -newer ~/pypi.txt -print -delete")
     user.type(f"make check-gpu {variables}", "Verdict: PASSED", "ring by NCCL: cupy")
 
