@@ -40,6 +40,12 @@ def before_the_others(comm, start):
     return started
 
 
+def until_the_thread_sleeps():
+    """`_asleep` alone also holds for a thread that has been woken but has not run yet."""
+    progress.engine.wake()  # in case no call has started it
+    until(lambda: progress.engine.idle and progress.engine._asleep)
+
+
 @on_ranks
 @pytest.mark.parametrize("algorithm", ["auto", "by_node", "native"])
 @pytest.mark.thorough(but=["np2", "native"])
@@ -231,14 +237,14 @@ def test_the_thread_sleeps_without_calls_and_leaves_those_alone_that_are_waited_
 
     drivers, drive_all = [], progress.drive_all
     hpcdl.ibarrier(comm).wait()
-    until(lambda: progress.engine._asleep)  # it may have helped with the set-up, and be in its last turn
+    until_the_thread_sleeps()  # it may have helped with the set-up, and be in its last turn
     monkeypatch.setattr(progress, "drive_all", lambda *but: drivers.append(threading.get_ident()) or drive_all(*but))
     monkeypatch.setattr(progress, "NEGLECTED_NS", 10**18)
     with monkeypatch.context() as patch:
         comm.Barrier() if comm.rank else patch.setattr(progress.Backoff, "pause", pause)
         hpcdl.iallreduce(np.ones(3), comm).wait()
     assert progress.engine._thread.ident not in drivers
-    until(lambda: progress.engine._asleep)
+    until_the_thread_sleeps()
     until(lambda: time.sleep(0.1) or status("(sleeping)"))
     before = status("ctxt_switches")
     time.sleep(0.1)
@@ -395,7 +401,7 @@ def test_a_call_whose_start_is_interrupted_does_not_stay_in_flight(comm, monkeyp
     new = comm.Dup()
     hpcdl.iallreduce(np.ones(4), new).wait()
     if comm.rank == 0:
-        until(lambda: progress.engine._asleep or progress.engine._thread is None)
+        until_the_thread_sleeps()
         monkeypatch.setattr(progress.engine, "wake", interrupt)
         with pytest.raises(KeyboardInterrupt):
             hpcdl.iallreduce(np.ones(4), new)
