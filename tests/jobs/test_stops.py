@@ -9,6 +9,7 @@ from cluster.stops import LIGHTNING, NOT_AGREED, PRELUDE, WRONG_SAVE, program
 from job_scripts import JOBS, Run, files_of, finished, template
 from limits import HANG_S
 
+from hpcdl.comm.job_report import REQUESTS
 from hpcdl.launch.reporter import has_signal
 from hpcdl.launch.torchrun.launcher import _on_this_node
 from hpcdl.testing import run_ranks
@@ -52,8 +53,9 @@ class Job(Run):
             return [*map(int, (self.folder / "tasks").read_text().split())]
 
         self.until_ready()
-        self.until(lambda: sum(has_signal(pid, "SigCgt", signal.SIGUSR2) for pid in tasks()))
-        for pid in tasks():
+        self.until((self.folder / "tasks").exists)
+        self.until(lambda: any(all(has_signal(pid, "SigCgt", each) for each in REQUESTS) for pid in tasks()))
+        for pid in reversed(tasks()):  # the idle task first, since it ends with the rank
             os.kill(pid, number)
 
     @property
