@@ -69,7 +69,7 @@ def test_slurms_own_sigterm_is_not_repeated_to_the_launcher(tmp_path, launcher, 
 def test_ranks_that_save_at_a_shortened_limit_are_queued_again_and_cancelled_ones_are_not(tmp_path, reason, option):
     squeue = f"""[[ $* = *%r ]] && exec echo 7 {reason}
         [ -e ending ] && exec echo 7 COMPLETING 1:00 0:00; echo 7 RUNNING 1:00:00 1:00:00"""
-    launch = ": > ending; kill $PPID; report 0 signalled 15; report 0 ended 75; exit 75"
+    launch = "trap '' TERM; : > ending; kill $PPID; report 0 signalled 15; report 0 ended 75; exit 75"
     run = finished(tmp_path, template("run"), *option.split(), "my.py", programs={"squeue": squeue, "launch": launch})
     assert (run.status, run.requeued) == (75, ["requeue 7"] * (reason == "TimeLimit" and not option)), run.log
 
