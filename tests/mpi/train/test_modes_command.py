@@ -21,6 +21,7 @@ pytest.importorskip("torch", reason="torch is not installed")
 from hpcdl.torch.backend import start
 from hpcdl.train import MODES as EVERY_MODE
 from hpcdl.train import ConfigError
+from hpcdl.train.strategies.server_parts import WorkerStep
 
 pytestmark = [pytest.mark.ranks(2, 3, 4), pytest.mark.usefixtures("no_advice")]
 
@@ -184,8 +185,19 @@ def test_servers_and_every_remedy_go_together(comm: MPI.Intracomm, train: Train)
 
 @pytest.mark.ranks(3)
 @pytest.mark.thorough
-def test_backup_workers_tell_who_was_late(train: Train) -> None:
+def test_backup_workers_tell_who_was_late(comm: MPI.Intracomm, train: Train, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both workers begin step 0. Rank 1 then waits in step 1 until rank 2 has pushed its gradient of step 0."""
+    workers, compute = comm.Split(comm.rank > 0), WorkerStep.__call__
+    barriers = iter([1, 2] if comm.rank == 1 else [2, 1])
+
+    def in_order(step: WorkerStep, number: int) -> Any:
+        for _ in range(next(barriers, 0)):
+            workers.Barrier()
+        return compute(step, number)
+
+    monkeypatch.setattr(WorkerStep, "__call__", in_order)
     done = train("--mode backup-workers --epochs 3 --target-accuracy 0.5 --step-time 4ms --slow-rank 2 --slow-factor 5")
+    workers.Free()
     assert done.returncode == 0, (done.stdout, done.stderr)
     assert "mode backup-workers: 1 server, 2 workers, 1 of them backups\ntask digits" in done.stdout
     assert re.search(r"gradients that came too late: (rank 1: \d+, )?rank 2: \d+", done.stdout)
