@@ -295,8 +295,9 @@ def test_a_store_that_is_lost_while_one_waits_is_named() -> None:
 
 
 @pytest.mark.parametrize("async_op", [False, True])
-def test_a_group_is_unusable_after_an_interrupt_at_the_start_of_a_short_call(world, monkeypatch, async_op):
+def test_a_group_is_unusable_after_an_interrupt_at_the_start_of_a_short_call(world, comm, monkeypatch, async_op):
     dist.all_reduce(ones(1))
+    together(comm)  # the report of an interrupt would fail a rank that is still in that call
     monkeypatch.setattr("hpcdl.comm.progress.Engine._has_work", lambda self: False)
     monkeypatch.setattr("hpcdl.torch.backend.dispatch.shortcut_for", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):

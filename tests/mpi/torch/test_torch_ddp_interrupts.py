@@ -59,6 +59,7 @@ def test_the_peer_of_an_interrupted_rank_raises(comm, monkeypatch, route, place)
         step, reducer = trainer(route, nodes)
         step()
         step()
+        until(comm.Ibarrier().Test)  # the report of an interrupt would fail a rank that is still in that step
         if comm.rank == 0:
             if place == "waiting":
                 monkeypatch.setattr(Backoff, "pause", press)
