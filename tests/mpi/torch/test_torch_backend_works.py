@@ -198,6 +198,7 @@ def test_a_wait_that_gives_up_leaves_the_future_of_a_message_timed_and_watched(w
 def test_the_progress_thread_takes_over_at_once_only_a_long_collective_between_nodes(
     begin, comm, monkeypatch, nodes, at_once
 ):
+    no_progress_thread(monkeypatch)  # it alerts itself if a call comes just as it has emptied the lane
     monkeypatch.setattr("hpcdl.settings.NODES", nodes)
     world, seen = begin(), []
     for length in (1000, 20_000):
