@@ -116,7 +116,9 @@ class Run:
             time.sleep(0.02)
 
     def until_ready(self):
+        """Wait until the program listens, and until the shell, which may be slower, sleeps after launching it."""
         self.until((self.folder / "ready").exists)
+        self.until(lambda: "State:\tS" in Path(f"/proc/{self.process.pid}/status").read_text())
 
     @property
     def status(self):
