@@ -127,6 +127,7 @@ def test_a_second_interrupt_gets_out_and_the_peer_raises(group, comm, name):
     call, _ = CALLS[name]
     x = torch.ones(LENGTH)
     call(x.clone())
+    arrive(comm)  # the report of an interrupt would fail a rank that is still in that call
     if comm.rank:
         arrive(comm)
         with pytest.raises(RuntimeError, match=r"rank 0 .*(was interrupted|has destroyed the process group)"):
