@@ -72,11 +72,15 @@ def test_a_blocking_call_lets_the_others_works_go_on(comm: MPI.Intracomm) -> Non
 
 def test_a_plan_says_why_it_cannot_be_called(comm: MPI.Intracomm) -> None:
     plan = hpcdl.plan_allreduce(np.ones(100_000), comm)
-    work = plan.start()
-    if comm.size > 1 and not work.is_completed():
-        with pytest.raises(RuntimeError, match="in flight; wait for its work first"):
-            plan()
-    work.wait()
+    for first in range(comm.size):
+        if comm.rank != first:
+            comm.Barrier()  # or the progress thread could complete the first rank's run
+        work = plan.start()
+        if comm.rank == first:
+            with pytest.raises(RuntimeError, match="in flight; wait for its work first"):
+                plan()
+            comm.Barrier()
+        work.wait()
     plan.close()
     plan.close()
     with pytest.raises(RuntimeError, match="closed; make another"):

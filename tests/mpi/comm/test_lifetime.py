@@ -16,6 +16,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 from cases import FORMS, call
+from conditions import until
 from mpi4py import MPI
 
 import hpcdl
@@ -70,7 +71,7 @@ def test_a_dropped_work_still_ends(comm: MPI.Intracomm) -> None:
     hpcdl.barrier(comm)
     for work in list(in_flight):
         work.wait()
-    assert not in_flight
+    until(lambda: not in_flight)  # the progress thread marks a work as done before it removes it
 
 
 def test_two_threads_on_communicators_of_their_own(comm: MPI.Intracomm) -> None:

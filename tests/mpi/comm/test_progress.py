@@ -271,6 +271,7 @@ def test_the_thread_wakes_seldom_only_for_a_caller_that_computes(comm, monkeypat
         def is_neglected(self, before_ns):
             return True
 
+    until_the_thread_sleeps()  # or it could make all its turns before the call
     monkeypatch.setattr(progress._CpuUsage, "is_computing", lambda _: computes)
     monkeypatch.setattr(progress, "STANDBY_NS", 10**12)
     monkeypatch.setattr(progress.engine, "link_ns", link_ns)
