@@ -6,14 +6,14 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from multiprocessing import get_context
+from multiprocessing import Pipe, get_context
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from limits import HANG_S
 from mpi4py import MPI
 
 import hpcdl
@@ -97,16 +97,18 @@ def test_signals_to_several_ranks_are_one_stop_that_names_the_first(comm: MPI.In
 
 @pytest.mark.thorough
 def test_a_storm_of_signals_in_the_middle_of_collectives_disturbs_none(comm: MPI.Intracomm) -> None:
-    ended = threading.Event()
+    began, ended = threading.Event(), threading.Event()
 
     def storm() -> None:
         while not ended.wait(0.0005):
             ask()
             ask(signal.SIGTERM)
+            began.set()
 
     thread, x = threading.Thread(target=storm), np.empty(10**5)
     with preemption(comm) as stop:
         thread.start()
+        assert began.wait(HANG_S)
         for step in range(100):
             x[:] = step
             comm.Barrier()
@@ -217,14 +219,16 @@ def test_workers_are_left_alone_by_the_signals_and_end_when_their_rank_wants_it(
     comm: MPI.Intracomm, method: str
 ) -> None:
     """SLURM signals every process of a job; who loses a worker has no data for the last step."""
-    worker = partial(get_context(method).Process, target=time.sleep)  # type: ignore[attr-defined]
-    with preemption(comm) as stop:
-        ends, stays = worker(args=(0.2,)), worker(args=(60,))
+    worker = get_context(method).Process  # type: ignore[attr-defined]
+    reader, writer = Pipe(duplex=False)
+    with reader, writer, preemption(comm) as stop:
+        ends, stays = worker(target=reader.poll, args=(HANG_S,)), worker(target=time.sleep, args=(60,))
         for each in (ends, stays):
             each.start()
             for number in (signal.SIGTERM, signal.SIGUSR1):
                 os.kill(each.pid, number)
         assert steps(comm, stop, 50, True) == 2
+        writer.send("end")
         ends.join()
         stays.terminate()
         stays.join()
