@@ -107,7 +107,10 @@ def test_only_the_ranks_of_a_communicator_are_spoken_of(comm: MPI.Intracomm, sai
     odd.Free()
 
 
-def test_who_never_makes_a_first_call_is_waited_for_aloud(comm: MPI.Intracomm, said: Said) -> None:
+def test_who_never_makes_a_first_call_is_waited_for_aloud(
+    comm: MPI.Intracomm, said: Said, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch.watch(), "_reported", set())  # a process reports only one stalled first call
     call = lambda: hpcdl.allreduce(np.ones(3), comm)  # noqa: E731
     if comm.rank == 1:
         said.keep_waiting(place(call))

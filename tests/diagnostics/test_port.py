@@ -121,7 +121,7 @@ def test_a_token_may_arrive_in_pieces_but_not_for_ever(watches, monkeypatch):
         stuck, slow = (
             stack.enter_context(socket.create_connection(("127.0.0.1", peer.port), HANG_S)) for _ in range(2)
         )
-        for each in (slow, stuck):
+        for each in (stuck, slow):  # they are accepted in this order, so both have a deadline before the answer
             each.sendall(message[:5])
         time.sleep(0.05)
         slow.sendall(message[5:])

@@ -2,6 +2,7 @@
 
 import array
 import gc
+import os
 import threading
 import time
 import tracemalloc
@@ -260,9 +261,11 @@ def test_the_watchdog_names_the_peer(fresh, folder, monkeypatch, call):
     x, report = np.zeros(LONG), folder / "report"
     if call == "work":
         hpcdl.barrier(fresh)  # from now on the watchdogs know each other
+    path = str(report)
+    fresh.Barrier()  # from here on rank 1 calls no Python function, which the report would name
     if fresh.rank == 1:
         deadline = time.monotonic() + HANG_S
-        while not report.exists() and time.monotonic() < deadline:
+        while not os.access(path, os.F_OK) and time.monotonic() < deadline:
             time.sleep(0.02)
         fresh.Recv(x, 0) if call == "send" else fresh.Send(x, 0, 7)
         return

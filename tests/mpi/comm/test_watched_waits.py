@@ -1,6 +1,7 @@
 """A rank that keeps the others waiting in one of hpcdl's blocking mpi4py calls is reported."""
 
 import time
+from functools import partial
 
 import pytest
 from limits import HANG_S
@@ -9,8 +10,16 @@ import hpcdl
 from hpcdl.comm.channel import channel
 from hpcdl.comm.errors import require_equal
 from hpcdl.comm.waits import watched
+from hpcdl.diagnostics import peers
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.thorough]
+
+
+def keep_first(report, text):
+    """The file appears only once it is complete, and no report on a later wait replaces it."""
+    if not report.exists():
+        (draft := report.with_suffix(".draft")).write_text(text)
+        draft.rename(report)
 
 
 def save(comm, folder):
@@ -74,7 +83,7 @@ def test_a_stall_is_reported_and_the_call_completes(comm, folder, monkeypatch, p
     comm.Barrier()
     monkeypatch.setattr("hpcdl.settings.STALL_S", 0.1)
     monkeypatch.setattr("hpcdl.diagnostics.watch.TICK_S", 0.1)
-    monkeypatch.setattr("hpcdl.diagnostics.watch.Watch._say", staticmethod(report.write_text))
+    monkeypatch.setattr("hpcdl.diagnostics.watch.Watch._say", staticmethod(partial(keep_first, report)))
     end = time.monotonic() + HANG_S
     while comm.rank == 1 and not report.exists() and time.monotonic() < end:
         time.sleep(0.02)
@@ -98,7 +107,10 @@ def test_a_worker_reports_the_server_that_keeps_it_waiting(comm, folder, monkeyp
 
         def note(self, text):
             if "for rank 0" in text and "on_step" in text:
-                report.write_text(text)
+                keep_first(report, text)
+            elif "for rank 0" in text:  # it has not reached `on_step` yet, and a wait is reported only once
+                for wait in peers.waits.copy():
+                    wait.restart()
 
         def on_step(self, run, result):
             end = time.monotonic() + HANG_S
