@@ -17,6 +17,7 @@ from hpcdl.testing.launch import environment, is_open_mpi, mpiexec, run_ranks
 SHM = Path("/dev/shm")
 
 OF_MPI = re.compile(r"(mpich|ucx)_shm_|(sm|vader)_segment\.|osc_rdma\.")
+SEMAPHORE = "sem."  # as multiprocessing makes them, in tests that run at the same time
 
 INSIDE = """
 def die(*_):
@@ -29,7 +30,7 @@ ENDS = {"well": "", "with an exception": "if rank == 1: raise RuntimeError('rank
 
 
 def files() -> set[str]:
-    return {file.name for file in SHM.iterdir() if not OF_MPI.match(file.name)}
+    return {file.name for file in SHM.iterdir() if not (OF_MPI.match(file.name) or file.name.startswith(SEMAPHORE))}
 
 
 @pytest.mark.parametrize(
