@@ -325,6 +325,7 @@ def test_ranks_whose_parameters_differ_are_found(comm, gpu, stream, when):
     layer.weight.register_post_accumulate_grad_hook(change) if when == "during backward" else change()
     with pytest.raises(hpcdl.MismatchError, match="as weight shows"):
         model(x).sum().backward()
+    model.reducer.scheduler.wait()  # or a rank could free `comm` while its peer waits in a started bucket
 
 
 def test_weight_noise_that_backward_removes_is_no_mismatch(comm, gpu, stream):
