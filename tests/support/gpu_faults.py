@@ -74,14 +74,16 @@ class Launcher:
         self._switch = switch
         self._comm = WORLD.Dup()
         self._serial = 0
+        self._ending = threading.Lock()  # or the end of one case could reach the next one's communicators
         self.has_ended = False
         self.description = ""
         self._deadline = time.monotonic() + HANG_S
         threading.Thread(target=self._watch, daemon=True).start()
 
     def begin(self, description):
-        self._serial += 1
-        self.has_ended = False
+        with self._ending:
+            self._serial += 1
+            self.has_ended = False
         self.description = description
         self._deadline = time.monotonic() + HANG_S / 10
 
@@ -96,14 +98,15 @@ class Launcher:
     def _watch(self):
         while True:
             time.sleep(5 * POLL_S)
-            if self._comm.Iprobe() and self._comm.recv() == self._serial:
-                self.has_ended = True
-                # Abort first: a repaired device would send what its lost kernels have never computed.
-                for thread in free_nccl():
-                    thread.join(ABORT_S if self._switch.has_struck() else 0)
-                self._switch.clear()
-                for channel in new_channels():
-                    channel.verdict = hpcdl.HpcdlError("the job has ended")
+            with self._ending:
+                if self._comm.Iprobe() and self._comm.recv() == self._serial:
+                    self.has_ended = True
+                    # Abort first: a repaired device would send what its lost kernels have never computed.
+                    for thread in free_nccl():
+                        thread.join(ABORT_S if self._switch.has_struck() else 0)
+                    self._switch.clear()
+                    for channel in new_channels():
+                        channel.verdict = hpcdl.HpcdlError("the job has ended")
             if time.monotonic() > self._deadline:
                 stacks = "\n".join("".join(traceback.format_stack(frame)) for frame in sys._current_frames().values())
                 print(f"{self.description}: rank {WORLD.rank} hangs\n{stacks}", file=sys.stderr, flush=True)
