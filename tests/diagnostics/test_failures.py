@@ -114,6 +114,7 @@ def test_who_never_makes_a_first_call_is_waited_for_aloud(
     call = lambda: hpcdl.allreduce(np.ones(3), comm)  # noqa: E731
     if comm.rank == 1:
         said.keep_waiting(place(call))
+        settings.STALL_S = 0  # from now on it may itself wait long, for a slow peer
     call()
     comm.Barrier()
     reports = said.about(place(call))
