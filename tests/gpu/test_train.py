@@ -14,11 +14,11 @@ from train_lines import printed
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from gpu_training import assert_same, network, numbers  # noqa: E402
+from hpcdl.compat.train_classes.exact import SameResult  # noqa: E402
 
 from hpcdl.arrays import nccl  # noqa: E402
 from hpcdl.arrays.device import device_of  # noqa: E402
 from hpcdl.cli.train import compare  # noqa: E402
-from hpcdl.compat.train_classes.exact import SameResult  # noqa: E402
 from hpcdl.compress import make  # noqa: E402
 from hpcdl.train import Recipe, Synchronous, Task  # noqa: E402
 from hpcdl.train.ranks.placement import moved  # noqa: E402

@@ -17,12 +17,12 @@ from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
+from hpcdl.compat.train_classes.exact import SameResult  # noqa: E402
+from hpcdl.compat.train_classes.surviving import Surviving  # noqa: E402
 from torch import nn  # noqa: E402
 from training import build, flat, noise, same  # noqa: E402
 
 import hpcdl  # noqa: E402
-from hpcdl.compat.train_classes.exact import SameResult  # noqa: E402
-from hpcdl.compat.train_classes.surviving import Surviving  # noqa: E402
 from hpcdl.compress import Compression, PowerSGD  # noqa: E402
 from hpcdl.errors import FaultyRankError, RankFailedError  # noqa: E402
 from hpcdl.sgd import Pace  # noqa: E402

@@ -12,10 +12,10 @@ from hpcdl.comm.launch import cores_per_rank, crowding
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
+from hpcdl.compat.train_classes.trainer import evaluate, spread  # noqa: E402
 from torch import nn  # noqa: E402
 from training import assert_trained_alike, build, flat, noise, prattle, trainer  # noqa: E402
 
-from hpcdl.compat.train_classes.trainer import evaluate, spread  # noqa: E402
 from hpcdl.torch import CheckpointError  # noqa: E402
 from hpcdl.train.task.definition import Samples, Task, cross_entropy  # noqa: E402
 
