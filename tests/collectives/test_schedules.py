@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import operator
+import pickle
 import runpy
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -498,3 +499,11 @@ def test_a_cut_covers_the_span_with_parts_that_differ_by_one(lo: int, size: int,
 def test_the_package_has_one_name() -> None:
     with pytest.raises(ImportError, match="import this package as hpcdl"):
         runpy.run_path(collectives.__file__, run_name="collectives")
+
+
+def test_a_pickle_that_has_the_name_of_its_algorithm_loads_as_a_working_schedule() -> None:
+    nodes = ((0, 1), (2,))
+    stored = object.__new__(Schedule)
+    vars(stored).update(collective="reduce", algorithm="by_node", group=range(3), n=6, root=1, nodes=nodes)
+    assert pickle.loads(pickle.dumps(stored)) == schedule("by_node", 3, 6, nodes=nodes, collective="reduce", root=1)
+    assert pickle.loads(pickle.dumps(schedule("ring", 3))) == schedule("ring", 3)
