@@ -253,7 +253,7 @@ def test_cores_are_written_as_ranges() -> None:
 def test_the_place_and_the_rounds_are_those_asked_for(bench: Bench, monkeypatch: pytest.MonkeyPatch, flag: str) -> None:
     seen, real = set(), hpcdl.plan_allreduce
     monkeypatch.setattr(hpcdl, "plan_allreduce", lambda *args, **how: seen.add("out" in how) or real(*args, **how))
-    given = "--max 1KB --factor 64 --algorithms ring,native --floor --iterations 2:3 --seconds 100 --format json"
+    given = "--max 1K --factor 64 --algorithms ring,native --floor --iterations 2:3 --time 100s --format json"
     found = json.loads(bench(*given.split(), flag).stdout)
     assert seen == {flag == "--out-of-place"} and {"binding", "times"} <= set(found["header"])
     rows = [(row["size"], row["algorithm"], row["place"], len(row["rounds_us"])) for row in found["results"]]

@@ -21,7 +21,7 @@ TOO_LARGE = {
     "draw ring 5000": "draw at most 64",
     "simulate --nodes 1000000000x8": "at most 1,048,576",
     "simulate --nodes 2x1000000000": "up to 16,777,216 ranks",
-    "simulate --ranks 1000000000000 --alpha 1us": "up to 16,777,216 ranks",
+    "simulate --ranks 1000000000000 --latency 1us": "up to 16,777,216 ranks",
     "simulate --model vgg16 --gpus 10000000": "on 1,048,576 nodes",
     "simulate --model vgg16 --speed 1e-320": "--speed must be from",
     "simulate --model vgg16 --speed 1e400": "finite number, got",

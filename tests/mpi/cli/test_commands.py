@@ -139,3 +139,9 @@ def test_the_slowest_rank_is_found_in_what_the_library_has_written(command: Comm
     assert (done.returncode, done.stdout.count("the slowest is rank 1: ")) == (0, 1), done.stderr
     done = command("trace", "summary", f"{file}x")
     assert (done.returncode, done.stdout, done.stderr) == (2, "", f"hpcdl: {file}x: No such file or directory\n")
+
+
+@pytest.mark.parametrize("name", ["bench", "tune", "selftest"])
+def test_ranks_that_differ_in_an_option_are_told_its_flag(command: Command, comm: MPI.Intracomm, name: str) -> None:
+    done = command(name, "--time", f"{comm.rank + 1}s")
+    assert done.returncode == 2 and "all ranks must have the same --time: " in done.stderr
