@@ -42,6 +42,11 @@ def checked(function: Function, name: str) -> ReduceScatter:
             raise
         except Exception as error:  # on one rank alone any other would be a hang on the others
             raise round_error(f"{type(error).__name__}: {error}") from error
+        if _is_several_spans(result_span):
+            raise round_error(
+                f"it returns {len(result_span)} spans, but several spans are not supported: a rank must finish one "
+                "Span, so number the blocks such that its own are adjacent"
+            )
         if not isinstance(result_span, Span) or _outside(result_span, span):
             raise round_error(
                 f"it returns {result_span!r}, not a Span: return the reduced part of {span}, or Span(0, 0) for none"
@@ -49,6 +54,12 @@ def checked(function: Function, name: str) -> ReduceScatter:
         return result_span
 
     return reduce_scatter
+
+
+def _is_several_spans(returned: object) -> bool:
+    if not isinstance(returned, tuple | list | set):
+        return False
+    return len(returned) > 1 and all(isinstance(span, Span) for span in returned)
 
 
 def _problem(step: object, group: Sequence[int], me: int, span: Span) -> str:

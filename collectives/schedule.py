@@ -70,6 +70,10 @@ class ScheduleError(ValueError):
     """A schedule is incorrect. The message names the schedule, the round, the rank and the span."""
 
 
+class OrderError(ScheduleError):
+    """A schedule counts every rank once, but its ranks add in different orders, so their floats may round apart."""
+
+
 def cut(span: Span, parts: int) -> list[Span]:
     """Split a span into `parts` spans whose sizes differ by at most one element, the longer ones first."""
     base_size, remainder = divmod(span.size, parts)

@@ -12,10 +12,12 @@ link, full duplex, that its ranks share:
 from __future__ import annotations
 
 from functools import lru_cache
+from math import ceil
 
 from ..algorithm_spec import Pattern
 from ..algorithms.by_node import numbered
 from ..catalogue import FLAT, HIERARCHICAL, find, resolve
+from ..compose import counts, schedule
 from ..schedule import Function
 from .cost import Cost, Link
 from .racks import weighted
@@ -31,13 +33,21 @@ def predicted(
     inside: Link,
     between: Link,
     topology: Topology | None = None,
+    *,
+    itemsize: int = 4,
 ) -> float:
     """Return the predicted seconds of an all-reduce of `nbytes` on nodes of these sizes: (4,), (2, 2), (3, 1).
 
     With a topology, `between` describes the link between two neighbouring nodes, the prediction accounts for longer
-    routes and shared cables, and `name` may be your own function.
+    routes and shared cables, and `name` may be your own function. That is generated for `nbytes`, in elements of
+    `itemsize` bytes.
     """
-    intra_node, inter_node = parts(name, sizes) if topology is None else _routed_parts(name, sizes, topology)
+    if topology is None:
+        intra_node, inter_node = parts(name, sizes)
+    elif callable(name):
+        intra_node, inter_node = _counted_parts(name, sizes, topology, ceil(nbytes / itemsize))
+    else:
+        intra_node, inter_node = _routed_parts(name, sizes, topology)
     a_byte = (
         intra_node.sent * inside.beta
         + inter_node.sent * between.beta
@@ -65,10 +75,17 @@ def parts(name: str, sizes: tuple[int, ...]) -> tuple[Cost, Cost]:
 
 
 @lru_cache(maxsize=4096)
-def _routed_parts(name: str | Function, sizes: tuple[int, ...], topology: Topology) -> tuple[Cost, Cost]:
+def _counted_parts(function: Function, sizes: tuple[int, ...], topology: Topology, n: int) -> tuple[Cost, Cost]:
+    """Return the costs of a user's function for each element, counted from its schedule of `n` elements."""
+    intra_node, inter_node = weighted(function, sizes, topology, n)
+    allreduce = schedule(function, sum(sizes), n)
+    added = max(counts(allreduce, rank).added for rank in allreduce.group)
+    return intra_node._replace(added=added / max(1, n)), inter_node
+
+
+@lru_cache(maxsize=4096)
+def _routed_parts(name: str, sizes: tuple[int, ...], topology: Topology) -> tuple[Cost, Cost]:
     intra_node, inter_node = weighted(name, sizes, topology)
-    if callable(name):
-        return intra_node._replace(added=find(name).cost(sum(sizes), 1).added), inter_node
     intra_unrouted, inter_unrouted = parts(name, sizes)
     intra_node = (
         intra_unrouted if resolve(name)[0] else Cost(intra_node.messages, intra_node.sent, intra_unrouted.added)

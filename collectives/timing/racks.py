@@ -23,19 +23,19 @@ OVERHEAD = 0.25
 An assumption: SimGrid charges 0, and the model without a topology 1."""
 
 
-def stages_of(algorithm: Algorithm, size: int) -> list[Stage]:
-    """Return the stages of an all-reduce by a flat algorithm."""
+def stages_of(algorithm: Algorithm, size: int, n: int | None = None) -> list[Stage]:
+    """Return the stages of an all-reduce by a flat algorithm. Those of a user's function depend on the length `n`."""
     if algorithm.stages is not None:
         return algorithm.stages(size)
     if algorithm.own:
-        return counted_stages(algorithm, size)
+        return counted_stages(algorithm, size, n)
     messages, sent, _ = algorithm.cost(size, 1)
     return [Stage(2, messages, sent, size // 2, size // 2)] if messages else []
 
 
-def counted_stages(algorithm: Algorithm, size: int) -> list[Stage]:
+def counted_stages(algorithm: Algorithm, size: int, n: int | None = None) -> list[Stage]:
     """Return a stage for each round of an all-reduce, counted from the messages of all ranks."""
-    allreduce = Schedule("allreduce", algorithm, range(size), size << 10)
+    allreduce = Schedule("allreduce", algorithm, range(size), size << 10 if n is None else n)
     return [_stage(messages, size, allreduce.n) for messages in in_rounds(allreduce) if messages]
 
 
@@ -57,12 +57,15 @@ def _stage(messages: Sequence[Message], size: int, n: int) -> Stage:
     return Stage(1, max(counts.values()), busiest / n, distance, max(1, round(max(passing) / busiest)), block)
 
 
-def weighted(algorithm: str | Function, sizes: tuple[int, ...], topology: Topology) -> tuple[Cost, Cost]:
-    """Return the costs of an all-reduce's stages for n = 1, inside nodes and between them, without the additions.
+def weighted(
+    algorithm: str | Function, sizes: tuple[int, ...], topology: Topology, n: int | None = None
+) -> tuple[Cost, Cost]:
+    """Return the costs of an all-reduce's stages per element, inside nodes and between them, without the additions.
 
-    Of by_node and by_master these are only the stages between nodes, in which a node acts as one rank.
+    Of by_node and by_master these are only the stages between nodes, in which a node acts as one rank. A user's
+    function is generated for `n` elements.
     """
-    (intra_node, inter_node), count = _by_nodes(algorithm, sizes), len(sizes)
+    (intra_node, inter_node), count = _by_nodes(algorithm, sizes, n), len(sizes)
     routes = [DIRECT] * len(inter_node) if topology is SWITCH else [topology.route(each, count) for each in inter_node]
     return _cost(intra_node, [DIRECT] * len(intra_node)), _cost(inter_node, routes)
 
@@ -76,11 +79,11 @@ def _cost(stages: Sequence[Stage], routes: Sequence[Route]) -> Cost:
 
 
 @lru_cache(maxsize=1024)
-def _by_nodes(algorithm: str | Function, sizes: tuple[int, ...]) -> tuple[list[Stage], list[Stage]]:
+def _by_nodes(algorithm: str | Function, sizes: tuple[int, ...], n: int | None) -> tuple[list[Stage], list[Stage]]:
     """Return the stages that stay inside nodes, and the others as stages of whole nodes."""
     outer, flat = ("", None) if callable(algorithm) else resolve(algorithm)
     each, size = (1, len(sizes)) if outer else (max(sizes), sum(sizes))
-    stages = stages_of(FLAT[flat] if flat else find(algorithm), size)
+    stages = stages_of(FLAT[flat] if flat else find(algorithm), size, n)
     is_even = each * len(sizes) == size
     if each == 1:
         return [], stages

@@ -15,7 +15,7 @@ GIB = 1 << 30
 TOO_LARGE = {
     "verify ring 1000000": "at most 65,536 ranks",
     "verify ring 20000": "at most 50,000,000 elements",
-    "verify ring 4 --n 10000000000": "at most 50,000,000 elements",
+    "verify ring 2-1000000000000": "at most 65,536 ranks",
     "verify ring 60000 --n 1": "at most 40,000,000 messages",
     "verify ring 4 --nodes 1000x8": "1000 nodes, more than the 4 ranks",
     "draw ring 5000": "draw at most 64",

@@ -7,7 +7,10 @@ from functools import partial
 from typing import TypeAlias
 
 from hpcdl.cli.arguments import load_algorithm
-from hpcdl.collectives import CALM, Trouble, clock, predicted, proved, radix_schedule, schedule
+from hpcdl.collectives import CALM, Trouble, clock, find, predicted, radix_schedule, schedule
+from hpcdl.collectives.algorithms.by_node import numbered
+from hpcdl.collectives.catalogue import UNSCHEDULED, resolve
+from hpcdl.collectives.custom_proof import proved_schedule
 from hpcdl.collectives.timing.topology import SWITCH
 from hpcdl.simulate import simgrid
 from hpcdl.tuning.model import Links, Shape, candidates, intra_node_link, predict
@@ -18,6 +21,21 @@ Timer: TypeAlias = Callable[[str], Callable[[int], float]]
 
 class NotSimulated(Exception):
     """One algorithm cannot be simulated. The report shows the reason, and still has the other algorithms."""
+
+
+class CannotServe(Exception):
+    """A built-in algorithm does not support a cluster's number of ranks or nodes, so it is left out there."""
+
+
+def check_serves(name: str, sizes: tuple[int, ...]) -> None:
+    """Raise CannotServe if the algorithm cannot run on nodes of these sizes, and ValueError for an unknown name."""
+    if name in UNSCHEDULED or callable(load_algorithm(name)):
+        return
+    resolve(name)
+    try:
+        find(name, sum(sizes), nodes=numbered(sizes))
+    except ValueError as error:
+        raise CannotServe(str(error)) from error
 
 
 def by_model(shape: Shape, kind: str, links: Links, perturbation: Trouble) -> Timer:
@@ -37,14 +55,16 @@ def by_model(shape: Shape, kind: str, links: Links, perturbation: Trouble) -> Ti
             raise NotSimulated("it has no messages" if name == "shared" else "the clock cannot play it")
         # The latency and bandwidth inside a node, which are those of shared memory if this algorithm can use it.
         node_link = intra_node_link(name, shape, kind, links)
-        # Build the simulator; `named` loads a user's FILE.py:NAME. The simulator knows nothing of switches, so with a
-        # network topology the estimate comes from `predicted`, which models them.
+        # The simulator knows nothing of switches, so with a network topology the estimate comes from `predicted`.
         simulation = clock(load_algorithm(name), shape.sizes, perturbation)
-        if perturbation == CALM and links.topology:  # `clock` has already validated the schedule and its size
-            return lambda nbytes: predicted(
-                load_algorithm(name), nbytes, shape.sizes, node_link, links.between, links.topology
-            )
-        return lambda nbytes: simulation.time(nbytes, node_link, links.between)
+
+        def seconds(nbytes: int) -> float:
+            played = simulation.for_size(nbytes)  # refuses a schedule that is wrong or too large
+            if perturbation == CALM and links.topology:
+                return predicted(load_algorithm(name), nbytes, shape.sizes, node_link, links.between, links.topology)
+            return played.time(nbytes, node_link, links.between)
+
+        return seconds
 
     return timer
 
@@ -78,9 +98,7 @@ def in_simgrid(shape: Shape, kind: str, links: Links, perturbation: Trouble) -> 
                 n = -(-nbytes // simgrid.ITEMSIZE)
                 build = radix_schedule if name == "radix" else partial(schedule, load_algorithm(name))
                 full_schedule = build(shape.size, n, nodes=shape.sizes)
-                # Verify a user's algorithm before it is simulated.
-                if full_schedule.algorithm.own:
-                    proved(full_schedule.algorithm, full_schedule.size, full_schedule.collective)
+                proved_schedule(full_schedule)
                 replay = simgrid.replay_of(
                     full_schedule, cluster._replace(intra_node=intra_node_link(name, shape, kind, links)), late
                 )

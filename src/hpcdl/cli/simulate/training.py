@@ -10,7 +10,8 @@ from pathlib import Path
 from hpcdl.cli import cluster
 from hpcdl.cli.arguments import count, list_of, load_algorithm, parse_bytes, rate
 from hpcdl.cli.collective_errors import Refused
-from hpcdl.collectives import Link, Topology, clock, predicted
+from hpcdl.cli.simulate.timers import CannotServe, check_serves
+from hpcdl.collectives import Link, ScheduleError, TooManyMessages, Topology, clock, predicted
 from hpcdl.simulate.architectures import MODELS
 from hpcdl.simulate.headline import RUNS, SPEEDS, predict
 from hpcdl.simulate.layers import Model, read
@@ -61,15 +62,25 @@ def scaling(arguments: argparse.Namespace) -> Iterator[str]:
         *(default if value is None else value for value, default in zip(fusion_options, DEFAULT_FUSION, strict=True))
     )
     rows = [("GPUs", "step", "efficiency", "samples/s", "all-reduces", "not hidden", "algorithm")]
+    notes: list[str] = []
     for sizes in clusters:
-        allreduce = allreduce_on(sizes, intra_node, inter_node, arguments.algorithms, arguments.topology)
         gpus = sum(sizes)
-        step = train_step(model, batch, speed, lambda nbytes: allreduce(nbytes)[0], fusion)  # noqa: B023
+        left_out: dict[str, str] = {}
+        links = intra_node, inter_node
+        allreduce = allreduce_on(sizes, links, arguments.algorithms, arguments.topology, fusion.itemsize, left_out)
+        try:
+            step = train_step(model, batch, speed, lambda nbytes: allreduce(nbytes)[0], fusion)  # noqa: B023
+        except CannotServe:
+            continue
+        finally:
+            notes += [f"{name} is left out on {gpus} GPUs: {reason}" for name, reason in left_out.items()]
         # The time of all all-reduces, and the part that computation does not hide: the step minus that of a lone GPU.
         times = map(show_seconds, (step.communication, step.step - step.compute))
         algorithms = ",".join(dict.fromkeys(allreduce(bucket.nbytes)[1] for bucket in step.reductions))
         rates = f"{step.efficiency:.1%}", f"{gpus * batch / step.step:,.0f}"
         rows.append((str(gpus), show_seconds(step.step), *rates, *times, algorithms))  # type: ignore[arg-type]
+    if len(rows) == 1:
+        raise Refused("; ".join(notes))
     yield f"{model.name}: {model.parameters:,} parameters, {model.work / 1e9:.2f} G multiply-adds forward"
     yield f"One GPU alone: {speed:g} samples/s ({source}), {show_seconds(step.compute)} for a batch of {batch}"
     yield f"{cluster.show_links(intra_node, inter_node)}; sums at {cluster.show_rate(intra_node.gamma)}"
@@ -78,6 +89,7 @@ def scaling(arguments: argparse.Namespace) -> Iterator[str]:
     caps = f"up to {show_bytes(fusion.cap_bytes)}, the first up to {show_bytes(fusion.first_bytes)}"
     yield f"{len(step.reductions)} buckets of {caps}\n"
     yield from columns(rows, left=0)
+    yield from notes
 
 
 def clusters_of(arguments: argparse.Namespace) -> list[tuple[int, ...]]:
@@ -112,27 +124,44 @@ def speed_of(arguments: argparse.Namespace) -> tuple[float, str]:
 
 
 def allreduce_on(
-    sizes: tuple[int, ...], intra_node: Link, inter_node: Link, names: list[str], topology: Topology | None = None
+    sizes: tuple[int, ...],
+    links: tuple[Link, Link],
+    names: list[str],
+    topology: Topology | None,
+    itemsize: int,
+    left_out: dict[str, str],
 ) -> Callable[[int], tuple[float, str]]:
     """Return a function that maps a size in bytes to the seconds and name of the fastest all-reduce.
 
-    The cluster has `sizes` ranks on its nodes. The candidates are `names`, or the built-in algorithms if that is empty.
+    The cluster has `sizes` ranks on its nodes, and `links` inside and between them. The candidates are `names`, or the
+    built-in algorithms if that is empty. One that cannot serve gets its reason in `left_out`, and is not tried again.
+    The function raises CannotServe if none is left.
     """
-    # For each user's algorithm (FILE.py:NAME), build the simulator that times each of its messages.
-    custom_clocks = {name: clock(load_algorithm(name), sizes) for name in names if callable(load_algorithm(name))}
 
     def seconds(name: str, nbytes: int) -> float:
         """Predict one algorithm's time for `nbytes`. A user's function is simulated, unless there is a topology."""
-        if name in custom_clocks and topology is None:
-            return custom_clocks[name].time(nbytes, intra_node, inter_node)
-        return predicted(load_algorithm(name), nbytes, sizes, intra_node, inter_node, topology)
+        check_serves(name, sizes)
+        algorithm = load_algorithm(name)
+        if callable(algorithm):
+            played = clock(algorithm, sizes, itemsize=itemsize).for_size(nbytes)  # refuses what is wrong or too large
+            if topology is None:
+                return played.time(nbytes, *links)
+        return predicted(algorithm, nbytes, sizes, *links, topology, itemsize=itemsize)
 
     @cache
     def best(nbytes: int) -> tuple[float, str]:
         """Return the predicted seconds and the name of the fastest candidate algorithm for `nbytes`."""
         if not names:
-            return quickest(nbytes, sizes, intra_node, inter_node, topology)
-        return min((seconds(name, nbytes), name) for name in names)
+            return quickest(nbytes, sizes, *links, topology)
+        times = []
+        for name in (name for name in names if name not in left_out):
+            try:
+                times.append((seconds(name, nbytes), name))
+            except (CannotServe, ScheduleError, TooManyMessages) as error:
+                left_out[name] = str(error)
+        if not times:
+            raise CannotServe
+        return min(times)
 
     return best
 
