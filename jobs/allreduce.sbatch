@@ -1,5 +1,6 @@
 #!/bin/bash
 # Time all-reduce algorithms over all nodes: sbatch allreduce.sbatch [arguments of hpcdl bench]
+# Join several jobs' times: hpcdl bench --join results/*.json --plot times.pdf
 #SBATCH --job-name=hpcdl-allreduce
 ##SBATCH --account=NAME           # who pays; remove one # to use such a line
 ##SBATCH --partition=NAME         # where to run
@@ -24,7 +25,8 @@ done
 FORMAT=${FORMAT:-json}            # json, csv or table
 RESULTS=${RESULTS:-results}       # the folder for the times
 mkdir -p "$RESULTS"
+name=$SLURM_JOB_NAME-$SLURM_JOB_ID${SLURM_RESTART_COUNT:+-$SLURM_RESTART_COUNT}  # a requeued job keeps its earlier times
 
 # exec lets signals reach the command. To add an EXIT trap, a pipe or lines below, remove it and the B: of --signal.
 exec "$PYTHON" -m hpcdl start \
-    -m hpcdl bench --format "$FORMAT" --output "$RESULTS/$SLURM_JOB_NAME-$SLURM_JOB_ID.$FORMAT" "$@"
+    -m hpcdl bench --format "$FORMAT" --output "$RESULTS/$name.$FORMAT" "$@"

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from mpi4py import MPI
+from own_algorithms import named, one_chunk_short
 from pretended import on_nodes
 
 import hpcdl
@@ -19,6 +20,7 @@ from hpcdl.cli.bench import gpu as gpus
 from hpcdl.cli.bench import on_device
 from hpcdl.cli.bench import routes as bench_routes
 from hpcdl.cli.doctor.routes import about_routes
+from hpcdl.collectives import ScheduleError
 from hpcdl.comm.channel import channel
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime.device import ipc
@@ -58,6 +60,11 @@ def test_bench_checks_and_times_all_on_the_ranks_own_gpu(comm, bench, library, w
     assert header["auto"].startswith("by NCCL 2.") == (settings.NCCL is not False)
     assert header["path"].startswith("device pointers" if aware else "staged")
     assert all(row["ratio"] for row in rows.values())
+    by_mpi = "device pointers" if aware else "staged"
+    by_auto = by_mpi if settings.NCCL is False else "NCCL"
+    by_name = "NCCL" if settings.NCCL else by_mpi
+    assert [rows[name]["route"] for name in ("ring", "auto", "native")] == [by_name, by_auto, by_mpi]
+    assert {(row["array"], row["emulated"]) for row in rows.values()} == {(name_of(library), bool(emulators.cupy))}
     assert has_baseline or "--algorithms nccl: " in bench(name_of(library), "--algorithms", "ring,nccl", status=2)
 
 
@@ -69,7 +76,9 @@ def test_the_columns_are_those_of_host_buffers(command, cupy_library):
     assert host.stdout.splitlines()[0] == device.stdout.splitlines()[0] and "hpcdl: gpu: " in device.stderr
 
 
-@pytest.mark.parametrize("words", ["--out-of-place --form call", "--dtype float16", "--dtype int32 --op max"])
+@pytest.mark.parametrize(
+    "words", ["--out-of-place --form call", "--dtype float16", "--dtype bfloat16", "--dtype int32 --op max"]
+)
 def test_other_calls_are_right(bench, gpu, words):
     assert set(OURS) <= set(bench("torch", *words.split())[1])
 
@@ -252,6 +261,29 @@ def test_every_route_is_checked_and_timed_beside_nccl(comm, command, gpu, cupy_l
     assert titles[4:] == ["staged", "device pointers", "CUDA IPC", "NCCL", 'algorithm="nccl"', "NCCL alone"]
     assert [*rows] == [(ranks, name) for ranks in ("2 of a node", "2 nodes", "all 3") for name in ("cupy", "torch")]
     assert rows["2 of a node", "cupy"] == absent and rows["all 3", "torch"] == absent | {"CUDA IPC"}
+
+
+@pytest.mark.ranks(3)
+def test_routes_are_saved_as_they_are_timed_on_the_groups_that_they_serve(comm, command, gpu, folder, monkeypatch):
+    file, compete, saved = folder / "routes.json", bench_routes.compete_on_routes, []
+
+    def watched(*given):
+        saved.append(comm.rank or {row["ranks"] for row in json.loads(file.read_text())["results"]})
+        return compete(*given)
+
+    monkeypatch.setattr(bench_routes, "compete_on_routes", watched)
+    words = "bench", "--routes", "--buffers=torch", *QUICK, "--iterations=1", "--format=json", "--algorithms"
+    done = command(*words, f"halving,{named('trivance')}", "--output", file)
+    assert done.returncode == 0 and "halving on all 3 is left out" in done.stderr, done.stderr
+    assert comm.bcast(saved) == [set(), {"2 of a node"}]
+    rows = [row for row in json.loads(file.read_text())["results"] if row["algorithm"] != "nccl"]
+    assert {(row["algorithm"], row["layout"]) for row in rows} == {("halving", "1x2"), (named("trivance"), "1x3")}
+    assert command(*words, named("one_chunk_short")).returncode == 2
+
+
+def test_a_users_function_is_proved_at_the_length_of_a_device_array(comm, cupy):
+    with pytest.raises(ScheduleError):
+        hpcdl.allreduce(cupy.ones(999, "float32"), comm, algorithm=one_chunk_short)
 
 
 def test_a_route_that_gives_wrong_sums_is_named(comm, command, gpu, with_nccl, monkeypatch):

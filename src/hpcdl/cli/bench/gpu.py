@@ -52,6 +52,11 @@ def is_emulated(model: str) -> bool:
     return "emulated" in model.lower()
 
 
+def any_is_emulated(comm: MPI.Intracomm, gpu: Gpu) -> bool:
+    """Return whether the GPU of any rank is an emulator's (a collective call)."""
+    return any(watched(comm).allgather(is_emulated(gpu.model)))
+
+
 def libraries(buffers: str) -> tuple[str, ...]:
     """Return the libraries that a value of --buffers allows, the preferred first."""
     return ("cupy", "torch") if buffers == "device" else (buffers,)
@@ -86,6 +91,8 @@ def find_gpu(comm: MPI.Intracomm, allowed: tuple[str, ...], dtype: str) -> Gpu:
 
 def _by_cupy(local_rank: int, dtype: str) -> Gpu:
     """Make this rank's GPU the current device in CuPy, check that it can add `dtype`, and describe it."""
+    if dtype == "bfloat16":
+        raise TypeError("CuPy arrays are not timed in bfloat16: use --buffers torch")
     import cupy
 
     runtime = cupy.cuda.runtime

@@ -84,7 +84,7 @@ def compete_at(
         if peer or floor_cores:
             x = new_array(comm, contents)
         if peer:
-            entries[Name("gloo")] = contents.competitor(peer(x), x)
+            entries[Name("gloo")] = contents.competitor(peer(contents.operand(x)), x)
         if floor_cores:
             # With more ranks than cores, wall time would include other ranks' work, which `floor` already accounts for.
             clock = perf_counter if comm.size <= floor_cores else thread_time
@@ -93,7 +93,8 @@ def compete_at(
             work = contents.competitor(partial(add_and_copy, options.op, x, out, comm.size), x)
             entries[WORK] = Competitor(work.call, work.prepare, clock=clock)
             entries[BARRIERS] = Competitor(partial(two_barriers, comm))
-        times = timed(comm, entries, options.seconds, contents.exact_calls(), options.hopeless, options.iterations)
+        most_calls = contents.exact_calls(rounds_partial_sums=peer is not None)
+        times = timed(comm, entries, options.seconds, most_calls, options.hopeless, options.iterations)
     if floor_cores:
         times[Name("floor")] = floor(times.pop(WORK), times.pop(BARRIERS), comm.size, floor_cores)
     return rows(contents, times)
@@ -113,11 +114,11 @@ def competitors(
     for kind in options.kinds:
         x = new_array(comm, contents, kind)
         out = None if options.in_place else new_array(comm, contents, kind)
+        operands = contents.operand(x), None if out is None else contents.operand(out)
         for algorithm in options.algorithms:
             if algorithm != "native":
-                entries[Name(algorithm, kind)] = contents.competitor(
-                    our_call(comm, options, algorithm, x, out, plans), x, out
-                )
+                call = our_call(comm, options, algorithm, *operands, plans)
+                entries[Name(algorithm, kind)] = contents.competitor(call, x, out)
     if "native" in options.algorithms:
         x = new_array(comm, contents)
         out = new_array(comm, contents)
@@ -127,6 +128,13 @@ def competitors(
     return entries
 
 
+def timed_algorithm(name: str) -> Any:
+    """Return the `algorithm=` for a name. The test data is exact in any order, so a user's ranks may differ in it."""
+    from hpcdl.runtime.compile.selection import in_any_order
+
+    return in_any_order(load_algorithm(name))
+
+
 def our_call(
     comm: MPI.Intracomm, options: BenchOptions, algorithm: str, x: Array, out: Array, plans: ExitStack
 ) -> Callable[[], object]:
@@ -134,7 +142,7 @@ def our_call(
 
     It is a blocking call or a persistent plan, depending on `options.form`. A plan is freed when `plans` closes.
     """
-    keywords = {"op": options.op, "algorithm": load_algorithm(algorithm)} | ({} if out is None else {"out": out})
+    keywords = {"op": options.op, "algorithm": timed_algorithm(algorithm)} | ({} if out is None else {"out": out})
     if options.form == "plan":
         return plans.enter_context(hpcdl.plan_allreduce(x, comm, **keywords))
     return partial(hpcdl.allreduce, x, comm, **keywords)
@@ -176,7 +184,7 @@ def row(contents: Contents, name: Name, timing: Timed, native: Timed | None) -> 
     return {
         "size": nbytes,
         "count": contents.count,
-        "type": contents.dtype.name,
+        "type": contents.type_name,
         "redop": contents.op,
         **name._asdict(),
         "time_us": rounded(1e6 * median_s),

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from hpcdl.arrays.host import HALVES
+from hpcdl.arrays.host import HALVES, Array
 from hpcdl.comm.waits import waiting, watched
 
 if TYPE_CHECKING:
@@ -31,6 +31,11 @@ BLOCK_S, MOST_CALLS = 2e-2, 100
 PERIOD = 1021
 LARGEST = 4
 """The largest random value in the test data."""
+
+EXACT_RANKS = {"float16": 16, "bfloat16": 8}
+"""NCCL and gloo round every partial sum to 16 bits. On more ranks, only their first call's sums are exact."""
+MOST_ROUNDING_RANKS = {"float16": 2**11 // LARGEST, "bfloat16": 2**8 // LARGEST}
+"""On more ranks, not even those are."""
 
 
 class Competitor(NamedTuple):
@@ -179,11 +184,12 @@ class Contents:
 
         `size` is the number of ranks, and `count` that of elements. The data is periodic, so `after(calls)` computes
         and caches only the first elements of the expected result of that many in-place all-reduces; the rest repeats
-        them.
+        them. NumPy has no bfloat16, so its arrays hold those bits as int16.
         """
         self.rank = comm.rank
         self.size = comm.size
-        self.dtype = np.dtype(dtype)
+        self.type_name = dtype
+        self.dtype = np.dtype("int16" if dtype == "bfloat16" else dtype)
         self.op = op
         self.count = nbytes // self.dtype.itemsize
         self.after = cache(self._after)
@@ -194,29 +200,49 @@ class Contents:
         The module's function `drawn` generates PERIOD values, chosen so that reducing them by `op` over `size` ranks is
         exact. They are tiled up to 64 times here, as longer pieces are faster to write and compare.
         """
-        return np.resize(drawn(self.dtype.name, self.op, rank, self.size), min(self.count, 64 * PERIOD))
+        return self._stored(self._values(rank))
+
+    def operand(self, array: NumPyArray) -> Array:
+        """Return an array of `dtype` as a collective takes it: itself, or for bfloat16 a tensor on its memory."""
+        if self.type_name != "bfloat16":
+            return array
+        import torch
+
+        return torch.from_numpy(array).view(torch.bfloat16)
+
+    def _values(self, rank: int) -> NumPyArray:
+        return np.resize(drawn(self.type_name, self.op, rank, self.size), min(self.count, 64 * PERIOD))
+
+    def _stored(self, values: NumPyArray) -> NumPyArray:
+        """Return values as they lie in an array of `dtype`. A bfloat16 is the upper half of its float32."""
+        return (values.view(np.int32) >> 16).astype(self.dtype) if self.type_name == "bfloat16" else values
 
     def _after(self, calls: int) -> NumPyArray:
         """Return the start of the expected result after `calls` in-place all-reduces.
 
         From the second call on, every rank's input is the previous result.
         """
-        parts = [self.drawn(rank) for rank in range(self.size)]
+        parts = [self._values(rank) for rank in range(self.size)]
         for _ in range(calls):
-            result = combined(parts, self.dtype.name, self.op)
+            result = combined(parts, self.type_name, self.op)
             parts = [result] * self.size
-        return result
+        return self._stored(result)
 
-    def exact_calls(self) -> float:
+    def exact_calls(self, *, rounds_partial_sums: bool = False) -> float:
         """Return how many in-place all-reduces can run in a row before the result is rounded or overflows.
 
-        Each float sum multiplies the values by the number of ranks, so only those have a limit.
+        Each float sum multiplies the values by the number of ranks, so only those have a limit. Set
+        `rounds_partial_sums` if NCCL or gloo is among the competitors.
         """
-        if self.op != "sum" or self.dtype.kind not in "fc" or self.size == 1:
+        is_bfloat16 = self.type_name == "bfloat16"
+        if self.op != "sum" or not (is_bfloat16 or self.dtype.kind in "fc") or self.size == 1:
             return math.inf  # integers wrap around exactly; products of 1s, minima and maxima do not grow
-        float_type = np.finfo(self.dtype)
+        if rounds_partial_sums and self.size > EXACT_RANKS.get(self.type_name, math.inf):
+            return 1
+        float_type = np.finfo(np.dtype("float32") if is_bfloat16 else self.dtype)
+        significant_bits = 8 if is_bfloat16 else float_type.nmant + 1
         is_power_of_two = self.size & (self.size - 1) == 0  # then only the exponent grows
-        bits = float_type.maxexp - 1 if is_power_of_two else float_type.nmant + 1
+        bits = float_type.maxexp - 1 if is_power_of_two else significant_bits
         return max(1, int((bits - math.log2(LARGEST)) / math.log2(self.size)))
 
     def competitor(self, call: Callable[[], object], x: NumPyArray, out: NumPyArray | None = None) -> Competitor:

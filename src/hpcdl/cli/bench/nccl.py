@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.nccl import how_to_install
 from hpcdl.cli.bench.gpu import Gpu, sharing
-from hpcdl.cli.bench.peer import TORCH_OPS, process_group
+from hpcdl.cli.bench.peer import TORCH_OPS, process_group, why_inexact
 from hpcdl.cli.collective_errors import Refused, in_a_line, refuse_if
 from hpcdl.comm.waits import watched
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 
-TYPES = ("int8", "uint8", "int32", "uint32", "int64", "uint64", "float16", "float32", "float64")
+TYPES = ("int8", "uint8", "int32", "uint32", "int64", "uint64", "float16", "bfloat16", "float32", "float64")
 
 
 class Nccl(NamedTuple):
@@ -42,6 +42,8 @@ def nccl(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, in_place: bool) -> 
         raise Refused(f"{ranks_per_gpu} ranks share a GPU, which NCCL refuses; start one rank for each GPU")
     if dtype not in TYPES:
         raise Refused(f"NCCL has no {dtype}")
+    if problem := why_inexact("NCCL", comm.size, op, dtype):
+        raise Refused(problem)
     if gpu.library == "torch" and not in_place:
         raise Refused("torch.distributed has no all-reduce out of place")
     with ExitStack() as stack:

@@ -8,9 +8,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import hpcdl
+from hpcdl.arrays.host import HALVES, ITEMSIZES
 from hpcdl.arrays.vector import family
 from hpcdl.cli.bench.gpu import Gpu, describe, message_path, uses_ipc
-from hpcdl.cli.bench.host_cases import NATIVE, OUT_OF_PLACE, BenchOptions, Name, Row, our_call, rows
+from hpcdl.cli.bench.host_cases import NATIVE, OUT_OF_PLACE, BenchOptions, Name, Row, our_call, rows, timed_algorithm
 from hpcdl.cli.bench.measure import Competitor, Contents, timed
 from hpcdl.cli.bench.nccl import Nccl, nccl
 from hpcdl.cli.collective_errors import Refused
@@ -27,18 +28,15 @@ PINNED_ARRAYS = 4
 BASELINES = ("native", "nccl")
 """The algorithm names that the benchmark calls directly, and not through hpcdl."""
 
-MOST_RANKS_IN_FLOAT16 = 16
-"""NCCL rounds every partial sum to float16. On more ranks, only the first call's sums are exact."""
-
 
 def usual_algorithms(size: int, dtype: str) -> list[str]:
     """Return the default algorithms to time on GPUs.
 
     Where recursive halving does not support `size` ranks, its variant "folded" replaces it. MPI's all-reduce ("native")
-    has no float16.
+    has no 16-bit floats.
     """
     halving = "halving" if serves("halving", "allreduce", Shape((size,), memory=False), "device") else "folded"
-    return ["ring", halving, "binary_blocks", "auto", *(["native"] if dtype != "float16" else []), "nccl"]
+    return ["ring", halving, "binary_blocks", "auto", *(["native"] if dtype not in HALVES else []), "nccl"]
 
 
 def device_arrays(options: BenchOptions) -> float:
@@ -85,6 +83,23 @@ def begin_on_device(
     return header, peer
 
 
+def routes_at(comm: MPI.Intracomm, options: BenchOptions, nbytes: int, gpu: Gpu) -> dict[str, str]:
+    """Return how each algorithm sends GPU arrays of `nbytes`, such as "staged" or "NCCL" (a collective call).
+
+    Where the ranks take different routes, all are named.
+    """
+    from hpcdl.runtime.device import routes
+
+    taken = {"nccl": routes.NCCL, "native": routes.POINTERS if _all_aware(comm, gpu) else routes.STAGED}
+    x = gpu.empty(nbytes // ITEMSIZES[options.dtype], options.dtype)
+    for name in (name for name in options.algorithms if name not in BASELINES):
+        with hpcdl.plan_allreduce(x, comm, op=options.op, algorithm=timed_algorithm(name)) as plan:
+            assert plan.about is not None
+            route = plan.about.route or "none"  # one rank sends nothing
+        taken[name] = "+".join(dict.fromkeys(watched(comm).allgather(route)))
+    return taken
+
+
 def _all_aware(comm: MPI.Intracomm, gpu: Gpu) -> bool:
     """Return whether MPI accepts device pointers on all ranks (a collective call)."""
     return all(watched(comm).allgather(mpi_reads_devices(gpu.device.is_rocm)))
@@ -99,7 +114,7 @@ class Mirrored:
         `upload()` and `download()` start a copy from one to the other. `pointer` is the GPU memory as a buffer for a
         CUDA-aware MPI, and `address` as an integer for NCCL.
         """
-        self.array = gpu.empty(contents.count, contents.dtype.name)
+        self.array = gpu.empty(contents.count, contents.type_name)
         nbytes = contents.count * contents.dtype.itemsize
         memory = family(self.array)[0].device(self.array)
         pinned = gpu.device.pinned(nbytes)
@@ -138,13 +153,10 @@ def compete_on_device(
             for name, target in ((NATIVE, x), (OUT_OF_PLACE, second)):
                 call = mpi_allreduce(comm, gpu, options.op, x, target, aware=aware)
                 competitors[name._replace(buffers="device" if aware else "staged")] = checked_competitor(target, call)
-        # Repeated in-place sums grow, so limit the calls in a row to those whose result can be checked exactly.
-        most_calls = contents.exact_calls()
         if peer:
             competitors[Name("nccl", "device")] = checked_competitor(out, peer.bind(x.array, out.array))
-            if options.dtype == "float16" and comm.size > MOST_RANKS_IN_FLOAT16:
-                # NCCL rounds every partial sum to float16.
-                most_calls = 1
+        # Repeated in-place sums grow, so limit the calls in a row to those whose result can be checked exactly.
+        most_calls = contents.exact_calls(rounds_partial_sums=peer is not None)
         times = timed(comm, competitors, options.seconds, most_calls, options.hopeless, options.iterations)
     return rows(contents, times)
 

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 import hpcdl
-from hpcdl.cli.arguments import load_algorithm
-from hpcdl.cli.bench.host_cases import NATIVE, BenchOptions, Name, Row, new_array, rounded
+from hpcdl.cli.bench.host_cases import NATIVE, BenchOptions, Name, Row, new_array, rounded, timed_algorithm
 from hpcdl.cli.bench.measure import Competitor, Contents, timed
 
 if TYPE_CHECKING:
@@ -56,7 +55,7 @@ def _overlap(comm: MPI.Intracomm, options: BenchOptions, contents: Contents, nam
 
     x = new_array(comm, contents, name.buffers)
     start: Callable[[], Any] = partial(
-        hpcdl.iallreduce, x, comm, op=options.op, algorithm=load_algorithm(name.algorithm)
+        hpcdl.iallreduce, contents.operand(x), comm, op=options.op, algorithm=timed_algorithm(name.algorithm)
     )
     poll = methodcaller("is_completed")
     wait = methodcaller("wait")

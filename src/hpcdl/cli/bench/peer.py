@@ -8,19 +8,26 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-import numpy as np
-
-from hpcdl.cli.bench.measure import NumPyArray
+from hpcdl.arrays.host import Array
+from hpcdl.cli.bench.measure import MOST_ROUNDING_RANKS
 from hpcdl.cli.collective_errors import in_a_line, refuse_if
 from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-Peer: TypeAlias = Callable[[NumPyArray], Callable[[], object]]
+Peer: TypeAlias = Callable[[Array], Callable[[], object]]
 """Takes an array, and returns a function that all-reduces it in place."""
 
 TORCH_OPS = {"sum": "SUM", "prod": "PRODUCT", "min": "MIN", "max": "MAX"}
+
+
+def why_inexact(library: str, size: int, op: str, dtype: str) -> str | None:
+    """Return why the result of a library that rounds every partial sum cannot be checked on `size` ranks, or None."""
+    most_ranks = MOST_ROUNDING_RANKS.get(dtype, size)
+    if op == "sum" and size > most_ranks:
+        return f"{library} rounds each partial sum to {dtype}, which can be checked on up to {most_ranks} ranks"
+    return None
 
 
 @contextmanager
@@ -53,11 +60,11 @@ def process_group(comm: MPI.Intracomm, backend: str, **options: Any) -> Iterator
 
 @contextmanager
 def gloo(comm: MPI.Intracomm, op: str = "sum", dtype: str = "float32") -> Iterator[Peer]:
-    """Create a gloo process group, and yield a function that binds its in-place all-reduce to a NumPy array.
+    """Create a gloo process group, and yield a function that binds its in-place all-reduce to a host array.
 
     Raise Refused on all ranks if torch is missing, or if gloo cannot reduce this type.
     """
-    problem = None
+    problem = why_inexact("--peer gloo", comm.size, op, dtype)
     try:
         import torch
         from torch import distributed
@@ -66,13 +73,13 @@ def gloo(comm: MPI.Intracomm, op: str = "sum", dtype: str = "float32") -> Iterat
     refuse_if(comm, problem)
     reduce_op = getattr(distributed.ReduceOp, TORCH_OPS[op])
 
-    def peer(x: NumPyArray) -> Callable[[], object]:
+    def peer(x: Array) -> Callable[[], object]:
         """Return a function that all-reduces `x` in place with gloo."""
-        return partial(distributed.all_reduce, torch.from_numpy(x), reduce_op)
+        return partial(distributed.all_reduce, torch.as_tensor(x), reduce_op)
 
     with process_group(comm, "gloo"):
         try:
-            peer(np.ones(1, dtype))()
+            peer(torch.ones(1, dtype=getattr(torch, dtype)))()
         except (RuntimeError, TypeError) as error:
             problem = f"--peer gloo: {in_a_line(error)}"
         refuse_if(comm, problem)

@@ -1,32 +1,63 @@
-"""Format the results of hpcdl bench as a table, CSV, JSON or a plot."""
+"""Describe the results of hpcdl bench, and format them as a table, CSV or a plot."""
 
 from __future__ import annotations
 
 import csv
 import io
-import json
 from collections.abc import Iterator, Sequence
+from itertools import product
+from statistics import median
+from typing import Any
 
 from hpcdl.cli.bench.host_cases import Row
-from hpcdl.cli.plots import panels
+from hpcdl.cli.plots import line_style, panels
 
-TIMES = "of a call on the slowest rank, the mean of a block: median, 10th and 90th percentile of the rounds"
+CONTEXT = ("route", "ranks", "nodes", "layout", "mpi", "array", "emulated", "type", "redop", "form", "place")
+"""The columns that say what a row has measured. Those that it does not have among its own come last."""
+WIDTHS = {"algorithm": 22, "mpi": 14, "route": 15, "place": 12}
+SERIES = ("buffers", "array", "route", "type", "redop", "form", "place", "mpi")
+"""The columns that tell two lines of one algorithm apart in a plot."""
 
 
-def lines(rows: Sequence[Row], form: str, titles: bool) -> Iterator[str]:
-    """Yield one line per result row, as CSV if `form` is "csv" and otherwise in aligned columns.
+def layout_of(sizes: Sequence[int]) -> str:
+    """Format the ranks on each node as --nodes takes them: 2x4 is two nodes of four, and 3+1 are unequal nodes."""
+    return f"{len(sizes)}x{sizes[0]}" if len(set(sizes)) == 1 else "+".join(map(str, sizes))
 
-    With `titles`, the column names come first. The times of individual rounds are left out; only JSON has them.
-    """
-    names = [name for name in rows[0] if name != "rounds_us"]
-    widths = [22 if name == "algorithm" else max(9, len(name)) for name in names]
-    body = [[row[name] for name in names] for row in rows]
-    for cells in [names, *body] if titles else body:
-        if form == "csv":
-            csv.writer(line := io.StringIO()).writerow(cells)
-            yield line.getvalue().removesuffix("\r\n")
-        else:
-            yield " ".join(map(str.rjust, map(format_cell, cells), widths))
+
+def described(row: Row, context: Row) -> Row:
+    """Return the row with all columns of CONTEXT. What it lacks comes from `context`, or is None."""
+    return row | {name: row.get(name, context.get(name)) for name in CONTEXT}
+
+
+def context_of_header(header: Row) -> Row:
+    """Return what a run's header says of all its rows. Up to release 0.10.0, the rows did not say it themselves."""
+    sizes = [*header.get("ranks_per_host", {}).values()]
+    layout = {"nodes": len(sizes), "layout": layout_of(sizes)} if sizes else {}
+    on_host = {} if "gpu" in header else {"route": "host", "array": "numpy"}
+    return {"place": "in place", "emulated": "EMULATED" in header.get("gpu", "")} | header | layout | on_host
+
+
+def _cells(rows: Sequence[Row], titles: bool) -> tuple[list[str], list[list[Any]]]:
+    """Return the columns' names, and each line's cells. The times of the rounds are left out; only JSON has them."""
+    names = [*dict.fromkeys(name for row in rows for name in row if name != "rounds_us")]
+    body = [[row.get(name) for name in names] for row in rows]
+    return names, [names, *body] if titles else body
+
+
+def csv_lines(rows: Sequence[Row], titles: bool) -> Iterator[str]:
+    """Yield a line of CSV for each row. With `titles`, the column names come first."""
+    for cells in _cells(rows, titles)[1]:
+        csv.writer(line := io.StringIO()).writerow(cells)
+        yield line.getvalue().removesuffix("\r\n")
+
+
+def table_lines(rows: Sequence[Row], titles: bool) -> Iterator[str]:
+    """Yield a line of aligned columns for each row. With `titles`, the column names come first."""
+    names, lines = _cells(rows, titles)
+    widths = [WIDTHS.get(name, max(9, len(name))) for name in names]
+    for cells in lines:
+        words = (format_cell(cell).replace(" ", "_") for cell in cells)  # readers split a line at its spaces
+        yield " ".join(map(str.rjust, words, widths))
 
 
 def format_cell(value: object) -> str:
@@ -37,32 +68,79 @@ def format_cell(value: object) -> str:
 
 
 def label(row: Row) -> str:
-    """Return a row's name for plots and messages, such as "ring" or "ring@shared".
+    """Return a row's name for messages, such as "ring" or "ring@shared".
 
-    The kind of buffer is added unless it is an ordinary host array ("private"). Rows of --routes also get their GPU
-    transport and their group of ranks.
+    The kind of buffer is added unless it is an ordinary host array ("private"). Rows of --routes, whose `ranks` is the
+    title of a group, also get that and their GPU transport.
     """
     name: str = row["algorithm"] if row["buffers"] == "private" else f"{row['algorithm']}@{row['buffers']}"
-    return f"{name} ({row['route']}, {row['ranks']})" if "route" in row else name
-
-
-def as_json(header: Row, rows: Sequence[Row]) -> str:
-    """Return the header and all rows as a JSON document, with one row per line and the time of every round."""
-    common = {"type": header["type"], "redop": header["redop"], "place": header.get("place", "in place")}
-    results = ",\n  ".join(json.dumps(row | common) for row in rows)
-    return f'{{"header": {json.dumps(header | {"times": TIMES})},\n "results": [\n  {results}\n ]}}'
+    return f"{name} ({row['route']}, {row['ranks']})" if isinstance(row.get("ranks"), str) else name
 
 
 def plot(header: Row, rows: Sequence[Row], file: str) -> None:
-    """Draw time and bus bandwidth against the size as SVG, one line for each algorithm."""
-    sizes = list(dict.fromkeys(row["size"] for row in rows))
-    heading = f"{header['type']} {header['redop']}, {header['ranks']} ranks, {header['mpi']}"
-    with panels(file, 2, sizes, f"{heading}\n{header['gpu']}" if "gpu" in header else heading) as axes:
-        for panel, field, title in zip(axes, ("time_us", "busbw_gb_s"), ("time (us)", "busbw (GB/s)"), strict=True):
-            panel.set(ylabel=title, yscale="log" if any(row[field] for row in rows) else "linear")  # one rank: no bus
-            for name in dict.fromkeys(label(row) for row in rows):
-                series = [row for row in rows if label(row) == name]
-                style = {"native": "--", "floor": ":"}.get(name.partition("@")[0], "-")
-                panel.plot(
-                    [row["size"] for row in series], [row[field] for row in series], style, marker=".", label=name
-                )
+    """Draw time and bus bandwidth against the size, in a column of two panels for each layout.
+
+    A line goes through the medians of one algorithm, and its bars reach from the 10th to the 90th percentile.
+    """
+    context = context_of_header(header)
+    rows = [described(row, context) for row in rows]
+    layouts = [*dict.fromkeys(row["layout"] for row in rows)]
+    values = {name: {row[name] for row in rows} for name in SERIES}
+    varying = [name for name in SERIES if len(values[name]) > 1]
+    names = [_series_name(row, varying) for row in rows]
+    styles = {name: line_style(index) for index, name in enumerate(dict.fromkeys(names))}
+    common = [str(rows[0][name]) for name in SERIES if name not in varying and rows[0][name] not in (None, "private")]
+    heading = [", ".join(dict.fromkeys(common)) + "; medians, with bars from the 10th to the 90th percentile"]
+    if any(row["emulated"] for row in rows):
+        heading.append("EMULATED: these times say nothing about a real GPU")
+    sizes = sorted({row["size"] for row in rows})
+    ticks = [size for size, larger in zip(sizes, [*sizes[1:], 0], strict=True) if not size < larger < 1.1 * size]
+    grid = (len(layouts), 2) if layouts[1:] else (2, 1)
+    with panels(file, grid[0], ticks, "\n".join(heading), rows=grid[1]) as axes:
+        quantities = ("time_us", "time (us)"), ("busbw_gb_s", "bus bandwidth (GB/s)")
+        for panel, ((field, title), layout) in zip(axes, product(quantities, layouts), strict=True):
+            series: dict[str, list[Row]] = {}
+            for row, name in zip(rows, names, strict=True):
+                if row["layout"] == layout and row[field]:  # one rank has no bus
+                    series.setdefault(name, []).append(row)
+            panel.set(ylabel=title)
+            panel.set_title(_layout_title(layout), fontsize=10, parse_math=False)
+            for name, its_rows in series.items():
+                _draw_series(panel, its_rows, field, name, styles[name])
+
+
+def _series_name(row: Row, varying: Sequence[str]) -> str:
+    """Return the name of a row's line: its algorithm, and its values in the columns in which the lines differ."""
+    name = row["algorithm"] + "@shared" * (row["buffers"] == "shared")
+    details = [str(row[column]) for column in varying if column != "buffers" and row[column] is not None]
+    details += ["emulated"] * bool(row["emulated"])
+    details += ["WRONG"] * bool(row.get("wrong"))
+    return f"{name} ({', '.join(details)})" if details else str(name)
+
+
+def _layout_title(layout: str | None) -> str:
+    """Return a panel's title, such as "8 ranks: 2 nodes of 4"."""
+    nodes, _, each = (layout or "").partition("x")
+    if nodes.isdecimal() and each.isdecimal():
+        ranks = int(nodes) * int(each)
+        return f"{ranks} rank{'s' * (ranks > 1)}: {nodes} node{'s' * (nodes != '1')} of {each}"
+    sizes = (layout or "").split("+")
+    return f"{sum(map(int, sizes))} ranks: nodes of {layout}" if all(map(str.isdecimal, sizes)) else layout or ""
+
+
+def _draw_series(panel: Any, rows: Sequence[Row], field: str, name: str, style: dict[str, Any]) -> None:
+    """Draw one line with its spread. Of several runs at a size, it takes the median, and bars that cover them all."""
+    sizes = sorted({row["size"] for row in rows})
+    runs_by_size = [[row for row in rows if row["size"] == size] for size in sizes]
+    spreads = [[end for row in runs for end in _spread(row, field)] for runs in runs_by_size]
+    panel.plot(sizes, [median(row[field] for row in runs) for runs in runs_by_size], label=name, **style)
+    lows = [*map(min, spreads)]
+    highs = [*map(max, spreads)]
+    panel.vlines(sizes, lows, highs, color=style["color"], linewidth=0.8)
+    panel.scatter(sizes * 2, lows + highs, s=25, marker="_", color=style["color"], linewidth=0.8)  # where bars overlap
+
+
+def _spread(row: Row, field: str) -> list[float]:
+    """Return the row's time or bandwidth at the 10th and the 90th percentile of its times."""
+    times = [row.get(percentile) or row["time_us"] for percentile in ("p10_us", "p90_us")]
+    return times if field == "time_us" else [row[field] * row["time_us"] / time for time in times]

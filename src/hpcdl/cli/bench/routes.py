@@ -6,28 +6,32 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import groupby, product
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 
 import hpcdl
 from hpcdl import settings
-from hpcdl.arrays.host import Array
+from hpcdl.arrays.host import ITEMSIZES, Array
 from hpcdl.arrays.nccl import OPS, TYPES
-from hpcdl.cli.arguments import load_algorithm
+from hpcdl.cli.bench.context import context_of
 from hpcdl.cli.bench.gpu import Gpu, find_gpu, libraries
-from hpcdl.cli.bench.host_cases import BenchOptions, Name, Row, rows
+from hpcdl.cli.bench.host_cases import BenchOptions, Name, Row, rows, timed_algorithm
 from hpcdl.cli.bench.measure import Contents, timed
-from hpcdl.cli.bench.on_device import MOST_RANKS_IN_FLOAT16, Mirrored, competitor
-from hpcdl.cli.bench.report import format_cell
+from hpcdl.cli.bench.on_device import Mirrored, competitor
+from hpcdl.cli.bench.peer import why_inexact
+from hpcdl.cli.bench.report import described, format_cell
+from hpcdl.cli.bench.serving import serving
 from hpcdl.cli.collective_errors import Refused, in_a_line, rest
 from hpcdl.comm.cuda import awareness
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import watched
-from hpcdl.tuning.units import columns, show_bytes
+from hpcdl.tuning.units import show_bytes
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.runtime.plan import Plan
+
+Result = TypeVar("Result")
 
 ROUTES = ("staged", "device pointers", "CUDA IPC", "NCCL")
 BY_NAME, DIRECTLY = 'algorithm="nccl"', "NCCL alone"
@@ -126,18 +130,16 @@ def nccl_allreduce(
     stream = gpu.device.handle(gpu.device.current_stream())
     where = f"on rank {MPI.COMM_WORLD.rank} in a timed all-reduce"
     stack.enter_context(communicator.unattended(where, gpu.device, channel(comm)))
-    arguments = x.address, out.address, contents.count, TYPES[contents.dtype.name], OPS[contents.op]
+    arguments = x.address, out.address, contents.count, TYPES[contents.type_name], OPS[contents.op]
     return partial(communicator.api.all_reduce, *arguments, communicator.handle, stream)
 
 
-def compete_on_routes(
-    comm: MPI.Intracomm, options: BenchOptions, nbytes: int, gpu: Gpu, missing: dict[str, str]
-) -> list[Row]:
-    """Time each algorithm over each GPU transport at one size, and return the report's rows (a collective call).
+def compete_on_routes(comm: MPI.Intracomm, options: BenchOptions, nbytes: int, gpu: Gpu) -> list[Row]:
+    """Time each algorithm over each available GPU transport at one size, and return the rows (a collective call).
 
-    The transports, or routes, are staging through the host, CUDA-aware MPI, CUDA IPC and NCCL. For each unavailable
-    one, the reason is stored in `missing`. NCCL's own all-reduce is timed too if it is available, under two more
-    labels: BY_NAME for a call through hpcdl, and DIRECTLY. Each row has its route or label under the key "buffers".
+    The transports, or routes, are staging through the host, CUDA-aware MPI, CUDA IPC and NCCL. NCCL's own all-reduce
+    is timed too if it is available, under two more labels: BY_NAME for a call through hpcdl, and DIRECTLY. Each row
+    has its route or label under the key "buffers".
     """
     contents = Contents(comm, nbytes, options.dtype, options.op)  # the test input and the expected results
     x = Mirrored(gpu, contents)  # a GPU array, with a host copy for filling and checking it
@@ -147,59 +149,107 @@ def compete_on_routes(
     with ExitStack() as plans:
         for algorithm in options.algorithms:
             for route in ROUTES:
-                plan = plan_on(comm, gpu, route, x.array, algorithm=load_algorithm(algorithm), **keywords)
-                if isinstance(plan, str):
-                    missing[route] = plan
-                else:
+                plan = plan_on(comm, gpu, route, x.array, algorithm=timed_algorithm(algorithm), **keywords)
+                if not isinstance(plan, str):
                     launches[Name(algorithm, route)] = plans.enter_context(plan)
-        if any(name.buffers == "NCCL" for name in launches) and options.dtype in TYPES:
+        if not launches:
+            return []
+        can_check_nccl = options.dtype in TYPES and not why_inexact("NCCL", comm.size, options.op, options.dtype)
+        if any(name.buffers == "NCCL" for name in launches) and can_check_nccl:
             planned = hpcdl.plan_allreduce(x.array, comm, algorithm="nccl", **keywords)  # type: ignore[arg-type]
             launches[Name("nccl", BY_NAME)] = plans.enter_context(planned)
             launches[Name("nccl", DIRECTLY)] = nccl_allreduce(comm, gpu, contents, x, out, plans)
         competitors = {name: competitor(gpu, contents, x, out, launch) for name, launch in launches.items()}
         # Repeated in-place sums grow, so the input is reset after `most_calls`, before rounding would fail the check.
-        # On many ranks float16 allows only one call, since NCCL rounds every partial sum to float16.
-        most_calls = 1 if options.dtype == "float16" and comm.size > MOST_RANKS_IN_FLOAT16 else contents.exact_calls()
+        most_calls = contents.exact_calls(rounds_partial_sums=True)
         return rows(
             contents, timed(comm, competitors, options.seconds, most_calls, options.hopeless, options.iterations)
         )
 
 
-def measure_routes(
-    comm: MPI.Intracomm, options: BenchOptions, gpus: Sequence[Gpu], sizes: Sequence[int]
-) -> tuple[list[Row], dict[str, str]]:
-    """Time all GPU transports (routes) for each group of ranks, array library and size (a collective call).
+class Group(NamedTuple):
+    """Some of the job's ranks, which are measured while the others sleep."""
 
-    The groups run one after another, while the other ranks sleep. Return, on all ranks, the result rows and the reason
-    for each route that no group could use.
-    """
-    all_rows = list[Row]()
-    missing = dict[str, str]()
-    for title, ranks in groups_of(comm).items():
-        group = watched(comm).Split(comm.rank not in ranks)
-        group_rows = list[Row]()
-        if comm.rank in ranks:
-            for gpu, nbytes in product(gpus, sizes):
-                timings = compete_on_routes(group, options, nbytes, gpu, missing)  # type: ignore[arg-type]
-                # These timings have their route under "buffers": move it, and put the library there.
-                group_rows += [
-                    {"ranks": title, "route": row["buffers"]} | row | {"buffers": gpu.library} for row in timings
-                ]
-        group.Free()
-        rest(comm)
-        new_rows, missing = watched(comm).bcast((group_rows, missing), ranks[0])
-        all_rows += new_rows
-    return all_rows, {
-        route: reason for route, reason in missing.items() if all(row["route"] != route for row in all_rows)
-    }
+    title: str
+    ranks: Sequence[int]
+    comm: MPI.Intracomm
+    """On a member, the members; on another rank, the others."""
+
+    def run(self, world: MPI.Intracomm, work: Callable[[MPI.Intracomm], Result]) -> Result:
+        """Call `work` on the members, and return the first one's result on all ranks (a collective call)."""
+        result = work(self.comm) if world.rank in self.ranks else None
+        rest(world)
+        return cast("Result", watched(world).bcast(result, self.ranks[0]))
 
 
-def table(results: Sequence[Row]) -> list[str]:
-    """Format the rows of `measure_routes` as a table of bus bandwidths, with a column for each route.
+@contextmanager
+def open_groups(comm: MPI.Intracomm) -> Iterator[list[Group]]:
+    """Yield the groups to measure, each with a communicator that is freed at the end (a collective call)."""
+    groups = [
+        Group(title, ranks, cast("MPI.Intracomm", watched(comm).Split(comm.rank not in ranks)))
+        for title, ranks in groups_of(comm).items()
+    ]
+    yield groups
+    for group in groups:
+        group.comm.Free()
+
+
+class Survey(NamedTuple):
+    """What can be timed on a group."""
+
+    options: BenchOptions
+    """With only the algorithms that serve it."""
+    left_out: dict[str, str]
+    """The reason for each other algorithm."""
+    routes: dict[str, str | None]
+    """For each route, why it is unavailable, or None if it is available."""
+
+
+def survey(comm: MPI.Intracomm, options: BenchOptions, gpus: Sequence[Gpu], sizes: Sequence[int]) -> Survey:
+    """Find the algorithms and routes that these ranks can take, by plans of the first size (a collective call)."""
+    options, left_out = serving(comm, options, sizes)
+    reasons: dict[str, str | None] = {}
+    for gpu, name, route in product(gpus, options.algorithms, ROUTES):
+        x = gpu.empty(sizes[0] // ITEMSIZES[options.dtype], options.dtype)
+        plan = plan_on(comm, gpu, route, x, op=options.op, algorithm=timed_algorithm(name))
+        if isinstance(plan, str):
+            reasons.setdefault(route, plan)
+        else:
+            reasons[route] = None
+            plan.close()
+    return Survey(options, left_out, reasons)
+
+
+def unavailable(surveys: Sequence[Survey]) -> dict[str, str]:
+    """Return the reason for each route that no group can take."""
+    available = {route for each in surveys for route, reason in each.routes.items() if reason is None}
+    reasons = (item for each in surveys for item in each.routes.items())
+    return {route: reason for route, reason in reasons if reason and route not in available}
+
+
+def rows_on_routes(comm: MPI.Intracomm, title: str, options: BenchOptions, gpu: Gpu, nbytes: int) -> list[Row]:
+    """Time all routes on the group called `title` at one size, and return the report's rows (a collective call)."""
+    context = context_of(comm, options, gpu)
+    # These timings have their route under "buffers": move it, and put the library there.
+    return [
+        described({"ranks": title, "route": row["buffers"]} | row | {"buffers": gpu.library}, context)
+        for row in compete_on_routes(comm, options, nbytes, gpu)
+    ]
+
+
+def table(results: Sequence[Row], titles: bool, *, algorithms: Sequence[str]) -> Iterator[str]:
+    """Format rows of `rows_on_routes` as a table of bus bandwidths, with a column for each route.
 
     A cell shows WRONG if its result was incorrect, and "-" if the route was not timed.
     """
-    cells = [("ranks", "arrays", "size", "algorithm", *ROUTES, BY_NAME, DIRECTLY)]
+    names = ("ranks", "arrays", "size", "algorithm", *ROUTES, BY_NAME, DIRECTLY)
+    widths = [11, 6, 12, max(map(len, ("algorithm", *algorithms))), *(max(7, len(name)) for name in names[4:])]
+
+    def line(first: str, *others: str) -> str:
+        return "  ".join([first.ljust(widths[0]), *map(str.rjust, others, widths[1:])])
+
+    if titles:
+        yield from ("# bus bandwidth in GB/s", line(*names))
     for (ranks, library, size), same_case in groupby(results, lambda row: (row["ranks"], row["buffers"], row["size"])):
         figures = {
             (row["algorithm"], row["route"]): "WRONG" if row["wrong"] else format_cell(row["busbw_gb_s"])
@@ -208,5 +258,4 @@ def table(results: Sequence[Row]) -> list[str]:
         nccl_cells = [figures.get(("nccl", route), "-") for route in (BY_NAME, DIRECTLY)]
         for algorithm in dict.fromkeys(algorithm for algorithm, _ in figures if algorithm != "nccl"):
             route_cells = (figures.get((algorithm, route), "-") for route in ROUTES)
-            cells.append((ranks, library, show_bytes(size), algorithm, *route_cells, *nccl_cells))
-    return ["# bus bandwidth in GB/s", *columns(cells)]
+            yield line(ranks, library, show_bytes(size), algorithm, *route_cells, *nccl_cells)
