@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 import hpcdl
+from hpcdl.collectives.custom_file import FileFunction, names_file
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import logger
 from hpcdl.train.migrations.released import query_resumed_state
@@ -38,8 +39,8 @@ def require_algorithm(algorithm: Any, comm: MPI.Intracomm) -> None:
 
 
 def algorithm_state(algorithm: Any) -> dict[str, str]:
-    """Return what a checkpoint keeps of the algorithm; a function cannot be kept."""
-    return {"algorithm": algorithm if isinstance(algorithm, str) else "auto"}
+    """Return what a checkpoint keeps of the algorithm. Of a function it keeps at most the text FILE.py:NAME."""
+    return {"algorithm": str(algorithm) if isinstance(algorithm, str | FileFunction) else "auto"}
 
 
 def resumed_algorithm(configured: Any, current: Any, saved: str, use: Callable[[str], None], label: str) -> str | None:
@@ -48,6 +49,10 @@ def resumed_algorithm(configured: Any, current: Any, saved: str, use: Callable[[
     If `use` refuses it, the current one stays, and a note says so; `label` names it there.
     """
     if configured or saved == current:
+        return None
+    if names_file(saved):
+        note = "using the %s %s instead of the run's %s, as a checkpoint never runs a file: pass --algorithm %s"
+        logger.info(note, label, current, saved, saved)
         return None
     try:
         use(saved)
