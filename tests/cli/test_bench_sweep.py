@@ -50,7 +50,12 @@ def test_what_cannot_serve_is_left_out_and_each_row_says_what_it_measured(comman
 
 @pytest.mark.ranks(3)
 @pytest.mark.thorough
-@pytest.mark.parametrize("options", ["--buffers both --floor", "--form call --out-of-place --op prod", "--overlap"])
+@pytest.mark.exhaustive(only="overlap")
+@pytest.mark.parametrize(
+    "options",
+    ["--buffers both --floor --peer gloo", "--form call --out-of-place --op prod", "--overlap"],
+    ids=["plans", "calls", "overlap"],
+)
 def test_bfloat16_is_timed_and_checked(command, monkeypatch, options):
     pytest.importorskip("torch")
     words = *QUICK, "--dtype", "bfloat16", "--format", "csv", "--algorithms", "ring,auto,native", *options.split()

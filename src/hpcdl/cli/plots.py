@@ -49,7 +49,7 @@ def cannot_plot(file: str) -> str | None:
 def panels(file: str, count: int, sizes: Sequence[int], title: str = "", rows: int = 1) -> Iterator[Sequence[Any]]:
     """Yield `rows` rows of `count` log-log axes with `sizes` in bytes as x ticks, and on exit save them with a legend.
 
-    If there are several rows, each has one y axis. The file's suffix decides its format. SVG, PNG and PDF get no date
+    If there are several rows, each shares its axes. The file's suffix decides its format. SVG, PNG and PDF get no date
     and no random IDs, so equal data give an identical file.
     """
     from matplotlib import rc_context
@@ -57,10 +57,12 @@ def panels(file: str, count: int, sizes: Sequence[int], title: str = "", rows: i
 
     with rc_context({"svg.hashsalt": "hpcdl", "svg.fonttype": "none"}):
         figure = Figure(figsize=(4.5 * count + 2, 3.5 * rows + 1), layout="constrained")
-        axes = list(figure.subplots(rows, count, squeeze=False, sharey="row" if rows > 1 else False).flat)
+        shared: dict[str, Any] = {"sharex": "row", "sharey": "row"} if rows > 1 else {}
+        axes = list(figure.subplots(rows, count, squeeze=False, **shared).flat)
         ticks = sizes[:: 1 + len(sizes) // 10]
         for panel in axes:
             panel.set(xscale="log", yscale="log", xlabel="size")
+        for panel in axes:  # a new scale would reset the ticks of the axes that share it
             panel.set_xticks(ticks, [show_bytes(size) for size in ticks], rotation=30, ha="right")
             panel.minorticks_off()  # they would be most of the file
             panel.grid(alpha=0.3)

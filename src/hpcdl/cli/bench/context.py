@@ -19,6 +19,7 @@ def context_of(comm: MPI.Intracomm, options: BenchOptions, gpu: Gpu | None) -> R
 
     sizes = channel(comm).shape.sizes
     host_library = "torch" if options.dtype == "bfloat16" else "numpy"
+    is_emulated = gpu is not None and any_is_emulated(comm, gpu)
     return {
         "route": None if gpu else "host",
         "ranks": comm.size,
@@ -26,7 +27,7 @@ def context_of(comm: MPI.Intracomm, options: BenchOptions, gpu: Gpu | None) -> R
         "layout": layout_of(sizes),
         "mpi": mpi(),
         "array": gpu.library if gpu else host_library,
-        "emulated": gpu is not None and any_is_emulated(comm, gpu),
+        "emulated": is_emulated,
         "type": options.dtype,
         "redop": options.op,
         "form": options.form,

@@ -245,8 +245,8 @@ def table(results: Sequence[Row], titles: bool, *, algorithms: Sequence[str]) ->
     names = ("ranks", "arrays", "size", "algorithm", *ROUTES, BY_NAME, DIRECTLY)
     widths = [11, 6, 12, max(map(len, ("algorithm", *algorithms))), *(max(7, len(name)) for name in names[4:])]
 
-    def line(first: str, *others: str) -> str:
-        return "  ".join([first.ljust(widths[0]), *map(str.rjust, others, widths[1:])])
+    def line(first: str, *figures: str) -> str:
+        return "  ".join([first.ljust(widths[0]), *map(str.rjust, figures, widths[1:])])
 
     if titles:
         yield from ("# bus bandwidth in GB/s", line(*names))
