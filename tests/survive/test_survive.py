@@ -62,6 +62,31 @@ def test_whenever_a_rank_is_killed_the_others_finish_with_the_promised_sum() -> 
         assert not any("error" in line for line in outcomes(group)), group.scenario
 
 
+OWN_FUNCTIONS = f"""
+import os, sys
+import numpy as np
+from hpcdl.survive import Survivors
+sys.path.append({str(ROOT / "tests" / "support")!r})
+import own_algorithms as own
+for function in (own.one_chunk_short, own.trivance):  # the second cannot serve the two that may be left
+    try:
+        Survivors(algorithm=function).allreduce(np.ones(999, "int64"))
+    except ValueError:
+        print("refused", flush=True)
+survivors = Survivors(algorithm=own.by_count, policy="survivors")
+survivors.allreduce(np.ones(999))
+if survivors.rank == 1:
+    os.kill(os.getpid(), 9)
+print(set(survivors.allreduce(np.ones(999)).tolist()), flush=True)
+"""
+
+
+@loses_ranks
+def test_a_users_function_is_proved_on_all_ranks_that_may_be_left() -> None:
+    done = run_ranks(3, "-c", OWN_FUNCTIONS, options=("--with-ft", "ulfm"), timeout_s=HANG_S)
+    assert (done.stdout.count("refused"), done.stdout.count("{2.0}")) == (6, 2), done
+
+
 @loses_ranks
 def test_the_loop_on_the_page_goes_on_without_a_rank_that_is_killed_while_it_computes() -> None:
     program = blocks(ROOT / "docs" / "how-to" / "fault-tolerance.md")[0].text

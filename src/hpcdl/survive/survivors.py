@@ -41,6 +41,7 @@ import shutil
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, TypeAlias, get_args
@@ -57,6 +58,7 @@ from hpcdl.comm.nodes import group_by
 from hpcdl.errors import HpcdlError, MismatchError, RankFailedError, UnsupportedArrayError
 from hpcdl.kernel.arithmetic import UFUNCS
 from hpcdl.logs import warn
+from hpcdl.runtime.compile.selection import depends_on_order
 from hpcdl.runtime.native import op_name
 from hpcdl.runtime.plan import finish
 from hpcdl.survive import ending
@@ -250,13 +252,14 @@ class Survivors:
         operation = _Operation(self._operations, self.members)
         try:
             source, target, name = _check_arguments(x, op, out)
+            algorithm_name = _proved_name(self.algorithm, self.size, source.size, depends_on_order(source.dtype, name))
         except (TypeError, ValueError) as error:
             # Convert to a known exception type, since it is pickled and sent to the other ranks.
             error_type = UnsupportedArrayError if isinstance(error, TypeError) else ValueError
             operation.argument_error = error_type(str(error))
         else:
             shape = "x".join(map(str, source.layout.shape)) or "()"
-            operation.signature = description or f"{name} of {source.dtype} {shape} by {self.algorithm}"
+            operation.signature = description or f"{name} of {source.dtype} {shape} by {algorithm_name}"
             self._prepare(operation, source, name)
         try:
             with self._members.collective_call():
@@ -608,6 +611,16 @@ def _check_ulfm() -> None:
             "the thread of Open MPI's detector corrupts the ranks' agreements, and "
             "is not needed here: start mpiexec without mpi_ft_detector_thread"
         )
+
+
+@lru_cache(maxsize=256)
+def _proved_name(algorithm: str | collectives.Function, size: int, n: int, same_bits: bool) -> str:
+    """Return the algorithm as the members compare it. A user's function is proved on all ranks that may be left."""
+    if isinstance(algorithm, str):
+        return algorithm
+    own = collectives.find(algorithm)
+    digests = [collectives.proved(own, left, n=n, same_bits=same_bits) for left in range(1, size + 1)]
+    return f"{own.name} ({digests[-1]})"
 
 
 def _check_arguments(x: Array, op: str | MPI.Op, out: Array) -> tuple[UserArray, UserArray, str]:

@@ -65,7 +65,7 @@ def _about_message(key: str, is_send: bool, dtype: torch.dtype, shape: torch.Siz
 class ProcessGroupHpcdl(GroupBase):
     """A process group on an MPI communicator, which it owns and frees at `shutdown`."""
 
-    def __init__(self, comm: MPI.Intracomm, algorithm: str, timeout_s: float, store: Any) -> None:
+    def __init__(self, comm: MPI.Intracomm, algorithm: Any, timeout_s: float, store: Any) -> None:
         super().__init__(comm, algorithm, timeout_s, store)
         self._between_nodes = len(self.channel.nodes) > 1
         self._largest_tag = int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767)

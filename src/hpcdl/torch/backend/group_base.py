@@ -32,7 +32,7 @@ else:
 class GroupBase(Base):
     """A process group of this backend that has no operations yet."""
 
-    def __init__(self, comm: MPI.Intracomm, algorithm: str, timeout_s: float, store: Any) -> None:
+    def __init__(self, comm: MPI.Intracomm, algorithm: Any, timeout_s: float, store: Any) -> None:
         super().__init__(comm.rank, comm.size)
         self.comm = comm
         self.channel: Channel = channel(comm)
@@ -60,21 +60,22 @@ class GroupBase(Base):
             return ""
         return exits.absent_member(self.channel) if rank is None else exits.absent(self.channel, [rank])
 
-    def set_algorithm(self, algorithm: str) -> None:
+    def set_algorithm(self, algorithm: Any) -> None:
         """Run later collectives by this algorithm. Raise ValueError if it cannot serve the group's ranks."""
         served = "allreduce", "reduce", "broadcast", "allgather", "reduce_scatter"
         self._algorithms = {name: self._find(algorithm, name) for name in served}
 
-    def algorithm(self, collective: str) -> str:
+    def algorithm(self, collective: str) -> Any:
         """Return the algorithm that this group uses for a collective."""
         return self._algorithms[collective]
 
-    def _find(self, algorithm: str, collective: str) -> str:
+    def _find(self, algorithm: Any, collective: str) -> Any:
         """The algorithm that was asked for; where that serves all-reduces only, the others are left to "auto"."""
         if algorithm == AUTO or algorithm in UNSCHEDULED:
             return algorithm if collective == "allreduce" else "auto"
         try:
-            return collectives.find(algorithm, self.channel.size, collective, self.channel.nodes).name
+            entry = collectives.find(algorithm, self.channel.size, collective, self.channel.nodes)
+            return algorithm if entry.own else entry.name
         except ValueError:
             if collective == "allreduce":
                 raise

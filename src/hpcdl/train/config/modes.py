@@ -48,7 +48,12 @@ MICRO_BATCHES = 8
 
 
 def _algorithm_option() -> Any:
-    return option(None, NAME, "the all-reduce algorithm (default: auto; a resumed run keeps the saved one)")
+    return option(
+        None,
+        NAME,
+        "the all-reduce algorithm: a name, or FILE.py:NAME for your own function (default: auto; a resumed run keeps a "
+        "saved name)",
+    )
 
 
 def _shard_option() -> Any:
