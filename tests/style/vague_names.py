@@ -3,19 +3,17 @@
     python tests/style/vague_names.py           fail if there are more than LIMIT
     python tests/style/vague_names.py --list    also print each place, with better names for its word
 
-Such a word, as `given` or `between`, says neither what a value is nor what a function does. Released names cannot
-change, and a local variable's meaning is on the screen, so neither is counted.
+Such a word, as `given` or `between`, says neither what a value is nor what a function does. Documented names
+cannot change, and a local variable's meaning is on the screen, so neither is counted.
 """
 
 import ast
 import csv
 import json
-import re
 import sys
-from collections import defaultdict
 from pathlib import Path
 
-LIMIT = 83
+LIMIT = 121
 """Lower it when the count falls."""
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -48,24 +46,14 @@ def bindings(node, scope, variables, attributes):
         yield from bindings(child, scope, variables, attributes)
 
 
-def released_paths(trees):
-    """Return the paths, such as (class, method, keyword), that tests/releases records, also for each base class."""
-    bases = defaultdict(set)
-    for tree in trees:
-        for node in tree.body:
-            if isinstance(node, ast.ClassDef):
-                bases[node.name].update(re.match(r"[\w.]*", ast.unparse(base))[0] for base in node.bases)
+def documented_paths():
+    """Return the names and keywords that the user docs show, as (class or function,) or (that, keyword or member)."""
+    names = json.loads((ROOT / "tests/releases/documented_names.json").read_text())["names"]
     paths = set()
-    for file in (ROOT / "tests/releases").glob("*.json"):
-        for dotted_name, entry in json.loads(file.read_text()).get("names", {}).items():
-            owners = [dotted_name.rpartition(".")[2]]
-            for owner in owners:
-                owners += bases[owner] - set(owners)
-                paths.add((owner,))
-                paths.update((owner, keyword) for keyword in entry.get("keywords", ()))
-                for member, signature in entry.get("members", {}).items():
-                    paths.add((owner, member))
-                    paths.update((owner, member, keyword) for keyword in signature.get("keywords", ()))
+    for dotted_name, keywords in names.items():
+        *_, owner, name = ["", *dotted_name.split(".")]
+        paths.update([(name,), (owner, name)])
+        paths.update((name, keyword) for keyword in keywords)
     return paths
 
 
@@ -75,12 +63,12 @@ def places():
         better_names = {row["word"]: row["better_names"] for row in csv.DictReader(table, delimiter="\t")}
     files = sorted([*(ROOT / "src").rglob("*.py"), *(ROOT / "collectives").rglob("*.py")])
     trees = {file: ast.parse(file.read_bytes()) for file in files}
-    released = released_paths(trees.values())
+    documented = documented_paths()
     for file, tree in trees.items():
         for scope, name, line in bindings(tree, (), set(), set()):
             word = name.strip("_0123456789").lower()
             path = (*(node.name for node in scope if node.name != "__init__"), name)
-            if word in better_names and not name.startswith("__") and path not in released:
+            if word in better_names and not name.startswith("__") and path not in documented:
                 yield f"{file.relative_to(ROOT)}:{line}: {'.'.join(path)} ({better_names[word]})"
 
 
