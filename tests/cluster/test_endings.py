@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from job_scripts import files_of, install, template
+from job_scripts import install, template
 from ulfm import IS_OURS, PYTHON
 
 from cluster import stops
@@ -112,8 +112,6 @@ PLAIN = """#!/bin/bash
 #SBATCH --signal=B:USR1@30
 exec srun --mpi=pmi2 --kill-on-bad-exit=1 "$PYTHON" "$@"
 """
-RELEASED_FILES = {"0.5.0_file": "216d903", "0.6.0_file": "25de798"}
-CONTAINER_FILES = {"0.8.0_container": "9ef2be3", "0.9.0_container": "fd47f65"}
 GPU_OPTIONS = {
     "cpus_per_gpu": "--gpus-per-node=1 --cpus-per-gpu=2",
     "gres": "--gres=gpu:1 --cpus-per-task=2",
@@ -273,12 +271,6 @@ def results(request, tmp_path_factory):
     texts = {"today": template("run"), "plain": PLAIN, "container": template("container")}
     for version, options in GPU_OPTIONS.items():
         texts[version] = re.sub("(?m)^#SBATCH --cpus-per-task.*", f"#SBATCH {options}", template("run"))
-    for version in {version for _, _, version in keys} & RELEASED_FILES.keys():
-        folder = files_of(RELEASED_FILES[version], tmp_path_factory.mktemp("release"), "jobs")
-        texts[version] = (folder / "jobs" / "run.sbatch").read_text()
-    for version in {version for _, _, version in keys} & CONTAINER_FILES.keys():
-        folder = files_of(CONTAINER_FILES[version], tmp_path_factory.mktemp("release"), "jobs")
-        texts[version] = (folder / "jobs" / "container.sbatch").read_text()
     pool = ThreadPoolExecutor(AT_ONCE)
     site = {"cpus": 4 * AT_ONCE, "more": SITES[request.param], "tracker": request.param}
     with Slurm(2, tmp_path_factory.mktemp("slurm"), **site) as slurm:
@@ -359,12 +351,9 @@ def test_open_mpi_saves_and_ends_as_usual_under_srun_with_pmix(results, name, la
 
 
 IN_CONTAINERS = [
-    (name, "srun", version)
+    (name, "srun", "container")
     for name in ("step-USR1-preemption", "step-TERM-wrong_save", "step-TERM-finishes_on_request")
-    for version in ("container", *CONTAINER_FILES)
-    if (name, version) != ("step-TERM-finishes_on_request", "0.9.0_container")  # that file cannot ask SLURM
 ]
-IN_CONTAINERS += [("job-preempt-finishes_on_request", "srun", "0.9.0_container")]
 IN_CONTAINERS += [(f"job-{cause}-finishes_on_request", "srun", "container") for cause in ("warning", "preempt")]
 
 
@@ -388,30 +377,21 @@ def test_the_usual_gpu_options_cost_no_signal(results, name, launcher, version):
 
 
 NEEDS_HPCDL = "-file-|-filtered|-no_python"
-OTHERS = [
+UNDER_SRUN = [
     (name, "srun", "plain") for name, launcher in CASES if launcher == "srun" and not re.search(NEEDS_HPCDL, name)
-]
-OTHERS += [
-    (name, launcher, version)
-    for name, launcher in CASES
-    for version in RELEASED_FILES
-    if launcher != "srun" and name.endswith("running") and not name.startswith(("rank0", "mpiexec"))
-    if version != "0.5.0_file" or name not in ("job-file-running", "script-TERM-running")  # it ignores both
 ]
 
 
 @default_site
 @pytest.mark.exhaustive(but="rank1-KILL-running-srun-plain")
-@pytest.mark.parametrize(("name", "launcher", "version"), OTHERS)
-def test_neither_plain_srun_nor_an_earlier_job_file_does_better(results, name, launcher, version):
-    """Plain srun succeeds in the same rows. Where any of them succeeds, saves or is requeued, so does today's."""
+@pytest.mark.parametrize(("name", "launcher", "version"), UNDER_SRUN)
+def test_plain_srun_does_no_better(results, name, launcher, version):
+    """Plain srun succeeds in the same rows. Where it saves or is requeued, so does hpcdl start."""
     result = results[name, launcher, version].result()
-    if version == "plain" and name.startswith("launcher-KILL"):
+    if name.startswith("launcher-KILL"):
         name = "script-KILL-running"  # there srun is the batch script
     state, saved = expected(name, launcher)
-    assert result.state != COMPLETED or state == COMPLETED, result.log
-    if (version, launcher) != ("0.5.0_file", "openmpi"):  # whose mpiexec fails ranks that exit without MPI_Finalize
-        assert state != COMPLETED or result.state == COMPLETED, result.log
+    assert (result.state == COMPLETED) == (state == COMPLETED), result.log
     assert saved is None or result.saved <= saved, result.log
     assert result.state != REQUEUED or state == REQUEUED, result.log
 

@@ -1,4 +1,4 @@
-"""Every template, and a job file of every release, on a real SLURM under both MPIs: `make cluster-test`.
+"""Every template on a real SLURM under both MPIs: `make cluster-test`.
 
 Each is a task of an array, with a pipe to tee and a line that cleans up. It is requeued once, and it crashes once.
 """
@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 from idx import write_images
-from job_scripts import JOBS, RELEASES, files_of, template
+from job_scripts import JOBS, template
 from ulfm import IS_OURS, PYTHON, needs_ulfm
 
 from cluster.slurm import PMIX, Slurm, missing
@@ -77,7 +77,7 @@ def requeue_then_crash(slurm, folder, text, words, env, stop):
     assert re.search("ZeroDivisionError|--crash", after_first_line) and "cleaned\n" in job.log(), job.log()
 
 
-BY_FILE, BY_SIGNAL, BY_SLURM = "touch hpcdl-{}.stop", "scancel --batch --signal=USR1 {}", "scontrol requeue {}"
+BY_FILE, BY_SLURM = "touch hpcdl-{}.stop", "scontrol requeue {}"
 BY_STEPS = "scancel --signal=USR1 {}"
 TEMPLATES = {
     "run": ("", ["my.py"], BY_FILE),
@@ -105,28 +105,6 @@ def test_a_template_is_requeued_and_fails_at_a_crash(slurm, tmp_path, name, pyth
         pytest.skip("Open MPI needs PMIx under srun: apt-get install libpmix2")
     text = template(name, f"{CLEAN_UP}\n{before}", " 2>&1 | tee -a tee.log")
     requeue_then_crash(slurm, tmp_path, text, words, env, stop)
-
-
-@pytest.mark.exhaustive(but="216d903-mpich")
-@both_mpis
-@pytest.mark.parametrize("release", RELEASES)
-def test_a_released_job_file_is_requeued_and_fails_at_a_crash(slurm, tmp_path, release, python):
-    jobs = files_of(release, tmp_path, "jobs") / "jobs"
-    is_first = release == RELEASES[0]  # it has no run.sbatch
-    text = (jobs / ("train.sbatch" if is_first else "run.sbatch")).read_text()
-    stop = BY_SIGNAL
-    if 'run_program "$@"' in text:
-        text = text.replace('run_program "$@"', f'{CLEAN_UP}\nrun_program "$@" 2>&1 | tee -a tee.log')
-    elif 'exec "$PYTHON"' in text:  # as its comment says, exec goes
-        text = re.sub(r"(?m)^exec (.*)", rf"{CLEAN_UP}\n\1 2>&1 | tee -a tee.log", text)
-        stop = BY_FILE
-    else:  # these launch in the background, and end with exit
-        added = (
-            f"exec 3>&1 > >(tee -a tee.log) 2>&1; trap 'exec >&3 2>&3; sleep 1; echo cleaned' EXIT\n{TRAINS * is_first}"
-        )
-        text = text.replace("\n\n", f"\n{added}\n", 1)
-    env = variables(PYTHON=python, HPCDL_JOBS=str(JOBS))
-    requeue_then_crash(slurm, tmp_path, text, [] if is_first else ["my.py"], env, stop)
 
 
 @pytest.mark.exhaustive

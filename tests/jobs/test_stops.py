@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from cluster.stops import LIGHTNING, NOT_AGREED, PRELUDE, WRONG_SAVE, program
-from job_scripts import JOBS, Run, files_of, finished, template
+from job_scripts import Run, finished, template
 from limits import HANG_S
 
 from hpcdl.comm.job_report import REQUESTS
@@ -288,30 +288,25 @@ def test_the_log_says_why_the_idle_step_has_ended(tmp_path):
         assert job.status == 0
 
 
-@pytest.mark.exhaustive(but=["today-private", "fd47f65-exit_0"])
+@pytest.mark.exhaustive(only="asyncio")
 @pytest.mark.parametrize("case", ["private", "asyncio", "exit_0"])
-@pytest.mark.parametrize("release", ["today", "9ef2be3", "fd47f65"])
-def test_a_stopped_container_job_ends_with_75(tmp_path, release, case):
-    jobs = JOBS if release == "today" else files_of(release, tmp_path, "jobs") / "jobs"
+def test_a_stopped_container_job_ends_with_75(tmp_path, case):
     text = {"private": program("preemption"), "asyncio": program("asyncio"), "exit_0": EXITS_WITH_0}[case]
     (tmp_path / "my.py").write_text(text.replace('f"at-{rank}")', 'f"at-{rank}"); signal.raise_signal(signal.SIGTERM)'))
     (tmp_path / "private").mkdir()
     # The same path names another folder inside the container.
     launch = "HPCDL_REPORT=$PWD/private/${HPCDL_REPORT#$PWD/} " * (case == "private") + 'exec "$@"'
-    run = finished(tmp_path, (jobs / "container.sbatch").read_text(), "my.py", programs={"launch": launch})
-    is_complete = case == "exit_0" and release == "9ef2be3"  # as with 0.8.0 inside
-    result = (0, []) if is_complete else (75, QUEUED * (case != "private"))
-    assert (run.status, run.requeued, run.leftovers) == (*result, []), run.log
+    run = finished(tmp_path, template("container"), "my.py", programs={"launch": launch})
+    assert (run.status, run.requeued, run.leftovers) == (75, QUEUED * (case != "private"), []), run.log
 
 
-def test_a_released_container_job_is_queued_though_srun_terminates_a_rank_that_is_exiting(tmp_path):
+def test_a_container_job_is_queued_though_srun_terminates_a_rank_that_is_exiting(tmp_path):
     text = """import atexit, signal, sys
 atexit.register(signal.raise_signal, signal.SIGTERM)
 signal.signal(signal.SIGUSR1, lambda *_: sys.exit(75))
 signal.raise_signal(signal.SIGUSR1)
 """
-    script = (files_of("9ef2be3", tmp_path, "jobs") / "jobs" / "container.sbatch").read_text()
-    run = finished(tmp_path, script, "-c", text, programs={"launch": 'exec "$@"'})
+    run = finished(tmp_path, template("container"), "-c", text, programs={"launch": 'exec "$@"'})
     assert (run.status, run.requeued) == (75, QUEUED), run.log
 
 

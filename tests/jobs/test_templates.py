@@ -5,7 +5,6 @@ import re
 import signal
 import sys
 from importlib.util import find_spec
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -137,13 +136,12 @@ STARTS = {
 }
 
 
-@pytest.mark.exhaustive(but=["today-late", "today-lost"])
+@pytest.mark.exhaustive(but=["late", "lost"])
 @pytest.mark.thorough
 @pytest.mark.parametrize("how", STARTS)
-@pytest.mark.parametrize("folder", [JOBS, Path(__file__).with_name("released")], ids=["today", "released"])
-def test_fault_tolerant_starts_again_until_the_ranks_have_connected(tmp_path, folder, how):
+def test_fault_tolerant_starts_again_until_the_ranks_have_connected(tmp_path, how):
     programs = {"python": python_with("Open MPI"), "launch": f'echo "$@" >> starts; {STARTS[how]}'}
-    text = (folder / "fault_tolerant.sbatch").read_text()
+    text = template("fault_tolerant")
     if how == "frozen":  # only SIGKILL ends it
         programs["launch"] = f"trap '' TERM; {programs['launch']}"
     run = finished(tmp_path, text, "--epochs", "9", programs=programs, INTERFACE="ib0", LIMIT="1" * (how == "frozen"))

@@ -139,7 +139,8 @@ def test_open_mpis_daemons_are_shielded_under_their_own_names(version, variable,
     tool = ranks.python_tool  # a space in its paths, as this checkout may have, turns the shield off
     monkeypatch.setattr(ranks, "python_tool", lambda *words: [word.replace(" ", "_") for word in tool(*words)])
     supervisor = Mock(is_asked=False, is_cancelled=False, run=Mock(return_value=0))
-    ranks.run_ranks(supervisor, ["mpiexec", "my"], {}, Mock(vendor=OPEN_MPI, version=f"Open MPI v{version}"))
+    command = ["mpiexec", "python", "-m", "hpcdl.run", "my.py"]
+    ranks.run_ranks(supervisor, command, {}, Mock(vendor=OPEN_MPI, version=f"Open MPI v{version}"))
     *_, signals, program = supervisor.run.call_args.args[1][variable].split()
     assert program == daemon and {*map(int, signals.split(","))} == {signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM}
 
@@ -191,10 +192,11 @@ def test_ranks_report_unless_one_may_die_without_failing_the_job(options, report
 
 @pytest.mark.parametrize("launcher", ["srun", "mpiexec"])
 @pytest.mark.parametrize("may_filter", [False, True])
-def test_a_request_waits_for_ranks_that_are_sure_to_listen_however_slowly_they_start(launcher, may_filter):
+def test_a_request_waits_for_ranks_that_are_sure_to_listen_however_slowly_they_start(launcher, may_filter, monkeypatch):
+    monkeypatch.setattr(ranks, "PATIENCE_S", 0)
     supervisor = Mock(is_asked=False, is_cancelled=False, run=Mock(return_value=0))
     command = [launcher, "python", "-m", "hpcdl.run", "my.py"]
-    ranks.run_ranks(supervisor, command, {}, Mock(), is_plain=True, may_filter=may_filter, patience_s=0)
+    ranks.run_ranks(supervisor, command, {}, Mock(), is_plain=True, may_filter=may_filter)
     assert supervisor.run.call_args.kwargs["is_ready"]() == may_filter
 
 

@@ -146,7 +146,7 @@ def stop(rank):  # defined after the other rank has begun to wait
     sys.exit(75)
 mp.spawn(stop, nprocs=2)
 """
-    words = run(tmp_path, main, status=75, HPCDL_STOPPED=f"{tmp_path}/stopped")[0]
+    words = run(tmp_path, main, HPCDL_REPORT=f"{tmp_path}/")[0]
     first = torch.randint(1000, (), generator=torch.Generator().manual_seed(0))
     assert words == [*(f"drawn:{level}:{first}" for level in (1, 1, 2, 2)), "saved", "saved"]
     assert (tmp_path / "stopped").exists()

@@ -17,7 +17,6 @@ from pages import ROOT
 from hpcdl.testing.launch import environment, marked_pids, mpiexec
 
 JOBS = ROOT / "jobs"
-RELEASES = ["8368694", "b8bc976", "b33d3a6", "73688df", "45e7756", "216d903", "25de798", "800d6e9"]
 JOB = {"SLURM_JOB_NAME": "mine", "SLURM_JOB_ID": "7", "SLURM_TASKS_PER_NODE": "2", "SLURM_JOB_NODELIST": "h1"}
 ARRAY = {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"}
 COMMAND = r'(?:exec|"\$\{launch\[@\]\}") '

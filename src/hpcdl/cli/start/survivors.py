@@ -33,20 +33,16 @@ def deadline() -> Callable[[], bool]:
 
 
 def margin_before_limit(record: job.Record) -> float:
-    """Return how long before the job's limit mpiexec is ended; 0 if the limit is unknown or there is none."""
-    allowed = time_before_limit(record.left_s)
-    return record.left_s - allowed if record.left_s and allowed < inf else 0
-
-
-def time_before_limit(left: float | None) -> float:
-    """Return how long mpiexec may run if the job has `left` seconds; infinity if those are unknown or unlimited.
+    """Return how long before the job's limit mpiexec is ended; 0 if the limit is unknown or there is none.
 
     The margin leaves time to end a hung mpiexec and report it before SLURM kills the job. It is 50 s, or about half of
     the time if at most 100 s are left.
     """
-    if not left:
-        return inf
-    return left - 50 if left > 100 else left // 2 + 1
+    left_s = record.left_s
+    if not left_s or left_s == inf:
+        return 0
+    allowed_s = left_s - 50 if left_s > 100 else left_s // 2 + 1
+    return left_s - allowed_s
 
 
 def run_survivors(supervisor: Supervisor, command: list[str], variables: Mapping[str, str], vendor: str) -> int:
