@@ -115,8 +115,7 @@ def test_the_page_on_horovod_has_each_name() -> None:
 
 def test_the_page_on_environment_variables_has_each() -> None:
     page = (DOCS / "reference" / "environment.md").read_text()
-    current, old = (re.findall(r"^\| `(\w+)`", part, re.MULTILINE) for part in page.split("\n## For job files"))
-    assert current == sorted(current) and sorted(current + old) == sorted(VARIABLES)
+    assert re.findall(r"^\| `(\w+)`", page, re.MULTILINE) == sorted(VARIABLES)
 
 
 @pytest.mark.parametrize("page", [pytest.param(page, id=str(page.relative_to(ROOT))) for page in pages.pages()])
