@@ -132,23 +132,26 @@ def trained(run: Run, task: Any) -> Outcome:
     from mpi4py import MPI
 
     from hpcdl.compress import make
-    from hpcdl.train import Recipe, Synchronous
+    from hpcdl.train import Recipe, TrainConfig
+    from hpcdl.train import Run as Training
+    from hpcdl.train.config import SyncConfig
 
     course, ranks = COURSES[run.task], MPI.COMM_WORLD.size
     recipe = Recipe(
         optimizer="sgd", lr=run.lr, momentum=MOMENTUM, schedule="polynomial", warmup_epochs=1, epochs=course.epochs
     )
-    trainer = Synchronous(
-        task,
+    method = None if run.method == "dense" else make(run.method, **dict(run.options))
+    config = TrainConfig(
         recipe=recipe,
+        mode=SyncConfig(overlap="off", compress=method),
         batch_size=course.batch * ranks,
         seed=run.seed,
         clip_norm=CLIP_NORM if run.task == "text" else None,
-        overlap="off",
-        compress=None if run.method == "dense" else make(run.method, **dict(run.options)),
+        device="cpu",
     )
+    training = Training(task, config)
     began, epochs = time.perf_counter(), []
-    for epoch in trainer.train(course.epochs):
+    for epoch in training.train():
         epochs.append(epoch)
         if not math.isfinite(epoch.loss + epoch.test_loss):
             break

@@ -100,7 +100,9 @@ def trained(run: Run, source: str | None) -> Outcome:
     from mpi4py import MPI
 
     from hpcdl.tasks import digits
-    from hpcdl.train import Recipe, Synchronous, Task
+    from hpcdl.train import Recipe, Task, TrainConfig
+    from hpcdl.train import Run as Training
+    from hpcdl.train.config import SyncConfig
     from hpcdl.train.task.definition import Samples
 
     torch.set_num_threads(1)
@@ -124,16 +126,17 @@ def trained(run: Run, source: str | None) -> Outcome:
         **steps,
     )
     options = {"batch_size": run.batch, "micro_batch": 2048 if run.grow else None, "precision": run.precision}
-    trainer = Synchronous(task, MPI.COMM_SELF, recipe=recipe, seed=run.seed, overlap="off", **options)
+    config = TrainConfig(recipe=recipe, mode=SyncConfig(overlap="off"), seed=run.seed, device="cpu", **options)
+    training = Training(task, config, MPI.COMM_SELF)
     began, accuracies, losses, skipped = time.perf_counter(), [], [], 0
-    for epoch in trainer.train(run.epochs):
+    for epoch in training.train():
         if not math.isfinite(epoch.loss + epoch.test_loss):
             accuracies.append(10.0)
             break
         accuracies.append(round(100 * epoch.accuracy, 2))
         losses.append(epoch.loss)
         skipped += epoch.skipped
-    return Outcome(accuracies, losses, trainer.steps, time.perf_counter() - began, skipped)
+    return Outcome(accuracies, losses, training.progress.step, time.perf_counter() - began, skipped)
 
 
 # ---- many trainings --------------------------------------------------------------------------------------------------

@@ -50,8 +50,12 @@ def test_what_cannot_be_drawn_is_said(tmp_path: Path, capsys: pytest.CaptureFixt
 
 @pytest.mark.parametrize(
     ("numbers", "titles"),
-    [({"mae": 2, "error": 1}, ["loss", "mae", "error"]), ({"ratio": 9, "error": 1, "plain_s": 1}, ["loss"])],
-    ids=["the task's", "the compression's"],
+    [
+        ({"mae": 2, "error": 1}, ["loss", "mae", "error"]),
+        ({"ratio": 9, "error": 1, "plain_s": 1}, ["loss"]),
+        ({"ratio": 9, "error": 1, "plain_reduction_s": 1}, ["loss"]),
+    ],
+    ids=["the task's", "the compression's", "the compression's in an old log"],
 )
 def test_the_tasks_metrics_are_plotted_and_the_runs_statistics_are_not(tmp_path, capsys, numbers, titles):
     record = {"kind": "epoch", "step": 1, "epoch": 1, "lr": 0.1, "loss": 1.0, "samples_per_s": 9, **numbers}

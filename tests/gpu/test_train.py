@@ -14,13 +14,15 @@ from train_lines import printed
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from gpu_training import assert_same, network, numbers  # noqa: E402
-from hpcdl.compat.train_classes.exact import SameResult  # noqa: E402
+from training import make_run  # noqa: E402
+from training import train as train_until  # noqa: E402
 
 from hpcdl.arrays import nccl  # noqa: E402
 from hpcdl.arrays.device import device_of  # noqa: E402
 from hpcdl.cli.train import compare  # noqa: E402
 from hpcdl.compress import make  # noqa: E402
 from hpcdl.train import Recipe, Synchronous, Task  # noqa: E402
+from hpcdl.train.config import SameResultConfig, SyncConfig  # noqa: E402
 from hpcdl.train.ranks.placement import moved  # noqa: E402
 from hpcdl.train.task.definition import Samples  # noqa: E402
 
@@ -29,13 +31,13 @@ pytestmark = pytest.mark.thorough(only="np2")
 CPU = torch.device("cpu")
 ROUNDING = 1e-5
 WAYS = {
-    "plain": lambda: (Synchronous, {}),
-    "lars": lambda: (Synchronous, {"micro_batch": 3, "clip_norm": 0.1, "recipe": Recipe(optimizer="lars")}),
-    "bf16": lambda: (Synchronous, {"precision": "bf16"}),
-    "fp16 topk": lambda: (Synchronous, {"precision": "fp16", "compress": make("topk", density=0.2)}),
-    "powersgd": lambda: (Synchronous, {"compress": make("powersgd", rank=1)}),
-    "same result": lambda: (SameResult, {"micro_batch": 4}),
-    "same result, fp16, an idle rank": lambda: (SameResult, {"micro_batch": 8, "precision": "fp16"}),
+    "plain": dict,
+    "lars": lambda: {"micro_batch": 3, "clip_norm": 0.1, "recipe": Recipe(optimizer="lars")},
+    "bf16": lambda: {"precision": "bf16"},
+    "fp16 topk": lambda: {"mode": SyncConfig(compress=make("topk", density=0.2)), "precision": "fp16"},
+    "powersgd": lambda: {"mode": SyncConfig(compress=make("powersgd", rank=1))},
+    "same result": lambda: {"mode": SameResultConfig(), "micro_batch": 4},
+    "same result, fp16, an idle rank": lambda: {"mode": SameResultConfig(), "micro_batch": 8, "precision": "fp16"},
 }
 TASK = """
 import torch
@@ -76,13 +78,12 @@ def task(**more):
 
 
 def trainer(comm, way, device):
-    kind, options = WAYS[way]()
-    return kind(task(), comm, batch_size=8, device=device, **options)
+    return make_run(task(), comm, batch_size=8, device=device, **WAYS[way]())
 
 
 def result(trained, epochs=2):
-    figures = [[each.loss, each.test_loss, each.accuracy] for each in trained.train(epochs)]
-    assert trained.spread() == 0
+    figures = [[each.loss, each.test_loss, each.accuracy] for each in train_until(trained, epochs)]
+    assert trained.strategy.spread() == 0
     return figures[-1], [each.detach().clone() for each in trained.model.parameters()]
 
 
@@ -113,7 +114,7 @@ def losses(done):
     return [float(each) for each in re.findall(r"\b\d\.\d{4}\b", printed(done.stdout)[2])[-2:]]
 
 
-# ---- the classes -----------------------------------------------------------------------------------------------------
+# ---- from Python -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -133,7 +134,7 @@ def test_a_training_resumes_on_any_device(comm, folder, gpu, way):
         result(saved := trainer(comm, way, first), 1)
         saved.save(folder)
         (loaded := trainer(comm, way, then)).resume(folder)
-        assert loaded.steps == 2
+        assert loaded.progress.step == 2
         assert_same(result(loaded), result(saved), way, tolerance(way) * (first != then))
 
 
@@ -143,34 +144,36 @@ def test_fit_leaves_the_gpu_a_new_random_state_that_follows_from_the_scripts(com
         torch.manual_seed(7)
         torch.rand(3, device=gpu)
         before = torch.cuda.get_rng_state(gpu)
-        Synchronous(task(), comm, batch_size=16, recipe=Recipe(max_steps=1), device="cuda", seed=seed).fit()
+        make_run(task(), comm, batch_size=16, recipe=Recipe(max_steps=1), device="cuda", seed=seed).fit()
         states += comm.allgather(torch.cuda.get_rng_state(gpu).tolist())
     assert states == [states[0]] * len(states) and states[0] != before.tolist()
 
 
 @pytest.mark.parametrize(("precision", "dtype"), [("bf16", torch.bfloat16), ("fp16", torch.float16)])
 def test_training_and_evaluation_compute_in_the_precision(comm, gpu, precision, dtype):
-    seen, trained = set(), Synchronous(task(), comm, batch_size=16, precision=precision, device="auto")
-    trained.model.module.register_forward_hook(lambda module, _, output: seen.add((module.training, output.dtype)))
+    seen, trained = set(), make_run(task(), comm, batch_size=16, precision=precision, device="auto")
+    trained.model.register_forward_hook(lambda module, _, output: seen.add((module.training, output.dtype)))
     result(trained, 1)
     assert seen == {(True, dtype), (False, dtype)}
-    assert precision == "bf16" or trained.scaler._scale.device == gpu
+    assert precision == "bf16" or trained.learner.scaler._scale.device == gpu
 
 
-@pytest.mark.parametrize("kind", [Synchronous, SameResult])
+@pytest.mark.parametrize("kind", [SyncConfig, SameResultConfig])
 def test_the_host_does_not_wait_for_a_micro_batch(comm, gpu, torchdevice, kind):
     waits = []
     for micro_batch in (8, 1):
-        trained = kind(task(), comm, batch_size=16, micro_batch=micro_batch, device="cuda")
+        trained = make_run(task(), comm, mode=kind(), batch_size=16, micro_batch=micro_batch, device="cuda")
+        steps = trained.strategy.steps()
         for _ in range(2):
             before = torchdevice.counts()
-            trained.step(*next(trained.shares()))
+            next(steps)
         waits.append(torchdevice.counts(before)["waits"])
     assert waits[1] <= waits[0] + 2  # polled events count only if they had not passed
 
 
-def test_without_a_device_the_model_stays_where_it_is(comm, gpu):
-    found = [result(Synchronous(task(), comm, network(device), batch_size=8)) for device in (gpu, CPU)]
+def test_a_class_takes_a_gpu_as_fit_does_and_with_device_none_the_model_stays_where_it_is(comm, gpu):
+    assert {each.device for each in Synchronous(task(), comm).model.parameters()} == {gpu}
+    found = [result(Synchronous(task(), comm, network(device), batch_size=8, device=None)) for device in (gpu, CPU)]
     assert [each[1][0].device for each in found] == [gpu, CPU]
     assert_same(*found, tolerance=ROUNDING)
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import json
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, Optional
 
 import pytest
-from pages import ROOT
 from train_lines import request
 
 from hpcdl.cli.train.argv import OPTIONS, YIELDING
-from hpcdl.train.config import ConfigError, TrainConfig
+from hpcdl.train.config import ConfigError, SurviveConfig, TrainConfig
 
 if TYPE_CHECKING:
     from torch import dtype
@@ -164,9 +162,59 @@ def test_a_task_keeps_an_argument_that_is_named_like_a_newer_flag(name, typed, v
     assert f"--hpcdl.{name.replace('_', '-')}" in found.notes[0]
 
 
-def test_every_flag_that_the_last_release_lacks_yields_to_a_task():
-    released = json.loads((ROOT / "tests/releases/b33d3a6.json").read_text())["commands"]["train"]
-    assert {name for name in OPTIONS if f"--{name.replace('_', '-')}" not in released} <= {*YIELDING}
+NOT_YIELDING = """
+algorithm audit backups base_batch batch_size bucket_cap_mb checkpoint checkpoint_every clients clip_norm compare
+compensate compensation compress compress_bits compress_block compress_bucket compress_clip compress_column
+compress_density compress_feedback compress_masking compress_nesterov compress_rank compress_warmup_epochs
+cycle_epochs device drop_out epochs every exchange exclude_lr fault fetch_every fraction gamma grow_batch jitter
+local_epochs log_dir low_momentum lr micro_batch milestones min_lr mode momentum moving_rate optimizer overlap
+pipeline_schedule precision push_every replace resume same_result schedule seed servers skew slow_factor slow_rank
+softsync split stages stale_rate staleness_bound status step_time survive target_accuracy threads warm_start
+warmup_epochs weight_decay wire_dtype worker_timeout
+"""
+"""The flags that hpcdl takes even from a task with such an argument. A new one would break that task."""
+
+
+def test_every_new_flag_yields_to_a_task():
+    assert OPTIONS.keys() - {*YIELDING} == {*NOT_YIELDING.split()}
+
+
+@pytest.mark.parametrize("words", ["--optimizer Adam", "--schedule cosine --min-lr 0.001"])
+def test_a_shared_flag_with_a_value_that_hpcdl_takes_goes_to_hpcdl(words):
+    found = request(f"task.py {words}", data=lambda optimizer="", min_lr=0.0: None)
+    assert (found.task_options, found.config) == ({}, request(f"task.py {words}").config)
+
+
+@pytest.mark.parametrize("task", ["task.py", "text", "digits"])
+@pytest.mark.thorough(but="task.py")
+def test_the_word_after_survive_may_be_the_task(task):
+    found = request(f"--survive {task} --width 3", model=model)
+    assert (found.task, found.task_options, found.config) == (task, {"width": 3}, TrainConfig(mode=SurviveConfig()))
+
+
+def test_a_folder_named_by_a_number_stays_a_name():
+    def data(data: str | None = None):
+        pass
+
+    assert request("--data 2024", data=data).task_options == {"data": "2024"}
+
+
+@pytest.mark.parametrize(
+    ("words", "shorter"),
+    [
+        ("--mode local --every 08", "--mode local --every 8"),
+        ("--mode federated --schedule constant --overlap auto --warmup-epochs 0", "--mode federated"),
+        ("--mode pipeline --precision fp32", "--mode pipeline"),
+    ],
+)
+def test_a_default_or_a_leading_zero_changes_nothing(words, shorter):
+    assert request(words).config == request(shorter).config
+
+
+@pytest.mark.parametrize("words", ["--survive=all", "--worker-timeout -1 --mode backup-workers", "--accumulate 2"])
+def test_a_flag_that_cannot_be_honoured_is_refused_by_name(words):
+    with pytest.raises(ConfigError, match=words.split()[0].partition("=")[0]):
+        request(words)
 
 
 def clashing(seed=0, split=0.5, gamma=2.0, checkpoint="gpt2", max_steps=1, device="phone"):

@@ -81,7 +81,8 @@ def read_epochs(path: Path) -> dict[int, dict[str, float]]:
 
 def _finite_metrics(record: Mapping[str, Any]) -> dict[str, float]:
     """Return the losses and the task's metrics in an "epoch" record, as far as they are finite."""
-    statistics = RUN_STATISTICS | COMPRESSION_STATISTICS if "plain_s" in record else RUN_STATISTICS
+    is_compressed = "plain_s" in record or "plain_reduction_s" in record  # the latter in the first release's logs
+    statistics = RUN_STATISTICS | COMPRESSION_STATISTICS if is_compressed else RUN_STATISTICS
     numbers = {name: value for name, value in record.items() if type(value) in (float, int)}
     return {name: value for name, value in numbers.items() if name not in statistics and abs(value) < LARGEST}
 

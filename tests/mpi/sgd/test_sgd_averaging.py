@@ -13,12 +13,13 @@ from hpcdl.sgd import Pace, matching
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from torch import Tensor, nn  # noqa: E402
-from training import assert_trained_alike, build, flat, network, noise, same  # noqa: E402
+from training import assert_trained_alike, build, flat, make_run, network, noise, same, train  # noqa: E402
 
 from hpcdl.sgd import ElasticAveraging, Gossip, LocalSGD  # noqa: E402
 from hpcdl.torch import load_checkpoint, save_checkpoint  # noqa: E402
 from hpcdl.torch.optim.fast_import import light  # noqa: E402
-from hpcdl.train import Elastic, Local, Pairs, Recipe, Synchronous  # noqa: E402
+from hpcdl.train import Recipe  # noqa: E402
+from hpcdl.train.config import ElasticConfig, GossipConfig, LocalConfig  # noqa: E402
 
 pytestmark = pytest.mark.ranks(3)
 
@@ -236,32 +237,32 @@ def test_local_training_with_a_mean_in_every_step_follows_the_synchronous_one(co
     """Also where the last batch is not dealt out evenly, or leaves ranks without a sample."""
     task = noise(6 * comm.size + 1)
     options = {"recipe": Recipe(optimizer="sgd", lr=0.01, momentum=0.0), "batch_size": 4 * comm.size}
-    sync = Synchronous(task, comm, build().double(), **options)
-    local = Local(task, comm, build().double(), every=1, micro_batch=2, **options)
+    sync = make_run(task, comm, build().double(), **options)
+    local = make_run(task, comm, build().double(), mode=LocalConfig(every=1), micro_batch=2, **options)
     for training in (sync, local):
-        list(training.train(2))
-    assert sync.steps == local.steps == 4
+        train(training, 2)
+    assert sync.progress.step == local.progress.step == 4
     assert_trained_alike(sync, local)
     assert (flat(local.model) - flat(build())).norm() > 0.01
 
 
-@pytest.mark.parametrize("kind", [Pairs, Elastic])
-@pytest.mark.thorough(but="Pairs")
+@pytest.mark.parametrize("kind", [GossipConfig, ElasticConfig])
+@pytest.mark.thorough(but="GossipConfig")
 def test_at_the_end_all_ranks_have_what_was_evaluated(comm: MPI.Intracomm, kind: Any) -> None:
     """The slow one has held them up."""
     task = noise(48)
     options = {"recipe": Recipe(optimizer="sgd", lr=0.01), "batch_size": 4 * comm.size, "pace": Pace(0.002, 0, 5)}
-    training = kind(task, comm, build().double(), every=3, **options)
-    epochs = list(training.train(3))
+    training = make_run(task, comm, build().double(), mode=kind(every=3), **options)
+    epochs = train(training, 3)
     assert epochs[-1].loss < epochs[0].loss
-    assert training.spread() == 0 and not training.remark.endswith("by up to 0")
+    assert training.strategy.spread() == 0 and not training.strategy.remark.endswith("by up to 0")
     assert all(0 < epoch.communication < 1 for epoch in epochs)
     # The median: the rate is over the ranks' mean time, and a rank that begins an epoch late has a shorter one.
     # The slow rank's steps take 10 ms or more, the others' 2 ms.
     assert sorted(epoch.samples_per_s for epoch in epochs)[1] <= 48 / (4 * 0.008)
 
 
-@pytest.mark.parametrize("kind", [Pairs, Elastic, Local])
+@pytest.mark.parametrize("kind", [GossipConfig, ElasticConfig, LocalConfig])
 @pytest.mark.thorough
 def test_a_saved_training_goes_on_to_the_bit_and_others_from_its_consensus(
     comm: MPI.Intracomm, folder: Path, kind: Any
@@ -269,21 +270,22 @@ def test_a_saved_training_goes_on_to_the_bit_and_others_from_its_consensus(
     task = noise(48)
 
     def make(comm: MPI.Intracomm) -> Any:
-        return kind(task, comm, build().double(), every=3, batch_size=12, recipe=Recipe(optimizer="sgd", lr=0.01))
+        recipe = Recipe(optimizer="sgd", lr=0.01)
+        return make_run(task, comm, build().double(), mode=kind(every=3), batch_size=12, recipe=recipe)
 
     whole, begun, again, alone = make(comm), make(comm), make(comm), make(MPI.COMM_SELF)
-    list(whole.train(3))
-    list(begun.train(3, lambda _: begun.steps == 5))  # between two averages, and amid an epoch
+    train(whole, 3)
+    train(begun, 3, lambda _: begun.progress.step == 5)  # between two averages, and amid an epoch
     begun.save(folder)
     assert again.resume(folder) is not None and torch.equal(flat(again.model), flat(begun.model))
-    list(again.train(3))
-    assert torch.equal(flat(again.model), flat(whole.model)) and again.steps == whole.steps
-    assert [each.loss for each in again.epochs] == [each.loss for each in whole.epochs]
+    train(again, 3)
+    assert torch.equal(flat(again.model), flat(whole.model)) and again.progress.step == whole.progress.step
+    assert [each.loss for each in again.history] == [each.loss for each in whole.history]
 
     assert alone.resume(folder) is not None
-    with begun.judged():
+    with begun.strategy.consensus():
         assert torch.equal(flat(alone.model), flat(begun.model))
-    assert len([*alone.train(3)]) == 2 and alone.steps == whole.steps
+    assert len(train(alone, 3)) == 2 and alone.progress.step == whole.progress.step
 
 
 @pytest.mark.ranks(2)

@@ -17,12 +17,13 @@ from hpcdl.sgd import asked, deal, dropped
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from torch import Tensor, nn  # noqa: E402
-from training import build, flat, noise, same  # noqa: E402
+from training import build, flat, make_run, noise, same, train  # noqa: E402
 
 from hpcdl.sgd import FederatedAveraging  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
 from hpcdl.torch.optim.fast_import import light  # noqa: E402
-from hpcdl.train import Federated, Recipe  # noqa: E402
+from hpcdl.train import Recipe, Run  # noqa: E402
+from hpcdl.train.config import FederatedConfig  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -186,22 +187,23 @@ def test_what_is_no_federation_is_refused_by_all(comm: MPI.Intracomm) -> None:
         averaging(comm, network(), seed=comm.rank)
 
 
-def training_of(comm: MPI.Intracomm) -> Federated:
+def training_of(comm: MPI.Intracomm) -> Run:
     options = {"recipe": Recipe(optimizer="sgd", lr=0.05, momentum=0.0), "batch_size": 4, "seed": 2}
-    return Federated(noise(SAMPLES), comm, build().double(), clients=len(CLIENTS), fraction=0.3, **options)
+    mode = FederatedConfig(clients=len(CLIENTS), fraction=0.3)
+    return make_run(noise(SAMPLES), comm, build().double(), mode=mode, **options)
 
 
 @pytest.mark.thorough
 def test_a_saved_training_goes_on_with_the_next_round_on_any_number_of_ranks(comm: MPI.Intracomm, folder: Path) -> None:
     whole, begun, again, alone = training_of(comm), training_of(comm), training_of(comm), training_of(MPI.COMM_SELF)
-    list(whole.train(4))
-    list(begun.train(4, lambda _: begun.averaging.rounds == 3))
+    train(whole, 4)
+    train(begun, 4, lambda _: begun.strategy.averaging.rounds == 3)
     begun.save(folder)
     for resumed in (again, alone):
         assert resumed.resume(folder) is not None
-        list(resumed.train(4))
+        train(resumed, 4)
         assert torch.allclose(flat(resumed.model), flat(whole.model), rtol=1e-12, atol=1e-14)
-        assert (resumed.remark, len(resumed.epochs)) == (whole.remark, len(whole.epochs))
+        assert (resumed.strategy.remark, len(resumed.history)) == (whole.strategy.remark, len(whole.history))
     assert torch.equal(flat(again.model), flat(whole.model))
 
 
@@ -209,9 +211,9 @@ def test_a_saved_training_goes_on_with_the_next_round_on_any_number_of_ranks(com
 def test_an_epoch_is_over_when_as_many_samples_were_seen(comm: MPI.Intracomm) -> None:
     training = training_of(comm)
     seen: list[int] = []
-    epochs = list(training.train(6, seen.append))
+    epochs = train(training, 6, seen.append)
     assert sum(seen) >= 6 * SAMPLES > sum(seen) - seen[-1]
     assert [epoch.number for epoch in epochs] == [1, 2, 3, 4, 5, 6]
     assert epochs[-1].loss < epochs[0].loss
-    assert training.spread() == 0
-    assert training.remark == f"{len(seen)} rounds, 0 client dropouts"
+    assert training.strategy.spread() == 0
+    assert training.strategy.remark == f"{len(seen)} rounds, 0 client dropouts"

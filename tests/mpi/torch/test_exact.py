@@ -17,10 +17,8 @@ from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from hpcdl.compat.train_classes.exact import SameResult  # noqa: E402
-from hpcdl.compat.train_classes.surviving import Surviving  # noqa: E402
 from torch import nn  # noqa: E402
-from training import build, flat, noise, same  # noqa: E402
+from training import build, flat, make_run, noise, same, train  # noqa: E402
 
 import hpcdl  # noqa: E402
 from hpcdl.compress import Compression, PowerSGD  # noqa: E402
@@ -31,7 +29,9 @@ from hpcdl.torch import DistributedDataParallel  # noqa: E402
 from hpcdl.torch.exact import ExactGradients, allot  # noqa: E402
 from hpcdl.torch.exact.audit import faulty_ranks  # noqa: E402
 from hpcdl.torch.exact.sums import HostSums  # noqa: E402
-from hpcdl.train import Recipe  # noqa: E402
+from hpcdl.train import Callback, Recipe, Run, TrainConfig  # noqa: E402
+from hpcdl.train.config import SameResultConfig, SurviveConfig  # noqa: E402
+from hpcdl.train.strategies.survive import SurviveStrategy  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2, 3), pytest.mark.thorough(only="np1")]
 
@@ -50,12 +50,12 @@ def network() -> nn.Module:
     return nn.Sequential(nn.Unflatten(1, (1, 8)), *norm, nn.Flatten(), nn.Linear(4 * 36, 10))
 
 
-def trained(comm: MPI.Intracomm, kind: str = "sgd", **options: Any) -> SameResult:
-    recipe = Recipe(optimizer=kind, epochs=3)
-    return SameResult(noise(50, torch.float32), comm, network(), recipe=recipe, batch_size=20, **options)
+def trained(comm: MPI.Intracomm, kind: str = "sgd", audit: float = 0.0, **options: Any) -> Run:
+    options |= {"recipe": Recipe(optimizer=kind, epochs=3), "mode": SameResultConfig(audit=audit)}
+    return make_run(noise(50, torch.float32), comm, network(), batch_size=20, **options)
 
 
-def state(trainer: SameResult) -> bytes:
+def state(trainer: Run) -> bytes:
     return b"".join(each.numpy().tobytes() for each in trainer.model.state_dict().values())
 
 
@@ -70,7 +70,7 @@ def test_any_number_of_ranks_comes_to_the_bits_of_one(comm: MPI.Intracomm, kind:
     for trainer in (alone, several):
         list(trainer.train())
     assert state(several) == state(alone) != before
-    assert several.epochs[-1].loss == pytest.approx(alone.epochs[-1].loss)
+    assert several.history[-1].loss == pytest.approx(alone.history[-1].loss)
 
 
 @pytest.mark.thorough
@@ -78,7 +78,7 @@ def test_any_number_of_ranks_comes_to_the_bits_of_one(comm: MPI.Intracomm, kind:
 def test_more_or_fewer_ranks_go_on_to_the_same_bits(comm: MPI.Intracomm, folder: Path) -> None:
     whole, begun, alone = trained(comm), trained(comm), trained(MPI.COMM_SELF)
     list(whole.train())
-    list(begun.train(None, lambda _: begun.steps == 4))  # of 3 an epoch
+    train(begun, None, lambda _: begun.progress.step == 4)  # of 3 an epoch
     begun.save(folder)
     assert alone.resume(folder) is not None
     list(alone.train())
@@ -235,8 +235,8 @@ def test_16_bits_and_a_growing_batch_come_to_the_bits_of_one(comm: MPI.Intracomm
     def train(among: MPI.Intracomm) -> bytes:
         recipe = Recipe(optimizer="sgd", epochs=3, schedule="step", milestones=(1,), gamma=0.5, grow_batch=40)
         options: dict[str, Any] = {"recipe": recipe, "batch_size": 20, "precision": "fp16"}
-        trainer = SameResult(noise(50, torch.float32), among, network(), **options)
-        assert [epoch.batch for epoch in trainer.train()] == [20, 40, 40] and np.isfinite(trainer.epochs[-1].test_loss)
+        trainer = make_run(noise(50, torch.float32), among, network(), mode=SameResultConfig(), **options)
+        assert [epoch.batch for epoch in trainer.train()] == [20, 40, 40] and np.isfinite(trainer.history[-1].test_loss)
         return state(trainer)
 
     assert train(comm) == train(MPI.COMM_SELF)
@@ -301,7 +301,7 @@ def test_an_audit_changes_no_bit_and_finds_nothing_where_nothing_is(comm: MPI.In
     for trainer in (alone, audited):
         list(trainer.train())
     assert state(audited) == state(alone)
-    assert audited.epochs[-1].loss == pytest.approx(alone.epochs[-1].loss)
+    assert audited.history[-1].loss == pytest.approx(alone.history[-1].loss)
 
 
 class Gone(Exception):
@@ -334,15 +334,21 @@ def test_where_a_rank_is_lost_the_others_come_to_the_bits_of_one(comm: MPI.Intra
     """In the search for a grid, over the sums of a step, and behind an epoch of three."""
     alone, changes = trained(MPI.COMM_SELF), list[Any]()
     list(alone.train())
-    recipe = Recipe(optimizer="sgd", epochs=3)
-    options = {"recipe": recipe, "batch_size": 20, "on_change": changes.append}
-    several = Surviving(noise(50, torch.float32), Played(comm, lost_in), network(), **options)  # type: ignore[arg-type]
+
+    class Changes(Callback):
+        def on_change(self, run: Any, change: Any) -> None:
+            changes.append(change)
+
+    task = noise(50, torch.float32)
+    config = TrainConfig(recipe=Recipe(optimizer="sgd", epochs=3), mode=SurviveConfig(), batch_size=20, device="cpu")
+    strategy = SurviveStrategy(task, config, Played(comm, lost_in))  # type: ignore[arg-type]
+    several = Run(task, config, model=network(), callbacks=[Changes()], strategy=strategy)
     try:
         list(several.train())
     except Gone:
         assert comm.rank == 0
         return
-    assert state(several) == state(alone) and several.spread() == 0
+    assert state(several) == state(alone) and strategy.spread() == 0
     (change,) = map(str, changes)
     assert change.startswith("rank 0 was lost in ") and change.endswith("; 2 ranks continue")
 

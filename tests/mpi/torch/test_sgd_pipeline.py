@@ -10,10 +10,11 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from torch import Tensor, nn  # noqa: E402
 from torch.distributed.tensor import DTensor  # noqa: E402
-from training import build, noise, prattle  # noqa: E402
+from training import build, make_run, noise, prattle, train  # noqa: E402
 
 from hpcdl.sgd import Pace, Pipeline, cut, layers, mesh_of, split  # noqa: E402
-from hpcdl.train import Pipelined, Recipe, Synchronous  # noqa: E402
+from hpcdl.train import Recipe, Run  # noqa: E402
+from hpcdl.train.config import PipelineConfig  # noqa: E402
 
 pytestmark = [
     pytest.mark.ranks(2),
@@ -102,25 +103,26 @@ def test_a_training_in_stages_follows_that_of_one_rank(comm: MPI.Intracomm) -> N
     for model, stages, parts, schedule in ROWS[comm.size]:
         task = prattle(30) if model == "transformer" else noise(25 + comm.size)
         options = {"recipe": RECIPE, "batch_size": 4 * comm.size}
-        one = Synchronous(task, MPI.COMM_SELF, build(model).double(), **options)
-        alone = one.model.module
-        list(one.train(2))
-        options |= {"stages": stages, "split": parts, "pipeline_schedule": schedule}
+        one = make_run(task, MPI.COMM_SELF, build(model).double(), **options)
+        alone = one.model
+        train(one, 2)
+        options["mode"] = PipelineConfig(stages=stages, split=parts, pipeline_schedule=schedule)
         pace = Pace(0.002, slow_rank=1, slow_factor=5)
-        training = Pipelined(task, comm, build(model).double(), pace=pace, micro_batch=1, **options)
+        training = make_run(task, comm, build(model).double(), pace=pace, micro_batch=1, **options)
         seen: list[int] = []
-        results = list(training.train(2, seen.append))
-        assert training.steps == one.steps and sum(seen) == 2 * len(task.train)
-        for ours, theirs in zip(results, one.epochs, strict=True):
+        results = train(training, 2, seen.append)
+        assert training.progress.step == one.progress.step and sum(seen) == 2 * len(task.train)
+        for ours, theirs in zip(results, one.history, strict=True):
             assert ours.loss == pytest.approx(theirs.loss, rel=1e-9)
             assert ours.test_loss == pytest.approx(theirs.test_loss, rel=1e-9)
             assert ours.accuracy == pytest.approx(theirs.accuracy)
-            assert ours.samples_per_s <= len(task.train) / (one.steps / 2 * 0.009) and 0 < ours.communication < 1
-        own = cut(layers(alone), stages)[training.mesh.stage]
-        for mine, expected in zip(training.model.parameters(), own.parameters(), strict=True):
+            assert ours.samples_per_s <= len(task.train) / (one.progress.step / 2 * 0.009)
+            assert 0 < ours.communication < 1
+        own = cut(layers(alone), stages)[training.strategy.layout.mesh.stage]
+        for mine, expected in zip(training.strategy.module.parameters(), own.parameters(), strict=True):
             assert torch.allclose(whole_of(mine), expected, rtol=1e-9, atol=1e-12)
-        assert training.spread() == 0
-        assert training.parameters == sum(each.numel() for each in alone.parameters())
+        assert training.strategy.spread() == 0
+        assert training.strategy.parameters == sum(each.numel() for each in alone.parameters())
 
 
 def test_stages_are_cut_as_evenly_as_can_be(comm: MPI.Intracomm) -> None:
@@ -156,16 +158,16 @@ def test_what_cannot_be_is_refused_by_all(comm: MPI.Intracomm) -> None:
 def test_a_saved_training_goes_on_to_the_bit_and_in_other_stages(
     comm: MPI.Intracomm, folder: Path, stages: int, parts: int
 ) -> None:
-    def make(stages: int, split: int) -> Pipelined:
-        cuts = {"stages": stages, "split": split, "micro_batch": 4, "batch_size": 8}
-        return Pipelined(noise(30), comm, build().double(), recipe=RECIPE, **cuts)
+    def make(stages: int, split: int) -> Run:
+        cuts = {"mode": PipelineConfig(stages=stages, split=split), "micro_batch": 4, "batch_size": 8}
+        return make_run(noise(30), comm, build().double(), recipe=RECIPE, **cuts)
 
     begun, again, apart = make(stages, parts), make(stages, parts), make(parts, stages)
-    list(begun.train(2, lambda _: begun.steps == 5))  # of 4 an epoch
+    train(begun, 2, lambda _: begun.progress.step == 5)  # of 4 an epoch
     begun.save(folder)
     assert again.resume(folder) is not None and apart.resume(folder) is not None
     for training in (begun, again, apart):
-        list(training.train(2))
-        assert training.steps == 8 and training.spread() == 0
-    for ours, theirs in zip(again.model.parameters(), begun.model.parameters(), strict=True):
+        train(training, 2)
+        assert training.progress.step == 8 and training.strategy.spread() == 0
+    for ours, theirs in zip(again.strategy.module.parameters(), begun.strategy.module.parameters(), strict=True):
         assert torch.equal(whole_of(ours), whole_of(theirs))

@@ -18,7 +18,7 @@ from hpcdl.torch.exact.members import AllRanks  # noqa: E402
 from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.train import Recipe, Task, fit  # noqa: E402
 from hpcdl.train.config import COMPRESSIONS, SameResultFederatedConfig, TopKConfig, TrainConfig  # noqa: E402
-from hpcdl.train.ranks.consistency import sha256_of  # noqa: E402
+from hpcdl.train.ranks.consistency import hash_line  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(3), pytest.mark.usefixtures("world")]
 
@@ -42,10 +42,7 @@ def run(mode, comm, max_steps=8, loss_factor=1.0, **options):
     config = TrainConfig(mode=mode, batch_size=4, recipe=recipe, **options)
     result = fit(Task("small", network, (X, Y), (X, Y), loss=loss), config, comm)
     assert result.status == 0, result.problem
-    assert (
-        result.lines[-1] == f"sha256 of the model: {sha256_of(result.model)}"
-        and sha256_of(network()) not in result.lines[-1]
-    )
+    assert result.lines[-1] == hash_line(result.model) and hash_line(network()) != result.lines[-1]
     return result
 
 
@@ -65,7 +62,7 @@ def averaging(model, comm, loss=noisy_loss, **options):
 def after(rounds, made):
     for _ in range(rounds):
         made.round()
-    return sha256_of(made.model)
+    return hash_line(made.model)
 
 
 def test_it_is_the_weighted_mean_of_a_plain_loop(comm):
@@ -181,7 +178,7 @@ def test_the_audit_names_a_rank_that_computes_wrong_numbers(comm):
     made = averaging(network(), comm, loss, audit=1.0)
     with pytest.raises(FaultyRankError, match=r"rank 1 on \S+ has silent data corruption: in round 1 0.weight of "):
         made.round()
-    assert sha256_of(made.model) == sha256_of(network())
+    assert hash_line(made.model) == hash_line(network())
 
 
 @pytest.mark.parametrize("name", ["4.bias", "seen"])

@@ -23,7 +23,7 @@ from training import flat, same  # noqa: E402
 
 from hpcdl.torch import CheckpointError, SyncBatchNorm  # noqa: E402
 from hpcdl.torch.optim.fast_import import light  # noqa: E402
-from hpcdl.train import Recipe, Synchronous, Task  # noqa: E402
+from hpcdl.train import Recipe, Task  # noqa: E402
 from hpcdl.train.callbacks import Callback  # noqa: E402
 from hpcdl.train.config import CustomConfig, SameResultConfig, SyncConfig, TrainConfig  # noqa: E402
 from hpcdl.train.loop import Run, fit  # noqa: E402
@@ -152,15 +152,6 @@ def test_a_loss_may_use_attributes_submodules_and_reentrant_checkpoints(comm, mo
         return nn.functional.cross_entropy(scores.flatten(0, 1), batch[1].flatten())
 
     result = fit(replace(task(loss=loss), test=None), config(mode=MODES[mode], micro_batch=2), comm)
-    torch.testing.assert_close(flat(result.model), plain_loop()[0], rtol=0, atol=1e-12)
-
-
-@pytest.mark.thorough
-def test_a_loss_written_for_the_wrapper_still_finds_its_module(comm):
-    def loss(model, batch):
-        return nn.functional.cross_entropy(model(batch[0]).view(-1, model.module[3].out_features), batch[1].flatten())
-
-    result = fit(task(loss=loss), config(micro_batch=2), comm)
     torch.testing.assert_close(flat(result.model), plain_loop()[0], rtol=0, atol=1e-12)
 
 
@@ -381,39 +372,6 @@ def test_the_strategy_and_the_callback_of_the_manual_resume_and_export(comm, fol
     assert (stopped.status, stopped.stopped_by, len(stopped.history)) == (0, "accurate enough", 1)
 
 
-@pytest.mark.thorough
-def test_every_override_of_a_released_method_is_called(comm, folder):
-    names = ["wrap", "optimizer_of", "begin", "shares", "step", "pieces", "backward", "update", "advance", "summed"]
-    names += ["figures", "judged", "evaluate", "settle", "common", "own", "restore", "spread", "besides", "updates"]
-    called = set()
-
-    def noting(name):
-        def method(self, *arguments, **options):
-            called.add(name)
-            return getattr(Synchronous, name)(self, *arguments, **options)
-
-        return method
-
-    x, y = tokens()
-    unpadded = Task("unpadded", network, (x, y.clamp(min=0)), tokens(9, 1))
-    options = {"recipe": Recipe(epochs=2, **SGD), "batch_size": 10, "micro_batch": 2}
-    plain = Synchronous(unpadded, comm, **options).fit()
-    kind = type("Own", (Synchronous,), {name: noting(name) for name in names})
-    first = kind(unpadded, comm, **options)
-    list(first.train(2, lambda samples: first.steps == 4))
-    first.save(folder)
-    (second := kind(unpadded, comm, **options)).resume(folder)
-    result = second.fit()
-    assert called == set(names) and result.history[-1].loss == pytest.approx(plain.history[-1].loss)
-    torch.testing.assert_close(flat(result.model), flat(plain.model))
-
-
-def test_train_warns_if_it_is_never_iterated(comm):
-    trainer = Synchronous(task(), comm)
-    with pytest.warns(RuntimeWarning, match="took no step"):
-        trainer.train()
-
-
 # ---- comparing ranks' models -----------------------------------------------------------------------------------------
 
 
@@ -423,7 +381,7 @@ def test_models_are_compared_and_hashed_in_chunks(comm, monkeypatch):
     shapes = [(), (0,), (3,), (1, 30), (7, 5), (2, 3, 9)]
     model = nn.ParameterList([torch.randn(shape).permute([*range(len(shape))][::-1]) for shape in shapes])
     whole = hashlib.sha256(b"".join(each.detach().numpy().tobytes() for each in model))
-    assert consistency.sha256_of(model) == whole.hexdigest()
+    assert consistency.hash_line(model) == f"sha256 of the model: {whole.hexdigest()}"
     lengths = []
     assert consistency.max_difference(model, lambda x: lengths.append(len(x))) == 0
     assert sum(lengths) == 2 * len(flat(model)) and max(lengths) < 4 * 8

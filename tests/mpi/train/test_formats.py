@@ -23,7 +23,7 @@ from hpcdl.torch import (  # noqa: E402
     save_checkpoint,
 )
 from hpcdl.torch.checkpoint import Content  # noqa: E402
-from hpcdl.train import Local, Synchronous, read  # noqa: E402
+from hpcdl.train import Local, read  # noqa: E402
 from hpcdl.train.checkpoint.state import check_and_migrate  # noqa: E402
 from hpcdl.train.migrations import from_b8bc976 as migrate_b8bc976  # noqa: E402
 
@@ -98,14 +98,28 @@ def test_a_users_classes_may_be_renamed_and_a_mode_is_known_by_its_id(comm: MPI.
     assert not untouched.model[1].weight.any()
 
 
+def test_a_subclass_resumes_what_it_saved_under_its_own_name_in_version_1(comm: MPI.Intracomm, folder: Path) -> None:
+    task = training.noise(20, torch.float32)
+    saved = {
+        "mode": "Mine",
+        "optimizer": "SGD",
+        "seed": 0,
+        "data": "own",
+        "schedule": "constant",
+        "batch_size": 128,
+    }
+    for kind, mode in ((type("Mine", (Local,), {}), "local"), (Local, "Mine")):
+        assert migrate_b8bc976.migrate_state(saved, folder, kind(task, comm))["run"]["mode"] == mode
+
+
 def test_a_mode_with_settings_of_its_own_resumes_from_version_1(comm: MPI.Intracomm, folder: Path) -> None:
     trainer = type("Mine", (Local,), {"settings": {"beta": 0.5}})(training.noise(20, torch.float32), comm)
     progress = {"ranks": comm.size, "epochs": [], "skipped": 0, "sums": {}, "common": {"steps": 1}}
     content = Content(folder, 1, comm.size, 1, {"kinds": {}, "sampler": {"beta": 0.5, **progress}}, [], {})
-    assert check_and_migrate(content, trainer._run).parts["sampler"]["common"] == {"steps": 1}
+    assert check_and_migrate(content, trainer).parts["sampler"]["common"] == {"steps": 1}
     trainer.settings = {"beta": 0.9}
     with pytest.raises(CheckpointError, match=r"with beta 0\.5, this one has 0\.9"):
-        check_and_migrate(content, trainer._run)
+        check_and_migrate(content, trainer)
 
 
 @pytest.mark.parametrize(
@@ -153,9 +167,9 @@ def test_a_newer_checkpoint_is_refused_and_not_passed_over(comm: MPI.Intracomm, 
 
 @pytest.mark.thorough
 def test_a_trainer_refuses_a_newer_state_and_a_foreign_one(comm: MPI.Intracomm, folder: Path) -> None:
-    trainer = Synchronous(training.noise(20, torch.float32), comm)
+    trainer = training.make_run(training.noise(20, torch.float32), comm)
     for state, words in (({"format": "hpcdl training", "version": 5}, "format version 5"), ([1], "no trainer's state")):
-        save_checkpoint(folder, sampler=state, comm=comm, **trainer.parts)
+        save_checkpoint(folder, sampler=state, comm=comm, **trainer.strategy.stateful())
         with pytest.raises(CheckpointError, match=words):
             trainer.resume(folder)
 

@@ -233,7 +233,7 @@ def test_replicas_of_stages_and_of_split_layers_compress_their_sum(comm, stages,
 def test_a_resumed_pipeline_keeps_its_algorithm(comm, folder, begin):
     class Layout(Callback):
         def on_start(self, run):
-            self.found = run.strategy.mesh.mesh.get_group("data").algorithm("allreduce"), run.strategy.summary
+            self.found = run.strategy.layout.mesh.mesh.get_group("data").algorithm("allreduce"), run.strategy.summary
 
     run(PipelineConfig(stages=1, algorithm="ring"), comm, recipe={"max_steps": 1}, checkpoint=folder)
     torch.distributed.destroy_process_group()

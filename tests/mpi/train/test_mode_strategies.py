@@ -15,10 +15,11 @@ from torch import nn  # noqa: E402
 
 from hpcdl.errors import HpcdlError  # noqa: E402
 from hpcdl.sgd import Gossip, Pace  # noqa: E402
-from hpcdl.train import BackupWorkers, Local, ParameterServer, Recipe, Task  # noqa: E402
+from hpcdl.train import Recipe, Task  # noqa: E402
 from hpcdl.train.callbacks import Callback  # noqa: E402
 from hpcdl.train.config import (  # noqa: E402
     BackupWorkersConfig,
+    CustomConfig,
     DiLoCoConfig,
     ElasticConfig,
     FederatedConfig,
@@ -28,6 +29,7 @@ from hpcdl.train.config import (  # noqa: E402
     TrainConfig,
 )
 from hpcdl.train.loop import Run, fit  # noqa: E402
+from hpcdl.train.strategies.averaging import AveragingStrategy  # noqa: E402
 from hpcdl.train.task.definition import BUILT_IN  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -398,36 +400,13 @@ def test_asynchronous_workers_count_the_epochs_of_a_stream(comm):
     assert comm.rank or samples[-2] < 3 * case.samples <= samples[-1]
 
 
-# ---- the released classes --------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("kind", [ParameterServer, BackupWorkers])
-@pytest.mark.thorough
-def test_servers_classes_train_and_fit(comm, folder, kind):
-    case = plain()
-    options = case.options() | {"recipe": Recipe(epochs=2)} | ({"backups": 0} if kind is BackupWorkers else {})
-    assert_as_plain_loop(kind(case.task(), comm, **options).fit(), case)
-
-    trainer, expected = kind(case.task(), comm, **options), plain_loop(case)
-    for epoch in trainer.train():
-        comm.Barrier()  # every rank gets each epoch when it ends
-        assert epoch.loss == pytest.approx(expected.losses[epoch.number - 1])
-    assert_same_model(trainer.model, expected.model)
-
-    stopped, resumed = (kind(case.task(), comm, **options) for _ in range(2))
-    assert len([*stopped.train(on_step=lambda samples: stopped.steps == 7)]) == 1 and stopped.steps == 7
-    stopped.save(folder)
-    comm.Barrier()
-    resumed.resume(folder)
-    assert [each.number for each in resumed.train()] == [2]
-    assert_same_model(resumed.model, expected.model)
-
-
 def test_a_subclass_may_replace_the_averaging(comm):
-    class Own(Local):
-        def __init__(self, *given, **options):
-            super().__init__(*given, **options)
-            self.averaging = Gossip(self.model, self.comm, every=1)
+    class Own(AveragingStrategy):
+        def make_averaging(self):
+            return Gossip(self.model, self.comm, every=1)
+
+        def pooled(self, counts):
+            return self.averaging.sum_with_next_partner(counts)
 
     case = plain()
-    assert_as_plain_loop(Own(case.task(), comm, recipe=Recipe(epochs=2), **case.options()).fit(), case)
+    assert_as_plain_loop(trained(case, CustomConfig(Own), comm), case)

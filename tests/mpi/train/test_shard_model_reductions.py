@@ -48,7 +48,7 @@ def uneven(width=2051):
 
 class Hashed(Callback):
     def on_end(self, run, *_):
-        self.line = run.strategy.hash_line()
+        self.line = run.strategy.layout.hash_line()
 
 
 def fused(parameters):

@@ -12,11 +12,13 @@ from hpcdl.comm.launch import cores_per_rank, crowding
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from hpcdl.compat.train_classes.trainer import evaluate, spread  # noqa: E402
 from torch import nn  # noqa: E402
-from training import assert_trained_alike, build, flat, noise, prattle, trainer  # noqa: E402
+from training import assert_trained_alike, build, flat, noise, prattle, train, trainer  # noqa: E402
 
 from hpcdl.torch import CheckpointError  # noqa: E402
+from hpcdl.train.evaluation.evaluate import evaluate  # noqa: E402
+from hpcdl.train.ranks.consistency import spread  # noqa: E402
+from hpcdl.train.ranks.group import CommGroup  # noqa: E402
 from hpcdl.train.task.definition import Samples, Task, cross_entropy  # noqa: E402
 
 pytestmark = pytest.mark.ranks(3)
@@ -37,7 +39,7 @@ def some(model: str, n: int) -> Task:
 def test_several_ranks_follow_one_also_if_some_have_no_sample(comm: MPI.Intracomm, model: str, options: Any) -> None:
     task = some(model, 25)  # in the last batch there is one
     one, several = trainer(task, MPI.COMM_SELF, model=model), trainer(task, comm, model=model, **options)
-    (first, _), _ = list(one.train(2)), list(several.train(2))
+    (first, _), _ = train(one, 2), train(several, 2)
     assert first.loss == pytest.approx(np.log(5 if model == "transformer" else 10), abs=1)  # of a label, not a window
     assert_trained_alike(one, several)
 
@@ -48,18 +50,18 @@ def test_micro_batches_follow_one_large_batch_and_are_reduced_once(comm: MPI.Int
     task = some(model, 100)  # the last batch has 4 samples: one rank waits, or more
     one = trainer(task, MPI.COMM_SELF, batch_size=48, model=model)
     several = trainer(task, comm, batch_size=48, micro_batch=5, model=model)
-    reductions, reduce = [], several.model.reducer.reduce
-    several.model.reducer.reduce = lambda **options: (reductions.append(1), reduce(**options))
-    list(one.train(2))
-    list(several.train(2))
-    assert len(reductions) == several.steps == 6
+    reductions, reduce = [], several.strategy.module.reducer.reduce
+    several.strategy.module.reducer.reduce = lambda **options: (reductions.append(1), reduce(**options))
+    train(one, 2)
+    train(several, 2)
+    assert len(reductions) == several.progress.step == 6
     assert_trained_alike(one, several)
 
 
 def test_a_step_is_that_of_torchs_sgd(comm: MPI.Intracomm) -> None:
     task = noise(24)
     several = trainer(task, comm, batch_size=24, decay=0)
-    list(several.train(5))
+    train(several, 5)
     model = build().double()
     optimiser = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     inputs, labels = task.train(np.arange(24))
@@ -81,7 +83,7 @@ def test_each_held_out_label_is_counted_once(comm: MPI.Intracomm) -> None:
         def forward(self, characters: Any) -> Any:
             return nn.functional.one_hot((characters + 1) % 3, 3).double()
 
-    found = evaluate(Alphabet(), task, comm, batch_size=2)
+    found = evaluate(Alphabet(), task, CommGroup(comm), batch_size=2)
     assert found["accuracy"] == pytest.approx(1 - 2 / 20)  # an a that is followed by another, and a b
     assert found["test_loss"] == pytest.approx(cross_entropy(Alphabet(), task.test(np.arange(5))).item())
 
@@ -116,11 +118,11 @@ def test_a_checkpoint_of_another_training_is_not_read(comm: MPI.Intracomm, folde
 @pytest.mark.thorough
 def test_more_or_fewer_ranks_go_on_with_the_same_batches(comm: MPI.Intracomm, folder: Path) -> None:
     whole, begun, alone = (trainer(noise(20), among, batch_size=6) for among in (comm, comm, MPI.COMM_SELF))
-    list(whole.train(3))
-    list(begun.train(3, lambda samples: begun.steps == 6))  # of 4 an epoch
+    train(whole, 3)
+    train(begun, 3, lambda samples: begun.progress.step == 6)  # of 4 an epoch
     begun.save(folder)
     assert alone.resume(folder) is not None
-    list(alone.train(3))
+    train(alone, 3)
     assert_trained_alike(alone, whole)
 
 
@@ -129,15 +131,15 @@ def test_the_rate_is_of_all_ranks_and_waiting_is_for_the_reduction(comm: MPI.Int
     for module in ("train.step", "train.sums.base", "train.strategies.base", "torch.ddp.core"):
         monkeypatch.setattr(f"hpcdl.{module}.perf_counter", lambda: now[0])
     ready = trainer(noise(60), comm)
-    reduce = ready.model.reducer.reduce
+    reduce = ready.strategy.module.reducer.reduce
 
     def slowly(**options: Any) -> None:
         now[0] += 3
         reduce(**options)
 
-    ready.model.reducer.reduce = slowly
-    ready.model.module.register_forward_hook(lambda *_: now.append(now.pop() + 1))
-    (epoch,) = ready.train(1)
+    ready.strategy.module.reducer.reduce = slowly
+    ready.model.register_forward_hook(lambda *_: now.append(now.pop() + 1))
+    (epoch,) = train(ready, 1)
     assert (epoch.samples_per_s, epoch.communication) == (12 / 4, 3 / 4)
 
 

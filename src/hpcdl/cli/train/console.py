@@ -243,10 +243,13 @@ def header(run: RunState) -> str:
 def _describe_sums(run: RunState) -> str:
     """Describe for the header how the ranks' gradients are summed on the host, or sent between GPUs."""
     from hpcdl.runtime.device import routes
+    from hpcdl.train.strategies.sync import SyncStrategy
 
     if run.device.is_host:
         return f"sums by {kernel.describe()}"
     if run.strategy.comm.size == 1:
         return "sums on the GPU"
-    algorithm = getattr(run.strategy, "algorithm", None) or getattr(run.config.mode, "algorithm", None) or "auto"
+    parts = (run.strategy.sums, run.strategy.layout) if isinstance(run.strategy, SyncStrategy) else ()
+    algorithms = (getattr(part, "algorithm", None) for part in (*parts, run.config.mode))
+    algorithm = next(filter(None, algorithms), "auto")
     return f"collectives of GPU tensors {routes.describe(None, run.device, algorithm)}"

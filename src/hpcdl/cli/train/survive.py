@@ -66,7 +66,7 @@ def join(comm: MPI.Intracomm, line: CommandLine, early: Request) -> int:
 
         survivors = Survivors.join(faults=early.user_options.get("fault", ()))
         configure(survivors)  # type: ignore[arg-type]
-        from hpcdl.train.strategies.survive import handed_over
+        from hpcdl.train.ranks.members import handed_over
 
         state = handed_over(survivors)
         request, task = load(comm, line, early, threads=state["threads"])

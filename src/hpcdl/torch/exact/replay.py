@@ -9,8 +9,7 @@ import torch
 from torch import nn
 
 from hpcdl.torch.private import call_override, set_call_override
-from hpcdl.torch.random_states import keeping_random_states as keeping_random_states
-from hpcdl.torch.random_states import seed_all as seed_all
+from hpcdl.torch.random_states import keeping_random_states
 
 MAX_CALLS = 16
 """The most forward passes that are recorded: an evaluation may run many that no backward pass follows."""

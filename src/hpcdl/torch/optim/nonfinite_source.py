@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hpcdl.torch.finite import is_finite as is_finite
+from hpcdl.torch.finite import is_finite
 
 if TYPE_CHECKING:
     from hpcdl.arrays.device import Device

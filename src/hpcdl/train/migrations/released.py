@@ -6,26 +6,17 @@ momentum of a task's optimiser in two modes. The position in an epoch and the le
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
-import torch
-
-from hpcdl.comm.waits import watched
 from hpcdl.logs import logger
-from hpcdl.torch.checkpoint.files import rank_file
-from hpcdl.torch.checkpoint.folder import candidates
+from hpcdl.train.checkpoint.lookahead import query_resumed_state
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
     from hpcdl.train.config import TrainConfig
     from hpcdl.train.task.definition import Task
-
-T = TypeVar("T")
 
 
 def is_released(saved: Any) -> bool:
@@ -38,25 +29,6 @@ def is_released(saved: Any) -> bool:
 def resumes_released(config: TrainConfig, comm: MPI.Intracomm) -> bool:
     """Return whether the configuration resumes a run of that release (a collective call). No tensor is read."""
     return bool(query_resumed_state(config, comm, is_released))
-
-
-def query_resumed_state(config: TrainConfig, comm: MPI.Intracomm, query: Callable[[dict[str, Any]], T]) -> T | None:
-    """Return `query(state)` for the trainer's state that is to be resumed; None without one (a collective call)."""
-    if not config.resume or config.checkpoint is None:
-        return None
-    saved = _newest_state(Path(config.checkpoint)) if comm.rank == 0 else None
-    answer: T | None = watched(comm).bcast(query(saved) if isinstance(saved, dict) else None)
-    return answer
-
-
-def _newest_state(folder: Path) -> Any:
-    """Return the trainer's state in the newest readable checkpoint, without loading tensors; None if there is none."""
-    # The resume itself reports whatever cannot be read.
-    with suppress(OSError):
-        for path in candidates(folder):
-            with suppress(Exception):
-                return torch.load(path / rank_file(0), map_location="cpu", weights_only=True, mmap=True)["sampler"]
-    return None
 
 
 def as_released(task: Task) -> Task:

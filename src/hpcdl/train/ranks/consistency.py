@@ -38,11 +38,6 @@ def max_difference(model: nn.Module, largest: Callable[[Tensor], object]) -> flo
     return difference
 
 
-def sha256_of(model: nn.Module) -> str:
-    """Return the SHA-256 of the bytes of the model's tensors, in the order of its state dict."""
-    return sha256_of_tensors(model.state_dict().values())
-
-
 def sha256_of_tensors(values: Iterable[object]) -> str:
     """Return the SHA-256 of the tensors among these values, which may be produced one at a time."""
     digest = hashlib.sha256()

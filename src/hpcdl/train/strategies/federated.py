@@ -378,9 +378,7 @@ class FederatedStrategy(Strategy):
             next(self._polls, None)
             self.averaging.waited_s += perf_counter() - start_time
             micro_indices = indices[end - size : end]
-            yield MicroBatch(
-                number, size, seed_of(seed, number), samples.load(micro_indices, seed, end - size), micro_indices
-            )
+            yield MicroBatch(number, size, seed_of(seed, number), samples.load(micro_indices, seed, end - size))
 
     def _rounds_summary(self) -> str:
         return f"{self.averaging.rounds} rounds, {self.dropped} client dropout{'s' * (self.dropped != 1)}"

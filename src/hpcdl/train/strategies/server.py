@@ -175,11 +175,31 @@ class ServedStrategy(Strategy):
         """A different one on every rank."""
         return self.comm.rank
 
-    def roles(self, **fields: Any) -> tuple[Callable[[range, bool], Order], Serving]:
-        """Return the factory of a server's `Order`, and the `Serving` settings with these further fields."""
+    def _open_session(self) -> Session:
+        """Return the session, which on first use makes this rank a server or a worker (a collective call)."""
+        if self._session is None:
+            progress = self.run.progress
+            self._first_step, self._first_samples = progress.step, progress.samples
+            self._worker_step = WorkerStep(self, self.epochs, self.compression, asynchronous=self.asynchronous)
+            if self.comm.rank >= self.servers:
+                self._worker_step.skip(progress)
+            order, serving = self._roles()
+            if self.servers > 1:
+                with waiting(self.comm, "bcast"):
+                    states = pkl5.Intracomm(self.comm).bcast(self._optimizer_states, 0)
+                self._optimizer_states = states if self.comm.rank < self.servers else {}
+            self._session = Session(self.model, self._shard_optimizer, self.comm, order, serving)
+            self._optimizer_states = {}
+        return self._session
+
+    def _roles(self) -> tuple[Callable[[range, bool], Order], Serving]:
+        """Return the factory of a server's `Order`, and the `Serving` settings."""
         mode, (order, mode_fields) = self.config.mode, self.decisions()
         assert isinstance(mode, ServedConfig)
         return order, Serving(
+            samples=1,  # the loop decides when it ends
+            seen=self.run.progress.samples,
+            worker_state=self._worker_step.state_dict,
             stop=self._signals,
             timeout_s=mode.worker_timeout or math.inf,
             pace=self.config.make_pace(),
@@ -189,27 +209,8 @@ class ServedStrategy(Strategy):
             ),
             compress=self.compression or self._rounding,
             whole_parameters=self._whole_parameters,
-            **mode_fields | fields,
+            **mode_fields,
         )
-
-    def _open_session(self) -> Session:
-        """Return the session, which on first use makes this rank a server or a worker (a collective call)."""
-        if self._session is None:
-            progress = self.run.progress
-            self._first_step, self._first_samples = progress.step, progress.samples
-            self._worker_step = WorkerStep(self, self.epochs, self.compression, asynchronous=self.asynchronous)
-            if self.comm.rank >= self.servers:
-                self._worker_step.skip(progress)
-            # The loop decides when it ends.
-            fields = {"samples": 1, "seen": progress.samples, "worker_state": self._worker_step.state_dict}
-            order, serving = self.roles(clip_norm=None, **fields)  # the workers' step has clipped
-            if self.servers > 1:
-                with waiting(self.comm, "bcast"):
-                    states = pkl5.Intracomm(self.comm).bcast(self._optimizer_states, 0)
-                self._optimizer_states = states if self.comm.rank < self.servers else {}
-            self._session = Session(self.model, self._shard_optimizer, self.comm, order, serving)
-            self._optimizer_states = {}
-        return self._session
 
     def _shard_optimizer(self, pieces: Pieces) -> torch.optim.Optimizer:
         """Return a server's optimiser for its pieces of the parameters, with the whole model's parameter groups."""

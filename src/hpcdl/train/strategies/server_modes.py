@@ -58,7 +58,6 @@ class ParameterServerStrategy(ServedStrategy):
             "servers": mode.servers,
             "n_fetch": mode.fetch_every,
             "n_push": mode.push_every,
-            "clip_norm": self.config.clip_norm,
             "rate": staleness_aware if mode.stale_rate else None,
             "compensate": DelayCompensation(self._strength, decay) if self._strength else None,
         }

@@ -25,7 +25,6 @@ from hpcdl.torch.optimizer_state import load_state
 from hpcdl.torch.versions import VERSION, version_of
 from hpcdl.train.checkpoint.description import require_same
 from hpcdl.train.checkpoint.state import load_loop_state, loop_state
-from hpcdl.train.config import SameResultConfig
 from hpcdl.train.data import GlobalBatch
 from hpcdl.train.export.output import OutputError
 from hpcdl.train.progress import Figures, StepResult
@@ -40,8 +39,6 @@ if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState
     from hpcdl.train.config import TrainConfig
     from hpcdl.train.task.definition import Task
-
-__all__ = ["AmongSurvivors", "Change", "SurviveFederatedStrategy", "SurviveStrategy", "handed_over", "make_survivors"]
 
 
 def make_survivors(config: TrainConfig, comm: MPI.Intracomm) -> Survivors:
@@ -61,9 +58,7 @@ class AmongSurvivors(Strategy):
 
     Mix it into a strategy that communicates only through `among` and `group`, and calls `_after_step` after a step.
 
-    - `among`: a communicator, or `Survivors`. Whoever makes the strategy closes `survivors` at the end.
-    - `start`: starts a number of ranks in place of failed ones, and returns those that have joined. With the mode's
-      `replace` they run this process's `hpcdl train` command line.
+    - `ranks`: a communicator, or `Survivors`. Whoever makes the strategy closes `survivors` at the end.
     - `handed`: on a rank that joins, what `handed_over` returned.
     """
 
@@ -79,7 +74,6 @@ class AmongSurvivors(Strategy):
         config: TrainConfig,
         ranks: MPI.Intracomm | Survivors,
         *,
-        start: Callable[[int], tuple[int, ...]] | None = None,
         handed: dict[str, Any] | None = None,
     ) -> None:
         super().__init__(task, config, MPI.COMM_SELF)
@@ -91,9 +85,11 @@ class AmongSurvivors(Strategy):
         self.survivors, self._members = ranks, Members(ranks)
         self._group = MemberGroup(self._members)
         self.among, self.group = self._members, self._group
-        if start is None and getattr(config.mode, "replace", False):
-            start = partial(ranks.grow, arguments=["-m", "hpcdl", *sys.argv[1:]])
-        self._start_ranks, self._initial_size = start, ranks.size
+        self._start_ranks: Callable[[int], tuple[int, ...]] | None = None
+        """Starts ranks in place of failed ones, on this process's command line. Returns those that have joined."""
+        if getattr(config.mode, "replace", False):
+            self._start_ranks = partial(ranks.grow, arguments=["-m", "hpcdl", *sys.argv[1:]])
+        self._initial_size = ranks.size
         self._unproven = set[int]()
         """The ranks that have joined and have not taken a step yet."""
         self._reported_lost = {failure.rank for failure in ranks.lost}
@@ -271,8 +267,6 @@ class AmongSurvivors(Strategy):
 
 class SurviveStrategy(AmongSurvivors, SyncStrategy):
     """Synchronous steps among the survivors."""
-
-    default_mode = SameResultConfig()
 
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take a step with the surviving ranks."""

@@ -17,7 +17,7 @@ from hpcdl.arrays.device import Device
 from hpcdl.torch.learner import Learner
 from hpcdl.torch.optim.average import MovingAverage
 from hpcdl.torch.optim.fast_import import light
-from hpcdl.train.config import ModeConfig, PipelineConfig, SameResultConfig, SyncConfig
+from hpcdl.train.config import PipelineConfig, SameResultConfig, SyncConfig
 from hpcdl.train.data import Batches, GlobalBatch, MicroBatch, make_batches
 from hpcdl.train.parts import make_parts
 from hpcdl.train.progress import Figures, StepResult
@@ -33,37 +33,21 @@ if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task
 
 
-class _Delegated:
-    """An attribute of the sums or else of the layout, unless the strategy sets its own."""
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, strategy: SyncStrategy | None, owner: type) -> Any:
-        if strategy is None:
-            return self
-        return getattr(strategy.sums if hasattr(strategy.sums, self._name) else strategy.layout, self._name)
-
-
 class SyncStrategy(Strategy):
     """Joins a `layout` and `sums`, which the options choose. A subclass works with all of them."""
 
     name = "sync"
     is_lockstep = True
     takes_sync_options = True
-    default_mode: ModeConfig = SyncConfig()
-    """The options of a subclass that is given none."""
     module: Any
     _built_in_ema: MovingAverage | None = None
     """The moving average of --ema. It is evaluated and exported, while `model` keeps the trained values."""
-    algorithm, compressed, exact, method, reduction, wire_dtype = (_Delegated() for _ in range(6))
-    mesh, pipeline, sharded, hash_line = (_Delegated() for _ in range(4))
 
     def __init__(self, task: Task, config: TrainConfig, comm: MPI.Intracomm) -> None:
         super().__init__(task, config, comm)
         options = config.mode_options
         self.mode = mode = (
-            options if isinstance(options, SyncConfig | SameResultConfig | PipelineConfig) else self.default_mode
+            options if isinstance(options, SyncConfig | SameResultConfig | PipelineConfig) else SyncConfig()
         )
         self.is_reproducible = self.is_reproducible or isinstance(mode, SameResultConfig)
         if self.name == SyncStrategy.name:
@@ -186,7 +170,7 @@ class SyncStrategy(Strategy):
     def report(self, seconds: float) -> tuple[list[str], str | None]:
         """Add the sums' verdict, and with exact sums a hash of the model that is the same on any ranks."""
         lines, problem = super().report(seconds)
-        digest = self.hash_line() if isinstance(self.mode, SameResultConfig) else ""
+        digest = self.layout.hash_line() if isinstance(self.mode, SameResultConfig) else ""
         return [*filter(None, [self.sums.verdict(), *lines, digest])], problem
 
     # ---- files ---------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import numpy as np
 import hpcdl
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import logger
-from hpcdl.train.migrations.released import query_resumed_state
+from hpcdl.train.checkpoint.lookahead import query_resumed_state
 
 if TYPE_CHECKING:
     from mpi4py import MPI

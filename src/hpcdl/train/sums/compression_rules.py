@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.logs import logger
-from hpcdl.train.migrations.released import query_resumed_state
+from hpcdl.train.checkpoint.lookahead import query_resumed_state
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -13,7 +13,7 @@ from torch import nn
 from hpcdl.train.task.options import POSITIONAL_COUNTS, SCHEDULER_ARGUMENTS
 
 OPTIONAL = ("scheduler", "predict", "metrics", "save")
-"""The names that a task file written for an earlier release may use for something else."""
+"""The names that a task file may also use for something else."""
 MODEL_NAMES = ("model", "net", "network", "module", "state", "state_dict", "checkpoint")
 LOOKALIKES = {
     **dict.fromkeys(("model_init", "get_model", "build_model", "create_model", "make_model"), "model"),
