@@ -38,7 +38,7 @@ INTERNAL = {
 """Methods that only other parts of hpcdl call."""
 DATA = {
     "METHODS": "The names that `make` and `hpcdl train --compress` take.",
-    "MODES": "The `Trainer` subclass of each `--mode` but `diloco`, which has none. `fit` runs every mode.",
+    "MODES": "The name of the `Trainer` subclass of each `--mode` but `diloco`, which has none. `fit` runs every mode.",
     "COLLECTIVES": "The names allreduce, reduce_scatter, allgather, reduce and broadcast.",
     "ALGORITHMS": "Each `Algorithm` by its name.",
     "CALM": "The `Trouble` in which no rank is late or slow.",

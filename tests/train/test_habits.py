@@ -47,12 +47,11 @@ def test_the_flags_of_other_trainers_get_a_hint():
         request(accumulate_grad_batches="4")
 
 
-def test_choices_may_be_spelt_otherwise_unless_the_task_has_such_an_argument():
+def test_choices_may_be_spelt_otherwise_also_if_the_task_has_such_an_argument():
     assert request(optimizer="AdamW", schedule="LINEAR").config.recipe == Recipe(optimizer="adamw", schedule="linear")
     found = request({"model": lambda optimizer="", min_lr=0.0: None}, optimizer="adamw", schedule="cosine", min_lr="1")
-    assert found.task_options == {"optimizer": "adamw", "min_lr": 1} and found.config.recipe == Recipe(
-        schedule="cosine"
-    )
+    assert not found.task_options and found.config.recipe == Recipe(optimizer="adamw", schedule="cosine", min_lr=1)
+    assert "--task.optimizer" in " ".join(found.notes) and "--task.min-lr" in " ".join(found.notes)
 
 
 @pytest.mark.parametrize(("schedule", "middle"), [("linear", 0.6), ("cosine", 0.6), ("polynomial", 0.4)])

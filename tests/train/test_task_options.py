@@ -179,12 +179,6 @@ def test_every_new_flag_yields_to_a_task():
     assert OPTIONS.keys() - {*YIELDING} == {*NOT_YIELDING.split()}
 
 
-@pytest.mark.parametrize("words", ["--optimizer Adam", "--schedule cosine --min-lr 0.001"])
-def test_a_shared_flag_with_a_value_that_hpcdl_takes_goes_to_hpcdl(words):
-    found = request(f"task.py {words}", data=lambda optimizer="", min_lr=0.0: None)
-    assert (found.task_options, found.config) == ({}, request(f"task.py {words}").config)
-
-
 @pytest.mark.parametrize("task", ["task.py", "text", "digits"])
 @pytest.mark.thorough(but="task.py")
 def test_the_word_after_survive_may_be_the_task(task):

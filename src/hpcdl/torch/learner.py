@@ -12,8 +12,9 @@ from torch import Tensor, nn
 
 from hpcdl.arrays.device import device_of
 from hpcdl.torch.ddp.parallel import DistributedDataParallel
+from hpcdl.torch.finite import is_finite
 from hpcdl.torch.gradients import Gradients, stored_values
-from hpcdl.torch.optim.scaler import GradScaler, is_finite
+from hpcdl.torch.optim.scaler import GradScaler
 
 PRECISIONS = {"fp32": None, "bf16": torch.bfloat16, "fp16": torch.float16}
 """What the forward and backward passes compute in, where that loses little; None is the model's own type."""

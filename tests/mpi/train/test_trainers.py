@@ -38,7 +38,8 @@ def losses(history):
 @pytest.mark.parametrize("mode", ht.MODES)
 @pytest.mark.thorough(but="sync")
 def test_a_class_trains_the_model_of_fit_also_epoch_by_epoch(comm, mode):
-    kind, options, recipe = getattr(ht, ht.MODES[mode]), OPTIONS.get(mode, {}), ht.Recipe(lr=0.1)
+    kind, options = getattr(ht, ht.MODES[mode]), OPTIONS.get(mode, {})
+    recipe = ht.Recipe(lr=0.1, schedule="cosine")
     expected = ht.fit(task(), ht.TrainConfig(recipe=recipe, mode=MODES[mode](**options)), comm)
     result = kind(task(), comm, recipe=recipe, **options).fit()
     assert losses(result.history) == losses(expected.history) and len(result.history) == 2

@@ -14,8 +14,8 @@ from typing import Any
 from hpcdl.compress.updates import TENSOR_KEYS, UpdateCompression
 from hpcdl.preemption import SIGNALS, Preemption
 from hpcdl.sgd.server.worker import Computed
+from hpcdl.torch.finite import is_finite
 from hpcdl.torch.learner import Learner, Scheduler
-from hpcdl.torch.optim.scaler import is_finite
 from hpcdl.train.data import Batches, GlobalBatch
 from hpcdl.train.layouts.base import Layout
 from hpcdl.train.progress import Progress

@@ -26,11 +26,11 @@ from hpcdl.torch import backend
 from hpcdl.torch.ddp.hooks import spans_nodes
 from hpcdl.torch.ddp.parallel import overlap_options
 from hpcdl.torch.ddp.reducer import own_communicator
+from hpcdl.torch.finite import is_finite
 from hpcdl.torch.gradients import Gradients
 from hpcdl.torch.learner import PRECISIONS
 from hpcdl.torch.memory import return_freed_memory
 from hpcdl.torch.meshes import group_mesh
-from hpcdl.torch.optim.scaler import is_finite
 from hpcdl.torch.sharded.drop_in.heap import release_freed_memory
 from hpcdl.train.config import ConfigError
 from hpcdl.train.data import GlobalBatch, MicroBatch
