@@ -43,7 +43,7 @@ def test_a_class_trains_the_model_of_fit_also_epoch_by_epoch(comm, mode):
     expected = ht.fit(task(), ht.TrainConfig(recipe=recipe, mode=MODES[mode](**options)), comm)
     result = kind(task(), comm, recipe=recipe, **options).fit()
     assert losses(result.history) == losses(expected.history) and len(result.history) == 2
-    trainer = kind(task(), comm, recipe=recipe, **options)
+    trainer = ht.Trainer(task(), comm, recipe=recipe, mode=MODES[mode](**options))
     assert losses(trainer.train()) == losses(expected.history)
     for model in (result.model, trainer.model):
         torch.testing.assert_close(model.state_dict(), expected.model.state_dict(), rtol=0, atol=0)
