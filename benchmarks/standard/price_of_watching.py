@@ -53,8 +53,7 @@ def main() -> None:
         print(f"{comm.size} ranks, {MPI.Get_library_version().splitlines()[0]}{tracing}", flush=True)
     compare(comm, "the record", {"with": recorded, "without": nothing})
 
-    plan = hpcdl.plan_allreduce(np.zeros(2, np.float32))
-    compare(comm, "a plan of 8 B", {"recorded": plan, "not": plan.run})
+    compare(comm, "a plan of 8 B", {"recorded": hpcdl.plan_allreduce(np.zeros(2, np.float32))})
 
     gradient = hpcdl.plan_allreduce(np.zeros(1 << 16, np.float32))
     with hpcdl.preemption(comm) as stop:

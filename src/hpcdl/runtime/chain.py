@@ -20,7 +20,7 @@ class Chain:
         """Register the chain as in flight. Starting a plan already sends, so even the first is left to `drive`."""
         self._plans, self._lock = plans, TryLock()
         self._plan: Plan | None = next(plans)
-        owner = self._plan.ground
+        owner = self._plan.owner
         try:
             in_flight[self] = owner
             engine.wake() if engine.is_polled() else engine.alert()
@@ -46,7 +46,7 @@ class Chain:
         except BaseException as error:  # a signal handler's may have left a run, or the iterator, half-way
             plan, self._work, self._plan, self._error = self._plan, None, None, error
             if plan is not None:
-                plan.ground.interrupt(error, plan)
+                plan.owner.interrupt(error, plan)
             if not isinstance(error, Exception):
                 self._error = HpcdlError(f"these collectives were interrupted half-way by {error!r}")
                 raise  # the user's Ctrl-C

@@ -75,7 +75,7 @@ def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound]) -> Plan:
             compiled, execution = finish(fall_back_to_messages(channel, operation, PERSISTENT, bound, lowest, highest))
         tag = PLAIN_TAG if execution is None else finish(_unused_tag(channel))  # a routine sends no messages
         new_plan = _make_plan(channel, operation[NUMBER], tag, compiled, buffers, arrays, execution, queues)
-        channel.tags.hold(tag, new_plan._scripts[0])  # which a closed plan drops, unless MPI may still be at work on it
+        channel.tags.hold(tag, new_plan._script)  # which a closed plan drops, unless MPI may still be at work on it
         return new_plan
     except BaseException as error:
         channel.interrupt(error, check)
@@ -141,7 +141,7 @@ def _make_plan(
                 arrays.x.pack()
             yield from execution.run(tag)
 
-        plan = Plan(channel, [steps], arrays.result, about=about, number=number)
+        plan = Plan(channel, steps, arrays.result, about=about, number=number)
         if execution.native:
             execution.native.init_persistent()
             plan.requests = execution.native.persistent
@@ -173,7 +173,7 @@ class _KernelPlan(Plan):
             if started.state != DONE:
                 yield channel.waiting(port, started)
 
-        super().__init__(channel, [steps], arrays.result_getter(), about=about, number=number)
+        super().__init__(channel, steps, arrays.result_getter(), about=about, number=number)
         self._channel = channel
         self._shortcut_args: Any = None if arrays.x.packed else (port, *call)
 

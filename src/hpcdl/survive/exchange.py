@@ -14,7 +14,7 @@ from hpcdl import collectives
 from hpcdl.arrays.vector import Vector, segments
 from hpcdl.collectives import Algorithm, Nodes, Span
 from hpcdl.comm.channel import interrupted_buffers as abandoned
-from hpcdl.comm.start_and_wait import Queued
+from hpcdl.comm.start_and_wait import Queued, new_scratch
 from hpcdl.kernel import Port
 from hpcdl.runtime.compile.by_node import is_streamed_by_node, write_streamed
 from hpcdl.runtime.compile.messages import MESSAGE_BYTES, write
@@ -152,7 +152,7 @@ class Exchange:
             program = collectives.program("allreduce", algorithm, comm_ranks, context.rank, whole)
             write(script, program, algorithm, vectors, context.rank, len(comm_ranks), divisor)
         # The buffers are input, output and scratch. This port only sends messages: it has no queues in shared memory.
-        buffers = work.host, work.host, programs.new_scratch(script.scratch_bytes)
+        buffers = work.host, work.host, new_scratch(script.scratch_bytes)
         port = Port(wire, MPI.BYTE, None, (None, None), None, 1)
         host_program = programs.program_of(script, persistent=True)
         # Each call of `steps` starts one run. `Queued` wraps the run as an MPI request, and calls `check_errors`
@@ -160,7 +160,7 @@ class Exchange:
         steps = partial(
             programs.run, host_program, port, buffers, EXCHANGE_TAG, partial(Queued, progress_mpi=context.check_errors)
         )
-        self.plan = Plan(context, [steps])
+        self.plan = Plan(context, steps)
         self.plan.requests = [host_program]
 
     def start(self) -> None:

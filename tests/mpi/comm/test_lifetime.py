@@ -21,10 +21,11 @@ from mpi4py import MPI
 
 import hpcdl
 from hpcdl.comm.channel import _channels, channel
+from hpcdl.comm.progress import in_flight
 from hpcdl.runtime.chain import Chain
 from hpcdl.runtime.compile.messages import SEGMENT_BYTES
 from hpcdl.runtime.compile.windowed import WINDOW
-from hpcdl.runtime.plan import Plan, finish, in_flight
+from hpcdl.runtime.plan import Plan, finish
 
 pytestmark = pytest.mark.ranks(2)
 

@@ -189,7 +189,7 @@ def start(channel: Channel, kind: Kind, arguments: Arguments) -> Work:
 
     def start_when_open() -> Work:
         operation = begin(NAMELESS, 0, 0, None)
-        return Work(_nonblocking_steps(channel, operation, pieces, get_arrays), operation, ground=channel)
+        return Work(_nonblocking_steps(channel, operation, pieces, get_arrays), operation, owner=channel)
 
     return when_open(channel, start_when_open)
 

@@ -19,8 +19,6 @@ from hpcdl.runtime.compile.script import Script
 from hpcdl.runtime.plan import NO_WAIT_NS, Steps
 from hpcdl.tuning.coding import FAST_LINK_NS
 
-__all__ = ["following_the_link", "new_scratch", "program_of", "run", "take_scratch"]
-
 
 def program_of(script: Script, *, persistent: bool = False) -> Program:
     """Load a script into the kernel, without the check. A `persistent` program keeps MPI requests until it is freed."""

@@ -13,7 +13,8 @@ from hpcdl.arrays.vector import lengths_of
 from hpcdl.comm.agreement import agree
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.memory import Memory, allocate
-from hpcdl.runtime.plan import finish, wait
+from hpcdl.comm.progress import wait
+from hpcdl.runtime.plan import finish
 
 
 def room_for(

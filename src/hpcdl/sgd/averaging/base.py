@@ -114,7 +114,7 @@ class Averaging:
 
     def _wait(self, request: Waitable) -> None:
         """Block until the check's request completes. A subclass may do other work meanwhile."""
-        from hpcdl.runtime.plan import wait
+        from hpcdl.comm.progress import wait
 
         wait(request)
 
