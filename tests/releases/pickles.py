@@ -6,6 +6,7 @@ A model with its optimiser must then take the step that it took in the release, 
 import pickle
 import sys
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -52,8 +53,11 @@ def objects():
     yield "Pace", sgd.Pace()
     yield "DelayCompensation", sgd.DelayCompensation()
     if find_spec("hpcdl.train"):
-        yield "Recipe", import_module("hpcdl.train").Recipe()
-    else:
+        train = import_module("hpcdl.train")
+        yield "Recipe", train.Recipe()
+        rows = torch.ones(2, 4), torch.arange(2)
+        yield "Task", train.Task("rows", partial(torch.nn.Linear, 4, 2), rows, rows)
+    if hasattr(data, "ImageSet"):
         yield "record ImageSet", data.ImageSet("name", data.Part(0, 1), data.Part(2, 3))
     yield from records()
 
