@@ -1,4 +1,4 @@
-"""The table of endings.py on a real SLURM, under each launcher, beside plain srun and earlier job files."""
+"""The table of endings.py on a real SLURM, under each launcher, beside plain srun."""
 
 import os
 import re

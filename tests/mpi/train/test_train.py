@@ -19,7 +19,8 @@ from hpcdl.torch import CheckpointError  # noqa: E402
 from hpcdl.train.evaluation.evaluate import evaluate  # noqa: E402
 from hpcdl.train.ranks.consistency import spread  # noqa: E402
 from hpcdl.train.ranks.group import CommGroup  # noqa: E402
-from hpcdl.train.task.definition import Samples, Task, cross_entropy  # noqa: E402
+from hpcdl.train.task.definition import Samples, Task  # noqa: E402
+from hpcdl.train.task.loss import cross_entropy  # noqa: E402
 
 pytestmark = pytest.mark.ranks(3)
 
