@@ -11,7 +11,7 @@ import hpcdl
 from hpcdl.collectives.custom_file import FileFunction, names_file
 from hpcdl.errors import HpcdlError
 from hpcdl.logs import logger
-from hpcdl.train.migrations.released import query_resumed_state
+from hpcdl.train.checkpoint.lookahead import query_resumed_state
 
 if TYPE_CHECKING:
     from mpi4py import MPI
