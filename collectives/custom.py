@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from inspect import isgenerator
 from numbers import Integral
 
@@ -10,6 +10,7 @@ from .schedule import Copy, Function, Reduce, ReduceScatter, Rounds, ScheduleErr
 from .timing.cost import Cost, CostOf, cost_of_rounds
 
 STEPS = (Send, Reduce, Copy)
+INTEGER = (int, Integral)  # the first is much faster to test
 MOST_ROUNDS = 1_000_000
 """A function that yields more is taken to be in an endless loop."""
 
@@ -19,6 +20,7 @@ def checked(function: Function, name: str) -> ReduceScatter:
 
     def reduce_scatter(group: Sequence[int], me: int, span: Span) -> Rounds:
         number = 0
+        members = group if isinstance(group, range) else set(group)
 
         def round_error(description: str) -> ScheduleError:
             return ScheduleError(f"{name} on {len(group)} ranks: round {number + 1}, rank {group[me]}: {description}")
@@ -30,7 +32,7 @@ def checked(function: Function, name: str) -> ReduceScatter:
             while True:
                 steps = as_round(next(rounds))
                 for step in steps:
-                    if problem := _problem(step, group, me, span):
+                    if problem := _problem(step, group, members, me, span):
                         raise round_error(f"{step}: {problem}")
                 yield steps
                 number += 1
@@ -62,13 +64,13 @@ def _is_several_spans(returned: object) -> bool:
     return len(returned) > 1 and all(isinstance(span, Span) for span in returned)
 
 
-def _problem(step: object, group: Sequence[int], me: int, span: Span) -> str:
+def _problem(step: object, group: Sequence[int], members: Container[int], me: int, span: Span) -> str:
     """What is wrong with a step, if anything."""
     if not isinstance(step, STEPS):
         return "a round must consist of Send and Reduce"
     if isinstance(step, Copy):
         return "write only the reducing half; the distributing half is derived from it"
-    if not isinstance(step.peer, Integral) or step.peer == group[me] or step.peer not in group:
+    if not isinstance(step.peer, INTEGER) or step.peer == group[me] or step.peer not in members:
         return f"peer must be another rank of {group}"
     if not isinstance(step.span, Span) or _outside(step.span, span):
         return f"span must be a Span(lo, hi) of integers within {span}, with lo <= hi"
@@ -77,9 +79,7 @@ def _problem(step: object, group: Sequence[int], me: int, span: Span) -> str:
 
 def _outside(span: Span, bounds: Span) -> bool:
     lo, hi = span
-    return not (
-        isinstance(lo, Integral) and isinstance(hi, Integral) and (lo == hi or bounds.lo <= lo < hi <= bounds.hi)
-    )
+    return not (isinstance(lo, INTEGER) and isinstance(hi, INTEGER) and (lo == hi or bounds.lo <= lo < hi <= bounds.hi))
 
 
 def busiest(reduce_scatter: ReduceScatter) -> CostOf:

@@ -21,6 +21,7 @@ from subprocess import CompletedProcess
 from typing import TYPE_CHECKING
 
 import cpu
+import mpi4py
 import numpy
 import pytest
 import tiers
@@ -192,7 +193,9 @@ def fresh_state() -> Iterator[None]:
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(seed)
     variables = dict(os.environ)
+    import_starts_mpi = mpi4py.rc.initialize
     yield
+    mpi4py.rc.initialize = import_starts_mpi  # hpcdl simulate turns it off
     if (dist := sys.modules.get("torch.distributed")) and dist.is_initialized():  # the trainer leaves its group
         dist.destroy_process_group()
     for name in os.environ.keys() - variables.keys():

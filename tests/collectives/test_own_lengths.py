@@ -12,12 +12,15 @@ from hpcdl.collectives import (
     Link,
     OrderError,
     Reduce,
+    Schedule,
     ScheduleError,
     Send,
     Span,
     Trouble,
     clock,
     custom_file,
+    custom_proof,
+    cut,
     find,
     play,
     predicted,
@@ -28,6 +31,7 @@ from hpcdl.collectives import (
 )
 from hpcdl.collectives.algorithms.ring import ring
 from hpcdl.collectives.draw import drawn
+from hpcdl.collectives.schedule import drain
 
 LINK = Link(1e-6, 1e-9, 1e-10)
 
@@ -90,15 +94,96 @@ def test_a_function_that_has_changed_is_proved_again():
         proved(find(changing), 3, n=100)
 
 
-def test_many_ranks_are_proved_if_their_messages_are_few():
+@pytest.mark.parametrize(("size", "rank"), [(100, 0), (1100, None), (1100, 1099)])
+def test_many_ranks_are_proved(size, rank):
+    assert proved(find(own.star), size, n=100_000, rank=rank)
     with pytest.raises(ScheduleError, match="lacks the ranks"):
-        proved(find(own.forgets_the_rest), 100, n=100_000)
+        proved(find(own.forgets_the_rest), size, n=100_000, rank=rank)
+
+
+def damaged(function, draw, size):
+    """Return the function with one rank's steps dropped, doubled, shortened or swapped somewhere, or as it is."""
+    victim, place, damage = draw(size), draw(3), draw(6)
+
+    def wrong(group, me, span):
+        rounds, finished = drain(function(group, me, span))
+        if me == victim and place < len(rounds):
+            steps = rounds[place]
+            shortened = [step._replace(span=cut(step.span, 2)[0]) for step in steps]
+            rounds[place] = [steps[1:], steps * 2, shortened, steps, steps, steps][damage]
+            if damage == 3:
+                rounds[0], rounds[place] = rounds[place], rounds[0]
+        yield from rounds
+        return finished
+
+    return wrong
+
+
+def raised(proof, *arguments, **options):
+    try:
+        proof(*arguments, **options)
+    except ScheduleError as error:
+        return str(error)
+    return ""
+
+
+def test_shares_and_remembered_patterns_agree_with_the_whole_proof(monkeypatch):
+    monkeypatch.setattr(custom_proof, "FEW_RANKS", 1)
+    monkeypatch.setattr(custom_proof, "MOST_STEPS", 0)
+    draw = random.Random(1).randrange
+    verdicts = set()
+    for _ in range(150):
+        size, n, collective = draw(2, 5), draw(30), COLLECTIVES[draw(5)]
+        root = draw(size)
+        function = [ring, own.trivance, partial(own.chain, chunks=draw(1, 12), missing=draw(2))][draw(3)]
+        paper = Schedule(collective, find(damaged(function, draw, size)), range(size), n, root)
+        problem = raised(verify, paper)
+        proof = partial(raised, proved, paper.algorithm, size, collective, n=n, root=root)
+        assert proof().startswith(problem) and bool(proof()) == bool(problem)
+        assert any(proof(rank=rank) for rank in range(size)) == bool(problem), problem
+        verdicts.add(bool(problem))
+    assert verdicts == {True, False}
+
+
+def test_shares_find_messages_that_are_received_in_another_order(monkeypatch):
+    def crossed(group, me, span):
+        first, second = cut(span, 2)
+        yield [Send(0, first), Send(0, second)] if me else [Reduce(1, second), Reduce(1, first)]
+        return Span(0, 0) if me else span
+
+    monkeypatch.setattr(custom_proof, "FEW_RANKS", 1)
+    monkeypatch.setattr(custom_proof, "MOST_RANKS", 1)
+    with pytest.raises(ScheduleError, match="does not receive the spans that rank 1 sends"):
+        proved(find(crossed), 2, n=10, rank=0)
+
+
+def test_shares_find_a_ring_of_ranks_that_all_send_first(monkeypatch):
+    def sends_first(group, me, span):
+        rounds, finished = drain(ring(group, me, span))
+        for steps in rounds:
+            yield [step for step in steps if isinstance(step, Send)]
+            yield [step for step in steps if isinstance(step, Reduce)]
+        return finished
+
+    monkeypatch.setattr(custom_proof, "FEW_RANKS", 1)
+    monkeypatch.setattr(custom_proof, "MOST_RANKS", 1)
+    with pytest.raises(ScheduleError, match=r"stuck: a message from rank 0 to rank . is never received"):
+        proved(find(sends_first), 3, n=9, rank=0)
+
+
+def test_lengths_with_one_pattern_are_played_once(monkeypatch):
+    played = []
+    monkeypatch.setattr(custom_proof, "_RIGHT_PATTERNS", set())
+    monkeypatch.setattr(custom_proof, "verify_programs", lambda paper, _: played.append(paper.n))
+    algorithm = find(partial(ring))
+    digests = {proved(algorithm, 4, n=n) for n in (100, 101, 102, 3)}
+    assert (played, len(digests)) == ([100, 3], 4)
 
 
 def test_different_orders_are_told_apart_from_wrong_counts():
     with pytest.raises(OrderError, match="another order"):
         verify(schedule(own.trivance, 9))
-    with pytest.raises(OrderError, match="no sum, mean or product of floats"):
+    with pytest.raises(OrderError, match="cannot reduce floats"):
         proved(find(own.trivance), 9)
     assert proved(find(own.trivance), 9, same_bits=False)
 

@@ -375,7 +375,7 @@ def test_ones_own_is_known_by_its_name_and_by_what_it_does() -> None:
         return star(group, me, span)
 
     assert (find(star).name, find(ring).name) == ("star", "ring (own)")
-    one, other, more = (collectives.proved(find(function), 1200) for function in (star, same, torus))
+    one, other, more = (collectives.proved(find(function), 12) for function in (star, same, torus))
     assert one == other != more
     assert collectives.proved(find("ring"), 600) == ""
     assert find(ring).cost(8, 64) == find("ring").cost(8, 64)

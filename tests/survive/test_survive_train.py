@@ -10,6 +10,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import own_algorithms
 import pytest
 from idx import write_images
 from limits import HANG_S
@@ -172,6 +173,16 @@ def test_a_lost_rank_is_replaced_and_the_new_one_by_another(data: str, tmp_path:
     assert joined[0]["joined"] == [3] < joined[1]["joined"]
     assert [line["ranks"] for line in joined] == [3] * 2
     assert re.search(r", lost ranks 2, left 3; largest difference .* ranks: 0$", done.stdout, re.MULTILINE)
+
+
+@loses_ranks
+@needs_torch
+@pytest.mark.exhaustive
+def test_a_replacement_sums_by_the_function_of_a_file(data: str) -> None:
+    words = f"--survive --data {data} --epochs 4 --replace --algorithm {own_algorithms.named('star')}"
+    done = trained(3, f"{words} --fault 1:40")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(r", lost ranks 1, left 3; largest difference .* ranks: 0$", done.stdout, re.MULTILINE)
 
 
 @loses_ranks

@@ -22,7 +22,7 @@ LONG = 1_009, 100_003, 1_000_003, 10_000_019, 100_000_007
 MANY_MESSAGES = 10_000
 """A schedule whose messages grow with the length is not tried at a longer one once it has so many."""
 
-SERVES_WITHOUT_SAME_BITS = "It can be drawn, simulated and timed, but a program cannot sum or multiply floats by it"
+SERVES_WITHOUT_SAME_BITS = "It can be drawn, simulated and timed, but a program cannot reduce floats by it"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

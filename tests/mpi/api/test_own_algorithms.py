@@ -5,7 +5,7 @@ import own_algorithms as own
 import pytest
 
 import hpcdl
-from hpcdl.collectives import COLLECTIVES, OrderError, ScheduleError
+from hpcdl.collectives import COLLECTIVES, OrderError, ScheduleError, custom_proof
 from hpcdl.runtime.compile.relay import Relayed
 
 pytestmark = pytest.mark.ranks(3)
@@ -63,10 +63,23 @@ def test_sums_that_travel_in_16_bits_are_proved(comm):
 
 
 @pytest.mark.parametrize("form", ["", "i", "plan_"])
-def test_different_orders_serve_all_but_what_rounds(comm, form):
-    for dtype, op, result in (("int64", "sum", 6), ("int8", "prod", 6), ("float32", "max", 3), ("float16", "min", 1)):
+def test_different_orders_serve_integers_only(comm, form):
+    for dtype, op, result in (("int64", "sum", 6), ("int8", "prod", 6), ("int32", "max", 3), ("uint8", "min", 1)):
         x = np.full(5, comm.rank + 1, dtype)
         assert (called(form, "allreduce", x, comm, op=op, algorithm=own.trivance) == result).all()
-    for dtype, op in (("float32", "sum"), ("float16", "mean"), ("float64", "prod"), ("complex64", "sum")):
+    rounding = ("float32", "sum"), ("float16", "mean"), ("float64", "prod"), ("complex64", "sum")
+    for dtype, op in (*rounding, ("float32", "max"), ("float16", "min")):
         with pytest.raises(OrderError):
             called(form, "allreduce", np.ones(5, dtype), comm, op=op, algorithm=own.trivance)
+
+
+@pytest.mark.parametrize("form", ["", "i", "plan_"])
+def test_a_mistake_in_one_ranks_share_of_a_large_proof_is_an_error_on_all(comm, form, monkeypatch):
+    monkeypatch.setattr(custom_proof, "FEW_RANKS", 1)
+    monkeypatch.setattr(custom_proof, "MOST_RANKS", 1)
+    for _ in range(2):  # the second time, the other ranks have the call compiled
+        x = np.ones(65539, "f")
+        with pytest.raises(ValueError, match=r"lacks the ranks .*only the rounds that touch"):
+            called(form, "allreduce", x, comm, algorithm=own.forgets_the_rest)
+        assert (x == 1).all()
+    assert (called(form, "allreduce", np.ones(1001), comm, algorithm=own.by_count) == 3).all()

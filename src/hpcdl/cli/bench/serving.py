@@ -60,6 +60,8 @@ def _why_not(comm: MPI.Intracomm, options: BenchOptions, name: str, sizes: Seque
             compared_names.append(requested_algorithm(call, position)[1])
     except (ValueError, HpcdlError) as error:
         problem = " ".join(str(error).split())
+    if problem := any_problem(comm, problem):
+        return problem
     if any(other != compared_names for other in watched(comm).allgather(compared_names)):
-        problem = "its schedule differs between the ranks"
-    return any_problem(comm, problem)
+        return "its schedule differs between the ranks"
+    return None

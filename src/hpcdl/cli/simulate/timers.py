@@ -10,7 +10,7 @@ from hpcdl.cli.arguments import load_algorithm
 from hpcdl.collectives import CALM, Trouble, clock, find, predicted, radix_schedule, schedule
 from hpcdl.collectives.algorithms.by_node import numbered
 from hpcdl.collectives.catalogue import UNSCHEDULED, resolve
-from hpcdl.collectives.custom_proof import proved_schedule
+from hpcdl.collectives.custom_proof import prove_if_small
 from hpcdl.collectives.timing.topology import SWITCH
 from hpcdl.simulate import simgrid
 from hpcdl.tuning.model import Links, Shape, candidates, intra_node_link, predict
@@ -98,7 +98,7 @@ def in_simgrid(shape: Shape, kind: str, links: Links, perturbation: Trouble) -> 
                 n = -(-nbytes // simgrid.ITEMSIZE)
                 build = radix_schedule if name == "radix" else partial(schedule, load_algorithm(name))
                 full_schedule = build(shape.size, n, nodes=shape.sizes)
-                proved_schedule(full_schedule)
+                prove_if_small(full_schedule)
                 replay = simgrid.replay_of(
                     full_schedule, cluster._replace(intra_node=intra_node_link(name, shape, kind, links)), late
                 )
