@@ -48,6 +48,16 @@ def test_what_cannot_serve_is_left_out_and_each_row_says_what_it_measured(comman
     assert all(row.items() >= (context | {"emulated": "False"}).items() for row in rows)
 
 
+@pytest.mark.ranks(2)
+def test_a_function_that_differs_between_the_ranks_is_left_out(command, comm, folder):
+    if comm.rank == 0:
+        imports = "from mpi4py import MPI\nfrom own_algorithms import chain\n"
+        (folder / "my.py").write_text(f"{imports}f = lambda *call: chain(*call, chunks=1 + MPI.COMM_WORLD.rank)")
+    comm.Barrier()
+    done = command(*QUICK, "--algorithms", f"ring,{folder}/my.py:f")
+    assert done.returncode == 0 and "left out: its schedule differs between the ranks" in done.stderr, done.stderr
+
+
 @pytest.mark.ranks(3)
 @pytest.mark.thorough
 @pytest.mark.exhaustive(only="overlap")

@@ -226,6 +226,11 @@ def test_equal_messages_take_equal_times():
     assert clock(ring, sizes).time(64 << 10, LINK) == pytest.approx(clock("ring", sizes).time(64 << 10, LINK))
 
 
+def test_a_topology_counts_the_additions_of_a_function():
+    only_sums, tree = Link(0, 0, 1), topology("fat-tree:nodes=2,uplinks=1")
+    assert predicted(own.star, 4000, (1,) * 4, only_sums, only_sums, tree) == pytest.approx(3 * 4000)
+
+
 def test_unpickling_a_function_of_a_file_never_runs_the_file(tmp_path, monkeypatch):
     (tmp_path / "my.py").write_text("from own_algorithms import star")
     text = f"{tmp_path}/my.py:star"
