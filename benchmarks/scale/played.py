@@ -196,6 +196,8 @@ def measure(comm: Played, collective: str, nbytes: int, root: int = 0, algorithm
             arguments = np.zeros(sum(counts), "f4"), counts
         else:
             arguments, options["counts"] = (np.zeros(counts[comm.rank], "f4"),), counts
+    elif collective == "allgather":
+        options["out"] = arguments[0]
     elif collective == "barrier":
         arguments, options = (), {}
     compiled: list[Compiled] = []

@@ -16,11 +16,11 @@ world, x = MPI.COMM_WORLD, np.ones(9_000_003, "f4")
 """
 ENDS = {
     "exit": (3, "import hpcdl; hpcdl.reduce_scatter(x)"),
-    "MPI.Finalize": (3, "import hpcdl; hpcdl.allgather(x); MPI.Finalize()"),
+    "MPI.Finalize": (3, "import hpcdl; hpcdl.allgather(x, out=x); MPI.Finalize()"),
     "Finalize by an earlier name": (3, "finalize = MPI.Finalize; import hpcdl; hpcdl.reduce_scatter(x); finalize()"),
     "a freed communicator, and a rank without hpcdl": (
         4,
-        "comm = world.Split(world.rank // 3)\nif comm.size == 3: import hpcdl; hpcdl.allgather(x, comm)\ncomm.Free()",
+        "comm = world.Split(world.rank // 3)\nif comm.size == 3: import hpcdl; hpcdl.allgather(x, comm, out=x)\ncomm.Free()",
     ),
 }
 

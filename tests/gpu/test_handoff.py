@@ -109,7 +109,7 @@ SUMS_OF_ONES = {
     "mixed": lambda ones, comm: hpcdl.iallreduce(torch.ones(1000) if comm.rank else ones(1000), comm),
     "scattered": lambda ones, comm: hpcdl.ireduce_scatter(ones(1001), comm),
     "counts": lambda ones, comm: hpcdl.iallgatherv(ones(5 + comm.rank) * comm.size, comm),
-    "gathered": lambda ones, comm: hpcdl.iallgather(ones(5) * comm.size, comm),
+    "gathered": lambda ones, comm: hpcdl.iallgather(x := ones(5) * comm.size, comm, out=x),
 }
 
 

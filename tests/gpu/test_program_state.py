@@ -198,7 +198,7 @@ CALLS = {
     "stream-ordered by the progress thread": ordered_by_the_progress_thread,
     "handed over": handed_over,
     "native": lambda x, comm: hpcdl.allreduce(x, comm, algorithm="native"),
-    "new result": lambda x, comm: hpcdl.allgather(hpcdl.allreduce(x, comm), comm),
+    "new result": lambda x, comm: hpcdl.allgather(hpcdl.allreduce(x, comm), comm, out=x),
     "counts": lambda x, comm: hpcdl.allgatherv(hpcdl.allreduce(x, comm)[comm.rank :], comm),
     "mismatch": after_a_mismatch,
     "refusal": after_a_refusal,

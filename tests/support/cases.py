@@ -142,7 +142,9 @@ def pairwise(axes: Sequence[Sequence[Any]], possible: Callable[..., bool]) -> li
 
 
 def call(collective: str, form: str, x: Any, comm: MPI.Intracomm, **options: Any) -> Any:
-    """Call a collective in one of its forms."""
+    """Call a collective in one of its forms. An all-gather without `out` works in place."""
+    if collective == "allgather" and options.get("out") is None:
+        options["out"] = x
     if form == "i":
         work = getattr(hpcdl, f"i{collective}")(x, comm, **options)
         work.wait()

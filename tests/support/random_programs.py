@@ -300,6 +300,8 @@ class Bound:
         call, options = self.call, {"algorithm": self.call.algorithm}
         if self.out:
             options["out"] = self.out.given
+        elif call.name == "allgather":
+            options["out"] = self.x.given
         if call.op:
             options["op"] = call.op
         if call.name in ("reduce", "broadcast", "gather", "scatter", "gatherv", "scatterv"):

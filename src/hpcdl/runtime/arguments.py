@@ -39,6 +39,8 @@ last wraps non-contiguous and GPU arrays, and then provides the result. A named 
 _WITH_ROLES = frozenset(("reduce", "gather", "scatter", "alltoall", "exscan", "gatherv", "scatterv"))
 """The collectives in which ranks have different roles, or out may have to be made."""
 _REDUCING = frozenset(("allreduce", "reduce", "reduce_scatter", "scan", "exscan"))
+_IN_PLACE_AS_OUT = frozenset(("allreduce", "reduce", "broadcast", "scan", "exscan", "allgather"))
+"""The collectives that work in place if out is x, or an equal view."""
 _NUMPY_TYPES = ndarray, np.generic
 _buffer_at = MPI.buffer.fromaddress
 
@@ -322,10 +324,11 @@ class Arrays:
                 f"out is of type {out.element} and x of type {x.element}: the types must be equal, and the arrays "
                 "both in host memory or both one library's device arrays"
             )
-        if out.layout == x.layout and collective in ("allreduce", "reduce", "broadcast", "scan", "exscan"):
+        if out.layout == x.layout and collective in _IN_PLACE_AS_OUT:
             self.x = out  # element for element the same memory
         elif shares_memory(x, out) and (out.layout != x.layout or collective in ("alltoall", "alltoallv")) and x.size:
-            raise ValueError("out overlaps x: pass an array that does not, or no out")
+            in_place = "the whole array as both" if collective == "allgather" else "no out"
+            raise ValueError(f"out overlaps x: pass an array that does not, or {in_place}")
 
     def result(self) -> Any:
         """Return the collective's result, after unpacking it into the caller's array if that is not contiguous."""

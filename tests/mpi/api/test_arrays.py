@@ -97,7 +97,7 @@ def test_0_dim_and_empty_arrays_keep_their_shape(comm: MPI.Intracomm) -> None:
         for make in (np.ones, torch.ones):
             for shape in ((), (0,), (1, 0, 2), (3, 0)):
                 x = make(shape)
-                result = getattr(hpcdl, collective)(x, comm)
+                result = call(collective, "plain", x, comm)
                 assert result is x or collective in ("reduce", "reduce_scatter")
                 assert tuple(x.shape) == shape
                 assert collective != "allreduce" or shape or float(x) == comm.size

@@ -131,7 +131,8 @@ def test_dlpack_of_any_version_is_read_and_written(comm, wrap):
         found = []
         for given in np.asarray, wrap:
             x, out = (np.arange(float(n * stride)) + comm.rank)[::stride], np.zeros((m or 0) * stride)[::stride]
-            call(name, form, given(x), comm, out=m and given(out), **options)
+            in_place = given(x) if name == "allgather" else None
+            call(name, form, given(x), comm, out=given(out) if m else in_place, **options)
             in_part = (name, m) == ("reduce_scatter", None)
             found.append([(x[hpcdl.share(n, comm)] if in_part else x).tolist(), out.tolist()])
         assert found[0] == found[1], (name, form, stride)

@@ -30,7 +30,7 @@ def test_reduce_scatter_and_allgather_make_an_allreduce(comm: MPI.Intracomm) -> 
     for n in (0, 1, comm.size + 1, 37):
         x = np.arange(n) + comm.rank
         hpcdl.reduce_scatter(x, comm)
-        hpcdl.allgather(x, comm)
+        hpcdl.allgather(x, comm, out=x)
         assert (x == np.arange(n) * comm.size + total(comm)).all()
 
 

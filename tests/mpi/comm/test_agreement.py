@@ -22,7 +22,7 @@ CASES: dict[str, tuple[Callable[[Any, Any], Any], list[str]]] = {
     "a type of half the size": (lambda x, c: hpcdl.allreduce(np.ones(20, np.float32), c), ["float32 20"]),
     "another operation": (lambda x, c: hpcdl.allreduce(x, c, op="max"), ["allreduce sum", "allreduce max"]),
     "another algorithm": (lambda x, c: hpcdl.allreduce(x, c, algorithm="ring"), ["by ring"]),
-    "another collective": (lambda x, c: hpcdl.allgather(x, c), ["allgather of", "allreduce sum of"]),
+    "another collective": (lambda x, c: hpcdl.allgather(x, c, out=x), ["allgather of", "allreduce sum of"]),
     "another form": (lambda x, c: hpcdl.iallreduce(x, c).wait(), ["iallreduce sum of float64 10"]),
     "a plan": (lambda x, c: hpcdl.plan_allreduce(x, c), ["plan_allreduce sum of float64 10"]),
     "a barrier": (lambda x, c: hpcdl.barrier(c), [": barrier"]),

@@ -9,6 +9,7 @@ import warnings
 from contextlib import suppress
 from unittest.mock import Mock
 
+import cases
 import numpy as np
 import pytest
 from mpi4py import MPI
@@ -113,7 +114,7 @@ def test_shared_memory_is_small_at_first_and_no_call_touches_a_page_that_it_has_
                 assert len(mine) <= (6 if nodes else 3)
                 for n in (1200, 6000, 60_000, 240_000):
                     for _ in range(4):  # which takes every turn of the slots
-                        getattr(hpcdl, name)(np.ones(n, "f2" if n == 6000 else "f4"), on)
+                        cases.call(name, "plain", np.ones(n, "f2" if n == 6000 else "f4"), on)
                     everybodys = comm.allgather(mine)
                     unreserved = touched_pages(state.queues.slots[0]._memory).difference(
                         *(everybodys[rank] for rank in state.node)

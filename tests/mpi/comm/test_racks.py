@@ -43,7 +43,7 @@ def test_scattered_ranks_get_mpis_results(comm: MPI.Intracomm, monkeypatch: pyte
             assert comm.rank != 1 or (x == total).all(), name
             x = np.zeros_like(total)
             x[share] = total[share]
-            assert (hpcdl.allgather(x, scattered, algorithm=name) == total).all(), name
+            assert (hpcdl.allgather(x, scattered, algorithm=name, out=x) == total).all(), name
 
 
 @pytest.mark.ranks(3)

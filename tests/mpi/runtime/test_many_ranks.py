@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
+from cases import call
 from pretended import on_nodes
 
 import hpcdl
@@ -90,7 +91,7 @@ def test_wide_rounds_in_batches_give_the_same_bits(comm, monkeypatch, peers):
         for algorithm in ("direct", "binary_blocks", "folded", "by_node:direct", "by_master:direct"):
             for name in collectives.COLLECTIVES:
                 root = {"root": roots[name]} if name in roots else {}
-                found.append(getattr(hpcdl, name)(x.copy(), on, algorithm=algorithm, **root))
+                found.append(call(name, "plain", x.copy(), on, algorithm=algorithm, **root))
         return [each if each is None else each.tobytes() for each in found]
 
     monkeypatch.setattr("hpcdl.settings.SHARED", False)

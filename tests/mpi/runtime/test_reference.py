@@ -4,6 +4,7 @@ import random
 
 import numpy as np
 import pytest
+from cases import call
 from pretended import on_nodes
 
 import hpcdl
@@ -38,7 +39,7 @@ def test_the_fast_path_gives_the_bits_of_the_reference(comm, monkeypatch, name):
                     else lambda *a, **k: collectives.schedule(name, *a, **k)
                 )
                 execute(make(size, n, nodes=sizes, collective=collective, **rooted), expected := x.copy(), on)
-                result = getattr(hpcdl, collective)(x, on, algorithm=name, **rooted)
+                result = call(collective, "plain", x, on, algorithm=name, **rooted)
                 if result is not None:
                     expected = expected[hpcdl.share(n, on)] if collective == "reduce_scatter" else expected
                     assert result.tobytes() == expected.tobytes(), (collective, n)

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from cases import call
 from native_kernel import awkward
 from pretended import on_nodes
 
@@ -27,7 +28,7 @@ def test_segments_need_no_rendezvous_unless_all_ranks_have_rdma(comm, monkeypatc
         monkeypatch.setattr(peer_info, "_has_rdma", lambda has_rdma=has_rdma: has_rdma)
         x = np.random.default_rng(comm.rank).normal(size=1_700_001).astype("f4")
         with on_nodes(comm, "+".join("1" * comm.size)) as nodes:
-            results.append(getattr(hpcdl, collective)(x, nodes, algorithm="ring").tobytes())
+            results.append(call(collective, "plain", x, nodes, algorithm="ring").tobytes())
         longest.append(max(lengths))
         lengths.clear()
     assert [each < 64 << 10 for each in longest] == [True, True, False]

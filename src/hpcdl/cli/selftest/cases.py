@@ -361,6 +361,8 @@ def _check(case: Case, shelf: Shelf) -> Finding:
     length = case.length if expected.result is None else expected.result.size
     out = shelf.arrange("out", case.dtype, length) if case.layout == "out" else None
     options: dict[str, Any] = {"algorithm": case.algorithm, "out": out and out.x}
+    if case.collective == "allgather" and not out:
+        options["out"] = x.x
     if case.op:
         options["op"] = case.op
     if case.collective in ("reduce", "broadcast"):
