@@ -20,7 +20,8 @@ ENDS = {
     "Finalize by an earlier name": (3, "finalize = MPI.Finalize; import hpcdl; hpcdl.reduce_scatter(x); finalize()"),
     "a freed communicator, and a rank without hpcdl": (
         4,
-        "comm = world.Split(world.rank // 3)\nif comm.size == 3: import hpcdl; hpcdl.allgather(x, comm, out=x)\ncomm.Free()",
+        "comm = world.Split(world.rank // 3)\n"
+        "if comm.size == 3: import hpcdl; hpcdl.allgather(x, comm, out=x)\ncomm.Free()",
     ),
 }
 

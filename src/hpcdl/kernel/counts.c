@@ -157,7 +157,7 @@ static bool read_lists_call(Exchange *self, PyObject *const *args) {
     }
     self->out = Py_NewRef(given[OUT]);
     self->is_placed = true, self->knows = EACH;
-    return (dtype || look_up(self, args, Py_None, self->row)) && is_apart(self);
+    return (dtype || look_up(self, args, Py_None, self->row)) && is_apart(self) && are_disjoint(self);
 }
 
 /* ---- the call */

@@ -67,6 +67,19 @@ bool is_apart(const Exchange *self) {
     return true;
 }
 
+/* Whether the received pieces, each a whole array, surely have no byte in common. */
+bool are_disjoint(const Exchange *self) {
+    Bounds bounds[Py_SIZE(self)], earlier = {UINTPTR_MAX, 0};
+    for (Py_ssize_t rank = 0; rank < Py_SIZE(self); rank++) {
+        const Piece *piece = &self->peers[rank].received;
+        bounds[rank] = piece->bytes ? bounds_of(piece) : (Bounds){UINTPTR_MAX, 0};
+        for (Py_ssize_t other = 0; intersect(bounds[rank], earlier) && other < rank; other++)
+            if (intersect(bounds[rank], bounds[other]) && !interleave(piece, &self->peers[other].received)) return false;
+        earlier = (Bounds){Py_MIN(earlier.low, bounds[rank].low), Py_MAX(earlier.high, bounds[rank].high)};
+    }
+    return true;
+}
+
 static bool place_received(Exchange *self) {
     if (self->new_dtype) {
         View view;

@@ -20,6 +20,7 @@ Piece contiguous_piece(char *data, Py_ssize_t bytes);
 bool add_axis(Piece *, Py_ssize_t length, Py_ssize_t stride); /* an outer one; false if there are too many */
 Bounds bounds_of(const Piece *);                              /* of a strided piece, those of its whole array */
 bool overlaps_itself(const Piece *);
+bool interleave(const Piece *, const Piece *); /* whether whole arrays lie in each other's gaps; false in doubt */
 void copy_bytes(const Piece *target, Py_ssize_t to_byte, const Piece *source, Py_ssize_t from_byte, Py_ssize_t bytes);
 bool copy_between_processes(const Piece *mine, pid_t, const Piece *theirs, bool push); /* false if that is forbidden */
 
@@ -111,6 +112,7 @@ uint64_t checksum(uint64_t value, uint64_t position);
 Py_ssize_t total_bytes(Exchange *, bool received);
 bool cut(Exchange *, const Piece *whole, const Py_ssize_t *starts, bool received);
 bool is_apart(const Exchange *);
+bool are_disjoint(const Exchange *);
 void announce(Exchange *, Announcement *); /* this rank's, without pieces */
 void attach_pieces(const Exchange *, Announcement *, const char *receivers);
 bool accept_announcements(Exchange *, PyThreadState **thread);

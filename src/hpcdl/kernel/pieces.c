@@ -43,6 +43,25 @@ bool overlaps_itself(const Piece *self) {
     return false;
 }
 
+/* All of an array lies within this many bytes after its lowest address, plus multiples of the period. */
+static Py_ssize_t width_in(const Piece *self, Py_ssize_t period) {
+    Py_ssize_t width = self->run;
+    for (int axis = 0; axis < self->axes; axis++)
+        if (self->strides[axis] % period) width += Py_ABS(self->strides[axis]) * (self->shape[axis] - 1);
+    return width;
+}
+
+bool interleave(const Piece *one, const Piece *other) {
+    Py_ssize_t distance = bounds_of(other).low - bounds_of(one).low;
+    for (int axis = 0; axis < one->axes + other->axes; axis++) {
+        Py_ssize_t period = Py_ABS(axis < one->axes ? one->strides[axis] : other->strides[axis - one->axes]);
+        if (!period) continue;
+        Py_ssize_t offset = (distance % period + period) % period;
+        if (width_in(one, period) <= offset && offset + width_in(other, period) <= period) return true;
+    }
+    return false;
+}
+
 /* ---- copies */
 
 typedef struct {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import Any
 
 import pytest
@@ -136,3 +137,27 @@ def test_starting_a_group_waits_for_nobody_and_errors_reach_all(comm: MPI.Intrac
         differing.wait()
     with pytest.raises(UnsupportedArrayError, match="'tensor 0' is of type str"):
         wrong.wait()
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_memory_that_is_in_several_batches_is_summed_once(
+    comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch, is_blocking: bool
+) -> None:
+    monkeypatch.setattr("hpcdl.torch.objects.BATCH_BYTES", 64)
+    random = Random(0)
+    for _ in range(20):
+        weight = torch.arange(24.0).reshape(4, 6) * (comm.rank + 1)
+        as_complex = torch.view_as_complex(weight.view(12, 2))
+        views = [weight, weight.t(), weight[1], weight[:, 2], weight[::2, 1::2], torch.ones(20), as_complex]
+        tensors = [weight, *random.choices(views, k=3)]
+        random.shuffle(tensors)
+        grouped_allreduce(tensors, comm) if is_blocking else grouped_iallreduce(tensors, comm).wait()
+        assert weight.flatten().tolist() == [3 * number for number in range(24)]
+
+
+def test_views_without_a_common_element_are_not_copied(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpcdl.torch.objects.BATCH_BYTES", 16)
+    monkeypatch.setattr(torch.Tensor, "clone", None)
+    flat, matrix = torch.ones(12), torch.ones(4, 3)
+    grouped_allreduce([*flat.chunk(3), *matrix.t()], comm)
+    assert (flat == 2).all() and (matrix == 2).all()
