@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpcdl import settings
 
-_INTERFACE = 1
+_INTERFACE = 2
 """As in module.c. Both are raised when a change would make an earlier build of the C kernel fail."""
 
 
@@ -58,6 +58,10 @@ create_and_free: Callable[..., object] | None = getattr(_implementation, "create
 `entered()`, release the GIL, and create and free a communicator every 50 ms until the one byte of `stop` is set. It
 has no twin."""
 
+fingerprint: Callable[[tuple[Any, ...]], int | None] = getattr(_implementation, "fingerprint", lambda _: None)
+"""Return a checksum of the addresses, types, shapes and strides of NumPy arrays, plain tensors, None and lists of them.
+Return None for anything else, and without the C kernel."""
+
 shortcut_for: Callable[..., Any] = getattr(_implementation, "shortcut_for", lambda *_: None)
 exchange_for: Callable[..., Any] = getattr(_implementation, "exchange_for", lambda *_: ...)
 """`shortcut` of runtime/host/shortcut.py and `start_exchange` of runtime/counts/shortcut.py, as a step of an operation
@@ -76,6 +80,7 @@ __all__ = [
     "create_and_free",
     "describe",
     "exchange_for",
+    "fingerprint",
     "fixed_point",
     "overlap",
     "pack",

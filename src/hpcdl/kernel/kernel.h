@@ -202,6 +202,10 @@ void remember(Entry);
 PyObject *as_operation(Entry);
 PyObject *remembered(PyObject *module, PyObject *args);
 
+/* ---- fingerprint.c */
+
+PyObject *fingerprint(PyObject *module, PyObject *arrays);
+
 /* ---- shortcut.c */
 
 enum { MARK, IS_LAZY, EXCHANGE, DTYPES, TENSOR_FIELDS }; /* of arrays/torch.py's TensorType */

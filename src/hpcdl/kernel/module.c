@@ -3,7 +3,7 @@
 
 #include "coding.h"
 
-enum { INTERFACE = 1 }; /* as in __init__.py */
+enum { INTERFACE = 2 }; /* as in __init__.py */
 
 static int bounds(PyObject *buffer, uintptr_t *low, uintptr_t *high) {
     Py_buffer view;
@@ -90,6 +90,7 @@ static PyModuleDef definition = {
     .m_methods = (PyMethodDef[]){
         {"address", address, METH_O, NULL},
         {"overlap", (PyCFunction)(void (*)(void))overlap, METH_FASTCALL, NULL},
+        {"fingerprint", fingerprint, METH_O, NULL},
         {"shortcut", (PyCFunction)(void (*)(void))shortcut, METH_FASTCALL, NULL},
         {"shortcut_for", (PyCFunction)(void (*)(void))shortcut_for, METH_FASTCALL, NULL},
         {"shortcut_check", (PyCFunction)(void (*)(void))shortcut_check, METH_FASTCALL, NULL},

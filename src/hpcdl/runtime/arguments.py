@@ -272,11 +272,12 @@ class Arrays:
     def __init__(self, channel: Channel, collective: str, x: Array, out: Array, root: int) -> None:
         """Wrap the arrays that this rank uses in the collective. Raise ValueError or TypeError if they are unusable."""
         x, out, has_result = _arrays_for_role(channel, collective, x, out, root)
-        self._result = None
+        self.returned = None
+        """The array, or list of arrays, that holds this rank's result; None without one."""
         if has_result:
-            self._result = x if out is None else out
+            self.returned = x if out is None else out
             if type(out) is Parts:  # several output arrays, packed into one: return them as the user gave them
-                self._result = out.user_arrays
+                self.returned = out.user_arrays
         is_reduction = collective in _REDUCING
         is_broadcast_root = collective == "broadcast" and channel.rank == root
         # x must be writable only if the result goes into it.
@@ -332,7 +333,7 @@ class Arrays:
 
     def result(self) -> Any:
         """Return the collective's result, after unpacking it into the caller's array if that is not contiguous."""
-        result = self._result
+        result = self.returned
         if self.turn is not None:  # the arrays are on a GPU
             return self._device_result
         if result is not None:
@@ -346,17 +347,24 @@ class Arrays:
 
     def result_getter(self) -> Callable[[], Any]:
         """Return the method `result`, or a faster equivalent for host arrays that need no copy or view."""
-        result = self._result
+        result = self.returned
         if self.target.packed or self._share is not None:
             return self.result
         if type(result) in PLAIN_TENSORS:
-            return lambda: mark_modified(result)
+            mark = PLAIN_TENSORS[type(result)].mark
+            results = (result,)
+
+            def marked() -> Any:
+                mark(results)  # as `mark_modified`, whose call would slow a short plan
+                return result
+
+            return marked
         return (lambda: result) if result is None or type(result) is ndarray else self.result
 
     def store_device_result(self, turn: Turn) -> None:
         """Copy a GPU call's output to the user's array, unless it was computed there, and set what `result` returns."""
-        self._device_result = self._result
-        if self._result is not None:
+        self._device_result = self.returned
+        if self.returned is not None:
             self.target.unpack()
         if self._share is not None:
             if self.x.layout.contiguous or self.x.layout.has_flat_view():

@@ -22,6 +22,7 @@ from hpcdl.diagnostics.record import ENDED, NUMBER, About, begin, now
 from hpcdl.errors import HpcdlError, in_step
 from hpcdl.kernel.instructions import DONE, PLAIN_TAG
 from hpcdl.runtime.arguments import Arrays, Bound, bind_any, with_counts
+from hpcdl.runtime.binding import Binding
 from hpcdl.runtime.call import USER_FRAME_DEPTH, fall_back_to_messages
 from hpcdl.runtime.compile.script import whole_lines
 from hpcdl.runtime.compiled import Compiled
@@ -46,13 +47,15 @@ def plan(
 ) -> Plan:
     """Return a persistent plan of a collective on these arrays. All ranks must call it."""
     channel = channel_of(comm)
-    return plan_bound(channel, partial(with_counts, bind_any, channel, collective, x, op, algorithm, out, root, counts))
+    bind_and_compile = partial(with_counts, bind_any, channel, collective, x, op, algorithm, out, root, counts)
+    return plan_bound(channel, bind_and_compile, x, out)
 
 
-def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound]) -> Plan:
+def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound], x: Any, out: Any) -> Plan:
     """Bind, compile and check a call, and return a `Plan` that runs it. If any rank fails, all ranks raise.
 
     The ranks fall back to messages if their arrays are in different kinds of memory, or if no shared memory is left.
+    `x` and `out` are the caller's arguments.
     """
     try:
         bound = bind_and_compile()
@@ -76,6 +79,7 @@ def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound]) -> Plan:
         tag = PLAIN_TAG if execution is None else finish(_unused_tag(channel))  # a routine sends no messages
         new_plan = _make_plan(channel, operation[NUMBER], tag, compiled, buffers, arrays, execution, queues)
         channel.tags.hold(tag, new_plan._script)  # which a closed plan drops, unless MPI may still be at work on it
+        new_plan.binding = Binding(x=x, out=arrays.returned if out is None and arrays.returned is not x else out)
         return new_plan
     except BaseException as error:
         channel.interrupt(error, check)
@@ -190,6 +194,9 @@ class _KernelPlan(Plan):
                 return finish(self.steps())
             finally:
                 operation[ENDED] = now()
+        binding = self.binding
+        if binding.fingerprint() != binding.expected:
+            binding.check()
         self.runs += 1
         self.state = "in flight"
         try:

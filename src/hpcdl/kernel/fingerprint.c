@@ -1,0 +1,51 @@
+/* A checksum of where some arrays lie, by which a persistent plan notices that one has moved. To ask a tensor for the
+   same in Python takes a fifth of a short plan's run. runtime/binding.py uses it. */
+#include "exchange.h"
+
+#include "dlpack.h"
+#include "ndarray.h"
+
+static void add(uint64_t *sum, uint64_t value) { *sum = checksum(value, *sum); }
+
+static void add_axes(uint64_t *sum, int ndim, const Py_ssize_t *shape, const Py_ssize_t *strides) {
+    for (int axis = 0; axis < ndim; axis++) {
+        add(sum, shape[axis]);
+        add(sum, strides ? strides[axis] : 0);
+    }
+}
+
+static bool add_array(uint64_t *sum, PyObject *x) {
+    const NdArray *array = unmasked_array(x);
+    if (array) {
+        add(sum, (uintptr_t)array->data);
+        add(sum, (uintptr_t)array->dtype);
+        add_axes(sum, array->ndim, array->shape, array->strides);
+        return true;
+    }
+    PyObject *const *type = tensor_type_of(x);
+    const DLExchange *exchange = type ? dlpack_of(type) : NULL;
+    DLTensor tensor;
+    if (!exchange || exchange->describe(x, &tensor)) return false;
+    add(sum, (uintptr_t)tensor.data + tensor.byte_offset);
+    add(sum, tensor.type_code << 8 | tensor.type_bits);
+    add_axes(sum, tensor.ndim, (Py_ssize_t *)tensor.shape, (Py_ssize_t *)tensor.strides);
+    return true;
+}
+
+/* The items of the outermost sequence may be sequences too. */
+static bool add_items(uint64_t *sum, PyObject *items, bool is_outermost) {
+    for (Py_ssize_t i = 0; i < Py_SIZE(items); i++) {
+        PyObject *item = PySequence_Fast_GET_ITEM(items, i);
+        bool is_list = is_outermost && (PyList_Check(item) || PyTuple_Check(item));
+        if (item == Py_None) add(sum, 1);
+        else if (!(is_list ? add_items(sum, item, false) : add_array(sum, item))) return false;
+    }
+    return true;
+}
+
+PyObject *fingerprint(PyObject *Py_UNUSED(module), PyObject *arrays) {
+    if (!PyTuple_Check(arrays)) return PyErr_Format(PyExc_TypeError, "fingerprint takes a tuple");
+    uint64_t sum = 0;
+    if (array_type && add_items(&sum, arrays, true)) return PyLong_FromUnsignedLongLong(sum);
+    return is_left_to_python() ? Py_NewRef(Py_None) : NULL;
+}
