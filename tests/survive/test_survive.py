@@ -239,6 +239,37 @@ def test_a_rank_that_ends_its_program_is_lost_to_the_others_and_ends_alone() -> 
         assert done.stderr.count("KeyError: 'fed up'") == ("fed up" in end)
 
 
+ENDING = """
+import os, sys, numpy as np
+from hpcdl.survive import Survivors
+with Survivors(policy="survivors") as survivors:
+    for step in range(3):
+        survivors.allreduce(np.ones(3))
+        {inside}
+print("finished")
+{after}
+"""
+ENDINGS = {
+    "all raise": ("1 / 0", "", 1, 0),
+    "one raises": ("if survivors.rank == 1: 1 / 0", "", 0, 2),
+    "one after the other": ("if survivors.rank == 2 - step: 1 / 0", "", 1, 0),
+    "no quorum is left": ("if survivors.rank < 2: 1 / 0", "", 1, 0),
+    "all exit": ("sys.exit(3)", "", 3, 0),
+    "exit after a kill": ("if survivors.rank == 1: os.kill(os.getpid(), 9)", "raise SystemExit(5)", 5, 2),
+    "success after a kill": ("if survivors.rank == 1: os.kill(os.getpid(), 9)", "sys.exit()", 0, 2),
+}
+
+
+@loses_ranks
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.exhaustive(but=["all raise", "exit after a kill"])
+def test_a_job_has_the_status_of_its_last_ranks(ending: str) -> None:
+    inside, after, status, finishers = ENDINGS[ending]
+    program = ENDING.format(inside=inside, after=after)
+    done = run_ranks(3, "-c", program, options=("--with-ft", "ulfm"), timeout_s=HANG_S)
+    assert (done.returncode, done.stdout.count("finished")) == (status, finishers), done
+
+
 @loses_ranks
 def test_the_status_that_a_rank_leaves_with_is_the_jobs_which_can_see_that_its_ranks_have_begun(tmp_path: Path) -> None:
     assert run("pass", ranks=1, HPCDL_BEGUN=str(tmp_path / "begun")).returncode == 7

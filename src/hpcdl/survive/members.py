@@ -99,6 +99,11 @@ class Members:
         return self._control.node.committed.epoch
 
     @property
+    def control_comm(self) -> MPI.Intracomm:
+        """A communicator with all members, and perhaps failed ranks. It is never revoked, and has no votes."""
+        return self._control.comm
+
+    @property
     def hosts(self) -> list[str]:
         """The host name of each current member, in communicator order."""
         return [self._hosts[rank] for rank in self.ranks]

@@ -145,8 +145,8 @@ class Survivors:
     half of the previous members, or half including the lowest. Otherwise every call raises it.
 
     An uncaught exception ends only the rank that raised it. All ranks must call `close`; one that exits without it
-    counts as failed. After a failure MPI_Finalize is skipped at exit, so call `hpcdl.survive.leave(status)` for a
-    nonzero exit status.
+    counts as failed. If all that are left end so, their status is the job's. After a failure MPI_Finalize is skipped at
+    exit.
     """
 
     def __init__(
@@ -194,7 +194,7 @@ class Survivors:
         self._exchanges: dict[tuple[object, ...], Exchange] = {}
         """Exchanges cached for reuse by operation and array type and size, the least recently used first."""
         self._closed = False
-        ending.group_opened(self)
+        ending.group_opened(self, lambda: members.control_comm)
 
     @property
     def members(self) -> tuple[int, ...]:
