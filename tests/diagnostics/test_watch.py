@@ -191,3 +191,12 @@ def test_no_garbage_collection_starts_while_the_threads_frames_are_read(comms, m
     monkeypatch.setattr("sys._current_frames", lambda: collecting.append(gc.isenabled()) or {})
     comms[0].watch._state("0.1", 1, 0)
     assert collecting == [False] and gc.isenabled()
+
+
+def test_each_stalled_first_collective_is_reported_once(comms: list[Comm], alarms: list[str]) -> None:
+    for started_ns in 1, 1, 2, 2:
+        operation = record.begin(record.About("a first collective", ""), 0, 0, 0)
+        record.operations.remove(operation)
+        operation[record.STARTED] = started_ns
+        comms[0].watch._stalled(None, operation)
+    assert len(alarms) == 2 and "a first collective" in alarms[1]
