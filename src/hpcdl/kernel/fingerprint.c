@@ -1,11 +1,15 @@
 /* A checksum of where some arrays lie, by which a persistent plan notices that one has moved. To ask a tensor for the
-   same in Python takes a fifth of a short plan's run. runtime/binding.py uses it. */
-#include "exchange.h"
+   same in Python takes as long as half of a short plan's run. runtime/binding.py uses it. */
+#include "kernel.h"
 
 #include "dlpack.h"
 #include "ndarray.h"
 
-static void add(uint64_t *sum, uint64_t value) { *sum = checksum(value, *sum); }
+/* Each step is one-to-one, so a change of a single value always shows. */
+static void add(uint64_t *sum, uint64_t value) {
+    *sum = (*sum ^ value) * UINT64_C(0x9E3779B97F4A7C15);
+    *sum ^= *sum >> 32;
+}
 
 static void add_axes(uint64_t *sum, int ndim, const Py_ssize_t *shape, const Py_ssize_t *strides) {
     for (int axis = 0; axis < ndim; axis++) {
@@ -15,14 +19,15 @@ static void add_axes(uint64_t *sum, int ndim, const Py_ssize_t *shape, const Py_
 }
 
 static bool add_array(uint64_t *sum, PyObject *x) {
-    const NdArray *array = unmasked_array(x);
+    const NdArray *array = (PyObject *)Py_TYPE(x) == array_type ? (NdArray *)x : NULL;
+    PyObject *const *type = array ? NULL : tensor_type_of(x);
+    if (!array && !type) array = unmasked_array(x);
     if (array) {
         add(sum, (uintptr_t)array->data);
         add(sum, (uintptr_t)array->dtype);
         add_axes(sum, array->ndim, array->shape, array->strides);
         return true;
     }
-    PyObject *const *type = tensor_type_of(x);
     const DLExchange *exchange = type ? dlpack_of(type) : NULL;
     DLTensor tensor;
     if (!exchange || exchange->describe(x, &tensor)) return false;
@@ -45,7 +50,15 @@ static bool add_items(uint64_t *sum, PyObject *items, bool is_outermost) {
 
 PyObject *fingerprint(PyObject *Py_UNUSED(module), PyObject *arrays) {
     if (!PyTuple_Check(arrays)) return PyErr_Format(PyExc_TypeError, "fingerprint takes a tuple");
-    uint64_t sum = 0;
+    uint64_t sum = 1;
     if (array_type && add_items(&sum, arrays, true)) return PyLong_FromUnsignedLongLong(sum);
     return is_left_to_python() ? Py_NewRef(Py_None) : NULL;
+}
+
+bool is_unmoved(PyObject *guard) {
+    if (!PyList_Check(guard) || PyList_GET_SIZE(guard) != 2) return false;
+    PyObject *arrays = PyList_GET_ITEM(guard, 0), *expected = PyList_GET_ITEM(guard, 1);
+    uint64_t sum = 1;
+    return PyTuple_Check(arrays) && PyLong_Check(expected) && add_items(&sum, arrays, true) &&
+           sum == PyLong_AsUnsignedLongLongMask(expected);
 }

@@ -205,6 +205,7 @@ PyObject *remembered(PyObject *module, PyObject *args);
 /* ---- fingerprint.c */
 
 PyObject *fingerprint(PyObject *module, PyObject *arrays);
+bool is_unmoved(PyObject *guard); /* a list of those arrays and their earlier fingerprint; false may set an error */
 
 /* ---- shortcut.c */
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from numpy import ndarray
@@ -14,22 +12,20 @@ from hpcdl.errors import in_step
 
 
 class Binding:
-    """The arrays, or lists of arrays, that a plan was made for, and where each lay then.
-
-    While `fingerprint()` equals `expected`, none has moved. Otherwise `check` decides.
-    """
+    """The arrays, or lists of arrays, that a plan was made for, and where each lay then."""
 
     def __init__(self, **arrays: Any) -> None:
-        self._arrays = arrays
-        self._places = {name: _place_of(array) for name, array in arrays.items()}
-        values = tuple(arrays.values())
-        is_known = kernel.fingerprint(values) is not None
-        self.fingerprint: Callable[[], object] = partial(kernel.fingerprint if is_known else _place_of, values)
-        self.expected = self.fingerprint()
+        self._arrays = {name: x for name, x in arrays.items() if isinstance(x, ndarray | list | tuple) or _is_tensor(x)}
+        self._places = {name: _place_of(x) for name, x in self._arrays.items()}
+        values = tuple(self._arrays.values())
+        self.guard: list[Any] = [values, kernel.fingerprint(values)]
+        """The arrays and their fingerprint, or None if the kernel has none. While that is unchanged, none has moved."""
 
     def check(self) -> None:
         """Raise RuntimeError if an array's elements no longer lie where the plan reads or writes them."""
-        if self.fingerprint() == self.expected:
+        values, expected = self.guard
+        fingerprint = kernel.fingerprint(values)
+        if fingerprint is not None and fingerprint == expected:
             return
         for name, array in self._arrays.items():
             if _place_of(array) != self._places[name]:
@@ -38,7 +34,13 @@ class Binding:
                     "set_, resize_ or module.to(): make another plan, or change the values in place, as by copy_"
                 )
                 raise in_step(RuntimeError(message))
-        self.expected = self.fingerprint()  # it was only reshaped
+        self.guard[:] = values, fingerprint  # it has changed if an array was only reshaped
+
+
+def _is_tensor(x: Any) -> bool:
+    """Return whether x is a dense tensor."""
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(x, torch.Tensor) and x.layout is torch.strided
 
 
 def _place_of(x: Any) -> object:
@@ -47,9 +49,8 @@ def _place_of(x: Any) -> object:
         return [_place_of(each) for each in x]
     if isinstance(x, ndarray):
         order = x.size if x.flags.c_contiguous else (x.shape, x.strides)
-        return x.ctypes.data, x.dtype, order
-    torch = sys.modules.get("torch")
-    if torch is not None and isinstance(x, torch.Tensor) and x.layout is torch.strided:
+        return x.__array_interface__["data"][0], x.dtype, order
+    if _is_tensor(x):
         order = x.numel() if x.is_contiguous() else (x.shape, x.stride())
         return x.data_ptr(), x.dtype, order
     return id(x)

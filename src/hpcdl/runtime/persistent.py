@@ -79,7 +79,7 @@ def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound], x: Any, 
         tag = PLAIN_TAG if execution is None else finish(_unused_tag(channel))  # a routine sends no messages
         new_plan = _make_plan(channel, operation[NUMBER], tag, compiled, buffers, arrays, execution, queues)
         channel.tags.hold(tag, new_plan._script)  # which a closed plan drops, unless MPI may still be at work on it
-        new_plan.binding = Binding(x=x, out=arrays.returned if out is None and arrays.returned is not x else out)
+        new_plan.bind(Binding(x=x, out=arrays.returned if out is None and arrays.returned is not x else out))
         return new_plan
     except BaseException as error:
         channel.interrupt(error, check)
@@ -179,7 +179,12 @@ class _KernelPlan(Plan):
 
         super().__init__(channel, steps, arrays.result_getter(), about=about, number=number)
         self._channel = channel
-        self._shortcut_args: Any = None if arrays.x.packed else (port, *call)
+        self._shortcut_args: Any = None if arrays.x.packed else (port, *call, self._binding.guard)
+
+    def bind(self, binding: Binding) -> None:
+        super().bind(binding)
+        if self._shortcut_args is not None:
+            self._shortcut_args = (*self._shortcut_args[:-1], binding.guard)
 
     def __call__(self) -> Any:
         """Run the collective once, by the shortcut if possible, and return the result.
@@ -194,9 +199,6 @@ class _KernelPlan(Plan):
                 return finish(self.steps())
             finally:
                 operation[ENDED] = now()
-        binding = self.binding
-        if binding.fingerprint() != binding.expected:
-            binding.check()
         self.runs += 1
         self.state = "in flight"
         try:
@@ -216,9 +218,16 @@ class _KernelPlan(Plan):
 
     def _finish(self, pending: tuple[Any, ...] | None) -> None:
         """Wait for a run that the shortcut has started, or with None do all of it."""
+        if pending is None:
+            try:
+                self._binding.check()
+            except RuntimeError:  # nothing has begun
+                self.runs -= 1
+                self.state = "idle"
+                raise
         operation = pending[2] if pending else begin(self.about, self.number, self.runs, depth=2)
         try:
-            port, executable, buffers, tag = pending[0] if pending else self._shortcut_args
+            port, executable, buffers, tag, _ = pending[0] if pending else self._shortcut_args
             started = (
                 pending[3]
                 if pending

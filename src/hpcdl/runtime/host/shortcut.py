@@ -8,10 +8,11 @@ one of mpi4py's constants. Otherwise it starts the call, as a blocking one if `p
 It returns `COMPLETED` if a blocking call has ended, and else a `PendingCall`.
 
     shortcut_check(port, prepared, patience_ns)
-    shortcut_plan((port, work, buffers, tag), about, number, run, patience_ns)
+    shortcut_plan((port, work, buffers, tag, guard), about, number, run, patience_ns)
 
-do the same for a blocking call without arrays, and for a run of a persistent plan. The kernel holds on to the plans of
-recent calls until `forget_shortcuts()`.
+do the same for a blocking call without arrays, and for a run of a persistent plan, unless the `guard` of its
+`Binding` shows that an array may have moved. The kernel holds on to the plans of recent calls until
+`forget_shortcuts()`.
 """
 
 from __future__ import annotations
