@@ -4,8 +4,9 @@ The arguments name architectures, such as 80 for NVIDIA's and gfx90a for AMD's.
 
 CuPy generates the source for each type, operation, mix of 16- and 32-bit terms and width of index. The status is 1
 unless all compile, the parameters of the widest fit into 4 KiB, no product has a fused multiply-add, and no sum or mean
-of real numbers has one or an approximate division. For AMD, only the products are searched for fused operations,
-as it divides by them. The kernels of one type share a file, to save time.
+of real numbers has one or an approximate division. Nor may arithmetic or an ordering flush subnormal numbers. For AMD,
+only the products are searched for fused operations, as it divides by them.
+The kernels of one type share a file, to save time.
 """
 
 import re
@@ -103,8 +104,10 @@ def check_for_nvidia(name, arch):
         widest = max(widest, 8 + sum(map(int, re.findall(r"_param_\d+\[(\d+)\]", text))))
         if re.search(r"fma\.|div\.(approx|full)", text):
             fused.add(kernel.split("_")[1])
-    print(f"{name}, sm_{arch}: {count} kernels, parameters {widest} bytes, fused: {sorted(fused)}", flush=True)
-    return count, widest <= 4096 and not fused - ({"mean"} if "complex" in name else set())
+    flushing = sorted(set(re.findall(r"\b(?:add|sub|mul|div|rcp|min|max|cvt|setp?\.[lg][te]\b)\S*\.ftz\S*", ptx)))
+    found = f"parameters {widest} bytes, fused: {sorted(fused)}, flushing: {flushing}"
+    print(f"{name}, sm_{arch}: {count} kernels, {found}", flush=True)
+    return count, widest <= 4096 and not flushing and not fused - ({"mean"} if name == "complex128" else set())
 
 
 def check_for_amd(name, arch):

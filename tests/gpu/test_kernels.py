@@ -320,3 +320,15 @@ def test_cupys_bfloat16_is_rounded_once_and_moved_whole(comm, cupy, transport):
             assert x.dtype == bfloat16 and x.tobytes() == loop_over_ranks(terms, op).tobytes(), (n, algorithm, op)
         assert hpcdl.broadcast(cupy.asarray(terms[comm.rank]), comm).get().tobytes() == terms[0].tobytes()
         assert hpcdl.allgatherv(cupy.asarray(terms[comm.rank]), comm).get().tobytes() == np.stack(terms).tobytes()
+
+
+@pytest.mark.parametrize("dtype", ["float32", "complex64"])
+def test_cupys_arithmetic_has_the_hosts_bits_also_for_subnormal_numbers(comm, cupy, take_route, dtype):
+    """Only a real GPU could flush them. The emulator checks the formulas, and make test-nvrtc the instructions."""
+    take_route("nccl")
+    values = np.random.default_rng(comm.rank).normal(size=200) * np.repeat([1e-40, 1e-20, 1, 1e-42], 50)
+    x = values.astype("float32").view(dtype)
+    for op in ("mean", "prod", *["max"] * (dtype == "float32")):
+        right = hpcdl.allreduce(x.copy(), comm, op=op, algorithm="doubling")
+        found = hpcdl.allreduce(cupy.asarray(x), comm, op=op, algorithm="doubling")
+        assert read(found).tobytes() == right.tobytes(), op

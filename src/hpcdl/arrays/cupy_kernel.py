@@ -26,6 +26,36 @@ _EXPRESSIONS = {
     "lor": "total || term",
     "lxor": "!total != !term",
 }
+_FLOAT32_EXPRESSIONS = {
+    "sum": "plus(total, term)",
+    "mean": "plus(total, term)",
+    "prod": "times(total, term)",
+    "min": "is_below(total, term) ? total : term",
+    "max": "is_below(term, total) ? total : term",
+}
+_FLOAT32_ARITHMETIC = r"""
+#ifdef __CUDA_ARCH__
+#define BINARY(name, instruction, sign) __device__ inline float name(float a, float b) { \
+    float c; asm(instruction ".rn.f32 %0, %1, %2;" : "=f"(c) : "f"(a), "f"(b)); return c; }
+__device__ inline bool is_below(float a, float b) {
+    int c; asm("set.lt.s32.f32 %0, %1, %2;" : "=r"(c) : "f"(a), "f"(b)); return c; }
+#else
+#define BINARY(name, instruction, sign) __device__ inline float name(float a, float b) { return a sign b; }
+__device__ inline bool is_below(float a, float b) { return a < b; }
+#endif
+BINARY(plus, "add", +) BINARY(minus, "sub", -) BINARY(times, "mul", *) BINARY(over, "div", /)
+template <class C> __device__ C plus(C a, C b) { return C(plus(a.real(), b.real()), plus(a.imag(), b.imag())); }
+template <class C> __device__ C times(C a, C b) {
+    return C(minus(times(a.real(), b.real()), times(a.imag(), b.imag())),
+             plus(times(a.real(), b.imag()), times(a.imag(), b.real())));
+}
+template <class C> __device__ C over(C a, float b) {
+    float scale = over(1.0f, b);
+    return C(times(plus(a.real(), times(a.imag(), 0.0f)), scale), times(minus(a.imag(), times(a.real(), 0.0f)), scale));
+}
+"""
+"""Arithmetic on float32 and complex64 as NumPy does it. CuPy compiles for NVIDIA with `-ftz=true`, under which C's
+operators flush subnormal numbers to zero; a rank would then get another sum than one that adds on the host."""
 _IF_NAN = "(isnan(total) | isnan(term)) ? Total(__int_as_float(0x7fffffff))"
 """The minimum and maximum are NaN if any term is. Of 0 and -0 they give the later one, as on the host."""
 
@@ -40,14 +70,15 @@ def reduction_kernel(op: str, dtype: str, is_float32: tuple[bool, ...], *, divid
     import cupy
 
     *term_types, target_type = ("float32" if flag else "T" for flag in is_float32)
-    expression = _EXPRESSIONS[op]
+    is_single = dtype in (*HALVES, "float32", "complex64")
+    expression = (_FLOAT32_EXPRESSIONS if is_single else _EXPRESSIONS)[op]
     if op in ("min", "max") and "float" in dtype:
         expression = f"{_IF_NAN} : Total({expression})"
     lines = [f"typedef {'float' if dtype in (*HALVES, 'float32') else 'T'} Total;", "Total total = Total(x0), term;"]
     for number in range(1, len(term_types)):
         lines.append(f"term = Total(x{number}); total = Total({expression});")
     if divides:
-        lines.append("total = total / Total(divisor);")
+        lines.append("total = over(total, divisor);" if is_single else "total = total / Total(divisor);")
     is_hip = cupy.cuda.runtime.is_hip
     if is_hip and op == "prod" and dtype in HALVES:
         # Without this barrier, AMD's compiler multiplies and converts by fma(total, term, +0), which turns -0 into +0.
@@ -57,4 +88,6 @@ def reduction_kernel(op: str, dtype: str, is_float32: tuple[bool, ...], *, divid
     parameters = f"{terms}, float32 divisor", f"{target_type} target"
     # A fused multiply-add would round a complex product once where the host rounds twice.
     options = ("-ffp-contract=off",) if is_hip else ("--fmad=false",)
-    return cupy.ElementwiseKernel(*parameters, "\n".join(lines), f"hpcdl_{op}_of_{len(term_types)}", options=options)
+    name = f"hpcdl_{op}_of_{len(term_types)}"
+    preamble = _FLOAT32_ARITHMETIC if is_single else ""
+    return cupy.ElementwiseKernel(*parameters, "\n".join(lines), name, preamble=preamble, options=options)
