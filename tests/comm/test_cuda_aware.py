@@ -60,6 +60,22 @@ def test_mpi_gets_device_pointers_only_where_it_surely_reads_them(mpi, library, 
     assert found == [cuda, rocm]
 
 
+@pytest.mark.parametrize(
+    ("files", "pml", "is_aware"),
+    [
+        (["/lib/libucp.so.0"], None, False),
+        (["/lib/libucp.so.0", "/lib/ucx/libuct_rocm.so.0"], "ucx", False),
+        (["/lib/libucp.so.0"], "^cm", False),
+        (["/lib/libucp.so.0", "/lib/ucx/libuct_cuda.so.0"], None, True),
+        (["/lib/libucp.so.0"], "ob1", True),
+        (["/lib/libucp.so.0"], "^ucx", True),
+        (["/lib/libfabric.so.1"], None, True),
+    ],
+)
+def test_open_mpi_is_not_believed_if_its_ucx_lacks_cuda(files, pml, is_aware):
+    assert detect(*OPEN_5, [open_mpi(cuda=1)], {"OMPI_MCA_pml": pml} if pml else {}, files).aware == is_aware
+
+
 def test_the_reason_names_the_switch_that_is_off():
     assert "needs MPICH_GPU_SUPPORT_ENABLED=1" in detect(*CRAY, [], {}).reason
 

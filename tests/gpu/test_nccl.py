@@ -24,7 +24,7 @@ from hpcdl.arrays import nccl as binding
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.handoff import stream_ordered
 from hpcdl.cli.selftest.cases import put, read
-from hpcdl.comm import agreement, start_and_wait
+from hpcdl.comm import agreement, cuda, start_and_wait
 from hpcdl.comm.channel import channel
 from hpcdl.diagnostics import record
 from hpcdl.diagnostics.trace import Tracer
@@ -358,6 +358,19 @@ def test_a_trace_names_the_route(comm, library, with_nccl):
     hpcdl.plan_allreduce(library.ones(N), comm)()
     tracer = SimpleNamespace(_threads={}, _offset=0, start=0, rank=0)
     assert json.loads(Tracer._line(tracer, record.operations[-1]))["args"]["route"] == "NCCL"
+
+
+def test_mpi_gets_no_device_pointers_once_nccl_is_used(comm, library, with_nccl, monkeypatch):
+    monkeypatch.setattr(settings, "CUDA_AWARE", None)
+    monkeypatch.setattr(settings, "CUDA_IPC", False)
+    monkeypatch.setattr(cuda, "_detected", lambda rocm: cuda.Awareness(True, "it says so"))
+    monkeypatch.setattr(cuda, "is_nccl_used", False)
+    assert cuda.mpi_reads_devices()
+    hpcdl.allreduce(library.ones(N), comm)
+    assert (read(hpcdl.allreduce(library.ones(N), comm, algorithm="ring")) == comm.size).all()
+    assert last_route() == "staged"
+    monkeypatch.setattr(settings, "CUDA_AWARE", True)
+    assert cuda.mpi_reads_devices()
 
 
 def test_long_staged_arrays_warn_once_with_the_remedy(comm, library, fresh, monkeypatch):

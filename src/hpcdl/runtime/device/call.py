@@ -12,8 +12,8 @@ from mpi4py import MPI
 from hpcdl import settings
 from hpcdl.arrays import nccl
 from hpcdl.collectives.algorithm_spec import Writer
+from hpcdl.comm import cuda
 from hpcdl.comm.channel import Channel
-from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.comm.pending import kept_on_error
 from hpcdl.comm.progress import poll_until
 from hpcdl.errors import HpcdlError, in_step
@@ -96,7 +96,8 @@ class DeviceCall:
     def _native_reduction(self, script: Script, length: int) -> NativeReduction:
         """Return MPI's own all-reduce of the result array, or of a host copy if MPI cannot reduce it on the GPU."""
         target = self._arrays.target
-        if not mpi_reads_devices(self._turn.device.is_rocm) or native.mpi_differs_from_numpy(script.op, script.dtype):
+        is_cuda_aware = cuda.mpi_reads_devices(self._turn.device.is_rocm)
+        if not is_cuda_aware or native.mpi_differs_from_numpy(script.op, script.dtype):
             self._host_copy = np.empty(target.nbytes, np.uint8)
         vector = target if self._host_copy is None else None
         reduction = native.Reduction(self._channel, self._host_copy, vector, length, script.dtype, str(script.op))
@@ -119,6 +120,7 @@ class DeviceCall:
                 self._nccl_comm = outcome.communicator
                 self._mpi_transfer = None
                 self.route = routes.NCCL
+                cuda.is_nccl_used = True
                 self.scratch_bytes = self._nccl_launches.scratch_bytes
                 return
             if writer_named(algorithm) is Writer.NCCL:

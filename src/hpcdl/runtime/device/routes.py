@@ -14,7 +14,7 @@ from hpcdl.arrays.device import Device
 from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.channel import channel as channel_of
-from hpcdl.comm.cuda import awareness
+from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.logs import warn
 from hpcdl.runtime.compile.signature import AUTO, Preferred, writer_named
 from hpcdl.runtime.device import ipc, nccl_setup
@@ -106,7 +106,7 @@ def describe(comm: MPI.Comm | None, device: Device | None = None, algorithm: Any
     if not problem:
         caveat = " if its check at first use passes" if problem is None else ""
         return f"by NCCL {nccl.version()}{caveat}"
-    by_mpi = "by MPI on device pointers" if awareness(bool(device and device.is_rocm)).aware else ""
+    by_mpi = "by MPI on device pointers" if mpi_reads_devices(bool(device and device.is_rocm)) else ""
     by_mpi = by_mpi or "staged through host memory"
     may_use_ipc = channel and device and writer_named(algorithm) is not Writer.NATIVE and ipc.offer(channel, device)
     if may_use_ipc and ipc.works(comm):
