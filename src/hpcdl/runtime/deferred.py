@@ -50,6 +50,10 @@ class _Deferred(Work):
     def has_ended(self) -> bool:
         return self._error is not None or (self._work is not None and self._work.has_ended)
 
+    @property
+    def is_ordered(self) -> bool:
+        return True
+
     def drive(self) -> bool:
         """Advance the set-up, or the call once it has started, without blocking. Return whether anything moved."""
         if self._work is not None:

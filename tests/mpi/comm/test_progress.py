@@ -394,6 +394,46 @@ def test_a_first_call_does_not_hold_up_the_first_reduction_of_objects():
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.parametrize("is_first_call", [True, False])
+def test_one_rank_may_enter_the_first_reduction_of_objects_while_another_waits_for_a_call(new, is_first_call):
+    if not is_first_call:
+        hpcdl.barrier(new)
+    work = hpcdl.iallreduce(np.ones(1 << 22), new, algorithm="ring")
+    if new.rank:
+        work.wait()
+    assert new.allreduce(1) == 2 and (work.result() == 2).all()
+
+
+@pytest.mark.ranks(2)
+def test_the_first_reduction_of_objects_waits_for_no_call_that_a_peer_may_start_later(comm, new):
+    with hpcdl.plan_allreduce(np.ones(1), new) as plan:
+        starts = plan.start, lambda: hpcdl.iallreduce(np.ones(1), comm)
+        hpcdl.barrier(comm)
+        works = [start() for start in starts if new.rank]
+        assert new.allreduce(1) == 2
+        assert hpcdl.waitall(works or [start() for start in starts]) == [2, 2]
+
+
+FINALIZE_BY_NAME = """
+from mpi4py.MPI import Finalize
+import hpcdl
+from hpcdl.comm.progress import engine
+from mpi4py import MPI
+
+hpcdl.ibarrier().wait()
+is_alive = engine._thread.is_alive
+MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: print(is_alive())), True)  # MPI_Finalize's first act
+Finalize()
+"""
+
+
+@pytest.mark.thorough
+def test_an_imported_finalize_stops_the_progress_thread_before_mpi_ends():
+    done = run_ranks(2, "-c", FINALIZE_BY_NAME, timeout_s=HANG_S)
+    assert (done.returncode, done.stdout.count("False")) == (0, 2), done
+
+
+@pytest.mark.ranks(2)
 def test_a_call_whose_start_is_interrupted_does_not_stay_in_flight(comm, monkeypatch):
     def interrupt():
         monkeypatch.undo()
