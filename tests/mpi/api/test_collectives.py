@@ -153,7 +153,7 @@ def test_choose_names_an_algorithm_that_serves(comm: MPI.Intracomm) -> None:
         for nbytes in (0, 8, 1 << 10, 1 << 20, 1 << 30):
             name = hpcdl.choose(nbytes, comm, collective=collective, kind=kind, dtype=dtype)
             assert name in able
-            getattr(hpcdl, collective)(np.ones(5, dtype), comm, algorithm=name)
+            call(collective, "plain", np.ones(5, dtype), comm, algorithm=name)
     if comm.size > 2:  # on two the algorithms are one
         assert hpcdl.choose(8, comm, kind="device") == "stream"
     assert comm.size == 1 or hpcdl.choose(1 << 20, comm, kind="shared") == "shared"
