@@ -580,7 +580,7 @@ FAULTS = [Fault(*row) for row in [
      "        pass"),
     ("a first reduction of objects withholds the shards",
      "torch/sharded/overlap.py", "mpi/torch/test_torch_sharded_unseen",
-     "    before_first_reduction(_wait_quietly)",
+     "    before_first_reduction(lambda _: _wait_quietly())",
      "    pass"),
     ("an interrupted step leaves the parameters guarded",
      "torch/sharded/coordinator.py", "mpi/torch/test_torch_sharded_unseen",

@@ -30,6 +30,7 @@ from hpcdl.comm.descriptors import raise_open_file_limit
 from hpcdl.comm.duplicate import DuplicationSteps, duplicate
 from hpcdl.comm.launch import world_size_warning
 from hpcdl.comm.memory import Place, lent, lent_ranges
+from hpcdl.comm.object_reductions import before_first_reduction
 from hpcdl.comm.peer_info import introduce, local_peer_info
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.position import Position
@@ -480,6 +481,7 @@ def _set_up_process() -> None:
     # A program's own MPI_Finalize begins by deleting the attributes of COMM_SELF.
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _on_finalize()), True)
     stop_before_finalize()
+    before_first_reduction(_complete_started_calls)
     # Finalisers of the parent's garbage, as of a plan, call MPI, whose locks a thread may have held at the fork.
     os.register_at_fork(after_in_child=gc.freeze)
     # At an implicit finalize no attribute is deleted: MPICH would complain of persistent requests. Only what is local
@@ -489,6 +491,18 @@ def _set_up_process() -> None:
         raise_open_file_limit(MPI.COMM_WORLD.size)
     if warning := world_size_warning(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0]):
         warn(warning)
+
+
+def _complete_started_calls(comm: MPI.Comm) -> None:
+    """Wait for this rank's non-blocking collectives on a communicator, before mpi4py stops the progress thread.
+
+    By MPI's order of collectives, the other ranks start them before they enter its next one.
+    """
+    attached = comm.Get_attr(_keyval)
+    for work, owner in in_flight.copy().items():
+        if attached is not None and owner is attached and getattr(work, "is_ordered", False):
+            with suppress(Exception):  # the program's own wait raises it again
+                work.wait()
 
 
 def _on_finalize() -> None:

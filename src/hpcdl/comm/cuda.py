@@ -17,15 +17,24 @@ GPU_SUPPORT_CUDA, GPU_SUPPORT_HIP = 0, 2
 
 
 class Awareness(NamedTuple):
-    """Whether MPI gets device pointers, and why."""
+    """Whether MPI can take device pointers, and why."""
 
     aware: bool
     reason: str
 
 
+is_nccl_used = False
+"""Whether NCCL has carried a call of this process."""
+
+
 def mpi_reads_devices(rocm: bool = False) -> bool:
-    """Return whether MPI gets CUDA or `rocm` pointers. Ranks may differ, as they send the same bytes either way."""
-    return _detected(rocm).aware if settings.CUDA_AWARE is None else settings.CUDA_AWARE
+    """Return whether MPI gets CUDA or `rocm` pointers. Ranks may differ, as they send the same bytes either way.
+
+    By default it gets none once NCCL is used: the two can deadlock when both move device memory.
+    """
+    if settings.CUDA_AWARE is not None:
+        return settings.CUDA_AWARE
+    return not is_nccl_used and _detected(rocm).aware
 
 
 def awareness(rocm: bool = False) -> Awareness:
@@ -39,7 +48,8 @@ def awareness(rocm: bool = False) -> Awareness:
 def _detected(rocm: bool) -> Awareness:
     from mpi4py import MPI  # which starts MPI: it must not be asked earlier
 
-    return detect(MPI.get_vendor(), MPI.Get_library_version(), _mpi_libraries(), os.environ, rocm=rocm)
+    files = _loaded_files()
+    return detect(MPI.get_vendor(), MPI.Get_library_version(), _mpi_libraries(files), os.environ, files, rocm=rocm)
 
 
 def detect(
@@ -47,16 +57,22 @@ def detect(
     description: str,
     libraries: Sequence[Any],
     environ: Mapping[str, str],
+    files: Sequence[str] = (),
     *,
     rocm: bool = False,
 ) -> Awareness:
-    """Decide from mpi4py's `get_vendor` and `Get_library_version`, the loaded libraries and the environment."""
+    """Decide from mpi4py's `get_vendor` and `Get_library_version`, the loaded libraries and the environment.
+
+    `files` are the paths of all that the process has loaded.
+    """
     (name, version), description = vendor, description.lower()
     if "cray mpich" in description:  # with the switch on and its GPU transport not linked, MPI_Init aborts
         return _from_variable("Cray MPICH", "MPICH_GPU_SUPPORT_ENABLED", environ)
     if name == "Open MPI" and version < (5,):
         return Awareness(False, "Open MPI before version 5 reports how it was built, not whether GPU support is on")
     answer = _query_libraries(libraries, rocm)
+    if name == "Open MPI" and answer.aware and _ucx_lacks_module("rocm" if rocm else "cuda", files, environ):
+        return Awareness(False, "Open MPI supports this GPU, but its UCX has not loaded a module for it")
     if "mvapich" in f"{name.lower()} {description}":
         variable = "MV2_USE_ROCM" if rocm else "MV2_USE_CUDA"
         # A build without GPU support ignores the switch. Its description has the options it was configured with.
@@ -66,6 +82,15 @@ def detect(
         if is_built_for_gpus and ("mvapich2" in f"{name.lower()} {description}" or variable in environ):
             return _from_variable("MVAPICH", variable, environ)
     return answer
+
+
+def _ucx_lacks_module(module: str, files: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Return whether UCX may carry Open MPI's messages without this module. Open MPI's query does not ask UCX."""
+    layers = environ.get("OMPI_MCA_pml", "^")  # a list of those to use, or after ^ of those not to
+    may_use_ucx = ("ucx" in layers) != layers.startswith("^")
+    names = [Path(file).name for file in files]
+    has_ucx = any(name.startswith("libucp") for name in names)
+    return may_use_ucx and has_ucx and not any(name.startswith(f"libuct_{module}") for name in names)
 
 
 def _from_variable(mpi: str, variable: str, environ: Mapping[str, str]) -> Awareness:
@@ -93,13 +118,18 @@ def _from_query(function: str, aware: bool) -> Awareness:
     return Awareness(aware, f"{function} says {'yes' if aware else 'no'}")
 
 
-def _mpi_libraries() -> list[ctypes.CDLL]:
+def _loaded_files() -> list[str]:
+    """Return the paths of the files that this process has mapped; none where the system does not list them."""
+    maps = Path("/proc/self/maps")
+    lines = maps.read_text(errors="replace").splitlines() if maps.exists() else []
+    return sorted({line[line.index("/") :] for line in lines if "/" in line})
+
+
+def _mpi_libraries(files: Sequence[str]) -> list[ctypes.CDLL]:
     """Return the process itself and its loaded libmpi* libraries, whose symbols it need not expose."""
     libraries = [ctypes.CDLL(None)]
-    maps = Path("/proc/self/maps")
-    if maps.exists():
-        loaded = {line[line.index("/") :] for line in maps.read_text().splitlines() if "/libmpi" in line}
-        for path in sorted(loaded):
+    for path in files:
+        if "/libmpi" in path:
             with suppress(OSError):  # replaced since it was loaded
                 libraries.append(ctypes.CDLL(path))
     return libraries

@@ -17,8 +17,8 @@ from mpi4py import MPI
 METHODS = ("reduce", "allreduce", "scan", "exscan")
 
 
-def before_first_reduction(action: Callable[[], object]) -> None:
-    """Call `action` before this rank's first reduction of objects on each communicator."""
+def before_first_reduction(action: Callable[[MPI.Comm], object]) -> None:
+    """Call `action` with each communicator, before this rank's first reduction of objects on it."""
     keyval = MPI.Comm.Create_keyval()  # like mpi4py's own, a duplicate does not inherit it
 
     def wrap(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -26,7 +26,7 @@ def before_first_reduction(action: Callable[[], object]) -> None:
         def reduction(self: MPI.Comm, *arguments: Any, **keywords: Any) -> Any:
             if not self or self.Get_attr(keyval):
                 return method(self, *arguments, **keywords)
-            action()
+            action(self)
             result = method(self, *arguments, **keywords)
             self.Set_attr(keyval, True)
             return result

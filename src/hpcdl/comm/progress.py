@@ -6,6 +6,7 @@ calls, for which no thread waits. It also runs the jobs of `comm/background_jobs
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections import deque
@@ -14,13 +15,14 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import wraps
 from itertools import count
+from types import ModuleType
 from typing import Any, Literal, Protocol, TypeVar
 
 from mpi4py import MPI
 
 from hpcdl.arrays.device import latest_gpu, leave_device_unchosen
 from hpcdl.comm.backoff import SHORTEST_NAP_S, Backoff
-from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.comm.cuda import awareness
 from hpcdl.comm.pending import keep_past_exit
 from hpcdl.comm.pump import pump
 from hpcdl.comm.signals import signals_postponed
@@ -147,7 +149,7 @@ def _bind_gpu() -> None:
     Any call of MPI advances all messages. UCX up to 1.18 copies in the calling thread's CUDA context, and fails if
     there is none, as on a new thread.
     """
-    if (device := latest_gpu()) and mpi_reads_devices(device.is_rocm):
+    if (device := latest_gpu()) and awareness(device.is_rocm).aware:
         with suppress(RuntimeError):  # the GPU has failed, which the calls on it raise
             device.bind_context()
 
@@ -397,7 +399,10 @@ def stop_before_finalize() -> None:
         engine.stop()
         finalize()
 
-    MPI.Finalize = stop_and_finalize
+    # That is mpi4py's module, and those that have imported the name from it. A lazy module must not be touched.
+    for module in list(sys.modules.values()):
+        if type(module) is ModuleType and vars(module).get("Finalize") is finalize:
+            vars(module)["Finalize"] = stop_and_finalize
 
 
 def has_threads() -> bool:

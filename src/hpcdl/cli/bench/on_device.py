@@ -14,7 +14,7 @@ from hpcdl.cli.bench.host_cases import NATIVE, OUT_OF_PLACE, BenchOptions, Name,
 from hpcdl.cli.bench.measure import Competitor, Contents, timed
 from hpcdl.cli.bench.nccl import Nccl, nccl
 from hpcdl.cli.collective_errors import Refused
-from hpcdl.comm.cuda import mpi_reads_devices
+from hpcdl.comm.cuda import awareness
 from hpcdl.comm.waits import watched
 from hpcdl.tuning.model import Shape, serves
 
@@ -87,7 +87,7 @@ def begin_on_device(
 
 def _all_aware(comm: MPI.Intracomm, gpu: Gpu) -> bool:
     """Return whether MPI accepts device pointers on all ranks (a collective call)."""
-    return all(watched(comm).allgather(mpi_reads_devices(gpu.device.is_rocm)))
+    return all(watched(comm).allgather(awareness(gpu.device.is_rocm).aware))
 
 
 class Mirrored:

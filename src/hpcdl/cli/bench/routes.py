@@ -19,6 +19,7 @@ from hpcdl.cli.bench.measure import Contents, timed
 from hpcdl.cli.bench.on_device import MOST_RANKS_IN_FLOAT16, Mirrored, competitor
 from hpcdl.cli.bench.report import format_cell
 from hpcdl.cli.collective_errors import Refused, in_a_line, rest
+from hpcdl.comm import cuda
 from hpcdl.comm.cuda import awareness
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import watched
@@ -77,11 +78,14 @@ def forced(comm: MPI.Intracomm, route: str) -> Iterator[None]:
     routes.stay_quiet()
     previous = settings.CUDA_AWARE
     settings.CUDA_AWARE = False if route == routes.STAGED else previous
+    was_nccl_used = cuda.is_nccl_used
+    cuda.is_nccl_used = False  # the routes are timed one at a time
     try:
         with routes.switched(comm, route == routes.NCCL), ipc.switched(comm, route == routes.IPC):
             yield
     finally:
         settings.CUDA_AWARE = previous
+        cuda.is_nccl_used |= was_nccl_used
 
 
 def plan_on(comm: MPI.Intracomm, gpu: Gpu, route: str, x: Array, **options: object) -> Plan | str:

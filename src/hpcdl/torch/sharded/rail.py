@@ -82,7 +82,8 @@ class Rail(NamedTuple):
         if self.comm.size == 1:
             return
         if _are_equal(shards):
-            yield call("allgather", flat[_covering_slice(shards)], self.comm, algorithm=self.algorithm, is_last=is_last)
+            whole = flat[_covering_slice(shards)]
+            yield call("allgather", whole, self.comm, algorithm=self.algorithm, out=whole, is_last=is_last)
             return
         for parts in _common(flat, shards):
             staged = flat.new_empty(len(parts), len(parts[0]))
