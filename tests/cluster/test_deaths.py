@@ -30,10 +30,15 @@ AT_ONCE = ["destroys:blocking:2", "exits:asynchronous:2", "raises:recv:2", "kill
 BETWEEN = [f"{event}:{call}:{2 + i % 2}:before" for i, event in enumerate(EVENTS) for call in CALLS]
 IN_NEW_GROUP = [f"killed:{call}:{size}" for call in ("meeting", "creating", "opening") for size in (2, 3)]
 DURING = [f"killed:{call}:2:{ms}" for call in ("buckets", "long", "asynchronous", "shift") for ms in (3, 17, 31, 59)]
+OWN_CALLS = "allreduce iallreduce barrier alltoallv plan ddp checkpoint send recv polled posted posted_irecv".split()  # noqa: SIM905
+OWN = [f"{event}:own_{call}:2:before" for event in ("killed", "raises") for call in OWN_CALLS]
+"""hpcdl's own calls, in place of torch's."""
 LIBFABRIC = libfabric.mpich_variables({})
 TABLE = {
     "pairs": (PAIRS, {}),
     "sample": ([*AT_ONCE[:2], "killed:posted:2:before"], {}),
+    "own-sample": (["killed:own_plan:2:before", "killed:own_posted:2:before"], {}),
+    "own-all": (OWN, {}),
     "posted": ([f"{event}:posted:2:before" for event in EVENTS], {}),
     "at_once": (AT_ONCE, {}),
     "libfabric": (PAIRS[:2], LIBFABRIC),
@@ -45,7 +50,7 @@ TABLE = {
 
 
 @pytest.mark.parametrize("part", TABLE)
-@pytest.mark.exhaustive(only=["posted", "between", "new_group", "during", "pairs", "at_once", "libfabric"])
+@pytest.mark.exhaustive(only=["posted", "between", "new_group", "during", "pairs", "at_once", "libfabric", "own-all"])
 def test_when_a_rank_on_another_host_dies_the_survivors_fare_as_with_gloo(tmp_path, part):
     pytest.importorskip("torch")
     cases, variables = TABLE[part]

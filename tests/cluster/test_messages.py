@@ -1,4 +1,4 @@
-"""The tests of the backend's messages, with each rank on a host of its own. HPCDL_NODES leaves MPI in shared memory."""
+"""The tests of messages, with each rank on a host of its own. HPCDL_NODES leaves MPI in shared memory."""
 
 import re
 import subprocess
@@ -14,6 +14,11 @@ from hpcdl.testing.launch import environment, is_open_mpi
 pytestmark = [pytest.mark.thorough, pytest.mark.skipif(bool(missing()), reason=missing())]
 
 TESTS = Path(__file__).parents[1]
+OWN_TESTS = [
+    "an_arrived_message_from_any_source_is_received_whole_or_refused",
+    "receives_from_any_source_and_from_a_rank_take_their_messages_in_mpis_order",
+]
+"""Those of hpcdl's own messages. The others are the backend's."""
 LAUNCHER = """
 import os, pathlib, sys
 sys.path.append({tests!r})
@@ -31,7 +36,8 @@ def test_messages_pass_their_tests_over_tcp(tmp_path, ranks):
     launcher = tmp_path / "launcher.py"
     launcher.write_text(LAUNCHER.format(tests=str(TESTS), mpi="openmpi" if is_open_mpi() else "mpich"))
     files = [TESTS / "mpi" / "torch" / f"test_torch_backend{name}.py" for name in ("", "_messages")]
-    chosen = f"message and np{ranks} and not between_nodes"  # that test sets the nodes itself
+    files += [f"{TESTS / 'mpi' / 'api' / 'test_messages.py'}::test_{name}" for name in OWN_TESTS]
+    chosen = f"message and np{ranks} and not (between_nodes or unposted)"  # these set the nodes themselves
     command = [sys.executable, "-m", "pytest", "-v", "-p", "no:cacheprovider", "-k", chosen, *files]
     env = environment() | {"MPIEXEC": f"{sys.executable} {launcher}"}
     with Hosts(ranks, rate=""), (log := tmp_path / "log").open("w") as file:

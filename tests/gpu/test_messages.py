@@ -111,10 +111,15 @@ def test_a_message_may_be_longer_than_the_pool(comm, library, monkeypatch, can_p
 
 
 def test_a_message_that_is_too_long_raises(comm, library):
-    peer = 1 - comm.rank  # from any source, MPICH cuts a message that has arrived already, without an error
     with pytest.raises(MPI.Exception) as caught:
-        hpcdl.sendrecv(library.ones(4), peer, peer, comm, out=library.ones(3))
+        hpcdl.sendrecv(library.ones(4), 1 - comm.rank, comm=comm, out=library.ones(3))
     assert caught.value.Get_error_class() == MPI.ERR_TRUNCATE
+
+
+def test_an_array_in_fortran_order_is_refused(comm, library):
+    for call in (hpcdl.isend, hpcdl.irecv, hpcdl.sendrecv):
+        with pytest.raises(hpcdl.UnsupportedArrayError, match="Fortran order"):
+            call(library.ones(6).reshape(2, 3).T, 1 - comm.rank, comm=comm)
 
 
 def test_a_stream_that_is_being_captured_is_refused(comm, library, emulator):

@@ -25,7 +25,7 @@ import torch
 import torch._dynamo
 import torch.distributed as dist
 
-import hpcdl.torch.backend.world  # noqa: F401  # once for all forks
+import hpcdl.torch.backend.world  # once for all forks
 from hpcdl.launch.bootstrap import open_mpi, process
 
 sys.path.append(str(Path(__file__).parents[1]))
@@ -108,15 +108,69 @@ def shift(x):
     dist.barrier()
 
 
-def receive_in_vain(x):
+def receive_in_vain(x, receive=dist.recv):
     try:
-        dist.recv(x.fill_(-1), 1)
+        receive(x.fill_(-1), 1)
     finally:
         assert x.eq(-1).all()
 
 
+OWN_CALLS = {
+    "allreduce": "long",
+    "iallreduce": "long",
+    "barrier": "blocking",
+    "alltoallv": "blocking",
+    "plan": "long",
+    "ddp": "buckets",
+    "checkpoint": "objects",
+    "send": "send",
+    "recv": "recv",
+    "polled": "recv",
+    "posted": "posted",
+    "posted_irecv": "posted",
+}
+"""hpcdl's own calls, as own_NAME, each with the call that gloo makes in its place."""
+
+
+def prepared_own(call, rank):
+    """Like `prepared`, for one of OWN_CALLS."""
+    long, size = torch.ones(1 << 20), dist.get_world_size()
+    if call.startswith("posted"):
+        hpcdl.sendrecv(long, 1 - rank, 1 - rank)
+        receive = hpcdl.recv if call == "posted" else lambda x, source: hpcdl.irecv(x, source).wait()
+        return UNFINISHED.append(hpcdl.isend(long, 0)) if rank == 1 else lambda: receive_in_vain(long, receive)
+    if call in ("send", "recv"):
+        return lambda: getattr(hpcdl, call)(long, 1)
+    if call == "polled":
+        return lambda: poll(hpcdl.irecv(long))
+    if call == "ddp":
+        model = hpcdl.torch.DistributedDataParallel(torch.nn.Linear(600, 600))
+    plan = hpcdl.plan_allreduce(long) if call == "plan" else None
+    checkpoint = f"checkpoint-{int(hpcdl.broadcast(torch.tensor(os.getpid())))}"
+    run = {
+        "allreduce": lambda: hpcdl.allreduce(long),
+        "iallreduce": lambda: hpcdl.iallreduce(long).wait(),
+        "barrier": hpcdl.barrier,
+        "alltoallv": lambda: hpcdl.alltoallv(long[: 1000 * size], counts=[1000] * size),
+        "plan": plan,
+        "ddp": lambda: model(torch.ones(600)).sum().backward(),
+        "checkpoint": lambda: hpcdl.torch.save_checkpoint(checkpoint, model=torch.nn.Linear(2, 2)),
+    }[call]
+    run()  # from now on the shortcuts know the call
+    return run
+
+
+def poll(work):
+    while not work.is_completed():
+        time.sleep(0.01)
+    work.wait()
+
+
 def prepared(call, rank):
     """Do what takes all ranks, and return the survivors' call."""
+    if call.startswith("own_"):
+        name = call.removeprefix("own_")
+        return prepared_own(name, rank) if is_hpcdl() else prepared(OWN_CALLS[name], rank)
     x, long = torch.ones(4), torch.ones(1 << 20)
     if call in ("backward", "buckets"):
         width = 4 if call == "backward" else 600

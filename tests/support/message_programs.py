@@ -22,7 +22,7 @@ LAYOUTS = {
     # From the number of elements, the shape of a whole array and the view of it that is sent or received.
     "contiguous": (lambda n: (n + 2,), lambda whole: whole[1:-1]),
     "column": (lambda n: (n, 3), lambda whole: whole[:, 1]),
-    "transposed": (lambda n: (n // 2, 2), lambda whole: whole.T),
+    "transposed": (lambda n: (n // 2, 3), lambda whole: whole[:, :2].T),
 }
 
 

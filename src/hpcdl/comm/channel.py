@@ -24,6 +24,7 @@ from hpcdl import settings
 from hpcdl.arrays.device_errors import suppress_lasting_errors
 from hpcdl.arrays.pinned import Pool
 from hpcdl.comm import flush, queues, start_and_wait
+from hpcdl.comm.absence import known_ends, require_members, require_ranks
 from hpcdl.comm.coding import Coder
 from hpcdl.comm.creation import creation_steps
 from hpcdl.comm.descriptors import raise_open_file_limit
@@ -40,6 +41,7 @@ from hpcdl.comm.start_and_wait import Message, Prepared, Queued, Started, code_o
 from hpcdl.comm.tags import Tags
 from hpcdl.comm.waits import counts_of, identify, waiting, watched
 from hpcdl.diagnostics import watch
+from hpcdl.diagnostics.exits import Exits, end_listeners
 from hpcdl.diagnostics.job_abort import ends_job
 from hpcdl.diagnostics.record import ENDED, NUMBER, RUN, About, begin, copied, now
 from hpcdl.errors import HpcdlError
@@ -279,6 +281,14 @@ class Channel(watch.ChannelCounts):
         """Return whether that rank has announced to the watchdog that its program is exiting."""
         return watch.has_left(self.peers[rank].rank)
 
+    def require_members_for_run(self, number: int) -> None:
+        """Raise RankEndedError if the run that plan `number` begins needs a rank that is known to have ended.
+
+        On one node the run may go ahead: shared memory outlives the rank, which may have done its part.
+        """
+        if known_ends and len(self.nodes) > 1:
+            require_members(self, number, self.plan_runs().get(number, 0), "a plan")
+
     def interrupt(self, error: BaseException, *arrays: object) -> None:
         """Mark the channel and its plans as unusable after an error, unless all ranks raise it.
 
@@ -422,10 +432,11 @@ last_lookup = _LastLookup()
 last_lookup.clear()
 
 
-def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
+def channel(comm: MPI.Comm | None = None, waits: bool = True, is_call: bool = False) -> Channel:
     """Return the channel of an intracommunicator, by default COMM_WORLD. The first call is collective.
 
-    Without `waits` it may still be `opening`. Raise HpcdlError if it was interrupted.
+    Without `waits` it may still be `opening`. Raise HpcdlError if it was interrupted. With `is_call` a collective is
+    about to begin: raise RankEndedError if that needs a rank that is known to have ended.
     """
     attached: Any
     recent = last_lookup.recent
@@ -441,12 +452,16 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
         raise TypeError(f"comm must be an mpi4py intracommunicator, got {comm!r}")
     attached = None if _keyval == MPI.KEYVAL_INVALID else comm.Get_attr(_keyval)
     if attached is None:
+        require_ranks(comm, range(comm.size), "the first collective on a communicator")
         attached = attach_channel(comm, blocking=waits)
     if waits and attached.opening is not None:
         attached.wait_until_open()
     if attached.interrupted:
         raise_interrupted(attached.cause, attached.failure)
-    if attached.opening is None:
+    if known_ends and attached.opening is None and known_ends[0].absent(attached, range(attached.size)):
+        if is_call:  # and the channel is not cached, so that each call comes here
+            require_members(attached, attached.last_number + 1, 0, "a collective")
+    elif attached.opening is None:
         if len(recent) >= _RECENT_COMMUNICATORS:
             recent.clear()
         last_lookup.comm_and_channel = recent[id(original_comm)] = original_comm, attached
@@ -455,9 +470,8 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True) -> Channel:
 
 def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
     """Return a communicator's channel, which is created unless another thread has done so."""
+    set_up_process()
     with _attach_lock:
-        if _keyval == MPI.KEYVAL_INVALID:
-            _set_up_process()
         attached: Any = comm.Get_attr(_keyval)
         if attached is None:
             comm.Set_attr(_keyval, attached := Channel(comm, blocking=blocking))
@@ -472,6 +486,13 @@ def raise_interrupted(cause: str, failure: HpcdlError | None = None) -> NoReturn
     )
 
 
+def set_up_process() -> None:
+    """Prepare this process for channels and for the progress thread, unless that has been done."""
+    with _attach_lock:
+        if _keyval == MPI.KEYVAL_INVALID:
+            _set_up_process()
+
+
 def _set_up_process() -> None:
     """Create the attribute key for channels, and install the hooks for finalize, fork and exit."""
     global _keyval
@@ -480,6 +501,7 @@ def _set_up_process() -> None:
     # A program's own MPI_Finalize begins by deleting the attributes of COMM_SELF.
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _on_finalize()), True)
     stop_before_finalize()
+    end_listeners.append(_on_end_of_rank)
     # Finalisers of the parent's garbage, as of a plan, call MPI, whose locks a thread may have held at the fork.
     os.register_at_fork(after_in_child=gc.freeze)
     # At an implicit finalize no attribute is deleted: MPICH would complain of persistent requests. Only what is local
@@ -489,6 +511,18 @@ def _set_up_process() -> None:
         raise_open_file_limit(MPI.COMM_WORLD.size)
     if warning := world_size_warning(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0]):
         warn(warning)
+
+
+def _on_end_of_rank(exits: Exits) -> None:
+    """Turn calls away from the shortcuts, which test for no rank's end. It runs on a thread of the watchdog."""
+    if ends_job():
+        return
+    known_ends[:] = [exits]
+    last_lookup.clear()
+    for open_channel in copied(_channels):
+        if len(open_channel.nodes) > 1 and exits.absent(open_channel, range(open_channel.size)):
+            for plan in copied(open_channel.plans):
+                plan.leave_shortcut()
 
 
 def _on_finalize() -> None:

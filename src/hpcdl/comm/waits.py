@@ -55,6 +55,7 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: boo
     If it is not `collective`, as for a message, a watched collective must follow. Yield False if no rank `has_data`, so
     that the call can be skipped.
     """
+    from hpcdl.comm.absence import require_members, require_ranks
     from hpcdl.comm.pending import keep_alive
     from hpcdl.comm.start_and_wait import Message
     from hpcdl.diagnostics import job_abort, record, watch
@@ -63,9 +64,12 @@ def waiting(comm: MPI.Comm, call: str, *, collective: bool = True, has_data: boo
         yield True
         return
     counts = counts_of(comm)
-    if not counts.key:
-        watch.watch()  # no channel has started it yet
     number = counts.last_number + 1
+    if counts.key:
+        require_members(counts, number, 0, call)
+    else:
+        watch.watch()  # no channel has started it yet
+        require_ranks(comm, range(comm.size), call)
     if collective:
         counts.last_number = number
     operation = record.begin(record.About(f"{call} in {_caller_name()}", counts.key), number, 0, None)

@@ -2,7 +2,9 @@
 
 import array
 import gc
+import itertools
 import os
+import random
 import threading
 import time
 import tracemalloc
@@ -17,6 +19,8 @@ from mpi4py import MPI
 
 import hpcdl
 from hpcdl.comm.progress import in_flight
+from hpcdl.comm.receive import Receive
+from hpcdl.comm.unposted import unposted
 from hpcdl.runtime import point_to_point
 
 pytestmark = pytest.mark.ranks(2)
@@ -31,6 +35,17 @@ def fresh(comm):
     yield duplicate
     if duplicate:
         duplicate.Free()
+
+
+@pytest.fixture(params=["as_is", "unposted"])
+def matching(request, monkeypatch):
+    """Who matches a non-blocking receive from any source: as on these nodes, or hpcdl as it does between nodes."""
+    if request.param == "unposted":
+        if MPI.get_vendor()[0] == "Open MPI":
+            pytest.skip("only MPICH's receives are left unposted")
+        monkeypatch.setattr("hpcdl.comm.unposted.is_ucx_between_nodes", lambda: True)
+    yield
+    assert not unposted
 
 
 @pytest.mark.ranks(2, 3)
@@ -73,13 +88,13 @@ def test_a_long_tensor_is_swapped_in_place(comm):
 def test_every_kind_of_array_travels_as_its_bytes_in_c_order(comm):
     records = np.array([(1, 2.5, b"abc"), (4, 5.5, b"de")], "i2,f4,S3")
     grid = np.arange(6.0).reshape(2, 3)
-    arrays = [records, grid[::-1], np.asfortranarray(grid), grid.astype(">f4"), np.array(["ab", "c"]), np.array(2.5)]
+    arrays = [records, grid[::-1], grid[:, :2].T, grid.astype(">f4"), np.array(["ab", "c"]), np.array(2.5)]
     arrays += [np.float32(3), np.broadcast_to(np.int8(1), (2, 2)), b"bytes", array.array("i", [1, 2]), grid > 2]
     for x in arrays:
         expected = np.array(memoryview(x) if isinstance(x, bytes) else x, order="C")
         if comm.rank == 0:
             hpcdl.send(x, 1, comm)
-            assert hpcdl.recv(np.zeros_like(expected, order="F"), 1, comm).tobytes() == expected.tobytes()
+            assert hpcdl.recv(np.zeros_like(expected), 1, comm).tobytes() == expected.tobytes()
         else:
             comm.Recv(raw := bytearray(expected.nbytes), 0)
             comm.Send(raw, 0)
@@ -98,7 +113,7 @@ def test_tensors_of_any_type_travel_and_autograd_notices_a_receive(comm):
     peer = 1 - comm.rank
     for dtype in (torch.bfloat16, torch.float8_e4m3fn):
         x = torch.full((2, 3), comm.rank + 1.0).to(dtype)
-        assert hpcdl.sendrecv(x.T, peer, peer, comm).float().unique().tolist() == [peer + 1]
+        assert hpcdl.sendrecv(x[:, :2].T, peer, peer, comm).float().unique().tolist() == [peer + 1]
     lazy = torch.tensor([1j]).conj()
     assert hpcdl.sendrecv(lazy, peer, peer, comm, out=np.zeros(1, "complex64")) == -1j
     weight = torch.ones(3, requires_grad=True)
@@ -117,11 +132,10 @@ def test_the_defaults_are_the_world_any_source_and_any_tag(comm):
 
 
 def test_the_length_of_a_message_beyond_32_bits_is_known(comm):
-    lengths = []
     request = SimpleNamespace(Test=lambda status: status.Set_elements(MPI.BYTE, 3 << 30) or True)
-    buffer = SimpleNamespace(complete=lambda nbytes: lengths.append(nbytes) or True)
-    point_to_point.MessageWork(request, (comm, 0, 0), buffer, np.zeros(1)).wait()
-    assert lengths == [3 << 30]
+    receive = Receive(SimpleNamespace(Irecv=lambda *_: request), 0, 0, None, 4 << 30, None, None)
+    receive.post()
+    assert receive.Test() and receive.length == 3 << 30
 
 
 def test_a_contiguous_array_is_not_copied(comm):
@@ -149,7 +163,7 @@ def test_the_arrays_of_a_sendrecv_may_overlap(comm):
 
 @pytest.mark.parametrize("step", [1, 2])
 def test_a_message_that_is_too_long_raises_at_every_wait(fresh, step):
-    peer = 1 - fresh.rank  # from any source, MPICH cuts a message that has arrived already, without an error
+    peer = 1 - fresh.rank
     send = fresh.Isend(np.ones(6), peer)
     fresh.Probe(peer)
     work = hpcdl.irecv(np.zeros(3 * step)[::step], peer, fresh)
@@ -160,6 +174,108 @@ def test_a_message_that_is_too_long_raises_at_every_wait(fresh, step):
     with pytest.raises(MPI.Exception):
         hpcdl.sendrecv(np.ones(6), peer, peer, fresh, out=np.zeros(3 * step)[::step])
     assert work.is_completed() and hpcdl.sendrecv(np.array(fresh.rank), peer, comm=fresh) == peer
+
+
+RECEIVES = {
+    "recv": hpcdl.recv,
+    "irecv": lambda x, source, comm: hpcdl.irecv(x, source, comm).result(),
+    "sendrecv": lambda x, source, comm: hpcdl.sendrecv(b"", MPI.PROC_NULL, source, comm, out=x),
+}
+
+
+@pytest.mark.parametrize("call", RECEIVES)
+def test_an_arrived_message_from_any_source_is_received_whole_or_refused(fresh, matching, call):
+    peer = 1 - fresh.rank
+    for length, step in itertools.product((4, 2000, LONG), (1, 2)):
+        for room, source in (length, None), (length // 2, None), (length // 2, peer):
+            memory = np.zeros(step * length)
+            send = fresh.Isend(np.ones(length), peer)
+            fresh.Probe(peer)
+            if room == length:
+                assert RECEIVES[call](memory[::step], source, fresh).all()
+            else:
+                with pytest.raises(MPI.Exception) as caught:
+                    RECEIVES[call](memory[: step * room : step], source, fresh)
+                assert caught.value.Get_error_class() == MPI.ERR_TRUNCATE and not memory[step * room :].any()
+            send.Wait()
+
+
+def drawn_receives(rng, tags):
+    """Return a pattern for a receive of each message, in an order in which each finds one."""
+    patterns, left = [], list(tags)
+    while left:
+        tag = rng.choice([MPI.ANY_TAG, rng.choice(left)])
+        left.remove(left[0] if tag == MPI.ANY_TAG else tag)
+        patterns.append((rng.choice([0, MPI.ANY_SOURCE]), tag))
+    return patterns
+
+
+def test_receives_from_any_source_and_from_a_rank_take_their_messages_in_mpis_order(fresh, matching):
+    for seed in range(40):
+        rng = random.Random(seed)
+        tags = rng.choices(range(3), k=8)
+        patterns = drawn_receives(rng, tags)
+        early_receives, step = rng.randrange(len(tags)), rng.choice([1, 2])
+        if fresh.rank == 0:
+            fresh.Barrier()
+            MPI.Request.Waitall([fresh.Isend(np.full(2, number), 1, tag) for number, tag in 2 * [*enumerate(tags)]])
+            continue
+        found, expected, works = np.full((len(tags), 2 * step), -1)[:, ::step], np.full((len(tags), 2), -1), []
+        for number, (source, tag) in enumerate(patterns):
+            if number == early_receives:
+                fresh.Barrier()
+            if number >= early_receives and rng.random() < 0.4:
+                hpcdl.recv(found[number], source, fresh, tag=tag)
+            else:
+                works.append(hpcdl.irecv(found[number], source, fresh, tag=tag))
+        rng.shuffle(works)
+        hpcdl.waitall(works)
+        for row, (_, tag) in zip(expected, patterns, strict=True):
+            fresh.Recv(row, 0, tag)
+        assert found.tolist() == expected.tolist(), seed
+
+
+def test_a_receive_from_any_source_lets_a_send_end_while_its_rank_is_in_mpi4py(fresh, matching):
+    work = hpcdl.irecv(np.zeros(LONG), comm=fresh)
+    fresh.Barrier()
+    fresh.Ssend(np.ones(LONG), 1 - fresh.rank)
+    assert work.result().all()
+
+
+def test_a_receive_from_a_rank_is_posted_at_once_beside_one_from_any_source(fresh, matching):
+    peer = 1 - fresh.rank
+    works = [hpcdl.irecv(np.zeros(1), comm=fresh, tag=1), hpcdl.irecv(np.zeros(1), peer, fresh, tag=2)]
+    fresh.Barrier()
+    sends = [fresh.Isend(np.full(1, value), peer, tag) for value, tag in ((1.0, 2), (2.0, 2), (3.0, 1))]
+    fresh.Recv(later := np.zeros(1), peer, 2)
+    assert [*hpcdl.waitall(works), later] == [3, 1, 2]
+    hpcdl.waitall(sends)
+
+
+def test_a_receive_from_any_source_outlives_its_communicator(comm, fresh, matching):
+    work = hpcdl.irecv(np.zeros(3), comm=fresh) if comm.rank else None
+    if comm.rank:
+        fresh.Free()
+    comm.Barrier()
+    assert work.result().all() if comm.rank else not hpcdl.send(np.ones(3), 1, fresh)
+
+
+@pytest.mark.parametrize("library", ["numpy", pytest.param("torch", marks=pytest.mark.thorough)])
+def test_an_array_in_fortran_order_is_refused_and_its_transpose_is_mpi4pys_message(fresh, library):
+    convert = np.asarray if library == "numpy" else pytest.importorskip("torch").from_numpy
+    peer = 1 - fresh.rank
+    for shape in (2, 3), (2, 1, 3), (2, 3, 4):
+        values = np.asfortranarray(np.arange(np.prod(shape)).reshape(shape))
+        for call in (hpcdl.send, hpcdl.isend, hpcdl.recv, hpcdl.irecv, hpcdl.sendrecv):
+            with pytest.raises(hpcdl.UnsupportedArrayError, match=r"Fortran order .* x\.T"):
+                call(convert(values), peer, comm=fresh)
+        with pytest.raises(hpcdl.UnsupportedArrayError, match="Fortran order"):
+            hpcdl.sendrecv(values.flatten(), peer, comm=fresh, out=convert(values))
+        work = hpcdl.isend(convert(values.T), peer, fresh)
+        fresh.Recv(received := np.zeros_like(values), peer)
+        assert work.result() is None and np.array_equal(received, values)
+    for x in np.ones((1, 3)).T, np.ones((0, 3)).T, np.ones((3, 3)).T[0], np.ones((3, 3)).T[1:]:
+        assert hpcdl.sendrecv(convert(x), peer, comm=fresh).all()
 
 
 def test_a_wrong_argument_raises_with_its_value_and_sends_nothing(fresh):
@@ -233,13 +349,13 @@ def test_a_rank_that_waits_for_a_message_advances_its_collectives(fresh, monkeyp
     work.wait()
 
 
-def test_an_interrupt_cancels_a_blocking_receive_but_not_a_work(fresh, monkeypatch):
+def test_an_interrupt_cancels_a_blocking_receive_but_not_a_work(fresh, matching, monkeypatch):
     def interrupt(*_):
         if threading.current_thread() is threading.main_thread():  # no signal reaches the progress thread
             raise KeyboardInterrupt
 
     abandoned = np.zeros(4)
-    work = hpcdl.irecv(np.zeros(2), fresh.rank, fresh, tag=1)
+    work = hpcdl.irecv(np.zeros(2), comm=fresh, tag=1)
     with monkeypatch.context() as patch:
         patch.setattr("hpcdl.comm.backoff.Backoff.pause", interrupt)
         for wait in (

@@ -130,12 +130,12 @@ def test_a_group_is_destroyed_with_a_long_receive_from_a_dead_rank(world, comm, 
 
 
 def test_what_an_absent_rank_has_sent_is_delivered_and_nothing_else_reaches_the_tensor(world, comm, monkeypatch):
-    tensors = [*(torch.zeros(length) for length in (0, 1, 2, 5)), torch.zeros(2, 3).t()]
-    flag = torch.zeros(1, dtype=torch.int64)
+    tensors = [*(torch.zeros(length) for length in (0, 1, 5, 500)), torch.zeros(20, 30).t()]
+    flag = torch.zeros(200, dtype=torch.int64)
     if comm.rank:
         monkeypatch.setattr(type(world), "absent", lambda _, rank=None: "rank 0 has left" if rank == 0 else "")
         works = [dist.irecv(flag, 0, tag=1) for _ in range(2)]
-    is_untouched = comm.allreduce(not flag, MPI.LAND)
+    is_untouched = comm.allreduce(not flag.any(), MPI.LAND)
     for tensor in tensors:
         dist.recv(tensor, 0) if comm.rank else dist.send(tensor.add_(7), 1)
     for i in range(2):
@@ -308,7 +308,7 @@ def test_a_wait_for_a_message_can_be_repeated_after_ctrl_c_in_a_poll(world, comm
     assert x.all()
 
 
-def interrupt_main_thread(_):
+def interrupt_main_thread(*_):
     if threading.current_thread() is threading.main_thread():
         raise KeyboardInterrupt
     return False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 from typing import Any
 
@@ -13,7 +12,7 @@ from torch import Tensor
 from hpcdl.arrays.pinned import SLAB_BYTES, Pool
 from hpcdl.arrays.vector import TORCH
 from hpcdl.comm.cuda import mpi_reads_devices
-from hpcdl.errors import RankEndedError
+from hpcdl.comm.receive import SHORT_BYTES
 from hpcdl.runtime.arguments import mark_modified
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.flat import Flat, is_plain
@@ -24,7 +23,6 @@ from hpcdl.torch.backend.steps import caught_up
 POOLED_BYTES = SLAB_BYTES // 4
 """A message keeps its memory until the peer comes, and the collectives need the communicator's pool too. Longer
 messages, and those for which the pool has no room, take pinned memory from torch, which caches it."""
-MARK_BYTES = 8
 
 
 class Mailbox:
@@ -40,21 +38,17 @@ class Mailbox:
 
 
 class StandIn(Mailbox):
-    """Spare memory for a message from a rank that is absent, with a random mark in its last bytes.
+    """Spare memory for a message from a rank that is absent, where marks show whether it has arrived whole.
 
-    That message may have arrived whole. If it was only announced, MPICH over UCX reports success too. The mark cannot
-    lie in the tensor: a program may read that while a receive is pending, or post several receives into it.
+    They cannot lie in the tensor: a program may read that while a receive is pending, or post several receives into it.
     """
 
     def __init__(self, mailbox: Mailbox) -> None:
-        self._mailbox, self.nbytes, self._mark = mailbox, mailbox.nbytes, os.urandom(MARK_BYTES)
+        self._mailbox, self.nbytes = mailbox, mailbox.nbytes
         self._host = np.empty(self.nbytes, np.uint8).data
-        self._host[-MARK_BYTES:] = self._mark
 
-    def deliver(self, absence: str) -> None:
-        """Copy the message to its own mailbox. Raise RankEndedError if the receive has left the mark."""
-        if self._host[-MARK_BYTES:] == self._mark:
-            raise RankEndedError(f"{absence}, so its message cannot be received")
+    def deliver(self) -> None:
+        """Copy the message to its own mailbox."""
         memoryview(self._mailbox._host)[: self.nbytes] = self._host
 
 
@@ -123,4 +117,4 @@ def mailbox_of(group: GroupBase, tensor: Tensor, *, read: bool) -> Mailbox:
 
 def guarded(mailbox: Mailbox) -> Mailbox:
     """Return where to receive a message from a rank that is absent."""
-    return mailbox if mailbox.nbytes < MARK_BYTES or isinstance(mailbox, OnDevice) else StandIn(mailbox)
+    return mailbox if mailbox.nbytes <= SHORT_BYTES or isinstance(mailbox, OnDevice) else StandIn(mailbox)

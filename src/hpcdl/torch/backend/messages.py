@@ -14,6 +14,7 @@ from torch.distributed import DistBackendError
 from hpcdl.comm.backoff import note_transfer
 from hpcdl.comm.channel import interrupted_buffers
 from hpcdl.comm.progress import Polled
+from hpcdl.comm.receive import ONCE, Receive
 from hpcdl.comm.start_and_wait import SIGNAL_TAGS, tags
 from hpcdl.diagnostics.record import traffic
 from hpcdl.errors import RankEndedError
@@ -34,30 +35,23 @@ def signal_tag(tag: int) -> int:
     return NUMBERED_TAGS + tags() + tag % SIGNAL_TAGS
 
 
-class Receive:
+class ExactReceive(Receive):
     """A message that must be just as long as its buffer."""
 
-    def __init__(self, comm: MPI.Comm, buffer: list[Any], source: int, tag: int, matched: MPI.Message | None) -> None:
-        self.request = comm.Irecv(buffer, source, tag) if matched is None else matched.Irecv(buffer)
-        self._source, self._expected_bytes, self._status = source, buffer[1], MPI.Status()
-        self.is_matched = matched is not None
-
-    def Test(self) -> bool:
+    def Test(self, polls: range = ONCE) -> bool:
         """Return whether the message has arrived."""
         try:
-            return (not self.request or self.request.Test(self._status)) and self._checked()
+            if not super().Test(polls):
+                return False
         except MPI.Exception as error:
             if error.Get_error_class() != MPI.ERR_TRUNCATE:
                 raise
-            problem = f"a message is longer than the {self._expected_bytes} bytes of the tensor here"
+            problem = f"a message is longer than the {self.capacity_bytes} bytes of the tensor here"
             raise DistBackendError(problem) from None
-
-    def _checked(self) -> bool:
-        count = self._status.Get_count(MPI.BYTE)
-        if count != self._expected_bytes:
+        if self.length != self.capacity_bytes:
             raise DistBackendError(
-                f"rank {self._source} has sent {count} bytes, and the tensor here has {self._expected_bytes}: both "
-                "sides must pass tensors of the same type and number of elements"
+                f"rank {self.source} has sent {self.length} bytes, and the tensor here has {self.capacity_bytes}: "
+                "both sides must pass tensors of the same type and number of elements"
             )
         return True
 
@@ -91,10 +85,12 @@ def wait_for_requests(requests: list[Any], mailbox: Mailbox, signal: MPI.Request
     except BaseException:
         interrupted_buffers.append((requests, mailbox, signal))
         if isinstance(requests[0], Receive) and not MPI.Is_finalized():
-            for request in filter(None, [*(each.request for each in requests if not each.is_matched), signal]):
-                with suppress(MPI.Exception):  # a message that is too long has come meanwhile, or its sender has died
-                    request.Cancel()  # it has no effect on a message that has begun to arrive
-                    request.Test()
+            for request in requests:
+                request.cancel()
+            if signal:
+                with suppress(MPI.Exception):  # its sender has died
+                    signal.Cancel()
+                    signal.Test()
         raise
     if signal and not signal.Test():
         signal.Free()
@@ -128,21 +124,24 @@ def receive(group: GroupBase, turn: Turn | None, tensor: Tensor, rank: int, tag:
         yield from mailbox.prepare(is_send=False)
     if turn and not turn.Test():
         yield turn
-    comm, matched, receives = group.comm, None, []
-    if rank == MPI.ANY_SOURCE:  # MPICH over UCX never completes such an Irecv if the message has arrived before it
-        while (matched := comm.Improbe(MPI.ANY_SOURCE, tag, status := MPI.Status())) is None:
-            yield Polled(partial(comm.Iprobe, MPI.ANY_SOURCE, tag))
+    comm, receives = group.comm, []
+    if rank == MPI.ANY_SOURCE:  # such a receive must not be posted: see comm/unposted.py
+        status = MPI.Status()
+        yield Polled(partial(comm.Iprobe, MPI.ANY_SOURCE, tag, status))
         rank = status.Get_source()
     signal = group.channel.wire.Irecv(bytearray(), rank, signal_tag(tag)) if mailbox.nbytes > SIGNALLED_BYTES else None
-    target = guarded(mailbox) if (absence := group.absent(rank)) else mailbox
+    target = guarded(mailbox) if group.absent(rank) else mailbox
     for piece in messages(mailbox.nbytes):  # all at once, or a later receive would get one
-        receives.append(Receive(comm, target.buffer(piece), rank, tag, matched))
-        matched = None
+        buffer = memory, nbytes, _ = target.buffer(piece)
+        incoming = ExactReceive(comm, rank, tag, buffer, nbytes, None, memory if isinstance(target, StandIn) else None)
+        if not incoming.match(rank, tag):
+            incoming.post()
+        receives.append(incoming)
     if turn:
         turn.leave()
     yield from wait_for_requests(receives, target, signal)
     if isinstance(target, StandIn):
-        target.deliver(absence)
+        target.deliver()
     group.channel.received[rank] += 1
     if isinstance(mailbox, Packed):
         yield from mailbox.finish(is_send=False)
