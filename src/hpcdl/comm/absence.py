@@ -7,17 +7,24 @@ send to such a rank, and waits for ever in a receive from it.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from mpi4py import MPI
 
-from hpcdl.comm.waits import counts_of
 from hpcdl.diagnostics.counts import ChannelCounts
 from hpcdl.diagnostics.exits import Exits
 from hpcdl.errors import RankEndedError, in_step
 
-known_ends: list[Exits] = []
-"""The watchdog's record of the ranks that have ended, once there is one and the job goes on. Until then it is empty,
-and a call needs to test nothing else."""
+
+class Ends(NamedTuple):
+    """The watchdog's record of the ranks that have ended, and the counts of COMM_WORLD, by which it names them."""
+
+    exits: Exits
+    world: ChannelCounts
+
+
+known_ends: list[Ends] = []
+"""It has one entry once a rank has ended and the job goes on. Until then a call needs to test nothing else."""
 
 
 def absences(comm: MPI.Comm, ranks: Iterable[int]) -> list[str]:
@@ -27,7 +34,8 @@ def absences(comm: MPI.Comm, ranks: Iterable[int]) -> list[str]:
     world_ranks = group.Translate_ranks(list(ranks), world)
     group.Free()
     world.Free()
-    return [known_ends[0].absent(counts_of(MPI.COMM_WORLD), [rank]) for rank in world_ranks]
+    ends = known_ends[0]
+    return [ends.exits.absent(ends.world, [rank]) for rank in world_ranks]
 
 
 def require_ranks(comm: MPI.Comm, ranks: Iterable[int], call: str) -> None:
@@ -40,7 +48,7 @@ def require_members(counts: ChannelCounts, number: int, run: int, call: str) -> 
     """Raise RankEndedError if a member has died, or has ended without its part of this operation, or plan's run."""
     if not known_ends:
         return
-    exits = known_ends[0]
+    exits = known_ends[0].exits
     finals = [exits.final_counts(counts, rank) for rank in range(len(counts.peers))]
     needed = [rank for rank, final in enumerate(finals) if final is None or final.misses(number, run)]
     if absent := exits.absent(counts, needed):

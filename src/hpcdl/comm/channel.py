@@ -24,7 +24,7 @@ from hpcdl import settings
 from hpcdl.arrays.device_errors import suppress_lasting_errors
 from hpcdl.arrays.pinned import Pool
 from hpcdl.comm import flush, queues, start_and_wait
-from hpcdl.comm.absence import known_ends, require_members, require_ranks
+from hpcdl.comm.absence import Ends, known_ends, require_members, require_ranks
 from hpcdl.comm.coding import Coder
 from hpcdl.comm.creation import creation_steps
 from hpcdl.comm.descriptors import raise_open_file_limit
@@ -458,7 +458,7 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True, is_call: bool = Fa
         attached.wait_until_open()
     if attached.interrupted:
         raise_interrupted(attached.cause, attached.failure)
-    if known_ends and attached.opening is None and known_ends[0].absent(attached, range(attached.size)):
+    if known_ends and attached.opening is None and known_ends[0].exits.absent(attached, range(attached.size)):
         if is_call:  # and the channel is not cached, so that each call comes here
             require_members(attached, attached.last_number + 1, 0, "a collective")
     elif attached.opening is None:
@@ -501,7 +501,7 @@ def _set_up_process() -> None:
     # A program's own MPI_Finalize begins by deleting the attributes of COMM_SELF.
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _on_finalize()), True)
     stop_before_finalize()
-    end_listeners.append(_on_end_of_rank)
+    end_listeners.append(partial(_on_end_of_rank, counts_of(MPI.COMM_WORLD)))
     # Finalisers of the parent's garbage, as of a plan, call MPI, whose locks a thread may have held at the fork.
     os.register_at_fork(after_in_child=gc.freeze)
     # At an implicit finalize no attribute is deleted: MPICH would complain of persistent requests. Only what is local
@@ -513,11 +513,11 @@ def _set_up_process() -> None:
         warn(warning)
 
 
-def _on_end_of_rank(exits: Exits) -> None:
+def _on_end_of_rank(world: watch.ChannelCounts, exits: Exits) -> None:
     """Turn calls away from the shortcuts, which test for no rank's end. It runs on a thread of the watchdog."""
     if ends_job():
         return
-    known_ends[:] = [exits]
+    known_ends[:] = [Ends(exits, world)]
     last_lookup.clear()
     for open_channel in copied(_channels):
         if len(open_channel.nodes) > 1 and exits.absent(open_channel, range(open_channel.size)):
