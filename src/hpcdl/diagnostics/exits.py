@@ -11,7 +11,7 @@ of a death. In a larger job the ranks pass that news on, and that of the first r
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 
 from hpcdl import settings
@@ -28,6 +28,9 @@ FREED = 100
 """The counts of this many freed communicators are kept, the latest."""
 ENDED_PROGRAM, DESTROYED = "has ended its program", "has destroyed the process group"
 DIED = "is gone (killed, or exited abruptly)"
+
+end_listeners: list[Callable[[Exits], None]] = []
+"""These are called whenever there is news of a rank's end, on any thread."""
 
 
 def neighbours(channel: ChannelCounts, rank: int, direction: int) -> list[int]:
@@ -100,6 +103,8 @@ class Exits:
         self.lost.update(lost)
         if self.notices or self.lost or self.disconnected:
             self.any_absent = True
+            for listener in end_listeners:
+                listener(self)
 
     def greet(self, channel: ChannelCounts) -> None:
         """Contact both neighbours once, which shows them that no firewall stands between."""

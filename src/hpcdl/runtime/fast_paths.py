@@ -51,7 +51,7 @@ def run(
     """
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
-        channel = channel_of(comm)
+        channel = channel_of(comm, is_call=True)
     if not in_flight:  # the kernel would not advance other calls while it waits
         source = x
         target = out
@@ -94,7 +94,7 @@ def start(
     """Start a non-blocking collective, by the shortcut if possible, and return its `Work`."""
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
-        channel = channel_of(comm, waits=False)
+        channel = channel_of(comm, waits=False, is_call=True)
     has_tensor = type(x) in PLAIN_TENSORS or type(out) in PLAIN_TENSORS
     keep_alive = (storage_of(x), storage_of(out)) if has_tensor else (x, out)
     if channel.opening is not None:
@@ -123,7 +123,7 @@ def barrier(comm: MPI.Comm | None) -> None:
     """Block until all ranks have called it: by the shortcut if possible."""
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
-        channel = channel_of(comm)
+        channel = channel_of(comm, is_call=True)
     try:
         started = None if in_flight else shortcut_check(channel.port, channel.barrier, KERNEL_WAIT_NS)
         if started is COMPLETED:

@@ -137,6 +137,7 @@ def _make_plan(
     else:
 
         def steps() -> Steps:
+            channel.require_members_for_run(number)
             if arrays.turn is None:  # a device packs in its turn
                 arrays.x.pack()
             yield from execution.run(tag)
@@ -168,6 +169,7 @@ class _KernelPlan(Plan):
         executable, buffers, tag = call
 
         def steps() -> Steps:
+            channel.require_members_for_run(number)
             arrays.x.pack()
             started = port.start(None, executable, buffers, tag, NO_WAIT_NS)
             if started.state != DONE:
@@ -221,6 +223,9 @@ class _KernelPlan(Plan):
                 wait(self._channel.waiting(port, started))
         finally:
             operation[ENDED] = now()
+
+    def leave_shortcut(self) -> None:
+        self._shortcut_args = None
 
     def close(self) -> None:
         super().close()
