@@ -141,6 +141,7 @@ def _make_plan(
     else:
 
         def steps() -> Steps:
+            channel.require_members_for_run(number)
             if arrays.turn is None:  # a device packs in its turn
                 arrays.x.pack()
             yield from execution.run(tag)
@@ -172,6 +173,7 @@ class _KernelPlan(Plan):
         executable, buffers, tag = call
 
         def steps() -> Steps:
+            channel.require_members_for_run(number)
             arrays.x.pack()
             started = port.start(None, executable, buffers, tag, NO_WAIT_NS)
             if started.state != DONE:
@@ -237,6 +239,9 @@ class _KernelPlan(Plan):
                 wait(self._channel.waiting(port, started))
         finally:
             operation[ENDED] = now()
+
+    def leave_shortcut(self) -> None:
+        self._shortcut_args = None
 
     def close(self) -> None:
         super().close()
