@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.skipif(bool(missing()), reason=m
 
 TESTS = Path(__file__).parents[1]
 OWN_TESTS = [
+    "a_message_that_is_too_long_for_a_waiting_receive_is_not_written_past_it",
     "an_arrived_message_from_any_source_is_received_whole_or_refused",
     "receives_from_any_source_and_from_a_rank_take_their_messages_in_mpis_order",
 ]

@@ -9,7 +9,6 @@ from __future__ import annotations
 from contextlib import suppress
 from math import gcd
 from random import Random
-from struct import Struct
 from typing import Any
 
 import numpy as np
@@ -17,15 +16,20 @@ from mpi4py import MPI
 from mpi4py.MPI import BYTE, Status
 
 from hpcdl.comm.absence import absences, known_ends
+from hpcdl.comm.overrun import CAN_OVERRUN, bounded
 from hpcdl.comm.pending import keep_alive
 from hpcdl.errors import RankEndedError
+from hpcdl.kernel import swap_ends
 
 DATATYPES = {1: BYTE, 2: MPI.UINT16_T, 4: MPI.UINT32_T, 8: MPI.UINT64_T, 16: MPI.C_DOUBLE_COMPLEX}
 """By their size. Counted in bytes, a message of 2 GiB would be too long for an MPI with 32-bit counts."""
 
-MARK = Struct("Q")
+MARK_BYTES = 8
 SHORT_BYTES = 1 << 10
 """A message of up to this length travels with its envelope, so it arrives whole or not at all."""
+
+Marks = tuple[Any, int, bytes, bytes]
+"""Marked memory, its length, the mark, and the old bytes at both ends. A class would take too long."""
 
 ONCE = range(1)
 _random = Random()
@@ -100,23 +104,32 @@ class Receive:
                 self.request = MPI.Request()
                 return
         elif length > SHORT_BYTES and self._markable is not None:
-            self._marks = Marks(self._markable, length)
+            self._marks = place_marks(self._markable, length)
         self.request = message.Irecv(self._buffer)
 
     def post(self) -> None:
         """Hand the receive to MPI, which then accepts a message of any length."""
-        if self.capacity_bytes > SHORT_BYTES and self._markable is not None:
-            self._marks = Marks(self._markable, self.capacity_bytes)
-        self.request = self.comm.Irecv(self._buffer, self.source, self.tag)
+        buffer = bounded(self._buffer, self.capacity_bytes) if CAN_OVERRUN else self._buffer
+        if self._markable is not None and self.capacity_bytes > SHORT_BYTES:
+            self._marks = place_marks(self._markable, self.capacity_bytes)
+        try:
+            self.request = self.comm.Irecv(buffer, self.source, self.tag)
+        except MPI.Exception:
+            self._restore()
+            raise
+
+    def find(self, probes: range) -> bool:
+        """Look for the message of a receive that has not begun, and return whether it has now."""
+        return self.match(self.source, self.tag, probes)
 
     def Test(self, polls: range = ONCE) -> bool:
         """Return whether the message has arrived within these polls.
 
         Raise MPI's ERR_TRUNCATE if it is too long, and RankEndedError if its data is missing.
         """
-        request = self.request
-        if request is None:
+        if self.request is None and not self.find(polls):
             return False
+        request = self.request
         if request:
             try:
                 for _ in polls:
@@ -125,29 +138,25 @@ class Receive:
                 else:
                     return False
             except MPI.Exception:
-                self._remove_marks(0)
+                self._restore()
                 raise
         if not self.is_matched:
             self.length = self.status.Get_elements(BYTE)
         if self.length > self.capacity_bytes:
-            self._remove_marks(0)
+            self._restore()
             sender = self.status.source
             problem = f"rank {sender} has sent {self.length} bytes, and the array here has {self.capacity_bytes}"
             raise MPI.Exception(MPI.ERR_TRUNCATE) from ValueError(problem)
-        if self._marks is not None and self._remove_marks(self.length):
-            raise RankEndedError(f"{self._absence()}, so its message cannot be received")
+        marks, self._marks = self._marks, None
+        if marks is not None and remove_marks(marks, self.length):
+            raise lost_message(self.comm, self.status.source if self.source == MPI.ANY_SOURCE else self.source)
         return True
 
-    def _remove_marks(self, received: int) -> bool:
-        """Remove the marks if there are any, and return whether they show that data is missing."""
+    def _restore(self) -> None:
+        """Remove any marks of a receive that has failed."""
         marks, self._marks = self._marks, None
-        return marks is not None and marks.remove(received)
-
-    def _absence(self) -> str:
-        """Say what has happened to the sender. MPI may learn of its death before the watchdog does."""
-        sender = self.status.source if self.source == MPI.ANY_SOURCE else self.source
-        absent = absences(self.comm, [sender])[0] if known_ends and self.comm else ""
-        return absent or f"the connection to rank {sender} (which may have been killed) is lost"
+        if marks is not None:
+            remove_marks(marks, 0)
 
     def cancel(self) -> None:
         """Give the receive up, so that it takes no later message. One that has begun to arrive goes on."""
@@ -160,31 +169,34 @@ class Receive:
                 with suppress(MPI.Exception):  # a message that is too long has come meanwhile, or its sender has died
                     self.request.Cancel()
                     self.request.Test()
-        self._remove_marks(0)
+        self._restore()
 
 
-class Marks:
-    """Random bytes at both ends of a buffer, which a message overwrites."""
+def place_marks(memory: Any, length: int) -> Marks:
+    """Write random bytes, which a message overwrites, at both ends of the first `length` bytes of host memory."""
+    mark = _random.getrandbits(8 * MARK_BYTES).to_bytes(MARK_BYTES, "little")
+    return memory, length, mark, swap_ends(memory, length, mark)
 
-    __slots__ = ("_mark", "_memory", "_old_bytes")
 
-    def __init__(self, memory: Any, length: int) -> None:
-        """Mark the first `length` bytes of contiguous host memory."""
-        memory = MPI.buffer(memory)
-        self._memory: Any = memory
-        self._mark = mark = _random.getrandbits(64)
-        tail = length - MARK.size
-        self._old_bytes = (0, *MARK.unpack_from(memory, 0)), (tail, *MARK.unpack_from(memory, tail))
-        MARK.pack_into(memory, 0, mark)
-        MARK.pack_into(memory, tail, mark)
+def remove_marks(marks: Marks, received: int) -> bool:
+    """Put the old bytes back where no data has come. Return whether any of the first `received` are among them."""
+    memory, length, mark, old_ends = marks
+    if received == length and mark not in swap_ends(memory, length, None):
+        return False
+    memory = MPI.buffer(memory)
+    is_missing = False
+    for start, old in (0, old_ends[:MARK_BYTES]), (length - MARK_BYTES, old_ends[MARK_BYTES:]):
+        stop = start + MARK_BYTES
+        if start < received < stop:  # the message ends inside the mark, and may equal that part
+            memory[received:stop] = old[received - start :]
+        elif bytes(memory[start:stop]) == mark:
+            is_missing |= start < received
+            memory[start:stop] = old
+    return is_missing
 
-    def remove(self, received: int) -> bool:
-        """Put the old bytes back where no data has come. Return whether any of the first `received` are among them."""
-        is_missing = False
-        for start, old in self._old_bytes:
-            if start < received < start + MARK.size:  # the message ends inside the mark, and may equal that part
-                self._memory[received : start + MARK.size] = MARK.pack(old)[received - start :]
-            elif MARK.unpack_from(self._memory, start) == (self._mark,):
-                is_missing |= start < received
-                MARK.pack_into(self._memory, start, old)
-        return is_missing
+
+def lost_message(comm: MPI.Comm, sender: int) -> RankEndedError:
+    """Return the error for a message whose data is missing. MPI may learn of a death before the watchdog does."""
+    absent = absences(comm, [sender])[0] if known_ends and comm else ""
+    absent = absent or f"the connection to rank {sender} (which may have been killed) is lost"
+    return RankEndedError(f"{absent}, so its message cannot be received")

@@ -17,6 +17,7 @@ from mpi4py.MPI import ANY_SOURCE, ANY_TAG, PROC_NULL
 
 from hpcdl.comm.channel import attach_channel, set_up_process
 from hpcdl.comm.libfabric import NETMOD
+from hpcdl.comm.overrun import CAN_OVERRUN
 from hpcdl.comm.progress import engine, in_flight
 from hpcdl.comm.receive import ONCE, Receive
 from hpcdl.diagnostics.addresses import is_one_node
@@ -24,9 +25,10 @@ from hpcdl.diagnostics.job_abort import ends_job
 
 unposted: dict[Receive, Unposted] = {}
 """The non-blocking receives that wait for their messages here, the oldest first."""
-FIRST_PROBES = range(2 if MPI.get_vendor()[0] == "Open MPI" else 0)
-"""Open MPI writes a message that is too long past the end of a posted receive, so one that has arrived is matched by a
-probe instead. The first probe may only fetch it."""
+PROBED_BYTES = 1 << 15
+FIRST_PROBES = range(2)
+"""Where a posted receive must be `bounded`, it is slower. So one of more than PROBED_BYTES first probes for a message
+that has arrived. The first probe may only fetch it."""
 _lock = threading.RLock()
 
 
@@ -46,9 +48,9 @@ class OrderedReceive(Receive):
 
     __slots__ = ()
 
-    def Test(self, polls: range = ONCE) -> bool:
-        """Return whether the message has arrived within these polls."""
-        return (self.request is not None or _match_in_order(self, polls)) and Receive.Test(self, polls)
+    def find(self, probes: range) -> bool:
+        """Look for a message that no earlier receive takes, and return whether this one has begun."""
+        return _match_in_order(self, probes)
 
     def cancel(self) -> None:
         """Give the receive up, so that it takes no later message."""
@@ -68,7 +70,8 @@ def start(receive: Receive) -> None:
                 if not _match_in_order(receive):
                     Unposted(receive)
                 return
-    if not (FIRST_PROBES and receive.match(receive.source, receive.tag, FIRST_PROBES)):
+    probes_first = CAN_OVERRUN and receive.capacity_bytes > PROBED_BYTES
+    if not (probes_first and receive.match(receive.source, receive.tag, FIRST_PROBES)):
         receive.post()
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpcdl import settings
 
-_INTERFACE = 2
+_INTERFACE = 3
 """As in module.c. Both are raised when a change would make an earlier build of the C kernel fail."""
 
 
@@ -43,13 +43,14 @@ NATIVE = not _fallback_reason
 if TYPE_CHECKING:
     from hpcdl.kernel.coding_twin import pack, unpack
     from hpcdl.kernel.port_twin import Port, Program, Transfer, sent_bytes, thread_sent_bytes
-    from hpcdl.kernel.twin import Queue, Routine, Run, address, overlap
+    from hpcdl.kernel.twin import Queue, Routine, Run, address, overlap, swap_ends
 else:
     _ports = _implementation if NATIVE else import_module("hpcdl.kernel.port_twin")
     Port, Program, Transfer, sent_bytes = _ports.Port, _ports.Program, _ports.Transfer, _ports.sent_bytes
     thread_sent_bytes = _ports.thread_sent_bytes
     Queue, Routine, Run = _implementation.Queue, _implementation.Routine, _implementation.Run
     address, overlap = _implementation.address, _implementation.overlap
+    swap_ends = _implementation.swap_ends
     _coding = _implementation if NATIVE else import_module("hpcdl.kernel.coding_twin")
     pack, unpack = _coding.pack, _coding.unpack
 
@@ -86,6 +87,7 @@ __all__ = [
     "pack",
     "sent_bytes",
     "shortcut_for",
+    "swap_ends",
     "thread_sent_bytes",
     "unpack",
 ]

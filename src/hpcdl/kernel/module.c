@@ -3,7 +3,7 @@
 
 #include "coding.h"
 
-enum { INTERFACE = 2 }; /* as in __init__.py */
+enum { INTERFACE = 3 }; /* as in __init__.py */
 
 static int bounds(PyObject *buffer, uintptr_t *low, uintptr_t *high) {
     Py_buffer view;
@@ -24,6 +24,25 @@ static PyObject *overlap(PyObject *Py_UNUSED(module), PyObject *const *args, Py_
     if (count != 2) return PyErr_Format(PyExc_TypeError, "overlap takes two buffers");
     if (bounds(args[0], &low[0], &high[0]) || bounds(args[1], &low[1], &high[1])) return NULL;
     return PyBool_FromLong(Py_MAX(low[0], low[1]) < Py_MIN(high[0], high[1]));
+}
+
+enum { END_BYTES = 8 };
+
+static PyObject *swap_ends(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    Py_buffer view;
+    if (count != 3 || (args[2] != Py_None && !(PyBytes_Check(args[2]) && PyBytes_GET_SIZE(args[2]) == END_BYTES)))
+        return PyErr_Format(PyExc_TypeError, "swap_ends takes a buffer, a length, and %d bytes or None", END_BYTES);
+    Py_ssize_t length = PyLong_AsSsize_t(args[1]);
+    if (PyErr_Occurred() || PyObject_GetBuffer(args[0], &view, PyBUF_WRITABLE)) return NULL;
+    bool fits = 2 * END_BYTES <= length && length <= view.len;
+    PyObject *old = fits ? PyBytes_FromStringAndSize(NULL, 2 * END_BYTES) : PyErr_Format(PyExc_ValueError, "no such length");
+    for (int end = 0; old && end < 2; end++) {
+        char *place = (char *)view.buf + end * (length - END_BYTES);
+        memcpy(PyBytes_AS_STRING(old) + end * END_BYTES, place, END_BYTES);
+        if (args[2] != Py_None) memcpy(place, PyBytes_AS_STRING(args[2]), END_BYTES);
+    }
+    PyBuffer_Release(&view);
+    return old;
 }
 
 static int coded_type(const char *dtype, Py_ssize_t bytes, Type *type) {
@@ -90,6 +109,7 @@ static PyModuleDef definition = {
     .m_methods = (PyMethodDef[]){
         {"address", address, METH_O, NULL},
         {"overlap", (PyCFunction)(void (*)(void))overlap, METH_FASTCALL, NULL},
+        {"swap_ends", (PyCFunction)(void (*)(void))swap_ends, METH_FASTCALL, NULL},
         {"fingerprint", fingerprint, METH_O, NULL},
         {"shortcut", (PyCFunction)(void (*)(void))shortcut, METH_FASTCALL, NULL},
         {"shortcut_for", (PyCFunction)(void (*)(void))shortcut_for, METH_FASTCALL, NULL},

@@ -51,6 +51,15 @@ def overlap(one: Any, other: Any) -> bool:
     return bool(np.may_share_memory(np.frombuffer(one, np.uint8), np.frombuffer(other, np.uint8)))
 
 
+def swap_ends(buffer: Any, length: int, new: bytes | None) -> bytes:
+    """Return the first and the last 8 of a contiguous buffer's first `length` bytes, and replace each by any `new`."""
+    memory = np.frombuffer(buffer, np.uint8, length).data
+    old = bytes(memory[:8]) + bytes(memory[-8:])
+    if new is not None:
+        memory[:8] = memory[-8:] = new
+    return old
+
+
 class Routine:
     """Instructions on elements of one type, run `chunks` times, each time on the next `chunk` elements of each move.
 

@@ -1,6 +1,7 @@
 """hpcdl's sends and receives are mpi4py's messages, for host arrays of any library and layout."""
 
 import array
+import contextlib
 import gc
 import itertools
 import os
@@ -133,7 +134,7 @@ def test_the_defaults_are_the_world_any_source_and_any_tag(comm):
 
 def test_the_length_of_a_message_beyond_32_bits_is_known(comm):
     request = SimpleNamespace(Test=lambda status: status.Set_elements(MPI.BYTE, 3 << 30) or True)
-    receive = Receive(SimpleNamespace(Irecv=lambda *_: request), 0, 0, None, 4 << 30, None, None)
+    receive = Receive(SimpleNamespace(Irecv=lambda *_: request), 0, 0, bytearray(), 4 << 30, None, None)
     receive.post()
     assert receive.Test() and receive.length == 3 << 30
 
@@ -198,6 +199,38 @@ def test_an_arrived_message_from_any_source_is_received_whole_or_refused(fresh, 
                     RECEIVES[call](memory[: step * room : step], source, fresh)
                 assert caught.value.Get_error_class() == MPI.ERR_TRUNCATE and not memory[step * room :].any()
             send.Wait()
+
+
+def test_a_message_that_is_too_long_for_a_waiting_receive_is_not_written_past_it(fresh, matching):
+    for room, excess, step in itertools.product((0, 1, 5000, 8 * LONG), (-1, 0, 1, 2, LONG), (1, 2)):
+        length = max(room + excess, 0)
+        sent = np.random.default_rng(room).integers(1, 256, length, np.uint8)
+        if fresh.rank == 0:
+            fresh.Barrier()
+            fresh.Send(sent, 1)
+            continue
+        memory, status = np.zeros(step * (room + LONG), np.uint8), MPI.Status()
+        work = hpcdl.irecv(memory[: step * room : step], 0 if step == 1 else None, fresh, status=status)
+        fresh.Barrier()
+        if excess > 0:
+            with pytest.raises(MPI.Exception) as caught:
+                work.wait()
+            assert caught.value.Get_error_class() == MPI.ERR_TRUNCATE
+        else:
+            assert np.array_equal(work.result()[:length], sent) and status.Get_count() == length
+        assert not memory[step * min(room, length) :].any()
+
+
+def test_marks_leave_no_trace_behind_a_shorter_message_or_after_an_error(fresh, monkeypatch):
+    monkeypatch.setattr(point_to_point, "_needs_marks", lambda: True)
+    for call, length in itertools.product(RECEIVES.values(), (0, 3, 1500, 1995, 2000, 2001)):
+        memory = np.full(2000, 7, np.uint8)
+        send = fresh.Isend(np.ones(length, np.uint8), fresh.rank)
+        with pytest.raises(MPI.Exception) if length > 2000 else contextlib.nullcontext():
+            call(memory, fresh.rank, fresh)
+            assert (memory[:length] == 1).all() and (memory[length:] == 7).all()
+        assert np.isin(memory, (1, 7)).all()
+        send.Wait()
 
 
 def drawn_receives(rng, tags):
