@@ -271,6 +271,23 @@ def test_a_job_has_the_status_of_its_last_ranks(ending: str) -> None:
 
 
 @loses_ranks
+def test_a_rank_that_raises_ends_as_soon_as_another_waits_for_it() -> None:
+    patient = "from hpcdl.survive import ending; ending.LAST_WAIT_S = 1e6"
+    program = patient + ENDING.format(inside="if survivors.rank == 1: 1 / 0", after="")
+    done = run_ranks(3, "-c", program, options=("--with-ft", "ulfm"), timeout_s=HANG_S)
+    assert (done.returncode, done.stdout.count("finished")) == (0, 2), done
+
+
+@loses_ranks
+@pytest.mark.exhaustive
+def test_a_job_that_all_ranks_abandon_fails_also_if_mpi_cannot_be_marked_as_finalised() -> None:
+    unknown = "from hpcdl.survive import ending; ending.STATE_VARIABLE = 'unknown'"
+    program = unknown + ENDING.format(inside="sys.exit(3)", after="")
+    done = run_ranks(3, "-c", program, options=("--with-ft", "ulfm"), timeout_s=HANG_S)
+    assert done.returncode == 1 and "leave(status)" in done.stderr and "Exception ignored" not in done.stderr, done
+
+
+@loses_ranks
 def test_the_status_that_a_rank_leaves_with_is_the_jobs_which_can_see_that_its_ranks_have_begun(tmp_path: Path) -> None:
     assert run("pass", ranks=1, HPCDL_BEGUN=str(tmp_path / "begun")).returncode == 7
     assert (tmp_path / "begun").exists()

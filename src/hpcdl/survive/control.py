@@ -9,6 +9,7 @@ from __future__ import annotations
 import pickle
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,8 @@ MAX_UNANSWERED, BACKOFF_S = 16, 0.05
 """After MAX_UNANSWERED messages without a reply, a peer is sent at most one message per BACKOFF_S. It may be busy
 computing, and will have to read them all. The other messages are dropped, which Raft tolerates."""
 TAG = 1
+MOST_ASKED = 8
+"""The peers that a leaving rank asks whether they are at work."""
 
 
 class PendingSend:
@@ -101,6 +104,7 @@ class Control:
         """For each peer: the messages sent since it last replied, and the time until which to back off."""
         self._sends: list[PendingSend] = []
         self._failed_sends: list[PendingSend] = []
+        self._questions: list[PendingSend] = []
         self._next_tick = 0.0
 
     def poll(self) -> None:
@@ -134,6 +138,22 @@ class Control:
         """Start an election to find out whether this rank is still a member, after it has been suspended."""
         self._send(self.node.inquire())
 
+    def ask_peers(self) -> None:
+        """Send some peers an empty message, which only a rank that is at work in the group receives. Poll no more."""
+        peers = [rank for rank in self._peers if rank not in self.failed]
+        for rank in peers[:MOST_ASKED]:
+            with suppress(MPI.Exception):  # the peer has failed
+                self._questions.append(PendingSend(self.comm, pickle.dumps(None), self._comm_ranks[rank], TAG))
+
+    def has_answer(self) -> bool:
+        """Return whether a peer has been at work since `ask_peers`."""
+        for question in self._questions.copy():
+            if self._has_ended(question):
+                self._questions.remove(question)
+                if question not in self._failed_sends:
+                    return True
+        return False
+
     def _check_for_failures(self) -> None:
         """Query MPI for failed processes in the control communicator, and report any new ones to the Raft node."""
         failed = self.comm.Get_failed()
@@ -153,7 +173,8 @@ class Control:
                 payload = self._receives[rank].payload()
                 self._receives[rank] = self._new_receive(rank)
                 self._unanswered[rank] = 0, 0.0
-                self._send(self.node.receive(rank, payload))
+                if payload is not None:  # that is from `ask_peers`
+                    self._send(self.node.receive(rank, payload))
         except MPI.Exception:
             # The peer has failed or is suspected, which _check_for_failures will report. Discard any partial message.
             self._receives[rank] = self._new_receive(rank)

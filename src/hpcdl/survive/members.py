@@ -99,9 +99,9 @@ class Members:
         return self._control.node.committed.epoch
 
     @property
-    def control_comm(self) -> MPI.Intracomm:
-        """A communicator with all members, and perhaps failed ranks. It is never revoked, and has no votes."""
-        return self._control.comm
+    def control(self) -> Control:
+        """The transport of the consensus. Its communicator has all members, is never revoked, and has no votes."""
+        return self._control
 
     @property
     def hosts(self) -> list[str]:

@@ -194,7 +194,7 @@ class Survivors:
         self._exchanges: dict[tuple[object, ...], Exchange] = {}
         """Exchanges cached for reuse by operation and array type and size, the least recently used first."""
         self._closed = False
-        ending.group_opened(self, lambda: members.control_comm)
+        ending.group_opened(self, lambda: members.control)
 
     @property
     def members(self) -> tuple[int, ...]:
