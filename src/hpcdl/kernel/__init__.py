@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpcdl import settings
 
-_INTERFACE = 1
+_INTERFACE = 3
 """As in module.c. Both are raised when a change would make an earlier build of the C kernel fail."""
 
 
@@ -43,13 +43,14 @@ NATIVE = not _fallback_reason
 if TYPE_CHECKING:
     from hpcdl.kernel.coding_twin import pack, unpack
     from hpcdl.kernel.port_twin import Port, Program, Transfer, sent_bytes, thread_sent_bytes
-    from hpcdl.kernel.twin import Queue, Routine, Run, address, overlap
+    from hpcdl.kernel.twin import Queue, Routine, Run, address, overlap, swap_ends
 else:
     _ports = _implementation if NATIVE else import_module("hpcdl.kernel.port_twin")
     Port, Program, Transfer, sent_bytes = _ports.Port, _ports.Program, _ports.Transfer, _ports.sent_bytes
     thread_sent_bytes = _ports.thread_sent_bytes
     Queue, Routine, Run = _implementation.Queue, _implementation.Routine, _implementation.Run
     address, overlap = _implementation.address, _implementation.overlap
+    swap_ends = _implementation.swap_ends
     _coding = _implementation if NATIVE else import_module("hpcdl.kernel.coding_twin")
     pack, unpack = _coding.pack, _coding.unpack
 
@@ -57,6 +58,10 @@ create_and_free: Callable[..., object] | None = getattr(_implementation, "create
 """`create_and_free((create_group, comm, group, tag), free, entered, stop)`, with Open MPI's addresses: call
 `entered()`, release the GIL, and create and free a communicator every 50 ms until the one byte of `stop` is set. It
 has no twin."""
+
+fingerprint: Callable[[tuple[Any, ...]], int | None] = getattr(_implementation, "fingerprint", lambda _: None)
+"""Return a checksum of the addresses, types, shapes and strides of NumPy arrays, plain tensors, None and lists of them.
+Return None for anything else, and without the C kernel."""
 
 shortcut_for: Callable[..., Any] = getattr(_implementation, "shortcut_for", lambda *_: None)
 exchange_for: Callable[..., Any] = getattr(_implementation, "exchange_for", lambda *_: ...)
@@ -76,11 +81,13 @@ __all__ = [
     "create_and_free",
     "describe",
     "exchange_for",
+    "fingerprint",
     "fixed_point",
     "overlap",
     "pack",
     "sent_bytes",
     "shortcut_for",
+    "swap_ends",
     "thread_sent_bytes",
     "unpack",
 ]

@@ -202,6 +202,11 @@ void remember(Entry);
 PyObject *as_operation(Entry);
 PyObject *remembered(PyObject *module, PyObject *args);
 
+/* ---- fingerprint.c */
+
+PyObject *fingerprint(PyObject *module, PyObject *arrays);
+bool is_unmoved(PyObject *guard); /* a list of those arrays and their earlier fingerprint; false may set an error */
+
 /* ---- shortcut.c */
 
 enum { MARK, IS_LAZY, EXCHANGE, DTYPES, TENSOR_FIELDS }; /* of arrays/torch.py's TensorType */

@@ -22,6 +22,7 @@ from hpcdl.diagnostics.record import ENDED, NUMBER, About, begin, now
 from hpcdl.errors import HpcdlError, in_step
 from hpcdl.kernel.instructions import DONE, PLAIN_TAG
 from hpcdl.runtime.arguments import Arrays, Bound, bind_any, with_counts
+from hpcdl.runtime.binding import Binding
 from hpcdl.runtime.call import USER_FRAME_DEPTH, fall_back_to_messages
 from hpcdl.runtime.compile.script import whole_lines
 from hpcdl.runtime.compiled import Compiled
@@ -46,13 +47,15 @@ def plan(
 ) -> Plan:
     """Return a persistent plan of a collective on these arrays. All ranks must call it."""
     channel = channel_of(comm)
-    return plan_bound(channel, partial(with_counts, bind_any, channel, collective, x, op, algorithm, out, root, counts))
+    bind_and_compile = partial(with_counts, bind_any, channel, collective, x, op, algorithm, out, root, counts)
+    return plan_bound(channel, bind_and_compile, x, out)
 
 
-def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound]) -> Plan:
+def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound], x: Any, out: Any) -> Plan:
     """Bind, compile and check a call, and return a `Plan` that runs it. If any rank fails, all ranks raise.
 
     The ranks fall back to messages if their arrays are in different kinds of memory, or if no shared memory is left.
+    `x` and `out` are the caller's arguments.
     """
     try:
         bound = bind_and_compile()
@@ -76,6 +79,7 @@ def plan_bound(channel: Channel, bind_and_compile: Callable[[], Bound]) -> Plan:
         tag = PLAIN_TAG if execution is None else finish(_unused_tag(channel))  # a routine sends no messages
         new_plan = _make_plan(channel, operation[NUMBER], tag, compiled, buffers, arrays, execution, queues)
         channel.tags.hold(tag, new_plan._script)  # which a closed plan drops, unless MPI may still be at work on it
+        new_plan.bind(Binding(x=x, out=arrays.returned if out is None and arrays.returned is not x else out))
         return new_plan
     except BaseException as error:
         channel.interrupt(error, check)
@@ -137,6 +141,7 @@ def _make_plan(
     else:
 
         def steps() -> Steps:
+            channel.require_members_for_run(number)
             if arrays.turn is None:  # a device packs in its turn
                 arrays.x.pack()
             yield from execution.run(tag)
@@ -168,6 +173,7 @@ class _KernelPlan(Plan):
         executable, buffers, tag = call
 
         def steps() -> Steps:
+            channel.require_members_for_run(number)
             arrays.x.pack()
             started = port.start(None, executable, buffers, tag, NO_WAIT_NS)
             if started.state != DONE:
@@ -175,7 +181,12 @@ class _KernelPlan(Plan):
 
         super().__init__(channel, steps, arrays.result_getter(), about=about, number=number)
         self._channel = channel
-        self._shortcut_args: Any = None if arrays.x.packed else (port, *call)
+        self._shortcut_args: Any = None if arrays.x.packed else (port, *call, self._binding.guard)
+
+    def bind(self, binding: Binding) -> None:
+        super().bind(binding)
+        if self._shortcut_args is not None:
+            self._shortcut_args = (*self._shortcut_args[:-1], binding.guard)
 
     def __call__(self) -> Any:
         """Run the collective once, by the shortcut if possible, and return the result.
@@ -209,9 +220,16 @@ class _KernelPlan(Plan):
 
     def _finish(self, pending: tuple[Any, ...] | None) -> None:
         """Wait for a run that the shortcut has started, or with None do all of it."""
+        if pending is None:
+            try:
+                self._binding.check()
+            except RuntimeError:  # nothing has begun
+                self.runs -= 1
+                self.state = "idle"
+                raise
         operation = pending[2] if pending else begin(self.about, self.number, self.runs, depth=2)
         try:
-            port, executable, buffers, tag = pending[0] if pending else self._shortcut_args
+            port, executable, buffers, tag, _ = pending[0] if pending else self._shortcut_args
             started = (
                 pending[3]
                 if pending
@@ -221,6 +239,9 @@ class _KernelPlan(Plan):
                 wait(self._channel.waiting(port, started))
         finally:
             operation[ENDED] = now()
+
+    def leave_shortcut(self) -> None:
+        self._shortcut_args = None
 
     def close(self) -> None:
         super().close()

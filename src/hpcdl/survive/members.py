@@ -99,6 +99,11 @@ class Members:
         return self._control.node.committed.epoch
 
     @property
+    def control(self) -> Control:
+        """The transport of the consensus. Its communicator has all members, is never revoked, and has no votes."""
+        return self._control
+
+    @property
     def hosts(self) -> list[str]:
         """The host name of each current member, in communicator order."""
         return [self._hosts[rank] for rank in self.ranks]
