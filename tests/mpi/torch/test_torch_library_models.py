@@ -13,10 +13,15 @@ from torch import nn  # noqa: E402
 from torch.nn import functional  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
-from hpcdl.torch import DistributedDataParallel, DistributedOptimizer, SyncBatchNorm, convert_sync_batchnorm  # noqa: E402
+from hpcdl.torch import (  # noqa: E402
+    DistributedDataParallel,
+    DistributedOptimizer,
+    ShardedOptimizer,
+    SyncBatchNorm,
+    convert_sync_batchnorm,
+)
 
-CUSTOM_FORWARD = r"\w+ overrides BatchNorm's forward"
-pytestmark = [pytest.mark.ranks(2), pytest.mark.filterwarnings(f"ignore:{CUSTOM_FORWARD}:RuntimeWarning")]
+pytestmark = pytest.mark.ranks(2)
 
 
 class Activated(nn.BatchNorm2d):
@@ -75,6 +80,12 @@ class ByHand(nn.BatchNorm2d):
 class Renormalised(nn.BatchNorm2d):
     def forward(self, x):
         return super().forward(x) + x.detach().mean(dim=(0, 2, 3)).view(-1, 1, 1)
+
+
+class OwnRunningMean(nn.BatchNorm2d):
+    def forward(self, x):
+        self.running_mean.lerp_(torch.var_mean(x.detach(), [0, 2, 3])[1], 0.1)
+        return x
 
 
 class FrozenByHand(nn.BatchNorm2d):
@@ -148,20 +159,13 @@ def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
     assert_trains_as_one_process(model, plain, comm)
 
 
-@pytest.mark.parametrize("kind", [ByHand, Renormalised, TorchsActivated])
-def test_a_subclass_with_a_forward_of_its_own_gets_one_warning_by_name(comm, kind):
-    class Renamed(nn.BatchNorm2d):
-        pass
-
-    model = network(kind, kind, Renamed, NeverTrains, nn.BatchNorm2d)
-    with pytest.warns(RuntimeWarning, match=CUSTOM_FORWARD) as caught:
-        convert_sync_batchnorm(convert_sync_batchnorm(model), comm)(batch(0, comm)[1])
-    assert [str(each.message).split()[0] for each in caught] == [kind.__name__]
-
-
-def test_the_wrapper_warns_of_a_subclass_of_torchs_sync_batch_norm(comm):
-    with pytest.warns(RuntimeWarning, match="TorchsActivated overrides"):
-        DistributedDataParallel(network(TorchsActivated), comm)
+@pytest.mark.parametrize(("kind", "name"), [(ByHand, "mean"), (Renormalised, "mean"), (OwnRunningMean, "var_mean")])
+def test_a_subclass_that_uses_its_own_statistics_of_the_batch_is_refused(comm, kind, name):
+    model = convert_sync_batchnorm(network(kind), comm)
+    x = batch(0, comm)[0]
+    with pytest.raises(ValueError, match=rf"{kind.__name__}\) cannot be synchronised.* the {name}\(\) of this rank"):
+        model(x)
+    assert model.eval()(x).shape == x.shape
 
 
 def test_a_subclass_that_cannot_be_synchronised_is_refused_by_name(comm):
@@ -200,15 +204,30 @@ def test_torchs_sync_batch_norm_is_synchronised(comm, begin, when):
     assert isinstance(model.module[1], nn.SyncBatchNorm)
 
 
-def test_an_optimiser_warns_of_torchs_sync_batch_norm_until_it_is_converted(comm):
-    model = network(nn.SyncBatchNorm)
-    with pytest.warns(Warning, match="convert_sync_batchnorm"):
-        DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), comm=comm)
-    convert_sync_batchnorm(model, comm)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), comm=comm)
-    assert not caught
+WRAPPERS = {
+    "distributed": lambda optimizer, model, comm: DistributedOptimizer(optimizer, comm=comm),
+    "sharded": lambda optimizer, model, comm: ShardedOptimizer(optimizer, model, comm=comm),
+    "sharded, no model": lambda optimizer, model, comm: ShardedOptimizer(optimizer, comm=comm),
+}
+
+
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_an_optimiser_synchronises_torchs_layers_in_its_model_and_no_others(comm, wrapper):
+    def bare(channels):
+        return nn.BatchNorm2d(channels, affine=False, track_running_stats=False)
+
+    plain = network(nn.BatchNorm2d, bare, lambda channels: nn.BatchNorm2d(channels).requires_grad_(False))
+    model, other = (nn.SyncBatchNorm.convert_sync_batchnorm(copy.deepcopy(plain)) for _ in range(2))
+    trained = ([each for each in module.parameters() if each.requires_grad] for module in (plain, model))
+    reference, inner = (torch.optim.SGD(parameters, 0.1) for parameters in trained)
+    optimizers = reference, WRAPPERS[wrapper](inner, model, comm)
+    for step in range(2):
+        for module, optimizer, x in zip((plain, model), optimizers, batch(step, comm), strict=True):
+            optimizer.zero_grad()
+            module(x).sin().mean().backward()
+            optimizer.step()
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
+    assert type(other[1]) is nn.SyncBatchNorm
 
 
 def test_same_result_refuses_torchs_sync_batch_norm_unless_it_is_frozen(comm):
