@@ -90,7 +90,7 @@ def test_a_loop_that_never_reads_gradients_follows_the_plain_one(comm, make):
 @pytest.mark.parametrize("kind", [*wrapped.ELEMENTWISE, optim.Adafactor, Normalised, light(optim.Adam)])
 @pytest.mark.thorough(but="SGD")
 def test_every_optimiser_follows_the_plain_one_and_has_its_state(comm, kind):
-    twins = Twins(comm, partial(kind, lr=0.01)).train()
+    twins = Twins(comm, partial(kind, lr=0.01), independent=kind is Normalised or None).train()
     twins.check()
     assert wrapped.is_elementwise(twins.inner) == (kind not in (optim.Adafactor, Normalised))
     ours, theirs = twins.optimizer.state_dict(), twins.reference.state_dict()
@@ -173,7 +173,7 @@ def test_fewer_elements_than_ranks_and_mixed_types(comm, make):
 def test_master_weights_keep_updates_that_bfloat16_would_lose(comm, placement, make):
     with placed(comm, placement) as (own, options):
         ours, plain = nn.Parameter(torch.ones(300, dtype=torch.bfloat16)), nn.Parameter(torch.ones(300))
-        pairs = (ours, ShardedOptimizer(make([ours]), comm=own, **options)), (plain, make([plain]))
+        pairs = (ours, ShardedOptimizer(make([ours]), comm=own, independent=True, **options)), (plain, make([plain]))
         for step in range(12):
             for parameter, optimizer in pairs:
                 optimizer.zero_grad()
@@ -616,14 +616,14 @@ def test_mistakes_in_the_loop_are_errors_on_all_ranks(comm):
 
 
 @two
-@pytest.mark.filterwarnings("ignore:Failing is not sharded:RuntimeWarning")
-def test_an_error_of_the_optimiser_on_one_rank_is_raised_on_all(comm):
+@pytest.mark.parametrize("independent", [True, False])
+def test_an_error_of_the_optimiser_on_one_rank_is_raised_on_all(comm, independent):
     class Failing(optim.SGD):
         def step(self):
             if comm.rank == 1:
                 raise ValueError("out of luck")
 
-    twins = Twins(comm, Failing)
+    twins = Twins(comm, Failing, independent=independent)
     twins.backward()
     with pytest.raises(ValueError, match="out of luck"):
         twins.optimizer.step()
@@ -646,7 +646,7 @@ def test_gradients_of_another_dtype_than_their_parameters_are_refused(comm):
     [
         (FUSED, {}),
         (WHOLE, {"share_parameters": False, "overlap": True}),
-        (partial(Normalised, lr=0.1), {}),
+        (partial(Normalised, lr=0.1), {"independent": True}),
         (SGD, {"independent": False}),
     ],
     ids=["shared", "overlap", "assigns", "replicated"],

@@ -7,7 +7,6 @@ import warnings
 from collections import defaultdict
 from functools import partial
 
-import numpy as np
 import pytest
 
 from hpcdl.errors import MismatchError
@@ -25,13 +24,13 @@ from optimizers import (  # noqa: E402
     Sharpness,
     with_gradients,
 )
-from sharding import ADAMW, FUSED, SGD, WHOLE, WORDS, Network, Twins, close, words  # noqa: E402
+from sharding import ADAMW, FUSED, SGD, WHOLE, Network, Twins, close, words  # noqa: E402
 from torch import nn, optim  # noqa: E402
 
 from hpcdl.torch import ShardedOptimizer, check_consistent, load_checkpoint, save_checkpoint  # noqa: E402
 from hpcdl.torch.optim.fast_import import light  # noqa: E402
 from hpcdl.torch.sharded import block  # noqa: E402
-from hpcdl.torch.sharded.drop_in import access, probe  # noqa: E402
+from hpcdl.torch.sharded.drop_in import access  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 NAMES = [name for name, _ in Network().named_parameters()]
@@ -187,9 +186,7 @@ KINDS = {
 
 
 def run_random_program(comm, kind, seed, length):
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*is not sharded")
-        twins = Twins(comm, KINDS[kind], Named, share_parameters=seed % 2 == 0)
+    twins = Twins(comm, KINDS[kind], Named, share_parameters=seed % 2 == 0, independent=kind != "global")
     ours = Program(twins.ours, [twins.optimizer, twins.inner], f"{kind} {seed}")
     plain = Program(twins.plain, [twins.reference] * 2, f"{kind} {seed}")
     dice, done = random.Random(seed), []
@@ -339,10 +336,10 @@ def test_state_follows_a_parameter_that_is_replaced_and_a_copy_of_the_optimiser(
 
 
 @pytest.mark.parametrize("make", [ADAMW, Averaged, partial(GloballyClipped, lr=0.1)], ids=["cut", "dealt", "global"])
-@pytest.mark.filterwarnings("ignore:.*is not sharded")
 @pytest.mark.thorough
 def test_a_checkpoint_has_what_was_done_to_the_state(comm, folder, make):
-    first, second = Twins(comm, make).train(2), Twins(comm, make)
+    independent = make in (ADAMW, Averaged)
+    first, second = Twins(comm, make, independent=independent).train(2), Twins(comm, make, independent=independent)
     for model, optimizer in first.both:
         del optimizer.state[model.head.bias]
         optimizer.state[model.convolution.weight].update(mask=model.convolution.weight > 0, seen=[torch.ones(3)])
@@ -358,7 +355,7 @@ def test_a_checkpoint_has_what_was_done_to_the_state(comm, folder, make):
 
 @pytest.mark.filterwarnings("error")
 def test_names_stay_with_their_tensors(comm):
-    twins = Twins(comm, ByName, Named).train()
+    twins = Twins(comm, ByName, Named, independent=True).train()
     twins.check()
     assert twins.ours.head.bias.equal(Network().head.bias)
     assert comm.allreduce(len(twins.optimizer.local_state)) == len(twins.reference.state)
@@ -367,11 +364,11 @@ def test_names_stay_with_their_tensors(comm):
 
 @pytest.mark.parametrize("make", [partial(GloballyClipped, lr=0.0), ByPosition, OwnBuffers, Lookahead])
 @pytest.mark.thorough(but="make0")
-def test_an_optimiser_that_needs_all_tensors_gets_them_with_a_warning(comm, make):
+def test_an_unknown_optimiser_gets_all_tensors_with_a_warning(comm, make):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         twins = Twins(comm, make)
-    assert any("is not sharded" in str(each.message) for each in caught) == (comm.rank == 0)
+    assert any("independent=True" in str(each.message) for each in caught) == (comm.rank == 0)
     for _, optimizer in twins.both:
         optimizer.param_groups[0]["lr"] = 0.1  # as after a warm-up
     twins.train().backward()
@@ -380,126 +377,63 @@ def test_an_optimiser_that_needs_all_tensors_gets_them_with_a_warning(comm, make
     twins.check()
 
 
-class Sometimes(Plain):
-    """It divides by a statistic of the tensors that `counts(step, tensor)` names, and only for those."""
+class LateCoupling(Plain):
+    """From its third step on it divides by the norm of all gradients. It counts the steps of all its instances."""
 
-    def __init__(self, parameters, counts, statistic):
-        super().__init__(parameters)
-        self.counts, self.statistic = counts, statistic
+    calls = 0
 
     @torch.no_grad()
     def step(self):
+        LateCoupling.calls += 1
         pairs = with_gradients(self)
-        for _, each in pairs:
-            self.state[each]["step"] = self.state[each].get("step", 0) + 1
-        chosen = {each: each.grad for _, each in pairs if self.counts(self.state[each]["step"], each)}
+        norm = 1 + sum(float(each.grad.norm()) for _, each in pairs)
         for group, each in pairs:
-            each.sub_(each.grad / (self.statistic(chosen, each) if each in chosen else 1), alpha=group["lr"])
+            self.state[each]["step"] = self.state[each].get("step", 0) + 1
+            each.sub_(each.grad / (norm if self.state[each]["step"] > 2 else 1), alpha=group["lr"])
 
 
-def global_norm(gradients, _):
-    return 1 + sum(float(each.norm()) for each in gradients.values())
-
-
-def two_large_layers(seed):
-    torch.manual_seed(seed)
-    network = nn.Sequential(nn.Embedding(WORDS, 40), nn.Linear(40, 64), nn.Tanh(), nn.Linear(64, 41)).double()
-    network.forward = lambda batch, _: nn.Sequential.forward(network, batch).square().mean()
-    return network
+@pytest.mark.filterwarnings("ignore:.*is not sharded")
+def test_an_unknown_optimiser_steps_only_when_asked_and_may_couple_tensors_late(comm):
+    before = LateCoupling.calls
+    Twins(comm, LateCoupling).train(4).check()
+    assert LateCoupling.calls - before == 2 * 4  # the twin's too
 
 
 @pytest.mark.parametrize(
-    ("counts", "statistic", "first"),
-    [
-        (lambda step, tensor: step > 8, global_norm, 9),
-        (lambda step, tensor: step == 7, lambda gradients, _: len(gradients), 7),
-        (lambda step, tensor: step % 10 == 0 and min(tensor.shape) > 32 and tensor.ndim > 1, global_norm, 10),
-        (lambda step, tensor: step > 6 and tensor.numel() > 100, lambda _, own: 1 + own.grad.norm(), None),
-    ],
-    ids=["late", "count once", "large and periodic", "independent"],
+    ("module", "name", "is_known"),
+    [("timm.optim.lion", "Lion", True), ("timm.optim.lamb", "Lamb", False), ("mine", "Lion", False)],
 )
-@pytest.mark.filterwarnings("error")
-@pytest.mark.thorough(but="late")
-def test_a_dependence_that_shows_late_or_in_large_tensors_is_refused_before_its_step(comm, counts, statistic, first):
-    twins = Twins(comm, partial(Sometimes, counts=counts, statistic=statistic), two_large_layers)
-    twins.train(first - 1 if first else 10).check()
-    assert not twins.optimizer.is_replicated
-    if first:
-        with pytest.raises(RuntimeError, match=f"Sometimes cannot be sharded: in step {first} .*independent=False"):
-            twins.train(1)
-        twins.check()
-
-
-@pytest.mark.parametrize(
-    ("counts", "statistic"),
-    [
-        (lambda step, tensor: tensor.numel() > 2000, global_norm),
-        (lambda *_: True, lambda gradients, _: 1 if all(each.isfinite().all() for each in gradients.values()) else 2),
-    ],
-    ids=["large", "overflow"],
-)
-@pytest.mark.thorough(but="large")
-def test_a_dependence_of_large_tensors_or_on_an_overflow_is_found_at_the_start(comm, counts, statistic):
+def test_a_librarys_class_is_known_by_its_package_and_name_but_its_subclass_is_not(comm, module, name, is_known):
+    kind = type(name, (Averaged,), {"__module__": module})
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        twins = Twins(comm, partial(Sometimes, counts=counts, statistic=statistic), two_large_layers)
-    assert twins.optimizer.is_replicated and len(caught) == (comm.rank == 0)
-    twins.train().check()
+        assert Twins(comm, kind).optimizer.is_replicated != is_known
+        assert Twins(comm, type(name, (kind,), {"__module__": "mine"})).optimizer.is_replicated
+    assert len(caught) == (2 - is_known) * (comm.rank == 0)
 
 
-class Drawing(Plain):
-    """It draws for each tensor from step `first` on, with as little effect as a converged power iteration has."""
+def test_an_optimiser_that_runs_whole_gets_sparse_gradients_if_it_needs_them(comm):
+    def network(seed):
+        model = Network(seed, sparse=True).requires_grad_(False)
+        model.embedding.requires_grad_(True)
+        return model
 
-    def __init__(self, parameters, draw, first=1):
-        super().__init__(parameters)
-        self.draw, self.first, self.steps = draw, first, 0
-        self.generator, self.dice = torch.Generator(), random.Random(0)
-
-    @torch.no_grad()
-    def step(self):
-        self.steps += 1
-        for group, each in with_gradients(self):
-            noise = float(self.draw(self)) if self.steps >= self.first else 0
-            each.sub_(each.grad, alpha=group["lr"] * (1 + 1e-15 * noise))
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Sparse invariant")
+        Twins(comm, partial(optim.SparseAdam, lr=0.1), network, independent=False).train().check()
 
 
-DRAWS = {
-    "torch": lambda _: torch.rand(()),
-    "numpy": lambda _: np.random.rand(),
-    "python": lambda _: random.random(),
-    "own generator": lambda self: torch.rand((), generator=self.generator),
-    "own dice": lambda self: self.dice.random(),
-}
-
-
-@pytest.mark.parametrize("source", DRAWS)
-@pytest.mark.thorough(but="torch")
-def test_an_optimiser_that_draws_random_numbers_runs_whole_however_little_they_change(comm, source):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        twins = Twins(comm, partial(Drawing, draw=DRAWS[source]))
-    assert twins.optimizer.is_replicated and len(caught) == (comm.rank == 0)
-
-
-@pytest.mark.filterwarnings("error")
-@pytest.mark.thorough
-def test_a_late_draw_is_refused_before_its_step(comm):
-    twins = Twins(comm, partial(Drawing, draw=DRAWS["torch"], first=8), two_large_layers).train(7)
-    with pytest.raises(RuntimeError, match="in step 8 its step draws random numbers"):
-        twins.train(1)
-
-
-@pytest.mark.filterwarnings("error")
-def test_checking_a_step_prints_nothing_and_crops_large_tensors_with_their_state(comm, capsys, monkeypatch):
-    class Talking(optim.Adafactor):
-        def step(self):
-            print("step")
-            super().step()
-
-    monkeypatch.setattr(probe, "USUAL_ELEMENTS", 64)
-    twins = Twins(comm, Talking, two_large_layers).train()
-    twins.check()
-    assert capsys.readouterr().out == "step\n" * 6 and not twins.optimizer.is_replicated
+@pytest.mark.parametrize("kind", [optim.AdamW, optim.Adafactor])
+@pytest.mark.thorough(but="AdamW")
+def test_a_state_with_master_weights_continues_whole_as_in_a_plain_optimiser(comm, folder, kind):
+    make, network = type("Mine", (kind,), {}), partial(Network, dtype=torch.bfloat16)
+    sharded, whole = (Twins(comm, make, network, independent=each) for each in (True, False))
+    sharded.train(2)
+    save_checkpoint(folder, model=sharded.ours, optimizer=sharded.optimizer, comm=comm)
+    for model, optimizer in whole.both:
+        load_checkpoint(folder, model=model, optimizer=optimizer, comm=comm)
+    close(whole.optimizer.state_dict()["state"], whole.reference.state_dict()["state"], 0)
+    whole.train(1).check(0.02)  # bfloat16
 
 
 @pytest.mark.filterwarnings("error")
@@ -518,7 +452,6 @@ def test_a_step_may_call_its_closure_twice_and_take_arguments(comm):
         twins.check()
 
 
-@pytest.mark.filterwarnings("ignore:.*is not sharded")
 @pytest.mark.parametrize("by", ["attribute", "identity"])
 @pytest.mark.thorough(but="attribute")
 def test_marks_on_16_bit_parameters_reach_the_optimiser(comm, by):
@@ -531,7 +464,7 @@ def test_marks_on_16_bit_parameters_reach_the_optimiser(comm, by):
                 if not (hasattr(each, "is_fixed") if by == "attribute" else each is parameters[1]):
                     each.data.sub_(each.grad.sign(), alpha=0.25)
 
-    optimizer = ShardedOptimizer(Marked(parameters), comm=comm)
+    optimizer = ShardedOptimizer(Marked(parameters), comm=comm, independent=by == "attribute")
     sum(each.sum() for each in parameters).backward()
     optimizer.step()
     assert [each.mean().item() for each in parameters] == [0.75, 1, 0.75, 0.75]
@@ -544,7 +477,7 @@ def test_what_cannot_give_the_unsharded_result_is_refused(comm):
             return super().state_dict() | {"elements": sum(each.numel() for each in self.param_groups[0]["params"])}
 
     with pytest.raises(MismatchError, match=r"'elements' of Summarised\.state_dict.*independent=False"):
-        Twins(comm, Summarised).optimizer.state_dict()
+        Twins(comm, Summarised, independent=True).optimizer.state_dict()
     patched = SGD(Network().parameters())
     patched.step = partial(patched.step)
     with pytest.raises(TypeError, match="step of this SGD was replaced"):
@@ -553,12 +486,26 @@ def test_what_cannot_give_the_unsharded_result_is_refused(comm):
         Twins(comm, independent="no")
     with pytest.raises(ValueError, match="wire_dtype must be"):
         Twins(comm, wire_dtype="bf16")
-    single = ShardedOptimizer(GloballyClipped([nn.Parameter(torch.ones(3))], lr=0.1), comm=comm)
-    with pytest.raises(RuntimeError, match=r"GloballyClipped cannot be sharded with its new.*independent=False"):
-        single.add_param_group({"params": [nn.Parameter(torch.ones(3))]})
     twins = Twins(comm)
     with pytest.raises(TypeError, match="takes no argument 'boost'"):
         twins.optimizer.step(boost=2)
     twins.optimizer.param_groups[0]["params"].append(twins.ours.head.bias)
     with pytest.raises(RuntimeError, match=r"head\.bias is in the optimiser's groups twice"):
         twins.optimizer.step()
+
+
+def test_a_view_of_a_gradient_writes_through_and_raises_once_it_is_overwritten(comm):
+    twins = Twins(comm)
+    twins.backward()
+    gradient = twins.ours.expert.weight.grad
+    views = [gradient.flatten(), gradient.T, gradient.detach()[0], gradient.chunk(2)[1].view(-1)]
+    copied = gradient.T.flatten()
+    expected = twins.plain.expert.weight.grad.T.flatten()
+    for model, _ in twins.both:
+        model.expert.weight.grad.view(-1)[:5].mul_(3)
+    twins.step()
+    twins.train(1).check()
+    close(copied, expected)
+    for view in views:
+        with pytest.raises(RuntimeError, match=r"expert\.weight was cleared"):
+            view.sum()

@@ -191,3 +191,8 @@ def test_a_forked_child_waits_for_no_all_gather(run, monkeypatch):
         os._exit(0)
     assert os.waitpid(child, 0)[1] == 0
     run.check(run.model.state_dict())
+
+
+def test_a_parameter_as_another_class_has_its_new_values(run):
+    run.step()
+    torch.testing.assert_close(run.model[0].weight.as_subclass(torch.Tensor).clone(), run.plain[0].weight)

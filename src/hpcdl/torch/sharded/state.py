@@ -187,6 +187,8 @@ class State:
             pieces = self._shards.pieces.get(entry, [])
             if state is None:
                 states += [None] * len(self._state_keys(entry))
+            elif index in saved.get(MASTER_WEIGHTS, ()) and self._steps_without_master(entry):
+                states += [_cast_state(state, like) for like in self._state_keys(entry)]
             else:
                 states += self._split_state(state, entry)
             if pieces and pieces[0].has_master:
@@ -228,6 +230,10 @@ class State:
         while self._pending_copies:
             destination, source = self._pending_copies.pop()
             destination.copy_(source)
+
+    def _steps_without_master(self, entry: Entry) -> bool:
+        """Return whether the optimiser gets the parameter itself, rather than master weights or flat pieces."""
+        return any(key is entry.parameter for key in self._state_keys(entry))
 
     def _split_state(self, state: Any, entry: Entry) -> list[Any]:
         """Split a parameter's full state into one state for each of its `_state_keys`."""
@@ -386,6 +392,23 @@ def _copied_state(state: Any, like: Tensor, *, casts: bool) -> Any:
         key: mapped(value, partial(_copied_value, like=None if key in wrapped.SCALARS else like, casts=casts))
         for key, value in state.items()
     }
+
+
+def _cast_state(state: Any, like: Tensor) -> Any:
+    """Return a copy of the state of master weights for their parameter, with floats cast as by torch's loading."""
+
+    def cast(value: Any) -> Any:
+        if not (isinstance(value, Tensor | SavedTensor) and value.dtype.is_floating_point):
+            return _copied_value(value, like, casts=False)
+        destination = torch.empty_like(like) if value.shape == like.shape else like.new_empty(value.shape)
+        read_into(value, destination)
+        return destination
+
+    if not isinstance(state, dict):
+        return mapped(state, cast)
+    counts = {key: value for key, value in state.items() if key in wrapped.SCALARS}
+    others = {key: value for key, value in state.items() if key not in wrapped.SCALARS}
+    return _copied_state(counts, like, casts=False) | mapped(others, cast)
 
 
 def _copied_value(value: Any, like: Tensor | None, casts: bool) -> Any:

@@ -139,6 +139,11 @@ class Incoming(nn.Parameter):
             arrival.after_use(result)
         return result
 
+    def as_subclass(self, cls: Any) -> Any:
+        """torch does not report this method to `__torch_function__`."""
+        wait_for([self])
+        return Tensor.as_subclass(self, cls)
+
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         wait_for([self])
         return self.__deepcopy__(memo)

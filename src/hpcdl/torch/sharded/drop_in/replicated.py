@@ -1,15 +1,20 @@
-"""The step of an optimiser that needs all tensors at once: every rank runs all of it, on the mean gradients."""
+"""The step of an optimiser that may need all tensors at once: every rank runs all of it, on the mean gradients."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from numbers import Real
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 import hpcdl
+from hpcdl.torch.ddp.sparse import needs_sparse
+from hpcdl.torch.optimizer_state import parameters_of
+from hpcdl.torch.private import as_plain_tensors
 from hpcdl.torch.sharded import wrapped
 from hpcdl.torch.sharded.coordinator import Coordinator
 
@@ -41,6 +46,7 @@ def step(coordinator: Coordinator, closure: Callable[[], Any] | None, options: d
     with (
         coordinator.updating(ends_update=False),
         wrapped.restricted(optimizer, [group["params"] for group in optimizer.param_groups]),
+        _sparse_where_needed(optimizer),
     ):
         result = wrapped.step(optimizer, *arguments, **options)
     with coordinator.collective_call("the end of step()") as status:
@@ -53,6 +59,19 @@ def step(coordinator: Coordinator, closure: Callable[[], Any] | None, options: d
         parameters.end_update()
     coordinator.end_step(has_new_state=False)
     return next((local for local, mean in losses if result is mean or result is None), result)
+
+
+@contextmanager
+def _sparse_where_needed(optimizer: Optimizer) -> Iterator[None]:
+    """Temporarily make the mean gradients, which are stored densely, sparse if the optimiser takes no others."""
+    with ExitStack() as undo:
+        for parameter in parameters_of(optimizer):
+            gradient = parameter.grad
+            if gradient is not None and needs_sparse(optimizer, parameter) and not gradient.is_sparse:
+                undo.callback(setattr, parameter, "grad", gradient)
+                with as_plain_tensors():
+                    parameter.grad = gradient.to_sparse(1)
+        yield
 
 
 def _mean_loss(loss: Any, coordinator: Coordinator) -> Any:
