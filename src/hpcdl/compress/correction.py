@@ -26,6 +26,15 @@ FEWEST_SENT = 64  # measured in benchmarks/results/recommended.md
 class Correction:
     """Adapts gradients to the optimiser before each compressed reduction. This base class does nothing."""
 
+    applies_rate = False
+    """Whether the reduced gradients include the learning rate."""
+    _optimizer: Optimizer | None = None
+
+    def has_taken_momentum_of(self, optimizer: Optimizer) -> bool:
+        """Return whether the method applies the momentum in place of this optimiser, or of the one that it wraps."""
+        groups = self._optimizer.param_groups if self._optimizer else []
+        return {*map(id, optimizer.param_groups)} <= {*map(id, groups)}
+
     def prepare(self, slots: Sequence[Slot], wire: Wire) -> None:
         """Transform this rank's gradients of a bucket in place, before the method sums them (a collective call)."""
 
@@ -74,6 +83,8 @@ def _common_option(optimizer: Optimizer, name: str) -> Any:
 class _SGDCorrection(Correction):
     """DGC follows the groups' momentum, which a schedule may change, and SGD steps without it."""
 
+    _optimizer: Optimizer
+
     def __init__(self, method: DGC, optimizer: Optimizer) -> None:
         if dampening := _common_option(optimizer, "dampening"):
             raise ValueError(f"DGC needs SGD without dampening, got {dampening:g}")
@@ -85,11 +96,14 @@ class _SGDCorrection(Correction):
         optimizer.register_step_post_hook(self._restore_momentum)
 
     def prepare(self, slots: Sequence[Slot], wire: Wire) -> None:
-        """Copy the optimiser's current momentum to DGC."""
-        self._method.momentum = _common_option(self._optimizer, "momentum")
+        """Copy the optimiser's current momentum to DGC. During a step's closure it is suspended."""
+        if not self._saved_options:
+            self._method.momentum = _common_option(self._optimizer, "momentum")
 
     def _suspend_momentum(self, *_: object) -> None:
         """Before SGD's step, turn off its momentum, which DGC has already applied."""
+        self._restore_momentum()  # if the last step has raised an error
+        self._method.momentum = _common_option(self._optimizer, "momentum")
         groups = self._optimizer.param_groups
         self._saved_options = [
             {name: group[name] for name in ("momentum", "nesterov", "weight_decay")} for group in groups
@@ -98,8 +112,9 @@ class _SGDCorrection(Correction):
             group.update(momentum=0.0, nesterov=False, weight_decay=group["weight_decay"] / (1 - group["momentum"]))
 
     def _restore_momentum(self, *_: object) -> None:
-        for group, saved in zip(self._optimizer.param_groups, self._saved_options, strict=True):
+        for group, saved in zip(self._optimizer.param_groups, self._saved_options, strict=False):
             group.update(saved)
+        self._saved_options = []
 
 
 class _LARSCorrection(Correction):
@@ -108,6 +123,9 @@ class _LARSCorrection(Correction):
     The rate needs the norm of the sum of all ranks' gradients, which no rank has. Sketches are linear, so the sum of
     the ranks' sketches is the sketch of that sum.
     """
+
+    applies_rate = True
+    _optimizer: LARS
 
     def __init__(self, method: DGC, optimizer: LARS) -> None:
         self._method, self._optimizer = method, optimizer

@@ -18,8 +18,8 @@ class DGC(Chooser):
     """Deep gradient compression: accumulate each rank's momentum, send the largest elements, and keep the rest.
 
     If you pass the optimiser to `Compression`, DGC takes over the momentum of SGD or LARS, and other optimisers keep
-    theirs. If you do not, the optimiser must be SGD without momentum, since DGC applies it. That optimiser still
-    applies the weight decay.
+    theirs. If you do not, the optimiser must be SGD without momentum, since DGC applies it: any other's step raises
+    ValueError. That optimiser still applies the weight decay.
 
     - `density`: the fraction of each matrix's elements that is sent, at least one element.
     - `momentum`, `nesterov`: as in torch.optim.SGD.

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
+from hpcdl.compress.guards import guard_updates
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.compress.wire import Wire
 from hpcdl.sgd.models import check_shards, shards_state, whole_tensors_of
@@ -250,6 +251,7 @@ class LocalSGD(CompressedAveraging):
         wire_dtype: torch.dtype | None = None,
     ) -> None:
         super().__init__(model, comm, every=every, algorithm=algorithm, compress=compress, wire_dtype=wire_dtype)
+        self._guard = guard_updates(self.compression, model)
         self._save_start(self._averaged_tensors()[0])
 
     def _save_start(self, tensors: dict[str, Tensor]) -> None:

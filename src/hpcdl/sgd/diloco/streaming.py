@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 import hpcdl
+from hpcdl.compress.guards import guard_updates
 from hpcdl.compress.updates import UpdateCompression
 from hpcdl.sgd.averaging.base import Averaging, tensors_of
 from hpcdl.sgd.diloco import defaults
@@ -88,6 +89,9 @@ class DiLoCo(Averaging):
         with raise_on_all_ranks(background_comm, ValueError):
             _check_options(every, fragments, delay, outer_lr, outer_momentum, mixing)
             self.compression = UpdateCompression.of(compress, wire_dtype)
+        if self.compression and outer_momentum:
+            self.compression.keeps_momentum = False
+        self._guard = guard_updates(self.compression, model)
         self.fragments, self.delay = defaults.fragments_and_delay(every, fragments, delay)
         self.outer_lr, self.outer_momentum, self.mixing = outer_lr, outer_momentum, mixing
         self._fragments = Fragments(self.fragments, every)

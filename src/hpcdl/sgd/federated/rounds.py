@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from hpcdl.arrays.device import HOST
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
+from hpcdl.compress.guards import guard_updates
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.errors import HpcdlError
 from hpcdl.sgd.averaging.base import is_averaged, parameters_in, tensors_of
@@ -125,6 +126,7 @@ class FederatedAveraging:
             comm_channel.wire, "FederatedAveraging", (*settings, compression.settings()) if compression else settings
         )
         self.model, self.clients, self._loss, self._optimizer = model, clients, loss, optimizer
+        self._guard = guard_updates(compression, model)
         self.fraction, self.local_epochs, self.batch_size, self.drop_out = fraction, local_epochs, batch_size, drop_out
         self.seed, self.pace, self._learner_options = seed, pace or Pace(), learning
         self.rank, self.size = comm_channel.rank, comm_channel.size

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hpcdl.arrays.device import HOST
+from hpcdl.compress.guards import check_optimizer
 from hpcdl.compress.updates import UpdateCompression
 from hpcdl.sgd.server.flat import Flat
 from hpcdl.sgd.server.serving import Serving
@@ -99,6 +100,7 @@ class Shard(Learner):
     ) -> None:
         super().__init__(pieces, optimizer(pieces), clip_norm=serving.clip_update_norm)
         self.scheduler = serving.scheduler(self.optimizer)
+        check_optimizer(compression, self.optimizer)
         self.rate, self.compensate = serving.rate, serving.compensate
         self._pieces, self.span, self.compression = pieces, pieces.span, compression
 

@@ -22,6 +22,7 @@ from hpcdl.arrays.device import HOST
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
+from hpcdl.torch.checkpoint.attached import attached_states
 from hpcdl.torch.checkpoint.dtensors import is_dtensor, save_or_load_dtensors
 from hpcdl.torch.checkpoint.extra_dtensors import TABLE, DTensorTable
 from hpcdl.torch.checkpoint.files import (
@@ -86,6 +87,7 @@ def save_checkpoint(
     are `sampler` and `extra`, which may hold tensors, numbers, strings, and lists, tuples, sets and dicts of them.
     Their tensors and arrays are loaded as CPU tensors, paths as strings, and NumPy numbers as Python numbers. A
     DTensor, which all ranks of its mesh must pass, is saved whole and is loaded sharded, on any number of ranks.
+    The residuals of the model's `hpcdl.compress.Compression` are saved per rank too, unless `extra` has them.
 
     If a rank fails, all raise the same `CheckpointError`, and the newest `keep` earlier checkpoints are unchanged.
     """
@@ -171,6 +173,8 @@ def _start_saving(
     rank_state = {name: part for name, part in (compared | states).items() if name in differing and not is_root}
     rank_state |= {name: value for name, value in user_state.items() if name in differing or is_root}
     with raise_on_all_ranks(wire, CheckpointError):
+        attached = attached_states(model, user_state)
+        rank_state |= attached
         rank_state["random"] = random_states(model)
         packed = None if is_root else _packed(rank_state)
     contents: dict[str, Any] = {rank_file(wire.rank): rank_state} if packed is None else {}
@@ -180,7 +184,8 @@ def _start_saving(
     if is_root:
         contents[MODEL_FILE] = states | shards.states
 
-    needs_newest_version = TABLE in sharded or frozen or any(name != role_of(name) for name in parts)
+    has_further_parts = any(name != role_of(name) for name in parts | attached)
+    needs_newest_version = TABLE in sharded or frozen or has_further_parts
     manifest = {"format": files.FORMAT, "version": NEWEST_VERSION if needs_newest_version else VERSION, "step": step}
     pending = PendingCheckpoint(
         wire, _target_folder(wire, folder), keep, manifest | {"ranks": wire.size, "apart": differing}

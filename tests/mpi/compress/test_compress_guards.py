@@ -1,0 +1,186 @@
+"""A loop that compression would make wrong is refused before its update, and a checkpoint keeps the residuals."""
+
+import json
+from functools import partial
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+
+from torch import nn, optim  # noqa: E402
+
+from hpcdl.compress import DGC, QSGD, Compression, Half, PowerSGD, SignSGD, TopK  # noqa: E402
+from hpcdl.sgd import DiLoCo, LocalSGD  # noqa: E402
+from hpcdl.torch import (  # noqa: E402
+    LARS,
+    CheckpointError,
+    DistributedDataParallel,
+    GradScaler,
+    load_checkpoint,
+    save_checkpoint,
+)
+from hpcdl.torch.optim.fast_import import light  # noqa: E402
+
+pytestmark = pytest.mark.ranks(2)
+SGD = partial(light(optim.SGD), lr=0.02)
+HEAVY = partial(SGD, momentum=0.9)
+ADAM = light(optim.Adam)
+dgc = partial(DGC, 0.1, warmup_epochs=0)
+
+
+def network():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Linear(16, 4))
+
+
+def loss_of(model, comm, step=0):
+    return model(torch.randn(4, 6, generator=torch.Generator().manual_seed(10 * step + comm.rank))).square().mean()
+
+
+def weights(model):
+    return nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+def train(model, optimizer, comm, steps, before_step=lambda: None):
+    for step in steps:
+        optimizer.zero_grad()
+        loss_of(model, comm, step).backward()
+        before_step()
+        optimizer.step()
+    return weights(model)
+
+
+@pytest.mark.parametrize("make", [HEAVY, ADAM, partial(LARS, lr=1)], ids=["sgd", "adam", "lars"])
+def test_a_second_momentum_is_refused_unless_the_optimiser_is_passed(comm, make):
+    model = DistributedDataParallel(network(), comm)
+    Compression(model, dgc())
+    with pytest.raises(ValueError, match=r"second time.*optimizer="):
+        train(model, make(model.parameters()), comm, [0])
+    assert weights(model).equal(weights(network()))
+    for method, is_passed in (dgc(), True), (dgc(momentum=0), False):
+        model = DistributedDataParallel(network(), comm)
+        optimizer = make(model.parameters())
+        Compression(model, method, optimizer=optimizer if is_passed else None)
+        assert not train(model, optimizer, comm, range(2)).equal(weights(network()))
+
+
+def test_the_momentum_of_a_further_optimiser_is_refused_only_on_the_compressed_model(comm):
+    model, other = DistributedDataParallel(network(), comm), network()
+    first, second = (HEAVY(model.module[number].parameters()) for number in (0, 2))
+    Compression(model, dgc(), optimizer=first)
+    train(model, first, comm, [0])
+    train(other, HEAVY(other.parameters()), comm, [0])
+    with pytest.raises(ValueError, match="second time"):
+        second.step()
+
+
+def test_a_step_with_a_closure_keeps_dgcs_momentum(comm):
+    plain, enclosed = models = [DistributedDataParallel(network(), comm) for _ in range(2)]
+    optimizers = [HEAVY(model.parameters()) for model in models]
+    for model, optimizer in zip(models, optimizers, strict=True):
+        Compression(model, dgc(), optimizer=optimizer)
+    for step in range(3):
+        enclosed.zero_grad()
+        optimizers[1].step(lambda step=step: loss_of(enclosed, comm, step).backward())
+    assert weights(enclosed).equal(train(plain, optimizers[0], comm, range(3)))
+
+
+def test_compressed_updates_get_momentum_once(comm):
+    model = network()
+    averaging = LocalSGD(model, comm, every=1, compress=dgc())
+    train(model, SGD(model.parameters()), comm, [0])
+    with pytest.raises(ValueError, match=r"second time.*DGC\(momentum=0\)"):
+        train(model, HEAVY(model.parameters()), comm, [0])
+    results = []
+    for method in dgc(), dgc(momentum=0):  # the outer optimiser has the momentum
+        averaging = DiLoCo(model := network(), comm, every=1, compress=method)
+        optimizer = HEAVY(model.parameters())
+        for step in range(3):
+            train(model, optimizer, comm, [step])
+            averaging.step()
+        results.append(averaging.outer_parameters)
+    torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
+def scaled_step(model, optimizer, scaler, comm):
+    optimizer.zero_grad()
+    scaler.scale(loss_of(model, comm)).backward()
+    scaler.step(optimizer)
+    scaler.update()
+
+
+@pytest.mark.parametrize(
+    ("make", "is_refused"),
+    [(dgc, True), (PowerSGD, True), (SignSGD, True), (partial(Half, torch.float16), False), (QSGD, False)],
+)
+def test_a_scaler_that_is_not_passed_is_refused_if_the_method_depends_on_the_scale(comm, make, is_refused):
+    model = DistributedDataParallel(network(), comm)
+    Compression(model, make())
+    step = partial(scaled_step, model, SGD(model.parameters()), GradScaler(comm, init_scale=64.0), comm)
+    if is_refused:
+        with pytest.raises(ValueError, match="scaler=scaler"):
+            step()
+    else:
+        step()
+    assert weights(model).equal(weights(network())) == is_refused
+
+
+def test_torchs_scaler_is_noticed_with_a_fused_optimiser_but_not_for_another_model(comm):
+    scaler = torch.amp.GradScaler("cpu", init_scale=48.0)
+    models = unscaled, passed, forgotten = [DistributedDataParallel(network(), comm) for _ in range(3)]
+    for model in models:
+        Compression(model, dgc(), scaler=scaler if model is passed else None)
+    scaled_step(passed, SGD(passed.parameters(), fused=True), scaler, comm)
+    torch.testing.assert_close(train(unscaled, SGD(unscaled.parameters()), comm, [0]), weights(passed))
+    with pytest.raises(ValueError, match="scaler=scaler"):
+        scaled_step(forgotten, SGD(forgotten.parameters(), fused=True), scaler, comm)
+
+
+@pytest.mark.parametrize("clip", [nn.utils.clip_grad_norm_, nn.utils.clip_grad_value_])
+@pytest.mark.parametrize("in_closure", [False, True])
+def test_clipping_dgcs_step_is_refused_and_measuring_it_is_not(comm, clip, in_closure):
+    def clipped_step(method, limit, **options):
+        def backward():
+            loss_of(model, comm).backward()
+            clip(model.parameters(), limit)
+
+        model = DistributedDataParallel(network(), comm)
+        optimizer = HEAVY(model.parameters())
+        Compression(model, method, optimizer=optimizer, **options)
+        if not in_closure:
+            backward()
+        optimizer.step(backward if in_closure else None)
+        return weights(model)
+
+    with pytest.raises(RuntimeError, match=r"0\.weight was clipped.*clip_norm=.*allow_grad_changes"):
+        clipped_step(dgc(), 1e-3)
+    assert not clipped_step(dgc(), 1e9).equal(clipped_step(dgc(), 1e-3, allow_grad_changes=True))
+    assert not clipped_step(TopK(0.1), 1e9).equal(clipped_step(TopK(0.1), 1e-3))
+
+
+@pytest.mark.parametrize("is_created_first", [True, False])
+def test_a_resumed_run_has_the_same_bits_though_nobody_saved_the_residuals(comm, folder, is_created_first):
+    first, second = (DistributedDataParallel(network(), comm) for _ in range(2))
+    optimizers = [HEAVY(model.parameters()) for model in (first, second)]
+    Compression(first, dgc(), optimizer=optimizers[0])
+    train(first, optimizers[0], comm, range(2))
+    save_checkpoint(folder, model=first, optimizer=optimizers[0], comm=comm)
+    compress = partial(Compression, second, dgc(), optimizer=optimizers[1])
+    load = partial(load_checkpoint, folder, model=second.module, optimizer=optimizers[1], comm=comm)
+    for action in (compress, load) if is_created_first else (load, compress):
+        action()
+    assert train(second, optimizers[1], comm, [2, 3]).equal(train(first, optimizers[0], comm, [2, 3]))
+
+
+def test_residuals_are_saved_once_and_load_into_no_other_method(comm, folder):
+    model, other = (DistributedDataParallel(network(), comm) for _ in range(2))
+    compression = Compression(model, TopK(0.1))
+    train(model, SGD(model.parameters()), comm, [0])
+    for extra, version in ({"mine": compression.state_dict()}, 2), (None, 3):
+        path = save_checkpoint(folder, model=model, extra=extra, comm=comm)
+        assert json.loads((path / "manifest.json").read_text())["version"] == version
+    Compression(other, PowerSGD())
+    with pytest.raises(CheckpointError, match=r"state is of topk.*per_rank=False"):
+        load_checkpoint(folder, model=other, comm=comm)
+    load_checkpoint(folder, model=other, per_rank=False, comm=comm)
+    assert weights(other).equal(weights(model))
