@@ -230,6 +230,14 @@ def test_an_optimiser_synchronises_torchs_layers_in_its_model_and_no_others(comm
     assert type(other[1]) is nn.SyncBatchNorm
 
 
+def test_a_sharded_optimiser_refuses_a_model_that_was_converted_later(comm):
+    model = network(nn.BatchNorm2d)
+    optimizer = ShardedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, comm=comm)
+    nn.SyncBatchNorm.convert_sync_batchnorm(model)(batch(0, comm)[1]).sin().mean().backward()
+    with pytest.raises(RuntimeError, match=r"'1' has become an nn.SyncBatchNorm too late"):
+        optimizer.step()
+
+
 def test_same_result_refuses_torchs_sync_batch_norm_unless_it_is_frozen(comm):
     DistributedDataParallel(network(TorchsActivated).eval(), comm, same_result=True)
     with pytest.raises(ValueError, match=r"nn.SyncBatchNorm \('1'\).*use BatchNorm"):

@@ -14,7 +14,11 @@ from hpcdl.torch.optim.joint import JointOptimizer  # noqa: E402
 from hpcdl.train import Task, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 
-pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("world")]
+pytestmark = [
+    pytest.mark.ranks(2),
+    pytest.mark.usefixtures("world"),
+    pytest.mark.filterwarnings("ignore:.*is not sharded:RuntimeWarning"),
+]
 
 
 class Outer(optim.Optimizer):
