@@ -65,7 +65,7 @@ def _independent_option() -> Any:
         "auto",
         OVERLAP,
         "whether the task's optimiser updates each tensor independently, for --shard optimizer; off: every rank runs "
-        "the whole step; auto: test it on small tensors",
+        "the whole step; auto: on for the known classes",
     )
 
 
