@@ -1,6 +1,7 @@
 """A loop that compression would make wrong is refused before its update, and a checkpoint keeps the residuals."""
 
 import json
+import warnings
 from functools import partial
 
 import pytest
@@ -10,7 +11,8 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch import nn, optim  # noqa: E402
 
 from hpcdl.compress import DGC, QSGD, Compression, Half, PowerSGD, SignSGD, TopK  # noqa: E402
-from hpcdl.sgd import DiLoCo, LocalSGD  # noqa: E402
+from hpcdl.errors import HpcdlError  # noqa: E402
+from hpcdl.sgd import DiLoCo, FederatedAveraging, LocalSGD, parameter_server  # noqa: E402
 from hpcdl.torch import (  # noqa: E402
     LARS,
     CheckpointError,
@@ -25,6 +27,7 @@ pytestmark = pytest.mark.ranks(2)
 SGD = partial(light(optim.SGD), lr=0.02)
 HEAVY = partial(SGD, momentum=0.9)
 ADAM = light(optim.Adam)
+SECOND_MOMENTUM = r"second time.*DGC\(momentum=0\)"
 dgc = partial(DGC, 0.1, warmup_epochs=0)
 
 
@@ -85,12 +88,25 @@ def test_a_step_with_a_closure_keeps_dgcs_momentum(comm):
     assert weights(enclosed).equal(train(plain, optimizers[0], comm, range(3)))
 
 
+def test_a_step_that_raises_does_not_cost_sgd_its_momentum(comm):
+    model = DistributedDataParallel(network(), comm)
+    optimizer = HEAVY(model.parameters())
+    Compression(model, dgc(), optimizer=optimizer)
+    with pytest.raises(ZeroDivisionError):
+        optimizer.step(lambda: 1 / 0)
+    train(model, optimizer, comm, [0])
+    assert optimizer.param_groups[0]["momentum"] == 0.9
+
+
 def test_compressed_updates_get_momentum_once(comm):
     model = network()
     averaging = LocalSGD(model, comm, every=1, compress=dgc())
+    train(model, HEAVY(model.parameters()), comm, [0])  # sound, as long as it is not compressed
+    with pytest.raises(ValueError, match=SECOND_MOMENTUM):
+        averaging.step()
+    averaging.settle()
     train(model, SGD(model.parameters()), comm, [0])
-    with pytest.raises(ValueError, match=r"second time.*DGC\(momentum=0\)"):
-        train(model, HEAVY(model.parameters()), comm, [0])
+    assert averaging.step()
     results = []
     for method in dgc(), dgc(momentum=0):  # the outer optimiser has the momentum
         averaging = DiLoCo(model := network(), comm, every=1, compress=method)
@@ -100,6 +116,52 @@ def test_compressed_updates_get_momentum_once(comm):
             averaging.step()
         results.append(averaging.outer_parameters)
     torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
+def test_diloco_drops_a_stored_momentum_of_dgc_only_when_told(comm):
+    both, single = (DiLoCo(network(), comm, every=1, compress=dgc()) for _ in range(2))
+    both.compression.keeps_momentum = True
+    train(both.model, SGD(both.model.parameters()), comm, [0])
+    both.step()
+    state = both.state_dict()
+    both.load_state_dict(state)
+    with pytest.raises(ValueError, match=r"keeps_momentum = True.*clear\(\)"):
+        single.load_state_dict(state)
+    state["own"]["compression"]["velocities"].clear()
+    single.load_state_dict(state)
+    torch.testing.assert_close(single.outer_parameters, both.outer_parameters, rtol=0, atol=0)
+
+
+def in_diloco(model, make, method, comm):
+    averaging = DiLoCo(model, comm, every=1, outer_momentum=0, compress=method)
+    train(model, make(model.parameters()), comm, [0])
+    averaging.step()
+    averaging.settle()
+    return averaging
+
+
+def in_rounds(model, make, method, comm):
+    options = {"optimizer": lambda module: make(module.parameters()), "fraction": 1, "compress": method}
+    federated = FederatedAveraging(model, [[0], [1]], lambda module, _: loss_of(module, comm), comm, **options)
+    federated.round()
+    return federated
+
+
+def with_a_server(model, make, method, comm):
+    def optimizer(part):
+        return make(part.parameters())
+
+    return parameter_server(model, lambda _: (loss_of(model, comm), 4), optimizer, comm, samples=8, compress=method)
+
+
+@pytest.mark.parametrize("run", [in_diloco, in_rounds, with_a_server])
+def test_each_mode_refuses_a_second_momentum_and_no_single_one(comm, run):
+    for make, method in (SGD, dgc()), (HEAVY, dgc(momentum=0)):
+        _kept = run(model := network(), make, method, comm)
+        assert not weights(model).equal(weights(network()))
+        train(model, ADAM(model.parameters()), comm, [0])  # fine-tuning afterwards
+    with pytest.raises((ValueError, HpcdlError), match=SECOND_MOMENTUM):
+        run(network(), HEAVY, dgc(), comm)
 
 
 def scaled_step(model, optimizer, scaler, comm):
@@ -170,6 +232,31 @@ def test_a_resumed_run_has_the_same_bits_though_nobody_saved_the_residuals(comm,
     for action in (compress, load) if is_created_first else (load, compress):
         action()
     assert train(second, optimizers[1], comm, [2, 3]).equal(train(first, optimizers[0], comm, [2, 3]))
+
+
+def test_a_later_load_discards_the_residuals_that_nobody_has_claimed(comm, folder):
+    first, second = (DistributedDataParallel(network(), comm) for _ in range(2))
+    Compression(first, TopK(0.1))
+    train(first, SGD(first.parameters()), comm, [0])
+    save_checkpoint(folder, model=first, comm=comm)
+    for per_rank in True, False:
+        load_checkpoint(folder, model=second, per_rank=per_rank, comm=comm)
+    assert Compression(second, TopK(0.1)).residual_norm() == 0
+
+
+def test_residuals_that_fewer_ranks_leave_out_are_reported(comm, folder):
+    from mpi4py import MPI
+
+    model, alone = DistributedDataParallel(network(), comm), network()
+    Compression(model, TopK(0.1))
+    train(model, SGD(model.parameters()), comm, [0])
+    save_checkpoint(folder, model=model, comm=comm)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        load_checkpoint(folder, model=network(), comm=comm)
+        load_checkpoint(folder, model=alone, per_rank=None, comm=MPI.COMM_SELF)
+    assert ["state of compression" in str(each.message) for each in caught] == [True]
+    assert weights(alone).equal(weights(model))
 
 
 def test_residuals_are_saved_once_and_load_into_no_other_method(comm, folder):

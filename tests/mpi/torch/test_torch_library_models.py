@@ -88,6 +88,43 @@ class OwnRunningMean(nn.BatchNorm2d):
         return x
 
 
+class ByEinsum(nn.BatchNorm2d):
+    def forward(self, x):
+        return x - torch.einsum("nchw->c", x).view(-1, 1, 1)
+
+
+class ByMatmul(nn.BatchNorm2d):
+    def forward(self, x):
+        rows = x.movedim(1, -1).reshape(-1, 4)
+        return x - (rows.new_ones(len(rows)) @ rows).view(-1, 1, 1)
+
+
+class ByItem(nn.BatchNorm2d):
+    def forward(self, x):
+        return x - x.detach().mean().item()
+
+
+class ByNumbers(nn.BatchNorm2d):
+    def forward(self, x):
+        return x / x.detach().var().item() ** 0.5
+
+
+class ByLoop(nn.BatchNorm2d):
+    def forward(self, x):
+        return x - sum(x.unbind()) / len(x)
+
+
+class ByInstanceNorm(nn.BatchNorm2d):
+    def forward(self, x):
+        return functional.group_norm(x.transpose(0, 1), 1).transpose(0, 1)
+
+
+class Grouped(nn.BatchNorm2d):
+    def forward(self, x):
+        groups = x.reshape(2 * len(x), -1)
+        return super().forward((groups - groups.mean(1, keepdim=True)).view_as(x))
+
+
 class FrozenByHand(nn.BatchNorm2d):
     def forward(self, x):
         scale = self.weight * (self.running_var + self.eps).rsqrt()
@@ -159,7 +196,29 @@ def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
     assert_trains_as_one_process(model, plain, comm)
 
 
-@pytest.mark.parametrize(("kind", "name"), [(ByHand, "mean"), (Renormalised, "mean"), (OwnRunningMean, "var_mean")])
+@pytest.mark.parametrize("kind", [ByNumbers, ByLoop, ByInstanceNorm, ByEinsum, Grouped])
+def test_a_subclass_whose_samples_cannot_be_followed_gets_a_warning(comm, kind):
+    model = convert_sync_batchnorm(network(kind), comm)
+    with pytest.warns(RuntimeWarning, match=f"{kind.__name__} overrides BatchNorm's forward"):
+        model(batch(0, comm)[1])  # as many samples as channels
+
+
+@pytest.mark.parametrize("kind", [Activated, Pasted, Native, Nested, FrozenByHand, Logging])
+def test_a_subclass_that_keeps_its_samples_apart_gets_no_warning(comm, kind):
+    model = convert_sync_batchnorm(network(kind), comm)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        model(batch(0, comm)[0][:3])
+    assert not [str(each.message) for each in caught]
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [
+        *[(ByHand, "mean"), (Renormalised, "mean"), (OwnRunningMean, "var_mean")],
+        *[(ByEinsum, "einsum"), (ByMatmul, "matmul"), (ByItem, "mean")],
+    ],
+)
 def test_a_subclass_that_uses_its_own_statistics_of_the_batch_is_refused(comm, kind, name):
     model = convert_sync_batchnorm(network(kind), comm)
     x = batch(0, comm)[0]
@@ -212,15 +271,19 @@ WRAPPERS = {
 
 
 @pytest.mark.parametrize("wrapper", WRAPPERS)
-def test_an_optimiser_synchronises_torchs_layers_in_its_model_and_no_others(comm, wrapper):
+@pytest.mark.parametrize("is_converted_first", [True, False])
+def test_an_optimiser_synchronises_torchs_layers_in_its_model_and_no_others(comm, wrapper, is_converted_first):
     def bare(channels):
         return nn.BatchNorm2d(channels, affine=False, track_running_stats=False)
 
     plain = network(nn.BatchNorm2d, bare, lambda channels: nn.BatchNorm2d(channels).requires_grad_(False))
-    model, other = (nn.SyncBatchNorm.convert_sync_batchnorm(copy.deepcopy(plain)) for _ in range(2))
+    convert = nn.SyncBatchNorm.convert_sync_batchnorm
+    model, other = (convert(copy.deepcopy(plain)) if is_converted_first else copy.deepcopy(plain) for _ in range(2))
     trained = ([each for each in module.parameters() if each.requires_grad] for module in (plain, model))
     reference, inner = (torch.optim.SGD(parameters, 0.1) for parameters in trained)
     optimizers = reference, WRAPPERS[wrapper](inner, model, comm)
+    if not is_converted_first:
+        model, other = convert(model), convert(other)
     for step in range(2):
         for module, optimizer, x in zip((plain, model), optimizers, batch(step, comm), strict=True):
             optimizer.zero_grad()
@@ -228,14 +291,6 @@ def test_an_optimiser_synchronises_torchs_layers_in_its_model_and_no_others(comm
             optimizer.step()
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-9, atol=1e-9)
     assert type(other[1]) is nn.SyncBatchNorm
-
-
-def test_a_sharded_optimiser_refuses_a_model_that_was_converted_later(comm):
-    model = network(nn.BatchNorm2d)
-    optimizer = ShardedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, comm=comm)
-    nn.SyncBatchNorm.convert_sync_batchnorm(model)(batch(0, comm)[1]).sin().mean().backward()
-    with pytest.raises(RuntimeError, match=r"'1' has become an nn.SyncBatchNorm too late"):
-        optimizer.step()
 
 
 def test_same_result_refuses_torchs_sync_batch_norm_unless_it_is_frozen(comm):

@@ -27,8 +27,9 @@ from optimizers import (  # noqa: E402
 from sharding import ADAMW, FUSED, SGD, WHOLE, Network, Twins, close, words  # noqa: E402
 from torch import nn, optim  # noqa: E402
 
-from hpcdl.torch import ShardedOptimizer, check_consistent, load_checkpoint, save_checkpoint  # noqa: E402
+from hpcdl.torch import CheckpointError, ShardedOptimizer, check_consistent, load_checkpoint, save_checkpoint  # noqa: E402
 from hpcdl.torch.optim.fast_import import light  # noqa: E402
+from hpcdl.torch.optim.joint import JointOptimizer  # noqa: E402
 from hpcdl.torch.sharded import block  # noqa: E402
 from hpcdl.torch.sharded.drop_in import access  # noqa: E402
 
@@ -412,6 +413,12 @@ def test_a_librarys_class_is_known_by_its_package_and_name_but_its_subclass_is_n
     assert len(caught) == (2 - is_known) * (comm.rank == 0)
 
 
+@pytest.mark.filterwarnings("ignore:.*is not sharded")
+def test_one_unknown_member_makes_a_joint_optimiser_run_whole(comm):
+    first, second = (nn.Parameter(torch.ones(3)) for _ in range(2))
+    assert ShardedOptimizer(JointOptimizer([SGD([first]), Averaged([second])]), comm=comm).is_replicated
+
+
 def test_an_optimiser_that_runs_whole_gets_sparse_gradients_if_it_needs_them(comm):
     def network(seed):
         model = Network(seed, sparse=True).requires_grad_(False)
@@ -425,11 +432,16 @@ def test_an_optimiser_that_runs_whole_gets_sparse_gradients_if_it_needs_them(com
 
 @pytest.mark.parametrize("kind", [optim.AdamW, optim.Adafactor])
 @pytest.mark.thorough(but="AdamW")
-def test_a_state_with_master_weights_continues_whole_as_in_a_plain_optimiser(comm, folder, kind):
+def test_an_optimiser_that_runs_whole_does_without_master_weights_only_when_told(comm, folder, kind):
     make, network = type("Mine", (kind,), {}), partial(Network, dtype=torch.bfloat16)
-    sharded, whole = (Twins(comm, make, network, independent=each) for each in (True, False))
+    with pytest.raises(ValueError, match=r"no float32 master weights.*independent=True"):
+        Twins(comm, make, network)
+    sharded, losing = (Twins(comm, make, network, independent=each) for each in (True, False))
+    whole = Twins(comm, make, network, independent=False, master_weights=False)
     sharded.train(2)
     save_checkpoint(folder, model=sharded.ours, optimizer=sharded.optimizer, comm=comm)
+    with pytest.raises(CheckpointError, match=r"master weights.*independent=True.*master_weights=False"):
+        load_checkpoint(folder, model=losing.ours, optimizer=losing.optimizer, comm=comm)
     for model, optimizer in whole.both:
         load_checkpoint(folder, model=model, optimizer=optimizer, comm=comm)
     close(whole.optimizer.state_dict()["state"], whole.reference.state_dict()["state"], 0)

@@ -83,6 +83,15 @@ def test_buckets_have_their_size_and_start_during_the_last_backward_pass(monkeyp
     assert events == ["first layer", *during, "first layer", *after]
 
 
+def test_a_second_momentum_beside_dgcs_is_refused(comm):
+    model = nn.Sequential(nn.Linear(16, 16))
+    pipeline = Pipeline(model, mesh_of(1), loss=lambda output, _: output.sum(), micro_batches=1, compress="dgc")
+    pipeline.step(torch.ones(4, 16), torch.ones(4))
+    with pytest.raises(ValueError, match=r"second time.*DGC\(momentum=0\)"):
+        torch.optim.SGD(model.parameters(), 0.1, momentum=0.9).step()
+    torch.optim.SGD(model.parameters(), 0.1).step()
+
+
 class Awkward(nn.Module):
     """A sparse gradient, one that arrives twice, one that only some samples give, and one that none does."""
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
-from hpcdl.compress.guards import guard_updates
+from hpcdl.compress.guards import LocalStepGuard, guard_updates
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.compress.wire import Wire
 from hpcdl.sgd.models import check_shards, shards_state, whole_tensors_of
@@ -251,7 +251,7 @@ class LocalSGD(CompressedAveraging):
         wire_dtype: torch.dtype | None = None,
     ) -> None:
         super().__init__(model, comm, every=every, algorithm=algorithm, compress=compress, wire_dtype=wire_dtype)
-        self._guard = guard_updates(self.compression, model)
+        self._guard = guard_updates(LocalStepGuard, self.compression, model)
         self._save_start(self._averaged_tensors()[0])
 
     def _save_start(self, tensors: dict[str, Tensor]) -> None:
@@ -265,6 +265,8 @@ class LocalSGD(CompressedAveraging):
         if self.compression is None:
             self.settle()
             return
+        if self._guard:
+            self._guard.before_compressing()
         tensors = self._check_ranks_agree("average")
         starts = {
             name: self._start[name].to(tensor)
@@ -283,6 +285,8 @@ class LocalSGD(CompressedAveraging):
         """Give all ranks the exact mean of their models (a collective call). Residuals stay for later averages."""
         super().settle()
         self._save_start(self._averaged_tensors()[0])
+        if self._guard:
+            self._guard.problem = None
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, for a checkpoint. With compression it includes the last average."""

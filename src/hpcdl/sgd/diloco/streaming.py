@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 import hpcdl
-from hpcdl.compress.guards import guard_updates
+from hpcdl.compress.guards import LocalStepGuard, guard_updates
 from hpcdl.compress.updates import UpdateCompression
 from hpcdl.sgd.averaging.base import Averaging, tensors_of
 from hpcdl.sgd.diloco import defaults
@@ -57,7 +57,8 @@ class DiLoCo(Averaging):
     - `fragments`, `delay`: at most `every`. By default up to 3 fragments, each merged when the next is sent.
     - `mixing`: continue from `mixing * w + (1 - mixing) * W` instead, as Streaming DiLoCo does, and keep the
       compression error in a residual, as SparseLoCo does.
-    - `compress`, `wire_dtype`: how W - w is sent, with error feedback; as for `LocalSGD`.
+    - `compress`, `wire_dtype`: how W - w is sent, with error feedback; as for `LocalSGD`. Beside an outer momentum
+      DGC keeps none.
 
     Buffers, and parameters that were frozen or replaced during training, get a plain mean if they have changed. The
     outer state is kept in host memory, in at least float32. The result does not depend on how long an exchange takes.
@@ -91,7 +92,7 @@ class DiLoCo(Averaging):
             self.compression = UpdateCompression.of(compress, wire_dtype)
         if self.compression and outer_momentum:
             self.compression.keeps_momentum = False
-        self._guard = guard_updates(self.compression, model)
+        self._guard = guard_updates(LocalStepGuard, self.compression, model)
         self.fragments, self.delay = defaults.fragments_and_delay(every, fragments, delay)
         self.outer_lr, self.outer_momentum, self.mixing = outer_lr, outer_momentum, mixing
         self._fragments = Fragments(self.fragments, every)
@@ -146,6 +147,8 @@ class DiLoCo(Averaging):
 
     def _send_fragment(self, fragment: int) -> None:
         """Copy a fragment's tensors to the host and start their exchange, in the background unless `delay` is 0."""
+        if self._guard:
+            self._guard.before_compressing()
         self._drop_replaced()
         tensors = self._track_tensors()
         digest = self._averaged_tensors()[1]
@@ -293,6 +296,8 @@ class DiLoCo(Averaging):
         """Permanently replace the model by the consensus (a collective call). No exchange or residual remains."""
         super().settle()
         self._clear_pending()
+        if self._guard:
+            self._guard.problem = None
 
     def _clear_pending(self) -> None:
         """Discard the pending exchanges, the cached consensus and the residuals."""
@@ -367,8 +372,15 @@ class DiLoCo(Averaging):
             saved = state["outer"][name].shape
             if name not in tensors or tensors[name].shape != saved:
                 raise ValueError(f"the state is of another model, with a parameter {name} of shape {tuple(saved)}")
-        if state.get("own") and state["own"]["compression"] and not self.compression:
+        unsent = state.get("own") and state["own"]["compression"]
+        if unsent and not self.compression:
             raise ValueError("the state holds updates that compression has not sent yet: pass the same compress")
+        if unsent and unsent["velocities"] and self.compression and not self.compression.keeps_momentum:
+            raise ValueError(
+                "the state is of a run in which DGC applied momentum, which it does not beside an outer momentum. To "
+                "go on with both, set diloco.compression.keeps_momentum = True before you load it; to drop DGC's, "
+                'call state["own"]["compression"]["velocities"].clear()'
+            )
 
 
 def _check_options(every: Any, fragments: Any, delay: Any, outer_lr: Any, outer_momentum: Any, mixing: Any) -> None:

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from hpcdl.arrays.device import HOST
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
-from hpcdl.compress.guards import guard_updates
+from hpcdl.compress.guards import guarding_updates
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.errors import HpcdlError
 from hpcdl.sgd.averaging.base import is_averaged, parameters_in, tensors_of
@@ -126,7 +126,6 @@ class FederatedAveraging:
             comm_channel.wire, "FederatedAveraging", (*settings, compression.settings()) if compression else settings
         )
         self.model, self.clients, self._loss, self._optimizer = model, clients, loss, optimizer
-        self._guard = guard_updates(compression, model)
         self.fraction, self.local_epochs, self.batch_size, self.drop_out = fraction, local_epochs, batch_size, drop_out
         self.seed, self.pace, self._learner_options = seed, pace or Pace(), learning
         self.rank, self.size = comm_channel.rank, comm_channel.size
@@ -204,7 +203,8 @@ class FederatedAveraging:
             return (train or self._train_client)(client, self._batches(client, number)[:max_steps])
 
         work = Work(number, client_sizes, total_samples, train_one, initial, compressed_names)
-        loss_sum, self.weight = self._train_and_sum(work, changes)
+        with guarding_updates(self.compression, self.model):
+            loss_sum, self.weight = self._train_and_sum(work, changes)
         tensors = tensors_of(self.model)  # a module may have replaced a buffer
         finite = holds_on_all_shards(all(map(is_finite, changes.values())), self.model.parameters())
         if finite and self.weight:

@@ -188,7 +188,7 @@ def _start_saving(
     needs_newest_version = TABLE in sharded or frozen or has_further_parts
     manifest = {"format": files.FORMAT, "version": NEWEST_VERSION if needs_newest_version else VERSION, "step": step}
     pending = PendingCheckpoint(
-        wire, _target_folder(wire, folder), keep, manifest | {"ranks": wire.size, "apart": differing}
+        wire, _target_folder(wire, folder), keep, manifest | {"ranks": wire.size, "apart": [*differing, *attached]}
     )
     with pending.removed_on_error():
         pending.create_on_other_disks(needs_one_disk=bool(dtensors))

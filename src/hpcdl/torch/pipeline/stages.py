@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor, Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, ParallelStyle, RowwiseParallel, parallelize_module
 
 from hpcdl.arrays.device import HOST, Device, device_of
-from hpcdl.compress.guards import guard_updates
+from hpcdl.compress.guards import UpdateGuard, guard_updates
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.ddp.buckets import MIB
@@ -272,7 +272,7 @@ class Pipeline:
         for each in cuts if parts > 1 else ():  # so that all ranks refuse what one of them would have to
             split_plan(each, parts, tied)
         self.stage = cuts[mesh.stage]
-        self._guard = guard_updates(self.compression, self.stage)
+        self._guard = guard_updates(UpdateGuard, self.compression, self.stage)
         self.stage_of = [number for number, each in enumerate(cuts) for _ in each]
         """The stage of each layer."""
         parameters_by_stage = [set(each.parameters()) for each in cuts]

@@ -159,6 +159,12 @@ class State:
         sizes = [len(group["params"]) for group in self._groups()]
         if saved_sizes != sizes:
             raise ValueError(f"the state has groups of {saved_sizes} parameters, the optimiser has groups of {sizes}")
+        if saved.get(MASTER_WEIGHTS) and self._shards.is_replicated and self._shards.wants_masters:
+            raise ValueError(
+                "the state has float32 master weights, which an optimiser that runs whole would lose: pass "
+                "independent=True to ShardedOptimizer (hpcdl train: --independent on), or master_weights=False to "
+                "drop them"
+            )
         for index, entry in zip(_parameter_ids(saved), self._entries(), strict=True):
             self.check_entry(entry, saved["state"].get(index, {}))
             _check_shape("master weight", saved.get(MASTER_WEIGHTS, {}).get(index), entry)

@@ -61,7 +61,7 @@ class Shards:
         self.pieces: dict[Entry, list[Piece]] = {}
         self.has_masters = self.has_uncopied_gradients = False
         self._tiles: list[Tile] = []
-        self._master_weights = master_weights
+        self.wants_masters = master_weights
         self._reduced = reduced
 
     def add(self, block: Block) -> None:
@@ -73,7 +73,7 @@ class Shards:
             block.stop_copying_owned_gradients()
             self.has_uncopied_gradients = True
         masters = None
-        if self._master_weights and block.dtype in HALF_DTYPES:
+        if self.wants_masters and block.dtype in HALF_DTYPES:
             masters = block.values[block.shard].float()
             self.has_masters = True
         for tile in block.tiles(block.shard) if self.elementwise else [block.shard]:
