@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from hpcdl.arrays.device import HOST
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
+from hpcdl.compress.guards import guarding_updates
 from hpcdl.compress.updates import Compress, UpdateCompression
 from hpcdl.errors import HpcdlError
 from hpcdl.sgd.averaging.base import is_averaged, parameters_in, tensors_of
@@ -202,7 +203,8 @@ class FederatedAveraging:
             return (train or self._train_client)(client, self._batches(client, number)[:max_steps])
 
         work = Work(number, client_sizes, total_samples, train_one, initial, compressed_names)
-        loss_sum, self.weight = self._train_and_sum(work, changes)
+        with guarding_updates(self.compression, self.model):
+            loss_sum, self.weight = self._train_and_sum(work, changes)
         tensors = tensors_of(self.model)  # a module may have replaced a buffer
         finite = holds_on_all_shards(all(map(is_finite, changes.values())), self.model.parameters())
         if finite and self.weight:
