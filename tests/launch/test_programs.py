@@ -40,8 +40,11 @@ for start in starts:
     start()
     assert ours() and dist.get_backend() == "gloo" and dist.is_gloo_available() and dist.is_mpi_available()
     dist.monitored_barrier()
-assert all(ours(dist.new_group(backend=name)) for name in (None, "mpi", dist.get_backend()))
-assert not ours(dist.new_group(backend="gloo"))
+    assert ours(dist.new_group())
+for name in (None, "mpi", "hpcdl", "gloo", dist.get_backend()):
+    group = dist.new_group(backend=name)
+    assert ours(group) and dist.get_backend(group) == "gloo"
+    dist.monitored_barrier(group)
 dist.barrier()
 dist.destroy_process_group()
 """
@@ -55,15 +58,32 @@ def test_who_wants_gloo_gets_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_the_ranks_stand_in_for_spawned_processes_and_hpcdl_for_horovod(tmp_path: Path) -> None:
+def test_who_asks_gloo_for_tls_stays_with_gloo_or_is_refused(tmp_path: Path) -> None:
+    """Only rank 1 asks. gloo itself does not see the variable, since it would need certificates."""
     text = """
-import horovod.torch as hvd, pytest
-seen = []
-torch.multiprocessing.spawn(lambda *given: seen.append(given), args=("a",), nprocs=2)
+import os, pytest
+dist.init_process_group("gloo")
+if dist.get_rank():
+    os.environ = {**os.environ, "GLOO_DEVICE_TRANSPORT": "TCP_TLS"}
+    with pytest.raises(ValueError, match="asks for TLS"):
+        dist.new_group([1], backend="hpcdl", use_local_synchronization=True)
+    assert not ours(dist.new_group([1], use_local_synchronization=True))
+dist.barrier()
+dist.destroy_process_group()
+MPI.COMM_WORLD.Barrier()
+dist.init_process_group("gloo")
+assert not ours()
+dist.barrier()
+dist.destroy_process_group()
+"""
+    assert run(tmp_path, BEGIN + text).count("stays with gloo: GLOO_DEVICE_TRANSPORT asks for TLS") == 1
+
+
+@pytest.mark.thorough
+def test_hpcdl_stands_in_for_horovod(tmp_path: Path) -> None:
+    text = """
+import horovod.torch as hvd
 hvd.init()
-assert hvd.allgather_object(seen) == [[(0, "a")], [(1, "a")]]
-with pytest.raises(ValueError, match="3 processes"):
-    torch.multiprocessing.spawn(print, nprocs=3)
 hvd.start_timeline("trace.json")
 hvd.allreduce(torch.ones(77))
 hvd.stop_timeline()
@@ -112,4 +132,4 @@ dist.destroy_process_group()
     env = {"MPI4PY_RC_THREAD_LEVEL": "serialized"}
     done = run_ranks(2, "-m", "hpcdl.run", "-c", BEGIN + text, env=env, timeout_s=HANG_S)
     assert done.returncode == 0 and done.stdout.count("must be started with MPI.THREAD_MULTIPLE") == 2, done.stderr
-    assert done.stderr.count("hpcdl:") == done.stderr.count("stay with gloo, since the MPI of rank 0") == 1
+    assert done.stderr.count("hpcdl:") == done.stderr.count("stays with gloo") == 1

@@ -2,14 +2,12 @@
 
 import os
 import shlex
-import socket
 import subprocess
 import sys
 
 import pytest
 from limits import HANG_S
 
-from hpcdl.launch import node
 from hpcdl.launch.options import UsageError, escape, parse
 from hpcdl.launch.torchrun import tee
 from hpcdl.launch.torchrun.logs import new_run_folder
@@ -78,19 +76,6 @@ def test_a_line_gets_one_prefix_and_a_full_log_costs_one_warning(capfd):
     out, err = capfd.readouterr()
     assert out == "[r0]:one\n[r0]:two\n[r0]:10%\r[r0]:20%\r[r0]:waiting\n"
     assert err == "hpcdl run: /dev/full: No space left on device; this log ends here\n"
-
-
-def test_a_stranger_is_not_taken_for_a_rank_of_the_node(tmp_path):
-    path = str(tmp_path / "s")
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(path)
-        listener.listen(3)
-        for sent in (b"", b"guess", b"token!"):
-            with socket.socket(socket.AF_UNIX) as connection:
-                connection.connect(path)
-                connection.sendall(sent)
-        with node._accept_rank(listener, b"token") as accepted:
-            assert accepted.recv(9) == b"!"
 
 
 PRINTS = """

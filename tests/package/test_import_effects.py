@@ -71,7 +71,7 @@ def listed(heading, *conditions):
     [
         ({"COMPILER": "cc"}, ["always"]),
         ({"PMI_PORT": "node:1"}, ["always", "with a variable"]),
-        ({"PMI_RANK": "0", "PMI_SIZE": "2"}, [""]),
+        ({"PMI_RANK": "0", "PMI_SIZE": "2"}, ["always", "with a variable", "under an MPI launcher"]),
     ],
     ids=["alone", "unknown_launcher", "rank"],
 )
@@ -107,7 +107,7 @@ def test_torchs_plugin_changes_what_the_page_lists(has_lightning, tmp_path):
 
 
 CONDITIONS_MET = (
-    *("always", "on rank 0", "under an MPI launcher", "in a node's", "with several ranks on a node"),
+    *("always", "on rank 0", "under an MPI launcher", "in a node's"),
     *("with `join()`", "with `overlap`", "on a CPU", "at `hvd.init`"),
 )
 """How the conditions of the rows begin that apply to process_snapshots.py."""

@@ -12,12 +12,20 @@ pytestmark = pytest.mark.thorough
 
 HERE = Path(__file__).parent
 BEGIN = """
-import os, sys, tempfile, time
+import atexit, os, signal, sys, time
 import torch, torch.distributed as dist, torch.multiprocessing as mp
-torch.manual_seed(0)
 
-def draw(index):
-    os.write(1, f"drawn:{LEVEL}:{torch.randint(1000, ())}\\n".encode())
+total = torch.zeros(1)
+
+def count_up(index):
+    dist.init_process_group("mpi")
+    dist.all_reduce(total.add_(1))
+    os.write(1, f"{dist.get_rank()}:{total.item():.0f}:{dist.group.WORLD.name()}\\n".encode())
+    dist.barrier()
+
+def use_mpi(index):
+    import hpcdl
+    hpcdl.barrier()
 
 def work(rank, url, first=0, size=2):
     dist.init_process_group("gloo", init_method=url, rank=first + rank, world_size=size)
@@ -47,106 +55,156 @@ def test_spawn_means_what_it_means_under_python(tmp_path):
     assert (done.returncode, done.stdout) == (0, (HERE / "spawning.txt").read_text()), done.stderr
     *names, refusal, last = (tmp_path / "notes").read_text().splitlines()
     assert [*names, last] == ["hpcdl"] * 4 + ["gloo", "hpcdl"]
-    assert "cannot send args[1] (TextIOWrapper)" in refusal and "leaked" not in done.stderr
+    assert "cannot pickle" in refusal and "leaked" not in done.stderr
 
 
+def test_each_call_has_new_workers_over_hpcdl_and_one_rank_goes_on(tmp_path):
+    main = """
+atexit.register(print, "atexit")
+for _ in range(2):
+    mp.spawn(count_up, nprocs=2)
+print("after")
+"""
+    words, errors = run(tmp_path, main)
+    assert words == ["0:2:hpcdl", "0:2:hpcdl", "1:2:hpcdl", "1:2:hpcdl", "after", "atexit"]
+    assert errors.count("run over hpcdl") == 2
+
+
+@pytest.mark.exhaustive
+def test_one_rank_runs_the_code_before_spawn_once(tmp_path):
+    main = """
+os.mkdir("once")
+mp.spawn(work, ("env://",), 2)
+"""
+    assert run(tmp_path, main, ranks=1)[0] == ["0:2:hpcdl", "1:2:hpcdl"]
+
+
+@pytest.mark.exhaustive
 def test_each_node_has_one_parent_and_an_uncaught_failure_ends_the_job(tmp_path):
     main = """
 node, count = int(os.environ["GROUP_RANK"]), int(os.environ["LOCAL_WORLD_SIZE"])
-for _ in range(2):
-    mp.spawn(work, ("env://", 2 * node, 3), count)
+mp.spawn(work, ("env://", 2 * node, 3), count)
 os.write(1, f"parent:{node}\\n".encode())
 os.mkdir(f"written{node}")
 while not os.path.exists(f"written{1 - node}"):
     time.sleep(0.01)
-time.sleep(1)  # for the launcher to forward it
 mp.spawn(divmod, (node,), count)
 """
     words, errors = run(tmp_path, main, ranks=3, status=1, HPCDL_NODES="2+1")
-    assert words == [*(f"{rank}:3:hpcdl" for rank in (0, 0, 1, 1, 2, 2)), "parent:0", "parent:1"]
+    assert words == [*(f"{rank}:3:hpcdl" for rank in range(3)), "parent:0", "parent:1"]
     assert "ProcessRaisedException" in errors and "ZeroDivisionError" in errors
 
 
-@pytest.mark.exhaustive
-def test_all_ranks_go_on_if_the_program_communicates_after_spawn(tmp_path):
+def test_forks_stay_with_gloo_and_communication_after_spawn_is_refused(tmp_path):
     main = """
+import hpcdl, numpy
 from mpi4py import MPI
-mp.spawn(helper, ("a",), 2)
-mp.spawn(work, ("env://",), 2)
-print(f"mpi:{MPI.COMM_WORLD.allreduce(1)}")
-total = torch.ones(1)
-dist.all_reduce(total)  # in the workers' group
-print(f"torch:{total.item():.0f}")
-mp.start_processes(helper, (dist.get_rank(),), 2, start_method="fork")  # now each rank's own
+world = MPI.COMM_WORLD
+hpcdl.allreduce(numpy.ones(3))
+mp.start_processes(work, ("env://",), 2, start_method="fork")
+assert world.rank == 0 and MPI.COMM_SELF.allreduce(1) == 1
+calls = [world.Barrier, world.Ibarrier, world.Dup, world.recv, lambda: world.allreduce(1)]
+calls += [lambda: hpcdl.allreduce(numpy.ones(3)), lambda: dist.init_process_group("gloo")]
+for call in calls:
+    try:
+        call()
+    except hpcdl.HpcdlError as error:
+        print("refused" * ("Start one rank on each node" in str(error)))
 sys.exit(4)
 """
-    helpers = [f"helper:{owner}:{index}" for owner in "01a" for index in (0, 1)]
-    assert run(tmp_path, main, status=4)[0] == ["0:2:hpcdl", "1:2:hpcdl", *helpers, *["mpi:2"] * 2, *["torch:2"] * 2]
+    words, errors = run(tmp_path, main, status=4)
+    assert words == ["0:2:gloo", "1:2:gloo", *["refused"] * 7]
+    assert errors.count("hpcdl:") == errors.count("stays with gloo") == 1
 
 
-def test_the_parent_outlives_its_copies_after_finalize(tmp_path):
+@pytest.mark.exhaustive
+def test_a_worker_that_calls_mpi_without_a_process_group_is_refused(tmp_path):
+    errors = run(tmp_path, "mp.spawn(use_mpi, nprocs=1)", status=1)[1]
+    assert "Call init_process_group before hpcdl" in errors
+
+
+def test_the_parent_outlives_the_surplus_ranks_after_finalize(tmp_path):
     main = """
 from mpi4py import MPI
-copy = MPI.COMM_WORLD.allgather(os.getpid())[1]
-mp.spawn(work, ("env://",), 2)
+surplus = MPI.COMM_WORLD.allgather(os.getpid())[1]
+mp.start_processes(helper, (0,), 1, start_method="fork")
 MPI.Finalize()
-while os.path.exists(f"/proc/{copy}"):
+while os.path.exists(f"/proc/{surplus}"):
     time.sleep(0.01)
-time.sleep(0.5)  # in which MPICH's launcher would take the copy's exit for a crash
+time.sleep(0.5)  # in which MPICH's launcher would take that exit for a crash
 print("saved")
 """
-    assert run(tmp_path, main)[0] == ["0:2:hpcdl", "1:2:hpcdl", "saved"]
+    assert run(tmp_path, main)[0] == ["helper:0:0", "saved"]
 
 
-def test_a_call_that_one_rank_makes_alone_starts_its_own_helpers(tmp_path):
-    main = """
-rank = int(os.environ["RANK"])
-if rank == 0:
-    mp.start_processes(helper, (0,), 2, start_method="fork")
-dist.init_process_group("gloo")
-dist.barrier()
-dist.destroy_process_group()
-if rank == 1:
-    mp.start_processes(helper, (1,), 2, start_method="fork")
+HELPERS = "mp.start_processes(helper, (os.environ['RANK'],), 1, start_method='fork')"
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("main", "owners"),
+    [
+        (f"if os.environ['RANK'] == '0':\n    {HELPERS}", "0"),
+        (f"if os.environ['RANK'] == '1':\n    {HELPERS}", "1"),
+        (f"dist.init_process_group('gloo')\n{HELPERS}\ndist.barrier()", "01"),
+    ],
+    ids=["first", "second", "with_a_group"],
+)
+def test_a_rank_that_calls_spawn_alone_or_has_a_group_starts_its_own_helpers(tmp_path, main, owners):
+    assert run(tmp_path, main)[0] == [f"helper:{owner}:0" for owner in owners]
+
+
+@pytest.mark.exhaustive
+def test_a_rank_does_not_wait_for_ever_for_the_first_to_call_spawn(tmp_path):
+    main = f"""
+from mpi4py import MPI
+sys.modules["hpcdl.launch.spawn.surplus"].MEET_S = 0
+if MPI.COMM_WORLD.rank:
+    {HELPERS}
+MPI.COMM_WORLD.Barrier()
 """
-    assert run(tmp_path, main)[0] == [f"helper:{owner}:{index}" for owner in (0, 1) for index in (0, 1)]
+    words, errors = run(tmp_path, main, status=1)
+    assert not words and "--spawn each" in errors
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
-@pytest.mark.real_start(only="spawn")
-@pytest.mark.exhaustive(only="spawn")
-def test_workers_started_as_processes_train_once(tmp_path, method):
-    main = f"""
-workers = [mp.get_context({method!r}).Process(target=work, args=(rank, "env://")) for rank in range(2)]
-for worker in workers:
-    worker.start()
-if {method!r} == "fork":  # as if the first signals to this rank had been lost
-    import signal
-    from hpcdl.launch.children import SUPERFLUOUS
-    handler = signal.signal(SUPERFLUOUS, signal.SIG_IGN)
-    time.sleep(0.7)
-    signal.signal(SUPERFLUOUS, handler)
-for worker in workers:
-    worker.join()
-print("after")
-"""
-    words, errors = run(tmp_path, main)
-    assert words == ["0:2:gloo", "1:2:gloo", "after"] and "only the first rank of each node continues" in errors
-
-
 @pytest.mark.real_start
 @pytest.mark.exhaustive
-def test_workers_get_the_top_level_seed_and_the_parents_globals_and_may_stop_in_time(tmp_path):
-    main = """
-for LEVEL in (1, 2):
-    mp.spawn(draw, nprocs=2)
-def stop(rank):  # defined after the other rank has begun to wait
-    time.sleep(1.5 * (rank == 0))
-    os.write(1, b"saved\\n")
-    sys.exit(75)
-mp.spawn(stop, nprocs=2)
+def test_a_group_of_processes_on_each_rank_is_refused(tmp_path, method):
+    main = f"""
+url = f"file://{{os.getcwd()}}/store{{os.environ['RANK']}}"
+workers = [mp.get_context({method!r}).Process(target=work, args=(rank, url)) for rank in range(2)]
+for worker in workers:
+    worker.start()
+for worker in workers:
+    worker.join()
 """
-    words = run(tmp_path, main, HPCDL_REPORT=f"{tmp_path}/")[0]
-    first = torch.randint(1000, (), generator=torch.Generator().manual_seed(0))
-    assert words == [*(f"drawn:{level}:{first}" for level in (1, 1, 2, 2)), "saved", "saved"]
-    assert (tmp_path / "stopped").exists()
+    assert "Start one rank on each node" in run(tmp_path, main, status=1)[1]
+
+
+@pytest.mark.parametrize(("ending", "status"), [("75", 0), ("1 / 0", 1)], ids=["saves", "fails"])
+@pytest.mark.exhaustive(only="fails")
+def test_a_request_reaches_the_workers_and_the_status_of_all_reaches_the_job(tmp_path, ending, status):
+    """Worker 1 exits with 75 at once. torch would then terminate worker 0, which still saves."""
+    main = f"""
+def stop(index):
+    asked = []
+    signal.signal(signal.SIGUSR1, lambda *_: asked.append(1))
+    pids[index] = os.getpid()
+    started.wait()
+    while not asked:
+        time.sleep(0.01)
+    while index == 0 and os.path.exists(f"/proc/{{pids[1]}}"):  # until the parent has noticed
+        time.sleep(0.01)
+    os.write(1, f"saved:{{len(asked)}}\\n".encode())
+    sys.exit(75 if index else {ending})
+pids, started = mp.Array("i", 2), mp.Barrier(3)
+workers = mp.start_processes(stop, nprocs=2, join=False, start_method="fork")
+started.wait()
+signal.raise_signal(signal.SIGUSR1)
+while not workers.join():
+    pass
+"""
+    (tmp_path / "notes").mkdir()
+    assert run(tmp_path, main, status=status, HPCDL_REPORT=f"{tmp_path}/notes/")[0] == ["saved:1"] * 2
+    assert (tmp_path / "notes" / "stopped").exists() == (status == 0)

@@ -7,13 +7,19 @@ container.sbatch, behind a firewall, or under a plain mpiexec or srun.
 from __future__ import annotations
 
 import signal
+import time
 from collections.abc import Callable
-from functools import wraps
+from functools import cache, wraps
 from types import FrameType
 from typing import Any
 
 from hpcdl.comm.job_report import REQUESTS
 from hpcdl.preemption import note_request
+
+received_at: dict[int, float] = {}
+"""When each request last reached a handler."""
+listeners: set[Callable[[int], None]] = set()
+"""Are called with each request, before its handler."""
 
 
 class _Recording:
@@ -24,11 +30,15 @@ class _Recording:
 
     def __call__(self, number: int, frame: FrameType | None) -> object:
         note_request(number)
+        received_at[number] = time.monotonic()
+        for listener in listeners:
+            listener(number)
         return self.handler(number, frame)
 
 
+@cache
 def record_handled_requests() -> None:
-    """Have the handlers that are installed from now on record their requests. The program sees them unchanged."""
+    """Have the present and later handlers record their requests. The program sees them unchanged."""
     install, look_up = signal.signal, signal.getsignal
 
     @wraps(install)
@@ -41,6 +51,9 @@ def record_handled_requests() -> None:
         return _unwrapped(look_up(signalnum))
 
     vars(signal).update(signal=install_recording, getsignal=getsignal)
+    for number in REQUESTS:
+        if callable(handler := look_up(number)):
+            install_recording(number, handler)
 
 
 def _unwrapped(handler: Any) -> Any:

@@ -41,17 +41,6 @@ def discard_group(name: str) -> None:
     _c10d()._unregister_process_group(name)
 
 
-def default_group_getter() -> Callable[[], Any]:
-    """Return the function by which torch's collectives find the default group."""
-    getter: Callable[[], Any] = _c10d()._get_default_group
-    return getter
-
-
-def set_default_group_getter(getter: Callable[[], Any]) -> None:
-    """Replace the function by which torch's collectives find the default group."""
-    _c10d()._get_default_group = getter
-
-
 def wrap_store_creation(wrapper: Callable[[Any, dict[str, Any]], Any]) -> None:
     """Have `wrapper(original, arguments)` create the stores of env:// and tcp://, if this torch has that function."""
     rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from hpcdl.comm.after_import import after_import
 from hpcdl.diagnostics.addresses import LOOPBACK
 from hpcdl.diagnostics.listeners import bind, listen
-from hpcdl.launch.patching import after_import
 from hpcdl.launch.private import uses_agent_store, wrap_store_creation
 
 SILENT_S = 3600

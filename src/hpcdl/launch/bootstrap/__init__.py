@@ -157,6 +157,8 @@ def _local_problem(rank: int, size: int, tried: str) -> str:
 
 
 def _hpcdl_run_advice(size: int, verb: str = "Start") -> str:
+    if parent_process():
+        return f"{verb} the workers as ranks, without spawn: mpiexec -n {size} python -m hpcdl.run SCRIPT"
     return f"{verb} the processes by hpcdl run in place of torchrun, or by mpiexec -n {size} python -m hpcdl.run SCRIPT"
 
 
