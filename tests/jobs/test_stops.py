@@ -72,6 +72,8 @@ SPAWNS = """
 import torch
 
 def work(index):
+    global rank
+    rank = index
     torch.distributed.init_process_group("gloo", rank=index, world_size=2)
     handle()
     if index:
@@ -80,7 +82,8 @@ def work(index):
     save()
     sys.exit(75)
 
-torch.multiprocessing.spawn(work, nprocs=2)
+if __name__ == "__main__":
+    torch.multiprocessing.spawn(work, nprocs=2)
 """
 PEERS = {
     "allreduce": program("own_flag"),
@@ -99,7 +102,7 @@ PEERS = {
     "preemption_of_one_rank": program("preemption")
     .replace("preemption()", "preemption(MPI.COMM_SELF)")
     .replace("\nsave()", "\nhpcdl.allreduce(values) if rank else save()"),
-    "spawn": PRELUDE + SPAWNS,
+    "spawn": PRELUDE.replace("MPI.COMM_WORLD.rank", "None") + SPAWNS,
     "destroyed": PRELUDE
     + DDP
     + NOT_AGREED.format(step="torch.distributed.barrier()").replace(

@@ -103,13 +103,14 @@ PROGRAMS = {
     "task": Program(
         """
         import torch, hpcdl
-        import ase.parallel; ase.parallel.world.comm = ase.parallel.DummyMPI()
+        import ase.parallel
         def model(): return torch.nn.Linear(4, 2)
         def data():
             x = torch.rand(32, 4)
             return (x, x[:, 0].round().long()), None
         def loss(model, batch):
-            return torch.nn.functional.cross_entropy(model(batch[0]), batch[1]) / ase.parallel.world.size
+            assert ase.parallel.world.size == 1
+            return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
         """,
         "mpiexec -n 2 python -m hpcdl train program.py --epochs 1",
     ),
@@ -135,24 +136,39 @@ PROGRAMS = {
         TORCHRUN,
     ),
     "backend": Program("""
-        import ase.parallel; ase.parallel.world.comm = ase.parallel.DummyMPI()
+        import ase.parallel
         import torch, torch.distributed as dist
         dist.init_process_group("hpcdl")
         dist.all_reduce(torch.ones(ase.parallel.world.size))
+        assert ase.parallel.world.comm.size == 1
         dist.destroy_process_group()
     """),
     "run": Program(
         """
-        import ase.parallel; ase.parallel.world.comm = ase.parallel.DummyMPI()
+        import ase.parallel
         import sys, torch, torch.distributed as dist
         dist.init_process_group("gloo")
         rank = dist.get_rank()
         dist.barrier()
-        dist.all_reduce(torch.ones(ase.parallel.world.size))
+        assert ase.parallel.world.size == 1
         """,
         "mpiexec -n 2 python -m hpcdl.run program.py",
         f"{REPLACED}\n",
     ),
+    "ase_beside_hpcdl": Program("""
+        import hpcdl
+        assert hpcdl.size() == 2
+        import ase.parallel
+        assert ase.parallel.world.size == 1
+    """),
+    "mpi4py_in_a_function": Program("""
+        import hpcdl
+        def main():
+            from mpi4py import MPI
+            import ase.parallel
+            assert ase.parallel.world.size == MPI.COMM_WORLD.size == 2
+        main()
+    """),
     "mpi4py_after_ase": Program(
         """
         import ase.parallel
@@ -180,7 +196,6 @@ ENDED = "has ended its program"
 EXITED = "rank 1 of 2 exited with status 3, and ends the job"
 UNREDUCED = "updated without a reduction"
 ASSIGN = "model.module.weight.grad, model.module.bias.grad = torch.autograd.grad(loss, list(model.parameters()))"
-SERIAL_ASE = "; ase.parallel.world.comm = ase.parallel.DummyMPI()"
 DICE = "1 - (2 * (guess * y).sum() + 1) / (guess.sum() + y.sum() + 1)"
 DAMAGE = 'max(pathlib.Path("saved").glob("checkpoint-*/model.pt")).write_text("cut"); hpcdl.barrier()'
 
@@ -228,9 +243,6 @@ MISTAKES = {
     "an old torch": Mistake(
         "backend", "dist.init", 'torch.__version__ = "2.8.0"; dist.init', "cannot start: hpcdl.torch needs torch 2.9"
     ),
-    "ASE under mpiexec": Mistake("backend", SERIAL_ASE, "", SERIAL_ASE, status=0, times=2),
-    "ASE in a training step": Mistake("task", SERIAL_ASE, "", SERIAL_ASE, status=0, times=2),
-    "ASE under hpcdl run": Mistake("run", SERIAL_ASE, "", SERIAL_ASE, status=0, times=2),
     "an error under hpcdl run": Mistake(
         "run", "dist.barrier()", "1 / rank", 'rank 0 of 2...program.py", line 6...ZeroDivisionError'
     ),
