@@ -12,6 +12,7 @@ from idx import write_images
 from job_scripts import ARRAY, COMMAND, JOBS, Run, finished, install, python_with, template
 
 from hpcdl.cli.main import main
+from hpcdl.cli.start.choice import UNESCAPE
 
 pytestmark = pytest.mark.real_start
 
@@ -34,8 +35,10 @@ def printed(monkeypatch, capsys):
 def test_a_template_fits_a_screen_and_hides_nothing(printed):
     for text in [*((JOBS / f"{name}.sbatch").read_text() for name in NAMES), printed(__file__, "--time", "4min")]:
         code = re.sub(r"(?m)(^| )#.*", "", text)
-        assert len(text.splitlines()) <= 37 and "\nset -eo pipefail\n" in code, text
-        assert not re.search(r"\b(eval|trap|source|function|sed)\b|\(\)|hpcdl\.cli\.sbatch", code), text
+        has_hpcdl_start = "-m hpcdl start" in code  # container.sbatch does that command's work itself
+        assert len(text.splitlines()) <= (37 if has_hpcdl_start else 80) and "\nset -eo pipefail\n" in code, text
+        assert not re.search(r"\b(eval|source|function|sed)\b|\(\) *[{(]|hpcdl\.cli\.sbatch", code), text
+        assert "trap" not in code or not has_hpcdl_start, text
         assert len(re.findall(f"(?m)^{COMMAND}", code)) == 1, text
         # Without exec that signal would kill the shell, and under --survive it kills the ranks.
         assert ("\n#SBATCH --signal=B:USR1@1 " in text) == ("\nexec " in code and "--survive" not in code), text
@@ -146,7 +149,8 @@ def test_fault_tolerant_starts_again_until_the_ranks_have_connected(tmp_path, ho
         programs["launch"] = f"trap '' TERM; {programs['launch']}"
     run = finished(tmp_path, text, "--epochs", "9", programs=programs, INTERFACE="ib0", LIMIT="1" * (how == "frozen"))
     starts = (tmp_path / "starts").read_text().splitlines()
-    assert re.match(r"--with-ft ulfm .*_include ib0 \S+ -m hpcdl train --survive --status \S+ --epochs 9$", starts[0])
+    line = starts[0].replace(f" -Sc {UNESCAPE}", "").replace(" +", " ")
+    assert re.match(r"--with-ft ulfm .*_include ib0 \S+ -m hpcdl train --survive --status \S+ --epochs 9$", line)
     assert (run.status, len(starts), run.leftovers) == ((3, 2, []) if how == "late" else (1, 1, [])), run.log
     assert ("the ranks have not begun" if how == "late" else "no rank has come to the end") in run.log
 

@@ -14,10 +14,10 @@ from job_scripts import ARRAY, JOB, install
 from hpcdl.cli import start
 from hpcdl.cli.main import main
 from hpcdl.cli.start import job, ranks, survivors
-from hpcdl.cli.start.choice import OPEN_MPI
+from hpcdl.cli.start.choice import OPEN_MPI, Launch
 from hpcdl.cli.start.idle_step import idle_step
 from hpcdl.cli.start.outcome import Outcome
-from hpcdl.cli.start.site import JobError
+from hpcdl.cli.start.site import JobError, Mpi
 from hpcdl.cli.start.supervisor import SIGNALS, Supervisor, lasted
 
 pytestmark = pytest.mark.real_start
@@ -44,7 +44,7 @@ def started(monkeypatch):
 
     def run(words, outcome=Outcome(0)):  # noqa: B008
         done = SimpleNamespace(ranks=Mock(return_value=outcome), requeue=Mock(return_value=True), alarm=Mock())
-        launch = Mock(launcher=["launch"], warnings=[], variables={}, ranks=4, summary=str)
+        launch = Launch(["launch"], {"PYTHON": sys.executable}, 4, Mpi("MPICH"), [])
         monkeypatch.setattr(start, "choose", Mock(return_value=launch))
         monkeypatch.setattr(start, "run_ranks", done.ranks)
         monkeypatch.setattr(start, "_stop_file", Mock())
@@ -78,7 +78,8 @@ def test_the_margin_is_the_users_or_else_the_default(started, words, margin_s):
 )
 def test_only_programs_that_can_save_are_asked_to_stop(started, words, line, can_save):
     done = started(words.split())
-    assert " ".join(done.ranks.call_args.args[1]) == line.replace("PYTHON", sys.executable)
+    _, launcher, python_command, *_ = done.ranks.call_args.args
+    assert " ".join([*launcher, *python_command]) == line.replace("PYTHON", sys.executable)
     assert done.alarm.called == can_save
 
 
@@ -139,8 +140,8 @@ def test_open_mpis_daemons_are_shielded_under_their_own_names(version, variable,
     tool = ranks.python_tool  # a space in its paths, as this checkout may have, turns the shield off
     monkeypatch.setattr(ranks, "python_tool", lambda *words: [word.replace(" ", "_") for word in tool(*words)])
     supervisor = Mock(is_asked=False, is_cancelled=False, run=Mock(return_value=0))
-    command = ["mpiexec", "python", "-m", "hpcdl.run", "my.py"]
-    ranks.run_ranks(supervisor, command, {}, Mock(vendor=OPEN_MPI, version=f"Open MPI v{version}"))
+    mpi = Mpi(OPEN_MPI, f"Open MPI v{version}")
+    ranks.run_ranks(supervisor, ["mpiexec", "--wdir", "lossrun"], ["python", "my.py", "--name", "srun"], {}, mpi)
     *_, signals, program = supervisor.run.call_args.args[1][variable].split()
     assert program == daemon and {*map(int, signals.split(","))} == {signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM}
 
@@ -186,7 +187,7 @@ def test_a_task_of_an_array_has_a_stop_file_under_either_of_its_names(tmp_path, 
 @pytest.mark.parametrize(("options", "reports"), [([], True), (["--with-ft", "ulfm"], False)])
 def test_ranks_report_unless_one_may_die_without_failing_the_job(options, reports):
     supervisor = Mock(is_asked=False, is_cancelled=False, run=Mock(return_value=0))
-    ranks.run_ranks(supervisor, ["srun", *options, "python", "-m", "hpcdl.run", "my.py"], {}, Mock())
+    ranks.run_ranks(supervisor, ["srun", *options], ["python", "my.py", "--with-ft"], {}, Mock())
     assert ("HPCDL_REPORT" in supervisor.run.call_args.args[1]) == reports
 
 
@@ -195,8 +196,7 @@ def test_ranks_report_unless_one_may_die_without_failing_the_job(options, report
 def test_a_request_waits_for_ranks_that_are_sure_to_listen_however_slowly_they_start(launcher, may_filter, monkeypatch):
     monkeypatch.setattr(ranks, "PATIENCE_S", 0)
     supervisor = Mock(is_asked=False, is_cancelled=False, run=Mock(return_value=0))
-    command = [launcher, "python", "-m", "hpcdl.run", "my.py"]
-    ranks.run_ranks(supervisor, command, {}, Mock(), is_plain=True, may_filter=may_filter)
+    ranks.run_ranks(supervisor, [launcher], ["python", "my.py"], {}, Mock(), is_plain=True, may_filter=may_filter)
     assert supervisor.run.call_args.kwargs["is_ready"]() == may_filter
 
 
