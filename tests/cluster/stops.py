@@ -7,7 +7,7 @@ import re
 
 from pages import ROOT
 
-from cluster.endings import CANCELLED, COMPLETED, FAILED, LAUNCHERS, REQUEUED, TIMEOUT
+from cluster.endings import CANCELLED, COMPLETED, FAILED, LAUNCHERS, REQUEUED
 
 LIGHTNING = ROOT / "build" / "lightning"
 """Where tests/ci/all.sh installs it."""
@@ -163,7 +163,7 @@ ROWS = {
     "job-file-wrong_save": (FAILED, False, LAUNCHERS),
     "step-TERM-wrong_save": (FAILED, False, ["srun"]),
     "job-shortened-wrong_save": (FAILED, False, ["mpich"]),
-    "job-shortened-wrong_mpi4py_save": (TIMEOUT, False, LAUNCHERS),
+    "job-shortened-wrong_mpi4py_save": (REQUEUED, False, LAUNCHERS),
     "step-USR1-mistake_after_save": (FAILED, True, ["mpich", "srun"]),
     "job-file-mistake_without_handler": (FAILED, False, LAUNCHERS),
     "job-file-saver_stopped_first": (REQUEUED, False, ["mpich"]),

@@ -308,7 +308,7 @@ def assert_ended(result, state, saved):
     assert result.state == state, result.log
     assert saved is None or result.saved == saved, result.log
     assert ("is queued again" in result.log) == (state == REQUEUED), result.log
-    assert "a save may be incomplete" not in result.log, result.log
+    assert "a save may be incomplete" not in result.log or (state == REQUEUED and not saved), result.log
 
 
 def expected(name, launcher):
@@ -331,9 +331,9 @@ def test_a_job_continues_however_its_program_stops(results, name, launcher, vers
     result = result_of(results, name, launcher, version)
     assert (result.state, result.saved) == stops.expected(name, launcher), result.log
     assert ("is queued again" in result.log) == (result.state == REQUEUED), result.log
-    assert ("a save may be incomplete" in result.log) == name.endswith("mpi4py"), result.log
+    assert ("a save may be incomplete" in result.log) == ("mpi4py" in name), result.log
     assert "rank 0: stopped; rank 1: not stopped" in result.log or not name.endswith("mpi4py"), result.log
-    assert "hpcdl.preemption() prevents" in result.log or not name.endswith(("mpi4py", "stopped_first")), result.log
+    assert "hpcdl.preemption()" in result.log or not name.endswith(("mpi4py", "stopped_first")), result.log
     assert 'my.py", line' in result.log or not re.search("wrong_save|mistake", name), result.log
 
 
@@ -354,6 +354,7 @@ IN_CONTAINERS = [
     (name, "srun", "container")
     for name in ("step-USR1-preemption", "step-TERM-wrong_save", "step-TERM-finishes_on_request")
 ]
+IN_CONTAINERS += [("job-shortened-own_flag_mpi4py", "srun", "container")]
 IN_CONTAINERS += [(f"job-{cause}-finishes_on_request", "srun", "container") for cause in ("warning", "preempt")]
 
 

@@ -26,6 +26,7 @@ def test_the_evidence_of_each_ending_gives_its_state(name, launcher):
     is_certain = launcher != "srun" and not name.endswith("filtered")
     report = report_of(() if launcher == "srun" else ends, row.signal, is_certain=is_certain, is_listening=is_listening)
     report.stopped = {"0", "1"} if is_noted else set()
+    report.has_agreed = report.has_timed_out = name == "job-limit-saving"
     outcome = decide(report, status, is_asked=row.is_asked, is_cancelled=row.is_cancelled)
     assert (outcome.status == 0, outcome.requeue) == (row.state == COMPLETED, row.state == REQUEUED)
     assert outcome.status == 75 or not outcome.requeue
@@ -69,8 +70,9 @@ def test_the_log_says_if_a_stop_has_killed_a_rank(ends, is_cut_off):
         ((143, 14), 143, SIGTERM, 75),  # Open MPI aborts a rank whose peer's socket has closed
         ((), 143, SIGTERM, 75),
         ((143, 14), 14, SIGTERM, 75),
-        ((14, 143), 14, SIGTERM, 14),
-        ((14, 14), 14, SIGTERM, 14),
+        ((14, 143), 14, SIGTERM, 75),
+        ((), 14, SIGTERM, 75),
+        ((14, 1), 14, SIGTERM, 14),
         ((143, 139), 143, SIGTERM, 139),
         ((0, 0), 0, SIGUSR1, 0),
         ((1, 143), 1, SIGTERM, 1),
@@ -95,13 +97,17 @@ def test_a_preempted_program_that_ignores_sigterm_and_exits_with_0_has_finished(
     assert decide(report, 0, is_asked=False, is_cancelled=False)[:2] == (0, False)
 
 
+@pytest.mark.parametrize("is_denied", [False, True])
 @pytest.mark.parametrize("stopped", [{"0"}, {"0", "1"}])
 @pytest.mark.parametrize(("ends", "launcher_status"), [((), 143), ((143, 137), 15), ((), 137), ((), 1)])
-def test_a_preemptions_sigterm_may_reach_a_rank_after_all_have_stopped(ends, launcher_status, stopped):
+def test_sigterm_may_end_ranks_once_all_have_stopped_or_if_it_is_a_preemptions(
+    ends, launcher_status, stopped, is_denied
+):
     report = report_of(ends, SIGTERM)
     report.size, report.stopped, report.is_preempted = 2, stopped, True
+    report.is_preemption_denied = is_denied
     outcome = decide(report, launcher_status, is_asked=False, is_cancelled=False)
-    assert outcome.requeue == (len(stopped) == 2 and launcher_status in (15, 143))
+    assert outcome.requeue == ((len(stopped) == 2 or not is_denied) and launcher_status in (15, 143))
 
 
 @pytest.mark.parametrize("has_timed_out", [False, True])
@@ -115,10 +121,34 @@ def test_a_partly_stopped_job_continues_only_if_the_time_limit_has_ended_it(ends
     assert outcome.requeue == (has_timed_out and launcher_status in (15, 143))
 
 
-def test_a_rank_that_has_agreed_to_stop_and_has_not_by_the_limit_has_not_saved():
+@pytest.mark.parametrize("has_agreed", [False, True])
+@pytest.mark.parametrize("stopped", [set(), {"0"}, {"0", "1"}])
+def test_a_stop_that_the_limit_cuts_off_is_unconfirmed_and_a_program_that_runs_on_has_none(stopped, has_agreed):
     report = report_of((143, 137), SIGUSR1, SIGTERM)
-    report.stopped, report.has_timed_out, report.has_agreed = {"0"}, True, True
-    assert not decide(report, 15, is_asked=True, is_cancelled=False).requeue
+    report.stopped, report.has_timed_out, report.has_agreed = stopped, True, has_agreed
+    outcome = decide(report, 15, is_asked=True, is_cancelled=False)
+    assert (outcome.requeue and not outcome.is_confirmed) == outcome.requeue == (bool(stopped) or has_agreed)
+
+
+@pytest.mark.parametrize(
+    ("ends", "launcher_status", "stopped", "left_waiting", "is_confirmed"),
+    [
+        ((0, 0), 0, "01", "", True),
+        ((0, 0), 0, "0", "", True),
+        ((75, 75), 75, "", "", True),
+        ((), 0, "01", "", True),
+        ((0, 0), 0, "01", "1", False),
+        ((), 0, "01", "1", False),
+        ((75, 137), 75, "", "", False),
+    ],
+)
+def test_a_stop_is_confirmed_if_each_program_exits_by_itself(
+    ends, launcher_status, stopped, left_waiting, is_confirmed
+):
+    report = report_of(ends, SIGUSR1)
+    report.stopped, report.left_waiting = set(stopped), set(left_waiting)
+    outcome = decide(report, launcher_status, is_asked=True, is_cancelled=False)
+    assert (outcome.requeue, outcome.is_confirmed) == (True, is_confirmed)
 
 
 STATUSES = {
@@ -162,7 +192,7 @@ def test_neither_ctrl_c_nor_a_launchers_abort_is_a_request(ends, signal, requeue
 @pytest.mark.parametrize("launcher_status", [138, 10])
 def test_ranks_that_sigusr1_kills_as_they_start_are_requeued_unless_cancelled(launcher_status, is_cancelled):
     outcome = decide(report_of((), is_listening=False), launcher_status, is_asked=True, is_cancelled=is_cancelled)
-    assert outcome[:2] == (75, not is_cancelled)
+    assert outcome[:2] == (75, not is_cancelled) and not outcome.is_confirmed
 
 
 @pytest.mark.parametrize(

@@ -198,17 +198,32 @@ def test_peers_in_mpi4pys_calls_are_named_at_once_and_the_job_is_queued_at_its_l
         assert job.result == (75, QUEUED, True) and "a save may be incomplete" in job.log, job.log
 
 
-def test_a_wrong_save_in_mpi4pys_calls_is_not_queued_at_the_limit(tmp_path):
-    programs = {"scontrol": f'[[ $* != "show config" ]] || : > due; {STAND_INS["scontrol"]}'}
-    shell = "env", "--default-signal=HUP", "bash"
-    with Job(tmp_path, program("wrong_mpi4py_save"), programs=programs, shell=shell) as job:
+UPLOADS = program("preemption").replace("sys.exit(75)", "until(lambda: rank)\nsys.exit(75)")
+
+
+@pytest.mark.exhaustive(but="0")
+@pytest.mark.parametrize("earlier_stops", [0, 2])
+def test_a_job_whose_rank_still_uploads_at_the_limit_is_queued_but_not_a_third_time(tmp_path, earlier_stops):
+    (tmp_path / ".hpcdl-7.unconfirmed").write_text(str(earlier_stops))
+    programs = {"squeue": STAND_INS["squeue"].replace("2027-01-01T00:00:00", "N/A")}
+    with Job(tmp_path, UPLOADS, programs=programs, shell=("env", "--default-signal=HUP", "bash")) as job:
         job.ask()
         job.until(lambda: "rank 0: not stopped; rank 1: stopped" in job.log)
         (tmp_path / "ending").touch()
         job.process.terminate()
-        job.until((tmp_path / "due").exists)  # KillWait is read just before a requeue would be made
+        job.until(lambda: job.requeued or "is not requeued" in job.log)
         job.process.send_signal(signal.SIGHUP)
-        assert job.status != 0 and not job.requeued, job.log
+        assert job.status != 0 and job.requeued == QUEUED * (earlier_stops < 2), job.log
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", ["run", "container"])
+def test_a_job_whose_saving_rank_is_left_waiting_ends_after_its_third_run(tmp_path, name):
+    text = program("saver_stopped_first").replace('f"at-{rank}")', 'f"at-{rank}"); signal.raise_signal(10)')
+    (tmp_path / "my.py").write_text(text)
+    for _ in range(3):
+        run = finished(tmp_path, template(name), "my.py", LAUNCH="srun")
+    assert (run.status, run.requeued, run.leftovers) == (75, QUEUED * 2, []) and "preemption()" in run.log, run.log
 
 
 EXITS_WITH_0 = f"{PRELUDE}handle()\nuntil(lambda: asked)\nraise SystemExit"

@@ -141,7 +141,9 @@ def test_open_mpis_daemons_are_shielded_under_their_own_names(version, variable,
     monkeypatch.setattr(ranks, "python_tool", lambda *words: [word.replace(" ", "_") for word in tool(*words)])
     supervisor = Mock(is_asked=False, is_cancelled=False, run=Mock(return_value=0))
     mpi = Mpi(OPEN_MPI, f"Open MPI v{version}")
-    ranks.run_ranks(supervisor, ["mpiexec", "--wdir", "lossrun"], ["python", "my.py", "--name", "srun"], {}, mpi)
+    ranks.run_ranks(
+        supervisor, ["mpiexec", "--wdir", "lossrun"], ["python", "my.py", "--name", "srun"], {}, mpi, Mock()
+    )
     *_, signals, program = supervisor.run.call_args.args[1][variable].split()
     assert program == daemon and {*map(int, signals.split(","))} == {signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM}
 
@@ -187,7 +189,7 @@ def test_a_task_of_an_array_has_a_stop_file_under_either_of_its_names(tmp_path, 
 @pytest.mark.parametrize(("options", "reports"), [([], True), (["--with-ft", "ulfm"], False)])
 def test_ranks_report_unless_one_may_die_without_failing_the_job(options, reports):
     supervisor = Mock(is_asked=False, is_cancelled=False, run=Mock(return_value=0))
-    ranks.run_ranks(supervisor, ["srun", *options], ["python", "my.py", "--with-ft"], {}, Mock())
+    ranks.run_ranks(supervisor, ["srun", *options], ["python", "my.py", "--with-ft"], {}, Mock(), Mock())
     assert ("HPCDL_REPORT" in supervisor.run.call_args.args[1]) == reports
 
 
@@ -196,7 +198,9 @@ def test_ranks_report_unless_one_may_die_without_failing_the_job(options, report
 def test_a_request_waits_for_ranks_that_are_sure_to_listen_however_slowly_they_start(launcher, may_filter, monkeypatch):
     monkeypatch.setattr(ranks, "PATIENCE_S", 0)
     supervisor = Mock(is_asked=False, is_cancelled=False, run=Mock(return_value=0))
-    ranks.run_ranks(supervisor, [launcher], ["python", "my.py"], {}, Mock(), is_plain=True, may_filter=may_filter)
+    ranks.run_ranks(
+        supervisor, [launcher], ["python", "my.py"], {}, Mock(), Mock(), is_plain=True, may_filter=may_filter
+    )
     assert supervisor.run.call_args.kwargs["is_ready"]() == may_filter
 
 

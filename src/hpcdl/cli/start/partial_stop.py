@@ -11,8 +11,10 @@ from functools import cache
 from math import inf
 
 from hpcdl.cli.start import job
-from hpcdl.cli.start.outcome import UNSAVED_AT_LIMIT
+from hpcdl.cli.start.outcome import UNSAVED_AT_LIMIT, Outcome
 from hpcdl.cli.start.report import Collector
+from hpcdl.cli.start.requeue import Requeuer
+from hpcdl.comm.job_report import STOPPED
 from hpcdl.errors import format_by_rank
 
 SETTLED_S = 1.0
@@ -24,10 +26,10 @@ REQUEUE_S = 10.0
 class PartialStop:
     """Logs who has stopped and who has not, and requeues the job if SLURM is about to kill it at its limit."""
 
-    def __init__(self, collector: Collector, may_requeue: Callable[[], bool]) -> None:
+    def __init__(self, collector: Collector, requeuer: Requeuer, may_requeue: Callable[[], bool]) -> None:
         """`may_requeue` says whether SLURM's SIGTERM was for the time limit, and that is a reason to requeue."""
         self.is_queued = False
-        self._collector, self._may_requeue = collector, may_requeue
+        self._collector, self._requeuer, self._may_requeue = collector, requeuer, may_requeue
         self._stopped: list[bool] = []
         self._log_at = self._terminated_at = inf
         self._kill_wait_s = cache(job.kill_wait_s)
@@ -38,6 +40,10 @@ class PartialStop:
 
     def check(self) -> None:
         """Do what is due. Call it regularly while the launcher runs."""
+        self._log_stopped_ranks()
+        self._requeue_before_kill()
+
+    def _log_stopped_ranks(self) -> None:
         stopped = self._collector.stopped_ranks()
         now = time.monotonic()
         if stopped != self._stopped:
@@ -49,11 +55,17 @@ class PartialStop:
             self._log_at = inf
             table = format_by_rank(["stopped" if has_stopped else "not stopped" for has_stopped in stopped])
             job.note(f"{'; '.join(map(str.strip, table.splitlines()))}. The job waits for all, until its time limit")
-        if self._terminated_at == inf or self.is_queued:
+
+    def _requeue_before_kill(self) -> None:
+        if self._terminated_at == inf or self.is_queued or not self._collector.is_stopping():
             return
         killed_at = self._terminated_at + self._kill_wait_s()
-        if now >= killed_at - REQUEUE_S:
-            self._terminated_at = inf
-            self.is_queued = self._may_requeue() and job.requeue(lambda: time.monotonic() > killed_at + REQUEUE_S)
+        if time.monotonic() < killed_at - REQUEUE_S:
+            return
+        self._terminated_at = inf
+        if self._may_requeue():
+            job.warn(UNSAVED_AT_LIMIT)
+            outcome = Outcome(STOPPED, requeue=True, is_confirmed=False)
+            self.is_queued = self._requeuer.requeue(outcome, lambda: time.monotonic() > killed_at + REQUEUE_S)
             if self.is_queued:
-                job.warn(f"{UNSAVED_AT_LIMIT}. The job is queued again")
+                job.note("the job is queued again")

@@ -85,6 +85,11 @@ class Collector:
         with self._lock:
             self.report.signals.add(number)
 
+    def is_stopping(self) -> bool:
+        """Return whether the ranks have begun to stop on a request, and none has failed."""
+        with self._lock:
+            return self.report.is_stopping() and not self._has_failed
+
     def stopped_ranks(self) -> list[bool]:
         """Return for each rank whether it has stopped. The list is empty without a request, or after a failure."""
         with self._lock:
