@@ -104,7 +104,7 @@ TABLE = {
     "step-USR1-one_node": BY_USR1,
     "step-TERM-one_node": BY_TERM,
     "step-USR1-own_handler": BY_USR1,
-    "step-USR2-own_handler": BY_USR1._replace(signal=SIGUSR2, statuses=(None, 75, 75)),  # it kills MPICH's daemons
+    "step-USR2-own_handler": BY_USR1._replace(signal=SIGUSR2),
     "step-TERM-own_handler": BY_TERM,
     "daemons-TERM-usr1_handler": BY_TERM._replace(statuses=(75, 75, None)),
     "step-USR1-no_python": BY_USR1,

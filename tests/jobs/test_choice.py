@@ -7,6 +7,7 @@ import pytest
 
 from hpcdl.cli.start.choice import choose
 from hpcdl.cli.start.site import JobError, Site
+from hpcdl.comm.libfabric import FIRST_NODE
 
 JOB = {"SLURM_JOB_NAME": "mine", "SLURM_JOB_ID": "7", "SLURM_TASKS_PER_NODE": "3(x2),2", "SLURM_JOB_NODELIST": "h[1-3]"}
 JOB["PYTHON"] = "python3"
@@ -47,6 +48,9 @@ def chosen(mpi, variables, answers, **options):
 
         def exists(self, path):
             return path in answers
+
+        def local_bridges(self):
+            return answers.get("bridges", "").split()
 
     with patch("hpcdl.cli.start.choice.Site", Table):
         return choose(JOB | variables, **options)
@@ -227,3 +231,27 @@ def test_hydra_does_not_give_this_nodes_gpus_to_a_node_that_has_others(other, is
 def test_open_mpis_daemons_span_all_nodes_where_a_step_takes_all_gpus(gpus, nodes, value):
     launch = chosen(OPEN_MPI, {gpus: "3", "SLURM_JOB_NUM_NODES": nodes}, PRTERUN)
     assert launch.variables.get("PRTE_MCA_ras_base_launch_orted_on_hn") == value
+
+
+@pytest.mark.parametrize(
+    ("bridges", "source", "launcher_args", "excluded"),
+    [
+        ("docker0", "default", [], "127.0.0.1/8,sppp,docker0"),
+        ("", "default", [], None),
+        ("docker0", "environment", [], None),
+        ("docker0", "default", ["--mca", "btl_tcp_if_include", "ib0"], None),
+    ],
+)
+def test_open_mpi_avoids_docker_unless_somebody_has_chosen_its_interfaces(bridges, source, launcher_args, excluded):
+    answers = {"bridges": bridges, "ompi_info": f"btl_tcp_if_include:source:{source} btl_tcp_if_exclude:source:default"}
+    launch = chosen(OPEN_MPI, {"SLURM_JOB_NUM_NODES": "3"}, PRTERUN | answers, launcher_args=launcher_args)
+    assert launch.variables.get("OMPI_MCA_btl_tcp_if_exclude") == excluded
+    assert launch.launcher == [*BY_PRTERUN.split(), *launcher_args]
+
+
+def test_the_ranks_find_their_interface_by_the_first_nodes_route_to_another(monkeypatch):
+    monkeypatch.setattr("hpcdl.cli.start.site.address_toward", {"10.0.0.2": "10.0.0.3"}.get)
+    nodes = "\n".join(f"NodeName=h{node} Gres=gpu:2 NodeAddr=10.0.0.{node} Version=22" for node in (2, 3))
+    variables = CYCLIC | {"SLURM_JOB_NUM_NODES": "2", "SLURMD_NODENAME": "h3"}
+    launch = chosen(MPICH, variables, PMI2 | FROM_PIP | {"scontrol --oneliner show node": nodes})
+    assert launch.variables[FIRST_NODE] == "10.0.0.3"

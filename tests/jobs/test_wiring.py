@@ -42,10 +42,12 @@ def inside_a_job(tmp_path, monkeypatch):
 def started(monkeypatch):
     """Run the command with ranks that end as given. Return its status, and what it has done."""
 
+    def choose(variables, launcher_args, **options):
+        return Launch(["launch", *launcher_args], variables, 4, Mpi("MPICH"), [])
+
     def run(words, outcome=Outcome(0)):  # noqa: B008
         done = SimpleNamespace(ranks=Mock(return_value=outcome), requeue=Mock(return_value=True), alarm=Mock())
-        launch = Launch(["launch"], {"PYTHON": sys.executable}, 4, Mpi("MPICH"), [])
-        monkeypatch.setattr(start, "choose", Mock(return_value=launch))
+        monkeypatch.setattr(start, "choose", choose)
         monkeypatch.setattr(start, "run_ranks", done.ranks)
         monkeypatch.setattr(start, "_stop_file", Mock())
         monkeypatch.setattr(job, "requeue", done.requeue)
@@ -146,6 +148,24 @@ def test_open_mpis_daemons_are_shielded_under_their_own_names(version, variable,
     )
     *_, signals, program = supervisor.run.call_args.args[1][variable].split()
     assert program == daemon and {*map(int, signals.split(","))} == {signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM}
+
+
+@pytest.mark.parametrize(
+    ("variables", "words"),
+    [
+        ({}, "SHIELD"),
+        (
+            {"HYDRA_BOOTSTRAP": "slurm", "HYDRA_LAUNCHER_EXTRA_ARGS": "--external-launcher"},
+            "--external-launcher SHIELD",
+        ),
+        ({"HYDRA_LAUNCHER": "ssh"}, ""),
+    ],
+)
+def test_mpichs_daemons_are_shielded_only_where_srun_starts_them(variables, words, monkeypatch):
+    monkeypatch.setattr(ranks, "python_tool", lambda *words: ["SHIELD"])
+    supervisor = Mock(is_asked=False, is_cancelled=False, run=Mock(return_value=0))
+    ranks.run_ranks(supervisor, ["mpiexec"], ["python", "my.py"], variables, Mpi("MPICH"), Mock(), is_plain=True)
+    assert supervisor.run.call_args.args[1].get("HYDRA_LAUNCHER_EXTRA_ARGS", "") == words
 
 
 SURVIVORS = {

@@ -12,6 +12,7 @@ import numpy as np
 from hpcdl.arrays import nccl
 from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding
 from hpcdl.cli.doctor.watch import EXTRA_S, IMPORT_S, Child
+from hpcdl.comm import libfabric
 from hpcdl.comm.waits import watched
 
 if TYPE_CHECKING:
@@ -58,6 +59,12 @@ def about_wheels() -> Iterator[Finding]:
         yield Finding(WARNING, "NCCL", seen, "With another NCCL, torch may fail to import", nccl.how_to_install())
     elif wheels or binding:
         yield Finding(OK, "NCCL", seen)
+
+
+def about_plugin() -> Iterator[Finding]:
+    """Say if NCCL's network plugin would get a wheel's libfabric. The timing misses that where MPI is slow too."""
+    if libfabric.wheel_library():
+        yield Finding(NOTE, "NCCL", f"between nodes it may fail, or use TCP sockets: {libfabric.plugin_advice()}")
 
 
 def about_routes(comm: MPI.Intracomm, library: str, child: Child) -> Iterator[Finding]:
@@ -116,6 +123,8 @@ def about_setup(comm: MPI.Intracomm, gpu: Gpu) -> Iterator[Finding]:
     outcome = channel(comm).nccl and channel(comm).nccl.outcome
     if outcome and outcome.slowness:
         yield Finding(WARNING, "NCCL", outcome.slowness)
+    elif outcome and len(channel(comm).nodes) > 1:
+        yield from about_plugin()
     if outcome and outcome.communicator and mpi_reads_devices():
         observation = (
             "MPI reads device memory beside NCCL. If both move data at once, as in a pipeline, they can deadlock"

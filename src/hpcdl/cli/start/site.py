@@ -6,9 +6,12 @@ import json
 import os
 import re
 import shutil
+import socket
 import subprocess
 from collections.abc import Mapping
 from typing import NamedTuple
+
+from hpcdl.diagnostics.addresses import address_toward
 
 DESCRIBE_MPI = """
 import json, sys, mpi4py
@@ -136,6 +139,26 @@ class Site:
         """Return each node's CUDA_VISIBLE_DEVICES."""
         output = self.run("srun", "--ntasks-per-node=1", "printenv", "CUDA_VISIBLE_DEVICES")[1]
         return re.findall(r"^\S+$", output, re.MULTILINE)
+
+    def address_toward_peers(self) -> str:
+        """Return the address by which this node reaches the job's others; empty if there are none, or no answer."""
+        if self.variables.get("SLURM_JOB_NUM_NODES", "1") == "1":
+            return ""
+        output = self.run("scontrol", "--oneliner", "show", "node", self.variables.get("SLURM_JOB_NODELIST", ""))[1]
+        nodes = re.findall(r"NodeName=(\S+).* NodeAddr=(\S+)", output)
+        peers = [address for name, address in nodes if name != self.variables.get("SLURMD_NODENAME")]
+        return address_toward(peers[-1]) if peers else ""
+
+    def local_bridges(self) -> list[str]:
+        """Return the bridges that Docker, Podman or libvirt have made on this node. They lead to no other."""
+        names = [name for _, name in socket.if_nameindex()]
+        return [name for name in names if re.fullmatch(r"(docker|podman|virbr)\d+|br-[0-9a-f]{12}", name)]
+
+    def leaves_interfaces_open(self, mpi: Mpi) -> bool:
+        """Return whether neither a variable nor a file of Open MPI's selects or excludes interfaces for TCP."""
+        ompi_info = self.which(f"{mpi.prefix}/bin/ompi_info") or "ompi_info"
+        output = self.run(ompi_info, "--parsable", "--param", "btl", "tcp", "--level", "9")[1]
+        return all(f"btl_tcp_if_{kind}:source:default" in output for kind in ("include", "exclude"))
 
     def torch_lacks_gpus(self) -> bool:
         """Return whether torch is installed and finds no GPU."""
