@@ -11,7 +11,7 @@ from pathlib import Path
 from hpcdl.diagnostics.addresses import interface_toward
 
 NETMOD, PROVIDER, INTERFACE = "MPIR_CVAR_CH4_NETMOD", "FI_PROVIDER", "FI_TCP_IFACE"
-OURS = "_HPCDL_FOR_MPI_INIT"
+ADDED_NAMES = "_HPCDL_FOR_MPI_INIT"
 """The names of the variables that a job has set only for MPI's start."""
 FIRST_NODE = "_HPCDL_FIRST_NODE"
 """The address by which a job's first node reaches the others, if each rank is to name its own interface."""
@@ -40,7 +40,7 @@ def job_variables(environ: Mapping[str, str], first_node: str) -> dict[str, str]
     if first_node and PROVIDER in variables and INTERFACE not in variables:
         variables[FIRST_NODE] = first_node
     added = {name: value for name, value in variables.items() if not environ.get(name)}
-    return added | {OURS: " ".join(added)}
+    return added | {ADDED_NAMES: " ".join(added)}
 
 
 def choose_interface() -> None:
@@ -50,12 +50,12 @@ def choose_interface() -> None:
     """
     if FIRST_NODE in os.environ and (interface := interface_toward(os.environ[FIRST_NODE])):
         os.environ[INTERFACE] = interface
-        os.environ[OURS] += f" {INTERFACE}"
+        os.environ[ADDED_NAMES] += f" {INTERFACE}"
 
 
 def remove_job_variables() -> None:
     """Once MPI has started: leave the environment as the user had it. NCCL's plugin on AWS reads FI_PROVIDER too."""
-    for name in os.environ.pop(OURS, "").split():
+    for name in os.environ.pop(ADDED_NAMES, "").split():
         removed_variables[name] = os.environ.pop(name, "")
 
 
