@@ -146,8 +146,8 @@ def test_tasks_are_launchers_only_if_they_cannot_be_the_ranks(flags, variables, 
 @pytest.mark.parametrize(
     ("line", "ending"),
     [
-        ("torchrun --nproc-per-node 2 train.py", "as in hpcdl run --nproc-per-node 2 train.py"),
-        ("horovodrun -np 2 python train.py", "as in hpcdl run -np 2 python train.py"),
+        ("torchrun --nproc-per-node 2 train.py", "as in hpcdl run --nproc-per-node 4 train.py"),
+        ("horovodrun -np 2 python train.py", "as in hpcdl run --nproc-per-node 4 train.py"),
         ("mpirun -n 2 python train.py", "as in mpirun -n 4 hpcdl run train.py"),
         ("accelerate launch train.py", "as in hpcdl run --nproc-per-node 4 train.py"),
         ("sh train.sh", "put --no-python before it"),

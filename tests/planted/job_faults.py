@@ -78,7 +78,7 @@ JOBS = [Fault(*row) for row in [
      "if not report.is_preempted:"),
     ("every SIGTERM is taken for a preemption",
      "cli/start/ranks.py", "jobs/test_stops",
-     " and not job.may_be_preempted()",
+     " and job.was_preempted() is False",
      " and False"),
     ("a save that fails after the ranks have agreed counts as a stop",
      "launch/ending.py", "jobs/test_stops",

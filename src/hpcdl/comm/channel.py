@@ -23,7 +23,7 @@ from mpi4py import MPI
 from hpcdl import settings
 from hpcdl.arrays.device_errors import suppress_lasting_errors
 from hpcdl.arrays.pinned import Pool
-from hpcdl.comm import flush, queues, start_and_wait
+from hpcdl.comm import flush, libfabric, queues, start_and_wait
 from hpcdl.comm.coding import Coder
 from hpcdl.comm.creation import creation_steps
 from hpcdl.comm.descriptors import raise_open_file_limit
@@ -480,6 +480,7 @@ def _set_up_process() -> None:
     # A program's own MPI_Finalize begins by deleting the attributes of COMM_SELF.
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _on_finalize()), True)
     stop_before_finalize()
+    libfabric.remove_job_variables()
     # Finalisers of the parent's garbage, as of a plan, call MPI, whose locks a thread may have held at the fork.
     os.register_at_fork(after_in_child=gc.freeze)
     # At an implicit finalize no attribute is deleted: MPICH would complain of persistent requests. Only what is local

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcdl import settings
+from hpcdl.comm.libfabric import NETMOD, removed_variables
 
 RDMA_DEVICES = ("/dev/infiniband/uverbs*", "/dev/hfi1*", "/dev/cxi[0-9]*")
 """Those of InfiniBand, RoCE and EFA; of Omni-Path; and of Slingshot."""
@@ -68,4 +69,4 @@ def _message_layer() -> str:
         return component.raw[PML_NAME].partition(b"\0")[0].decode(errors="replace")
     match = re.search(r"Device:\s*ch4:(\w+)", MPI.Get_library_version())
     default = match[1] if match else "ofi" if MPI.get_vendor()[0] == "Intel MPI" else ""
-    return os.environ.get("MPIR_CVAR_CH4_NETMOD", "").lower() or default
+    return (os.environ | removed_variables).get(NETMOD, "").lower() or default

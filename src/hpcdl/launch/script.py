@@ -6,7 +6,6 @@ import builtins
 import os
 import pkgutil
 import runpy
-import shlex
 import shutil
 import signal
 import subprocess
@@ -30,14 +29,14 @@ def missing(options: Options) -> str | None:
     if options.kind == "executable" and not shutil.which(options.program[0]):
         return f"{host} has no executable {options.program[0]}"
     if options.kind == "path" and not os.path.exists(path := options.program[0]) and not pkgutil.get_importer(path):
-        return f"{host} has no file {os.path.abspath(path)}{_command_hint(*options.program)}"
+        return f"{host} has no file {os.path.abspath(path)}{_command_hint(path)}"
     return None
 
 
-def _command_hint(name: str, *arguments: str) -> str:
+def _command_hint(name: str) -> str:
     """Return advice if the supposed script is a launcher or another command, else an empty string."""
     if name in ("torchrun", "horovodrun"):
-        return f": hpcdl run replaces {name} and takes its options, as in {shlex.join(['hpcdl', 'run', *arguments])}"
+        return f": hpcdl run replaces {name} and takes its options, as in hpcdl run --nproc-per-node 4 train.py"
     if name in ("mpiexec", "mpirun", "srun"):
         return f": {name} goes first, as in {name} -n 4 hpcdl run train.py"
     if name in ("accelerate", "deepspeed"):

@@ -19,6 +19,7 @@ from hpcdl.arrays.nccl import BYTE, ID_BYTES, Communicator
 from hpcdl.arrays.vector import Vector
 from hpcdl.comm.agreement import max_over_ranks, texts_of_all
 from hpcdl.comm.channel import Channel
+from hpcdl.comm.libfabric import plugin_advice
 from hpcdl.comm.pending import kept_on_error
 from hpcdl.comm.progress import poll_until
 from hpcdl.kernel.instructions import NUMBERED_TAGS
@@ -198,7 +199,8 @@ class Connection:
             return outcome
         # Without NCCL the messages inside a node lose NVLink. An all-reduce has about these proportions.
         mpi_is_faster = len(channel.nodes) == channel.size or bool((yield from compare(neighbours, 1)))
-        return outcome._replace(slowness=f"{SLOW} ({speeds}). {PLUGIN}", mpi_is_faster=mpi_is_faster)
+        cause = PLUGIN.format(advice=plugin_advice())
+        return outcome._replace(slowness=f"{SLOW} ({speeds}). {cause}", mpi_is_faster=mpi_is_faster)
 
 
 def load(device: Device | None) -> Any:

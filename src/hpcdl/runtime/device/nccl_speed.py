@@ -28,10 +28,7 @@ LEAST_SAMPLES, SAMPLING_NS = 3, 1_000_000_000
 """The best samples count, and NCCL gets further ones for this long, so that a busy moment does not condemn it."""
 
 SLOW = "NCCL is much slower than MPI between these nodes"
-PLUGIN = (
-    "It probably uses TCP sockets: load the site's NCCL network plugin (aws-ofi-nccl on Slingshot and EFA). "
-    'NCCL_DEBUG=INFO shows the network after "Using network"'
-)
+PLUGIN = 'It probably uses TCP sockets: {advice}. NCCL_DEBUG=INFO shows the network after "Using network"'
 
 
 class Speeds(NamedTuple):

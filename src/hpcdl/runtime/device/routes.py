@@ -15,6 +15,7 @@ from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.comm.channel import Channel
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.cuda import awareness
+from hpcdl.comm.libfabric import plugin_advice
 from hpcdl.logs import warn
 from hpcdl.runtime.compile.signature import AUTO, Preferred, writer_named
 from hpcdl.runtime.device import ipc, nccl_setup
@@ -119,7 +120,7 @@ def remedy(problem: str) -> str:
     if problem == nccl.NOT_INSTALLED:
         return f"{problem}: pip install 'hpcdl[nccl]'"
     if problem == SLOW:
-        return f"{problem}: load the site's NCCL network plugin"
+        return f"{problem}: {plugin_advice()}"
     return f"{problem}: {nccl.how_to_install()}" if "does not load" in problem else problem
 
 
