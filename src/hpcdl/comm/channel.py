@@ -23,7 +23,7 @@ from mpi4py import MPI
 from hpcdl import settings
 from hpcdl.arrays.device_errors import suppress_lasting_errors
 from hpcdl.arrays.pinned import Pool
-from hpcdl.comm import flush, queues, start_and_wait
+from hpcdl.comm import flush, libfabric, queues, start_and_wait
 from hpcdl.comm.absence import Ends, known_ends, require_members, require_ranks
 from hpcdl.comm.coding import Coder
 from hpcdl.comm.creation import creation_steps
@@ -504,6 +504,7 @@ def _set_up_process() -> None:
     stop_before_finalize()
     before_first_reduction(_complete_started_calls)
     end_listeners.append(partial(_on_end_of_rank, counts_of(MPI.COMM_WORLD)))
+    libfabric.remove_job_variables()
     # Finalisers of the parent's garbage, as of a plan, call MPI, whose locks a thread may have held at the fork.
     os.register_at_fork(after_in_child=gc.freeze)
     # At an implicit finalize no attribute is deleted: MPICH would complain of persistent requests. Only what is local
