@@ -8,8 +8,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from hpcdl.diagnostics.addresses import interface_toward
-
 NETMOD, PROVIDER, INTERFACE = "MPIR_CVAR_CH4_NETMOD", "FI_PROVIDER", "FI_TCP_IFACE"
 ADDED_NAMES = "_HPCDL_FOR_MPI_INIT"
 """The names of the variables that a job has set only for MPI's start."""
@@ -48,7 +46,12 @@ def choose_interface() -> None:
 
     The provider tcp would take the one that claims the highest speed, which may be a local bridge such as docker0.
     """
-    if FIRST_NODE in os.environ and (interface := interface_toward(os.environ[FIRST_NODE])):
+    if FIRST_NODE not in os.environ:
+        return
+    # This reads the settings, whose mistakes a command reports in one line only after its start.
+    from hpcdl.diagnostics.addresses import interface_toward
+
+    if interface := interface_toward(os.environ[FIRST_NODE]):
         os.environ[INTERFACE] = interface
         os.environ[ADDED_NAMES] += f" {INTERFACE}"
 

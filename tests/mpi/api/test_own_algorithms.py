@@ -12,6 +12,8 @@ pytestmark = pytest.mark.ranks(3)
 
 
 def called(form, collective, x, comm, **options):
+    if collective == "allgather":
+        options["out"] = x
     if form == "plan_":
         with getattr(hpcdl, f"plan_{collective}")(x, comm, **options) as plan:
             plan()
@@ -58,7 +60,7 @@ def test_sums_that_travel_in_16_bits_are_proved(comm):
             collective(np.ones(999, "float16"), comm, algorithm=Relayed(own.one_chunk_short))
     with pytest.raises(OrderError):
         hpcdl.allreduce(np.ones(9, "float16"), comm, algorithm=Relayed(own.trivance))
-    gathered = hpcdl.allgather(np.full(999, comm.rank, "uint8"), comm, algorithm=Relayed(own.trivance))
+    gathered = called("", "allgather", np.full(999, comm.rank, "uint8"), comm, algorithm=Relayed(own.trivance))
     assert (gathered == np.repeat([0, 1, 2], 333)).all()
 
 
