@@ -397,6 +397,6 @@ def test_a_thread_level_that_forbids_autograds_thread_is_refused(comm, gpu, monk
 
 
 def test_one_core_for_a_gpu_is_warned_of(comm, gpu, monkeypatch):
-    monkeypatch.setattr("hpcdl.torch.ddp.gpu_host.usable_cores", lambda: 1)
+    monkeypatch.setattr("hpcdl.torch.ddp.overlap.usable_cores", lambda: 1)
     with nullcontext() if comm.rank else pytest.warns(RuntimeWarning, match="--cpus-per-task"):
         DistributedDataParallel(network(gpu), comm=comm)

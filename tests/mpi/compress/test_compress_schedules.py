@@ -21,7 +21,7 @@ from training import same  # noqa: E402
 
 from hpcdl.compress import METHODS, Compression, Piece, PowerSGD, Wire, make  # noqa: E402
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
-from hpcdl.torch.ddp.agreement import FLAGS  # noqa: E402
+from hpcdl.torch.ddp.status import FLAGS  # noqa: E402
 
 pytestmark = pytest.mark.thorough(only=["np1", "np4", "np5"])
 

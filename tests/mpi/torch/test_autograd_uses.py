@@ -22,6 +22,7 @@ import hpcdl.horovod as hvd  # noqa: E402
 from hpcdl.compress import Compression, TopK  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer, ShardedOptimizer  # noqa: E402
 from hpcdl.torch.norm import convert_sync_batchnorm  # noqa: E402
+from hpcdl.torch.private import in_backward  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -371,7 +372,7 @@ def test_a_frozen_wrapper_takes_a_derivative_on_one_rank_alone(comm):
     model = DistributedDataParallel(nn.Linear(2, 2), comm).requires_grad_(False)
     if comm.rank == 0:
         x = torch.ones(2, requires_grad=True)
-        model.reducer.extensions.before_pass.append(lambda _: pytest.fail("the derivative begins a reduction"))
+        model.reducer.prepare_pass = lambda: in_backward() and pytest.fail("the derivative begins a reduction")
         torch.testing.assert_close(torch.autograd.grad(model(x).sum(), x)[0], model.module.weight.sum(0))
 
 
@@ -489,12 +490,9 @@ def train_gan(wrap, rows):
 @pytest.mark.thorough
 def test_a_program_trains_as_in_one_process_with_one_reduction_in_a_step(comm, train, reductions):
     def wrap(module, **options):
-        model = DistributedDataParallel(module, comm, **options)
-        model.reducer.extensions.after_reduction.append(lambda reducer, _: reducers.append(reducer))
-        return model
+        return DistributedDataParallel(module, comm, **options)
 
-    reducers = []
     expected = train(lambda module, **_: module, slice(None))
     for plain, model in zip(expected, train(wrap, slice(comm.rank, None, comm.size)), strict=True):
         torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=0, atol=1e-8)
-        assert reducers.count(model.reducer) == reductions
+        assert model.reducer.reductions == reductions

@@ -26,10 +26,6 @@ from hpcdl.collectives.algorithms.ring import ring  # noqa: E402
 from hpcdl.comm.channel import channel  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, SyncBatchNorm  # noqa: E402
 from hpcdl.torch.ddp import parallel  # noqa: E402
-from hpcdl.torch.ddp.buckets import Caps, fill  # noqa: E402
-from hpcdl.torch.ddp.core import BucketReducer  # noqa: E402
-from hpcdl.torch.ddp.extension_points import ExtensionPoints  # noqa: E402
-from hpcdl.torch.ddp.hooks import AllReduce  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -495,17 +491,6 @@ def test_modules_that_differ_are_refused_with_the_parameters_name_and_the_rank(c
         DistributedDataParallel(nn.ModuleDict({name: nn.Linear(2, 2) for name in order}), comm)
     with pytest.raises(hpcdl.HpcdlError, match=f"(?s)weight.*rank {last}|rank {last}.*weight"):
         DistributedDataParallel(nn.Linear(2 + (comm.rank == last), 2), comm)
-
-
-@pytest.mark.ranks(2)
-def test_the_core_averages_gradients_without_any_extension(comm: MPI.Intracomm) -> None:
-    layer = nn.Linear(1, 1)
-    reducer = BucketReducer(
-        AllReduce(comm, "auto", None, average=True), comm, ExtensionPoints(), compare_parameters=False
-    )
-    reducer.set_buckets(fill(list(layer.named_parameters()), Caps(0), comm), None)
-    layer(torch.tensor([1.0 + comm.rank])).sum().backward()
-    assert (len(reducer.buckets), layer.weight.grad.item(), layer.bias.grad.item()) == (2, 1.5, 1)
 
 
 # ---- short gradients are copied together ---------------------------------------------------------------------------

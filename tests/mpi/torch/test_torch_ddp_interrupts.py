@@ -45,6 +45,10 @@ def trainer(route, comm):
     return step, reducer
 
 
+def then(first, second):
+    return lambda *arguments: (first(*arguments), second())[0]
+
+
 @pytest.mark.parametrize("place", ["waiting", "between"])
 @pytest.mark.parametrize("route", ["wrapper", "overlap", "half", "compression", "same_result", "optimizer"])
 @pytest.mark.thorough
@@ -64,7 +68,7 @@ def test_the_peer_of_an_interrupted_rank_raises(comm, monkeypatch, route, place)
             if place == "waiting":
                 monkeypatch.setattr(Backoff, "pause", press)
             else:
-                reducer.extensions.after_exchange.append(press)
+                monkeypatch.setattr(reducer, "exchange_status", then(reducer.exchange_status, press))
             with pytest.raises(KeyboardInterrupt):
                 step()
         if place == "waiting":
@@ -79,13 +83,13 @@ def test_the_peer_of_an_interrupted_rank_raises(comm, monkeypatch, route, place)
 
 
 @pytest.mark.ranks(1)
-def test_a_single_rank_trains_on_after_an_interrupt(comm):
+def test_a_single_rank_trains_on_after_an_interrupt(comm, monkeypatch):
     def press(*_):
-        reducer.extensions.after_exchange.remove(press)
+        monkeypatch.undo()
         raise KeyboardInterrupt
 
     step, reducer = trainer("wrapper", comm)
-    reducer.extensions.after_exchange.append(press)
+    monkeypatch.setattr(reducer, "exchange_status", then(reducer.exchange_status, press))
     with pytest.raises(KeyboardInterrupt):
         step()
     step()

@@ -14,7 +14,7 @@ from torch import nn  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402
-from hpcdl.torch.ddp.attributes import REFUSED  # noqa: E402
+from hpcdl.torch.ddp.arguments import REFUSED  # noqa: E402
 from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)

@@ -1,15 +1,11 @@
-"""A tied embedding travels during backward, and its gradient has the bits that it has without overlap."""
+"""With overlap, the gradient of a tied embedding has the bits that it has without."""
 
 import random
-import time
 from contextlib import nullcontext, suppress
 from functools import partial
 
 import pytest
-from limits import HANG_S
 from pretended import on_nodes
-
-import hpcdl
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -18,13 +14,11 @@ from torch.nn.functional import cross_entropy  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from hpcdl.torch import DistributedDataParallel  # noqa: E402
-from hpcdl.torch.embeddings import MOST_NODES  # noqa: E402
 from hpcdl.train import Recipe, Task, TrainConfig, fit  # noqa: E402
 from hpcdl.train.config import SyncConfig  # noqa: E402
 
 pytestmark = pytest.mark.ranks(3)
 ROWS, WIDTH = 3000, 32
-TABLE_BYTES = 4 * ROWS * WIDTH
 
 
 class Model(nn.Module):
@@ -43,10 +37,7 @@ class Model(nn.Module):
         if way == "no head":
             return x.square().mean()
         logits = checkpoint(self.head, x, use_reentrant=True) if way == "checkpoint" else self.head(x)
-        loss = cross_entropy(logits + self.head(x * 2) if way == "two heads" else logits, tokens.roll(1))
-        for _ in range(MOST_NODES if way == "far head" else 0):
-            loss = loss + 1
-        return loss
+        return cross_entropy(logits + self.head(x * 2) if way == "two heads" else logits, tokens.roll(1))
 
 
 def tokens_of(comm, step, count=8):
@@ -71,45 +62,6 @@ def nodes(comm):
         yield among
 
 
-def wait_for_the_table(before):
-    deadline = time.monotonic() + HANG_S
-    while hpcdl.sent_bytes() - before < TABLE_BYTES:
-        assert time.monotonic() < deadline, "the table does not travel during backward"
-        time.sleep(0.001)
-
-
-def test_the_table_travels_before_the_lookups_gradient_and_only_its_rows_after_it(nodes):
-    ddp, sent = DistributedDataParallel(Model(), nodes), []
-    for step in range(3):
-        before = hpcdl.sent_bytes()
-        if step:
-            ddp.module.between = lambda _, before=before: wait_for_the_table(before)
-        ddp.zero_grad()
-        ddp(tokens_of(nodes, step)).backward()
-        sent.append(hpcdl.sent_bytes() - before)
-    assert sent[0] < sent[2] < 1.05 * sent[0]
-
-
-@pytest.mark.thorough
-def test_the_trainer_sends_it_early_too_and_trains_the_same_bits(nodes):
-    def trained(overlap):
-        model, marks = Model(), []
-
-        def loss(model, batch):
-            marks.append(hpcdl.sent_bytes())
-            if overlap == "auto" and len(marks) > 4:  # the task's checks and the first step come before
-                model.between = lambda _: wait_for_the_table(marks[-1])
-            return model(batch)
-
-        data = torch.utils.data.DataLoader(torch.arange(0, ROWS, 25), 12)
-        config = TrainConfig(mode=SyncConfig(overlap=overlap), recipe=Recipe(max_steps=6))
-        assert fit(Task("tied", lambda: model, train=data, loss=loss), config, nodes).status == 0
-        assert len(marks) > 4
-        return model.head.weight
-
-    assert trained("auto").equal(trained("off"))
-
-
 def play(ddp, comm, seed):
     """Yield the gradients of random steps, in which each rank has a graph of its own."""
     mine, common = random.Random(seed * 100 + comm.rank), random.Random(seed)
@@ -121,7 +73,7 @@ def play(ddp, comm, seed):
         handle = hook and hook(lambda each: (each.grad if each is table else each).data.neg_().is_sparse or None)
         for last in [False] * mine.randrange(2) + [True]:
             with nullcontext() if last else ddp.no_sync():
-                way = mine.choice(["", "", "", "far head", "no head", "no lookup", "two heads"])
+                way = mine.choice(["", "", "", "no head", "no lookup", "two heads"])
                 ddp(tokens_of(comm, step + 50 * last), way).backward()
         if handle:
             handle.remove()
@@ -195,16 +147,6 @@ def test_unusual_passes(nodes, way):
     torch.testing.assert_close(*([*gradients(each)] for each in pair(nodes, make)), rtol=1e-5, atol=1e-7)
 
 
-def test_after_a_pass_that_raised_nothing_is_left_of_earlier_gradients(nodes):
-    ddp = DistributedDataParallel(Model(), nodes)
-    ddp(tokens_of(nodes, 0)).backward()
-    ddp.module.between = lambda _: 1 / 0
-    with pytest.raises(ZeroDivisionError):
-        ddp(tokens_of(nodes, 1)).backward()
-    ddp(tokens_of(nodes, 2))
-    assert not ddp.module.head.weight.grad.any()
-
-
 @pytest.mark.thorough
 def test_ranks_that_have_joined_take_part(nodes):
     def trained(ddp):
@@ -260,31 +202,6 @@ def test_what_programs_did_with_their_gradients_still_works(nodes):
     ddp.zero_grad()
     ddp(tokens_of(nodes, 2)).backward()
     assert kept[0].equal(table.grad)
-
-
-@pytest.mark.thorough
-def test_a_table_whose_rows_mostly_change_is_soon_sent_once_again(nodes):
-    ddp, sent = DistributedDataParallel(Model(), nodes), []
-    for step in range(5):
-        before = hpcdl.sent_bytes()
-        ddp(tokens_of(nodes, step, 600)).backward()
-        sent.append(hpcdl.sent_bytes() - before)
-    assert min(sent[1:4]) > 1.25 * sent[0] and sent[4] <= sent[0]
-
-
-def test_a_hook_replaced_on_one_rank_during_training_is_an_error_on_all(nodes):
-    ddp = DistributedDataParallel(Model(), nodes)
-    for step in range(2):
-        ddp(tokens_of(nodes, step)).backward()
-    if nodes.rank == 0:
-        ddp.reducer.hook = partial(ddp.reducer.hook)
-    with pytest.raises(hpcdl.MismatchError, match="do so on all ranks"):
-        ddp(tokens_of(nodes, 2)).backward()
-    plain = DistributedDataParallel(Model(), nodes, overlap=False)
-    for each in ddp, plain:
-        each.zero_grad()
-        each(tokens_of(nodes, 3)).backward()
-    assert bits(ddp) == bits(plain)
 
 
 @pytest.mark.parametrize("compiled", ["module", "wrapper"])

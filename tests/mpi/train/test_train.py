@@ -126,7 +126,7 @@ def test_more_or_fewer_ranks_go_on_with_the_same_batches(comm: MPI.Intracomm, fo
 
 def test_the_rate_is_of_all_ranks_and_waiting_is_for_the_reduction(comm: MPI.Intracomm, monkeypatch: Any) -> None:
     now = [0.0]
-    for module in ("train.step", "train.sums.base", "train.strategies.base", "torch.ddp.core"):
+    for module in ("train.step", "train.sums.base", "train.strategies.base", "torch.ddp.reducer"):
         monkeypatch.setattr(f"hpcdl.{module}.perf_counter", lambda: now[0])
     ready = trainer(noise(60), comm)
     reduce = ready.model.reducer.reduce

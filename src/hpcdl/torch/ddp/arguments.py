@@ -1,4 +1,4 @@
-"""Checks of DistributedDataParallel's arguments."""
+"""Checks of DistributedDataParallel's arguments, and of the attributes that a program sets on it."""
 
 from __future__ import annotations
 
@@ -29,6 +29,18 @@ OF_TORCH = {
 }
 """Arguments of torch's wrapper that are accepted only as None, or with this value, which is torch's default."""
 
+_CAP = "pass bucket_cap_mb to the constructor, or call reducer.resize() on all ranks"
+REFUSED = {
+    **dict.fromkeys(("process_group", "device_mesh"), "wrap the module again, with an mpi4py communicator as comm"),
+    **dict.fromkeys(("bucket_bytes_cap", "bucket_bytes_cap_list"), _CAP),
+    **dict.fromkeys(("parameters_to_ignore", "modules_buffers"), "pass the names as ignore= to the constructor"),
+    "buffer_hook": "set broadcast_buffers to False, and reduce the buffers after backward",
+    "mixed_precision": "use torch.autocast, and pass wire_dtype to the constructor",
+    "require_manual_backward_finalization": "run backward under no_sync(), and call reducer.reduce()",
+}
+"""The attributes of torch's wrapper that hpcdl's cannot honour, with what to do instead. Its others are properties of
+the wrapper, or hints that change no result."""
+
 
 def check(module: nn.Module, comm: MPI.Comm | None, options: Mapping[str, Any], unknown: Mapping[str, Any]) -> None:
     """Raise the same error on all ranks if an argument is wrong on any."""
@@ -48,6 +60,12 @@ def check(module: nn.Module, comm: MPI.Comm | None, options: Mapping[str, Any], 
         wire, "scaler", "none" if scaler is None else "an enabled one" if scaler.is_enabled() else "a disabled one"
     )
     require_equal(wire, "broadcast_buffers", bool(options["broadcast_buffers"]))
+
+
+def check_attribute(name: str, value: object) -> None:
+    """Raise AttributeError if torch's wrapper would act on this assignment, and hpcdl's would not."""
+    if name in REFUSED and value is not None and value is not False:
+        raise AttributeError(f"{name} cannot be set on hpcdl's DistributedDataParallel: {REFUSED[name]}")
 
 
 def ignored(module: nn.Module, ignore: tuple[str, ...]) -> frozenset[str]:

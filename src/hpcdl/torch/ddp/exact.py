@@ -13,11 +13,11 @@ from torch import nn
 
 import hpcdl
 from hpcdl.errors import in_step
-from hpcdl.torch.ddp.agreement import DENSE, Status
+from hpcdl.torch.ddp.gradients import can_take_result
+from hpcdl.torch.ddp.guards import listen
 from hpcdl.torch.ddp.parameter_changes import Changes
 from hpcdl.torch.ddp.reducer import Reducer
-from hpcdl.torch.ddp.step_hook import listen
-from hpcdl.torch.ddp.user_gradients import can_take_result
+from hpcdl.torch.ddp.status import DENSE, NEW_GRADIENT, Status
 from hpcdl.torch.exact.device_sums import sums_for
 from hpcdl.torch.exact.members import AllRanks, host_vector
 from hpcdl.torch.exact.model_state import StateGuard, Summary
@@ -63,7 +63,6 @@ class ExactReducer(Reducer):
         self._replay = Replay(model)
         self._set_parameters(self._sums.named_parameters)
         self._parameters = [each for _, each in self.reduced_parameters]
-        self.extensions.before_exchange.append(_report_all_used)
         self._unstepped: dict[int, int] = {}
         """The parameters whose reduced gradient no step has used yet, with their versions."""
         self._carried: dict[int, torch.Tensor] = {}
@@ -253,7 +252,6 @@ class ExactReducer(Reducer):
         self._sums.hand_over()
         self._add_carried()
 
-
-def _report_all_used(_: Reducer, status: Status) -> None:
-    """Report every parameter as used: the sums hold the gradients, so `.grad` is None."""
-    status.usage = [DENSE] * len(status.usage)
+    def _usage_codes(self) -> list[int]:
+        """Report every parameter as used: the sums hold the gradients, so `.grad` is None."""
+        return [DENSE + NEW_GRADIENT * (index in self._new_gradients) for index in range(len(self._parameters))]

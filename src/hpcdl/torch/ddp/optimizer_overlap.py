@@ -19,6 +19,7 @@ from torch import Tensor
 
 import hpcdl
 from hpcdl.torch.ddp.buckets import Bucket
+from hpcdl.torch.ddp.gradients import Gradients
 from hpcdl.torch.ddp.hooks import AllReduce
 from hpcdl.torch.ddp.overlap import BucketScheduler
 from hpcdl.torch.memory import empty
@@ -42,7 +43,15 @@ COLUMNS = 509
 class EarlyReduction:
     """Reduces copies of buckets in host memory ahead of the optimiser's step. Create it on all ranks."""
 
-    def __init__(self, buckets: Sequence[Bucket], allreduce: AllReduce, comm: MPI.Comm, control_comm: MPI.Comm) -> None:
+    def __init__(
+        self,
+        buckets: Sequence[Bucket],
+        gradients: Gradients,
+        allreduce: AllReduce,
+        comm: MPI.Comm,
+        control_comm: MPI.Comm,
+    ) -> None:
+        self._gradients = gradients
         self._buckets = buckets
         self._control_comm = control_comm
         self._copies = [Bucket(b.index, b.is_last, empty(len(b.flat), b.flat.dtype, comm), []) for b in buckets]
@@ -70,7 +79,9 @@ class EarlyReduction:
             if self._misses[bucket.index] < MOST_MISSES:
                 self._ready.append(bucket)
         while self._ready and self._barrier_work and (self._checksums or self._barrier_work.is_completed()):
-            bucket = self._start(self._ready.pop(0))
+            bucket = self._ready.pop(0)
+            self._gradients.snapshot(bucket)
+            self._start(bucket)
             self._checksums[bucket.index] = _checksums(bucket.flat)
         poll()
 
@@ -88,11 +99,10 @@ class EarlyReduction:
                 time.sleep(EXIT_POLL_S)
         return None
 
-    def _start(self, bucket: Bucket) -> Bucket:
-        """Copy a bucket and start the all-reduce of the copy. Return the bucket."""
+    def _start(self, bucket: Bucket) -> None:
+        """Copy a bucket and start the all-reduce of the copy."""
         self._copies[bucket.index].flat.copy_(bucket.flat)
         self._scheduler.start(self._allreduce, self._copies[bucket.index])
-        return bucket
 
     def finish(self, *, keep: bool = True) -> list[Bucket]:
         """Wait for the copies, and return the buckets that must still be reduced (a collective call).

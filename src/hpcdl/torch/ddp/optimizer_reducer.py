@@ -6,22 +6,33 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from torch import Tensor
+from torch.optim import Optimizer
 
 import hpcdl
+from hpcdl.errors import MismatchError, in_step
+from hpcdl.logs import warn
+from hpcdl.torch.checksums import checksum
 from hpcdl.torch.ddp.buckets import Bucket
+from hpcdl.torch.ddp.gradients import can_take_result
+from hpcdl.torch.ddp.guards import MOST_UPDATES, listen
 from hpcdl.torch.ddp.optimizer_overlap import EarlyReduction
 from hpcdl.torch.ddp.reducer import Reducer, is_wrapped, reducers_of
-from hpcdl.torch.ddp.skips import Skips
-from hpcdl.torch.ddp.unreduced import UpdateWatch
+from hpcdl.torch.ddp.status import GlobalStatus, Status
 from hpcdl.torch.objects import NamedTensors
 from hpcdl.uncompiled import never_compiled
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+SYNCHRONIZE = (
+    "call optimizer.synchronize() after each backward pass whose gradients are used, or wrap the model in "
+    "DistributedDataParallel instead"
+)
 
 
 @never_compiled
@@ -51,9 +62,6 @@ class StepReducer(Reducer):
         super().__init__(named_parameters, comm, **options)
         self.watch = UpdateWatch(len(self.slots), is_on=self.comm.size > 1)
         self.skips = Skips() if compares_skips else None
-        if self.skips:
-            self.extensions.before_exchange.append(self.skips.report)
-            self.extensions.after_reduction.append(self.skips.compare)
 
     def _build_buckets(self, named_parameters: NamedTensors, existing_buckets: list[Bucket]) -> None:
         """Also create the copies that are sent during backward, if they can be."""
@@ -62,7 +70,9 @@ class StepReducer(Reducer):
         super()._build_buckets(named_parameters, existing_buckets)
         sends_ahead = self._sends_ahead and self._between_nodes and self.allreduce.any_order
         self._early_reduction = (
-            EarlyReduction(self.buckets, self.allreduce, self.comm, self.control_comm) if sends_ahead else None
+            EarlyReduction(self.buckets, self.gradients, self.allreduce, self.comm, self.control_comm)
+            if sends_ahead
+            else None
         )
 
     def _set_parameters(self, named_parameters: Sequence[tuple[str, Tensor]]) -> None:
@@ -91,42 +101,42 @@ class StepReducer(Reducer):
         if watch.gradients > watch.limit:
             reductions = sum(each.reductions for each in reducers_of(parameter))
             watch.check(name, parameter, per_pass=len(self._new_gradients or self.slots), reductions=reductions)
-        user_gradients = self.user_gradients
-        if index in user_gradients.tensors:
-            del user_gradients.tensors[index]
         gradient = parameter.grad
-        if gradient is None or gradient.is_sparse or gradient.data_ptr() == user_gradients.addresses[index]:
+        self.gradients.before[index] = gradient
+        if gradient is None or gradient.is_sparse or self.slots[index].holds_gradient():
             self._is_added[index] = gradient is not None and not gradient.is_sparse
             return
-        self._is_added[index] = user_gradients.is_remembered(index)
+        self._is_added[index] = self.gradients.is_remembered(index)
         is_due = parameter_id in self._summed or self._arrivals[parameter_id] == self.passes
-        if user_gradients.keep(index) and is_due and not gradient.any():  # the program clears its tensors in place
+        if is_due and can_take_result(gradient, parameter) and not gradient.any():  # the program clears it in place
             self._arrivals[parameter_id] = 0
             self._summed.discard(parameter_id)
 
-    def _on_first_gradient(self, parameter: Tensor) -> bool:
-        """Begin nothing: backward is not a collective call here, so no reduction is queued."""
-        return True
+    @staticmethod
+    def _on_gradient(reference: weakref.ref[Any], parameter: Tensor) -> None:
+        """Take a new gradient. Backward is not a collective call here, so no reduction is queued."""
+        self = reference()
+        if self is not None and id(parameter) in self.index_of:
+            index = self.index_of[id(parameter)]
+            self._new_gradients.add(index)
+            self._store_gradient(index)
 
     def _store_gradient(self, index: int) -> None:
-        """Move a new gradient into its bucket, count the backward pass, and send a copy of the bucket if it is full."""
+        """Keep a new gradient, count the backward pass, and send a copy of the bucket if it is full."""
         slot = self.slots[index]
         parameter = slot.parameter
         gradient = slot.parameter.grad
         if gradient is None or (self.changes and not self.changes.is_covered(parameter)):
             return  # a converted parameter gets its new place in the step
-        user_gradients = self.user_gradients
-        is_kept = (user_gradients.keeps_all or index in user_gradients.tensors) and user_gradients.keep(index)
-        if is_kept:
-            user_gradients.remember(index)
+        if gradient.requires_grad:
+            slot.store_gradient()  # raises
         if (self.passes or self.sums_once) and not self._is_added[index]:  # the old gradient was set to None
             self._arrivals[id(parameter)] = 0
             self._summed.discard(id(parameter))
         if self.skips and not gradient.is_sparse:
             self.skips.on_gradient(id(parameter), is_added=self._is_added[index])
-        if not is_kept and not (gradient.is_sparse and self._stays_sparse(parameter)):
-            will_reduce = True
-            self.extensions.store_gradient(slot, will_reduce)
+        if not (gradient.is_sparse and self._stays_sparse(parameter)):
+            self._keep(index, gradient)
         if self.passes:
             self._arrivals[id(parameter)] += 1
             if self._arrivals[id(parameter)] > self.passes:
@@ -134,8 +144,27 @@ class StepReducer(Reducer):
                     f"{slot.name} has got gradients from more than backward_passes_per_step={self.passes} backward "
                     "passes before step(): pass a larger number, or call optimizer.zero_grad() to start again"
                 )
-        if self._early_reduction and self.hook is self.allreduce and not is_kept:
+        if self._early_reduction and self.hook is self.allreduce:
             self._early_reduction.on_gradient(index)
+
+    def _keep(self, index: int, gradient: Tensor) -> None:
+        """Give a new gradient memory of its own, and note its tensor if passes are counted."""
+        gradients = self.gradients
+        if gradients.as_views or not gradients.can_wait(index, gradient):
+            gradients.store(index, will_reduce=True)
+        gradients.before.pop(index, None)
+        counts_passes = self.passes or self.sums_once or self.skips
+        if counts_passes and not self._is_added[index] and not self.slots[index].holds_gradient():
+            gradients.remember(index)
+
+    def reduce_buckets(self, status: Status) -> GlobalStatus:
+        """Also compare how many steps the ranks have skipped."""
+        if self.skips and any(self._usage_codes()):
+            self.skips.report(status)
+        global_status = super().reduce_buckets(status)
+        if self.skips:
+            self.skips.compare(global_status)
+        return global_status
 
     def reduce(self) -> None:
         """Reduce all gradients (a collective call)."""
@@ -155,6 +184,8 @@ class StepReducer(Reducer):
             raise
         self.forget()
         self.watch.restart()
+        if self.passes or self.sums_once or self.skips:
+            self.gradients.remember_all()
         if self.sums_once:
             gradients = [(each, each.grad) for _, each in self.reduced_parameters]
             self._summed = {id(each) for each, gradient in gradients if gradient is not None and not gradient.is_sparse}
@@ -164,7 +195,7 @@ class StepReducer(Reducer):
         slot = self.slots[index]
         if id(slot.parameter) not in self._summed:
             return False
-        return slot.holds_gradient() or (self.user_gradients.is_remembered(index) and bool(slot.parameter.grad.any()))  # type: ignore[union-attr]
+        return slot.holds_gradient() or (self.gradients.is_remembered(index) and bool(slot.parameter.grad.any()))  # type: ignore[union-attr]
 
     def unreduced_parameter(self) -> Tensor | None:
         """Return a parameter whose gradient is new on this rank, if there are other ranks and no wrapper reduces it."""
@@ -184,3 +215,95 @@ class StepReducer(Reducer):
     def any_rank_has_new_gradients(self) -> bool:
         """Return whether any rank has run a backward pass since the last reduction (a collective call)."""
         return bool(hpcdl.allreduce(np.array([len(self._new_gradients)]), self.control_comm, op="max")[0])
+
+
+class UpdateWatch:
+    """Warns once if backward passes, updates and cleared gradients alternate, but a DistributedOptimizer never reduces.
+
+    It looks at one parameter per pass, and only once there are more passes than the last step had. Values are compared,
+    since fused optimisers and writes through `.data` leave the version counters alone.
+    """
+
+    def __init__(self, parameters: int, *, is_on: bool) -> None:
+        self.gradients = 0
+        """How many have arrived since the last step."""
+        self._gradients_per_step: float = parameters if is_on else inf
+        self.limit = self._gradients_per_step
+        """The caller calls `check` when `gradients` exceeds this."""
+        self._has_stepped = False
+        self._observations: dict[int, tuple[int, int, int]] = {}
+        """By the id of a parameter: its checksum, the reductions of it so far, and the updates since the last one."""
+
+    def restart(self) -> None:
+        """Note a step or a reduction."""
+        if self.gradients and self._gradients_per_step != inf:
+            self._gradients_per_step = self.gradients
+        self.gradients = 0
+        self.limit = self._gradients_per_step
+        self._has_stepped = True
+        self._observations = {}
+
+    def check(self, name: str, parameter: Tensor, *, per_pass: int, reductions: int) -> None:
+        """Look at a parameter that is about to get a gradient. `reductions` counts those of other reducers too."""
+        self.limit = self.gradients + per_pass - 1
+        gradient = parameter.grad
+        if gradient is not None and (gradient.is_sparse or gradient.any()):
+            return  # it accumulates
+        value = int(checksum(parameter))
+        old_value, reductions_before, updates = self._observations.get(id(parameter), (value, reductions, 0))
+        updates = updates + (value != old_value) if reductions == reductions_before else 0
+        self._observations[id(parameter)] = value, reductions, updates
+        if updates and self._has_stepped:
+            listen(self)
+        if updates >= MOST_UPDATES:
+            self.limit = self._gradients_per_step = inf
+            warn(
+                f"{name} has changed {updates} times between backward passes without a step() of its "
+                "DistributedOptimizer, so the gradients of those passes were not reduced. That is right if these are "
+                "local steps and a step() follows, as in Reptile. If none follows, the ranks' models drift apart: "
+                f"{SYNCHRONIZE}"
+            )
+
+    def before_update(self, _: Optimizer) -> None:
+        """Another optimiser steps. As ours has worked before, that is a phase of local training, and no fault."""
+        self._observations = {}
+
+
+class Skips:
+    """Counts how often a rank has cleared unreduced gradients and computed new ones, for the ranks to compare."""
+
+    def __init__(self) -> None:
+        self._unreduced: set[int] = set()
+        self._count = 0
+        self._is_cleared = False
+
+    def cleared(self) -> None:
+        """Note the optimiser's `zero_grad`, which may zero in place."""
+        self._is_cleared = bool(self._unreduced)
+
+    def on_gradient(self, parameter_id: int, *, is_added: bool) -> None:
+        """Note a gradient of a parameter. Unless it `is_added` to the last, that was set to None."""
+        if self._is_cleared or (parameter_id in self._unreduced and not is_added):
+            self._count = self._count + 1
+            self._is_cleared = False
+            self._unreduced = set()
+        self._unreduced.add(parameter_id)
+
+    def report(self, status: Status) -> None:
+        """Report the count, if this rank has unreduced gradients."""
+        if self._unreduced and not self._is_cleared:
+            status.most_discards = status.fewest_discards = self._count
+
+    def compare(self, global_status: GlobalStatus) -> None:
+        """Raise MismatchError on all ranks if their counts differ, and count from zero."""
+        self._count = 0
+        self._is_cleared = False
+        self._unreduced = set()
+        if (ahead := global_status.most_discards - global_status.lowest.fewest_discards) > 0:
+            raise in_step(
+                MismatchError(
+                    f"a rank has skipped {ahead} optimiser step(s) that another has not, so it is at a later batch. "
+                    "Call optimizer.synchronize() before a GradScaler or a test for NaN decides on the step, and "
+                    "step under optimizer.skip_synchronize()"
+                )
+            )

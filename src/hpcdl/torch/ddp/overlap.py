@@ -7,12 +7,19 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from torch import Tensor
+
 from hpcdl.arrays.device import Stream
 from hpcdl.arrays.handoff import Handoff
+from hpcdl.comm.cores import usable_cores
+from hpcdl.errors import HpcdlError
+from hpcdl.logs import warn
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.hooks import AllReduce, Hook
 
 if TYPE_CHECKING:
+    from mpi4py import MPI
+
     from hpcdl.runtime.chain import Chain
 
 
@@ -91,6 +98,8 @@ class BucketScheduler:
         self.between_nodes = between_nodes
         self._bucket_of = [bucket.index for bucket in buckets for _ in bucket.slots]
         self._on_gpu = {bucket.index for bucket in buckets if not bucket.device.is_host}
+        self.can_divert = between_nodes and not self._on_gpu
+        """Whether a gradient may arrive after its bucket has started. It is then reduced by itself."""
         self.expected = [0] * len(self._bucket_of)
         """How many gradients each parameter gets before its bucket starts: several under reentrant checkpoints."""
         self._calls: list[Chain] = []
@@ -100,10 +109,8 @@ class BucketScheduler:
         """Clear the counts and the started buckets for the next backward pass."""
         self.counts = [0] * len(self._bucket_of)
         self.started: set[int] = set()
-        self.diverted: set[int] = set()
-        """The parameters whose `.grad` was detached from a started bucket, so that more gradients can arrive."""
-        self.provisional: set[int] = set()
-        """The parameters whose bucket has started with a partial gradient, while `.grad` continues to accumulate."""
+        self.diverted: dict[int, Tensor | None] = {}
+        """The gradients that were taken out of `.grad` after their bucket had started, so that more can arrive."""
         self._missing = [len(bucket.slots) for bucket in self._buckets]
         self.full: list[Bucket] = []
         """The buckets that have got their last gradient since `ready_buckets` was called."""
@@ -112,17 +119,13 @@ class BucketScheduler:
         """Return whether the reduction of this parameter's bucket has started."""
         return self._bucket_of[index] in self.started
 
-    def awaits_first_gradient(self, index: int) -> bool:
-        """Return whether this parameter is expected to get a gradient, has none yet, and its bucket has not started."""
-        return bool(self.expected[index]) and not (self.counts[index] or self.has_started(index))
-
     def arrived_after_start(self, index: int) -> bool:
         """Return whether this parameter's new gradient arrived after its bucket had started.
 
         Raises RuntimeError if autograd has accumulated it into that bucket, whose sum is then corrupt.
         """
         has_started = self.has_started(index)
-        if has_started and index not in self.diverted | self.provisional:
+        if has_started and index not in self.diverted:
             name = [slot.name for bucket in self._buckets for slot in bucket.slots][index]
             raise RuntimeError(
                 f"{name} got another gradient in the same backward pass, more than in any pass before, when its "
@@ -189,3 +192,20 @@ class BucketScheduler:
             self._note_waiting()
             self._calls.pop(0).wait()
         self.sequential.wait()
+
+
+def check_gpu_host(comm: MPI.Intracomm, *, overlaps: bool) -> None:
+    """Raise HpcdlError if MPI may be called on the main thread only. Warn if overlap has no core of its own."""
+    from mpi4py import MPI
+
+    if MPI.Query_thread() < MPI.THREAD_SERIALIZED:
+        raise HpcdlError(
+            "autograd runs the backward pass of a GPU model on a thread of its own, so MPI must be started with "
+            "MPI.THREAD_SERIALIZED or higher, even with overlap=False: leave mpi4py.rc.thread_level and "
+            "mpi4py.rc.threads alone"
+        )
+    if overlaps and comm.rank == 0 and comm.size > 1 and usable_cores() == 1:
+        warn(
+            "this rank has one core, so communication competes with the thread that launches the GPU's kernels: give "
+            "each rank at least 2, as with --cpus-per-task=4"
+        )

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn, optim
 from torch.optim import Optimizer
 
 import hpcdl
-from hpcdl.torch.ddp.agreement import GlobalStatus, Status, sparse_dims
-from hpcdl.torch.ddp.buckets import Slot
-from hpcdl.torch.ddp.core import BucketReducer
+from hpcdl.torch.ddp.status import Status, sparse_dims
 from hpcdl.torch.optim.joint import JointOptimizer
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 
 class SparseGradients:
@@ -27,7 +28,8 @@ class SparseGradients:
         """The number of sparse dimensions, for each parameter that has had a sparse gradient on any rank."""
         self.on_first: Callable[[SparseGradients], object] = lambda _: None
         """Called when a parameter is first known to have sparse gradients."""
-        self._local_indices: dict[Tensor, Tensor] = {}
+        self.local_indices: dict[Tensor, Tensor] = {}
+        """The indices of this rank's gradients that have been made dense since the last reduction."""
         self._touched: dict[Tensor, Tensor] = {}
 
     def add_module(self, module: nn.Module) -> None:
@@ -42,45 +44,42 @@ class SparseGradients:
             self.on_first(self)
         self.dimensions[parameter] = dims
 
-    def store_gradient(self, slot: Slot, will_reduce: bool) -> None:
-        """Copy a parameter's gradient into its slot of a bucket, as a dense tensor.
+    def make_dense(self, parameter: Tensor) -> Tensor:
+        """Replace a sparse `.grad` by a dense one, and return that. Keep the indices for `convert`."""
+        gradient = parameter.grad
+        assert gradient is not None
+        self.local_indices[parameter] = gradient._indices()
+        dense = gradient.to_dense()
+        if not parameter.is_contiguous():  # fused optimisers assume the parameter's strides
+            dense = torch.empty_like(parameter).copy_(dense)
+        parameter.grad = dense
+        return dense
 
-        A sparse gradient is copied only if this pass `will_reduce`. Its indices are saved, to make the result sparse
-        again.
-        """
-        gradient = slot.parameter.grad
-        if gradient is not None and gradient.is_sparse:
-            if not will_reduce:
-                return
-            self._local_indices[slot.parameter] = gradient._indices()
-        slot.store_gradient()
-
-    def report_sparse_dims(self, reducer: BucketReducer, status: Status) -> None:
-        """Tell the other ranks which gradients were sparse before they were made dense for the all-reduce.
-
-        The ranks exchange `status.usage`, which so far is 1 for a parameter with a gradient and 0 for one without. This
-        adds the number of sparse dimensions to the 1, so 1 means dense, and 1 + n means n sparse dimensions.
-        """
-        for parameter, indices in self._local_indices.items():
-            index = reducer.index_of.get(id(parameter))
+    def report(self, status: Status, index_of: Mapping[int, int]) -> None:
+        """Add to `status.usage` how many sparse dimensions each gradient had before it was made dense."""
+        for parameter, indices in self.local_indices.items():
+            index = index_of.get(id(parameter))
             if index is not None and status.usage[index]:
+                status.sparse = True
                 status.usage[index] += len(indices)  # one row of indices for each sparse dimension
 
-    def exchange_touched_rows(self, reducer: BucketReducer, global_status: GlobalStatus) -> None:
+    def exchange_touched_rows(
+        self, named_parameters: Sequence[tuple[str, Tensor]], usage: list[int], comm: MPI.Comm
+    ) -> None:
         """For each gradient that was sparse on any rank, find the rows that any rank has touched (collective).
 
         Such gradients were all-reduced as dense tensors. These masks of rows allow making them sparse again.
         """
-        local_indices = self._local_indices
-        self._local_indices = {}
+        local_indices = self.local_indices
+        self.local_indices = {}
         self._touched = {}
-        for index, dims in sparse_dims(global_status.usage).items():
-            _, parameter = reducer.reduced_parameters[index]
+        for index, dims in sparse_dims(usage).items():
+            _, parameter = named_parameters[index]
             touched = torch.zeros(parameter.shape[:dims], dtype=torch.uint8, device=parameter.device)
             if len(local_indices.get(parameter, ())) == dims:
                 touched[tuple(local_indices[parameter])] = 1
             self._add(parameter, dims)
-            self._touched[parameter] = hpcdl.allreduce(touched, reducer.control_comm, op="max").bool()
+            self._touched[parameter] = hpcdl.allreduce(touched, comm, op="max").bool()
 
     @torch.no_grad()
     def convert(self, optimizer: Optimizer, *, if_accepted: bool = False) -> None:

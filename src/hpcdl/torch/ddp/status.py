@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
+from operator import attrgetter, neg
 from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
@@ -28,7 +29,8 @@ SAMPLE_ELEMENTS = 1024
 DENSE = 1
 NEW_GRADIENT = 128
 """`Status.usage` has a code for each parameter: 0 without a gradient, else DENSE plus the number of sparse
-dimensions, plus NEW_GRADIENT if the gradient has arrived since the last reduction."""
+dimensions, plus NEW_GRADIENT if the gradient has arrived since the last reduction. That exceeds every other code,
+so the maximum shows whether any rank has a new gradient."""
 
 
 def sparse_dims(usage: list[int]) -> dict[int, int]:
@@ -54,12 +56,10 @@ class Status:
     overflowed: int = False
     late: int = False
     """Whether a gradient came after its bucket had started."""
+    sparse: int = False
+    """Whether a gradient was sparse."""
     buffers: int = 0
-    """A checksum of the buffers' names, shapes and types."""
-    tables: int = 0
-    """A checksum of the tied embeddings whose buckets may start early."""
-    provisional: int = False
-    """Whether one of those buckets has started early."""
+    """A checksum of the buffers' names, shapes and types; 0 if there are none."""
     sample: int = 0
     """A checksum of a piece of one parameter."""
     updated_by: int = -1
@@ -87,6 +87,7 @@ class GlobalStatus(Status):
 FIELD_NAMES = [each.name for each in fields(Status) if isinstance(each.default, int)]
 FLAGS = 2 * len(FIELD_NAMES)
 """The length of the message before the usage codes: each field, and its negation."""
+_fields_of = attrgetter(*FIELD_NAMES)
 
 
 class _EarlySample(NamedTuple):
@@ -123,27 +124,20 @@ class StatusExchange:
                 values = _first_bytes(parameter).clone()
                 self._early_sample = _EarlySample(values, device.record(device.current_stream()), version(parameter))
 
-    def exchange(self, status: Status, new_gradients: set[int], *, compare_parameters: bool) -> GlobalStatus:
+    def exchange(self, status: Status, *, compare_parameters: bool) -> GlobalStatus:
         """Tell all ranks how each one's backward pass went: return the maximum and minimum of `status` (collective).
 
-        A status has integer fields, such as whether backward raised, and a code per parameter, nonzero if it has a
-        gradient. `new_gradients` holds the indices of those that got one since the last reduction. Raises MismatchError
-        if backward raised on some ranks only, or if a checksum of one parameter's values differs between the ranks.
+        Raises MismatchError if backward raised on some ranks only, or if a sample of one parameter differs.
         """
         sampled_name = self._sample(status) if compare_parameters and self._named_parameters else ""
         self._early_sample = None
         self._count += 1
         # The maximum of the negated fields gives their minimum in the same all-reduce.
-        scalars = [getattr(status, name) for name in FIELD_NAMES]
-        # NEW_GRADIENT exceeds every other code, so the maximum shows whether any rank has a new gradient.
-        usage = [
-            code + NEW_GRADIENT if code and index in new_gradients else code for index, code in enumerate(status.usage)
-        ]
-        # The message is: the fields, the negated fields, and from offset FLAGS the codes.
-        self._values[:] = [*scalars, *[-each for each in scalars], *usage]
+        scalars = _fields_of(status)
+        self._values[:] = [*scalars, *map(neg, scalars), *status.usage]
         hpcdl.allreduce(self._message, self._comm, op="max")
         maxima = self._values.tolist()
-        lowest = Status(*[-each for each in maxima[len(scalars) : FLAGS]])
+        lowest = Status(*map(neg, maxima[len(scalars) : FLAGS]))
         global_status = GlobalStatus(*maxima[: len(scalars)], lowest=lowest)
         global_status.usage = maxima[FLAGS:]
         # `in_step` marks an error that all ranks raise, so the communicator stays usable.
@@ -172,7 +166,8 @@ class StatusExchange:
         """
         name, parameter = self._named_parameters[self._count % len(self._named_parameters)]
         if status.reduces:  # nothing is compared if this exchange only reports a failed backward or a changed layer
-            status.sample = crc32(lent(self._download(parameter)).data)  # the CRC of its bytes, through a NumPy view
+            values = self._download(self._early_sample, parameter) if self._early_sample else _first_bytes(parameter)
+            status.sample = crc32(lent(values.cpu()).data)
             if self._version == version(parameter):
                 status.kept_by = self._comm.rank
             elif self._version is not None:
@@ -181,10 +176,9 @@ class StatusExchange:
         self._version = version(next_parameter)
         return name
 
-    def _download(self, parameter: Tensor) -> Tensor:
+    def _download(self, early: _EarlySample, parameter: Tensor) -> Tensor:
         """Return the parameter's sample in host memory: the early one, unless the parameter has changed since."""
-        early = self._early_sample
-        if early is None or early.version != version(parameter):
+        if early.version != version(parameter):
             return _first_bytes(parameter).cpu()
         device = device_of(early.values)
         with device.using_stream(stream := device.stream("samples")):
