@@ -102,7 +102,7 @@ def contender(name: str, model: nn.Module, comm: MPI.Intracomm) -> tuple[nn.Modu
         group = dist.new_group(backend="gloo") if name.endswith("gloo") else dist.group.WORLD
         model = nn.parallel.DistributedDataParallel(model, process_group=group, gradient_as_bucket_view=True)
     if name == "hpcdl DDP":
-        model = hpcdl.torch.DistributedDataParallel(model)
+        model = hpcdl.torch.DistributedDataParallel(model, gradient_as_bucket_view=True)
     if "ZeRO" in name:
         return model, ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, group, True, **ADAMW)
     optimizer = torch.optim.AdamW(model.parameters(), **ADAMW)

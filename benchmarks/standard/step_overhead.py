@@ -82,7 +82,7 @@ def main() -> None:
             torch.manual_seed(0)
             model = make()
             model(images)
-            ours = DistributedDataParallel(copy.deepcopy(model), comm)
+            ours = DistributedDataParallel(copy.deepcopy(model), comm, gradient_as_bucket_view=True)
             wrapped = {
                 "local": copy.deepcopy(model),
                 "gloo": nn.parallel.DistributedDataParallel(copy.deepcopy(model), gradient_as_bucket_view=True),

@@ -50,10 +50,13 @@ PROGRAMS = {
     "wrapper": Program("""
         import contextlib, torch, hpcdl.torch
         rank = hpcdl.rank()
-        model = hpcdl.torch.DistributedDataParallel(torch.nn.Linear(3, 2))
+        layer = torch.nn.Linear(3, 2)
+        layer.register_buffer("scale", torch.ones(()))
+        model = hpcdl.torch.DistributedDataParallel(layer)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         for step in range(6):
             optimizer.zero_grad()
+            layer.scale.fill_(step)
             output = model(torch.randn(4, 3))
             has_targets = step != 2 + rank
             loss = output.square().mean() if has_targets else output.sum() * 0
@@ -200,9 +203,10 @@ MISTAKES = {
     "backward with a graph": Mistake(
         "wrapper", "loss.backward()", "loss.backward(create_graph=True)", "cannot be kept"
     ),
-    "assigned gradients": Mistake("wrapper", "loss.backward()", ASSIGN, UNREDUCED, status=0, times=2),
-    "a constant loss": Mistake(
-        "wrapper", "output.sum() * 0", "torch.tensor(0.0, requires_grad=True)", UNREDUCED, status=0, times=2
+    "assigned gradients": Mistake("wrapper", "loss.backward()", ASSIGN, UNREDUCED),
+    "a constant loss": Mistake("wrapper", "output.sum() * 0", "torch.tensor(0.0, requires_grad=True)", UNREDUCED),
+    "a buffer that rank 0 writes": Mistake(
+        "wrapper", "scale.fill_(step)", "scale.fill_(step * (rank == 0))", "different values of the buffer scale"
     ),
     "an unseeded model": Mistake("optimizer", "torch.manual_seed(0)", "", DRIFTED),
     "an update by hand": Mistake("optimizer", "optimizer.synchronize()", "", "without a step() of its"),

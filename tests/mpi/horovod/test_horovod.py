@@ -171,6 +171,7 @@ def test_a_rank_outside_the_process_set_steps_alone(rank: int) -> None:
 @pytest.mark.parametrize("clear", ["optimizer", "in place", "model"])
 def test_a_step_that_one_rank_skips_is_an_error_on_all_at_the_next(rank: int, clear: str) -> None:
     model = torch.nn.Linear(2, 1)
+    hvd.broadcast_parameters(model.state_dict(), 0)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model.named_parameters())
 
     def backward(passes=1):

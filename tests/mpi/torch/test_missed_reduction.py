@@ -1,7 +1,8 @@
-"""A rank that updates a wrapper's parameters without a reduction warns once, and a sound loop never does."""
+"""An update of a wrapper's parameters without a reduction is an error, and a sound loop gets nothing."""
 
 import copy
 import gc
+import pickle
 import warnings
 from contextlib import contextmanager
 
@@ -22,11 +23,18 @@ STEPS = range(8)
 
 
 @contextmanager
-def warned(times):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+def silent():
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
         yield
-    assert ["updated without a reduction" in str(each.message) for each in caught] == [True] * times
+
+
+def refused():
+    return pytest.raises(hpcdl.HpcdlError, match="updated without a reduction")
+
+
+def weights_of(model):
+    return [each.tolist() for each in model.parameters()]
 
 
 def wrapped(comm, **options):
@@ -60,50 +68,96 @@ def update_by_hand(model):
 # ---- mistakes
 
 
-@pytest.mark.parametrize("derivative", [by_autograd, by_func])
-@pytest.mark.parametrize("update", ["step", "fused", "closure", "by_hand"])
-def test_steps_on_a_derivative_warn_once(comm, derivative, update):
+@pytest.mark.parametrize("derivative", [by_autograd, by_func, lambda model: by_autograd(model.module)])
+@pytest.mark.parametrize("update", ["step", "fused", "closure"])
+@pytest.mark.parametrize("steps_before", [0, 1])
+def test_a_step_on_a_derivative_raises_before_the_update(comm, derivative, update, steps_before):
     model = wrapped(comm)
     optimizer = Adam(model.parameters(), fused=update == "fused")
-    with warned(1):
+    for _ in range(steps_before):
+        loss_of(model).backward()
+        optimizer.step()
+    before = weights_of(model)
+    with refused():
+        if update == "closure":
+            optimizer.step(lambda: assign(model, derivative(model)))
+        else:
+            assign(model, derivative(model))
+            optimizer.step()
+    assert weights_of(model) == before
+
+
+@pytest.mark.parametrize("derivative", [by_autograd, by_func])
+def test_updates_by_hand_on_a_derivative_raise(comm, derivative):
+    model = wrapped(comm)
+    with refused():
         for _ in STEPS:
-            if update == "closure":
-                optimizer.step(lambda: assign(model, derivative(model)))
-            else:
-                assign(model, derivative(model))
-                update_by_hand(model) if update == "by_hand" else optimizer.step()
+            assign(model, derivative(model))
+            update_by_hand(model)
 
 
 @pytest.mark.parametrize("empty_step", [0, 2])
-@pytest.mark.parametrize("loop", ["plain", "zeros", "accumulating", "same_result"])
-def test_a_constant_loss_warns_in_that_step_on_that_rank(comm, empty_step, loop):
-    model = wrapped(comm, same_result=loop == "same_result", compare_parameters=loop != "accumulating")
-    optimizer = SGD(model.parameters(), 0.1)
-    for step in range(3 + (comm.rank == 1)):
-        is_empty = (step, comm.rank) == (empty_step, 1)
-        with warned(is_empty):
+@pytest.mark.parametrize("loop", ["plain", "zeros", "accumulating", "same_result", "overlap"])
+def test_a_constant_loss_raises_on_all_ranks_before_that_update_and_the_next_collective(comm, empty_step, loop):
+    options = {"overlap": True, "bucket_cap_mb": 0} if loop == "overlap" else {"same_result": loop == "same_result"}
+    model = wrapped(comm, **options)
+    optimizer = SGD(model.parameters(), 0.1, momentum=0.9)
+    with refused():
+        for step in STEPS:
+            before = weights_of(model)
             optimizer.zero_grad(set_to_none=loop != "zeros")
             if loop == "accumulating":
                 with model.no_sync():
                     loss_of(model).backward()
             loss = loss_of(model)
-            (torch.tensor(0.0, requires_grad=True) if is_empty else loss).backward()
+            (torch.tensor(0.0, requires_grad=True) if (step, comm.rank) == (empty_step, 1) else loss).backward()
             optimizer.step()
+            comm.allreduce(loss.item())
+    assert (step, weights_of(model)) == (empty_step, before)
+
+
+def test_a_constant_loss_after_a_derivative_raises_in_the_next_reduction(comm):
+    model = wrapped(comm)
+    optimizer = SGD(model.parameters(), 0.1)
+    x = torch.ones(2, requires_grad=True)
+    with refused():
+        for step in STEPS:
+            optimizer.zero_grad()
+            (slope,) = autograd.grad(model(x).sum(), x, create_graph=True)
+            if (step, comm.rank) != (2, 1):
+                (slope.sum() + loss_of(model)).backward()
+            optimizer.step()
+    assert step == 2 + comm.rank
+
+
+def test_a_step_on_a_derivative_raises_inside_join(comm):
+    model = wrapped(comm)
+    with refused(), model.join():
+        assign(model, by_autograd(model))
+        SGD(model.parameters(), 0.1).step()
+
+
+def test_the_reduction_of_one_wrapper_does_not_excuse_another_in_the_same_optimizer(comm):
+    first, second = wrapped(comm), wrapped(comm)
+    loss_of(first).backward()
+    assign(second, by_autograd(second))
+    with refused():
+        SGD([*first.parameters(), *second.parameters()], 0.1).step()
 
 
 def test_a_group_with_a_learning_rate_of_zero_does_not_excuse_the_others(comm):
     model = wrapped(comm)
     first, _, last = model.module
-    with warned(1):
+    with refused():
         assign(model, by_autograd(model))
         SGD([{"params": first.parameters(), "lr": 0}, {"params": last.parameters()}], 0.1).step()
 
 
-def test_a_module_that_is_wrapped_again_still_warns(comm):
+def test_a_module_that_is_wrapped_again_is_still_watched(comm):
     first = wrapped(comm)
     model = DistributedDataParallel(first.module, comm)
     del first
-    with warned(1):
+    with refused():
         assign(model, by_autograd(model))
         SGD(model.parameters(), 0.1).step()
 
@@ -112,7 +166,7 @@ def test_one_rank_has_nothing_to_reduce(comm):
     from mpi4py import MPI
 
     model = wrapped(MPI.COMM_SELF)
-    with warned(0):
+    with silent():
         assign(model, by_autograd(model))
         SGD(model.parameters(), 0.1).step()
 
@@ -201,7 +255,64 @@ def state_for_a_checkpoint(model, *_):
     SGD(model.parameters(), 0).step()
 
 
+def parameter_derivatives_of_checkpoints(model, *_):
+    model.module.load_state_dict({name: each + 1 for name, each in model.state_dict().items()})
+    by_autograd(model)
+    assert b"hpcdl" not in pickle.dumps(model.module)
+
+
+def averaged_outside_no_sync(model, optimizer, comm):
+    assign(model, [hpcdl.allreduce(each, comm, op="mean") for each in by_autograd(model)])
+    optimizer.step()
+
+
+def a_batch_that_all_ranks_skip(model, optimizer, _):
+    loss_of(model)
+    optimizer.step()
+
+
+def one_gradient_for_two_steps(model, optimizer, _):
+    loss_of(model).backward()
+    for _ in range(2):
+        loss_of(model)
+        optimizer.step()
+
+
+def a_flush_after_one_rank_has_evaluated(model, optimizer, comm):
+    for is_training in True, False:
+        loss_of(model.train()).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if comm.rank == 0:
+            loss_of(model.train(is_training))
+        optimizer.step()
+    comm.Barrier()
+
+
+def a_flush_after_join(model, optimizer, comm):
+    with model.join():
+        for _ in range(1 + comm.rank):
+            loss_of(model).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    loss_of(model)
+    optimizer.step()
+    comm.Barrier()
+
+
+def a_closure_with_arguments(model, *_):
+    class Searching(SGD):
+        def step(self, closure):
+            closure(backward=True)
+            closure(backward=False)
+            super().step()
+
+    Searching(model.parameters(), 0.1).step(lambda backward: backward and loss_of(model).backward())
+
+
 SOUND = [
+    *(parameter_derivatives_of_checkpoints, averaged_outside_no_sync, a_batch_that_all_ranks_skip, a_flush_after_join),
+    *(one_gradient_for_two_steps, a_flush_after_one_rank_has_evaluated, a_closure_with_arguments),
     *(output_times_zero, metrics_with_a_graph, accumulation, local_steps, closure, averaged_by_the_program),
     *(reduced_on_request, derivatives_beside_a_manual_update, attack, saliency_of_checkpoints, loss_landscape),
     *(state_for_a_checkpoint, local_steps_by_the_flag),
@@ -212,7 +323,7 @@ SOUND = [
 def test_a_sound_loop_is_silent(comm, step):
     model = wrapped(comm)
     optimizer = SGD(model.parameters(), 0.1)
-    with warned(0):
+    with silent():
         for _ in STEPS:
             optimizer.zero_grad()
             step(model, optimizer, comm)
@@ -222,7 +333,7 @@ def test_local_training_after_the_wrapper_is_deleted_is_silent(comm):
     model = wrapped(comm)
     validation_loss = loss_of(model)  # its graph keeps the wrapper's hooks
     model = model.module
-    with warned(0):
+    with silent():
         loss_of(model).backward()
         SGD(model.parameters(), 0.1).step()
     assert validation_loss.requires_grad
@@ -233,7 +344,7 @@ def test_a_loss_that_is_kept_from_a_replaced_wrapper_does_not_disturb_the_next_s
     validation_loss = loss_of(model)
     model = DistributedDataParallel(model.module, comm)
     gc.collect()  # frees the first reducer, while the loss keeps its watch
-    with warned(0):
+    with silent():
         loss_of(model).backward()
         SGD(model.parameters(), 0.1).step()
     assert validation_loss.requires_grad
@@ -245,7 +356,7 @@ def test_a_distributed_optimizer_makes_assigned_gradients_those_of_one_process(c
     ours = DistributedOptimizer(SGD(model.parameters(), 0.1), comm=comm)
     theirs = SGD(alone.parameters(), 0.1)
     torch.manual_seed(0)
-    with warned(0):
+    with silent():
         for batch in torch.randn(len(STEPS), comm.size, 4, 2):
             for each, optimizer, x in (model, ours, batch[comm.rank]), (alone, theirs, batch):
                 assign(each, autograd.grad(each(x).square().mean(), [*each.parameters()]))
@@ -259,7 +370,7 @@ def test_a_gan_is_silent(comm, optimizers, generator_pass):
     generator, critic = wrapped(comm), wrapped(comm)
     both = SGD([*generator.parameters(), *critic.parameters()], 0.1)
     first, second = (both if optimizers == 1 else SGD(each.parameters(), 0.1) for each in (critic, generator))
-    with warned(0):
+    with silent():
         for step in STEPS:
             both.zero_grad()
             fake = generator(torch.randn(4, 2))
@@ -273,10 +384,22 @@ def test_a_gan_is_silent(comm, optimizers, generator_pass):
                 critic.requires_grad_(True)
 
 
+def test_two_heads_may_take_turns_while_both_optimizers_step(comm):
+    heads = [wrapped(comm), wrapped(comm)]
+    optimizers = [SGD(head.parameters(), 0.1) for head in heads]
+    with silent():
+        for step in STEPS:
+            [loss_of(head) for head in heads][step % 2].backward()
+            for optimizer in optimizers:
+                optimizer.step()
+                optimizer.zero_grad()
+    assert comm.bcast([*map(weights_of, heads)]) == [*map(weights_of, heads)]
+
+
 def test_each_of_two_optimizers_may_use_one_reduction(comm):
     model = wrapped(comm)
     optimizers = [SGD(layer.parameters(), 0.1) for layer in model.module[::2]]
-    with warned(0):
+    with silent():
         for _ in STEPS:
             loss_of(model).backward()
             for optimizer in optimizers:

@@ -52,7 +52,7 @@ def test_ranks_follow_one_process_with_all_their_data(
 
 def test_gradients_lie_in_one_set_of_buckets_in_memory_of_the_node(comm: MPI.Intracomm) -> None:
     model = nn.Sequential(*(nn.Linear(300, 300) for _ in range(4)))
-    ddp = DistributedDataParallel(model, comm, bucket_cap_mb=0.5)
+    ddp = DistributedDataParallel(model, comm, bucket_cap_mb=0.5, gradient_as_bucket_view=True)
     for _ in range(2):
         ddp.zero_grad()
         ddp(torch.ones(2, 300)).sum().backward()
@@ -500,7 +500,7 @@ def test_modules_that_differ_are_refused_with_the_parameters_name_and_the_rank(c
 @pytest.mark.filterwarnings("ignore:Full backward hook is firing:UserWarning")
 def test_a_long_gradient_is_moved_at_once_and_short_ones_with_their_bucket(comm, overlap):
     model, seen = nn.Sequential(nn.Linear(WIDTH, 200), nn.Linear(200, 200)).double(), {}
-    ddp = DistributedDataParallel(model, comm, overlap=overlap)
+    ddp = DistributedDataParallel(model, comm, overlap=overlap, gradient_as_bucket_view=True)
     slots = ddp.reducer.slots
     model[0].register_full_backward_pre_hook(lambda *_: seen.update({s.name: s.holds_gradient() for s in slots[:2]}))
     loss_of(ddp, data(0, comm.rank).requires_grad_()).backward()
@@ -513,9 +513,10 @@ def test_a_long_gradient_is_moved_at_once_and_short_ones_with_their_bucket(comm,
 
 
 @pytest.mark.thorough(but="at the end")
-def test_gradients_that_autograd_gives_the_same_memory_add_up_separately(comm, overlap):
+@pytest.mark.parametrize("views", [False, True])
+def test_gradients_that_autograd_gives_the_same_memory_add_up_separately(comm, overlap, views):
     parts = nn.ParameterList([torch.ones(2, 2), torch.ones(2, 2)])
-    ddp = DistributedDataParallel(parts, comm, overlap=overlap)
+    ddp = DistributedDataParallel(parts, comm, overlap=overlap, gradient_as_bucket_view=views)
 
     def double(part):
         part.grad.mul_(2)

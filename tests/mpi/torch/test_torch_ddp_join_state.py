@@ -1,7 +1,5 @@
 """Whose gradients, buffers and optimiser state the ranks have inside join() and after it."""
 
-from contextlib import nullcontext
-
 import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -51,22 +49,21 @@ def test_gradients_and_buffers_come_from_the_ranks_with_data_only_inside_join(co
     ddp, x, batches = DistributedDataParallel(Model(), comm), 6 * (comm.rank + 1), (1, 3, 2)[comm.rank]
     with ddp.join(**options):
         seen = [(gradient(ddp, x), ddp.module.last.item()) for _ in range(batches)]
-    left = [each.grad is not None for each in ddp.parameters()], ddp.module.last.item()
+    left = ddp.module.last.item()
     after = gradient(ddp, x), ddp.module.last.item()
     assert seen == [*zip(expected, [6, 12, 12], strict=True)][:batches]
-    assert left == ([comm.rank == 1] * 2, 12) and after == (12, 6)
+    assert left == 12 and after == (12, 6)
 
 
-def test_local_buffers_become_the_last_ranks_at_the_end_unless_join_is_disabled(comm):
+def test_local_buffers_stay_local_at_the_end_of_join(comm):
     ddp = DistributedDataParallel(Model(), comm, broadcast_buffers=False)
     with ddp.join(enable=False):
         gradient(ddp, comm.rank + 1)
     assert ddp.module.last == comm.rank + 1
-    overwritten = pytest.warns(RuntimeWarning, match="buffers last were overwritten")
-    with nullcontext() if comm.rank else overwritten, ddp.join():
+    with ddp.join():
         for _ in range(1 + comm.rank):
             gradient(ddp, comm.rank + 3)
-    assert ddp.module.last == 4
+    assert ddp.module.last == comm.rank + 3
 
 
 def test_a_rank_without_batches_follows_a_parameter_that_was_unfrozen(comm):

@@ -283,10 +283,10 @@ def test_exact_sums_reach_supplied_gradients_if_the_module_is_called_directly(co
             assert mine[0] == 1.5 * factor and mine[1] == 1
 
 
-def test_default_gradients_stay_views_when_they_are_cleared_in_place_or_wrapped_again(comm):
+def test_views_stay_views_when_they_are_cleared_in_place_or_wrapped_again(comm):
     module = nn.Sequential(nn.Linear(200, 200), nn.Linear(200, 1))
     for call in "wrapper", "module", "wrapper":
-        model = DistributedDataParallel(module, comm)
+        model = DistributedDataParallel(module, comm, gradient_as_bucket_view=True)
         for _ in range(2):
             (model if call == "wrapper" else module)(torch.ones(200)).backward()
             assert all(slot.holds_gradient() for slot in model.reducer.slots)
@@ -363,18 +363,18 @@ def test_each_argument_of_torchs_wrapper_is_accepted_at_its_default(comm):
 
 
 @pytest.mark.parametrize("option", ["broadcast_buffers", "forward_sync_buffers", "ignore"])
-def test_local_buffers_start_as_rank_0s_with_a_warning_where_torch_would_leave_them(comm, option):
+def test_local_buffers_start_as_rank_0s_only_where_torch_copies_them(comm, option):
     module = nn.Linear(1, 1)
     module.register_buffer("same", torch.ones(2))
     module.register_buffer("count", torch.tensor(7 + comm.rank))
     options = {"broadcast_buffers": False, "ignore": ["count"]} if option == "ignore" else {option: False}
-    with warned(*["buffers count were overwritten"] * (option == "broadcast_buffers" and comm.rank == 1)):
+    with warned():
         model = DistributedDataParallel(module, comm, **options)
     module.count += comm.rank
     gradient(model, module, comm)
-    assert module.count == 7 + comm.rank * (2 if option == "ignore" else 1)
-    with warned(*["at the end of join()"] * (option != "ignore" and comm.rank == 1)), model.join():
+    with warned(), model.join():
         pass
+    assert module.count == 7 + comm.rank * (1 if option == "forward_sync_buffers" else 2)
 
 
 @pytest.mark.parametrize("options", [{}, {"same_result": True}, {"compare_parameters": False}], ids=str)

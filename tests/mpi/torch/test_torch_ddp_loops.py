@@ -89,6 +89,8 @@ OPTIONS = {
     "default": {},
     "overlap": {"overlap": True, "bucket_cap_mb": 0},
     "no overlap": {"overlap": False},
+    "views": {"gradient_as_bucket_view": True},
+    "views and overlap": {"gradient_as_bucket_view": True, "overlap": True, "bucket_cap_mb": 0},
     "ring": {"algorithm": "ring"},
     "16 bits": {"wire_dtype": torch.float16},
     "same result": {"same_result": True},
@@ -147,6 +149,10 @@ def test_a_loop_has_the_gradients_of_torchs_wrapper(comm, begin, loop, nodes):
 
     with on_nodes(comm, nodes) as on:
         for name in OPTIONS:
+            if name == "sum" and loop in (textbook, gan, clipping, two_losses, logging_process):
+                with pytest.raises(RuntimeError, match="would sum it once more"):
+                    next(gradients(loop, ours, comm.rank))
+                continue
             right, got = (torch.stack([*gradients(loop, wrap, comm.rank)]) for wrap in (theirs, ours))
             if name == "same result" and loop in (no_sync, nanogpt):  # which takes the mean of the micro-batches
                 got *= MICRO

@@ -1,4 +1,4 @@
-"""An update that bypasses DistributedOptimizer's step is reduced, or there is a warning or an error."""
+"""An update that bypasses DistributedOptimizer's step is reduced, or there is an error."""
 
 import copy
 import warnings
@@ -14,6 +14,7 @@ from torch.optim import SGD, Optimizer  # noqa: E402
 from training import assert_follows, data, everything, flat, loss_of, network, same  # noqa: E402
 
 import hpcdl.horovod as hvd  # noqa: E402
+from hpcdl import HpcdlError, MismatchError  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -199,7 +200,7 @@ def test_a_closure_is_reduced_if_a_scheduler_holds_the_step_without_hooks(comm, 
 
 
 @pytest.mark.parametrize("synchronizes", [False, True])
-def test_half_steps_warn_unless_the_program_synchronizes(comm, wrap, messages, synchronizes):
+def test_half_steps_keep_the_ranks_equal_and_with_synchronize_follow_one_process(comm, wrap, messages, synchronizes):
     def half_steps(optimizer, reduce):
         return lambda backward: (reduce(), optimizer.first_step(), backward(), reduce(), optimizer.second_step())
 
@@ -211,16 +212,30 @@ def test_half_steps_warn_unless_the_program_synchronizes(comm, wrap, messages, s
     assert same(comm, flat(ours))
     if synchronizes:
         assert_follows(comm, ours, one)
-    assert {"call optimizer.synchronize()" in each for each in messages()} == (set() if synchronizes else {True})
-
-
-def test_a_step_that_uses_gradients_before_its_closure_warns(comm, messages):
-    model = network()
-    optimizer = DistributedOptimizer(Sharp(model.parameters()), comm=comm, compare_parameters=False)
-    train(model, lambda step: data(step, comm.rank), lambda again: (optimizer.synchronize(), optimizer.step(again)))
     assert not messages()
-    train(model, lambda step: data(step, comm.rank), optimizer.step, steps=1)
-    assert ["Sharp.step() has used this rank's unreduced gradients" in each for each in messages()] == [True]
+
+
+def test_a_half_step_raises_if_the_program_synchronizes_only_its_first_pass(comm, wrap):
+    model = network()
+    optimizer = wrap(Sharp(model.parameters()))
+
+    def update(backward):
+        optimizer.synchronize()
+        optimizer.first_step()
+        backward()
+        optimizer.second_step()
+
+    with pytest.raises(HpcdlError, match="would use this rank's gradients unreduced"):
+        train(model, lambda step: data(step, comm.rank), update, steps=1)
+    assert same(comm, flat(model))
+
+
+def test_a_step_that_uses_gradients_before_its_closure_raises(comm, wrap):
+    model = network()
+    optimizer = wrap(Sharp(model.parameters()))
+    train(model, lambda step: data(step, comm.rank), lambda again: (optimizer.synchronize(), optimizer.step(again)))
+    with pytest.raises(MismatchError, match=r"before its closure, call synchronize\(\) first"):
+        train(model, lambda step: data(step, comm.rank), optimizer.step, steps=1)
 
 
 def test_a_step_that_ignores_its_closure_raises_unless_the_gradients_are_reduced(comm, wrap):
@@ -233,33 +248,38 @@ def test_a_step_that_ignores_its_closure_raises_unless_the_gradients_are_reduced
 
 
 @pytest.mark.parametrize("steps_before", [0, 2])
-@pytest.mark.parametrize("set_to_none", [True, False])
-def test_updates_without_any_step_warn_once_within_four_passes(comm, wrap, messages, steps_before, set_to_none):
+@pytest.mark.parametrize("update", ["by hand", "by hand on zeros", "second optimizer"])
+def test_updates_without_any_step_raise_within_four_passes(comm, wrap, steps_before, update):
     model = network()
     optimizer = wrap(SGD(model.parameters(), 0.05))
     train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step(), steps_before)
-    for step in range(8):
-        model.zero_grad(set_to_none)
-        loss_of(model, data(step, comm.rank)).backward()
-        assert ["were not reduced" in each for each in messages()] == [True] * (step >= 3)
-        for p in model.parameters():
-            p.data.sub_(0.05 * p.grad)
+
+    def local_steps():
+        for step in range(4):
+            model.zero_grad(set_to_none=update != "by hand on zeros")
+            loss_of(model, data(step, comm.rank)).backward()
+            if update == "second optimizer":
+                SGD(model.parameters(), 0.05).step()
+                continue
+            for p in model.parameters():
+                p.data.sub_(0.05 * p.grad)
+
+    with pytest.raises(HpcdlError, match=r"were not reduced.*skip_synchronize"):
+        local_steps()
 
 
-def test_the_warning_is_true_of_local_steps_before_the_first_outer_step(comm, wrap, messages):
+def test_local_steps_are_allowed_under_skip_synchronize(comm, wrap, messages):
     model = network()
     inner, outer = SGD(model.parameters(), 0.05), wrap(SGD(model.parameters(), 0.5))
     initial = copy.deepcopy(model)
-    train(model, lambda step: data(step, comm.rank), lambda _: inner.step(), steps=5)
+    with outer.skip_synchronize():
+        train(model, lambda step: data(step, comm.rank), lambda _: inner.step(), steps=5)
     for parameter, start in zip(model.parameters(), initial.parameters(), strict=True):
         parameter.grad = start.detach() - parameter.detach()
         parameter.data.copy_(start)
     outer.step()
     assert len({str(each) for each in comm.allgather([p.tolist() for p in model.parameters()])}) == 1
-    (message,) = messages()
-    observation, _, conditions = message.partition(". That is right if")
-    assert "has changed 2 times" in observation and "drift" not in observation
-    assert "If none follows, the ranks' models drift apart" in conditions
+    assert not messages()
 
 
 def test_accumulation_evaluation_and_other_phases_are_quiet(comm, wrap, messages):
@@ -274,8 +294,8 @@ def test_accumulation_evaluation_and_other_phases_are_quiet(comm, wrap, messages
     for state in network(1).state_dict(), trained:  # an attack on the averaged and on the trained weights
         model.load_state_dict(state)
         train(model, lambda step: data(step, comm.rank), lambda _: None, steps=12)
-    for later in wrap(SGD(model.parameters(), 0.05)), SGD(model.parameters(), 0.05):
-        train(model, lambda step: data(step, comm.rank), lambda _, later=later: later.step(), steps=8)
+    later = wrap(SGD(model.parameters(), 0.05))
+    train(model, lambda step: data(step, comm.rank), lambda _: later.step(), steps=8)
     with optimizer.skip_synchronize():
         train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step(), steps=8)
     assert not messages()

@@ -362,7 +362,7 @@ def test_a_resumed_run_keeps_its_buckets(nodes, folder, monkeypatch):
 
 
 def test_a_pass_that_raised_leaves_zeros_also_in_a_bucket_that_was_not_full(nodes):
-    ddp = DistributedDataParallel(model := wide(), nodes)
+    ddp = DistributedDataParallel(model := wide(), nodes, gradient_as_bucket_view=True)
     loss_of(ddp, data(0, nodes.rank)).backward()
     ddp.zero_grad()
     model[0].register_full_backward_pre_hook(lambda *_: 1 / 0)

@@ -48,7 +48,7 @@ class ExactReducer(Reducer):
         *,
         algorithm: Any,
         compare_parameters: bool = True,
-        gradient_as_bucket_view: bool = True,
+        gradient_as_bucket_view: bool = False,
         **options: Any,
     ) -> None:
         super().__init__((), comm, compare_parameters=False, **options)  # the guard compares buffers too

@@ -130,7 +130,8 @@ class Gradients:
 
     def forget_if_new(self, index: int) -> None:
         """Undo `begin_pass` for a gradient that autograd had already made, unless it seems to be the program's."""
-        if not self.as_views or index not in self.before or self.is_remembered(index):
+        stays_anyway = not self.as_views and index in self._deferrable
+        if stays_anyway or index not in self.before or self.is_remembered(index):
             return
         if not any(self.is_supplied(other) for other in self.before if other != index):
             del self.before[index]
@@ -254,6 +255,10 @@ class Gradients:
         gradient = self._slots[index].parameter.grad
         return gradient is not None and index in self._remembered and self._remembered[index]() is gradient
 
+    def is_result(self, index: int) -> bool:
+        """Return whether this `.grad` is still the tensor that got the last result, if `remember_all` came after it."""
+        return self._slots[index].holds_gradient() or self.is_remembered(index)
+
     @contextmanager
     def set_aside(self) -> Iterator[None]:
         """Inside, the gradients may be set to None. Afterwards the program's tensors are `.grad` again, unchanged."""
@@ -343,6 +348,10 @@ class ParameterHooks:
                 hook = unserializable_hook(partial(self.on_arrival, id(parameter)))  # type: ignore[no-untyped-call]
                 handles.append(parameter.register_hook(hook))  # type: ignore[no-untyped-call]
             self._hooked[id(parameter)] = weakref.ref(parameter), handles
+
+    def are_alone(self) -> bool:
+        """Return whether no other hook runs after a gradient of these parameters has been accumulated."""
+        return all(len(handle.hooks_dict_ref() or ()) <= 1 for _, (handle, *_) in self._hooked.values())
 
     def others_may_write(self, parameter: Tensor) -> bool:
         """Return whether a later hook of this parameter, or another reducer, may still modify its gradient.

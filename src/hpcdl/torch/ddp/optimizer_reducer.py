@@ -11,15 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from torch import Tensor
-from torch.optim import Optimizer
 
 import hpcdl
-from hpcdl.errors import MismatchError, in_step
-from hpcdl.logs import warn
+from hpcdl.errors import HpcdlError, MismatchError, in_step
 from hpcdl.torch.checksums import checksum
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.gradients import can_take_result
-from hpcdl.torch.ddp.guards import MOST_UPDATES, listen
+from hpcdl.torch.ddp.guards import MOST_UPDATES
 from hpcdl.torch.ddp.optimizer_overlap import EarlyReduction
 from hpcdl.torch.ddp.reducer import Reducer, is_wrapped, reducers_of
 from hpcdl.torch.ddp.status import GlobalStatus, Status
@@ -60,6 +58,7 @@ class StepReducer(Reducer):
         self._sends_ahead = sends_ahead
         self._early_reduction: EarlyReduction | None = None
         super().__init__(named_parameters, comm, **options)
+        self.guards_sums = False  # `sums_once` does that here
         self.watch = UpdateWatch(len(self.slots), is_on=self.comm.size > 1)
         self.skips = Skips() if compares_skips else None
 
@@ -99,7 +98,10 @@ class StepReducer(Reducer):
         watch = self.watch
         watch.gradients += 1
         if watch.gradients > watch.limit:
-            reductions = sum(each.reductions for each in reducers_of(parameter))
+            reducers = reducers_of(parameter)
+            if not all(each.sync.enabled for each in reducers):  # the program has asked for local steps
+                watch.forget()
+            reductions = sum(each.reductions for each in reducers)
             watch.check(name, parameter, per_pass=len(self._new_gradients or self.slots), reductions=reductions)
         gradient = parameter.grad
         self.gradients.before[index] = gradient
@@ -218,7 +220,7 @@ class StepReducer(Reducer):
 
 
 class UpdateWatch:
-    """Warns once if backward passes, updates and cleared gradients alternate, but a DistributedOptimizer never reduces.
+    """Raises if backward passes, updates and cleared gradients alternate, but a DistributedOptimizer never reduces.
 
     It looks at one parameter per pass, and only once there are more passes than the last step had. Values are compared,
     since fused optimisers and writes through `.data` leave the version counters alone.
@@ -230,7 +232,6 @@ class UpdateWatch:
         self._gradients_per_step: float = parameters if is_on else inf
         self.limit = self._gradients_per_step
         """The caller calls `check` when `gradients` exceeds this."""
-        self._has_stepped = False
         self._observations: dict[int, tuple[int, int, int]] = {}
         """By the id of a parameter: its checksum, the reductions of it so far, and the updates since the last one."""
 
@@ -240,7 +241,10 @@ class UpdateWatch:
             self._gradients_per_step = self.gradients
         self.gradients = 0
         self.limit = self._gradients_per_step
-        self._has_stepped = True
+        self.forget()
+
+    def forget(self) -> None:
+        """Excuse the updates so far."""
         self._observations = {}
 
     def check(self, name: str, parameter: Tensor, *, per_pass: int, reductions: int) -> None:
@@ -253,20 +257,14 @@ class UpdateWatch:
         old_value, reductions_before, updates = self._observations.get(id(parameter), (value, reductions, 0))
         updates = updates + (value != old_value) if reductions == reductions_before else 0
         self._observations[id(parameter)] = value, reductions, updates
-        if updates and self._has_stepped:
-            listen(self)
         if updates >= MOST_UPDATES:
-            self.limit = self._gradients_per_step = inf
-            warn(
+            self.forget()
+            raise HpcdlError(
                 f"{name} has changed {updates} times between backward passes without a step() of its "
-                "DistributedOptimizer, so the gradients of those passes were not reduced. That is right if these are "
-                "local steps and a step() follows, as in Reptile. If none follows, the ranks' models drift apart: "
-                f"{SYNCHRONIZE}"
+                "DistributedOptimizer, so the gradients of those passes were not reduced, and the ranks' models drift "
+                f"apart: {SYNCHRONIZE}. If these are meant to be local steps, as in Reptile, run them under "
+                "`with optimizer.skip_synchronize():`"
             )
-
-    def before_update(self, _: Optimizer) -> None:
-        """Another optimiser steps. As ours has worked before, that is a phase of local training, and no fault."""
-        self._observations = {}
 
 
 class Skips:
@@ -292,14 +290,14 @@ class Skips:
     def report(self, status: Status) -> None:
         """Report the count, if this rank has unreduced gradients."""
         if self._unreduced and not self._is_cleared:
-            status.most_discards = status.fewest_discards = self._count
+            status.discards = self._count
 
     def compare(self, global_status: GlobalStatus) -> None:
         """Raise MismatchError on all ranks if their counts differ, and count from zero."""
         self._count = 0
         self._is_cleared = False
         self._unreduced = set()
-        if (ahead := global_status.most_discards - global_status.lowest.fewest_discards) > 0:
+        if (ahead := global_status.discards - global_status.lowest.discards) > 0:
             raise in_step(
                 MismatchError(
                     f"a rank has skipped {ahead} optimiser step(s) that another has not, so it is at a later batch. "

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 SAMPLE_ELEMENTS = 1024
 """The number of elements of one parameter that the ranks compare in each step."""
 
+ABSENT = -(1 << 62)
+"""The value of a field in which a rank abstains. It affects neither the maximum nor the minimum."""
+
 DENSE = 1
 NEW_GRADIENT = 128
 """`Status.usage` has a code for each parameter: 0 without a gradient, else DENSE plus the number of sparse
@@ -53,6 +56,14 @@ class Status:
     """Whether a bucket is in flight."""
     changed: int = False
     """Whether a parameter needs a new bucket."""
+    stepping: int = False
+    """Whether an optimiser is about to step, although no reduction has come since its last step."""
+    gradients: int = ABSENT
+    """If so, a checksum of its gradients; 0 if they are None or zeros."""
+    idle_steps: int = 0
+    """The number of such steps since the last reduction."""
+    missed: int = False
+    """Whether one of them came after a forward pass that asked for a reduction."""
     overflowed: int = False
     late: int = False
     """Whether a gradient came after its bucket had started."""
@@ -60,21 +71,22 @@ class Status:
     """Whether a gradient was sparse."""
     buffers: int = 0
     """A checksum of the buffers' names, shapes and types; 0 if there are none."""
-    sample: int = 0
+    written: int = ABSENT
+    """A checksum of the buffers that the program has written between two steps."""
+    sample: int = ABSENT
     """A checksum of a piece of one parameter."""
     updated_by: int = -1
     kept_by: int = -1
     """This rank, in the first field if it has changed that parameter since the last exchange, else in the second."""
-    most_discards: int = 0
-    fewest_discards: int = 1 << 30
-    """Both hold how often the rank has discarded unreduced gradients. The defaults affect neither extreme."""
+    discards: int = ABSENT
+    """How often the rank has discarded unreduced gradients."""
     usage: list[int] = field(default_factory=list)
     changed_name: str | None = None
 
     @property
     def reduces(self) -> bool:
-        """Whether this rank is about to reduce its gradients: backward has not raised, and no layer has changed."""
-        return not (self.raised or self.changed)
+        """Whether this rank is about to reduce its gradients: the exchange is not only a report."""
+        return not (self.raised or self.changed or self.stepping)
 
 
 @dataclass(slots=True)
@@ -117,24 +129,29 @@ class StatusExchange:
         Reading the parameter itself at the end of that pass would make the host wait for all the pass's kernels.
         """
         if self._named_parameters:
-            _, parameter = self._named_parameters[self._count % len(self._named_parameters)]
+            turn, index = divmod(self._count, len(self._named_parameters))
+            _, parameter = self._named_parameters[index]
             # Autograd's thread for one GPU does not have the program's stream of another.
             if parameter.is_cuda and parameter.device.index == torch.cuda.current_device():
                 device = device_of(parameter)
-                values = _first_bytes(parameter).clone()
+                values = _sample_of(parameter, turn).clone()
                 self._early_sample = _EarlySample(values, device.record(device.current_stream()), version(parameter))
 
     def exchange(self, status: Status, *, compare_parameters: bool) -> GlobalStatus:
         """Tell all ranks how each one's backward pass went: return the maximum and minimum of `status` (collective).
 
-        Raises MismatchError if backward raised on some ranks only, or if a sample of one parameter differs.
+        Raises MismatchError if backward raised on some ranks only, or if a sample of one parameter differs between the
+        ranks that `compare_parameters`. The parameters take turns, and each turn has other elements.
         """
-        sampled_name = self._sample(status) if compare_parameters and self._named_parameters else ""
-        self._early_sample = None
+        turn, index = divmod(self._count, len(self._named_parameters) or 1)
         self._count += 1
+        if compare_parameters and self._named_parameters:
+            self._sample(status, index, turn)
+        self._early_sample = None
         # The maximum of the negated fields gives their minimum in the same all-reduce.
         scalars = _fields_of(status)
-        self._values[:] = [*scalars, *map(neg, scalars), *status.usage]
+        negated = [ABSENT if each == ABSENT else -each for each in scalars]
+        self._values[:] = [*scalars, *negated, *status.usage]
         hpcdl.allreduce(self._message, self._comm, op="max")
         maxima = self._values.tolist()
         lowest = Status(*map(neg, maxima[len(scalars) : FLAGS]))
@@ -144,51 +161,50 @@ class StatusExchange:
         if global_status.raised and global_status.completed:
             problem = "a backward pass raised on some ranks only, and they continued: let that error end the job"
             raise in_step(MismatchError(problem))
-        # A rank sends no checksum if its backward raised, or if it has a layer that needs a new bucket (`changed`).
-        has_samples = sampled_name and status.reduces and not global_status.changed
-        if has_samples and global_status.sample != lowest.sample and (global_status.raised or self._still_differs()):
-            # The error names a rank that has modified the parameter since the last exchange, and one that has not.
-            raise in_step(MismatchError(_diverged(sampled_name, global_status.updated_by, global_status.kept_by)))
+        if global_status.sample > lowest.sample and global_status.reduces:
+            name, parameter = self._named_parameters[index]
+            if self._still_differs(_sample_of(parameter, turn), abstains=status.sample == ABSENT):
+                raise in_step(MismatchError(_diverged(name, global_status.updated_by, global_status.kept_by)))
         return global_status
 
-    def _still_differs(self) -> bool:
-        """Compare the last sampled parameter as it is now (collective): a write through `.data` has no version."""
-        _, parameter = self._named_parameters[(self._count - 1) % len(self._named_parameters)]
-        checksum = crc32(lent(_first_bytes(parameter).cpu()).data)
-        return bool(hpcdl.allreduce(np.array([checksum, -checksum], np.int64), self._comm, op="max").sum())
+    def _still_differs(self, sample: Tensor, *, abstains: bool) -> bool:
+        """Compare a sample as it is now (collective): an early one misses a write through `.data`."""
+        checksum = crc32(lent(sample.cpu()).data)
+        message = [ABSENT, ABSENT] if abstains else [checksum, -checksum]
+        return bool(hpcdl.allreduce(np.array(message, np.int64), self._comm, op="max").sum())
 
-    def _sample(self, status: Status) -> str:
-        """Put a checksum of one parameter's first elements into the status, and return that parameter's name.
-
-        The ranks compare it to detect diverged models; the parameters take turns. For the error message, this rank
-        enters its number in `updated_by` if it has modified the parameter since the last exchange, and else in
-        `kept_by`.
-        """
-        name, parameter = self._named_parameters[self._count % len(self._named_parameters)]
-        if status.reduces:  # nothing is compared if this exchange only reports a failed backward or a changed layer
-            values = self._download(self._early_sample, parameter) if self._early_sample else _first_bytes(parameter)
-            status.sample = crc32(lent(values.cpu()).data)
+    def _sample(self, status: Status, index: int, turn: int) -> None:
+        """Put a checksum of a sample of this parameter into the status, and whether this rank has updated it."""
+        _, parameter = self._named_parameters[index]
+        if status.reduces:
+            early = self._early_sample
+            is_current = early is not None and early.version == version(parameter)
+            values = _download(early) if early and is_current else _sample_of(parameter, turn).cpu()
+            status.sample = crc32(lent(values).data)
             if self._version == version(parameter):
                 status.kept_by = self._comm.rank
             elif self._version is not None:
                 status.updated_by = self._comm.rank
-        _, next_parameter = self._named_parameters[(self._count + 1) % len(self._named_parameters)]
+        _, next_parameter = self._named_parameters[(index + 1) % len(self._named_parameters)]
         self._version = version(next_parameter)
-        return name
-
-    def _download(self, early: _EarlySample, parameter: Tensor) -> Tensor:
-        """Return the parameter's sample in host memory: the early one, unless the parameter has changed since."""
-        if early.version != version(parameter):
-            return _first_bytes(parameter).cpu()
-        device = device_of(early.values)
-        with device.using_stream(stream := device.stream("samples")):
-            early.copied.wait(stream)
-            return early.values.cpu()
 
 
-def _first_bytes(parameter: Tensor) -> Tensor:
-    """Return the bytes of the elements that the ranks compare."""
-    return as_bytes(parameter.detach().as_strided(size=[min(SAMPLE_ELEMENTS, parameter.numel())], stride=[1]))
+def _download(early: _EarlySample) -> Tensor:
+    """Return an early sample in host memory, without waiting for the kernels that came after it."""
+    device = device_of(early.values)
+    with device.using_stream(stream := device.stream("samples")):
+        early.copied.wait(stream)
+        return early.values.cpu()
+
+
+def _sample_of(parameter: Tensor, turn: int) -> Tensor:
+    """Return the bytes that the ranks compare: elements at equal distances, which shift by one in each turn."""
+    values = parameter.detach()
+    if not values.is_contiguous():  # in the order of memory, a dense tensor needs no copy
+        values = values.permute(sorted(range(values.ndim), key=values.stride, reverse=True))
+    values = values.reshape(-1)
+    distance = -(-len(values) // SAMPLE_ELEMENTS)
+    return as_bytes(values[turn % distance :: distance] if distance > 1 else values)
 
 
 def _diverged(name: str, updated_by: int, kept_by: int) -> str:
@@ -210,8 +226,19 @@ def _diverged(name: str, updated_by: int, kept_by: int) -> str:
         )
     return (
         f"{problem}. {passes}. If parameters, or the optimiser's state or options, were changed or loaded on some "
-        "ranks only, call broadcast_parameters and broadcast_optimizer_state. An optimiser in backward uses "
-        "unreduced gradients: update after backward. If processors only round differently, "
+        "ranks only, call broadcast_parameters and broadcast_optimizer_state. Give a scheduler the same loss on all "
+        "ranks, and step it outside join(). An optimiser in backward uses unreduced gradients: update after backward. "
+        "If a DistributedOptimizer uses its gradients before step() or before its closure, call synchronize() first. "
+        "If processors only round differently, "
         "or if each rank perturbs its weights between two passes and restores them, as in sharpness-aware training, "
         "pass compare_parameters=False"
     )
+
+
+def is_step_unreduced(global_status: GlobalStatus) -> bool:
+    """Return whether some rank's optimiser takes, or has taken, a step that differs from those of the other ranks."""
+    lowest = global_status.lowest
+    if global_status.missed and global_status.idle_steps != lowest.idle_steps:
+        return True
+    has_gradients = global_status.gradients > 0
+    return has_gradients and (global_status.gradients != lowest.gradients or not lowest.stepping)
