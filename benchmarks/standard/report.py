@@ -339,8 +339,8 @@ SECTIONS = {
         "divided by their number. A step alone, under torch's DistributedDataParallel over gloo and under ours take "
         "turns in the same ranks; a figure is the median difference to the step alone, the best of three repeats. "
         "With `HPCDL_NODES=1+1` the two ranks act as two nodes, and the buckets overlap backward. The model fills one "
-        "bucket; with several, the hooks also poll and cost more. torch's wrapper has `gradient_as_bucket_view=True`, "
-        "which is faster than its default.",
+        "bucket; with several, the hooks also poll and cost more. Both wrappers have `gradient_as_bucket_view=True`, "
+        "which saves a copy.",
         hooks_table,
     ),
     "backend": Section(

@@ -264,14 +264,12 @@ def test_a_copy_with_exact_sums_has_the_bits_of_the_original(comm, training):
     torch.testing.assert_close(*states, rtol=0, atol=0)
 
 
-def test_copies_that_differ_get_rank_0s_parameters_and_a_warning(comm):
+def test_copies_that_differ_raise_and_get_rank_0s_parameters(comm):
     model = copy.deepcopy(DistributedDataParallel(nn.Linear(1, 1, bias=False), comm))
     nn.init.constant_(model.module.weight, comm.rank + 1)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with pytest.raises(RuntimeError, match="broadcast_parameters"):
         model(torch.ones(1)).backward()
     assert model.module.weight == 1
-    assert ["broadcast_parameters" in str(each.message) for each in caught] == [True] * comm.rank
 
 
 class Clamped(nn.Linear):

@@ -44,7 +44,7 @@ class Gradients:
 
     def __init__(self, buckets: Sequence[Bucket], sparse: SparseGradients, *, as_views: bool) -> None:
         self.as_views = as_views
-        self.before: dict[int, Tensor | None] = {}
+        self.previous: dict[int, Tensor | None] = {}
         """Each `.grad` before autograd has added to it in this pass."""
         self._buckets = buckets
         self._sparse = sparse
@@ -81,7 +81,7 @@ class Gradients:
 
     def begin_pass(self) -> None:
         """Note the gradients that are there before a backward pass: those outside the buckets are the program's."""
-        self.before = dict(enumerate(map(_gradient_of, self._all.parameters)))
+        self.previous = dict(enumerate(map(_gradient_of, self._all.parameters)))
         self._owners = {}
 
     def can_wait(self, index: int, gradient: Tensor | None) -> bool:
@@ -109,7 +109,7 @@ class Gradients:
         if self.as_views:
             if not (slot.holds_gradient() or self.is_supplied(index)):
                 slot.store_gradient()
-        elif not gradient.is_sparse and gradient is not self.before.get(index):
+        elif not gradient.is_sparse and gradient is not self.previous.get(index):
             slot.parameter.grad = gradient.clone()
 
     def _classify(self, index: int, first_gradient: Tensor) -> None:
@@ -126,15 +126,15 @@ class Gradients:
         """Return whether this `.grad` was there before the pass, outside all buckets, and can take the result."""
         parameter = self._slots[index].parameter
         gradient = parameter.grad
-        return gradient is self.before.get(index) and can_take_result(gradient, parameter)
+        return gradient is self.previous.get(index) and can_take_result(gradient, parameter)
 
     def forget_if_new(self, index: int) -> None:
         """Undo `begin_pass` for a gradient that autograd had already made, unless it seems to be the program's."""
         stays_anyway = not self.as_views and index in self._deferrable
-        if stays_anyway or index not in self.before or self.is_remembered(index):
+        if stays_anyway or index not in self.previous or self.is_remembered(index):
             return
-        if not any(self.is_supplied(other) for other in self.before if other != index):
-            del self.before[index]
+        if not any(self.is_supplied(other) for other in self.previous if other != index):
+            del self.previous[index]
 
     # ---- into the buckets, and back ------------------------------------------------------------------------------
 
@@ -167,7 +167,7 @@ class Gradients:
         """Replace these gradients, which have been copied, by views of their slots, unless they are the program's."""
         _, parameters, views, _ = self._all
         for index, gradient in gradients.items():
-            if gradient is self.before.get(index) and self.is_supplied(index):
+            if gradient is self.previous.get(index) and self.is_supplied(index):
                 continue
             alias = self._aliases[index]
             if alias.requires_grad or not alias.is_set_to(views[index]):  # the program has altered an earlier `.grad`

@@ -104,7 +104,7 @@ class StepReducer(Reducer):
             reductions = sum(each.reductions for each in reducers)
             watch.check(name, parameter, per_pass=len(self._new_gradients or self.slots), reductions=reductions)
         gradient = parameter.grad
-        self.gradients.before[index] = gradient
+        self.gradients.previous[index] = gradient
         if gradient is None or gradient.is_sparse or self.slots[index].holds_gradient():
             self._is_added[index] = gradient is not None and not gradient.is_sparse
             return
@@ -154,7 +154,7 @@ class StepReducer(Reducer):
         gradients = self.gradients
         if gradients.as_views or not gradients.can_wait(index, gradient):
             gradients.store(index, will_reduce=True)
-        gradients.before.pop(index, None)
+        gradients.previous.pop(index, None)
         counts_passes = self.passes or self.sums_once or self.skips
         if counts_passes and not self._is_added[index] and not self.slots[index].holds_gradient():
             gradients.remember(index)
