@@ -125,8 +125,8 @@ def test_the_optimizer_trains_to_the_cpus_weights(rank, gpu, stream, options):
     found = []
     for device in (gpu, "cpu"):
         model, optimizer = training(device, rank, **options)
-        train(model, device, rank, optimizer, steps=1)
         hvd.broadcast_optimizer_state(optimizer, 1)
+        train(model, device, rank, optimizer, steps=1)
         found.append(train(model, device, rank, optimizer))
     assert_same(*found, tolerance=5e-4)  # a real GPU rounds otherwise; a gradient that is not reduced is 0.01 off
 

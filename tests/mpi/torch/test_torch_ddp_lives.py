@@ -6,7 +6,7 @@ import io
 import random
 import warnings
 import weakref
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 
 import pytest
 from mpi4py import MPI
@@ -49,6 +49,7 @@ class Life:
         self.tensors, self.earlier = [], []
         """What a program leaves lying around: losses and outputs, and wrappers that it has replaced."""
         self.batches = 0
+        self.local_phases = ExitStack()
 
     def loss(self):
         self.batches += 1
@@ -83,6 +84,8 @@ class Life:
 
     def unwrap(self):
         self.drop_wrapper()
+        if self.interface == "horovod" and self.is_wrapped:  # a process set keeps its optimisers
+            self.local_phases.enter_context(self.optimizer.skip_synchronize())
         self.optimizer = Extrapolating(self.module.parameters(), self.views)
         self.is_wrapped = False
 
@@ -147,6 +150,7 @@ class Life:
             getattr(self, event)()
             weights.append(flat(self.module))
         self.drop_wrapper()
+        self.local_phases.close()
         return events, weights
 
 
@@ -178,10 +182,6 @@ def test_a_life_ends_with_the_weights_of_torchs_wrapper(comm, begin, seeds, node
                         _, got = Life(interface, on, seed).live()
                     off = [number for number, each in enumerate(got) if (each - right[number]).abs().max() > 1e-10]
                     assert not off, f"seed {seed}, {interface}: {events[: off[0] + 1]}"
-                    # A process set keeps its optimisers, so one that never stepped still sees the local training.
-                    messages = {str(each.message) for each in caught if each.category is RuntimeWarning}
-                    assert not [
-                        each for each in messages if interface != "horovod" or "without a step() of its" not in each
-                    ]
+                    assert not [each.message for each in caught if each.category is RuntimeWarning]
             finally:
                 hvd.shutdown()

@@ -67,7 +67,7 @@ def play(ddp, comm, seed):
     mine, common = random.Random(seed * 100 + comm.rank), random.Random(seed)
     table = ddp.module.head.weight
     for step in range(12):
-        if (zeroing := common.choice(["none", "none", "zeros", "no"])) != "no":
+        if (zeroing := common.choice(["none", "none", "zeros", "no" if ddp.reducer.average else "none"])) != "no":
             ddp.zero_grad(set_to_none=zeroing == "none")
         hook = common.choice([None] * 6 + [table.register_hook, table.register_post_accumulate_grad_hook])
         handle = hook and hook(lambda each: (each.grad if each is table else each).data.neg_().is_sparse or None)
