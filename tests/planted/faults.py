@@ -215,11 +215,11 @@ FAULTS = [Fault(*row) for row in [
 
     # ---- training with torch
     ("a parameter that one rank has used has no gradient on the others",
-     "torch/ddp/reduction.py", "mpi/torch/test_torch_ddp",
-     "used_anywhere and not used_here and slot.parameter.grad is None",
-     "False"),
+     "torch/ddp/gradients.py", "mpi/torch/test_torch_ddp",
+     "gradient is None and not usage[index]",
+     "gradient is None"),
     ("backward returns before the last gradients are reduced",
-     "torch/ddp/reduction.py", "mpi/torch/test_torch_ddp mpi/train/test_train",
+     "torch/ddp/reducer.py", "mpi/torch/test_torch_ddp mpi/train/test_train",
      "            self.scheduler.wait()",
      "            pass"),
     ("buckets are reduced from the first layer on",
@@ -553,7 +553,7 @@ FAULTS = [Fault(*row) for row in [
      "    if _is_plain_backward():",
      "    if False:"),
     ("a reduction excuses all later steps without one",
-     "torch/ddp/missed_reduction.py", "mpi/torch/test_missed_reduction",
+     "torch/ddp/guards.py", "mpi/torch/test_missed_reduction",
      "_stepped_at[key] = next(clock)",
      "_stepped_at[key] = 0"),
     ("parameters that functional_call passes are new layers",
@@ -561,7 +561,7 @@ FAULTS = [Fault(*row) for row in [
      "id(each) in passed or not",
      "not"),
     ("the gradient hooks are compiled",
-     "torch/ddp/core.py", "mpi/torch/test_compiled_code",
+     "torch/ddp/reducer.py", "mpi/torch/test_compiled_code",
      "@never_compiled\n",
      ""),
     # ---- messages and owners' lanes

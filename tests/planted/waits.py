@@ -40,7 +40,7 @@ WAITS = [Fault(*row) for row in [
      "pass"),
 
     ("a parameter's sample is downloaded before it is copied",
-     "torch/ddp/agreement.py", "gpu/test_ddp",
+     "torch/ddp/status.py", "gpu/test_ddp",
      "early.copied.wait(stream)",
      "pass"),
 
@@ -242,8 +242,8 @@ WAITS = [Fault(*row) for row in [
      "self.sequential.note_stream(self._buckets[bucket_index])",
      "pass"),
     ("the scaler checks a bucket before a side branch has filled it",
-     "torch/ddp/overflow.py", "gpu/test_ddp",
-     "reducer.scheduler.sequential.wait_for_writers(bucket)",
+     "torch/ddp/reducer.py", "gpu/test_ddp",
+     "scheduler.sequential.wait_for_writers(bucket)",
      "pass"),
     ("the stream of backward does not wait for the buckets",
      "torch/ddp/overlap.py", "gpu/test_ddp",
