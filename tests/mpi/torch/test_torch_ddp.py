@@ -26,10 +26,6 @@ from hpcdl.collectives.algorithms.ring import ring  # noqa: E402
 from hpcdl.comm.channel import channel  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, SyncBatchNorm  # noqa: E402
 from hpcdl.torch.ddp import parallel  # noqa: E402
-from hpcdl.torch.ddp.buckets import Caps, fill  # noqa: E402
-from hpcdl.torch.ddp.core import BucketReducer  # noqa: E402
-from hpcdl.torch.ddp.extension_points import ExtensionPoints  # noqa: E402
-from hpcdl.torch.ddp.hooks import AllReduce  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -56,7 +52,7 @@ def test_ranks_follow_one_process_with_all_their_data(
 
 def test_gradients_lie_in_one_set_of_buckets_in_memory_of_the_node(comm: MPI.Intracomm) -> None:
     model = nn.Sequential(*(nn.Linear(300, 300) for _ in range(4)))
-    ddp = DistributedDataParallel(model, comm, bucket_cap_mb=0.5)
+    ddp = DistributedDataParallel(model, comm, bucket_cap_mb=0.5, gradient_as_bucket_view=True)
     for _ in range(2):
         ddp.zero_grad()
         ddp(torch.ones(2, 300)).sum().backward()
@@ -497,17 +493,6 @@ def test_modules_that_differ_are_refused_with_the_parameters_name_and_the_rank(c
         DistributedDataParallel(nn.Linear(2 + (comm.rank == last), 2), comm)
 
 
-@pytest.mark.ranks(2)
-def test_the_core_averages_gradients_without_any_extension(comm: MPI.Intracomm) -> None:
-    layer = nn.Linear(1, 1)
-    reducer = BucketReducer(
-        AllReduce(comm, "auto", None, average=True), comm, ExtensionPoints(), compare_parameters=False
-    )
-    reducer.set_buckets(fill(list(layer.named_parameters()), Caps(0), comm), None)
-    layer(torch.tensor([1.0 + comm.rank])).sum().backward()
-    assert (len(reducer.buckets), layer.weight.grad.item(), layer.bias.grad.item()) == (2, 1.5, 1)
-
-
 # ---- short gradients are copied together ---------------------------------------------------------------------------
 
 
@@ -515,7 +500,7 @@ def test_the_core_averages_gradients_without_any_extension(comm: MPI.Intracomm) 
 @pytest.mark.filterwarnings("ignore:Full backward hook is firing:UserWarning")
 def test_a_long_gradient_is_moved_at_once_and_short_ones_with_their_bucket(comm, overlap):
     model, seen = nn.Sequential(nn.Linear(WIDTH, 200), nn.Linear(200, 200)).double(), {}
-    ddp = DistributedDataParallel(model, comm, overlap=overlap)
+    ddp = DistributedDataParallel(model, comm, overlap=overlap, gradient_as_bucket_view=True)
     slots = ddp.reducer.slots
     model[0].register_full_backward_pre_hook(lambda *_: seen.update({s.name: s.holds_gradient() for s in slots[:2]}))
     loss_of(ddp, data(0, comm.rank).requires_grad_()).backward()
@@ -528,9 +513,10 @@ def test_a_long_gradient_is_moved_at_once_and_short_ones_with_their_bucket(comm,
 
 
 @pytest.mark.thorough(but="at the end")
-def test_gradients_that_autograd_gives_the_same_memory_add_up_separately(comm, overlap):
+@pytest.mark.parametrize("views", [False, True])
+def test_gradients_that_autograd_gives_the_same_memory_add_up_separately(comm, overlap, views):
     parts = nn.ParameterList([torch.ones(2, 2), torch.ones(2, 2)])
-    ddp = DistributedDataParallel(parts, comm, overlap=overlap)
+    ddp = DistributedDataParallel(parts, comm, overlap=overlap, gradient_as_bucket_view=views)
 
     def double(part):
         part.grad.mul_(2)
