@@ -1,5 +1,7 @@
 """CPU quotas limit a rank's threads as its affinity does."""
 
+from importlib import import_module
+
 import pytest
 
 from hpcdl.comm import cores, launch
@@ -36,6 +38,7 @@ def test_the_tightest_quota_of_either_version_counts(tmp_path, groups, files, ex
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize(("quota", "shared", "expected"), [(None, True, 64), (8, True, 4), (8, False, 8), (1, True, 1)])
 def test_ranks_divide_a_quota_that_they_share(comm, monkeypatch, quota, shared, expected):
+    import_module("hpcdl.comm.backoff")  # or a long wait would import it later, and it would keep the stand-ins
     for module in (launch, cores):
         monkeypatch.setattr(module, "allowed_cores", lambda: set(range(128)))
         monkeypatch.setattr(module, "cpu_quota", lambda: quota and Quota(quota, 0 if shared else comm.rank))
