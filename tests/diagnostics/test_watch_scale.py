@@ -170,6 +170,14 @@ def test_lifelines_show_all_ranks_who_has_died_without_anybody_waiting(job, monk
         assert "is gone" in each.exits.absent_member(job.channels[each.rank])
 
 
+def test_a_waiting_rank_blames_a_known_death_beyond_the_predecessors_that_it_asks(job):
+    job = job(watch.MOST_INQUIRED + 2)
+    job.watches[1]._forget()
+    job.watches[0].exits.take({"1": None})
+    job.check(0)
+    assert job.said and all("rank 1 " in text and "is gone" in text for text in job.said)
+
+
 class Network:
     """A stand-in for the client of all ranks' `Exits`, which counts connections and delivers in a random order."""
 
