@@ -285,6 +285,15 @@ def test_a_receive_from_a_rank_is_posted_at_once_beside_one_from_any_source(fres
     hpcdl.waitall(sends)
 
 
+def test_a_receive_from_any_source_holds_up_none_on_another_communicator(comm, fresh, matching):
+    work = hpcdl.irecv(np.zeros(1), comm=comm)
+    later = hpcdl.irecv(np.zeros(1), fresh.rank, fresh)
+    assert len(unposted) <= 1
+    hpcdl.send(np.ones(1), fresh.rank, fresh)
+    hpcdl.send(np.full(1, 2.0), comm.rank, comm)
+    assert hpcdl.waitall([later, work]) == [1, 2]
+
+
 def test_a_receive_from_any_source_outlives_its_communicator(comm, fresh, matching):
     work = hpcdl.irecv(np.zeros(3), comm=fresh) if comm.rank else None
     if comm.rank:
