@@ -189,7 +189,7 @@ def remove_marks(marks: Marks, received: int) -> bool:
         stop = start + MARK_BYTES
         if start < received < stop:  # the message ends inside the mark, and may equal that part
             memory[received:stop] = old[received - start :]
-        elif bytes(memory[start:stop]) == mark:
+        elif memory[start:stop].tobytes() == mark:
             is_missing |= start < received
             memory[start:stop] = old
     return is_missing
