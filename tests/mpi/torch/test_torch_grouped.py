@@ -153,9 +153,10 @@ def test_memory_that_is_in_several_batches_is_summed_once(
         random.shuffle(tensors)
         grouped_allreduce(tensors, comm) if is_blocking else grouped_iallreduce(tensors, comm).wait()
         assert weight.flatten().tolist() == [3 * number for number in range(24)]
-    tied = [torch.ones(16)] * 2  # just two batches
+    flat = torch.ones(24)
+    tied = [flat[:16], flat[8:]]  # just two batches
     grouped_allreduce(tied, comm) if is_blocking else grouped_iallreduce(tied, comm).wait()
-    assert (tied[0] == 2).all()
+    assert (flat == 2).all()
 
 
 def test_views_without_a_common_element_are_not_copied(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
