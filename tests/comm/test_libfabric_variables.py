@@ -49,6 +49,17 @@ def test_a_jobs_variables_hold_for_mpis_start_and_the_users_stay(monkeypatch, us
     assert os.environ == users
 
 
+@pytest.mark.parametrize("later", [{INTERFACE: "ib0"}, {"FI_SOCKETS_IFACE": "ib0"}])
+def test_what_a_wrapper_or_a_task_prolog_sets_stays(monkeypatch, later):
+    later = later | {PROVIDER: "efa"}
+    monkeypatch.setattr(libfabric, "removed_variables", {})
+    monkeypatch.setattr(os, "environ", libfabric.job_variables({}, "127.0.0.1") | later)
+    libfabric.choose_interface()
+    assert os.environ[INTERFACE] == "ib0"
+    libfabric.remove_job_variables()
+    assert os.environ == later
+
+
 @pytest.mark.parametrize(
     ("library", "is_wheels"),
     [

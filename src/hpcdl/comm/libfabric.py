@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from hpcdl.diagnostics.addresses import interface_toward
-
 NETMOD, PROVIDER, INTERFACE = "MPIR_CVAR_CH4_NETMOD", "FI_PROVIDER", "FI_TCP_IFACE"
-ADDED_NAMES = "_HPCDL_FOR_MPI_INIT"
-"""The names of the variables that a job has set only for MPI's start."""
+ADDED = "_HPCDL_FOR_MPI_INIT"
+"""The variables that a job has set only for MPI's start, with their values, as JSON."""
 FIRST_NODE = "_HPCDL_FIRST_NODE"
 """The address by which a job's first node reaches the others, if each rank is to name its own interface."""
 MAPS = Path("/proc/self/maps")
@@ -40,23 +39,29 @@ def job_variables(environ: Mapping[str, str], first_node: str) -> dict[str, str]
     if first_node and PROVIDER in variables and INTERFACE not in variables:
         variables[FIRST_NODE] = first_node
     added = {name: value for name, value in variables.items() if not environ.get(name)}
-    return added | {ADDED_NAMES: " ".join(added)}
+    return added | {ADDED: json.dumps(added)}
 
 
 def choose_interface() -> None:
     """Before MPI starts in a job: name the interface that leads to the first node. Each node may call it otherwise.
 
     The provider tcp would take the one that claims the highest speed, which may be a local bridge such as docker0.
+    A wrapper of Python, srun's --export or a site's TaskProlog may have named one since the job began.
     """
-    if FIRST_NODE in os.environ and (interface := interface_toward(os.environ[FIRST_NODE])):
+    if FIRST_NODE not in os.environ or os.environ.get(INTERFACE):
+        return
+    from hpcdl.diagnostics.addresses import interface_toward  # it reads the settings, whose errors the doctor explains
+
+    if interface := os.environ.get("FI_SOCKETS_IFACE") or interface_toward(os.environ[FIRST_NODE]):
         os.environ[INTERFACE] = interface
-        os.environ[ADDED_NAMES] += f" {INTERFACE}"
+        os.environ[ADDED] = json.dumps(json.loads(os.environ[ADDED]) | {INTERFACE: interface})
 
 
 def remove_job_variables() -> None:
     """Once MPI has started: leave the environment as the user had it. NCCL's plugin on AWS reads FI_PROVIDER too."""
-    for name in os.environ.pop(ADDED_NAMES, "").split():
-        removed_variables[name] = os.environ.pop(name, "")
+    for name, value in json.loads(os.environ.pop(ADDED, "{}")).items():
+        if os.environ.get(name) == value:  # else the user or the site has set it since
+            removed_variables[name] = os.environ.pop(name)
 
 
 def wheel_library() -> str:

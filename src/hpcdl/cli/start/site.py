@@ -26,6 +26,7 @@ CHECK_NCCL = """
 from hpcdl import settings
 from hpcdl.arrays import nccl
 assert settings.NCCL is not False and nccl.load()"""
+EXECUTE = "import os, sys; os.execvp(sys.argv[1], sys.argv[1:])"
 CONTAINER_REMEDY = "if PYTHON enters a container, use jobs/container.sbatch"
 
 
@@ -157,7 +158,8 @@ class Site:
     def leaves_interfaces_open(self, mpi: Mpi) -> bool:
         """Return whether neither a variable nor a file of Open MPI's selects or excludes interfaces for TCP."""
         ompi_info = self.which(f"{mpi.prefix}/bin/ompi_info") or "ompi_info"
-        output = self.run(ompi_info, "--parsable", "--param", "btl", "tcp", "--level", "9")[1]
+        command = [ompi_info, "--parsable", "--param", "btl", "tcp", "--level", "9"]
+        output = self.run(self.python, "-c", EXECUTE, *command)[1]  # a wrapper of Python may set variables
         return all(f"btl_tcp_if_{kind}:source:default" in output for kind in ("include", "exclude"))
 
     def torch_lacks_gpus(self) -> bool:
