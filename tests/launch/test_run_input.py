@@ -1,5 +1,6 @@
 """hpcdl run leaves its standard input to the program, as torchrun does, and its arguments as they are."""
 
+import hashlib
 import subprocess
 import sys
 
@@ -28,6 +29,32 @@ def test_a_sweep_keeps_the_input_that_rank_0_does_not_read(tmp_path, line):
     runs = [("0.1", b"a\n"), ("0.2", b"b\n")]
     assert output.splitlines() == [f"{[rate, ':', 'touch', 'marker']} {data}" for rate, data in runs]
     assert not (tmp_path / "marker").exists()
+
+
+ELSEWHERE = """
+import hashlib, sys
+from hpcdl.launch.torchrun import stdin
+stdin.withhold(is_rank_0_here=False)
+print(hashlib.md5(sys.stdin.buffer.read()).hexdigest())
+"""
+
+
+@pytest.mark.parametrize(
+    ("line", "lines", "stays"),
+    [
+        ("seq 3 > lines; {} < lines", 3, True),
+        ("seq 3 | {}", 3, True),
+        ("seq 50000 | {}", 50000, True),
+        ("seq 500000 | {}", 500000, False),
+    ],
+    ids=["file", "pipe", "long_pipe", "full_pipe"],
+)
+def test_a_rank_0_on_another_host_gets_a_copy_of_the_input(tmp_path, line, lines, stays):
+    command = ["bash", "-ec", line.format('{ "$0" -c "$1"; wc -l; }'), sys.executable, ELSEWHERE]
+    done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=HANG_S)
+    data = "".join(f"{number + 1}\n" for number in range(lines)).encode()
+    assert done.stdout.split() == [hashlib.md5(data).hexdigest(), str(lines * stays)], done.stderr
+    assert ("none stays" in done.stderr) != stays
 
 
 def test_an_argument_may_look_like_the_mark_of_escaped_words():
