@@ -101,10 +101,17 @@ import hpcdl, numpy
 from mpi4py import MPI
 world = MPI.COMM_WORLD
 hpcdl.allreduce(numpy.ones(3))
+window, ring = MPI.Win.Allocate(8, comm=world), world.Create_cart([2])
+file = MPI.File.Open(world, "shared", MPI.MODE_CREATE | MPI.MODE_RDWR)
 mp.start_processes(work, ("env://",), 2, start_method="fork")
 assert world.rank == 0 and MPI.COMM_SELF.allreduce(1) == 1
 calls = [world.Barrier, world.Ibarrier, world.Dup, world.recv, lambda: world.allreduce(1)]
 calls += [lambda: hpcdl.allreduce(numpy.ones(3)), lambda: dist.init_process_group("gloo")]
+calls += [window.Fence, window.Free, lambda: MPI.Win.Allocate_shared(8, comm=world), lambda: ring.neighbor_allgather(1)]
+calls += [file.Close, lambda: file.Write_at_all(0, b"x"), lambda: MPI.File.Open(world, "shared")]
+file.Write_at(0, b"x")
+MPI.File.Open(MPI.COMM_SELF, "shared").Close()
+MPI.Win.Allocate(8).Free()
 for call in calls:
     try:
         call()
@@ -112,8 +119,8 @@ for call in calls:
         print("refused" * ("Start one rank on each node" in str(error)))
 sys.exit(4)
 """
-    words, errors = run(tmp_path, main, status=4)
-    assert words == ["0:2:gloo", "1:2:gloo", *["refused"] * 7]
+    words, errors = run(tmp_path, main, status=4, UCX_LOG_LEVEL="error")  # it would warn of the open window
+    assert words == ["0:2:gloo", "1:2:gloo", *["refused"] * 14]
     assert errors.count("hpcdl:") == errors.count("stays with gloo") == 1
 
 
@@ -154,17 +161,44 @@ def test_a_rank_that_calls_spawn_alone_or_has_a_group_starts_its_own_helpers(tmp
     assert run(tmp_path, main)[0] == [f"helper:{owner}:0" for owner in owners]
 
 
-@pytest.mark.exhaustive
-def test_a_rank_does_not_wait_for_ever_for_the_first_to_call_spawn(tmp_path):
-    main = f"""
+IMPATIENT = """
+import hpcdl
 from mpi4py import MPI
-sys.modules["hpcdl.launch.spawn.surplus"].MEET_S = 0
+vars(sys.modules["hpcdl.launch.spawn.surplus"]).update(MEET_S=0, INQUIRE_S=0)
+"""
+
+
+@pytest.mark.exhaustive(but="MPI.COMM_WORLD.Barrier()")
+@pytest.mark.parametrize(
+    "call",
+    ["MPI.COMM_WORLD.Barrier()", "MPI.COMM_WORLD.allreduce(1)", "getattr(hpcdl, 'barrier')()", "count_up(0)"],
+)
+def test_a_rank_does_not_wait_in_spawn_for_a_first_rank_that_waits_for_it(tmp_path, call):
+    main = f"""{IMPATIENT}
 if MPI.COMM_WORLD.rank:
     {HELPERS}
-MPI.COMM_WORLD.Barrier()
+{call}
 """
     words, errors = run(tmp_path, main, status=1)
     assert not words and "--spawn each" in errors
+
+
+def test_a_first_rank_may_work_before_spawn_for_as_long_as_it_needs(tmp_path):
+    main = f"""{IMPATIENT}
+def is_first_blocked(node, ask=sys.modules["hpcdl.launch.spawn.surplus"].Node._is_first_blocked):
+    if not os.path.exists("working"):
+        return False
+    answer = ask(node)
+    open(f"asked{{len(os.listdir())}}", "w").close()
+    return answer
+sys.modules["hpcdl.launch.spawn.surplus"].Node._is_first_blocked = is_first_blocked
+if os.environ["RANK"] == "0":
+    os.mkdir("working")
+    while sum(name.startswith("asked") for name in os.listdir()) < 3:
+        time.sleep(0.01)
+{HELPERS}
+"""
+    assert run(tmp_path, main)[0] == ["helper:0:0"]
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from types import ClassMethodDescriptorType
 from typing import TYPE_CHECKING, Any
 
@@ -21,17 +21,22 @@ BEFORE_START = (
     "a worker of torch.multiprocessing.spawn is a new process, in which MPI has not started. Call init_process_group "
     "before hpcdl, Horovod or mpi4py, with a group that runs over hpcdl; or let the ranks work, without spawn"
 )
-COMMUNICATING = re.compile(
+OF_COMMUNICATORS = (
     r"(?i)i?(barrier|bcast|(all)?gather|scatter|alltoall|(all)?reduce|(ex)?scan|[sr]?send|recv|m?probe|dup|clone|split"
-    r"|create(?!_keyval|_errhandler|_from))"
+    r"|create(?!_keyval|_errhandler|_from)|neighbor_|sub|merge|spawn|accept|connect|disconnect)"
 )
-"""Matches the start of the names of a communicator's methods that need other ranks."""
+COMMUNICATING = dict.fromkeys(("Comm", "Intracomm", "Intercomm", "Topocomm", "Cartcomm"), OF_COMMUNICATORS) | {
+    "File": r"Open|Close|free|Sync|Preallocate|Seek_shared|Set_(size|info|view|atomicity)|\w+_(all|ordered)",
+    "Win": r"(Create|Create_dynamic|[Ff]ree)$|Allocate|Fence|Start|Wait|Set_info",
+}
+"""For each class of mpi4py, the start of the names of its methods that need other ranks."""
 FIRST_CALLS = ("Get_rank", "Get_size", "Get_attr", "Get_group", "Create_keyval")
 """The local calls with which a program, or hpcdl, begins to use MPI."""
 
 
 def refuse_communication(absent: Collection[int]) -> None:
-    """Raise in calls on communicators that have one of these ranks of the job; in mpi4py's, while it is in `absent`."""
+    """Raise in calls that need one of these ranks of the job; in mpi4py's, while it is in `absent`."""
+    from mpi4py import MPI
 
     from hpcdl.diagnostics.watch import watch
 
@@ -39,37 +44,55 @@ def refuse_communication(absent: Collection[int]) -> None:
         if any(peer.rank in absent for peer in channel.peers):
             channel.verdict = HpcdlError(AFTER_SPAWN)
 
-    def check(comm: MPI.Comm) -> None:
-        group = comm.Get_group()
-        members = group.Translate_ranks()
-        group.Free()
-        if any(rank in absent for rank in members):
+    def check(owner: Any, *arguments: Any) -> None:
+        # A method of the class, such as File.Open, has its communicator among the arguments.
+        handles = [each for each in arguments if isinstance(each, MPI.Comm)] if isinstance(owner, type) else [owner]
+        if absent and any(rank in absent for handle in handles for rank in _members(handle)):
             raise HpcdlError(AFTER_SPAWN)
 
-    _check_before(_communicating_methods(), check)
+    _check_before(communicating_methods(), check)
 
 
 def refuse_before_start() -> None:
-    """Raise in calls on communicators until MPI has started. MPI itself would end the process."""
+    """Raise in mpi4py's calls until MPI has started. MPI itself would end the process."""
     from mpi4py import MPI
 
-    def check(comm: MPI.Comm) -> None:
+    def check(*_: Any) -> None:
         if not MPI.Is_initialized():
             raise HpcdlError(BEFORE_START)
         undo()  # later calls cost nothing
 
     if not MPI.Is_initialized():
-        undo = _check_before([*_communicating_methods(), *FIRST_CALLS], check)
+        methods = communicating_methods()
+        methods[MPI.Comm] += FIRST_CALLS
+        undo = _check_before(methods, check)
 
 
-def _communicating_methods() -> list[str]:
+def communicating_methods() -> dict[type, list[str]]:
+    """Return mpi4py's classes, with the names of their methods that need other ranks."""
     from mpi4py import MPI
 
-    return [*filter(COMMUNICATING.match, dir(MPI.Intracomm))]
+    patterns = {getattr(MPI, name): re.compile(pattern) for name, pattern in COMMUNICATING.items()}
+    return {owner: [*filter(pattern.match, vars(owner))] for owner, pattern in patterns.items()}
 
 
-def _check_before(names: Collection[str], check: Callable[[MPI.Comm], None]) -> Callable[[], None]:
-    """Have these methods of all communicators call `check` first. Return a function that undoes this."""
+def _members(handle: MPI.Comm | MPI.File | MPI.Win) -> list[int]:
+    """Return the ranks of the job that share a communicator, a file or a window."""
+    from mpi4py import MPI
+
+    if not handle:  # freed
+        return []
+    groups = [handle.Get_group()]
+    if isinstance(handle, MPI.Intercomm):
+        groups.append(handle.Get_remote_group())
+    members = [rank for group in groups for rank in group.Translate_ranks()]
+    for group in groups:
+        group.Free()
+    return members
+
+
+def _check_before(methods: Mapping[type, Collection[str]], check: Callable[..., None]) -> Callable[[], None]:
+    """Have these methods call `check` first, with their object or class and their arguments. Return what undoes it."""
     from hpcdl.comm.object_reductions import wrap_methods
 
     originals = {}
@@ -77,14 +100,18 @@ def _check_before(names: Collection[str], check: Callable[[MPI.Comm], None]) -> 
     def checked(method: Any) -> Any:
         is_of_class = isinstance(method, classmethod | ClassMethodDescriptorType)
 
-        def call(comm: Any, *arguments: Any, **keywords: Any) -> Any:
-            check(comm)
-            bound = method.__get__(None, comm) if is_of_class else method.__get__(comm)
+        def call(owner: Any, *arguments: Any, **keywords: Any) -> Any:
+            check(owner, *arguments, *keywords.values())
+            bound = method.__get__(None, owner) if is_of_class else method.__get__(owner)
             return bound(*arguments, **keywords)
 
         wrapper: Any = classmethod(call) if is_of_class else call
         originals[wrapper] = method
         return wrapper
 
-    wrap_methods(names, checked)
-    return lambda: wrap_methods(names, lambda method: originals.get(method, method))
+    def wrap_all(wrap: Callable[[Any], Any]) -> None:
+        for owner, names in methods.items():
+            wrap_methods(names, wrap, [owner])
+
+    wrap_all(checked)
+    return lambda: wrap_all(lambda method: originals.get(method, method))

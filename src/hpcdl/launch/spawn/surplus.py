@@ -12,7 +12,6 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from math import inf
 from multiprocessing import util
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -21,14 +20,14 @@ from hpcdl.comm.job_report import REQUESTS
 from hpcdl.comm.waits import counts_of, waiting_for, watched
 from hpcdl.errors import HpcdlError
 from hpcdl.launch.ending import Ending
-from hpcdl.launch.spawn.refusals import AFTER_SPAWN, refuse_communication
+from hpcdl.launch.spawn.refusals import AFTER_SPAWN, communicating_methods, refuse_communication
 from hpcdl.preemption import note_request, stop_request
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 MEET_S = 30.0
-"""How long a rank waits for the first to call spawn too; or as long as it has taken itself to get there."""
+"""How long the first rank may be blocked in communication while another waits for it to call spawn too."""
 POLL_S, INQUIRE_S = 0.1, 1.0
 SPAWNED = "spawned"
 """The first rank's first message. Its second has its exit status, and the request to stop that it has had, or 0."""
@@ -46,7 +45,6 @@ class Node:
         self._variables: list[dict[str, str]] = self._comm.allgather(variables)
         self._cores: set[int] = set().union(*self._comm.allgather(allowed_cores()))
         self._pid = os.getpid()
-        self._start_time = time.monotonic()
         self._waiting: set[int] = set()
         """The surplus ranks, while they wait for this one."""
         self._has_spawned = False
@@ -57,7 +55,7 @@ class Node:
             return
         if self._world.rank == self._ranks[0]:
             self._become_parent()
-        elif self._receive(max(MEET_S, time.monotonic() - self._start_time)) == SPAWNED:
+        elif self._meet_first() == SPAWNED:
             self._stand_by()
         self._has_spawned = True
 
@@ -96,25 +94,57 @@ class Node:
         for index in range(1, len(self._ranks)):
             self._comm.isend(message, index).wait()
 
-    def _receive(self, limit_s: float) -> Any:
-        """Return the first rank's next message, or None if it has ended. Unlike MPI's wait, this takes no core."""
-        start_time = inquired_at = time.monotonic()
+    def _meet_first(self) -> Any:
+        """Return the first rank's first message, however long its work takes. Raise HpcdlError if it waits too."""
+        working_at = time.monotonic()
+
+        def check() -> None:
+            nonlocal working_at
+            if not self._is_first_blocked():
+                working_at = time.monotonic()
+            elif time.monotonic() > working_at + MEET_S:
+                raise HpcdlError(
+                    f"rank {self._world.rank} waits in torch.multiprocessing.spawn for rank {self._ranks[0]}, which "
+                    f"starts the workers of this node, but has been blocked in communication for {MEET_S:.0f} s. "
+                    "Start one rank on each node, or pass --spawn each to hpcdl run if each rank that calls spawn is "
+                    "to have its own workers"
+                )
+
+        with waiting_for(self._comm, [0], "which is to call spawn too (with --spawn each it need not)"):
+            return self._receive(check)
+
+    def _receive(self, check: Callable[[], None]) -> Any:
+        """Return the first rank's next message, or None if it has ended. Unlike MPI's wait, this takes no core.
+
+        Call `check` regularly while that rank runs.
+        """
+        inquired_at = time.monotonic()
         has_ended = False
         while not (self._comm.iprobe(0) or self._comm.iprobe(0)):  # one probe may only make progress
             if has_ended:
                 return None
-            if time.monotonic() > start_time + limit_s:
-                raise HpcdlError(
-                    f"rank {self._world.rank} has waited {limit_s:.0f} s in torch.multiprocessing.spawn for rank "
-                    f"{self._ranks[0]}, which starts the workers of this node. Start one rank on each node, or pass "
-                    "--spawn each to hpcdl run if each rank that calls spawn is to have its own workers"
-                )
             if time.monotonic() > inquired_at + INQUIRE_S:
                 has_ended = self._has_first_ended()
+                if not has_ended:
+                    check()
                 inquired_at = time.monotonic()
             time.sleep(POLL_S)
         with waiting_for(self._comm, [0], "the rank that calls spawn"):
             return self._comm.recv(source=0)
+
+    def _is_first_blocked(self) -> bool:
+        """Return whether the first rank is in a call that needs other ranks."""
+        from mpi4py import MPI
+
+        from hpcdl.diagnostics.watch import watch
+
+        answer = watch().client.query(counts_of(self._comm).peers[0], "activity")
+        if isinstance(answer, str):  # no answer: mpi4py holds the GIL in a first reduction of objects
+            return True
+        blocking = {name for name in vars(MPI.Request) if name.lower().startswith("wait")}
+        blocking = blocking.union(*communicating_methods().values())
+        is_in_mpi = not blocking.isdisjoint(answer["methods"])
+        return answer["is_waiting"] or is_in_mpi or "init_process_group" in answer["functions"]
 
     def _has_first_ended(self) -> bool:
         from hpcdl.diagnostics.watch import has_left, watch
@@ -132,7 +162,7 @@ class Node:
         with suppress(ValueError):  # not on the main thread
             for number in (*REQUESTS, signal.SIGINT):  # the first rank gets them too, and decides
                 signal.signal(number, lambda *_: None)
-        message = self._receive(inf)
+        message = self._receive(lambda: None)
         _end_children()
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError):
