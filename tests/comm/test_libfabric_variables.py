@@ -3,10 +3,12 @@
 import os
 
 import pytest
+from limits import HANG_S
 
 from hpcdl.cli.doctor.routes import about_plugin
 from hpcdl.comm import libfabric
 from hpcdl.comm.libfabric import INTERFACE, NETMOD, PROVIDER, mpich_variables
+from hpcdl.testing import run_ranks
 
 
 @pytest.mark.parametrize(
@@ -47,6 +49,14 @@ def test_a_jobs_variables_hold_for_mpis_start_and_the_users_stay(monkeypatch, us
     assert tuple(map(os.environ.get, (NETMOD, PROVIDER, INTERFACE))) == during_start
     libfabric.remove_job_variables()
     assert os.environ == users
+
+
+@pytest.mark.thorough
+def test_a_rank_has_removed_them_when_its_program_begins():
+    program = "import os; assert 'FI_PROVIDER' not in os.environ"
+    variables = libfabric.job_variables({NETMOD: "ofi"}, "")
+    done = run_ranks(1, "-m", "hpcdl.run", "-c", program, env=variables, timeout_s=HANG_S)
+    assert PROVIDER in variables and done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize("later", [{INTERFACE: "ib0"}, {"FI_SOCKETS_IFACE": "ib0"}])

@@ -217,7 +217,6 @@ for worker in workers:
 
 
 @pytest.mark.parametrize(("ending", "status"), [("75", 0), ("1 / 0", 1)], ids=["saves", "fails"])
-@pytest.mark.exhaustive(only="fails")
 def test_a_request_reaches_the_workers_and_the_status_of_all_reaches_the_job(tmp_path, ending, status):
     """Worker 1 exits with 75 at once. torch would then terminate worker 0, which still saves."""
     main = f"""
