@@ -36,9 +36,13 @@ def before_first_reduction(action: Callable[[], object]) -> None:
     wrap_methods(METHODS, wrap)
 
 
-def wrap_methods(names: Collection[str], wrap: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
-    """Replace these methods of all communicators by what `wrap` returns for each."""
-    for comm_class in MPI.Comm, MPI.Intracomm, MPI.Intercomm:
+def wrap_methods(
+    names: Collection[str],
+    wrap: Callable[[Callable[..., Any]], Callable[..., Any]],
+    classes: Collection[type] = (MPI.Comm, MPI.Intracomm, MPI.Intercomm),
+) -> None:
+    """Replace these methods of all communicators, or of other classes, by what `wrap` returns for each."""
+    for comm_class in classes:
         (namespace,) = gc.get_referents(vars(comm_class))  # an extension type refuses setattr
         namespace.update({name: wrap(namespace[name]) for name in names if name in namespace})
         ctypes.pythonapi.PyType_Modified(ctypes.py_object(comm_class))
