@@ -54,6 +54,10 @@ class ChannelCounts:
     """The number of an operation that this rank has given up, if any."""
     polls = False
     """Whether its waits poll, and so can raise `verdict`. A blocking MPI call cannot."""
+    program: ChannelCounts | None = None
+    """If a wrapper's reductions begin on this communicator, the one that the program has given to the wrapper."""
+    idle_steps = (0, 0)
+    """The number of an operation, and how many optimiser steps without a reduction have followed it."""
 
     def __init__(self) -> None:
         """Start with no pending messages, no persistent plans, and message counts of zero."""

@@ -18,18 +18,18 @@ def report_crossed(client: Client, channel: ChannelCounts, identity: Identity) -
     table = [state_text(answer) if isinstance(answer, str) else answer["last"] for answer in answers]
     rows = {row: number for number, row in enumerate(dict.fromkeys(table))}
     if channel.verdict is None:  # another rank may have been quicker
-        _fail_all(client, channel, {"rows": list(rows), "table": [rows[row] for row in table]})
+        fail_all(client, channel, {"rows": list(rows), "table": [rows[row] for row in table]})
 
 
 def report_interruption(client: Client, channel: ChannelCounts) -> None:
     """Have the ranks that wait for this one raise an error, if it has left a collective half-way."""
     if channel.interrupted and channel.verdict is None:
-        _fail_all(client, channel, {"interrupted": channel.rank, "cause": channel.cause})
+        fail_all(client, channel, {"interrupted": channel.rank, "cause": channel.cause})
 
 
 def report_lost(client: Client, channel: ChannelCounts, text: str, died: list[int]) -> None:
     """Have all ranks raise this error about a rank that has left, and learn which ranks of the job have died."""
-    _fail_all(client, channel, {"lost": text, "died": died})
+    fail_all(client, channel, {"lost": text, "died": died})
 
 
 def fail(channel: ChannelCounts, reason: Answer) -> None:
@@ -43,6 +43,12 @@ def fail(channel: ChannelCounts, reason: Answer) -> None:
             f"{name_of(channel, reason['interrupted'])} was interrupted in a collective, and enters no other on this "
             f"communicator: continue with a new one, as from comm.Dup(). The cause was {reason['cause'] or 'unknown'}"
         )
+    elif "missed" in reason:
+        channel.verdict = MismatchError(
+            f"{name_of(channel, reason['missed'])} has gone on to another collective, while other ranks wait for it to "
+            "reduce gradients: no backward() has reached the output of its DistributedDataParallel. For a batch "
+            "without targets, use output.sum() * 0 as the loss"
+        )
     else:
         table = [reason["rows"][number] for number in reason["table"]]
         channel.verdict = MismatchError(
@@ -52,7 +58,8 @@ def fail(channel: ChannelCounts, reason: Answer) -> None:
         )
 
 
-def _fail_all(client: Client, channel: ChannelCounts, reason: Answer) -> None:
+def fail_all(client: Client, channel: ChannelCounts, reason: Answer) -> None:
+    """Have all ranks raise an error where they wait on the communicator."""
     other_peers = [peer for rank, peer in enumerate(channel.peers) if rank != channel.rank]
     client.query_all(other_peers, "fail", deadline_s=TELL_S, comm=channel.key, reason=reason)
     fail(channel, reason)

@@ -90,6 +90,7 @@ def test_a_step_on_a_derivative_raises_before_the_update(comm, derivative, updat
 @pytest.mark.parametrize("derivative", [by_autograd, by_func])
 def test_updates_by_hand_on_a_derivative_raise(comm, derivative):
     model = wrapped(comm)
+    SGD(model.parameters(), 0.1).step()  # as to silence a scheduler
     with refused():
         for _ in STEPS:
             assign(model, derivative(model))
@@ -114,6 +115,26 @@ def test_a_constant_loss_raises_on_all_ranks_before_that_update_and_the_next_col
             optimizer.step()
             comm.allreduce(loss.item())
     assert (step, weights_of(model)) == (empty_step, before)
+
+
+@pytest.mark.thorough
+def test_a_constant_loss_raises_on_all_ranks_if_a_collective_comes_before_the_step(comm):
+    own = comm.Dup()  # which the error leaves unusable
+    model = wrapped(own)
+    with pytest.raises(hpcdl.MismatchError, match=r"rank 1 .* has gone on to another collective.*output.sum\(\) \* 0"):
+        loss = loss_of(model)
+        (torch.tensor(0.0, requires_grad=True) if comm.rank == 1 else loss).backward()
+        hpcdl.allreduce(loss.detach().clone(), own)
+
+
+def test_one_rank_alone_may_evaluate_and_step_without_gradients(comm, monkeypatch):
+    monkeypatch.setattr("hpcdl.diagnostics.missed_reduction.PATIENCE_S", 0.01)
+    model = wrapped(comm)
+    before = weights_of(model)
+    if comm.rank == 0:
+        loss_of(model)
+        SGD(model.parameters(), 0.1).step()
+    assert comm.allgather(weights_of(model)) == [before] * comm.size
 
 
 def test_a_constant_loss_after_a_derivative_raises_in_the_next_reduction(comm):
@@ -286,7 +307,7 @@ def a_flush_after_one_rank_has_evaluated(model, optimizer, comm):
         if comm.rank == 0:
             loss_of(model.train(is_training))
         optimizer.step()
-    comm.Barrier()
+        comm.Barrier()
 
 
 def a_flush_after_join(model, optimizer, comm):

@@ -212,7 +212,7 @@ def test_half_steps_keep_the_ranks_equal_and_with_synchronize_follow_one_process
     assert same(comm, flat(ours))
     if synchronizes:
         assert_follows(comm, ours, one)
-    assert not messages()
+    assert {"call optimizer.synchronize()" in each for each in messages()} == (set() if synchronizes else {True})
 
 
 def test_a_half_step_raises_if_the_program_synchronizes_only_its_first_pass(comm, wrap):
@@ -230,11 +230,17 @@ def test_a_half_step_raises_if_the_program_synchronizes_only_its_first_pass(comm
     assert same(comm, flat(model))
 
 
-def test_a_step_that_uses_gradients_before_its_closure_raises(comm, wrap):
+def test_a_step_that_uses_gradients_before_its_closure_warns_and_only_a_real_drift_raises(comm, wrap, messages):
     model = network()
     optimizer = wrap(Sharp(model.parameters()))
     train(model, lambda step: data(step, comm.rank), lambda again: (optimizer.synchronize(), optimizer.step(again)))
-    with pytest.raises(MismatchError, match=r"before its closure, call synchronize\(\) first"):
+    assert not messages()
+    train(model, lambda step: data(step, comm.rank), optimizer.step, steps=1)
+    assert ["Sharp.step() has used this rank's unreduced gradients" in each for each in messages()] == [True]
+    assert same(comm, flat(model))
+    for p in model.parameters():
+        p.data += comm.rank
+    with pytest.raises(MismatchError, match="do not have the same parameters"):
         train(model, lambda step: data(step, comm.rank), optimizer.step, steps=1)
 
 
@@ -249,7 +255,7 @@ def test_a_step_that_ignores_its_closure_raises_unless_the_gradients_are_reduced
 
 @pytest.mark.parametrize("steps_before", [0, 2])
 @pytest.mark.parametrize("update", ["by hand", "by hand on zeros", "second optimizer"])
-def test_updates_without_any_step_raise_within_four_passes(comm, wrap, steps_before, update):
+def test_updates_without_any_step_warn_within_four_passes_unless_a_local_phase_begins(comm, wrap, messages, steps_before, update):
     model = network()
     optimizer = wrap(SGD(model.parameters(), 0.05))
     train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step(), steps_before)
@@ -264,8 +270,19 @@ def test_updates_without_any_step_raise_within_four_passes(comm, wrap, steps_bef
             for p in model.parameters():
                 p.data.sub_(0.05 * p.grad)
 
-    with pytest.raises(HpcdlError, match=r"were not reduced.*skip_synchronize"):
-        local_steps()
+    local_steps()
+    is_local_phase = update == "second optimizer" and steps_before
+    assert ["were not reduced" in each for each in messages()] == ([] if is_local_phase else [True])
+
+
+def test_backward_passes_on_many_loaded_checkpoints_are_quiet(comm, wrap, messages):
+    model = network()
+    optimizer = wrap(SGD(model.parameters(), 0.05))
+    for seed in range(6):
+        model.load_state_dict(network(seed).state_dict())
+        train(model, lambda step: data(step, comm.rank), lambda _: None, steps=1)
+    optimizer.step()
+    assert not messages()
 
 
 def test_local_steps_are_allowed_under_skip_synchronize(comm, wrap, messages):

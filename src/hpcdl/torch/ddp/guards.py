@@ -24,7 +24,7 @@ from hpcdl.torch.private import accumulates_into, in_transform, outside_modes, r
 from hpcdl.uncompiled import never_compiled, never_traced
 
 MOST_UPDATES = 2
-"""After this many updates of a parameter without a reduction there is an error. One may be a loaded checkpoint."""
+"""After this many updates of a parameter without a reduction they are reported. One may be a loaded checkpoint."""
 
 _watches: dict[int, weakref.ref[ReductionWatch]] = {}
 """Of the wrappers with several ranks. Every step reads this, and a WeakSet is slow to iterate."""
@@ -177,7 +177,8 @@ class ReductionWatch:
         """Raise if the optimiser trains this wrapper, and its step would be another one on another rank.
 
         No rank can know that by itself: all may step without gradients, or on ones that they have averaged. So a step
-        that has gradients, or follows a forward pass that has come to nothing, is a collective call.
+        that has gradients is a collective call. One that follows a forward pass that has come to nothing joins the
+        other ranks' reduction, if they wait in one.
         """
         groups = optimizer.param_groups
         parameters = [each for group in groups for each in group["params"] if id(each) in reducer.index_of]
@@ -201,14 +202,16 @@ class ReductionWatch:
         reducer.idle_steps += 1
         has_missed = not is_local and self.requested_at > last_step
         reducer.has_missed |= has_missed
+        if any(each.grad is not None for each in parameters):
+            self._samples.clear()  # they change by this step, and not by hand
         # One rank alone may evaluate or take a derivative. If it has missed a reduction, the next one shows that.
-        if gradients or (has_missed and self.is_training and not self.is_differentiated):
+        if gradients or _is_awaited(reducer, asks=has_missed and self.is_training and not self.is_differentiated):
             reducer.exchange_status(Status(stepping=True, gradients=gradients))
 
     def on_derivative(self, reducer: Reducer) -> None:
         """Note a pass that only takes a derivative, and now and then look for updates that no optimiser has made."""
         self.is_differentiated = True
-        if not (self.requested_at and self.is_training and id(self) in _watches) or reducer.idle_steps:
+        if not (self.requested_at and self.is_training and id(self) in _watches):
             return
         self._derivatives += 1
         if self._derivatives < self._interval:
@@ -223,7 +226,7 @@ class ReductionWatch:
         """Raise if the parameters keep changing without a reduction. Writes through `.data` show only in the values."""
         wrapped = self._wrapped()
         if wrapped and not self._sampled_at:
-            handle = wrapped.module.register_load_state_dict_pre_hook(_OnLoad(self._samples.clear))  # type: ignore[no-untyped-call]
+            handle = wrapped.module.register_load_state_dict_pre_hook(OnLoad(self._samples.clear))  # type: ignore[no-untyped-call]
             weakref.finalize(self, handle.remove).atexit = False
         if any(each.reduced_at > self._sampled_at for each in reducers_of(*parameters)):
             self._samples.clear()
@@ -234,7 +237,7 @@ class ReductionWatch:
             raise HpcdlError(UNREDUCED_STEP)
 
 
-class _OnLoad:
+class OnLoad:
     """A module's hook for `load_state_dict`. In a pickle of the module it does nothing, and needs no hpcdl."""
 
     def __init__(self, action: Callable[[], object]) -> None:
@@ -245,6 +248,16 @@ class _OnLoad:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return getattr, ("", "format")  # which takes any arguments
+
+
+def _is_awaited(reducer: Reducer, *, asks: bool) -> bool:
+    """Count a step without gradients. If it `asks`, return whether another rank waits in a reduction instead."""
+    from hpcdl.comm.channel import channel
+    from hpcdl.diagnostics import missed_reduction, watch
+
+    control = channel(reducer.control_comm)
+    missed_reduction.count_idle_step(control)
+    return asks and missed_reduction.is_awaited(watch.watch().client, control)
 
 
 def _checksum_of_gradients(parameters: list[Tensor]) -> int:
@@ -304,7 +317,7 @@ def _before_step(optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
 
 
 def with_gradients(args: Any, kwargs: Any, callback: Callable[[Any], Any]) -> tuple[Any, Any] | None:
-    """In a step pre-hook, call `then(loss)` once the gradients exist: after each call of the closure, or else now.
+    """In a step pre-hook, call `callback(loss)` once the gradients exist: after each call of the closure, or else now.
 
     Returns what the hook must return. The optimiser gets the result of `callback` as the loss.
     """

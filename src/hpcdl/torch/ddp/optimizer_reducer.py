@@ -10,17 +10,20 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from torch import Tensor
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 import hpcdl
-from hpcdl.errors import HpcdlError, MismatchError, in_step
+from hpcdl.errors import MismatchError, in_step
+from hpcdl.logs import warn
 from hpcdl.torch.checksums import checksum
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.gradients import can_take_result
-from hpcdl.torch.ddp.guards import MOST_UPDATES
+from hpcdl.torch.ddp.guards import MOST_UPDATES, OnLoad, listen
 from hpcdl.torch.ddp.optimizer_overlap import EarlyReduction
 from hpcdl.torch.ddp.reducer import Reducer, is_wrapped, reducers_of
 from hpcdl.torch.ddp.status import GlobalStatus, Status
+from hpcdl.torch.instances import live_instances
 from hpcdl.torch.objects import NamedTensors
 from hpcdl.uncompiled import never_compiled
 
@@ -220,10 +223,11 @@ class StepReducer(Reducer):
 
 
 class UpdateWatch:
-    """Raises if backward passes, updates and cleared gradients alternate, but a DistributedOptimizer never reduces.
+    """Warns once if backward passes, updates and cleared gradients alternate, but a DistributedOptimizer never reduces.
 
     It looks at one parameter per pass, and only once there are more passes than the last step had. Values are compared,
-    since fused optimisers and writes through `.data` leave the version counters alone.
+    since fused optimisers and writes through `.data` leave the version counters alone. It does not raise, as the local
+    steps of Reptile look the same until their outer step.
     """
 
     def __init__(self, parameters: int, *, is_on: bool) -> None:
@@ -232,6 +236,9 @@ class UpdateWatch:
         self._gradients_per_step: float = parameters if is_on else inf
         self.limit = self._gradients_per_step
         """The caller calls `check` when `gradients` exceeds this."""
+        self._has_stepped = False
+        self._sees_loads: set[int] = set()
+        """The ids of the parameters whose modules report `load_state_dict`."""
         self._observations: dict[int, tuple[int, int, int]] = {}
         """By the id of a parameter: its checksum, the reductions of it so far, and the updates since the last one."""
 
@@ -241,6 +248,7 @@ class UpdateWatch:
             self._gradients_per_step = self.gradients
         self.gradients = 0
         self.limit = self._gradients_per_step
+        self._has_stepped = True
         self.forget()
 
     def forget(self) -> None:
@@ -257,14 +265,37 @@ class UpdateWatch:
         old_value, reductions_before, updates = self._observations.get(id(parameter), (value, reductions, 0))
         updates = updates + (value != old_value) if reductions == reductions_before else 0
         self._observations[id(parameter)] = value, reductions, updates
+        if updates and self._has_stepped:
+            listen(self)
+        if updates == 1 and id(parameter) not in self._sees_loads:
+            self._watch_loads(parameter)
         if updates >= MOST_UPDATES:
-            self.forget()
-            raise HpcdlError(
+            self._gradients_per_step = inf
+            self.limit = inf
+            warn(
                 f"{name} has changed {updates} times between backward passes without a step() of its "
-                "DistributedOptimizer, so the gradients of those passes were not reduced, and the ranks' models drift "
-                f"apart: {SYNCHRONIZE}. If these are meant to be local steps, as in Reptile, run them under "
-                "`with optimizer.skip_synchronize():`"
+                "DistributedOptimizer, so the gradients of those passes were not reduced. If these are local steps, as "
+                "in Reptile, run them under `with optimizer.skip_synchronize():`. Otherwise the ranks' models drift "
+                f"apart: {SYNCHRONIZE}"
             )
+
+    def before_update(self, _: Optimizer) -> None:
+        """Another optimiser steps. As ours has worked before, that is a phase of local training, and no fault."""
+        self.forget()
+
+    def _watch_loads(self, parameter: Tensor) -> None:
+        """Excuse the changes that `load_state_dict` makes to this parameter from now on."""
+        self._sees_loads.add(id(parameter))
+        for module in live_instances(nn.Module):
+            if any(each is parameter for each in vars(module).get("_parameters", {}).values()):
+                hook = OnLoad(partial(UpdateWatch._on_load, weakref.ref(self)))
+                handle = module.register_load_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
+                weakref.finalize(self, handle.remove).atexit = False
+
+    @staticmethod
+    def _on_load(reference: weakref.ref[UpdateWatch]) -> None:
+        if self := reference():
+            self.forget()
 
 
 class Skips:

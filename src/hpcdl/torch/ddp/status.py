@@ -122,6 +122,14 @@ class StatusExchange:
         self._version: int | None = None
         """The version counter of the parameter that is compared next, as it was at the last exchange."""
         self._early_sample: _EarlySample | None = None
+        self._held_sample: Tensor | None = None
+
+    def sample_now(self) -> None:
+        """Have the next exchange compare the parameters as they are now, whatever happens to them until then."""
+        if self._named_parameters:
+            turn, index = divmod(self._count, len(self._named_parameters))
+            _, parameter = self._named_parameters[index]
+            self._held_sample = _sample_of(parameter, turn).to("cpu", copy=True)
 
     def sample_early(self) -> None:
         """Set aside the next sample if it lies on this thread's GPU. Call it as a backward pass that reduces begins.
@@ -148,6 +156,7 @@ class StatusExchange:
         if compare_parameters and self._named_parameters:
             self._sample(status, index, turn)
         self._early_sample = None
+        self._held_sample = None
         # The maximum of the negated fields gives their minimum in the same all-reduce.
         scalars = _fields_of(status)
         negated = [ABSENT if each == ABSENT else -each for each in scalars]
@@ -179,7 +188,9 @@ class StatusExchange:
         if status.reduces:
             early = self._early_sample
             is_current = early is not None and early.version == version(parameter)
-            values = _download(early) if early and is_current else _sample_of(parameter, turn).cpu()
+            values = self._held_sample
+            if values is None:
+                values = _download(early) if early and is_current else _sample_of(parameter, turn).cpu()
             status.sample = crc32(lent(values).data)
             if self._version == version(parameter):
                 status.kept_by = self._comm.rank
@@ -228,7 +239,7 @@ def _diverged(name: str, updated_by: int, kept_by: int) -> str:
         f"{problem}. {passes}. If parameters, or the optimiser's state or options, were changed or loaded on some "
         "ranks only, call broadcast_parameters and broadcast_optimizer_state. Give a scheduler the same loss on all "
         "ranks, and step it outside join(). An optimiser in backward uses unreduced gradients: update after backward. "
-        "If a DistributedOptimizer uses its gradients before step() or before its closure, call synchronize() first. "
+        "If a DistributedOptimizer uses its gradients before step(), call synchronize() first. "
         "If processors only round differently, "
         "or if each rank perturbs its weights between two passes and restores them, as in sharpness-aware training, "
         "pass compare_parameters=False"

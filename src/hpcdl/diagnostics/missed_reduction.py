@@ -1,0 +1,87 @@
+"""Finds a rank that has missed a reduction of gradients, as by a constant loss, while the others wait in it.
+
+No collective can ask for that: in a sound program the other ranks may be in any other call.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import traceback
+
+from hpcdl.diagnostics.client import Client
+from hpcdl.diagnostics.counts import ChannelCounts, has_entered
+from hpcdl.diagnostics.deadlock import fail_all
+from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, RUN, WAITS, Operation, in_flight, thread_frames
+from hpcdl.diagnostics.server import Answer
+
+MOST_ASKED = 8
+"""How many of the next ranks an idle one asks."""
+PATIENCE_S = 30.0
+"""How long it waits for them. They may never come, if it steps alone."""
+FIRST_NAP_S = 2e-4
+LAST_NAP_S = 0.1
+
+
+def count_idle_step(channel: ChannelCounts) -> None:
+    """Note an optimiser's step that has had no reduction, and needs none if all ranks take it."""
+    number, steps = channel.idle_steps
+    channel.idle_steps = channel.last_number, steps + 1 if number == channel.last_number else 1
+
+
+def is_awaited(client: Client, channel: ChannelCounts) -> bool:
+    """After `count_idle_step`, return whether another rank has begun the next collective without taking that step.
+
+    It waits until one has, or until those that it asks have taken the step too.
+    """
+    size = len(channel.peers)
+    undecided = [channel.peers[(channel.rank + distance) % size] for distance in range(1, min(size, MOST_ASKED + 1))]
+    deadline = time.monotonic() + PATIENCE_S
+    nap_s = FIRST_NAP_S
+    while time.monotonic() < deadline:
+        answers = client.query_all(undecided, "idle", comm=channel.key)
+        behind = [
+            (peer, answer["number"])
+            for peer, answer in zip(undecided, answers, strict=True)
+            if isinstance(answer, dict) and "steps" in answer and tuple(answer["steps"]) < channel.idle_steps
+        ]
+        if not behind:
+            return False
+        if any(number > channel.last_number for _, number in behind):
+            return True
+        undecided = [peer for peer, _ in behind]
+        time.sleep(nap_s)
+        nap_s = min(2 * nap_s, LAST_NAP_S)
+    return False
+
+
+def progress(channel: ChannelCounts) -> Answer:
+    """Return this rank's idle steps and last collective, and the program's collective that its main thread waits in."""
+    program = channel.program
+    waits = [each for each in in_flight() if program and each[WAITS] and each[ABOUT].comm == program.key]
+    return {
+        "number": channel.last_number,
+        "steps": channel.idle_steps,
+        "blocked_in": [waits[0][NUMBER], waits[0][RUN]] if waits and _is_main_thread_in_a_call() else None,
+    }
+
+
+def _is_main_thread_in_a_call() -> bool:
+    """Return whether it is inside a collective. If another thread waits in one, this rank can still go on."""
+    innermost = thread_frames().get(threading.main_thread().ident or 0)
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(innermost)] if innermost else []
+    return any(module.startswith(("hpcdl.api", "hpcdl.runtime")) for module in modules)
+
+
+def check_peer(client: Client, channel: ChannelCounts, operation: Operation, rank: int) -> None:
+    """Have all ranks raise if `rank` has not entered this operation, and waits for this one in the program's call."""
+    program = channel.program
+    if program is None or operation[RUN] or channel.verdict is not None:
+        return
+    answer = client.query(channel.peers[rank], "idle", comm=channel.key)
+    if not isinstance(answer, dict) or not answer.get("blocked_in") or answer["number"] >= operation[NUMBER]:
+        return
+    number, run = answer["blocked_in"]
+    if not operation[ENDED] and not has_entered(program.last_number, program.plan_runs().get(number), number, run):
+        for each in program, channel:
+            fail_all(client, each, {"missed": rank})
