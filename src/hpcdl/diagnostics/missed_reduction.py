@@ -40,16 +40,15 @@ def is_awaited(client: Client, channel: ChannelCounts) -> bool:
     nap_s = FIRST_NAP_S
     while time.monotonic() < deadline:
         answers = client.query_all(undecided, "idle", comm=channel.key)
-        behind = [
-            (peer, answer["number"])
-            for peer, answer in zip(undecided, answers, strict=True)
-            if isinstance(answer, dict) and "steps" in answer and tuple(answer["steps"]) < channel.idle_steps
-        ]
+        behind = []
+        for peer, answer in zip(undecided, answers, strict=True):
+            if isinstance(answer, dict) and "steps" in answer and tuple(answer["steps"]) < channel.idle_steps:
+                if answer["number"] > channel.last_number:
+                    return True
+                behind.append(peer)
         if not behind:
             return False
-        if any(number > channel.last_number for _, number in behind):
-            return True
-        undecided = [peer for peer, _ in behind]
+        undecided = behind
         time.sleep(nap_s)
         nap_s = min(2 * nap_s, LAST_NAP_S)
     return False
@@ -58,18 +57,27 @@ def is_awaited(client: Client, channel: ChannelCounts) -> bool:
 def progress(channel: ChannelCounts) -> Answer:
     """Return this rank's idle steps and last collective, and the program's collective that its main thread waits in."""
     program = channel.program
-    waits = [each for each in in_flight() if program and each[WAITS] and each[ABOUT].comm == program.key]
     return {
         "number": channel.last_number,
         "steps": channel.idle_steps,
-        "blocked_in": [waits[0][NUMBER], waits[0][RUN]] if waits and _is_main_thread_in_a_call() else None,
+        "blocked_in": _blocking_call(program) if program else None,
     }
+
+
+def _blocking_call(channel: ChannelCounts) -> tuple[int, int] | None:
+    """Return the number and the run of the collective on this communicator that the main thread waits in, if any."""
+    for operation in in_flight():
+        if operation[WAITS] and operation[ABOUT].comm == channel.key and _is_main_thread_in_a_call():
+            return operation[NUMBER], operation[RUN]
+    return None
 
 
 def _is_main_thread_in_a_call() -> bool:
     """Return whether it is inside a collective. If another thread waits in one, this rank can still go on."""
     innermost = thread_frames().get(threading.main_thread().ident or 0)
-    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(innermost)] if innermost else []
+    if innermost is None:
+        return False
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(innermost)]
     return any(module.startswith(("hpcdl.api", "hpcdl.runtime")) for module in modules)
 
 

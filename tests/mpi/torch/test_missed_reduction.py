@@ -121,10 +121,14 @@ def test_a_constant_loss_raises_on_all_ranks_before_that_update_and_the_next_col
 def test_a_constant_loss_raises_on_all_ranks_if_a_collective_comes_before_the_step(comm):
     own = comm.Dup()  # which the error leaves unusable
     model = wrapped(own)
-    with pytest.raises(hpcdl.MismatchError, match=r"rank 1 .* has gone on to another collective.*output.sum\(\) \* 0"):
-        loss = loss_of(model)
+    loss = loss_of(model)
+
+    def backward_and_metric():
         (torch.tensor(0.0, requires_grad=True) if comm.rank == 1 else loss).backward()
         hpcdl.allreduce(loss.detach().clone(), own)
+
+    with pytest.raises(hpcdl.MismatchError, match=r"rank 1 .* has gone on to another collective.*output.sum\(\) \* 0"):
+        backward_and_metric()
 
 
 def test_one_rank_alone_may_evaluate_and_step_without_gradients(comm, monkeypatch):

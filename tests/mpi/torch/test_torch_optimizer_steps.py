@@ -255,7 +255,7 @@ def test_a_step_that_ignores_its_closure_raises_unless_the_gradients_are_reduced
 
 @pytest.mark.parametrize("steps_before", [0, 2])
 @pytest.mark.parametrize("update", ["by hand", "by hand on zeros", "second optimizer"])
-def test_updates_without_any_step_warn_within_four_passes_unless_a_local_phase_begins(comm, wrap, messages, steps_before, update):
+def test_updates_without_any_step_warn_unless_a_local_phase_begins(comm, wrap, messages, steps_before, update):
     model = network()
     optimizer = wrap(SGD(model.parameters(), 0.05))
     train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step(), steps_before)

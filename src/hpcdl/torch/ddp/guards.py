@@ -205,7 +205,8 @@ class ReductionWatch:
         if any(each.grad is not None for each in parameters):
             self._samples.clear()  # they change by this step, and not by hand
         # One rank alone may evaluate or take a derivative. If it has missed a reduction, the next one shows that.
-        if gradients or _is_awaited(reducer, asks=has_missed and self.is_training and not self.is_differentiated):
+        may_be_awaited = has_missed and self.is_training and not self.is_differentiated
+        if gradients or _is_awaited(reducer, asks=may_be_awaited):
             reducer.exchange_status(Status(stepping=True, gradients=gradients))
 
     def on_derivative(self, reducer: Reducer) -> None:
