@@ -3,6 +3,7 @@
 import copy
 import random
 from contextlib import nullcontext
+from dataclasses import replace
 
 import pytest
 from pretended import on_nodes
@@ -83,6 +84,15 @@ def test_kept_gradients_stay_those_of_their_step(comm, route, layout):
     torch.testing.assert_close(kept, expected)
 
 
+def test_one_tensor_as_the_gradient_of_two_parameters_gives_each_its_own_mean(comm):
+    first, second = nn.Parameter(torch.zeros(1)), nn.Parameter(torch.zeros(1))
+    optimizer = DistributedOptimizer(SGD([first, second], 1), comm=comm)
+    first.grad = torch.ones(1)
+    second.grad = torch.full((1,), 3.0) if comm.rank else first.grad
+    optimizer.step()
+    assert (first.item(), second.item()) == (-1, -2)
+
+
 def test_a_kept_gradient_of_a_sparse_embedding_stays_too(comm):
     table = nn.Embedding(4, 1, sparse=True)
     optimizer = DistributedOptimizer(SGD(table.parameters(), 0), comm=comm, compare_parameters=False)
@@ -96,7 +106,7 @@ def test_a_kept_gradient_of_a_sparse_embedding_stays_too(comm):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("user", ["none", "optimizer", "callback", "hook"])
+@pytest.mark.parametrize("user", ["none", "optimizer", "callback", "hook", "scheduler"])
 def test_the_trainer_uses_views_only_if_no_code_of_the_user_can_keep_a_gradient(comm, user):
     model, kept = network().float(), []
 
@@ -122,6 +132,8 @@ def test_the_trainer_uses_views_only_if_no_code_of_the_user_can_keep_a_gradient(
     task = Task(
         "kept", lambda: model, torch.utils.data.TensorDataset(*data), loss=loss, optimizer=lambda p: kind(p, 0.1)
     )
+    if user == "scheduler":
+        task = replace(task, scheduler=lambda optimizer, *_: torch.optim.lr_scheduler.StepLR(optimizer, 1))
     config = TrainConfig(recipe=Recipe(max_steps=3), batch_size=4)
     fit(task, config, comm, callbacks=[Watching()] * (user == "callback"))
     assert len(kept) == 3 * (user in ("optimizer", "callback"))
