@@ -20,6 +20,7 @@ def test_only_a_deadlock_is_an_error(monkeypatch, peer_number, blocked_in, ended
     program = ChannelCounts()
     program.last_number = 7
     control = ChannelCounts()
+    control.key = "control"
     control.program = program
     control.peers = [None, None]
     client = SimpleNamespace(query=lambda *_, **__: {"number": peer_number, "blocked_in": blocked_in})

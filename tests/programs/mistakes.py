@@ -224,9 +224,7 @@ MISTAKES = {
         "wrapper", "scale.fill_(step)", "scale.fill_(step * (rank == 0))", "different values of the buffer scale"
     ),
     "an unseeded model": Mistake("optimizer", "torch.manual_seed(0)", "", DRIFTED),
-    "an update by hand": Mistake(
-        "optimizer", "optimizer.synchronize()", "", "without a step() of its", status=0, times=2
-    ),
+    "an update by hand": Mistake("optimizer", "optimizer.synchronize()", "", "without a step() of its"),
     "a sum into a saved tensor": Mistake("optimizer", ".detach().clone()", ".detach()", "inplace operation"),
     "a Dice loss": Mistake(
         "fit", "(guess - y).square().mean()", DICE, "warning: the loss of a small batch is", status=0, times=2

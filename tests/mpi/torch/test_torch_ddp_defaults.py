@@ -88,7 +88,7 @@ def test_one_tensor_as_the_gradient_of_two_parameters_gives_each_its_own_mean(co
     first, second = nn.Parameter(torch.zeros(1)), nn.Parameter(torch.zeros(1))
     optimizer = DistributedOptimizer(SGD([first, second], 1), comm=comm)
     first.grad = torch.ones(1)
-    second.grad = torch.full((1,), 3.0) if comm.rank else first.grad
+    second.grad = torch.full((1,), 3.0) if comm.rank else first.grad.detach()
     optimizer.step()
     assert (first.item(), second.item()) == (-1, -2)
 
