@@ -189,7 +189,7 @@ def remove_marks(marks: Marks, received: int) -> bool:
         stop = start + MARK_BYTES
         if start < received < stop:  # the message ends inside the mark, and may equal that part
             memory[received:stop] = old[received - start :]
-        elif memory[start:stop].tobytes() == mark:
+        elif bytes(memory[start:stop]) == mark:
             is_missing |= start < received
             memory[start:stop] = old
     return is_missing
