@@ -183,15 +183,15 @@ def remove_marks(marks: Marks, received: int) -> bool:
     memory, length, mark, old_ends = marks
     if received == length and mark not in swap_ends(memory, length, None):
         return False
-    memory = MPI.buffer(memory)
+    view: Any = MPI.buffer(memory)
     is_missing = False
     for start, old in (0, old_ends[:MARK_BYTES]), (length - MARK_BYTES, old_ends[MARK_BYTES:]):
         stop = start + MARK_BYTES
         if start < received < stop:  # the message ends inside the mark, and may equal that part
-            memory[received:stop] = old[received - start :]
-        elif bytes(memory[start:stop]) == mark:
+            view[received:stop] = old[received - start :]
+        elif view[start:stop].tobytes() == mark:
             is_missing |= start < received
-            memory[start:stop] = old
+            view[start:stop] = old
     return is_missing
 
 
