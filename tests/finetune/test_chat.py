@@ -19,7 +19,7 @@ import torch  # noqa: E402
 from transformers import AutoModelForCausalLM, AutoTokenizer  # noqa: E402
 
 from hpcdl.data import DataError  # noqa: E402
-from hpcdl.tasks import answers, finetune  # noqa: E402
+from hpcdl.tasks import answers, finetune, legacy_encoding  # noqa: E402
 from hpcdl.train import Task, read  # noqa: E402
 
 pytestmark = pytest.mark.thorough
@@ -100,7 +100,7 @@ def test_the_answers_are_found_in_other_templates(name, tiny):
         return tokenizer.apply_chat_template(messages, chat_template=template, tokenize=False, **options)
 
     whole = render(chat)
-    found = [whole[start:end] for start, end in answers.answer_spans(render, chat, [1, 3, 5], whole)]
+    found = [whole[start:end] for start, end in legacy_encoding.answer_spans(render, chat, [1, 3, 5], whole)]
     end = {"llama3": "<|eot_id|>", "gemma": "<end_of_turn>", "phi3": "<|end|>"}.get(name, "<|im_end|>")
     for text, answer in zip(found, chat[1::2], strict=True):
         said, ended, _ = text.rpartition("</think>")[2].partition(end)
