@@ -15,6 +15,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch import autograd, func, nn  # noqa: E402
 from torch.optim import SGD, Adam  # noqa: E402
 
+from hpcdl.compress import Compression, TopK  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -433,13 +434,16 @@ def test_each_of_two_optimizers_may_use_one_reduction(comm):
 
 
 @pytest.mark.thorough
-def test_a_compiled_optimizer_keeps_its_one_graph(comm):
+@pytest.mark.parametrize("is_compressed", [False, True])
+def test_a_compiled_optimizer_keeps_its_one_graph(comm, is_compressed):
     class Plain(torch.optim.Optimizer):
         def step(self):
             for parameter in self.param_groups[0]["params"]:
                 parameter.detach().sub_(parameter.grad)
 
     model = wrapped(comm)
+    if is_compressed:
+        Compression(model, TopK(0.5))
     optimizer = Plain(model.parameters(), {})
     graphs = []
     step = torch.compile(optimizer.step, fullgraph=True, backend=lambda graph, _: graphs.append(graph) or graph)
