@@ -55,10 +55,18 @@ PyObject *fingerprint(PyObject *Py_UNUSED(module), PyObject *arrays) {
     return is_left_to_python() ? Py_NewRef(Py_None) : NULL;
 }
 
-bool is_unmoved(PyObject *guard) {
+/* The guard is a list of some arrays and their earlier fingerprint. False may set an error. */
+static bool is_unmoved(PyObject *guard) {
     if (!PyList_Check(guard) || PyList_GET_SIZE(guard) != 2) return false;
     PyObject *arrays = PyList_GET_ITEM(guard, 0), *expected = PyList_GET_ITEM(guard, 1);
     uint64_t sum = 1;
     return PyTuple_Check(arrays) && PyLong_Check(expected) && add_items(&sum, arrays, true) &&
            sum == PyLong_AsUnsignedLongLongMask(expected);
+}
+
+PyObject *shortcut_plan(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    if (count != 5 || !PyTuple_Check(args[0]) || PyTuple_GET_SIZE(args[0]) != 5)
+        return PyErr_Format(PyExc_TypeError, "shortcut_plan takes a bound call, its description, number and run, and nanoseconds");
+    if (array_type && is_unmoved(PyTuple_GET_ITEM(args[0], 4))) return start_plan(args);
+    return is_left_to_python() ? Py_NewRef(Py_None) : NULL;
 }

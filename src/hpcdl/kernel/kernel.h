@@ -202,11 +202,6 @@ void remember(Entry);
 PyObject *as_operation(Entry);
 PyObject *remembered(PyObject *module, PyObject *args);
 
-/* ---- fingerprint.c */
-
-PyObject *fingerprint(PyObject *module, PyObject *arrays);
-bool is_unmoved(PyObject *guard); /* a list of those arrays and their earlier fingerprint; false may set an error */
-
 /* ---- shortcut.c */
 
 enum { MARK, IS_LAZY, EXCHANGE, DTYPES, TENSOR_FIELDS }; /* of arrays/torch.py's TensorType */
@@ -233,6 +228,11 @@ PyObject *forget_shortcuts(PyObject *module, PyObject *args);
 PyObject *shortcut(PyObject *module, PyObject *const *args, Py_ssize_t count);
 PyObject *shortcut_for(PyObject *module, PyObject *const *args, Py_ssize_t count);
 PyObject *shortcut_check(PyObject *module, PyObject *const *args, Py_ssize_t count);
+PyObject *start_plan(PyObject *const *args); /* those of shortcut_plan, which has checked them */
+
+/* ---- fingerprint.c */
+
+PyObject *fingerprint(PyObject *module, PyObject *arrays);
 PyObject *shortcut_plan(PyObject *module, PyObject *const *args, Py_ssize_t count);
 
 /* ---- counts.c, and the files of exchange.h */

@@ -361,14 +361,11 @@ PyObject *shortcut_check(PyObject *Py_UNUSED(module), PyObject *const *args, Py_
     return conclude(result, owned, begun);
 }
 
-PyObject *shortcut_plan(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
-    if (count != 5 || !get_frame || !PyTuple_Check(args[0]) || PyTuple_GET_SIZE(args[0]) != 5)
-        return PyErr_Format(PyExc_TypeError, "shortcut_plan takes a bound call, its description, number and run, and nanoseconds");
+PyObject *start_plan(PyObject *const *args) {
     PyObject *owned[6] = {0}, **bound = PySequence_Fast_ITEMS(args[0]);
     Call call = {(Port *)bound[0], args[0], bound[1], args[1], Py_None, bound[2], .tag = PyLong_AsLong(bound[3]),
                  .number = PyLong_AsLongLong(args[2]), .run = PyLong_AsLongLong(args[3]), .patience_ns = PyLong_AsLongLong(args[4])};
     bool begun = false;
-    bool can_start = !PyErr_Occurred() && Py_IS_TYPE(bound[0], &PortType) && is_unmoved(bound[4]);
-    PyObject *result = can_start ? start(&call, owned, &begun) : NULL;
+    PyObject *result = !get_frame || PyErr_Occurred() || !Py_IS_TYPE(bound[0], &PortType) ? NULL : start(&call, owned, &begun);
     return conclude(result, owned, begun);
 }
