@@ -154,6 +154,7 @@ PROGRAMS = {
         rank = dist.get_rank()
         dist.barrier()
         assert ase.parallel.world.size == 1
+        dist.all_reduce(torch.ones(1))
         """,
         "mpiexec -n 2 python -m hpcdl.run program.py",
         f"{REPLACED}\n",
