@@ -21,6 +21,8 @@ JOB = {"SLURM_JOB_NAME": "mine", "SLURM_JOB_ID": "7", "SLURM_TASKS_PER_NODE": "2
 ARRAY = {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"}
 COMMAND = r'(?:exec|"\$\{launch\[@\]\}") '
 """How the one command of a template begins."""
+UNESCAPES = 'if [ "${2-}" = -Sc ]; then set -- "$1" "${@:4}"; set -- "${@#+}"; fi\n'
+"""Begins a stand-in for the launcher: it does what the ranks' Python does with the words for Open MPI's mpiexec."""
 
 STAND_INS = {
     # Real ranks, two of them, which are to find nothing of a SLURM.
@@ -35,7 +37,8 @@ STAND_INS = {
         exec 3<> "/dev/tcp/127.0.0.1/${HPCDL_REPORT##*:}"
         echo "${HPCDL_REPORT%@*} $1 $2 ${3-0}" >&3; cat <&3 > /dev/null""",
     # No ranks. The last word says what they do: exit with it, print their words, or wait for a signal or a file.
-    "launch": """case ${@: -1} in
+    "launch": UNESCAPES
+    + """case ${@: -1} in
         wait) trap 'echo saved; exit 75' USR1; trap 'echo terminated; exit 75' TERM
               report 0 listening; : > ready
               until [ -e finish ]; do sleep 0.02; done ;;
