@@ -12,6 +12,8 @@ RANKS_PARAMETER = "hpcdl_ranks"
 """The name of the parameter that holds a test's number of ranks."""
 FOLDER = "HPCDL_TEST_FOLDER"
 """The variable that names the folder through which a starter passes tests to its ranks, and receives the results."""
+HAS_RANKS = "hpcdl_has_ranks"
+"""The key by which a worker of pytest-xdist tells the controller that the project has tests on ranks."""
 START_LIMIT_S = 120
 """For a rank to import MPI, torch and its tests."""
 MARK = "ranks(n, ...): run the test on n MPI ranks, once for each number"
@@ -23,14 +25,17 @@ INITIAL_PATH: pytest.StashKey[list[str]] = _new_key()
 ROLE: pytest.StashKey[Any] = _new_key()
 UNCOLLECTED: pytest.StashKey[dict[str, pytest.CollectReport]] = _new_key()
 """In a rank, by path, the reports of the files and folders that have failed or skipped."""
-PLACE: pytest.StashKey[tuple[int, int]] = _new_key()
-"""On a test: its index among its function's cases for one number of ranks, and among those with its name."""
+
+
+def has_other_ranks_mark(config: pytest.Config) -> bool:
+    """Return whether the project or another plugin has registered a mark `ranks`."""
+    return any(re.match(r"ranks\s*([(:]|$)", line) and line != MARK for line in config.getini("markers"))
 
 
 def ranks_mark(item: pytest.Item | pytest.Collector) -> pytest.Mark | None:
     """Return the test's mark `ranks`, unless the project has registered a mark of that name for another purpose."""
     mark = item.get_closest_marker("ranks")
-    if mark and any(re.match(r"ranks\s*([(:]|$)", line) and line != MARK for line in item.config.getini("markers")):
+    if mark and has_other_ranks_mark(item.config):
         names = getattr(item, "fixturenames", ())
         has_counts = bool(mark.args) and all(isinstance(each, int) for each in mark.args)
         if not has_counts or ("comm" in names and RANKS_PARAMETER not in names):

@@ -61,6 +61,23 @@ def resolved_arguments(config: pytest.Config) -> list[tuple[Path, tuple[str, ...
     return arguments
 
 
+def unmatched_arguments(session: pytest.Session) -> list[tuple[str, Sequence[pytest.Collector]]]:
+    """Return the list of the arguments that pytest will refuse, each with the collectors in which it has looked."""
+    return session._notfound
+
+
+def is_imported(file: pytest.Module) -> bool:
+    """Return whether pytest has imported a file. With --lf it leaves out those without failures."""
+    return vars(file).get("_obj") is not None
+
+
+def count_as_collected(config: pytest.Config, count: int) -> None:
+    """Add to the number of collected tests that the terminal shows."""
+    reporter: Any = config.pluginmanager.getplugin("terminalreporter")
+    if hasattr(reporter, "_numcollected"):
+        reporter._numcollected += count
+
+
 def fixture_name(value: Any, attribute: str) -> str | None:
     """Return the name of the fixture that a plugin's attribute defines, or None if it is no fixture."""
     if type(value).__name__ == "FixtureFunctionDefinition":
@@ -97,32 +114,12 @@ def copy_case(item: Any, name: str, ids: Sequence[str], **changes: Any) -> pytes
     return copy
 
 
-def keywords_of(node: Any) -> set[str]:
-    """Return the names in which `-k` searches for its words."""
-    from _pytest.mark import KeywordMatcher
-
-    return {*KeywordMatcher.from_item(node)._names}
-
-
 def evaluate_expression(expression: str, is_true: Callable[[str], bool]) -> bool:
     """Evaluate the argument of `-k` or `-m`, with a function that gives the value of each word."""
     from _pytest.mark.expression import Expression
 
     matcher: Any = lambda word, **_: is_true(word)  # noqa: E731
     return Expression.compile(expression).evaluate(matcher)
-
-
-def matches_options(item: pytest.Item) -> bool:
-    """Return whether `-k`, `-m` and `--deselect` keep this test."""
-    from _pytest.mark import KeywordMatcher, MarkMatcher
-    from _pytest.mark.expression import Expression
-
-    option = item.config.option
-    marks: Any = MarkMatcher  # its constructors differ between versions
-    mark_matcher = marks.from_item(item) if hasattr(marks, "from_item") else marks.from_markers(item.iter_markers())
-    matchers = (option.keyword.strip(), KeywordMatcher.from_item(item)), (option.markexpr, mark_matcher)
-    matches = all(Expression.compile(text).evaluate(matcher) for text, matcher in matchers if text)
-    return matches and not item.nodeid.startswith(tuple(option.deselect or ()))
 
 
 class TestCaseOnRanks(TestCaseFunction):
@@ -316,6 +313,11 @@ def mute_coverage(config: pytest.Config) -> None:
     """Let pytest-cov only save its data, with no report and no verdict."""
     if plugin := config.pluginmanager.getplugin("_cov"):
         vars(plugin.options).update(cov_report={}, cov_fail_under=None)
+
+
+def write_queued_snapshots(config: pytest.Config) -> None:
+    """Let syrupy write the snapshots that the tests have updated, as it does at the end of a session."""
+    config._syrupy.flush_snapshot_write_queue()  # type: ignore[attr-defined]
 
 
 def seed_hypothesis(seed: int) -> Any:

@@ -11,7 +11,7 @@ if [ ! "$venv/.prepared" -nt setup.py ] || [ ! "$venv/.prepared" -nt "$0" ]; the
     echo "Setting up $venv, with 1 GB of downloads: some minutes, once"
     "$python" -m venv --clear "$venv"
     oldest=$(grep -oE '"(numpy|mpi4py|mpich|rich|torch|pandas|pillow|pytest|pluggy|pytest-timeout)>=[^"]+' setup.py | tr -d '"' | sed 's/>=/==/')
-    "$venv/bin/pip" install --quiet $(grep -v torch <<< "$oldest") pytest-xdist hypothesis tensorboardX safetensors tomli \
+    "$venv/bin/pip" install --quiet $(grep -v torch <<< "$oldest") pytest-xdist syrupy hypothesis tensorboardX safetensors tomli \
         filelock fsspec jinja2 networkx 'sympy>=1.13.3' typing-extensions nvidia-cuda-runtime-cu12
     "$venv/bin/pip" install --quiet --no-deps "$(grep torch <<< "$oldest")" mlxtend
     bash tests/ci/cuda_stubs.sh "$venv"
@@ -23,4 +23,4 @@ if [ ! -e "$venv/.ready" ]; then
 fi
 "$venv/bin/python" -m pytest tests/mpi/torch/test_torch_{backend,checkpoint,ddp,objects,scaler,sharded*}.py \
     tests/torch/test_private_parts.py tests/mpi/torch/test_unchanged_training.py tests/mpi/train/test_train_command.py "$@"
-"$venv/bin/python" -m pytest --all tests/testing/test_{private_names,choices,parameters,collection,cases,canary}.py "$@"
+"$venv/bin/python" -m pytest --all tests/testing/test_{private_names,choices,parameters,collection,pairing,canary}.py "$@"

@@ -62,33 +62,8 @@ os.chdir("/")
     assert 'classname="test_options"' in next(tmp_path.glob("report-*.xml")).read_text()
 
 
-PARAMETERS = """
-import os, random, threading, pytest
-import numpy as np
-def shuffled(values):
-    return random.sample(values, len(values))
-def times(n):
-    return lambda x: n * x
-def same(comm, value):
-    assert comm.allgather(value) == [value] * comm.size
-@pytest.mark.parametrize("pair", {(word, 1) for word in "abcde"})
-def test_set(comm, pair):
-    same(comm, pair)
-@pytest.mark.parametrize("x", [random.random() for _ in range(2)])
-def test_random(comm, x, request):
-    assert repr(x) in request.node.name
-@pytest.mark.parametrize("array", [np.random.rand(3)])
-def test_array(comm, array):
-    same(comm, array.tolist())
-@pytest.mark.parametrize("f", shuffled([times(n) for n in range(5)]))
-def test_functions(comm, f):
-    same(comm, f(1))
-@pytest.mark.parametrize("n", shuffled([[1], [2], [3], pytest.param([4], marks=pytest.mark.xfail(strict=True))]))
-def test_marks(comm, n):
-    assert n != [4]
-@pytest.mark.parametrize("local", [(os.getpid(), threading.Lock())])
-def test_unpicklable(comm, local):
-    pass
+FAILURES = """
+import os, pytest
 if os.environ.get("PMI_RANK", os.environ.get("PMIX_RANK")) != "1":
     def test_absent(comm):
         pass
@@ -106,14 +81,13 @@ def test_beyond_maxfail(comm):
 
 
 @LAUNCHES
-def test_all_ranks_run_the_collected_parameters_and_stop_together_at_maxfail(tmp_path, ranks):
-    write(tmp_path, test_cases=PARAMETERS)
-    done = run(tmp_path, "--maxfail=5", ranks=ranks)
+def test_a_test_that_a_rank_lacks_fails_and_all_ranks_stop_together_at_maxfail(tmp_path, ranks):
+    write(tmp_path, test_cases=FAILURES)
+    done = run(tmp_path, "--maxfail=4", ranks=ranks)
     failed = [name.partition("[")[0] for name, verdict in done.verdicts.items() if verdict.startswith("failed")]
-    assert failed == ["test_unpicklable", "test_absent", "test_subtests", "test_last_failure"], done.output
+    assert failed == ["test_absent", "test_subtests", "test_last_failure"], done.output
     verdicts = Counter(verdict.split()[0] for verdict in done.verdicts.values())
-    assert (done.status, verdicts) == (1, {"passed": 17, "xfailed": 1, "failed": 4}), done.output
-    assert "the parameter 'local' has another value" in done.output
+    assert (done.status, verdicts) == (1, {"passed": 1, "failed": 3}), done.output
     assert "Rank 1: this test was not collected" in done.texts["test_absent[np2]"]
     assert "_ test_absent[np2] _" in done.output
 
@@ -145,12 +119,10 @@ def test_fixtures_and_limits_work_on_ranks_and_a_broken_file_fails_only_its_own_
     write(tmp_path, test_a=broken, test_b=FIXTURES, test_c=absent)
     done = run(tmp_path, "--cache-clear", "--lf", "--continue-on-collection-errors")
     passed = ("test_alone", "test_torn_down_before[np2]", "test_cache[np2]", "test_no_limit[np2]")
-    expected = dict.fromkeys(passed, "passed") | dict.fromkeys(
-        ["test_broken[np2]", "test_absent[np1]", "test_a"], "failed"
-    )
+    expected = dict.fromkeys(passed, "passed") | dict.fromkeys(["test_broken[np2]", "test_a"], "failed")
     assert (done.status, done.verdicts) == (1, expected), done.output
     assert not (tmp_path / "output").exists() and "ranks ended" not in done.texts["test_broken[np2]"]
-    assert "no library" in done.texts["test_broken[np2]"] and "was not collected" in done.texts["test_absent[np1]"]
+    assert "no library" in done.texts["test_broken[np2]"]
 
 
 def test_where_no_test_asks_for_ranks_the_plugin_imports_nothing_even_after_an_import_error(tmp_path):

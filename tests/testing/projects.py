@@ -18,6 +18,8 @@ from hpcdl.testing import run_ranks
 
 OUTSIDE = Path(__file__).parents[1] / "outside"
 JUNIT = "--junitxml=report-$PMI_RANK$PMIX_RANK.xml"  # pytest expands the variables
+UNASKED = ["-o", "ranks_collect=false"]
+"""The options with which no job lists the tests."""
 VERDICTS = {"failure": "failed", "error": "failed", "skipped": "skipped"}
 
 
@@ -83,14 +85,14 @@ def run_here(folder, *words, plugins=(), load=("hpcdl_pytest",)):
 
 
 def collect(folder, *words, plugins=(), **options):
-    """Collect in this process, and return pytest's session."""
+    """Collect in this process alone, and return pytest's session."""
     sessions = []
 
     class Keeper:
         def pytest_sessionstart(self, session):
             sessions.append(session)
 
-    done = run_here(folder, "--collect-only", *words, plugins=[Keeper(), *plugins], **options)
+    done = run_here(folder, "--collect-only", *UNASKED, *words, plugins=[Keeper(), *plugins], **options)
     assert done.status in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED), done.output
     return sessions[0]
 

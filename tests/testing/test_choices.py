@@ -1,4 +1,4 @@
-"""However tests are chosen, those run that plain pytest runs, and only they start jobs.
+"""However tests are chosen, those run that plain pytest runs, with one job to list them and one to run them.
 
 The oracle is pytest without the plugin, on the same files, in which `size` is 2 as it is on the ranks.
 """
@@ -11,7 +11,7 @@ from importlib.util import find_spec
 
 import pytest
 from testing import table
-from testing.projects import run, run_here, use_launcher, write
+from testing.projects import UNASKED, run, run_here, use_launcher, write
 
 from hpcdl.testing.launch import environment, mpiexec
 
@@ -31,23 +31,22 @@ KINDS = {
 }
 CHOICES = {
     # The arguments, in which @ is the beginning of the tests' node ids, and the number of jobs.
-    "suite": ("", 1),
-    "file": ("test_it.py", 1),
+    "suite": ("", 2),
+    "file": ("test_it.py", 2),
     "other_file": ("test_other.py", 0),
-    "class": ("test_it.py::TestIt", 1),
-    "name": ("@test_wrong", 1),
-    "id": ("@test_wrong[np2]", 1),
+    "class": ("test_it.py::TestIt", 2),
+    "name": ("@test_wrong", 2),
+    "id": ("@test_wrong[np2]", 2),
     "ordinary_id": ("test_it.py::test_ordinary", 0),
-    "k": ("-k wrong", 1),
-    "k_ordinary": ("-k ordinary", 0),
-    "k_nothing": ("-k mistyped", 0),
-    "m": ("-m ranks", 1),
+    "k": ("-k wrong", 2),
+    "k_ordinary": ("-k ordinary", 1),
+    "m": ("-m ranks", 2),
     "m_ordinary": ("-m 'not ranks'", 0),
-    "lf": ("--lf @test_wrong[np2]", 1),
-    "lf_ordinary": ("--lf test_it.py::test_ordinary", 0),
-    "list": ("--collect-only", 0),
-    "list_name": ("--collect-only @test_wrong", 0),
-    "xdist": ("-n 1", 3),  # the worker asks for the file's cases, and each test has its own job
+    "lf": ("--lf @test_wrong[np2]", 2),
+    "lf_ordinary": ("--lf test_it.py::test_ordinary", 1),
+    "list": ("--collect-only", 1),
+    "list_name": ("--collect-only @test_wrong", 1),
+    "xdist": ("-n 1", 3),  # each test has its own job
     "xdist_ordinary": ("-n 1 -m 'not ranks'", 0),
 }
 SIZED = """
@@ -63,24 +62,26 @@ if size > 1:
     def test_further(): pass
 """
 SIZED_CHOICES = {
-    "suite": ("", 1),
-    "name": ("test_it.py::test_root", 1),
+    "suite": ("", 2),
+    "list": ("--collect-only", 1),
+    "name": ("test_it.py::test_root", 2),
     "id": ("test_it.py::test_root[1-np2]", 2),
+    "wrong_id": ("test_it.py::test_root[2-np2]", 1),
+    "wrong_name": ("test_it.py::test_mistyped", 1),
     "method_id": ("test_it.py::TestIt::test_peer[1-np2]", 2),
-    "module": ("--pyargs test_it::test_root", 1),
-    "module_class": ("--pyargs test_it::TestIt", 1),
+    "module": ("--pyargs test_it::test_root", 2),
+    "module_class": ("--pyargs test_it::TestIt", 2),
     "module_id": ("--pyargs test_it::test_root[1-np2]", 2),
     "conditional_name": ("test_it.py::test_further", 2),
-    "k": ("-k test_root", 1),
+    "k": ("-k test_root", 2),
     "k_id": ("-k 'test_root and not 0'", 2),
     "k_conditional": ("-k 'ordinary or further'", 2),
-    "k_other_file": ("-k 'further or elsewhere'", 1),
-    "k_ordinary": ("-k ordinary", 0),
-    "k_nothing": ("-k mistyped", 0),
+    "k_other_file": ("-k 'further or elsewhere'", 2),
+    "k_nothing": ("-k mistyped", 1),
     "m": ("-m far", 2),
     "m_ordinary": ("-m 'not ranks'", 0),
     "deselect": ("-k test_root --deselect test_it.py::test_root[0", 2),
-    "lf": ("--lf test_it.py::test_root[0-np2]", 1),
+    "lf": ("--lf test_it.py::test_root[0-np2]", 2),
     "lf_id": ("--lf test_it.py::test_root[1-np2]", 2),
     "xdist": ("-n 1 -k 'test_root or peer'", 4),
 }
@@ -96,11 +97,10 @@ SKIPS_CHOICES = {
     "suite": ("", 2),
     "id": ("test_it.py::TestIt::test_wrong[np2]", 2),
     "k": ("-k wrong", 2),
-    "m_ordinary": ("-m 'not ranks'", 1),
     "list": ("--collect-only", 1),
 }
 HOOKS = """
-import inspect, pytest
+import pytest
 def check(item):
     assert isinstance(item, pytest.Function) and item.function.__name__ == item.originalname
     assert item.module.__file__ == str(item.path) and (item.cls is None) == ("TestIt" not in item.nodeid)
@@ -111,7 +111,7 @@ def pytest_runtest_protocol(item):
     yield
 def pytest_collection_modifyitems(items):
     for item in items:
-        assert item.module.size and "def test" in inspect.getsource(item.function)
+        check(item)
 """
 EDITOR = """
 def pytest_sessionfinish(exitstatus):
@@ -184,7 +184,7 @@ def test_tests_that_exist_in_every_process(tmp_path, monkeypatch, kind, choice):
 @pytest.mark.parametrize(
     "choice",
     [
-        cell(choice, jobs=jobs, is_in_ci=choice in ("k_other_file", "module"))
+        cell(choice, jobs=jobs, is_in_ci=choice in ("k_other_file", "module_id"))
         for choice, (_, jobs) in SIZED_CHOICES.items()
     ],
 )
@@ -198,15 +198,6 @@ def test_cases_that_only_the_ranks_have(tmp_path, monkeypatch, choice):
 )
 def test_a_file_that_skips_itself_on_one_process(tmp_path, monkeypatch, choice):
     compare(tmp_path, monkeypatch, {"test_it": SKIPS_ALONE, "test_other": ORDINARY}, *SKIPS_CHOICES[choice])
-
-
-@pytest.mark.thorough
-@pytest.mark.parametrize("option", ["--collect-only", "--fixtures"])
-def test_a_listing_starts_no_job_for_cases_that_only_the_ranks_have(tmp_path, monkeypatch, option):
-    write(tmp_path, test_it=HEAD + SIZED.replace("ranks(2)\n    def", "ranks(64)\n    def"))
-    use_launcher(tmp_path, monkeypatch, "touch launched")
-    done = run_here(tmp_path, option, "-o", "markers=far")
-    assert done.status == 0 and not (tmp_path / "launched").exists(), done.output
 
 
 RESIZED = """
@@ -251,7 +242,7 @@ def failures(folder, *words, **options):
 
 
 @pytest.mark.thorough
-@pytest.mark.exhaustive(but=["resized-1", "resized-2"])
+@pytest.mark.exhaustive(but="resized-2")
 @pytest.mark.parametrize("shards", [1, 2, 3])
 @pytest.mark.parametrize("suite", SUITES)
 def test_the_listed_ids_report_every_failure_together_or_in_shards(tmp_path, monkeypatch, suite, shards):
@@ -265,28 +256,6 @@ def test_the_listed_ids_report_every_failure_together_or_in_shards(tmp_path, mon
     assert expected and {name for failed, _ in runs for name in failed} == expected, [output for _, output in runs]
 
 
-@pytest.mark.thorough
-@pytest.mark.skipif(not find_spec("xdist"), reason="pytest-xdist is not installed; make test-oldest has it")
-def test_the_listed_ids_report_every_failure_with_xdist(tmp_path):
-    ids = [name for name in listed_ids(tmp_path, SUITES["resized"]) if re.search(r"\[5-|\[3-|fixture|ordinary", name)]
-    done = run(tmp_path, "-p", "xdist", "-p", "hpcdl", "-n", "1", *ids, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
-    failed = "test_other_ids[9 test_other_ids[10 test_fewer[4 TestIt::test_fixture[1 test_further"
-    assert {without_size(name).rstrip("]") for name, verdict in done.verdicts.items() if verdict == "failed"} == {
-        *failed.split()
-    }, done.output
-    assert "cannot add" not in done.output
-
-
-@pytest.mark.thorough
-def test_ids_that_leave_out_unlisted_cases_run_alone_and_warn(tmp_path):
-    files = {"test_it": HEAD + RESIZED, "test_other": HEAD + CLASS.format("") + KINDS["function"][0] + FURTHER}
-    ids = [*listed_ids(tmp_path, files, "-k", "product and not far"), "test_other.py::test_right[np2]"]
-    done = run_here(tmp_path, "-Werror", *ids)
-    assert done.verdicts == {"test_product[a-0-np2]": "passed", "test_right[np2]": "passed"}, done.output
-    left_out = re.findall("these arguments leave out (.*), which", done.output)
-    assert left_out == ["test_it.py::test_product[a-1-np2] and 1 more", "test_other.py::test_further[np2]"]
-
-
 SHARDING = """
 def pytest_addoption(parser): parser.addoption("--shard", type=int)
 def pytest_collection_modifyitems(config, items):  # by position, as pytest-split
@@ -295,30 +264,41 @@ def pytest_collection_modifyitems(config, items):  # by position, as pytest-spli
 """
 
 
-@pytest.mark.thorough
-def test_shards_by_position_name_each_function_whose_failure_they_lose(tmp_path):
+@pytest.mark.exhaustive
+def test_shards_by_position_report_every_failure(tmp_path, monkeypatch):
     listed_ids(tmp_path, SUITES["resized"] | {"conftest": SHARDING})
-    whole, output = failures(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setenv("ORACLE", "1")
+        expected, _ = failures(tmp_path, "-o", "markers=far\nranks", load=())
     runs = [failures(tmp_path, f"--shard={shard}") for shard in range(3)]
-    lost = whole - {name for failed, _ in runs for name in failed}
-    warned = re.findall(r"a hook has deselected ([\w.:]+)", "".join(output for _, output in runs))
-    assert lost and {name.partition("[")[0] for name in lost} <= {*warned} and "has deselected" not in output
+    assert sorted(name for failed, _ in runs for name in failed) == sorted(expected)
+
+
+OBSERVER = """
+def pytest_collection_modifyitems(items):
+    for item in items:
+        print("seen", item.name, item.callspec.params.get("root"), "comm" in item.fixturenames, item.location[1] > 1)
+"""
+ROOTS = """
+@pytest.mark.parametrize("root", range(size))
+def test_root(comm, root): pass
+if size > 1:
+    @pytest.mark.parametrize("root", [[7]])
+    def test_further(comm, root): pass
+"""
 
 
 @pytest.mark.thorough
-def test_cases_of_the_ranks_that_the_options_deselect_get_no_warning(tmp_path):
-    """Nor does a function that a hook deselects entirely."""
-    hook = "def pytest_collection_modifyitems(items): items[:] = [each for each in items if 'empty' not in each.name]"
-    listed_ids(tmp_path, SUITES["resized"] | {"conftest": hook})
-    words = ["-k", "not 10", "-m", "not far", "--deselect", "test_it.py::TestIt::test_fixture[1"]
-    failed, output = failures(tmp_path, *words)
-    assert "test_it.py::test_other_ids[9]" in failed and "warning" not in output, output
+def test_hooks_see_the_ranks_cases_with_their_values_and_the_terminal_counts_them(tmp_path):
+    write(tmp_path, conftest=OBSERVER, test_it=HEAD + ROOTS)
+    done = run_here(tmp_path, "--collect-only")
+    seen = ["test_root[0-np2] 0", "test_root[1-np2] 1", "test_further[root0-np2] [7]"]
+    assert re.findall(r"seen (.*) True True", done.output) == seen and "collected 3 items" in done.output, done.output
 
 
 @pytest.mark.thorough
-def test_a_last_failure_that_the_ranks_lack_is_replaced_by_their_cases(tmp_path):
-    """It has that id if its job has died at the start."""
-    first_id = listed_ids(tmp_path, SUITES["resized"], "test_it.py")[0]
-    (tmp_path / ".pytest_cache/v/cache").mkdir(parents=True, exist_ok=True)
-    (tmp_path / ".pytest_cache/v/cache/lastfailed").write_text(json.dumps({first_id: True}))
-    assert failures(tmp_path, "--lf")[0] == {f"test_it.py::test_other_ids[{length}]" for length in (9, 10)}
+def test_without_a_listing_a_job_that_finds_further_cases_fails(tmp_path):
+    write(tmp_path, test_it=HEAD + ROOTS.partition("if size")[0], test_other=HEAD + KINDS["function"][0] + FURTHER)
+    done = run_here(tmp_path, *UNASKED)
+    assert done.status == pytest.ExitCode.INTERRUPTED and "Remove the setting ranks_collect" in done.output, done.output
+    assert "2 cases of test_root, but 1 were" in done.output and "1 cases of test_further, but 0 were" in done.output

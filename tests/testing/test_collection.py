@@ -5,7 +5,7 @@ from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
-from testing.projects import collect, run, run_here, use_launcher, write
+from testing.projects import UNASKED, collect, run, run_here, use_launcher, write
 
 import hpcdl_pytest
 from hpcdl.testing.requirements import counts, time_limit_s
@@ -126,14 +126,15 @@ def test_ranks_jobs_that_cannot_be_honoured_is_refused(tmp_path, jobs, ahead, er
     assert done.status == pytest.ExitCode.USAGE_ERROR and f"ERROR: {error}\n" in done.output
 
 
-def test_a_missing_launcher_is_a_usage_error_only_if_a_selected_test_needs_it(tmp_path, monkeypatch):
+def test_a_missing_launcher_is_a_usage_error_only_if_a_test_on_ranks_may_be_selected(tmp_path, monkeypatch):
     write(tmp_path, test_it="def test_ranked(comm): pass\ndef test_plain(): pass")
     monkeypatch.setenv("MPIEXEC", "nothere --fast")
     done = run_here(tmp_path)
     assert done.status == pytest.ExitCode.USAGE_ERROR and not done.verdicts
     assert "ERROR: MPIEXEC=nothere --fast names a launcher that is not here: nothere\n" in done.output
-    assert run_here(tmp_path, "-k", "plain").status == pytest.ExitCode.OK
-    assert run_here(tmp_path, "-k", "neither").status == pytest.ExitCode.NO_TESTS_COLLECTED
+    assert run_here(tmp_path, "test_it.py::test_plain").status == pytest.ExitCode.OK
+    assert run_here(tmp_path, "-k", "not ranked").status == pytest.ExitCode.OK
+    assert run_here(tmp_path, *UNASKED).status == pytest.ExitCode.USAGE_ERROR
 
 
 def test_a_request_for_ranks_that_collection_did_not_see_fails_its_test(tmp_path):
@@ -151,7 +152,7 @@ def test_dynamic(request):
     request.getfixturevalue("comm")
 """
     write(tmp_path, conftest=conftest, test_it=tests)
-    done = run_here(tmp_path)
+    done = run_here(tmp_path, *UNASKED)
     failed = dict.fromkeys(["test_by_hook", "test_parameter[2]", "test_by_fixture", "test_dynamic"], "failed")
     assert (done.status, done.verdicts) == (1, {"test_parameter[1]": "passed", **failed})
     assert "test_by_hook cannot run on 2 or 3 ranks" in done.output and not (tmp_path / "ran").exists()
@@ -325,9 +326,6 @@ def test_beside_a_pluggy_without_wrappers_only_the_tests_on_ranks_fail(tmp_path)
     assert "pluggy 1.2 or newer" in done.texts["test_comm"] and "pluggy 1.2 or newer" in done.texts["test_it"]
 
 
-SIZED = "import mmap, pytest\nmmap.mmap.size  # reads like the size of a communicator\n"
-
-
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     "source",
@@ -339,17 +337,55 @@ SIZED = "import mmap, pytest\nmmap.mmap.size  # reads like the size of a communi
     ids=["parameter", "second parameter", "imported fixture"],
 )
 def test_a_suite_with_its_own_comm_launches_no_ranks(tmp_path, monkeypatch, source):
-    write(tmp_path, test_it=SIZED + source, fixtures="import pytest\n@pytest.fixture\ndef comm(): pass")
+    write(tmp_path, test_it=f"import pytest\n{source}", fixtures="import pytest\n@pytest.fixture\ndef comm(): pass")
     use_launcher(tmp_path, monkeypatch, "touch launched")
     done = run_here(tmp_path)
     assert [*done.verdicts.values()] == ["passed"] and not (tmp_path / "launched").exists(), done.output
 
 
-@pytest.mark.thorough
-def test_a_file_skips_itself_without_a_launcher_also_if_warnings_are_errors(tmp_path, monkeypatch):
-    skips = f"import pytest\npytest.skip('no MPI here', allow_module_level=True)\n{TAKES_COMM}"
-    write(tmp_path, test_it=skips, test_other="def test_plain(): pass")
-    monkeypatch.setenv("MPIEXEC", "nothere")
-    done = run_here(tmp_path, "-o", "filterwarnings=error")
-    assert done.status == 0 and "1 passed, 1 skipped, 1 warning" in done.output, done.output
-    assert "2 ranks could not collect test_it.py" in done.output
+@pytest.mark.parametrize("launcher", ["missing", "broken"])
+def test_where_mpi_cannot_start_a_listing_says_so_and_a_run_fails(tmp_path, monkeypatch, launcher):
+    skips = "import pytest\npytest.skip('alone', allow_module_level=True)\n@pytest.mark.ranks(3)\ndef test_it(): pass"
+    marked = "import pytest\ndef test_plain(): pass\n@pytest.mark.ranks(2)\ndef test_ranked(): pass"
+    write(tmp_path, test_skips=skips, test_marked=marked)
+    use_launcher(tmp_path, monkeypatch, "echo nothere; exit 1")
+    if launcher == "missing":
+        monkeypatch.setenv("MPIEXEC", "nothere")
+    done = run_here(tmp_path, "--collect-only", "-q", "-o", "filterwarnings=error")
+    assert done.status == 0 and "test_marked.py::test_ranked[np2]" in done.output, done.output
+    assert "2 ranks could not be asked" in done.output and "nothere" in done.output
+    for words in ["test_marked.py"], ["test_skips.py"], ["test_marked.py", "-k", "plain or other"]:
+        done = run_here(tmp_path, *words)
+        assert done.status not in (0, pytest.ExitCode.NO_TESTS_COLLECTED) and "nothere" in done.output, done.output
+    assert run_here(tmp_path, "-m", "not ranks").status == 0
+
+
+ASKED = {
+    # A file's source, the arguments, and the numbers of ranks that are asked for its tests.
+    "each number": ("@ranks(3, 1)\ndef test_a(): pass\ndef test_b(comm): pass", [], "1 2 3"),
+    "keyword": ("@ranks(2, 64)\ndef test_a(): pass", ["-k", "np2"], "2"),
+    "unknown keyword": ("@ranks(2)\ndef test_a(): pass", ["-k", "other"], "2"),
+    "mark": ("@pytest.mark.skip\n@ranks(64)\ndef test_a(): pass\ndef test_b(comm): pass", ["-m", "not skip"], "2"),
+    "deselected": ("@ranks(64)\ndef test_a(): pass", ["--deselect", "test_it.py::test_a"], ""),
+    "name": ("@ranks(3)\ndef test_a(): pass\n@ranks(4)\ndef test_b(): pass", ["test_it.py::test_a"], "3"),
+    "id": ("@ranks(3, 4)\ndef test_a(): pass", ["test_it.py::test_a[7-np4]"], "4"),
+    "undefined": ("if False:\n    @ranks(4)\n    def test_a(comm): pass", [], "4"),
+    "undefined id": ("if False:\n    def test_a(comm): pass", ["test_it.py::test_a[np5]"], "5"),
+    "undefined, not ranks": ("if False:\n    @ranks(4)\n    def test_a(): pass", ["-m", "not ranks"], ""),
+    "by a fixture": ("if False:\n    def test_a(folder): pass", [], "2"),
+    "marked on ranks": ("if False:\n    pytestmark = ranks(3)\ndef test_a(): pass", [], "3"),
+    "in a string": ("'@ranks(64)'  # @ranks(32)\ndef test_a(): pass", [], ""),
+    "fixtures": ("def test_a(comm): pass", ["--fixtures"], ""),
+}
+
+
+@pytest.mark.parametrize("case", ASKED)
+def test_each_number_of_ranks_that_may_have_selected_tests_is_asked_once_for_all_files(tmp_path, monkeypatch, case):
+    source, words, sizes = ASKED[case]
+    source = "import pytest\n" + source.replace("ranks(", "pytest.mark.ranks(")
+    conftest = "import pytest\n@pytest.fixture\ndef folder(comm): pass"
+    write(tmp_path, conftest=conftest, test_it=source, test_other="" if words else source)
+    (tmp_path / "asked").touch()
+    use_launcher(tmp_path, monkeypatch, 'echo "$2" >> asked')
+    done = run_here(tmp_path, "--collect-only", *words)
+    assert (tmp_path / "asked").read_text().split() == sizes.split(), done.output

@@ -1,53 +1,74 @@
-"""Which values a rank runs where its parameters differ from another's, and cases that have the same id."""
+"""Each rank runs its own parameter values, as under mpiexec without the plugin; and snapshots are kept."""
 
 import re
+from importlib.util import find_spec
 
 import pytest
 from testing.projects import run, write
 
 pytestmark = pytest.mark.thorough
 TESTS = """
-import os, threading, pytest
+import os, random, threading, pytest
 from mpi4py import MPI
-world, on_ranks = MPI.COMM_WORLD, pytest.mark.ranks(2)
+world, pytestmark = MPI.COMM_WORLD, pytest.mark.ranks(2)
 def is_local(value): return value == world.rank
+def is_common(value): return world.allgather(value) == [value, value]
 
-@on_ranks
 @pytest.mark.parametrize("equal", [[1], [2]])
-@pytest.mark.parametrize("x", [[world.rank]])
-def test_one_id(x, equal): assert is_local(*x)
-@on_ranks
-@pytest.mark.parametrize("x", [world.rank, world.rank + 1])
-def test_other_ids(x, request): assert is_local(x - ("[1" in request.node.name))
+@pytest.mark.parametrize("x", [(world.rank, threading.Lock())])
+def test_one_id(x, equal): assert is_local(x[0])
+@pytest.mark.parametrize("x", [world.rank, 1 - world.rank])
+def test_turned(x): assert not is_common(x)
+@pytest.mark.parametrize("x", [random.random(), random.random()])
+def test_drawn(x): assert not is_common(x)
 @pytest.fixture(params=[{"rank": world.rank}])
 def settings(request): return request.param
 def test_fixture(comm, settings): assert is_local(settings["rank"])
-@on_ranks
-@pytest.mark.parametrize("word", {"a", "b", "c"})
-def test_set(word): assert world.allgather(word) == [word, word]
+@pytest.mark.parametrize("word", {*"abcdef"})
+def test_set(word, request): assert is_common(word) and f"[{word}-" in request.node.name
+@pytest.mark.parametrize("pair", {(word, 1) for word in "abcdef"})
+def test_set_of_pairs(pair): assert is_common(pair)
+def test_hashes_differ(): assert not is_common(hash("a"))
 
-@pytest.mark.parametrize("x", [(world.rank, threading.Lock())])
-def test_ordinary(x): assert is_local(x[0])
-@pytest.mark.parametrize("x", [world.rank])
-def test_ordinary_ids(x): assert is_local(x)
-
-@on_ranks
+@pytest.mark.parametrize("x", range(1 + world.rank))
+def test_lacking(x): pass
 @pytest.mark.parametrize("b", ["doubling-sum", "sum"])
 @pytest.mark.parametrize("a", ["halving", "halving-doubling"])
 def test_twins(a, b): assert (a, b) != ("halving", "doubling-sum")
 """
+ROLES = """
+@pytest.mark.parametrize("role", ["sender", "receiver"][:: 1 - 2 * world.rank])
+def test_roles(role): assert not is_common(role)
+"""
 
 
-@pytest.mark.exhaustive(but=["started-shared", "mpiexec-kept"])
-@pytest.mark.parametrize("keeps", [False, True], ids=["shared", "kept"])
 @pytest.mark.parametrize("ranks", [0, 2], ids=["started", "mpiexec"])
-def test_ranks_share_one_process_s_values_with_a_warning_unless_they_are_to_keep_theirs(tmp_path, ranks, keeps):
-    write(tmp_path, test_it=TESTS)
-    words = ["-p", "hpcdl", "-o", f"ranks_keep_parameters={keeps}", "-o", "filterwarnings=error", "-rf"]
-    done = run(tmp_path, *words, ranks=ranks, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
-    differing = {"test_one_id": "'x'", "test_other_ids": "'x'", "test_fixture": "'settings'"}
-    failed = re.findall(r"(?m)^FAILED test_it.py::(\w+)", done.output)
-    assert {*failed} == {"test_twins", *(() if keeps else differing)}, done.output
-    assert ("1 failed, 13 passed" if keeps else "6 failed, 8 passed, 3 warnings") in done.output, done.output
-    warnings = re.findall(r"test_it.py::(\w+): the values of (\S+) differ.*ranks_keep_parameters = true", done.output)
-    assert sorted(warnings) == ([] if keeps else sorted(differing.items()))
+def test_each_rank_runs_its_own_values_and_a_case_that_one_lacks_fails(tmp_path, ranks):
+    write(tmp_path, test_it=TESTS if ranks else TESTS + ROLES)
+    words = ["-p", "hpcdl", "-rf", "-o", "filterwarnings=ignore::DeprecationWarning"]
+    done = run(tmp_path, *words, ranks=ranks, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", PYTHONHASHSEED="random")
+    assert re.findall(r"(?m)^FAILED test_it.py::(\w+)", done.output) == ["test_lacking", "test_twins"], done.output
+    assert f"2 failed, {24 if ranks else 26} passed in" in done.output, done.output
+    assert "Rank 0: this case was not collected; the rank has 1 of the 2 cases" in done.texts["test_lacking[1-np2]"]
+
+
+SNAPSHOTS = """
+import pytest
+def test_ordinary(snapshot): assert "plain" == snapshot
+@pytest.mark.ranks(1, 2)
+def test_on_ranks(comm, snapshot): assert comm.allreduce(1) == snapshot
+"""
+
+
+@pytest.mark.skipif(not find_spec("syrupy"), reason="syrupy is not installed; make test-oldest has it")
+@pytest.mark.exhaustive
+def test_an_update_writes_the_snapshots_of_ranks_and_none_deletes_them(tmp_path):
+    write(tmp_path, test_it=SNAPSHOTS)
+    stored = tmp_path / "__snapshots__/test_it.ambr"
+    assert run(tmp_path, "--snapshot-update").status == 0
+    text = stored.read_text()
+    assert re.findall(r"name: test_(\S+)", text) == ["on_ranks[np1]", "on_ranks[np2]", "ordinary"]
+    for words, ranks in (["-m", "not ranks"], 0), (["-n", "1"], 0), ([], 2):
+        done = run(tmp_path, "--snapshot-update", *words, ranks=ranks)
+        assert (done.status, stored.read_text()) == (0, text), done.output
+    assert run(tmp_path).status == 0

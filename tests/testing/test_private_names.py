@@ -47,8 +47,9 @@ def test_it(x, request, pytestconfig, record_testsuite_property):
     assert private.fixture_name(fixture, "fixture") == "other"
     assert private.new_callspec({"x": 1}, ["a", "b"]).id == "a-b" and private.parameter_ids(item) == ("1",)
     assert private.copy_case(item, "test_it[2]", ["2"], params={"x": 2}).callspec.id == "2"
-    assert "test_it[1]" in private.keywords_of(item) and private.evaluate_expression("a and not b", "a".__eq__)
-    assert private.matches_options(item)
+    assert private.evaluate_expression("a and not b", "a".__eq__)
+    assert private.is_imported(item.parent) and private.unmatched_arguments(item.session) == []
+    assert not private.is_imported(pytest.Module.from_parent(item.session, path=item.path))
     assert private.is_in_phase(sys._getframe())
     private.move_basetemp(config, "rank")
     assert private.new_temporary_folder(config, "job").parent.name == "rank"

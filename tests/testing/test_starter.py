@@ -11,13 +11,13 @@ from unittest.mock import Mock
 
 import pytest
 from limits import HANG_S
-from testing.projects import run_here, use_launcher, write
+from testing.projects import UNASKED, run_here, use_launcher, write
 
 import hpcdl_pytest_marks
 from hpcdl.testing import job as rank_job
 from hpcdl.testing import rank_main, starter
 from hpcdl.testing.requirements import all_stacks
-from hpcdl.testing.selection import Request
+from hpcdl.testing.selection import RunRequest
 
 TESTS = """
 import pytest
@@ -67,7 +67,7 @@ def run(tmp_path, monkeypatch, watcher):
     def run(script, *words, tests=TESTS):
         write(tmp_path, test_it=tests)
         use_launcher(tmp_path, monkeypatch, script)
-        return run_here(tmp_path, *words, plugins=[watcher])
+        return run_here(tmp_path, *UNASKED, *words, plugins=[watcher])
 
     return run
 
@@ -208,7 +208,7 @@ def test_events_arrive_whole_when_their_file_grows_during_a_read(pytestconfig, m
 
     monkeypatch.setattr(rank_job, "open", lambda path, mode: io.BufferedReader(GrowingFile(path, "a+")), raising=False)
     monkeypatch.setattr(rank_job, "Job", Mock())
-    job = rank_job.RankJob(pytestconfig, 1, [], Request())
+    job = rank_job.RankJob(pytestconfig, 1, [], RunRequest([], [], set()))
     while unwritten.tell() < len(unwritten.getvalue()):
         job.read()
     job.read()

@@ -26,7 +26,7 @@ class TestClass:
 def test_grid(grid): assert grid == (2, 1)
 @pytest.mark.parametrize("root", range(size))
 @pytest.mark.parametrize("x", [[random.random()]])
-def test_random(x, root): assert MPI.COMM_WORLD.allgather(x) == [x, x]
+def test_random(x, root): assert MPI.COMM_WORLD.allgather(x) != [x, x]
 if size > 1:
     def test_further(): pass
 """
@@ -44,12 +44,12 @@ VERDICTS = {f"test_{name}": "passed" for name in PASSING.split()}
 VERDICTS |= {"test_root[1-np2]": "failed", "TestClass::test_peer[1-np2]": "passed"}
 
 
-def test_the_cases_on_which_the_ranks_agree_are_those_that_run_and_can_be_selected(tmp_path):
+def test_the_cases_of_the_ranks_are_those_that_run_and_can_be_selected(tmp_path):
     write(tmp_path, test_roots=ROOTS, test_skips=SKIPS_ALONE)
     done = run(tmp_path)
     expected = VERDICTS | {"test_ordinary": "skipped", "TestInside::test_two[np2]": "passed"}
     assert (done.status, done.verdicts) == (1, expected), done.output
-    assert "1 failed, 7 passed, 1 skipped, 1 warning in" in done.output and "[100%]" in done.output
+    assert "1 failed, 7 passed, 1 skipped in" in done.output and "[100%]" in done.output
     again = run(tmp_path, "--lf", "test_roots.py")
     assert (again.status, again.verdicts) == (1, {"test_root[1-np2]": "failed"}), again.output
 

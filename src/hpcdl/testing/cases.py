@@ -1,40 +1,32 @@
-"""Find on a rank the very tests that another process has collected, with the same parameters.
-
-Test ids do not identify a test across processes: a set has another order in each, and random values differ.
-"""
+"""Describe a collected test to another process."""
 
 from __future__ import annotations
 
-import enum
-import hashlib
 import pickle
-from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence, Set
+import re
+from collections.abc import Iterable
 from contextlib import suppress
-from functools import partial
 from numbers import Number
-from pathlib import PurePath
 from typing import Any, NamedTuple
 
 import pytest
 
 import hpcdl_pytest_private as private
-from hpcdl_pytest_marks import PLACE, ranks_of
+from hpcdl_pytest_marks import ranks_of
 
-MAX_DEPTH = 4
-"""Of objects inside objects, when parameters are compared. Containers do not count."""
-MAX_NESTING = 32
 Function = tuple[str, ...]
 """A test's file, classes and name without parameters. Node ids of files outside the rootdir depend on the arguments."""
-Key = tuple[Function, str, int]
-"""A case's function and name, and how many earlier cases have that name: pytest allows equal ids."""
+Key = tuple[Function, int]
+"""A case's function, and its position among the function's cases for one number of ranks. Ids may be random."""
+KEY = pytest.StashKey[Key]()
+"""On the starter's tests, and on stand-ins."""
 
 
-class Value(NamedTuple):
-    """A parameter's value as another process sees it."""
+class Label(NamedTuple):
+    """A parameter's value or a part of an id, as far as processes can compare it."""
 
-    digest: str
-    pickled: bytes | None
+    text: str
+    hash: int
 
 
 class Case(NamedTuple):
@@ -43,104 +35,54 @@ class Case(NamedTuple):
     function: Function
     name: str
     ids: tuple[str, ...]
-    parameters: dict[str, Value]
     size: int
     """Its number of ranks."""
-    position: int
-    """Its index among the cases of its function for that number."""
-    occurrence: int
-    marks: tuple[bytes | None, ...] = ()
-
-    @property
-    def key(self) -> Key:
-        """What identifies it in all processes."""
-        return self.function, self.name, self.occurrence
-
-
-CASE = pytest.StashKey[Case]()
-"""On an item that was made for a case of another process."""
+    labels: dict[str | int, Label]
+    """By the name of the parameter, and by the index of the part of the id."""
+    rank: int | None
+    """The rank that has collected it; None for the starter."""
+    line: int = 0
+    fixtures: tuple[str, ...] = ()
+    marks: tuple[tuple[str, bytes | None], ...] = ()
+    """Each with its name and its pickle."""
+    parameters: tuple[tuple[str, bytes | None], ...] = ()
+    """Likewise. Only the starter's hooks read them, to select tests."""
 
 
-def describe(items: Sequence[pytest.Item]) -> list[Case]:
-    """Describe tests so that `reproduce` finds them in another process."""
-    digests = _Digests()
-    values: dict[int, Value] = {}
-    cases = []
+def describe(item: pytest.Item, rank: int | None) -> Case:
+    """Return what another process needs to pair its own cases with this one."""
+    ids = private.parameter_ids(item)
+    labels: dict[str | int, Label] = {name: _label(value) for name, value in _parameters(item).items()}
+    for index, part in enumerate(ids):
+        labels[index] = Label(part, hash(part) if re.search("[a-zA-Z]", part.replace("None", "")) else 0)
+    return Case(function_of(item), item.name, ids, ranks_of(item), labels, rank)
+
+
+def describe_fully(item: pytest.Item, rank: int, *, with_parameters: bool) -> Case:
+    """Return also what a starter needs to make an item for the case."""
+    parameters = _parameters(item) if with_parameters else {}
+    return describe(item, rank)._replace(
+        line=item.location[1] or 0,
+        fixtures=tuple(getattr(item, "fixturenames", ())),
+        marks=tuple((mark.name, pickled(mark)) for mark in item.iter_markers() if mark.name != "parametrize"),
+        parameters=tuple((name, pickled(value)) for name, value in parameters.items()),
+    )
+
+
+def by_function(items: Iterable[pytest.Item]) -> dict[Function, list[pytest.Item]]:
+    """Group tests by their functions, in their order."""
+    groups: dict[Function, list[pytest.Item]] = {}
     for item in items:
-        if CASE in item.stash:
-            cases.append(item.stash[CASE])
-            continue
-        parameters = _parameters(item)
-        for value in parameters.values():
-            if id(value) not in values:
-                values[id(value)] = Value(digests.digest(value), pickled(value))
-        ids = private.parameter_ids(item)
-        described = {name: values[id(value)] for name, value in parameters.items()}
-        cases.append(Case(function_of(item), item.name, ids, described, ranks_of(item), *_place(item)))
-    return cases
+        groups.setdefault(function_of(item), []).append(item)
+    return groups
 
 
-def fingerprint(items: Sequence[pytest.Item], *, with_values: bool) -> str:
-    """Return a hash of the tests' names, or of their names, their order and their parameters."""
-    digests = _Digests()
-    if with_values:
-        text = ascii([(item.name, [*map(digests.digest, _parameters(item).values())]) for item in items])
-    else:
-        text = ascii(sorted(item.name for item in items))
-    return hashlib.sha256(text.encode()).hexdigest()
-
-
-def with_local_values(cases: Sequence[Case], items: Sequence[pytest.Item]) -> dict[Key, pytest.Item]:
-    """Return for each case this process's item at the same position, if there is one, under the case's name."""
-    by_position = {(function_of(item), _place(item)[0]): item for item in items}
-    counterparts = {}
-    for case in cases:
-        item = by_position.get((case.function, case.position))
-        if item and key_of(item) == case.key:
-            counterparts[case.key] = item
-        elif item and _parameters(item):
-            counterparts[case.key] = _copy(case, item, _parameters(item))
-    return counterparts
-
-
-def replaced_parameters(cases: Sequence[Case], items: Sequence[pytest.Item]) -> dict[Key, list[str]]:
-    """Return for each case the parameters of which `reproduce` would not use this process's value."""
-    digests = _Digests()
-    by_key = {key_of(item): item for item in items}
-    by_position = {(function_of(item), _place(item)[0]): item for item in items}
-    by_function = {function_of(item): item for item in items}
-    replaced = {}
-    for case in (case for case in cases if case.function in by_function):
-        item = by_key.get(case.key) or by_position.get((case.function, case.position), by_function[case.function])
-        replaced[case.key] = _differing(case, item, digests)
-    return replaced
-
-
-def reproduce(cases: Sequence[Case], items: Sequence[pytest.Item]) -> list[pytest.Item | str]:
-    """Return for each case an item of this process, or the reason why there is none."""
-    digests = _Digests()
-    by_function = defaultdict(list)
-    for item in items:
-        by_function[function_of(item)].append(item)
-    by_key = {key_of(item): item for item in items}
-    case_counts = Counter[Function]()
-    differing = partial(_differing, digests=digests)
-    matches: list[pytest.Item | str] = []
-    for case in cases:
-        same_key_item = by_key.get(case.key)
-        siblings = by_function[case.function]
-        if same_key_item and not differing(case, same_key_item):
-            matches.append(same_key_item)
-        elif not siblings or not case.parameters or _parameters(siblings[0]).keys() != case.parameters.keys():
-            matches.append("this test was not collected; it must exist in every process that imports its file")
-        else:
-            # The most similar one has the right marks, and the values that cannot be pickled.
-            turn = case_counts[case.function] % len(siblings)
-            candidates = [*([same_key_item] if same_key_item else []), *siblings[turn:], *siblings[:turn]]
-            nearest = min(candidates, key=lambda item: len(differing(case, item)))
-            matches.append(_rebuilt(case, nearest, differing(case, nearest)))
-        case_counts[case.function] += 1
-    return matches
+def function_of(node: pytest.Item | pytest.Collector) -> Function:
+    """Return what the cases of one test function have in common in all processes."""
+    if KEY in node.stash:
+        return node.stash[KEY][0]
+    _, *classes = [each.name for each in node.listchain()[:-1] if each.path == node.path] or [""]
+    return str(node.path), *classes, getattr(node, "originalname", node.name)
 
 
 def pickled(value: object) -> bytes | None:
@@ -150,100 +92,24 @@ def pickled(value: object) -> bytes | None:
     return None
 
 
-def _rebuilt(case: Case, item: Any, names: Sequence[str]) -> pytest.Item | str:
-    """A copy of the item with the case's name and its values of these parameters."""
-    parameters = dict(item.callspec.params)
-    for name in names:
-        try:
-            parameters[name] = pickle.loads(case.parameters[name].pickled or b"")
-        except Exception:
-            return (
-                f"the parameter {name!r} has another value here than where it was collected, and cannot be "
-                "pickled: make it the same in every process, build it in a fixture, or set ranks_keep_parameters = true"
-            )
-    return _copy(case, item, parameters)
-
-
-def _copy(case: Case, item: pytest.Item, parameters: dict[str, Any]) -> pytest.Item:
-    copy = private.copy_case(item, case.name, case.ids, params=parameters)
-    copy.stash[CASE] = case
-    return copy
-
-
-def _differing(case: Case, item: pytest.Item, digests: _Digests) -> list[str]:
-    values = _parameters(item)
-    return [name for name, value in case.parameters.items() if digests.digest(values.get(name)) != value.digest]
-
-
-def _place(node: pytest.Item | pytest.Collector) -> tuple[int, int]:
-    return node.stash.get(PLACE, (0, 0))
-
-
-def key_of(node: pytest.Item | pytest.Collector) -> Key:
-    """Return what identifies a case in all processes."""
-    return node.stash[CASE].key if CASE in node.stash else (function_of(node), node.name, _place(node)[1])
-
-
-def function_of(node: pytest.Item | pytest.Collector) -> Function:
-    """Return what the cases of one test function have in common in all processes."""
-    if CASE in node.stash:
-        return node.stash[CASE].function
-    _, *classes = [each.name for each in node.listchain()[:-1] if each.path == node.path] or [""]
-    return str(node.path), *classes, getattr(node, "originalname", node.name)
-
-
 def _parameters(item: pytest.Item) -> dict[str, Any]:
     return item.callspec.params if hasattr(item, "callspec") else {}
 
 
-class _Digests:
-    """Hashes of values that stay alive, each computed once."""
-
-    def __init__(self) -> None:
-        self._digest_by_id: dict[int, str] = {}
-
-    def digest(self, value: object) -> str:
-        if id(value) not in self._digest_by_id:
-            self._digest_by_id[id(value)] = hashlib.sha256(ascii(_canonical(value, MAX_DEPTH, ())).encode()).hexdigest()
-        return self._digest_by_id[id(value)]
+def _label(value: object) -> Label:
+    """A value that no set can hold gets an empty label."""
+    with suppress(Exception):  # a mock or a proxy may raise anything
+        value_hash = 0 if value is None else hash(value)  # before Python 3.12, that of None is its address
+        return Label(_text(value), value_hash)
+    return Label("", 0)
 
 
-def _canonical(value: Any, depth: int, outer: tuple[int, ...]) -> object:
-    """What equal values have in common in all processes: no address, and no order of a set."""
-    kind = type(value).__qualname__
-    if id(value) in outer or len(outer) > MAX_NESTING:
-        return kind
-    outer = (*outer, id(value))
-    if isinstance(value, enum.Enum):
-        return kind, value.name
-    if isinstance(value, int):
-        return kind, hex(value)  # repr refuses very long integers
-    if value is None or isinstance(value, str | bytes | bytearray | Number | PurePath | range):
-        return repr(value)
-    if isinstance(value, Mapping):
-        return kind, sorted(ascii(_canonical(pair, depth, outer)) for pair in value.items())
-    if isinstance(value, Set):
-        return kind, sorted(ascii(_canonical(each, depth, outer)) for each in value)
-    if isinstance(value, list | tuple):
-        return kind, [_canonical(each, depth, outer) for each in value]
-    with suppress(Exception):  # a mock, a proxy or a tensor without data may raise anything
-        return kind, _contents(value, depth, outer)
-    return kind
-
-
-def _contents(value: Any, depth: int, outer: tuple[int, ...]) -> object:
-    if code := getattr(value, "__code__", None):
-        cells = [cell.cell_contents for cell in value.__closure__ or ()]
-        bound = [cells, value.__defaults__, getattr(value, "__self__", None)]
-        return value.__qualname__, code.co_code, depth and _canonical([code.co_consts, *bound], depth - 1, outer)
-    if isinstance(name := getattr(value, "__name__", None), str):  # a class, a module, a built-in function
-        return name
-    if hasattr(type(value), "tobytes") and getattr(value, "dtype", None) != "O":
-        return str(getattr(value, "dtype", "")), getattr(value, "shape", ()), hashlib.sha256(value.tobytes()).digest()
-    if hasattr(type(value), "tolist"):
-        return str(value.dtype), _canonical(value.tolist(), depth, outer)
-    if not depth:
-        return None
-    # What pickle would store: attributes, slots, and the state of types written in C, such as dates.
-    reduced = value.__reduce_ex__(2)
-    return reduced if isinstance(reduced, str) else _canonical(reduced[1:3], depth - 1, outer)
+def _text(value: object) -> str:
+    """Return a text without addresses and without the order of a set."""
+    if isinstance(value, tuple):
+        return str([*map(_text, value)])
+    if isinstance(value, frozenset):
+        return str(sorted(map(_text, value)))
+    if hasattr(value, "tolist") and not isinstance(value, Number | type):  # printing a tensor may communicate
+        return ""
+    return re.sub(r" at 0x\w+", "", repr(value))

@@ -14,7 +14,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 import pytest
 
@@ -23,22 +23,29 @@ from hpcdl.testing.launch import Job
 from hpcdl.testing.merge import Event
 from hpcdl.testing.options import command_line, python_arguments, write_options
 from hpcdl.testing.requirements import all_stacks
-from hpcdl.testing.selection import Request
+from hpcdl.testing.selection import Listing, ListRequest, RunRequest
 from hpcdl_pytest_marks import FOLDER
 
 START_LIMIT_S = 180  # longer than the ranks' limit, so that they can dump their stacks first
 OUTPUT_TAIL = 6000  # characters of a dead job's output to show
 
 
+class Death(NamedTuple):
+    """Why a job has ended before its first test. A new one would, too."""
+
+    reason: str
+    output: str
+
+
 class RankJob:
     """The ranks go through steps: the collection, each test, and a last teardown if they stop early."""
 
     def __init__(
-        self, config: pytest.Config, size: int, files: Iterable[str], request: Request, **options: Any
+        self, config: pytest.Config, size: int, files: Iterable[str], request: ListRequest | RunRequest, **options: int
     ) -> None:
         """Start the ranks on these files. `options` override those of pytest."""
         self.size = size
-        self.is_uncaptured = config.option.capture == "no"
+        self.is_uncaptured = config.option.capture == "no" and isinstance(request, RunRequest)
         # In pytest's cache folder, since ranks on other hosts see the project but not this host's /tmp.
         parent = config.cache.mkdir("ranks") if hasattr(config, "cache") else None
         self.folder = Path(tempfile.mkdtemp(dir=parent, prefix="start-"))
@@ -49,6 +56,9 @@ class RankJob:
         self.has_begun_a_test = self.has_failure = False
         # Users may set MPI4PY_RC_INITIALIZE=0 to keep a login node from starting MPI. The ranks must start it.
         env = {name: "1" for name in ["MPI4PY_RC_INITIALIZE"] if name in os.environ}
+        # One seed gives a set the same order on all ranks and in each listing. In running tests it would hide bugs.
+        if isinstance(request, ListRequest) and not os.environ.get("PYTHONHASHSEED", "").isdecimal():
+            env["PYTHONHASHSEED"] = "0"
         with open(self.folder / "output", "wb") as file:
             output = None if self.is_uncaptured else file
             self.job = Job(
@@ -104,11 +114,14 @@ class RankJob:
             has_read = True
             self.read()
 
-    def plan(self) -> Any:
-        """Return the keys of the cases that the ranks will run, those that the starter lacks, and `dropped_cases`."""
-        with suppress(FileNotFoundError):
-            return pickle.loads((self.folder / "plan").read_bytes())
-        return None
+    def listings(self) -> list[Listing]:
+        """Return each rank's answer to a `ListRequest`."""
+        return [pickle.loads((self.folder / f"listing-{rank}").read_bytes()) for rank in range(self.size)]
+
+    def death(self, ranks: list[list[Event]]) -> Death:
+        """Describe the end of a job that has not finished its collection, given the events of that step."""
+        reasons = [data for events in ranks for kind, data in events if kind == "lost"]
+        return Death("\n".join([*reasons, self.describe_end("before this test began")]), self.output())
 
     def ask_to_stop(self, *, at_once: bool) -> None:
         """Let the ranks tear down and exit: after their test, or in it as by Ctrl-C."""

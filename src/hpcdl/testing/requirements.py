@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import hpcdl_pytest_private as private
+from hpcdl.testing.launch import mpiexec
 
 PYTESTS: tuple[str, ...] = ("/pluggy/", "/_pytest/", "/pytest/__main__.py", "<frozen runpy>")
 PYTESTS += tuple(f"/hpcdl/testing/{name}.py" for name in ("rank", "rank_main", "sender", "watch"))
@@ -57,6 +58,14 @@ def limits_only_the_call(item: pytest.Item) -> bool:
     mark = item.get_closest_marker("timeout")
     default = private.default_timeout_func_only(item.config)
     return bool(mark.kwargs.get("func_only", default) if mark else default)
+
+
+def require_launcher() -> None:
+    """Raise UsageError if there is no mpiexec."""
+    try:
+        mpiexec()
+    except FileNotFoundError as error:
+        raise pytest.UsageError(str(error)) from None
 
 
 def refuse_debugger(config: pytest.Config, item: pytest.Item) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import hpcdl_pytest_private as private
-from hpcdl.testing.cases import CASE, Case, Function, function_of
+from hpcdl.testing.cases import KEY, Case, Function, function_of
 from hpcdl_pytest_marks import RANKS_PARAMETER
 
 
@@ -21,6 +21,7 @@ class StandIn(pytest.Function):
 
     problem = ""
     is_skipped = False
+    line = 0
 
     def setup(self) -> None:
         """Set up no fixtures."""
@@ -32,7 +33,7 @@ class StandIn(pytest.Function):
     def reportinfo(self) -> tuple[Any, int, str]:
         """Return the file, a line and the heading of its reports."""
         path, *classes, _ = function_of(self)
-        return path, 0, ".".join([*classes, self.name])
+        return path, self.line, ".".join([*classes, self.name])
 
 
 class StandInClass(pytest.Class):
@@ -53,43 +54,45 @@ class ItemFactory:
     def register(self, nodes: Iterable[pytest.Item | pytest.Collector]) -> None:
         """Note nodes that this process has collected, and the classes and files that hold them."""
         for node in nodes:
-            if isinstance(node, pytest.Function) and CASE not in node.stash:
+            if isinstance(node, pytest.Function):
                 self._functions.setdefault(function_of(node), node)
             for collector in node.listchain():
                 if isinstance(collector, pytest.Module | pytest.Class):
                     self._collectors.setdefault(scope_of(collector), collector)
 
-    def item(self, session: pytest.Session, case: Case) -> pytest.Item:
+    def item(self, session: pytest.Session, case: Case, position: int) -> pytest.Item:
         """Return an item for the case: another case of the real function if that is here, or else a `StandIn`."""
         sibling = self._functions.get(case.function)
         if not sibling or isinstance(sibling, private.TestCaseFunction) or not hasattr(sibling, "callspec"):
-            return self.stand_in(session, case)
-        parameters = sibling.callspec.params | {RANKS_PARAMETER: case.size}
-        for name, value in case.parameters.items():
-            with suppress(Exception):  # only hooks read the value here; the ranks have their own
-                parameters[name] = pickle.loads(value.pickled or b"")
+            return self.stand_in(session, case, position)
         sibling_marks = {id(mark) for mark in sibling.callspec.marks}
         inherited = {mark.name for mark in sibling.iter_markers() if id(mark) not in sibling_marks}
-        marks = [mark for mark in _load_marks(case.marks) if mark.name not in inherited]
+        marks = [mark for mark in _load_marks(case) if mark.name not in inherited]
+        parameters = sibling.callspec.params | _load_parameters(case)
         item = private.copy_case(sibling, case.name, case.ids, params=parameters, marks=marks)
-        item.stash[CASE] = case
+        item.stash[KEY] = case.function, position
         return item
 
-    def stand_in(self, session: pytest.Session, case: Case, problem: str = "", *, is_skipped: bool = False) -> StandIn:
-        """Return a `StandIn` for the case. To hooks it is a test function with the case's name and marks."""
+    def stand_in(
+        self, session: pytest.Session, case: Case, position: int, problem: str = "", *, is_skipped: bool = False
+    ) -> StandIn:
+        """Return a `StandIn` for the case. To hooks it is a test function with the case's name, marks and values."""
 
         def function() -> None: ...
 
         function.__name__ = case.function[-1]
-        vars(function)["pytestmark"] = _load_marks(case.marks)
+        vars(function)["pytestmark"] = _load_marks(case)
+        parameters = {name: None for name in case.labels if isinstance(name, str)} | _load_parameters(case)
         item: StandIn = StandIn.from_parent(
             self.collector(session, case.function[:-1]),
             name=case.name,
             originalname=function.__name__,
             callobj=function,
-            callspec=private.new_callspec({RANKS_PARAMETER: case.size}, case.ids) if case.size else None,
+            callspec=private.new_callspec(parameters, case.ids) if case.size else None,
         )
-        item.stash[CASE] = case
+        item.stash[KEY] = case.function, position
+        item.fixturenames = [*case.fixtures]
+        item.line = case.line
         item.problem = problem
         item.is_skipped = is_skipped
         return item
@@ -119,9 +122,21 @@ def give_empty_module(file: pytest.Module) -> None:
     file.obj.__file__ = str(file.path)
 
 
-def _load_marks(pickles: Sequence[bytes | None]) -> list[pytest.Mark]:
-    marks = []
-    for data in pickles:
-        with suppress(Exception, pytest.skip.Exception):  # its arguments may have no pickle, or be unknown here
-            marks.append(pickle.loads(data or b""))
-    return marks
+def _load_marks(case: Case) -> list[pytest.Mark]:
+    """A mark whose arguments have no pickle, or are unknown here, has only its name."""
+    marks = _load(case.marks)
+    return [marks.get(index) or getattr(pytest.mark, name).mark for index, (name, _) in enumerate(case.marks)]
+
+
+def _load_parameters(case: Case) -> dict[str, Any]:
+    values = {case.parameters[index][0]: value for index, value in _load(case.parameters).items()}
+    return values | {RANKS_PARAMETER: case.size}
+
+
+def _load(pickles: Iterable[tuple[str, bytes | None]]) -> dict[int, Any]:
+    """Return by their index the values that can be loaded in this process."""
+    values = {}
+    for index, (_, data) in enumerate(pickles):
+        with suppress(Exception, pytest.skip.Exception):
+            values[index] = pickle.loads(data or b"")
+    return values

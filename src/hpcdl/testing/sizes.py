@@ -1,0 +1,130 @@
+"""Decide which numbers of ranks are asked for a file's tests: all that it names, unless the selection excludes them."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import product
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+import hpcdl_pytest_private as private
+from hpcdl.testing.cases import Function, function_of
+from hpcdl.testing.requirements import counts
+from hpcdl_pytest_marks import has_other_ranks_mark, ranks_of
+
+MAX_OPEN_WORDS = 8  # of an expression, since all their combinations are tried
+
+
+class Argument(NamedTuple):
+    """One of pytest's arguments: a file or a folder, and the names that follow it."""
+
+    path: Path
+    names: tuple[str, ...]
+
+    @property
+    def has_id(self) -> bool:
+        """Whether it names a single case."""
+        return "[" in "".join(self.names)
+
+    @property
+    def size(self) -> int:
+        """The number of ranks in its id, or 0."""
+        sizes = re.findall(r"[\[-]np(\d+)(?=[\]-])", "".join(self.names))
+        return int(sizes[-1]) if sizes else 0
+
+    def concerns(self, function: Function, size: int) -> bool:
+        """Return whether it can include a case of a function of its files on this number of ranks."""
+        names = tuple(name.partition("[")[0] for name in self.names)
+        return names == function[1 : 1 + len(names)] and (self.size == size or not self.has_id)
+
+    def includes(self, function: Function, name: str) -> bool:
+        """Return whether it includes the case of this name."""
+        return self.names == (*function[1:-1], name) if self.has_id else self.concerns(function, 0)
+
+
+Arguments = Mapping[str, Sequence[Argument]]
+"""By the path of a file, the arguments that concern it."""
+
+
+def may_be_selected(item: pytest.Item, arguments: Arguments) -> bool:
+    """Return whether any case of this test's function and number of ranks can be selected, whatever its parameters."""
+    function, size = function_of(item), ranks_of(item)
+    if not any(argument.concerns(function, size) for argument in arguments.get(function[0], ())):
+        return False
+    common_id = f"{item.nodeid.removesuffix(item.name)}{function[-1]}["
+    if common_id.startswith(tuple(item.config.option.deselect or ())):
+        return False
+    case_marks = {id(mark) for mark in item.callspec.marks}  # type: ignore[attr-defined]
+    marks = {mark.name for mark in item.iter_markers() if id(mark) not in case_marks}
+    return options_allow(item.config, size, marks, [*function[1:], Path(function[0]).name])
+
+
+def options_allow(config: pytest.Config, size: int, marks: Collection[str], names: Collection[str] = ()) -> bool:
+    """Return whether `-m` and `-k` can select a case with these marks and names, and with any further ones."""
+    keyword, markexpr = config.option.keyword, config.option.markexpr
+    keywords = {}
+    for word in _words(keyword):
+        if re.fullmatch(r"np\d+", word):
+            keywords[word] = word in f"np{size}"
+        if any(word.lower() in name.lower() for name in (*names, *marks)):
+            keywords[word] = True
+    return _can_hold(keyword, keywords) and ("=" in markexpr or _can_hold(markexpr, dict.fromkeys(marks, True)))
+
+
+def sizes_in_source(file: pytest.Module, items: Sequence[pytest.Item], fixtures: Collection[str]) -> set[int]:
+    """Return the numbers of ranks of the tests that a file's source has beyond these, as under `if size > 1:`.
+
+    `fixtures` are those that need ranks.
+    """
+    try:
+        tree = ast.parse(file.path.read_bytes())
+    except (SyntaxError, ValueError):
+        return set()
+    marks = _ranks_marks([tree])
+    collected_sizes = {*map(ranks_of, items)} - {0}
+    default_sizes = {*counts(file.config, None)}
+    marked_sizes = _numbers(marks) | collected_sizes
+    if marks and not has_other_ranks_mark(file.config):
+        marked_sizes = marked_sizes or default_sizes
+    sizes = marked_sizes - collected_sizes
+    collected_names = {function_of(item)[-1] for item in items}
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            continue
+        if node.name.startswith("test") and node.name not in collected_names:
+            own_sizes = _numbers(_ranks_marks(node.decorator_list))
+            takes_comm = any(parameter.arg in fixtures for parameter in node.args.args)
+            sizes |= own_sizes or marked_sizes
+            # A marked file that cannot be imported here may refuse the default numbers too.
+            if takes_comm and not own_sizes and (items or not marks):
+                sizes |= default_sizes
+    return {size for size in sizes if options_allow(file.config, size, ["ranks"] if marks else [])}
+
+
+def _ranks_marks(nodes: Iterable[ast.AST]) -> list[ast.Call]:
+    calls = [each for node in nodes for each in ast.walk(node) if isinstance(each, ast.Call)]
+    return [call for call in calls if getattr(call.func, "attr", "") == "ranks" and "mark." in ast.unparse(call.func)]
+
+
+def _numbers(marks: Iterable[ast.Call]) -> set[int]:
+    values = [argument.value for mark in marks for argument in mark.args if isinstance(argument, ast.Constant)]
+    return {value for value in values if isinstance(value, int) and value > 0}
+
+
+def _words(expression: str) -> set[str]:
+    return {*re.findall(r"[^\s()]+", expression)} - {"and", "or", "not"}
+
+
+def _can_hold(expression: str, known: Mapping[str, bool]) -> bool:
+    """Return whether an expression is true for some values of its other words. An empty one selects everything."""
+    open_words = _words(expression) - known.keys()
+    if not expression.strip() or len(open_words) > MAX_OPEN_WORDS:
+        return True
+    for values in product([False, True], repeat=len(open_words)):
+        if private.evaluate_expression(expression, {**known, **dict(zip(open_words, values, strict=True))}.__getitem__):
+            return True
+    return False
