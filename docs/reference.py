@@ -22,7 +22,7 @@ PAGES = {
     "hpcdl.collectives": "What do I use to [write, prove and time an algorithm](../../how-to/write-your-own.md)?",
     "hpcdl.data": "How does [a loop of my own](../../how-to/large-batches.md) split its batches among the ranks?",
     "hpcdl.tasks": "How do I load the images that [the tutorial](../../tutorial/first-training.md) trains on?",
-    "hpcdl.testing": "How do I start a program on ranks from a test, beside [the pytest plugin](../../how-to/test-your-own-mpi-code.md)?",
+    "hpcdl.testing": "How does [a test](../../how-to/test-your-own-mpi-code.md) start a program on ranks?",
 }
 MORE = {
     "hpcdl": ("runtime.plan.Plan", "runtime.plan.Work", "tuning.choice.Explanation"),

@@ -10,6 +10,7 @@ import dataclasses
 import logging
 import subprocess
 import traceback
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
@@ -313,6 +314,19 @@ def mute_coverage(config: pytest.Config) -> None:
     """Let pytest-cov only save its data, with no report and no verdict."""
     if plugin := config.pluginmanager.getplugin("_cov"):
         vars(plugin.options).update(cov_report={}, cov_fail_under=None)
+
+
+def ignore_unused_snapshots(config: pytest.Config) -> None:
+    """Turn off syrupy's search for unused snapshots. Versions without that option search the files of assertions."""
+    config.option.disable_unused_snapshots = True
+    session = getattr(config, "_syrupy", None)
+    if session and not hasattr(session, "disable_unused_snapshots"):
+        session._assertions = deque(maxlen=0)
+
+
+def drop_queued_snapshots(config: pytest.Config) -> None:
+    """Keep syrupy from writing the snapshots that the tests have updated."""
+    config._syrupy._queued_snapshot_writes.clear()  # type: ignore[attr-defined]
 
 
 def write_queued_snapshots(config: pytest.Config) -> None:

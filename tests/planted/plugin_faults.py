@@ -44,7 +44,7 @@ PLUGIN = [Fault(*row) for row in [
     # ---- collection
     ("cases that only the ranks have are dropped",
      "testing/discovery.py", "testing/test_whole_runs",
-     "yield self.factory.item(session, case, position)",
+     "yield self.factory.item(session, case, position, namesake)",
      "pass"),
     ("cases that were not listed are left out in silence",
      "testing/selection.py", "testing/test_choices",

@@ -282,6 +282,8 @@ def pytest_collection_modifyitems(items):
 ROOTS = """
 @pytest.mark.parametrize("root", range(size))
 def test_root(comm, root): pass
+@pytest.mark.parametrize("root", [(0, 0), pytest.param((size, 1), marks=[pytest.mark.skip] * (size == 1))])
+def test_grid(comm, root): pass
 if size > 1:
     @pytest.mark.parametrize("root", [[7]])
     def test_further(comm, root): pass
@@ -291,14 +293,15 @@ if size > 1:
 @pytest.mark.thorough
 def test_hooks_see_the_ranks_cases_with_their_values_and_the_terminal_counts_them(tmp_path):
     write(tmp_path, conftest=OBSERVER, test_it=HEAD + ROOTS)
-    done = run_here(tmp_path, "--collect-only")
-    seen = ["test_root[0-np2] 0", "test_root[1-np2] 1", "test_further[root0-np2] [7]"]
-    assert re.findall(r"seen (.*) True True", done.output) == seen and "collected 3 items" in done.output, done.output
+    done = run_here(tmp_path, "--collect-only", "-m", "not skip")
+    seen = ["test_root[0-np2] 0", "test_root[1-np2] 1", "test_grid[root0-np2] (0, 0)", "test_grid[root1-np2] (2, 1)"]
+    seen.append("test_further[root0-np2] [7]")
+    assert re.findall(r"seen (.*) True True", done.output) == seen and "collected 5 items" in done.output, done.output
 
 
 @pytest.mark.thorough
 def test_without_a_listing_a_job_that_finds_further_cases_fails(tmp_path):
-    write(tmp_path, test_it=HEAD + ROOTS.partition("if size")[0], test_other=HEAD + KINDS["function"][0] + FURTHER)
+    write(tmp_path, test_it=HEAD + ROOTS.partition("\nif size")[0], test_other=HEAD + KINDS["function"][0] + FURTHER)
     done = run_here(tmp_path, *UNASKED)
     assert done.status == pytest.ExitCode.INTERRUPTED and "Remove the setting ranks_collect" in done.output, done.output
-    assert "2 cases of test_root, but 1 were" in done.output and "1 cases of test_further, but 0 were" in done.output
+    assert "test_root than were listed: 2, not 1" in done.output and "test_further than were listed" in done.output

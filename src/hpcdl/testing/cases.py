@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from contextlib import suppress
 from numbers import Number
 from typing import Any, NamedTuple
@@ -46,7 +46,12 @@ class Case(NamedTuple):
     marks: tuple[tuple[str, bytes | None], ...] = ()
     """Each with its name and its pickle."""
     parameters: tuple[tuple[str, bytes | None], ...] = ()
-    """Likewise. Only the starter's hooks read them, to select tests."""
+    """Likewise, if the starter lacks the case. Only its hooks read them, to select tests."""
+
+    @property
+    def identity(self) -> tuple[str, ...]:
+        """What is equal for the same case in two processes."""
+        return *self.function, self.name, *(label.text for label in self.labels.values())
 
 
 def describe(item: pytest.Item, rank: int | None) -> Case:
@@ -58,10 +63,11 @@ def describe(item: pytest.Item, rank: int | None) -> Case:
     return Case(function_of(item), item.name, ids, ranks_of(item), labels, rank)
 
 
-def describe_fully(item: pytest.Item, rank: int, *, with_parameters: bool) -> Case:
-    """Return also what a starter needs to make an item for the case."""
-    parameters = _parameters(item) if with_parameters else {}
-    return describe(item, rank)._replace(
+def describe_fully(item: pytest.Item, rank: int, known_cases: Set[tuple[str, ...]]) -> Case:
+    """Return also what a starter needs to make an item for the case. `known_cases` are the identities of its own."""
+    case = describe(item, rank)
+    parameters = {} if case.identity in known_cases else _parameters(item)
+    return case._replace(
         line=item.location[1] or 0,
         fixtures=tuple(getattr(item, "fixturenames", ())),
         marks=tuple((mark.name, pickled(mark)) for mark in item.iter_markers() if mark.name != "parametrize"),

@@ -133,8 +133,8 @@ class Discovery:
             if only_lists(self.config):
                 return Death(str(error), str(error))
             raise
-        known_names = {(function_of(item), item.name) for path in paths for item in self.local_items[path].values()}
-        job = RankJob(self.config, size, paths, ListRequest(self.arguments, known_names))
+        known_cases = {describe(item, None).identity for path in paths for item in self.local_items[path].values()}
+        job = RankJob(self.config, size, paths, ListRequest(self.arguments, known_cases))
         try:
             ranks, is_complete = job.next_step(list)
             events = [(kind, data) for kind, data in merge(ranks) if kind in ("report", "exit")]
@@ -190,19 +190,18 @@ class Discovery:
                 item.ihook.pytest_itemcollected(item=item)
 
     def _listed_items(self, session: pytest.Session, path: str, size: int) -> Iterator[pytest.Item]:
-        """Yield an item for each case of the ranks: this process's own, if it has the same name and marks."""
+        """Yield an item for each case of the ranks: this process's own, if it has the same name, values and marks."""
         unused = defaultdict(list)
         for item in self.local_items[path].values():
-            marks = frozenset(mark.name for mark in item.iter_markers() if mark.name != "parametrize")
-            unused[function_of(item), item.name].append((item, marks))
+            unused[function_of(item), item.name].append(item)
         for position, case in _positions(self.listed[path, size][0], size):
             namesakes = unused[case.function, case.name]
-            item, marks = namesakes.pop(0) if namesakes else (None, frozenset())
-            if item and marks >= {name for name, _ in case.marks}:
-                item.stash[KEY] = case.function, position
-                yield item
+            namesake = namesakes.pop(0) if namesakes else None
+            if namesake and not case.parameters and _has_marks_of(case, namesake):
+                namesake.stash[KEY] = case.function, position
+                yield namesake
             else:
-                yield self.factory.item(session, case, position)
+                yield self.factory.item(session, case, position, namesake)
 
     def _ordinary_stand_ins(
         self, session: pytest.Session, path: str, report: pytest.CollectReport
@@ -264,6 +263,12 @@ def shows_fixtures(config: pytest.Config) -> bool:
 def only_lists(config: pytest.Config) -> bool:
     """Return whether pytest only lists tests or fixtures, and runs nothing."""
     return config.option.collectonly or shows_fixtures(config)
+
+
+def _has_marks_of(case: Case, item: Any) -> bool:
+    """Return whether an item has all marks of the case, and its parameters add no other."""
+    names = {name for name, _ in case.marks}
+    return {mark.name for mark in item.callspec.marks} <= names <= {mark.name for mark in item.iter_markers()}
 
 
 def _positions(cases: Cases, size: int) -> Iterator[tuple[int, Case]]:

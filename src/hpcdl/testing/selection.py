@@ -23,8 +23,8 @@ class ListRequest(NamedTuple):
     """A starter's request to collect tests, and to run none."""
 
     arguments: Arguments
-    known_names: Set[tuple[Function, str]]
-    """The cases that the starter has collected too."""
+    known_cases: Set[tuple[str, ...]]
+    """The identities of the cases that the starter has collected."""
 
 
 class RunRequest(NamedTuple):
@@ -54,8 +54,7 @@ def list_cases(link: Link, items: Sequence[pytest.Item], request: ListRequest, n
     cases = _cases_of_all_ranks(link, groups)
     for (function, position), item in _counterparts(groups, cases, link.rank).items():
         if item:
-            is_known = (function, item.name) in request.known_names
-            cases[function][position] = describe_fully(item, link.rank, with_parameters=not is_known)
+            cases[function][position] = describe_fully(item, link.rank, request.known_cases)
     wanted = [item for item in items if ranks_of(item) and may_be_selected(item, request.arguments)]
     return Listing(cases, {(str(item.path), ranks_of(item)) for item in wanted}, tuple(notes))
 
@@ -101,7 +100,7 @@ def unlisted_cases(items: Sequence[pytest.Item], request: RunRequest, rank: int)
             remedy = "Let every collection find the same number."
             if not group[0].config.getini("ranks_collect"):
                 remedy = "Remove the setting ranks_collect = false."
-            text = f"Rank {rank} has {len(group)} cases of {function[-1]}, but {len(known)} were listed."
+            text = f"Rank {rank} has more cases of {function[-1]} than were listed: {len(group)}, not {len(known)}."
             file_id = group[0].nodeid.partition("::")[0]
             errors[function[0]] = pytest.CollectReport(file_id, "failed", f"{text} {remedy}", None)
     return errors

@@ -60,9 +60,9 @@ class ItemFactory:
                 if isinstance(collector, pytest.Module | pytest.Class):
                     self._collectors.setdefault(scope_of(collector), collector)
 
-    def item(self, session: pytest.Session, case: Case, position: int) -> pytest.Item:
+    def item(self, session: pytest.Session, case: Case, position: int, namesake: pytest.Item | None) -> pytest.Item:
         """Return an item for the case: another case of the real function if that is here, or else a `StandIn`."""
-        sibling = self._functions.get(case.function)
+        sibling = namesake if isinstance(namesake, pytest.Function) else self._functions.get(case.function)
         if not sibling or isinstance(sibling, private.TestCaseFunction) or not hasattr(sibling, "callspec"):
             return self.stand_in(session, case, position)
         sibling_marks = {id(mark) for mark in sibling.callspec.marks}
