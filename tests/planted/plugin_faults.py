@@ -56,7 +56,7 @@ PLUGIN = [Fault(*row) for row in [
      "str(node.path), getattr"),
     ("numbers that are ordered by rank are paired by value",
      "testing/pairing.py", "testing/test_pairing",
-     "is_same_rank or {*my_hashes} != {*their_hashes}",
+     "is_same_rank or {*local_hashes} != {*remote_hashes}",
      "True"),
     ("a rank that skips a file does not start MPI",
      "../hpcdl_pytest.py", "testing/test_collection",

@@ -67,10 +67,11 @@ def describe_fully(item: pytest.Item, rank: int, known_cases: Set[tuple[str, ...
     """Return also what a starter needs to make an item for the case. `known_cases` are the identities of its own."""
     case = describe(item, rank)
     parameters = {} if case.identity in known_cases else _parameters(item)
+    marks = [mark for mark in item.iter_markers() if mark.name != "parametrize"]
     return case._replace(
         line=item.location[1] or 0,
         fixtures=tuple(getattr(item, "fixturenames", ())),
-        marks=tuple((mark.name, pickled(mark)) for mark in item.iter_markers() if mark.name != "parametrize"),
+        marks=tuple((mark.name, pickled(mark)) for mark in marks),
         parameters=tuple((name, pickled(value)) for name, value in parameters.items()),
     )
 

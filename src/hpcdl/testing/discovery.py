@@ -38,7 +38,7 @@ class Discovery:
         self.unimported: dict[str, pytest.CollectReport] = {}
         """The reports of the files that have skipped themselves or failed here. The ranks may yet import them."""
         self.files_with_missing_names: set[str] = set()
-        self.listed: dict[tuple[str, int], list[Cases]] = {}
+        self.cases_by_file: dict[tuple[str, int], list[Cases]] = {}
         """By file and number of ranks, the cases of each rank."""
         self.reported_errors: set[str] = set()
 
@@ -67,7 +67,8 @@ class Discovery:
         self.factory.register(nodes)
         counts = Counter[tuple[Function, int]]()
         for item in items:
-            function, size = function_of(item), ranks_of(item)
+            function = function_of(item)
+            size = ranks_of(item)
             item.stash[KEY] = function, counts[function, size]
             self.local_items[path][function, size, counts[function, size]] = item
             counts[function, size] += 1
@@ -100,7 +101,7 @@ class Discovery:
             size = min(size for _, size in pending)
             paths = [path for path in self.arguments if (path, size) in pending]
             asked |= {(path, size) for path in paths}
-            answer = self._ask(session, size, paths)
+            answer = self._request_listings(session, size, paths)
             if isinstance(answer, Death):
                 deaths[size] = answer
                 continue
@@ -125,7 +126,7 @@ class Discovery:
                 sizes |= sizes_in_source(file, items, fixtures)
             yield from ((path, size) for size in sizes)
 
-    def _ask(self, session: pytest.Session, size: int, paths: Sequence[str]) -> list[Listing] | Death:
+    def _request_listings(self, session: pytest.Session, size: int, paths: Sequence[str]) -> list[Listing] | Death:
         """Let a job collect the files, and report its errors."""
         try:
             require_launcher()
@@ -161,18 +162,18 @@ class Discovery:
         size = len(listings)
         for path in paths:
             if not all(path.startswith(listing.uncollected) for listing in listings):
-                self.listed[path, size] = [{} for _ in listings]
+                self.cases_by_file[path, size] = [{} for _ in listings]
         for rank, listing in enumerate(listings):
             for function, cases in listing.cases.items():
-                if (function[0], size) in self.listed:
-                    self.listed[function[0], size][rank][function] = cases
+                if (function[0], size) in self.cases_by_file:
+                    self.cases_by_file[function[0], size][rank][function] = cases
 
     # The items
 
     def _replace_items(self, session: pytest.Session, items: list[pytest.Item]) -> None:
         local_items = {*items}
         listed_items = []
-        for path, size in self.listed:
+        for path, size in self.cases_by_file:
             listed_items += self._listed_items(session, path, size)
         for path, report in self.unimported.items():
             listed_items += self._ordinary_stand_ins(session, path, report)
@@ -182,7 +183,7 @@ class Discovery:
             function = function_of(item)
             if arguments := [each for each in self.arguments[function[0]] if each.includes(function, item.name)]:
                 item_places[item] = places[arguments[0]]
-        kept = [item for item in items if (str(item.path), ranks_of(item)) not in self.listed]
+        kept = [item for item in items if (str(item.path), ranks_of(item)) not in self.cases_by_file]
         private.count_as_collected(self.config, len(kept) + len(item_places) - len(items))
         items[:] = kept + sorted(item_places, key=item_places.__getitem__)
         for item in items:
@@ -194,7 +195,7 @@ class Discovery:
         unused = defaultdict(list)
         for item in self.local_items[path].values():
             unused[function_of(item), item.name].append(item)
-        for position, case in _positions(self.listed[path, size][0], size):
+        for position, case in _positions(self.cases_by_file[path, size][0], size):
             namesakes = unused[case.function, case.name]
             namesake = namesakes.pop(0) if namesakes else None
             if namesake and not case.parameters and _has_marks_of(case, namesake):
@@ -207,7 +208,7 @@ class Discovery:
         self, session: pytest.Session, path: str, report: pytest.CollectReport
     ) -> Iterator[pytest.Item]:
         """Give the ordinary tests of a file that only ranks import its outcome here. Report any other such file."""
-        listed = [ranks[0] for (each, size), ranks in self.listed.items() if each == path]
+        listed = [ranks[0] for (each, size), ranks in self.cases_by_file.items() if each == path]
         if not any(case.size for cases in listed for group in cases.values() for case in group):
             if report.nodeid not in self.reported_errors:
                 self.sources[path][0].ihook.pytest_collectreport(report=report)
@@ -224,7 +225,7 @@ class Discovery:
             names[str(item.path)].append((function_of(item), item.name))
         for path, arguments in self.arguments.items():
             for argument in arguments:
-                if argument.size and (path, argument.size) in self.listed:
+                if argument.size and (path, argument.size) in self.cases_by_file:
                     is_open = True
                 else:  # for a test that -m or -k leaves out, no ranks were asked
                     is_allowed = options_allow(self.config, argument.size, ["ranks"])
@@ -240,7 +241,7 @@ class Discovery:
         ranks: list[Cases] = [{} for _ in range(size)]
         whole_files = set()
         for path in dict.fromkeys(str(item.path) for item in items):
-            listed = self.listed.get((path, size))
+            listed = self.cases_by_file.get((path, size))
             for cases, file_cases in zip(ranks, listed or [self._local_cases(path, size)] * size, strict=True):
                 cases.update(file_cases)
             if listed or not all(argument.names for argument in self.arguments[path]):

@@ -12,36 +12,40 @@ from collections.abc import Hashable, Iterable, Sequence
 from hpcdl.testing.cases import Case
 
 
-def pair(mine: Sequence[Case], theirs: Sequence[Case]) -> list[int | None]:
+def pair(local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> list[int | None]:
     """Return for each of another process's cases the index of this process's counterpart, or None if it has none."""
-    if len(mine) < len(theirs):
-        indices = _match((case.name for case in mine), (case.name for case in theirs))
+    if len(local_cases) < len(remote_cases):
+        indices = _match((case.name for case in local_cases), (case.name for case in remote_cases))
     else:
-        columns = [column for column in theirs[0].labels if _is_reordered(column, mine, theirs)]
-        indices = _match((_texts(case, columns) for case in mine), (_texts(case, columns) for case in theirs))
-    return indices or [index if index < len(mine) else None for index in range(len(theirs))]
+        columns = [column for column in remote_cases[0].labels if _is_reordered(column, local_cases, remote_cases)]
+        indices = _match(
+            (_texts(case, columns) for case in local_cases), (_texts(case, columns) for case in remote_cases)
+        )
+    return indices or [index if index < len(local_cases) else None for index in range(len(remote_cases))]
 
 
-def _is_reordered(column: str | int, mine: Sequence[Case], theirs: Sequence[Case]) -> bool:
+def _is_reordered(column: str | int, local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> bool:
     """Return whether a parameter, or a part of the ids, has the same values in an order that is not meant to differ."""
-    if not all(column in case.labels for case in (*mine, *theirs)):
+    if not all(column in case.labels for case in (*local_cases, *remote_cases)):
         return False
-    my_texts, my_hashes = zip(*(case.labels[column] for case in mine), strict=True)
-    their_texts, their_hashes = zip(*(case.labels[column] for case in theirs), strict=True)
-    if my_texts == their_texts or sorted(my_texts) != sorted(their_texts):
+    local_texts, local_hashes = zip(*(case.labels[column] for case in local_cases), strict=True)
+    remote_texts, remote_hashes = zip(*(case.labels[column] for case in remote_cases), strict=True)
+    if local_texts == remote_texts or sorted(local_texts) != sorted(remote_texts):
         return False
-    is_same_rank = mine[0].rank == theirs[0].rank  # in the job that has listed the cases, and in one that runs them
-    return is_same_rank or {*my_hashes} != {*their_hashes}
+    is_same_rank = (
+        local_cases[0].rank == remote_cases[0].rank
+    )  # in the job that has listed the cases, and in one that runs them
+    return is_same_rank or {*local_hashes} != {*remote_hashes}
 
 
 def _texts(case: Case, columns: Sequence[str | int]) -> tuple[str, ...]:
     return tuple(case.labels[column].text for column in columns)
 
 
-def _match(mine: Iterable[Hashable], theirs: Iterable[Hashable]) -> list[int | None]:
-    """Return the index of each of their values among mine, or an empty list if one of mine would be left over."""
-    indices = {value: index for index, value in enumerate(_numbered(mine))}
-    matches = [indices.pop(value, None) for value in _numbered(theirs)]
+def _match(local_values: Iterable[Hashable], remote_values: Iterable[Hashable]) -> list[int | None]:
+    """Return the index of each remote value among the local ones, or an empty list if any would be left over."""
+    indices = {value: index for index, value in enumerate(_numbered(local_values))}
+    matches = [indices.pop(value, None) for value in _numbered(remote_values)]
     return [] if indices else matches
 
 

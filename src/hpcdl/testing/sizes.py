@@ -14,7 +14,7 @@ import pytest
 import hpcdl_pytest_private as private
 from hpcdl.testing.cases import Function, function_of
 from hpcdl.testing.requirements import counts
-from hpcdl_pytest_marks import has_other_ranks_mark, ranks_of
+from hpcdl_pytest_marks import has_other_ranks_mark, ranks_mark, ranks_of
 
 MAX_OPEN_WORDS = 8  # of an expression, since all their combinations are tried
 
@@ -52,7 +52,8 @@ Arguments = Mapping[str, Sequence[Argument]]
 
 def may_be_selected(item: pytest.Item, arguments: Arguments) -> bool:
     """Return whether any case of this test's function and number of ranks can be selected, whatever its parameters."""
-    function, size = function_of(item), ranks_of(item)
+    function = function_of(item)
+    size = ranks_of(item)
     if not any(argument.concerns(function, size) for argument in arguments.get(function[0], ())):
         return False
     common_id = f"{item.nodeid.removesuffix(item.name)}{function[-1]}["
@@ -102,7 +103,8 @@ def sizes_in_source(file: pytest.Module, items: Sequence[pytest.Item], fixtures:
             # A marked file that cannot be imported here may refuse the default numbers too.
             if takes_comm and not own_sizes and (items or not marks):
                 sizes |= default_sizes
-    return {size for size in sizes if options_allow(file.config, size, ["ranks"] if marks else [])}
+    mark_names = ["ranks"] if marks or any(map(ranks_mark, items)) else []
+    return {size for size in sizes if options_allow(file.config, size, mark_names)}
 
 
 def _ranks_marks(nodes: Iterable[ast.AST]) -> list[ast.Call]:
@@ -119,12 +121,13 @@ def _words(expression: str) -> set[str]:
     return {*re.findall(r"[^\s()]+", expression)} - {"and", "or", "not"}
 
 
-def _can_hold(expression: str, known: Mapping[str, bool]) -> bool:
+def _can_hold(expression: str, fixed_words: Mapping[str, bool]) -> bool:
     """Return whether an expression is true for some values of its other words. An empty one selects everything."""
-    open_words = _words(expression) - known.keys()
+    open_words = _words(expression) - fixed_words.keys()
     if not expression.strip() or len(open_words) > MAX_OPEN_WORDS:
         return True
     for values in product([False, True], repeat=len(open_words)):
-        if private.evaluate_expression(expression, {**known, **dict(zip(open_words, values, strict=True))}.__getitem__):
+        words = {**fixed_words, **dict(zip(open_words, values, strict=True))}
+        if private.evaluate_expression(expression, words.__getitem__):
             return True
     return False
