@@ -85,12 +85,13 @@ def sizes_in_source(file: pytest.Module, items: Sequence[pytest.Item], fixtures:
         tree = ast.parse(file.path.read_bytes())
     except (SyntaxError, ValueError):
         return set()
+    if any(item.get_closest_marker("ranks") and not ranks_mark(item) for item in items):
+        return set()  # the mark is another plugin's
     marks = _ranks_marks([tree])
     collected_sizes = {*map(ranks_of, items)} - {0}
-    default_sizes = {*counts(file.config, None)}
     marked_sizes = _numbers(marks) | collected_sizes
     if marks and not has_other_ranks_mark(file.config):
-        marked_sizes = marked_sizes or default_sizes
+        marked_sizes = marked_sizes or {*counts(file.config, None)}
     sizes = marked_sizes - collected_sizes
     collected_names = {function_of(item)[-1] for item in items}
     for node in ast.walk(tree):
@@ -102,7 +103,7 @@ def sizes_in_source(file: pytest.Module, items: Sequence[pytest.Item], fixtures:
             sizes |= own_sizes or marked_sizes
             # A marked file that cannot be imported here may refuse the default numbers too.
             if takes_comm and not own_sizes and (items or not marks):
-                sizes |= default_sizes
+                sizes.update(counts(file.config, None))
     mark_names = ["ranks"] if marks or any(map(ranks_mark, items)) else []
     return {size for size in sizes if options_allow(file.config, size, mark_names)}
 
