@@ -172,7 +172,7 @@ class Discovery:
 
     def _replace_items(self, session: pytest.Session, items: list[pytest.Item]) -> None:
         local_items = {*items}
-        listed_items = []
+        listed_items: list[pytest.Item] = []
         for path, size in self.cases_by_file:
             listed_items += self._listed_items(session, path, size)
         for path, report in self.unimported.items():
