@@ -37,11 +37,6 @@ def configure(comm: MPI.Comm) -> None:
         each.propagate = False  # the root logger's handlers would print it again
 
 
-def is_log_handled() -> bool:
-    """Return whether hpcdl's logger has a handler of its own, as after `configure`."""
-    return any(not isinstance(handler, _LastResort | logging.NullHandler) for handler in logger.handlers)
-
-
 def speaker(comm: MPI.Comm) -> str:
     """Return the prefix of this rank's log lines, such as "[rank 1 on node7] ", or "" if there is only one rank."""
     return f"[rank {comm.rank} on {host()}] " if comm.size > 1 else ""

@@ -230,10 +230,8 @@ MISTAKES = {
     "a Dice loss": Mistake(
         "fit", "(guess - y).square().mean()", DICE, "warning: the loss of a small batch is", status=0, times=2
     ),
-    "unseeded data": Mistake("fit", "seed(0)", "seed(hpcdl.rank())", "has other training samples", status=0, times=2),
-    "a resume with other data": Mistake(
-        "fit", "train(3)", "x += 1; train(3)", "warning: the data has changed", status=0, times=1
-    ),
+    "unseeded data": Mistake("fit", "seed(0)", "seed(hpcdl.rank())", "has other training samples"),
+    "a resume with other data": Mistake("fit", "train(3)", "x += 1; train(3)", "the data has changed"),
     "a damaged checkpoint": Mistake("fit", "train(3)", f"{DAMAGE}; train(3)", "is loaded instead", status=0, times=1),
     "a module for a loss": Mistake(
         "task", "def loss(", "loss = torch.nn.CrossEntropyLoss()\ndef unused(", "calls loss(model, batch)", status=2

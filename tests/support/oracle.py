@@ -26,6 +26,16 @@ INDEXED = ("tensors", "list", "dataset", "getitems", "tensor subclass", "subset"
 LOADERS = ("sequential", "generator", "weighted", "subset sampler", "distributed", "batch sampler", "collator")
 STREAMS = ("stream", "stream loader")
 CONTAINERS = (*INDEXED, *LOADERS, *STREAMS)
+CHANGING = (
+    "rotating",
+    "growing",
+    "wrapped",
+    "rotating workers",
+    "growing loader",
+    "rotating sampler",
+    "growing stream",
+)
+"""Containers whose `set_epoch` builds on its last call. `generate` gives one only if it is asked to."""
 
 
 class TinyForCausalLM(nn.Module):
@@ -70,6 +80,34 @@ class Stream(td.IterableDataset):
 
     def __iter__(self):
         return iter(self.rows)
+
+
+class Changing:
+    """Rotates its rows in each epoch, and admits `growth` more of them."""
+
+    def __init__(self, rows, growth=0):
+        self.rows, self.growth, self.length = rows, growth, len(rows) - 3 * growth
+
+    def set_epoch(self, epoch):
+        self.rows.insert(0, self.rows.pop(-1 - epoch))
+        self.length += self.growth
+
+    def __len__(self):
+        return min(self.length, len(self.rows))
+
+
+class ChangingRows(Changing, Rows):
+    pass
+
+
+class ChangingOrder(Changing, td.Sampler):
+    def __iter__(self):
+        return iter(self.rows[: len(self)])
+
+
+class ChangingStream(Changing, td.IterableDataset):
+    def __iter__(self):
+        return iter(self.rows[: len(self)])
 
 
 @dataclass(frozen=True)
@@ -144,6 +182,13 @@ class Case:
             "distributed": lambda: loader(sampler=td.DistributedSampler(rows, 1, 0, seed=self.seed)),
             "batch sampler": lambda: td.DataLoader(rows, batch_sampler=[[*range(at, count, 4)] for at in (2, 0, 3)]),
             "collator": lambda: loader(collate_fn=self.collate),
+            "rotating": lambda: ChangingRows(rows),
+            "growing": lambda: ChangingRows(rows, 2),
+            "wrapped": lambda: td.ConcatDataset([td.Subset(ChangingRows(rows), range(count - 4)), Rows(rows[:3])]),
+            "rotating workers": lambda: loader(ChangingRows(rows), num_workers=1),
+            "growing loader": lambda: loader(ChangingRows(rows, 2), shuffle=True, generator=generator),
+            "rotating sampler": lambda: loader(sampler=ChangingOrder([*range(count)], 2)),
+            "growing stream": lambda: ChangingStream(rows, 2),
             "stream": lambda: Stream(rows),
             "stream loader": lambda: loader(Stream(rows), collate_fn=self.collate),
         }[self.container]()
@@ -153,7 +198,7 @@ class Case:
 
     @property
     def has_loader(self):
-        return self.container in (*LOADERS, "stream loader")
+        return self.container in (*LOADERS, "stream loader", "rotating workers", "growing loader", "rotating sampler")
 
     def mean_loss(self, model, batch):
         """The loss as a plain loop has it, and the weight of the batch in an epoch's mean."""
@@ -208,6 +253,9 @@ def generate(seed, **fixed):
 
 def epoch_of(case, train, epoch):
     """A DataLoader of the epoch. Data without one are shuffled as docs/reference/task-file.md says."""
+    dataset = train.datasets[0].dataset if case.container == "wrapped" else getattr(train, "dataset", train)
+    if isinstance(dataset, Changing):
+        dataset.set_epoch(epoch)
     if isinstance(train, td.DataLoader):
         if hasattr(train.sampler, "set_epoch"):
             train.sampler.set_epoch(epoch)

@@ -17,6 +17,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch.utils import data as td  # noqa: E402
 
 from hpcdl.data import DataError  # noqa: E402
+from hpcdl.torch.random_states import generator_states  # noqa: E402
 from hpcdl.train.config import TrainConfig  # noqa: E402
 from hpcdl.train.data import Samples, make_batches  # noqa: E402
 from hpcdl.train.data.batches import split  # noqa: E402
@@ -204,6 +205,29 @@ def test_augmentation_differs_by_sample_and_epoch_but_not_by_rank_or_worker():
     assert torch.equal(torch.get_rng_state(), state)
     batch = next(batches_of(Augmented(), 1, 2, on_demand=True, batch_size=4, micro_batch=2))
     assert batch.micro_batch(0).data.tolist() == alone[0][:2]
+
+
+class LateNoise(td.Dataset):
+    """Only its later samples draw from the generators that are not seeded until they are seen to be used."""
+
+    def __init__(self, draw):
+        self.draw = draw
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        return self.draw() if index == 5 else torch.rand(()).item()
+
+
+@pytest.mark.parametrize("draw", [random.random, np.random.rand, np.random.randn])
+def test_a_generator_that_is_first_used_late_is_seeded_for_each_sample_too(draw):
+    np.random.seed(0)
+    np.random.randn()  # NumPy keeps a second normal number, whose use leaves its bit generator as it is
+    samples, states = Samples(LateNoise(draw)), generator_states()
+    loaded = [samples.load(np.arange(start, start + 3), 7, start).tolist() for start in (0, 3)]
+    assert generator_states() == states
+    assert loaded[0] + loaded[1] == samples.seed_and_load(np.arange(6), 7, 0).tolist()
 
 
 def test_workers_outlive_a_schedulers_signal_and_end_with_their_batches():

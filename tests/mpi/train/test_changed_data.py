@@ -66,7 +66,7 @@ def test_the_header_shows_a_checksum_only_of_data_that_it_covers(train):
     ],
 )
 @pytest.mark.exhaustive(only=["change1", "change3"])
-def test_a_resume_warns_of_changed_data_and_of_nothing_else(train, comm, folder, words, change, named):
+def test_a_resume_refuses_changed_data_and_nothing_else(train, comm, folder, words, change, named):
     words = f"{words} --checkpoint saved --resume --max-steps"
     for more in ("1", "2", "3 --micro-batch 2", "4"):
         done = train(f"{words} {more}")
@@ -74,4 +74,5 @@ def test_a_resume_warns_of_changed_data_and_of_nothing_else(train, comm, folder,
     if not change:
         (folder / "set/b.npy").touch()
     done = train(f"{words} 5", change)
-    assert done.returncode == 0 and done.stderr.count("data has changed") == 1 and named in done.stderr, done.stderr
+    assert done.returncode == 2 and done.stderr.count("data has changed") == 1 and named in done.stderr, done.stderr
+    assert train(f"{words} 5 --allow data", change).returncode == 0

@@ -10,7 +10,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from hpcdl.logs import is_log_handled, logger  # noqa: E402
+from hpcdl.logs import logger  # noqa: E402
 from hpcdl.train import Task, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 
@@ -35,11 +35,6 @@ class Noisy(torch.nn.Linear):
 
     def set_extra_state(self, state):
         warnings.warn("invalid value encountered in divide", RuntimeWarning, stacklevel=1)
-
-
-class Loader(torch.utils.data.DataLoader):
-    def __iter__(self):
-        return super().__iter__()
 
 
 class Counting:
@@ -80,8 +75,8 @@ def test_a_warning_is_printed_once_with_or_without_the_programs_logging(printed)
 @pytest.mark.thorough
 @pytest.mark.parametrize("mode", ["sync", "pipeline"])
 def test_what_all_ranks_notice_is_printed_by_one(printed, mode):
-    lines = printed(Loader(Counting(), batch_size=8), mode=mode, same_result=True)
-    assert len(lines) == 2 and "Loader.__iter__ is not called" in lines[0] and "other values each time" in lines[1]
+    lines = printed(Counting(), mode=mode, same_result=True)
+    assert len(lines) == 1 and "other values each time" in lines[0]
 
 
 def test_a_resume_does_not_print_another_librarys_warning_as_its_own(printed, comm, tmp_path):
@@ -92,8 +87,7 @@ def test_a_resume_does_not_print_another_librarys_warning_as_its_own(printed, co
 def test_a_handler_on_hpcdls_logger_replaces_the_default(monkeypatch):
     monkeypatch.setattr(logger, "handlers", logger.handlers[:1])
     monkeypatch.setattr(logger, "propagate", False)
-    assert not is_log_handled()  # so fit ends with its reminder of differing data
     with redirect_stderr(StringIO()) as stderr:
         logger.addHandler(logging.StreamHandler())
         logger.warning("once")
-    assert is_log_handled() and stderr.getvalue() == "once\n"
+    assert stderr.getvalue() == "once\n"

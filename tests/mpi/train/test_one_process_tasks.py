@@ -60,10 +60,8 @@ def run_script(case, comm):
     functions = {"loss": tasks.loss, "measure": tasks.measure, "optimizer": tasks.optimizer}
     splits = set()
     for repeat in range(2 if case.sequel == "second_fit" else 1):
-        # With a log handler, which an earlier test may have left, the warnings would go there.
         with (
             warnings.catch_warnings(record=True) as caught,
-            patch("hpcdl.train.loop.is_log_handled", lambda: False),
             patch("hpcdl.logs.logger.warning", lambda text, *values, **_: warnings.warn(text % values, stacklevel=2)),
         ):
             warnings.simplefilter("always")
@@ -73,7 +71,7 @@ def run_script(case, comm):
                 judge(case, comm, str(error))
                 return
         messages = comm.allreduce([str(each.message) for each in caught])
-        assert bool(messages) == ("data differ" in result.lines[-1]), case
+        assert not messages, case
         splits.add(str(tasks.last_split[1][0].tolist()))
         assert len(splits) == 1 + repeat * case.draws, case
         judge(case, comm, "\n".join(messages), result.model.state_dict(), result.history[-1])
@@ -95,7 +93,7 @@ def run_commands(case, comm, command, folder, monkeypatch):
     train += ["--checkpoint", folder / "saved", "--output", folder / "model", "--log-dir", folder]
     done = command(*train, "--epochs", 1 if case.sequel == "resume" else tasks.EPOCHS)
     if warnings_of(done):
-        assert done.returncode == 2 or "data differ" in "".join(done.stdout.splitlines()[-2:]), case
+        assert done.returncode == 2, case
         judge(case, comm, warnings_of(done))
         return
     if case.sequel == "resume":  # on one rank, while the others only ask for the version

@@ -7,7 +7,7 @@ from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from oracle import assert_same_model, generate, plain_loop  # noqa: E402
+from oracle import CHANGING, assert_same_model, generate, plain_loop  # noqa: E402
 
 from hpcdl.train.config import SameResultConfig, SyncConfig, TrainConfig  # noqa: E402
 from hpcdl.train.config.recipe import Recipe  # noqa: E402
@@ -46,6 +46,16 @@ def test_synchronous_training_is_the_plain_loop_also_after_a_resume_on_other_ran
     assert_same_model(result.model, expected.model, case=case)
     assert [epoch.loss for epoch in result.history] == pytest.approx(expected.losses, rel=1e-9)
     assert result.history[-1].test_loss == pytest.approx(expected.metrics["test_loss"], rel=1e-9)
+
+
+@pytest.mark.parametrize("container", CHANGING)
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but=["wrapped-np2", "growing loader-np2"])
+def test_data_that_changes_between_epochs_gives_the_plain_loop_also_after_a_resume(comm, folder, container):
+    case = generate(CHANGING.index(container), container=container, batch_size=5, micro_batch=None)
+    expected = plain_loop(case)
+    result = resumed(case, comm, SyncConfig(), folder, expected.steps - 2)
+    assert_same_model(result.model, expected.model, case=case)
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from hpcdl.torch.learner import Learner
     from hpcdl.train.config import TrainConfig
     from hpcdl.train.data import Batches
+    from hpcdl.train.data.guard import DataGuard
     from hpcdl.train.progress import Figures, Result, StepResult, Unfinished
     from hpcdl.train.ranks.members import Change
     from hpcdl.train.task.definition import Task
@@ -33,6 +34,7 @@ class RunState(RunProgress, Protocol):
     extra_settings: dict[str, Any]
     frozen_parameters: int
     data_checksums: dict[str, str]
+    data_guard: DataGuard
     initial_groups: list[dict[str, Any]]
     is_extra_evaluation: bool
     is_interrupted: bool

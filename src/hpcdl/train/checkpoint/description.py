@@ -83,6 +83,8 @@ def require_same(prefix: str, saved: Mapping[str, Any], current: Mapping[str, An
     )
     dropped = " ".join(flag for flag, value in flags if value is None)
     remedy = " and ".join(filter(None, [flags_to_pass and f"pass {flags_to_pass}", dropped and f"leave out {dropped}"]))
+    if first == "data" and not remedy:  # a flag may be why the data differs
+        remedy = "restore the data, or pass --allow data"
     raise error(
         f"{prefix} a run with {LABELS.get(first, first)} {_format_setting(first, saved.get(first))}, "
         f"this one has {_format_setting(first, current[first])}{remedy and f': {remedy}'}"

@@ -85,11 +85,14 @@ def open_batches(samples: Samples, loading: Loading, group: Group, *, lockstep: 
     return IndexedBatches(samples, loading)
 
 
-def warn_of_unused_iter(samples: Samples) -> None:
-    """Warn if the samples come in a subclass of DataLoader with an `__iter__` of its own."""
-    if samples.loader is not None and type(samples.loader).__iter__ is not DataLoader.__iter__:
-        name = type(samples.loader).__name__
-        logger.warning("%s.__iter__ is not called: move what it does to the batches into collate_fn or loss()", name)
+def require_plain_iter(samples: Samples | None) -> None:
+    """Raise DataError if the samples come in a subclass of DataLoader with an `__iter__` of its own."""
+    if samples and samples.loader is not None and type(samples.loader).__iter__ is not DataLoader.__iter__:
+        raise DataError(
+            f"{type(samples.loader).__name__}.__iter__ cannot be called, as each rank loads its own part of a batch: "
+            "move what it does to the batches into collate_fn or loss(), and return a plain DataLoader. "
+            "--allow data skips it"
+        )
 
 
 def _log_ignored_loader_settings(samples: Samples, loading: Loading) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
 from torch import Tensor, strided
@@ -19,6 +19,7 @@ LIKELY_CAUSES = (
     "Every rank builds the data itself. The usual causes are classes or words numbered in the order of a set, files "
     "in a folder's order (sort both), and a split, a shuffle or random data without a seed (seed it)"
 )
+OPT_IN = "If the difference is meant or harmless, pass --allow data"
 COMPARED_SAMPLES = 32
 """How many samples of each data set are compared at most."""
 COMPARED_BYTES = 64 << 20
@@ -38,28 +39,26 @@ def require_equal_epochs(train: Batches, group: Group) -> None:
         )
 
 
-def compare_data(
+def require_same_data(
     train: Batches | None, test: Samples | None, group: Group, workers: int | None, *, allows_rank_data: bool = False
-) -> str | None:
-    """Return a warning if the ranks' data differ, or else None; the same on all ranks (a collective call).
+) -> None:
+    """Raise DataError on all ranks if their data differ (a collective call).
 
     `workers` replaces the number of workers of the test DataLoader. With `allows_rank_data`, each rank may have its own
     training samples, as it always may in a stream.
     """
     if group.size == 1:
-        return None
+        return
     differences = []
     if isinstance(train, IndexedBatches) and not allows_rank_data:
         differences.append(_difference("training", train, group))
     elif train:
         differences.append(_difference_in_targets(train, group))
     if test and not test.is_stream:
-        loading = Loading(lambda epoch: 1, shuffle=False, workers=test.workers if workers is None else workers)
+        loading = Loading(lambda epoch: 1, is_training=False, workers=test.workers if workers is None else workers)
         differences.append(_difference("test", IndexedBatches(test, loading), group))
-    if not any(differences):
-        return None
-    details = "; ".join(filter(None, differences))
-    return f"the ranks' data differ, so the results are not those of one process: {details}. {LIKELY_CAUSES}"
+    if any(differences):
+        raise DataError(f"the ranks' data differ: {'; '.join(filter(None, differences))}. {LIKELY_CAUSES}. {OPT_IN}")
 
 
 def _difference(name: str, batches: IndexedBatches, group: Group) -> str | None:
@@ -82,14 +81,24 @@ def _rank_with_other_samples(batches: IndexedBatches, group: Group) -> int | Non
         samples = next(passes)
         random_fields = set[str]()
         reloads = 0
-        while rank := _first_differing_rank(group.gather(_digest_without(samples, random_fields))):
+        while _first_differing_rank(group.gather(_digest_without(samples, random_fields))):
             # A few samples may well be flipped the same way twice, so they take several passes.
             if reloads >= COMPARED_SAMPLES:
-                return rank
+                random_fields.update(*group.gather(_fields_of_process(batches, samples)))
+                return _first_differing_rank(group.gather(_digest_without(samples, random_fields)))
             # No seed reaches some augmentations. The fields that they change also differ when a rank reloads them.
             random_fields.update(*group.gather(_changed_fields(samples, next(passes))))
             reloads += max(group.gather(len(samples)))
     return None
+
+
+def _fields_of_process(batches: IndexedBatches, samples: list[dict[str, str]]) -> set[str]:
+    """Return the names of the fields that differ even in a new worker of the same rank, such as a process id."""
+    # The dataset may not work in a worker.
+    with suppress(Exception), closing(batches.sample_digests(COMPARED_SAMPLES, in_worker=True)) as passes:
+        reloaded = next(passes)
+        return _changed_fields(samples, [new or old for old, new in zip(samples, reloaded, strict=True)])
+    return set()
 
 
 def _digest_without(samples: list[dict[str, str]], names: set[str]) -> str:

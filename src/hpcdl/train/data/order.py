@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Sized
+from contextlib import ExitStack, contextmanager
 from copy import copy
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
@@ -13,7 +15,7 @@ from numpy.typing import NDArray
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, Sampler, SequentialSampler
 
 from hpcdl.torch.sampler import ExactSampler
-from hpcdl.train.data.randomness import IterationState, preserving_generators, reseed, seed_of
+from hpcdl.train.data.randomness import find_generators, get_state, preserving_generators, reseed, seed_of, set_state
 
 Indices: TypeAlias = NDArray[np.int64]
 
@@ -26,6 +28,16 @@ class Epoch(NamedTuple):
 
     indices: Indices
     sizes: list[int] | None = None
+
+
+class _Drawn(NamedTuple):
+    """An epoch's order, the sampler that has drawn it, and states of that sampler's generators."""
+
+    seed: int
+    epoch: int
+    order: Epoch
+    sampler: Any
+    generators: list[Any]
 
 
 def is_bare(loader: DataLoader[Any]) -> bool:
@@ -42,57 +54,129 @@ def sampler_order(loader: DataLoader[Any], length: int) -> SamplerOrder | None:
     """Return the order of a DataLoader; None if it only asks for a shuffle, which the run's seed then decides."""
     sampler: Any = loader.batch_sampler
     if sampler is not None and not has_plain_batches(loader):
-        return SamplerOrder(sampler, length, loader.generator, yields_batches=True)
+        return SamplerOrder(sampler, loader.dataset, loader.generator, yields_batches=True)
     sampler = loader.sampler if sampler is None else sampler.sampler
     shuffles = type(sampler) is RandomSampler and not sampler.replacement and sampler.generator is None
     if (shuffles and len(sampler) == len(sampler.data_source) == length) or is_bare(loader):
         return None
-    return SamplerOrder(sampler, length, loader.generator, yields_batches=False)
+    return SamplerOrder(sampler, loader.dataset, loader.generator, yields_batches=False)
 
 
 class SamplerOrder:
-    """Runs a sampler as a one-process loop would, epoch after epoch, and can repeat any epoch."""
+    """Runs a sampler once for each epoch, as a one-process loop does. Whatever looks ahead runs a copy of it."""
 
-    def __init__(self, sampler: Any, length: int, generator: torch.Generator | None, *, yields_batches: bool) -> None:
+    def __init__(self, sampler: Any, dataset: Any, generator: torch.Generator | None, *, yields_batches: bool) -> None:
         self.name, self.yields_batches = type(sampler).__name__, yields_batches
         self.replicas = sampler.num_replicas if isinstance(sampler, DistributedSampler) else 1
         """The number of ranks whose batches together are one global batch."""
-        self._sampler = _global_sampler(sampler, length)
-        self._length = length
-        self._generator = generator
-        self._samplers = [self._sampler, getattr(self._sampler, "sampler", None)]
-        self._state = IterationState(*self._samplers, generator)
-        self.initial = self._state.get()
+        if isinstance(sampler, Iterator) and not isinstance(sampler, Sampler | Sized):
+            raise TypeError(f"the sampler, a {self.name}, can be read only once: pass a list or a Sampler")
+        self._sampler, self._dataset, self._generator = sampler, dataset, generator
+        self._generators = find_generators(*_with_inner(sampler), generator)
+        self.initial = {"generators": self._generator_states()}
         """The sampler's state before the first epoch."""
-        self._last: tuple[int, int, Epoch, dict[str, Any]] | None = None
+        self._counters: list[dict[str, int]] = [{}, {}]
+        """The first values of the integer attributes that `draw` has changed, such as a sampler's count of epochs."""
+        self.restart(self.initial)
 
     def restart(self, initial: dict[str, Any]) -> None:
-        """Use another rank's or a checkpoint's initial state, as an unseeded generator differs in each process."""
-        self.initial, self._last = initial, None
+        """Begin a run. `initial` may be another rank's or a checkpoint's, as an unseeded generator differs."""
+        for sampler, counters in zip(_with_inner(self._sampler), self._counters, strict=True):
+            getattr(sampler, "__dict__", {}).update(counters)
+            counters.clear()
+        self.initial = initial
+        self._first_copy = self._copy(self._sampler)
+        self._previewed: _Drawn | None = None
+        self._drawn: _Drawn | None = None
 
     def __call__(self, seed: int, epoch: int) -> Epoch:
-        """Return an epoch's order. The sampler is left in its initial state."""
-        last_epoch, state = -1, self.initial
-        if self._last and self._last[0] == seed and self._last[1] <= epoch:
-            _, last_epoch, order, state = self._last
-        self._state.set(state)
-        with preserving_generators():
-            for number in range(last_epoch + 1, epoch + 1):
-                reseed(seed_of(seed, "sampler", number))
-                order = self._draw_epoch(number)
-        self._last = seed, epoch, order, self._state.get()
-        self._state.set(self.initial)
+        """Return the order that an epoch will have if nothing else changes the sampler. The sampler stays as it is."""
+        last = self._previewed
+        with preserving_generators(self._generators):
+            if last and last.seed == seed and last.epoch <= epoch:
+                first = last.epoch + 1
+                sampler, order = last.sampler, last.order
+                self._set_generators(last.generators)
+            else:
+                first = 0
+                sampler = self._copy(self._first_copy)
+                self._set_generators(self.initial["generators"])
+            for number in range(first, epoch + 1):
+                order = self._run(sampler, seed, number)
+            self._previewed = _Drawn(seed, epoch, order, sampler, self._generator_states())
         return order
 
-    def _draw_epoch(self, epoch: int) -> Epoch:
-        """Run the sampler for one epoch. Raise an error if it is endless or empty, or yields no integers."""
-        for sampler in self._samplers:
-            if hasattr(sampler, "set_epoch"):
-                sampler.set_epoch(epoch)
-        # A DataLoader draws its workers' seed first, from a generator that the sampler may share.
-        torch.empty((), dtype=torch.int64, device="cpu").random_(generator=self._generator)
-        limit = MAX_REPEATS * max(self._length, len(self._sampler) if isinstance(self._sampler, Sized) else 0)
-        items = [*islice(self._sampler, limit + 1)]
+    def draw(self, seed: int, epoch: int) -> Epoch:
+        """Run the sampler itself up to this epoch, and return that epoch's order."""
+        if self._drawn and self._drawn.epoch > epoch:
+            self.restart(self.initial)
+        while not self._drawn or self._drawn.epoch < epoch:
+            number = self._drawn.epoch + 1 if self._drawn else 0
+            states = self.generators_before(number)
+            self._set_generators(states)
+            with self._noting_counters():
+                order = self._run(self._sampler, seed, number)
+            self._drawn = _Drawn(seed, number, order, self._sampler, states)
+        return self._drawn.order
+
+    def peek(self, seed: int, epoch: int) -> Epoch:
+        """Return what `draw` would, for the current epoch or the next. The sampler stays as it is."""
+        if self._drawn and self._drawn.epoch == epoch:
+            return self._drawn.order
+        with preserving_generators(self._generators):
+            self._set_generators(self.generators_before(epoch))
+            return self._run(self._copy(self._sampler), seed, epoch)
+
+    def generators_before(self, epoch: int) -> list[Any]:
+        """Return the states of the sampler's generators at the start of the current epoch or the next."""
+        if self._drawn is None:
+            return self.initial["generators"]
+        return self._drawn.generators if self._drawn.epoch == epoch else self._generator_states()
+
+    def resume(self, seed: int, epoch: int, initial: dict[str, Any], generators: list[Any] | None) -> None:
+        """Run the epochs before this one again. `generators` is what `generators_before` has returned, if known."""
+        if initial is self.initial and self._drawn and self._drawn.epoch == epoch:  # a step is undone
+            return
+        self.restart(initial)
+        if epoch:
+            self.draw(seed, epoch - 1)
+            self._set_generators(generators or [])
+
+    def _generator_states(self) -> list[Any]:
+        return [get_state(generator) for generator in self._generators]
+
+    def _set_generators(self, states: list[Any]) -> None:
+        for generator, state in zip(self._generators, states, strict=False):
+            set_state(generator, state)
+
+    def _copy(self, sampler: Any) -> Any:
+        return _detached(sampler, {id(self._dataset): self._dataset}, _with_inner(sampler))
+
+    @contextmanager
+    def _noting_counters(self) -> Iterator[None]:
+        attributes = [getattr(sampler, "__dict__", {}) for sampler in _with_inner(self._sampler)]
+        before = [{name: value for name, value in each.items() if type(value) is int} for each in attributes]
+        yield
+        for counters, old, new in zip(self._counters, before, attributes, strict=True):
+            for name, value in old.items():
+                if new.get(name) is not value:
+                    counters.setdefault(name, value)
+
+    def _run(self, sampler: Any, seed: int, epoch: int) -> Epoch:
+        """Run a sampler for one epoch. Raise an error if it is endless or empty, or yields no integers."""
+        with preserving_generators(), ExitStack() as undo:
+            reseed(seed_of(seed, "sampler", epoch))
+            for each in _with_inner(sampler):
+                for name, value in _for_all_ranks(each, len(self._dataset)).items():
+                    undo.callback(setattr, each, name, getattr(each, name))
+                    setattr(each, name, value)
+            for each in _with_inner(sampler):
+                if hasattr(each, "set_epoch"):
+                    each.set_epoch(epoch)
+            # A DataLoader draws its workers' seed first, from a generator that the sampler may share.
+            torch.empty((), dtype=torch.int64, device="cpu").random_(generator=self._generator)
+            limit = MAX_REPEATS * max(len(self._dataset), len(sampler) if isinstance(sampler, Sized) else 0)
+            items = [*islice(sampler, limit + 1)]
         if len(items) > limit:
             raise ValueError(f"the sampler {self.name} must end after an epoch, but yields more than {limit} items")
         sizes = None
@@ -108,19 +192,36 @@ class SamplerOrder:
         return Epoch(indices, sizes)
 
 
-def _global_sampler(sampler: Any, length: int) -> Any:
-    """Return a sampler of all ranks' samples together, without the repeats that make their shards equally long."""
+def _with_inner(sampler: Any) -> list[Any]:
+    """Return a sampler, and the one that it wraps or None."""
+    return [sampler, getattr(sampler, "sampler", None)]
+
+
+def _for_all_ranks(sampler: Any, length: int) -> dict[str, Any]:
+    """Return the attributes with which a rank's sampler yields the samples of all ranks, without their padding."""
     if isinstance(sampler, ExactSampler):
-        return range(length)
+        return {"indices": range(length)}
     if isinstance(sampler, DistributedSampler):
-        merged = copy(sampler)
-        merged.num_replicas, merged.rank = 1, 0
-        merged.num_samples = merged.total_size = min(sampler.total_size, len(sampler.dataset))  # type: ignore[arg-type]
-        return merged
-    if isinstance(getattr(sampler, "sampler", None), DistributedSampler | ExactSampler):
-        outer = copy(sampler)
-        outer.sampler = _global_sampler(sampler.sampler, length)
-        return outer
-    if isinstance(sampler, Iterator) and not isinstance(sampler, Sampler | Sized):
-        raise TypeError(f"the sampler, a {type(sampler).__name__}, can be read only once: pass a list or a Sampler")
-    return sampler
+        total = min(sampler.total_size, len(sampler.dataset))  # type: ignore[arg-type]
+        return {"num_replicas": 1, "rank": 0, "num_samples": total, "total_size": total}
+    return {}
+
+
+def _detached(value: Any, copies: dict[int, Any], samplers: list[Any]) -> Any:
+    """Copy samplers with their containers and vectors. `deepcopy` would also copy datasets, models and open files."""
+    if id(value) in copies:
+        return copies[id(value)]
+    is_sampler = isinstance(value, Sampler) or any(value is sampler for sampler in samplers)
+    if isinstance(value, torch.Tensor | np.ndarray) and value.ndim > 1:  # samples, rather than indices or weights
+        return value
+    if type(value) is torch.Tensor:
+        result = copies[id(value)] = value.detach().clone()
+    elif isinstance(value, list | dict | set | deque) or type(value) is np.ndarray or is_sampler:
+        result = copies[id(value)] = copy(value)
+    else:
+        return value
+    members = result if isinstance(result, list | dict) else getattr(result, "__dict__", {})
+    for key, member in [*members.items()] if isinstance(members, dict) else enumerate(members):
+        if type(member) not in (int, float, str):
+            members[key] = _detached(member, copies, samplers)
+    return result

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -21,7 +22,16 @@ DEPTH, WIDTH = 6, 256
 
 def seed_of(*key: object) -> int:
     """Return a 32-bit seed for a key of numbers and strings."""
-    return int.from_bytes(blake2b(" ".join(map(str, key)).encode(), digest_size=4).digest(), "little")
+    return _hashed(" ".join(map(str, key)))
+
+
+def sample_seeds(seed: int, positions: range) -> list[int]:
+    """Return `seed_of(seed, "sample", position)` for each position, in half the time."""
+    return [_hashed(f"{seed} sample {position}") for position in positions]
+
+
+def _hashed(text: str) -> int:
+    return int.from_bytes(blake2b(text.encode(), digest_size=4).digest(), "little")
 
 
 def find_generators(*owners: Any) -> list[Any]:
@@ -90,9 +100,14 @@ def set_state(generator: Any, state: Any) -> None:
 
 def reseed(seed: int, generators: Sequence[Any] = ()) -> None:
     """Seed the global generators of torch (on the host), NumPy and `random`, and those in `generators`."""
-    torch.default_generator.manual_seed(seed)
     np.random.seed(seed)
     random.seed(seed)
+    reseed_torch(seed, generators)
+
+
+def reseed_torch(seed: int, generators: Sequence[Any]) -> None:
+    """As `reseed`, without the global generators of NumPy and `random`, which take most of its time."""
+    torch.default_generator.manual_seed(seed)
     for number, generator in enumerate(generators):
         derived_seed = seed_of(seed, number)
         if isinstance(generator, torch.Generator):
@@ -124,6 +139,42 @@ def preserving_generators(generators: Sequence[Any] = ()) -> Iterator[None]:
         _set_global_states(global_states)
         for generator, state in zip(generators, generator_states, strict=True):
             set_state(generator, state)
+
+
+class UnusedGenerators:
+    """Watches the global generators of NumPy and `random` around code that is expected to leave them alone."""
+
+    def __init__(self) -> None:
+        self.were_used = False
+        self._numpy: dict[str, Any] = {}
+        self._words: bytes | None = None
+
+    @contextmanager
+    def watching(self, generators: Sequence[Any]) -> Iterator[None]:
+        """As `preserving_generators`, and set `were_used` if the code draws from one of the two."""
+        generators = [torch.default_generator, *generators]
+        states = [get_state(generator) for generator in generators]
+        python = random.getstate()
+        # NumPy takes 80 us to copy its state. The words show every draw but that of a normal number in reserve.
+        words = _twister_words()
+        if words is None or words != self._words or self._numpy["has_gauss"]:
+            self._numpy, self._words = np.random.get_state(legacy=False), words
+        try:
+            yield
+        finally:
+            for generator, state in zip(generators, states, strict=True):
+                set_state(generator, state)
+            has_used_reserve = self._numpy["has_gauss"] and not np.random.get_state(legacy=False)["has_gauss"]
+            if words is None or words != _twister_words() or has_used_reserve or python != random.getstate():
+                self.were_used = True
+                np.random.set_state(self._numpy)
+                random.setstate(python)
+
+
+def _twister_words() -> bytes | None:
+    """Return the 624 words and the position of NumPy's global generator; None if it is no Mersenne Twister."""
+    generator = np.random.get_bit_generator()
+    return ctypes.string_at(generator.ctypes.state_address, 625 * 4) if type(generator) is np.random.MT19937 else None
 
 
 class PrivateRandomness:

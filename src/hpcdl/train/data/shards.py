@@ -36,7 +36,8 @@ def unite_shards(samples: Samples | None, group: Group) -> None:
         return
     if is_fixed and len(indices) < length:
         subset = SubsetRandomSampler(indices.tolist())
-        samples.sampler, samples.length = SamplerOrder(subset, length, None, yields_batches=False), len(indices)
+        samples.sampler = SamplerOrder(subset, samples.dataset, None, yields_batches=False)
+        samples.length = len(indices)
     else:
         samples.sampler, samples.length = None, length
     batch_size = max(group.gather(samples.batch_size or 0))

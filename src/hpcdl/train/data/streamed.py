@@ -60,6 +60,8 @@ class StreamedBatches(Batches):
         self._initial_state = self._iteration_state.get()
         self._epoch_start_states = [self._initial_state]
         """The generators and counters that reproduce this epoch from its start: each rank's if sharded."""
+        self._has_read = False
+        """Whether the stream's generators and counters may have moved on from those."""
         self._bookmarks: list[dict[str, Any] | None] = []
         """Where to resume within this epoch: each rank's if sharded. Without one, the epoch is read up to the step."""
         self._collator_generators = find_generators(samples.collate)
@@ -109,15 +111,21 @@ class StreamedBatches(Batches):
         """The first few samples as small batches, which do not depend on the position."""
         return self._probes
 
-    def steps_in(self, epoch: int) -> int | None:
-        """Return the number of steps in an epoch; None unless the stream has a length and one reader."""
-        if self.samples.length is None or self.is_sharded or self.workers > 1:
+    def is_repeatable(self) -> bool:
+        """Return whether reading the probes again gives the same values. It rewinds the stream."""
+        probes = next(self._read_stream(0, PROBE_SAMPLES, self._collate_probes, self._epoch_randomness(0)), [])
+        self.rewind()
+        return digest(probes) == digest(self._probes)
+
+    def _planned_steps(self, epoch: int) -> int | None:
+        """Return None unless the stream has a length and one reader."""
+        if self._first_length is None or self.is_sharded or self.workers > 1:
             return None
-        return self._steps(self.samples.length, epoch)
+        return self._steps(self._first_length, epoch)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position, which is the same on all ranks."""
-        starts = self._epoch_start_states if self.epoch or not self.is_sharded else []
+        starts = self._epoch_start_states if self.epoch or self.step or not self.is_sharded else []
         return super().state_dict() | {"starts": starts, "bookmarks": self._bookmarks} | self._reader_counts
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -128,10 +136,23 @@ class StreamedBatches(Batches):
                     f"the stream shards itself, and was saved within an epoch with {state[name]} {name} reading it, "
                     f"but this run has {current}: resume with {state[name]} {name}"
                 )
+        self._epochs.epoch = min(self._epochs.epoch, state.get("begun", 0))  # the counters go back to that epoch
         super().load_state_dict(state)
         has_same_ranks = len(state.get("starts", ())) == self._reader_counts["ranks"]
         self._epoch_start_states = state["starts"] if has_same_ranks else [self._initial_state]
         self._bookmarks = state.get("bookmarks", [])
+        self._restore_epoch_start()
+
+    def _restore_epoch_start(self) -> None:
+        states = self._epoch_start_states
+        self._iteration_state.set(states[self._group.rank if len(states) > 1 else 0])
+        self._has_read = False
+
+    def close(self) -> None:
+        """Stop the workers, and restore the stream's generators and counters for whoever reads it next."""
+        super().close()
+        if self._has_read:
+            self._iteration_state.set(self._initial_state)
 
     def seek(self, epoch: int, step: int) -> None:
         """Continue with this step of this epoch, both counted from 0."""
@@ -143,7 +164,8 @@ class StreamedBatches(Batches):
         super().rewind()
         if self._initial_bookmark:
             self.samples.dataset.load_state_dict(deepcopy(self._initial_bookmark["stream"]))
-        self._iteration_state.set(self._initial_state)
+        self._epoch_start_states = [self._initial_state]
+        self._restore_epoch_start()
 
     @property
     def _reader_counts(self) -> dict[str, int]:
@@ -177,8 +199,6 @@ class StreamedBatches(Batches):
         """Yield one pass over the stream, or the rest of it from a bookmark."""
         dataset = self.samples.dataset
         seed = seed_of(self.loading.seed, "stream", epoch)
-        if hasattr(dataset, "set_epoch"):
-            dataset.set_epoch(epoch)
         options = {"batch_size": batch_size, "collate_fn": collate, "drop_last": drop_last}
         if bookmark:
             self._iteration_state.set(bookmark["own"])
@@ -229,6 +249,9 @@ class StreamedBatches(Batches):
         )
 
     def _generate(self) -> Generator[GlobalBatch]:
+        if self._has_read:
+            self._restore_epoch_start()
+        self._has_read = True
         skipped = self.step
         for epoch in count(self.epoch):
             yield from self._epoch_batches(epoch, skipped)
@@ -240,7 +263,11 @@ class StreamedBatches(Batches):
         batch_size = self.loading.batch_size(epoch)
         if self.is_sharded:
             batch_size = max(1, len(share(batch_size, group.rank, group.size)))
-        self._iteration_state.set(self._epoch_start_states[group.rank if len(self._epoch_start_states) > 1 else 0])
+        self.begin_epoch(epoch)
+        start_state = self._iteration_state.get()  # with what `set_epoch` and callbacks have changed
+        self._epoch_start_states = group.gather(start_state) if self.is_sharded else [start_state]
+        if self._planned_steps(epoch) and (length := self.samples.dataset_length) and length != self._first_length:
+            self._step_counts[epoch] = self._steps(length, epoch)
         bookmark = self._bookmarks[group.rank * self.is_sharded] if self._bookmarks and not self.workers else None
         randomness = self._epoch_randomness(epoch)
         bookmarked_steps = skipped if bookmark else 0
@@ -259,14 +286,12 @@ class StreamedBatches(Batches):
             else:
                 self._bookmarks = group.gather(bookmark) if self.is_sharded else [bookmark]
             if not sizes:
-                self._iteration_state.set(self._initial_state)
                 reason = (
                     "it is shorter than when it was saved" if skipped else "drop_last or an earlier pass has left none"
                 )
                 raise DataError(f"the stream has no batch for step {step + 1} of epoch {epoch + 1}: {reason}")
             if end_states:
                 self._epoch_start_states = end_states
-                self._iteration_state.set(self._initial_state)  # for whoever reads the same stream next
             data = {
                 number - current.local_numbers.start + local.start: micro_data
                 for number, micro_data in current.data.items()

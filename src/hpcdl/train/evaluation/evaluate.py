@@ -80,7 +80,7 @@ def evaluate(
         group.rank,
         group.size,
         batch_size,
-        shuffle=False,
+        is_training=False,
         drop_last=test.drop_last and global_batch_size == test.batch_size,
         workers=test.workers if workers is None else workers,
     )

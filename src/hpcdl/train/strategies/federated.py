@@ -19,6 +19,7 @@ import torch
 from torch import nn
 
 from hpcdl.arrays.device import Device
+from hpcdl.data import DataError
 from hpcdl.logs import logger
 from hpcdl.sgd import FederatedAveraging, deal
 from hpcdl.sgd.averaging.base import is_averaged, tensors_of
@@ -33,7 +34,7 @@ from hpcdl.train.optim.optimizers import changed_hyperparameters, hyperparameter
 from hpcdl.train.progress import Figures, Interrupted, StepResult
 from hpcdl.train.step import step
 from hpcdl.train.strategies.base import MakeModel, State, Strategy
-from hpcdl.train.strategies.own_steps import local_scaler
+from hpcdl.train.strategies.own_steps import local_scaler, new_length_problem
 from hpcdl.train.sums.algorithm import algorithm_of, algorithm_state, resumed_allreduce
 from hpcdl.train.sums.compressed_updates import (
     adjust_optimizer,
@@ -240,6 +241,9 @@ class FederatedStrategy(Strategy):
         averaging = self.averaging
         progress = self.run.progress
         epoch_samples = len(self.task.train)
+        self.batches.begin_epoch(progress.epoch)
+        if problem := new_length_problem(self):
+            raise DataError(problem)
         start_time = perf_counter()
         waited_s = averaging.waited_s
         resumed = self._undo_partial_round()
@@ -371,8 +375,6 @@ class FederatedStrategy(Strategy):
         """Load a client's batch. Its random numbers do not depend on the rank that simulates the client."""
         samples = self.task.train
         sizes = self._micro_batch_sizes(len(indices))
-        if hasattr(samples.dataset, "set_epoch"):
-            samples.dataset.set_epoch(self.run.progress.epoch)
         for number, (size, end) in enumerate(zip(sizes, partial_sums(sizes), strict=True)):
             start_time = perf_counter()
             next(self._polls, None)

@@ -18,6 +18,17 @@ def even_batches(strategy: Strategy, *, lockstep: bool, batch_size: Callable[[in
     return make_batches(strategy.task, strategy.config, strategy.data_rank, strategy.data_size, **options)
 
 
+def new_length_problem(strategy: Strategy) -> str | None:
+    """Return an error message if the training set has grown or shrunk, for a mode that counts its samples once."""
+    samples = strategy.task.train
+    if not samples.has_new_length or strategy.config.allows("data"):
+        return None
+    return (
+        f"--mode {strategy.name} counts the training samples once, but the dataset's length has changed to "
+        f"{samples.dataset_length}: keep it the same, or pass --allow data"
+    )
+
+
 def local_scaler(strategy: Strategy, **options: Any) -> GradScaler | None:
     """Return loss scaling for this rank alone, if the precision needs it."""
     from mpi4py import MPI

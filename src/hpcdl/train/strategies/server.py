@@ -38,7 +38,7 @@ from hpcdl.train.optim.schedulers import OnPlateau
 from hpcdl.train.progress import Figures, Result, StepResult
 from hpcdl.train.ranks.group import SingleRankGroup
 from hpcdl.train.strategies.base import State, StopFlag, Strategy, diverged
-from hpcdl.train.strategies.own_steps import even_batches, local_scaler
+from hpcdl.train.strategies.own_steps import even_batches, local_scaler, new_length_problem
 from hpcdl.train.strategies.server_epochs import Epochs
 from hpcdl.train.strategies.server_parts import BoundedSchedule, Signals, WorkerStep, redistribute_worker_states
 from hpcdl.train.sums.compressed_updates import (
@@ -240,6 +240,9 @@ class ServedStrategy(Strategy):
         server = self._open_session().first
         optimizer = self.learner.optimizer
         while True:
+            if problem := self._follow_epoch():
+                self.run.fail(problem)
+                return
             if self._watches_metric:
                 _copy_rates(optimizer, server.shard.optimizer)
             if (updates := server.advance()) is None:
@@ -272,6 +275,13 @@ class ServedStrategy(Strategy):
                 epoch=epoch,
                 lr=server.last_lr,
             )
+
+    def _follow_epoch(self) -> str | None:
+        """Begin the epoch of indexed data as the workers do, for a test set that shares it. Return any problem."""
+        if self.task.train.is_stream:
+            return None
+        self.batches.begin_epoch(self.run.progress.epoch)
+        return new_length_problem(self)
 
     def _epoch_after(self, updates: Updates) -> int:
         """Return the number of complete epochs after these further updates."""

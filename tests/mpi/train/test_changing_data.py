@@ -1,0 +1,256 @@
+"""A training set is an object that changes between epochs, and a resume continues the unbroken run or is refused."""
+
+import random
+
+import pytest
+from mpi4py import MPI
+
+torch = pytest.importorskip("torch", reason="torch is not installed")
+
+from torch.utils import data as td  # noqa: E402
+
+from hpcdl.data import DataError  # noqa: E402
+from hpcdl.torch.checkpoint import CheckpointError  # noqa: E402
+from hpcdl.train import Callback, Run, Task  # noqa: E402
+from hpcdl.train.checkpoint import state  # noqa: E402
+from hpcdl.train.config.flat import from_options  # noqa: E402
+
+pytestmark = pytest.mark.ranks(2)
+
+X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+Y = X.argmax(1)
+EPOCHS = 3
+MODES = {
+    "local": {"mode": "local", "every": 1},
+    "federated": {"mode": "federated", "clients": 2, "fraction": 1.0},
+    "backup-workers": {"mode": "backup-workers", "backups": 0},
+    "pipeline": {"mode": "pipeline"},
+    "sharded": {"shard": "model"},
+}
+
+
+class Rows(td.Dataset):
+    def __init__(self, growth=0):
+        self.length, self.growth, self.scale, self.shift, self.epochs = 12, growth, 1.0, 0, []
+
+    def set_epoch(self, epoch):
+        self.epochs.append(epoch)
+        self.scale *= 0.8
+        self.length += self.growth
+
+    def __len__(self):
+        return self.length
+
+    def __getitem__(self, index):
+        return X[index] * self.scale + self.shift, Y[index]
+
+
+class Stream(Rows, td.IterableDataset):
+    def __iter__(self):
+        return map(self.__getitem__, range(self.length))
+
+
+class Window(td.Sampler):
+    def __init__(self):
+        self.start, self.order = 0, [*range(8)]
+
+    def set_epoch(self, epoch):
+        random.Random(epoch).shuffle(self.order)
+
+    def __iter__(self):
+        return (self.start + index for index in self.order)
+
+
+def model():
+    torch.manual_seed(0)
+    return torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4)).double()
+
+
+def sgd(parameters):
+    return torch.optim.SGD(parameters, 0.3)
+
+
+def halving(optimizer):
+    return torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+
+
+def shift(loader, epochs):
+    loader.dataset.shift = epochs
+
+
+def relabel(loader, epochs):
+    loader.dataset.tensors = X, (Y + epochs) % 4
+
+
+def lengthen(loader, epochs):
+    loader.dataset.length = 12 + 4 * epochs
+
+
+def slide(loader, epochs):
+    loader.sampler.start = epochs
+
+
+def recollate(loader, epochs):
+    loader.collate_fn = lambda rows: td.default_collate([(x + epochs, y) for x, y in rows])
+
+
+CASES = {
+    "workers": (lambda: td.DataLoader(Rows(), 4, num_workers=1), shift),
+    "persistent": (lambda: td.DataLoader(Rows(), 4, num_workers=1, persistent_workers=True), lambda *_: None),
+    "tensors": (lambda: td.DataLoader(td.TensorDataset(X, Y), 8), relabel),
+    "length": (lambda: td.DataLoader(Rows(), 4, shuffle=True, generator=torch.Generator().manual_seed(1)), lengthen),
+    "sampler": (lambda: td.DataLoader(Rows(), 4, sampler=Window()), slide),
+    "collator": (lambda: td.DataLoader(Rows(), 4), recollate),
+    "stream": (lambda: td.DataLoader(Stream(), 4), lengthen),
+}
+
+
+class Change(Callback):
+    """Changes the data after each epoch, and forgets that on a resume."""
+
+    def __init__(self, loader, change):
+        self.loader, self.change, self.epochs = loader, change, 0
+
+    def on_epoch(self, run, figures):
+        self.epochs = run.progress.epoch
+        self.change(self.loader, self.epochs)
+
+
+class RestoredChange(Change):
+    def state_dict(self):
+        return {"epochs": self.epochs}
+
+    def load_state_dict(self, state):
+        self.epochs = state["epochs"]
+        self.change(self.loader, self.epochs)
+
+
+def trained(comm, train, callbacks=(), test=None, scheduler=None, **options):
+    task = Task("rows", model, train, test, optimizer=sgd, scheduler=scheduler)
+    return Run(task, from_options({"epochs": EPOCHS, "device": "cpu", **options}), comm, callbacks=callbacks).fit()
+
+
+def changed(comm, name, kind=RestoredChange, **options):
+    make, change = CASES[name]
+    loader = make()
+
+    def scheduler(optimizer, *lengths):
+        return {"scheduler": halving(optimizer), "interval": "epoch"}
+
+    return trained(comm, loader, [kind(loader, change)], scheduler=scheduler, **options)
+
+
+def plain_loop(name):
+    make, change = CASES[name]
+    given, network = make(), model()
+    optimizer = sgd(network.parameters())
+    scheduler = halving(optimizer)
+    for epoch in range(EPOCHS):
+        for each in (given.dataset, given.sampler):
+            getattr(each, "set_epoch", int)(epoch)
+        for x, y in td.DataLoader(given.dataset, 4) if given.num_workers else given:
+            optimizer.zero_grad()
+            torch.nn.functional.cross_entropy(network(x), y).backward()
+            optimizer.step()
+        scheduler.step()
+        change(given, epoch + 1)
+    return network
+
+
+@pytest.mark.parametrize("name", CASES)
+@pytest.mark.thorough(but="sampler-np2")
+def test_changes_give_a_plain_loop_and_a_resume_the_same_bits(comm, folder, name):
+    unbroken = changed(comm, name, checkpoint=str(folder), checkpoint_every=1, keep_checkpoints=20).model.state_dict()
+    torch.testing.assert_close(unbroken, plain_loop(name).state_dict(), rtol=0, atol=1e-12)
+    checkpoints = comm.bcast(sorted(folder.glob("checkpoint-*")))
+    for path in checkpoints[-4:-1]:  # within an epoch, and between two
+        resumed = changed(comm, name, checkpoint=str(path), resume=True, keep_checkpoints=20).model.state_dict()
+        torch.testing.assert_close(resumed, unbroken, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", ["tensors", "length", "sampler", "collator"])
+@pytest.mark.thorough
+def test_a_resume_that_lacks_a_callbacks_change_is_refused(comm, folder, name):
+    options = {"kind": Change, "checkpoint": str(folder), "resume": True}
+    changed(comm, name, keep_checkpoints=EPOCHS, **options)
+    with pytest.raises(CheckpointError, match=r"load_state_dict.*--allow data"):
+        changed(comm, name, **options | {"checkpoint": str(comm.bcast(min(folder.glob("checkpoint-*"))))})
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.thorough
+def test_every_mode_begins_each_epoch_once_and_no_test_set_does(comm, mode):
+    rows, held_out = Rows(), Rows()
+    test = td.ConcatDataset([rows, held_out])
+    trained(comm, td.Subset(rows, range(8)), test=test, batch_size=4, **MODES[mode])
+    assert rows.epochs[:EPOCHS] == [*range(EPOCHS)] and rows.epochs[EPOCHS:] in ([], [EPOCHS])  # a worker runs ahead
+    assert not held_out.epochs
+
+
+@pytest.mark.thorough
+def test_a_mode_that_cannot_follow_a_change_stops(comm):
+    with pytest.raises(DataError, match="counts the training samples once"):
+        trained(comm, Rows(growth=2), batch_size=4, **MODES["federated"])
+    assert "samples once" in trained(comm, Rows(growth=2), batch_size=4, **MODES["backup-workers"]).problem
+    assert "run no callbacks" in changed(comm, "collator", **MODES["backup-workers"]).problem
+
+
+@pytest.mark.parametrize("name", ["length", "tensors"])
+@pytest.mark.thorough(but="length-np2")
+def test_a_change_on_one_rank_is_refused_on_all(comm, name):
+    def kind(loader, change):
+        return Change(loader, change if comm.rank else lambda *_: None)
+
+    with pytest.raises(DataError, match="the ranks' data differ in epoch 2"):
+        changed(comm, name, kind=kind)
+
+
+def test_a_mean_is_over_the_samples_that_a_collator_has_left(comm):
+    def collate(rows):
+        inputs = [x for index, x in rows if index not in (8, 9, 10, 11, 13)]
+        return torch.stack(inputs) if inputs else X[:0]
+
+    def loss(network, x):
+        return (network(x) - x).square().mean()
+
+    loader, expected = td.DataLoader([*enumerate(X)], 8, collate_fn=collate), model()
+    optimizer = sgd(expected.parameters())
+    for x in loader:
+        optimizer.zero_grad()
+        loss(expected, x).backward()
+        optimizer.step()
+    task = Task("rows", model, loader, loader, loss=loss, optimizer=sgd)
+    result = Run(task, from_options({"epochs": 1, "micro_batch": 2, "device": "cpu"}), comm).fit()
+    torch.testing.assert_close(result.model.state_dict(), expected.state_dict(), rtol=0, atol=1e-12)
+    assert result.history[-1].test_loss == pytest.approx(loss(expected, torch.cat([*loader])).item())
+
+
+@pytest.mark.parametrize("given", [{"lr": 0.01}, {"weight_decay": 0.1}, {"clip_norm": 0.5}], ids=str)
+@pytest.mark.thorough(but="{'lr': 0.01}-np2")
+def test_a_resume_may_change_an_option_but_not_forget_it(comm, folder, given):
+    ((name, value),) = given.items()
+    options = {"checkpoint": str(folder), "resume": True, "batch_size": 24}
+    trained(comm, (X, Y), epochs=1, **options, **given)
+    with pytest.raises(CheckpointError, match=f"--{name.replace('_', '-')} {value}, which this one lacks"):
+        trained(comm, (X, Y), epochs=2, **options)
+    assert len(trained(comm, (X, Y), epochs=2, **options, **{name: value / 2}).history) == 2
+
+
+@pytest.mark.thorough
+def test_a_run_of_an_earlier_release_keeps_its_data_and_its_rate(folder, comm, monkeypatch):
+    def save_as_released(folder, sampler, **parts):
+        new_keys = ("follows_data", "data_digests", "given_options")
+        old = {key: value for key, value in sampler.items() if key not in new_keys}
+        return save_checkpoint(folder, sampler=old | {"version": 4}, **parts)
+
+    save_checkpoint = state.save_checkpoint
+    options = {"checkpoint": str(folder / str(comm.rank)), "resume": True, "batch_size": 4}
+    with monkeypatch.context() as patch:
+        patch.setattr(state, "save_checkpoint", save_as_released)
+        trained(MPI.COMM_SELF, td.Subset([Rows()[index] for index in range(12)], range(8)), epochs=1, lr=0.1, **options)
+    with pytest.raises(CheckpointError, match=r"--lr 0\.1"):
+        trained(MPI.COMM_SELF, td.Subset(Rows(), range(8)), allow="data", **options)
+    for epochs in (2, 3):
+        rows = Rows()
+        trained(MPI.COMM_SELF, td.Subset(rows, range(8)), epochs=epochs, lr=0.1, allow="data", **options)
+        assert not rows.epochs
