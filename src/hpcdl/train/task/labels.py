@@ -33,6 +33,18 @@ class Labels:
         return None if labels is None else int((labels != IGNORE_INDEX).sum())
 
 
+@dataclass(frozen=True)
+class Rows(Labels):
+    """Counts the samples that a collator has left in a batch, as it may drop damaged ones."""
+
+    key: None = None
+
+    def count(self, batch: Any) -> int | None:
+        """Return the first dimension of the batch's tensors; None unless they all have the same."""
+        lengths = {len(tensor) for tensor in _tensor_fields(batch).values()}
+        return lengths.pop() if len(lengths) == 1 else None
+
+
 def usual_labels(batch: Any, model: Any) -> Labels | None:
     """Return where convention puts the labels: under "labels" in a dict, and second in a tuple."""
     fields = _integer_fields(batch)
@@ -60,14 +72,18 @@ def is_causal(model: Any) -> bool:
     return False
 
 
-def _integer_fields(batch: Any) -> dict[Any, Tensor]:
-    """Return a batch's signed integer tensors by key or position."""
+def _tensor_fields(batch: Any) -> dict[Any, Tensor]:
+    """Return a batch's tensors of at least one dimension by key or position."""
     if isinstance(batch, Mapping):
         items = [*batch.items()]
     elif isinstance(batch, list | tuple):
         items = [*enumerate(batch)]
     else:
         items = [(None, batch), *getattr(batch, "__dict__", {}).items()]
-    tensors = {key: value for key, value in items if isinstance(value, Tensor) and value.ndim}
-    tensors = {key: value for key, value in tensors.items() if value.dtype.is_signed}
+    return {key: value for key, value in items if isinstance(value, Tensor) and value.ndim}
+
+
+def _integer_fields(batch: Any) -> dict[Any, Tensor]:
+    """Return a batch's signed integer tensors by key or position."""
+    tensors = {key: value for key, value in _tensor_fields(batch).items() if value.dtype.is_signed}
     return {key: value for key, value in tensors.items() if not value.is_floating_point() and not value.is_complex()}
