@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.torch.checkpoint import CheckpointError
@@ -30,6 +31,8 @@ def of_config(config: TrainConfig) -> dict[str, str]:
 
 def require_repeated(prefix: str, saved: dict[str, Any], run: RunState) -> None:
     """Raise CheckpointError if the run lacks an option that the saved one had, and so would train differently."""
+    if "progress" in saved and replace(run.progress, **saved["progress"]).done:  # no step is left
+        return
     saved_groups = saved.get("initial_groups")
     changes = changed_hyperparameters(run.initial_groups, saved_groups) if saved_groups else []
     given = saved.get("given_options")
