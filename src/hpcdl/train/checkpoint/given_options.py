@@ -33,7 +33,7 @@ def require_repeated(prefix: str, saved: dict[str, Any], run: RunState) -> None:
     """Raise CheckpointError if the run lacks an option that the saved one had, and so would train differently."""
     if "progress" in saved and replace(run.progress, **saved["progress"]).done:  # no step is left
         return
-    saved_groups = saved.get("initial_groups")
+    saved_groups = saved.get("initial_groups", [])
     changes = changed_hyperparameters(run.initial_groups, saved_groups) if saved_groups else []
     given = saved.get("given_options")
     if given is None:  # an older state shows only the rate that its optimiser began with

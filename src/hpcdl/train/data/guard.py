@@ -86,7 +86,7 @@ class DataGuard:
             require_equal_epochs(train, group)
         if not self._is_allowed:
             with raise_on_all_ranks(strategy.start_comm):
-                require_plain_iter(train and train.samples)
+                require_plain_iter(train.samples if train else None)
                 require_plain_iter(run.task.test)
             require_same_data(
                 train, run.task.test, group, run.config.workers, allows_rank_data=strategy.allows_rank_data

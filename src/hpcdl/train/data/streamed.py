@@ -113,7 +113,7 @@ class StreamedBatches(Batches):
 
     def is_repeatable(self) -> bool:
         """Return whether reading the probes again gives the same values. It rewinds the stream."""
-        probes = next(self._read_stream(0, PROBE_SAMPLES, self._collate_probes, self._epoch_randomness(0)), [])
+        probes = next(self._read_stream(0, PROBE_SAMPLES, self._collate_probes, self._epoch_randomness(0)), None)
         self.rewind()
         return digest(probes) == digest(self._probes)
 
