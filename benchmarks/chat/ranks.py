@@ -47,8 +47,6 @@ def with_hpcdl(options: argparse.Namespace, marks: list[float]) -> Any:
     task = replace(read_task(options), make=lambda: seeded_model(options.model), test=None)
     recipe = Recipe(max_steps=options.steps, lr=LR)
     result = fit(task, TrainConfig(device="cpu", batch_size=options.batch_size, recipe=recipe), callbacks=[Marks()])
-    if result.status:
-        raise RuntimeError(result.problem)
     if MPI.COMM_WORLD.rank == 0:
         order = task.train.order(0, 0)[: options.steps * options.batch_size]
         options.output.with_name("order.json").write_text(json.dumps(order.tolist()))

@@ -24,8 +24,6 @@ def train(name: str, lora: int, steps: int, callbacks: list[Callback], **options
     task = Task(name, partial(finetune.model, name, lora), {"input_ids": tokens, "labels": tokens}, None)
     config = TrainConfig(device="cpu", batch_size=2, recipe=Recipe(max_steps=steps, lr=1e-5), **options)
     result = fit(task, config, callbacks=callbacks)
-    if result.status:
-        raise RuntimeError(result.problem)
     return result.model
 
 

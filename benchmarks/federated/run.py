@@ -65,7 +65,7 @@ def measure(source: str, seeds: int, file: Path, *, resume: bool) -> dict[str, A
         if any((run["options"], run["seed"]) == (words(variant), seed) for run in runs):
             continue
         config = from_options(COMMON | variant | {"seed": seed, "threads": 1})
-        result = fit(task, config, callbacks=[uploaded := Uploaded()])
+        result = fit(task, config, callbacks=[uploaded := Uploaded()], check=False)
         if result.status:
             raise RuntimeError(f"{words(variant)} with seed {seed} failed: {result.problem}")
         accuracy = round(100 * result.history[-1].accuracy, 2)

@@ -99,7 +99,7 @@ def measure(size: dict[str, Any], options: dict[str, Any] | None) -> dict[str, A
             loss=finetune.loss,
             optimizer=finetune.optimizer,
         )
-        result = fit(task, from_options(options), callbacks=[meter])
+        result = fit(task, from_options(options), callbacks=[meter], check=False)
         if result.status:
             return {"problem": result.problem}
         model = result.model

@@ -70,7 +70,8 @@ def trained(options: dict[str, Any], task: Any) -> dict[str, Any]:
             self.on_start(run)
 
     counted, began = Bytes(), time.perf_counter()
-    result = fit(task, from_options({**COMMON, "device": "cpu", "threads": 1, **options}), callbacks=[counted])
+    config = from_options({**COMMON, "device": "cpu", "threads": 1, **options})
+    result = fit(task, config, callbacks=[counted], check=False)
     epochs = counted.steps[:-1]
     return {
         "accuracies": [round(100 * each.accuracy, 2) for each in result.history],

@@ -133,7 +133,7 @@ def train(options: dict[str, Any], model: list[int], data: str, limit_s: float |
         few = held_out[0][:8], held_out[1][:8]
         task = Task("text", lambda: text.transformer(characters, *model), trained, few, optimizer=text.optimizer)
         run = Run(task, from_options(options), comm, callbacks=[curve])
-        network = run.fit().model
+        network = run.fit(check=False).model
     points = curve.evaluated(network, held_out, only_last="step_time" not in options)
     return {"points": points, "parameters": sum(each.numel() for each in network.parameters())}
 

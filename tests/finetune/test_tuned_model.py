@@ -100,17 +100,21 @@ def test_a_validation_file_is_scored_whole_and_on_the_adapters_base(prepare, com
     batch = finetune.pad([*finetune.data("held.jsonl", str(folder / "base"))[0].dataset])
     expected = AutoModelForCausalLM.from_pretrained("tuned")(**batch).loss.item()
     for source, option in ("tuned", "--validation"), ("saved", "--validation"), ("tuned", "--data"):
-        done = command("evaluate", *task, "--from", source, option, "held.jsonl", "--predictions", "own.jsonl")
+        done = command("evaluate", task[0], "--from", source, option, "held.jsonl", "--predictions", "own.jsonl")
         assert loss_of(done) == pytest.approx(expected, 1e-5) and "19 test" in done.stdout
         assert "warning" not in done.stderr
     first = json.loads((folder / "own.jsonl").read_text().splitlines()[0])
     assert (first["prompt"], first["expected"]) == ("held t", "ext 0")
 
-    scored = ["--from", "tuned", "--data", "train.jsonl"]
-    done = succeeded(command("evaluate", *task[:2], folder / "other", *task[3:], *scored))
-    assert re.search("warning: .* base model .*/base, .*/other", done.stderr) and "--validation FILE" in done.stderr
-    done = command("evaluate", *task[:5], *task[7:], *scored)
-    assert done.returncode == 2 and "lora_alpha 32, the task's 8" in done.stderr
+    for words, cause in (
+        (["--model", folder / "other", "--validation", "held.jsonl"], "base model .*/base, .*/other: .*--allow data"),
+        (["--data", "train.jsonl"], "trained with --validation held.jsonl"),  # its end was trained on
+        (["--lora-alpha", 8, "--validation", "held.jsonl", "--allow", "data"], "lora_alpha 32, the task's 8"),
+    ):
+        done = command("evaluate", task[0], "--from", "tuned", *words)
+        assert done.returncode == 2 and re.search(cause, done.stderr), done.stderr
+    untuned = AutoModelForCausalLM.from_pretrained(folder / "base")(**batch).loss.item()
+    assert loss_of(command("evaluate", *task[:3], "--validation", "held.jsonl")) == pytest.approx(untuned, 1e-5)
 
 
 def test_wrong_options_of_the_adapter_are_refused(saved_model, tmp_path):

@@ -50,7 +50,7 @@ class Stop(Callback):
 
 def train(task, comm, mode, callbacks=(), problem=None, **options):
     config = TrainConfig(mode=mode, **{"recipe": Recipe(epochs=2), "device": "cpu", **options})
-    result = fit(task, config, comm, callbacks=callbacks)
+    result = fit(task, config, comm, callbacks=callbacks, check=False)
     assert result.problem == problem, result.problem
     assert result.status == bool(problem)
     return result

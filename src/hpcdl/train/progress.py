@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from hpcdl.errors import HpcdlError
+
 if TYPE_CHECKING:
     from torch import nn
 
@@ -89,6 +91,14 @@ class Result:
         """Mark the run as failed, unless `problem` is None or empty. Only the first problem is kept."""
         if problem and not self.problem:
             self.status, self.problem = 1, problem
+
+
+class TrainingError(HpcdlError):
+    """A run has failed: it has diverged, has missed its target or could not save, say. `result` is its `Result`."""
+
+    def __init__(self, problem: str, result: Result | None = None) -> None:
+        super().__init__(problem)
+        self.result = result
 
 
 @dataclass(slots=True)

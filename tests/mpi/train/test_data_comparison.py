@@ -1,23 +1,17 @@
-"""What the comparison of the ranks' data reads and accepts, and the random states that `fit` leaves."""
+"""What the comparison of the ranks' data reads and accepts."""
 
-import random
 import warnings
-from dataclasses import replace
-from functools import partial
-from itertools import count
 from unittest.mock import patch
 
 import numpy as np
 import pytest
-from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from torch.utils.data import DataLoader, Dataset, IterableDataset  # noqa: E402
 
 from hpcdl.data import DataError  # noqa: E402
-from hpcdl.torch.random_states import generator_states  # noqa: E402
-from hpcdl.train import Callback, Run, Synchronous, Task, fit  # noqa: E402
+from hpcdl.train import Run, Task, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -174,95 +168,3 @@ def test_ranks_that_step_alone_may_have_their_own_training_samples(comm, mode):
     assert not warnings_at_start(comm, own_samples, (X, Y), **MODES[mode])
     assert "other test samples" in warnings_at_start(comm, own_samples, own_samples, **MODES[mode])
     assert "but other labels" in warnings_at_start(comm, (X, (Y + comm.rank) % 4), **MODES[mode])
-
-
-def draws():
-    return [torch.rand(()).item(), np.random.random(), random.random()]
-
-
-def seed_script(seed):
-    for seed_generator in (torch.manual_seed, np.random.seed, random.seed):
-        seed_generator(seed)
-
-
-def fit_twice(task, comm):
-    run = Run(task, config(), comm)
-    run.fit()
-    run.progress.epochs = 2
-    run.fit()
-
-
-def fit_and_fail(task, comm, failing_call):
-    calls = count()
-
-    def loss(model, batch):
-        assert next(calls) < failing_call or not model.training
-        return task.loss(model, batch)
-
-    make = task.make if failing_call else lambda: task.make().requires_grad_(False)
-    with pytest.raises(AssertionError if failing_call else ValueError):
-        fit(replace(task, make=make, loss=loss), config(), MPI.COMM_SELF)
-
-
-TRAININGS = {
-    **{mode: lambda task, comm, mode=mode: fit(task, config(**MODES[mode]), comm) for mode in MODES},
-    "class": lambda task, comm: Synchronous(task, comm).fit(),
-    "twice": fit_twice,
-    "refused": partial(fit_and_fail, failing_call=0),
-    "raised": partial(fit_and_fail, failing_call=2),
-}
-
-
-@pytest.mark.parametrize("training", TRAININGS)
-@pytest.mark.thorough(but="sync-np2")
-def test_the_random_states_after_fit_are_new_and_depend_only_on_those_before(comm, training):
-    task = Task("rows", model, (X, Y), epochs=1)
-    for seed in (3, 4 + comm.rank):
-        seed_script(seed)
-        before = draws()
-        seed_script(seed)
-        for _ in range({"twice": 2, "refused": 0}.get(training, 1)):
-            fit(task, config(seed=9, max_steps=1), MPI.COMM_SELF)
-        expected = draws()
-        seed_script(seed)
-        TRAININGS[training](task, comm)
-        assert draws() == expected
-        assert training == "refused" or {*before}.isdisjoint(expected)
-
-
-@pytest.mark.parametrize("call", [fit, lambda *run, **more: Run(*run, **more).fit()], ids=["fit", "Run"])
-def test_rounds_draw_new_numbers_and_the_first_those_of_a_plain_loop(comm, call):
-    drawn = []
-
-    class Drawing(Callback):
-        def on_step(self, run, result):
-            drawn.append(draws())
-
-    network, task = torch.nn.Linear(4, 4), Task("rows", None, (X, Y))
-    seed_script(1)
-    plain = draws()
-    seed_script(1)
-    for seed in range(4):
-        call(task, config(seed=seed, max_steps=2), comm, model=network, callbacks=[Drawing()])
-    assert comm.rank or drawn[0] == plain
-    for of_generator in zip(*comm.allreduce(drawn), strict=True):
-        assert len({*map(str, of_generator)}) == 4 * 2 * comm.size
-
-
-@pytest.mark.thorough
-def test_a_run_that_goes_on_after_fit_keeps_each_ranks_dropout(comm, folder):
-    seed_script(0)
-    task = Task("rows", model, (X, Y))
-    unbroken = fit(task, config(epochs=2), comm).model.state_dict()
-    run = Run(task, config(), comm)
-    run.fit()
-    draws()
-    script_states = generator_states()
-    run.save(folder)
-    assert generator_states() == script_states
-    run.progress.epochs = 2
-    continued = run.fit().model
-    assert comm.allgather(generator_states()) == [generator_states()] * comm.size
-    resumed = fit(task, config(epochs=2, checkpoint=str(folder), resume=True), comm).model
-    for trained in (continued, resumed):
-        torch.testing.assert_close(trained.state_dict(), unbroken, rtol=0, atol=0)

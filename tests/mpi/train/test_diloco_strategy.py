@@ -90,7 +90,7 @@ def test_a_resume_names_the_flags_that_it_needs(comm, folder):
 
 @pytest.mark.ranks(2)
 def test_a_run_that_diverges_fails(comm):
-    result = fit(task(), config(replace(COMPRESSED, outer_lr=1e38), 9), comm)
+    result = fit(task(), config(replace(COMPRESSED, outer_lr=1e38), 9), comm, check=False)
     assert result.status == 1 and "diverged" in result.problem
 
 

@@ -218,7 +218,7 @@ def test_an_interrupted_run_resumes_to_the_same_bits(comm, folder, mode, step):
     options = config({"max_steps": 8, "schedule": "linear", "warmup_steps": 2}, mode=MODES[mode], eval_every=2)
     whole, events = fit(task(0.3), options, comm), Events()
     options = replace(options, checkpoint=folder, resume=True, log_dir=folder)
-    first = fit(task(0.3), options, comm, callbacks=[Events(), Signal(step)])
+    first = fit(task(0.3), options, comm, callbacks=[Events(), Signal(step)], check=False)
     assert first.status == 75 and first.stopped_by.startswith("SIGUSR1")
     assert records(comm, folder)[-1]["kind"] == "stop"
     second = fit(task(0.3), options, comm, callbacks=[events])
@@ -275,14 +275,14 @@ def test_what_cannot_be_watched_is_named(comm, folder):
         fit(task(), config(keep_best="f1", output=folder), comm)
     # A metric that is lost on the way fails the run.
     fleeting = task(measure=lambda model, batch: {"f1": 0} if model[0].weight.grad is None else {"f2": 0})
-    result = fit(fleeting, config(keep_best="f1", output=folder), comm)
+    result = fit(fleeting, config(keep_best="f1", output=folder), comm, check=False)
     assert result.status == 1 and "needs the metric f1, but the task has only test_loss, f2" in result.problem
     assert (folder / "model.safetensors").exists()  # the work so far is not lost
 
 
 def test_a_diverged_run_fails_and_writes_no_model(comm, folder):
     broken = task(loss=lambda model, batch: model(batch[0]).sum() * math.nan)
-    result = fit(broken, config(output=folder / "out", checkpoint=folder / "saved"), comm)
+    result = fit(broken, config(output=folder / "out", checkpoint=folder / "saved"), comm, check=False)
     assert result.status == 1 and "diverged in epoch 1" in result.problem
     assert not [*folder.glob("*/*")]
 
@@ -297,7 +297,7 @@ def test_a_run_that_diverges_inside_an_epoch_ends_there_and_keeps_its_good_check
 
     settings = config(mode=MODES[mode], batch_size=2, checkpoint=folder / "saved", checkpoint_every=2)
     run = Run(task(), settings, comm, callbacks=[Spoil()])
-    assert "diverged in epoch 1" in run.fit().problem and run.progress.step == 4
+    assert "diverged in epoch 1" in run.fit(check=False).problem and run.progress.step == 4
     (saved,) = folder.glob("saved/checkpoint-*/model.pt")
     assert all(each.isfinite().all() for each in torch.load(saved)["model"].values())
 

@@ -168,7 +168,7 @@ def noisy(**more):
 
 def run_noisy(mode, comm, task=None, callbacks=(), batch_size=11, recipe=None, **options):
     config = TrainConfig(mode=mode, batch_size=batch_size, recipe=recipe or Recipe(epochs=4), **options)
-    return fit(task or noisy(), config, comm, callbacks=callbacks)
+    return fit(task or noisy(), config, comm, callbacks=callbacks, check=False)
 
 
 class Recorder(Callback):

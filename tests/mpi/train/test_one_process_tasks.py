@@ -105,8 +105,7 @@ def run_commands(case, comm, command, folder, monkeypatch):
         metrics = json.loads((folder / "log.jsonl").read_text().splitlines()[-1])
     else:
         evaluate = ["evaluate", file, "--from", folder / "model", "--device", "cpu"]
-        assert f"was trained with --seed {SEED}" in command(*evaluate).stderr, case
-        done = command(*evaluate, "--seed", SEED)
+        done = command(*evaluate)
         metrics = {name: float(value) for name, value in map(str.split, done.stdout.splitlines()[2:])}
     judge(case, comm, warnings_of(done), safetensors.load_file(folder / "model/model.safetensors"), metrics)
 

@@ -230,6 +230,6 @@ def test_a_failure_in_the_background_fails_the_run_and_keeps_the_earlier_checkpo
     plain, case = files.write_tensors, generate(0, batch_size=5)
     monkeypatch.setattr(files, "write_tensors", write)
     config = from_options({"epochs": 3, "checkpoint": folder, "checkpoint_every": 2, "background_save": True})
-    result = fit(case.task(), config, comm)
+    result = fit(case.task(), config, comm, check=False)
     assert result.status == 1 and "No space left" in result.problem
     assert [each.name for each in folder.glob("checkpoint-*")] == ["checkpoint-000001"]

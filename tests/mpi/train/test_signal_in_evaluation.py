@@ -73,7 +73,7 @@ def train(comm, folder, watcher, *more, scheduler=None, **options):
     options |= {"batch_size": 8, "eval_batch_size": 1, "device": "cpu", "max_steps": 7, "lr": 0.1}
     options |= {"output": folder / "model"} if "keep_best" in options else {}
     config = from_options(options | {"checkpoint": folder, "resume": True, "log_dir": folder})
-    return fit(task, config, comm, callbacks=[watcher, *more])
+    return fit(task, config, comm, callbacks=[watcher, *more], check=False)
 
 
 def evaluations(comm, folder):
@@ -192,7 +192,11 @@ def test_a_signal_does_not_wait_for_a_distant_averaging(comm, folder, mode):
     def train(name, *callbacks):
         options = {"mode": mode, "every": 50, "batch_size": 4, "max_steps": 60, "device": "cpu"}
         return fit(
-            task, from_options(options | {"checkpoint": folder / name, "resume": True}), comm, callbacks=callbacks
+            task,
+            from_options(options | {"checkpoint": folder / name, "resume": True}),
+            comm,
+            callbacks=callbacks,
+            check=False,
         )
 
     assert train("broken", Signal(), watcher := Watcher()).status == 75 and watcher.run.progress.step == 32

@@ -131,7 +131,7 @@ def train(comm, watcher, folder=None, *, layer=nn.Identity, data=None, strategy=
     options = {"batch_size": BATCH, "micro_batch": 2, "max_steps": 3, "device": "cpu", "lr": 0.01} | options
     config = from_options(options | ({"checkpoint": folder, "resume": True} if folder else {}))
     config = replace(config, mode=CustomConfig(strategy)) if strategy else config
-    return fit(Task("points", make, data or points(), None), config, comm, callbacks=[watcher])
+    return fit(Task("points", make, data or points(), None), config, comm, callbacks=[watcher], check=False)
 
 
 def state_of(result):

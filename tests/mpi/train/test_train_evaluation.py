@@ -241,7 +241,8 @@ def failing_save(directory):
 @pytest.mark.thorough
 def test_a_failed_run_replaces_nothing_and_its_model_is_kept_aside(comm, folder, functions, options, callbacks):
     good = values_of(fit(task(), config(1, output=folder), comm).model)
-    assert fit(task(**functions), config(seed=1, output=folder, **options), comm, callbacks=callbacks).status == 1
+    failed = fit(task(**functions), config(seed=1, output=folder, **options), comm, callbacks=callbacks, check=False)
+    assert failed.status == 1
     assert saved(comm, folder).equal(good) and not saved(comm, folder / CANDIDATE).equal(good)
     better = values_of(fit(task(), config(1, seed=2, output=folder), comm).model)
     assert saved(comm, folder).equal(better) and [each.name for each in folder.glob("[!.]*")] == ["model.safetensors"]
@@ -287,7 +288,7 @@ def test_a_callback_reads_the_new_output_at_the_end_and_its_failure_brings_the_e
         (out / name).write_text("the user's")
     before = files_of(comm, folder)
     with pytest.raises(KeyError) if how == "raise" else nullcontext():
-        result = fit(task(save=save), config(seed=1, output=out, **options), comm, callbacks=[Gate()])
+        result = fit(task(save=save), config(seed=1, output=out, **options), comm, callbacks=[Gate()], check=False)
         assert (result.status, result.problem) == (1, "rejected") and CANDIDATE in result.lines[-1]
     assert {name: each for name, each in files_of(comm, folder).items() if CANDIDATE not in name} == before
     if comm.rank == 0:
@@ -330,7 +331,7 @@ def test_the_best_model_of_a_run_that_crashed_is_put_in_place_when_it_resumes(co
     assert saved(comm, out).equal(good)
     assert fit(scored, settings, comm, callbacks=[clock]).status == 0 and saved(comm, out).equal(models[1])
     # The model that another run has left aside is not taken for this one's.
-    assert fit(task(), config(output=out, keep_best="loss", seed=2), comm, callbacks=[Fail(5)]).status == 1
+    assert fit(task(), config(output=out, keep_best="loss", seed=2), comm, callbacks=[Fail(5)], check=False).status == 1
     assert fit(scored, settings, comm, callbacks=[clock]).status == 0 and saved(comm, out).equal(models[1])
 
 

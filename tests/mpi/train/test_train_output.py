@@ -121,6 +121,14 @@ def test_only_files_of_an_earlier_output_are_replaced(comm, folder):
     assert texts() == users | {"config.bak": "mine", "config": "2", "edited": "mine", "tokenizer": "2"}
 
 
+def test_older_weights_that_from_pretrained_would_prefer_are_renamed(comm, folder):
+    for name in ("adapter_config.json", "model.safetensors", "pytorch_model.bin") if comm.rank == 0 else ():
+        (folder / name).write_text("older")
+    save_output(folder, Pretrained(**{"model.safetensors.index.json": "new"}), comm=comm)
+    older = {"adapter_config.json.bak", "model.safetensors.bak", "pytorch_model.bin"}
+    assert {*visible(folder)} == older | {"model.safetensors.index.json"}
+
+
 def test_a_failing_hook_does_not_lose_the_model(comm, folder):
     with pytest.raises(OutputError, match=r"is saved in .* save\(\) failed: ZeroDivisionError"):
         save_output(folder, awkward(), SimpleNamespace(save=lambda _: 1 / 0), comm=comm)

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from hpcdl.train.config import TrainConfig
 
 FROZEN_DTYPES = {"bf16": "bfloat16", "fp16": "float16"}
+OF_EACH_COMMAND = ("show", "validation", "frozen_dtype", "legacy")
+"""The options that an evaluation does not take over from the training."""
 
 
 def _is_from_finetune(functions: Mapping[str, Any], name: str) -> bool:
@@ -28,6 +30,17 @@ def _is_from_finetune(functions: Mapping[str, Any], name: str) -> bool:
     """
     code = getattr(functions.get(name), "__code__", None)
     return code is not None and Path(code.co_filename).resolve() == BUILT_IN / "finetune.py"
+
+
+def adoptable(functions: Mapping[str, Any], recorded: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of a training's options that hpcdl evaluate takes over."""
+    own = OF_EACH_COMMAND if _is_from_finetune(functions, "data") else ()
+    return {name: value for name, value in recorded.items() if name not in own}
+
+
+def scores_whole_file(task: Task, user_options: Mapping[str, Any]) -> bool:
+    """Return whether hpcdl evaluate scores all of one file for the task finetune, so that it has no training set."""
+    return _is_from_finetune(task.functions, "data") and bool(user_options.get("validation") or task.test is task.train)
 
 
 def implied_options(
@@ -86,9 +99,9 @@ def finished(task: Task, evaluates: bool) -> Task:
     validation = task.options["validation"]
     unchecked = ["show"]
     if evaluates:
-        unchecked += ["validation", "frozen_dtype", "legacy"]
+        unchecked += ["frozen_dtype", "legacy"]
     if evaluates and validation:
-        unchecked.append("data")
+        unchecked += ["validation", "data"]
     task = replace(task, options={name: value for name, value in task.options.items() if name not in unchecked})
     if evaluates and not validation and task.test is None:
         logger.info("--data is too short to have a test set, so all of it is scored")

@@ -107,7 +107,7 @@ def _fit_and_leave(run: Run, compares: bool) -> NoReturn:
     from hpcdl.survive import leave
 
     strategy: Any = run.strategy
-    status = run.fit().status
+    status = run.fit(check=False).status
     file = getattr(run.config.mode, "status", None)
     if hasattr(strategy, "survivors"):
         if compares and status == 0:

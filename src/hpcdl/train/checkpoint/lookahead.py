@@ -25,7 +25,12 @@ def query_resumed_state(config: TrainConfig, comm: MPI.Intracomm, query: Callabl
     """Return `query(state)` for the trainer's state that is to be resumed; None without one (a collective call)."""
     if not config.resume or config.checkpoint is None:
         return None
-    saved = _newest_state(Path(config.checkpoint)) if comm.rank == 0 else None
+    return query_state(Path(config.checkpoint), comm, query)
+
+
+def query_state(folder: Path, comm: MPI.Intracomm, query: Callable[[dict[str, Any]], T]) -> T | None:
+    """Return `query(state)` for a folder's newest checkpoint, or the one that is named; else None (collective)."""
+    saved = _newest_state(folder) if comm.rank == 0 else None
     answer: T | None = watched(comm).bcast(query(saved) if isinstance(saved, dict) else None)
     return answer
 

@@ -13,15 +13,13 @@ from torch import nn
 
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import watched
-from hpcdl.logs import logger
 from hpcdl.torch.checkpoint import CheckpointError, load_content, read_newest
 from hpcdl.torch.checkpoint.kinds import core
 from hpcdl.torch.optim.average import MovingAverage
 from hpcdl.torch.optim.fast_import import light
-from hpcdl.train.checkpoint.description import format_argument
-from hpcdl.train.config.fields import flag
+from hpcdl.train.checkpoint.lookahead import query_state
 from hpcdl.train.export.output import WEIGHTS, plain_name, unwrapped
-from hpcdl.train.export.training_record import read_record
+from hpcdl.train.export.training_record import TrainingRecord, read_record, record_of_checkpoint
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -36,41 +34,52 @@ class Loaded(NamedTuple):
 
     path: Path
     step: int | None = None
-    run: Mapping[str, Any] = {}
-    """The `seed` and the `task_options` of the training, if they were recorded."""
 
     def __str__(self) -> str:
         return f"model {self.path}" if self.step is None else f"{self.path} of step {self.step}"
 
-    def differing_flags(self, seed: int, task_options: Mapping[str, Any]) -> str:
-        """Return the training's flags whose values differ from these, as on a command line."""
-        flags = []
-        for name, value in self.run.get("task_options", {}).items():
-            if name in task_options and format_argument(value) != format_argument(task_options[name]):
-                flags.append(f"{'--task.seed' if name == 'seed' else flag(name)} {format_argument(value)}")
-        if self.run.get("seed", seed) != seed:
-            flags.append(f"--seed {self.run['seed']}")
-        return " ".join(flags)
 
+def read_training(path: Path, comm: MPI.Intracomm, *, is_optional: bool = False) -> TrainingRecord:
+    """Return how the model that `load_weights` finds was trained (a collective call).
 
-def load_weights(path: Path, model: nn.Module, comm: MPI.Intracomm) -> Loaded:
-    """Load a folder's model, else its newest checkpoint, or the checkpoint that is named (a collective call).
-
-    Raise CheckpointError, on all ranks, if there is none or it is of another model.
+    Raise CheckpointError, on all ranks, if the record cannot be read, unless it `is_optional`.
     """
+    if not _is_output(path, comm):
+        return query_state(path, comm, record_of_checkpoint) or TrainingRecord()
+    record = TrainingRecord()
+    with raise_on_all_ranks(comm, CheckpointError):
+        try:
+            record = read_record(path) if comm.rank == 0 else record
+        except ValueError as error:
+            if not is_optional:
+                raise ValueError(f"{error}: pass the training's seed and options, and --allow data") from error
+    shared: TrainingRecord = watched(comm).bcast(record)
+    return shared
+
+
+def _is_output(path: Path, comm: MPI.Intracomm) -> bool:
+    """Return whether a folder has a model, as opposed to checkpoints (a collective call)."""
     with raise_on_all_ranks(comm, CheckpointError):
         is_output = comm.rank == 0 and any((path / name).exists() for name in (ADAPTER, CONFIG, WEIGHTS))
         if comm.rank == 0 and not path.is_dir():
             raise CheckpointError(f"--from {path}: there is no such folder")
-    if watched(comm).bcast(is_output):
+    return bool(watched(comm).bcast(is_output))
+
+
+def load_weights(path: Path, model: nn.Module, comm: MPI.Intracomm, *, allows_other_base: bool = False) -> Loaded:
+    """Load a folder's model, else its newest checkpoint, or the checkpoint that is named (a collective call).
+
+    Raise CheckpointError, on all ranks, if there is none or it is of another model.
+    """
+    if _is_output(path, comm):
         with raise_on_all_ranks(comm, CheckpointError):
             try:
                 _load_output(path, unwrapped(model))
+                if comm.rank == 0 and not allows_other_base:
+                    _require_same_base(path, unwrapped(model))
             except Exception as error:
                 raise ValueError(f"--from {path}: {' '.join(str(error).split())}") from error
-        if comm.rank == 0:
-            _warn_of_other_base(path, unwrapped(model))
-        return Loaded(path, run=watched(comm).bcast(read_record(path) if comm.rank == 0 else None))
+        return Loaded(path)
     content = read_newest(path, False, comm)
     if content is None:
         raise CheckpointError(f"--from {path} has neither a checkpoint nor a model that --output has written")
@@ -81,7 +90,7 @@ def load_weights(path: Path, model: nn.Module, comm: MPI.Intracomm) -> Loaded:
         checkpoint = load_content(content, {"model": model, "optimizer": [None, average]}, comm)
     if average:  # as the run evaluated it
         average.apply()
-    return Loaded(checkpoint.path, checkpoint.step, run)
+    return Loaded(checkpoint.path, checkpoint.step)
 
 
 @contextmanager
@@ -101,19 +110,16 @@ def _frozen_as_saved(model: nn.Module, saved: Mapping[str, Any]) -> Iterator[Non
             parameter.data = parameter.data.to(dtype)
 
 
-def _warn_of_other_base(folder: Path, model: Any) -> None:
-    """Warn if an adapter was trained on another base model. It is no error, as that may only have been moved."""
+def _require_same_base(folder: Path, model: Any) -> None:
+    """Raise ValueError if an adapter was trained on a base model of another name."""
     if hasattr(model, "peft_config"):
         saved_base = json.loads((folder / ADAPTER).read_bytes()).get("base_model_name_or_path")
         current_base = _adapter_config(model).base_model_name_or_path
         names_differ = saved_base and current_base and saved_base != current_base
         if names_differ and os.path.realpath(saved_base) != os.path.realpath(current_base):
-            logger.warning(
-                "the adapter in %s was trained on the base model %s, and is evaluated on %s: the result is wrong "
-                "unless these are the same model",
-                folder,
-                saved_base,
-                current_base,
+            raise ValueError(
+                f"its adapter was trained on the base model {saved_base}, and the task has {current_base}: use that "
+                "one, or pass --allow data if it has only been moved"
             )
 
 

@@ -1,4 +1,4 @@
-"""Random numbers that differ between the ranks while they train, and are the script's own again afterwards."""
+"""Random numbers that differ between the ranks while they train, and leave the script's own untouched."""
 
 from __future__ import annotations
 
@@ -23,48 +23,36 @@ def separate_streams(seed: int, stream: int, step: int = 0) -> None:
         seed_all(crc32(f"stream {seed} {stream} {step}".encode()))
 
 
-class ScriptRandomness:
-    """Switches the global generators between a run and the script around it. Create it before the run seeds them.
+def seed_later_round(seed: int, *, keeps_torch: bool) -> None:
+    """Seed the generators on which stream 0 would otherwise repeat the numbers of an earlier round."""
+    states = _get_states()
+    seed_all(crc32(f"round {seed}".encode()))
+    if keeps_torch:
+        _set_states(_get_states() | {"torch": states["torch"], "gpus": states["gpus"]})
 
-    If equal runs left their states behind, the script's next random split would be the same after each of them. If they
-    only restored the script's, the next run would draw the same numbers again.
-    """
+
+class TrainingStream:
+    """The states of the global generators with which a rank trains. They begin as the script's."""
 
     def __init__(self) -> None:
-        self._script_states = _get_states()
-        self._training_states: dict[str, Any] | None = None
-        """The states of this rank's stream while the script has the generators."""
-
-    def restore_script(self) -> None:
-        """Give the generators the states that the run found."""
-        self._training_states = _get_states()
-        _set_states(self._script_states)
-
-    def end_fit(self) -> None:
-        """Restore the script's states, and seed each generator from its own. Ranks that agreed still do."""
-        self.restore_script()
-        for generator in (torch.default_generator, *torch.cuda.default_generators):
-            generator.manual_seed(crc32(generator.get_state().numpy().tobytes()))  # a draw would open every GPU
-        np.random.seed(np.random.randint(2**32, size=4, dtype=np.uint32))
-        random.seed(random.getrandbits(128))
-
-    def continue_stream(self) -> None:
-        """Undo `restore_script`, for a run that trains on."""
-        if self._training_states:
-            self._script_states = _get_states()
-            _set_states(self._training_states)
-            self._training_states = None
+        self._states = _get_states()
+        self._is_active = False
 
     @contextmanager
-    def training_stream(self) -> Iterator[None]:
-        """Inside, the generators have the states with which this rank would train on, as a checkpoint needs."""
-        is_restored = self._training_states is not None
-        self.continue_stream()
+    def active(self) -> Iterator[None]:
+        """Inside, the generators continue this stream. Afterwards they are as the script had left them."""
+        if self._is_active:
+            yield
+            return
+        script_states = _get_states()
+        _set_states(self._states)
+        self._is_active = True
         try:
             yield
         finally:
-            if is_restored:
-                self.restore_script()
+            self._is_active = False
+            self._states = _get_states()
+            _set_states(script_states)
 
 
 def _get_states() -> dict[str, Any]:

@@ -41,7 +41,7 @@ class ExactSums(Sums[GlobalBatch]):
     def start(self) -> None:
         """Create the exact reduction, with the resumed run's algorithm if there is one."""
         among = self.strategy.among
-        options: dict[str, Any] = {"seed": self.config.seed, "audit": self.mode.audit, "among": among}
+        options: dict[str, Any] = {"seed": self.strategy.config.seed, "audit": self.mode.audit, "among": among}
         self.algorithm = "auto" if among else initial_allreduce(self.config, self.comm)
         if self.algorithm != "auto":
             options["algorithm"] = self.algorithm

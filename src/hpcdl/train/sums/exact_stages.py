@@ -69,7 +69,7 @@ class ExactStageSums(StageSums):
                 self.comm,
                 passed_on=passed_on,
                 shared=shared_buffers,
-                seed=self.config.seed,
+                seed=self.strategy.config.seed,
                 algorithm=self._sum_algorithm,
             )
         buffer_names = {buffer: name for name, buffer in self.strategy.model.named_buffers()}

@@ -35,6 +35,7 @@ from hpcdl.train.config import PipelineConfig
 from hpcdl.train.config.fields import changed, flag
 from hpcdl.train.evaluation.evaluate import TrialError
 from hpcdl.train.export.output import Streamed, save_output
+from hpcdl.train.export.training_record import record_of_run
 from hpcdl.train.layouts.base import Layout
 from hpcdl.train.layouts.pipeline import calls
 from hpcdl.train.layouts.pipeline.gradients import ExactStageGradients, StageGradients
@@ -321,9 +322,8 @@ class PipelineLayout(Layout):
     def export(self, directory: Path) -> None:
         """Write the whole model on rank 0, which receives the tensors one at a time."""
         state = Streamed(self.model.state_dict(), gather_state(self.model, self.pipeline))
-        save_output(
-            directory, self.model, self.strategy.task, comm=self.comm, state=state, seed=self.strategy.config.seed
-        )
+        record = record_of_run(self.strategy.task, self.strategy.batches)
+        save_output(directory, self.model, self.strategy.task, comm=self.comm, state=state, record=record)
 
 
 class _Replicas:

@@ -35,6 +35,7 @@ from hpcdl.torch.sharded.drop_in.heap import release_freed_memory
 from hpcdl.train.config import ConfigError
 from hpcdl.train.data import GlobalBatch, MicroBatch
 from hpcdl.train.export.output import Streamed, save_output, unwrapped
+from hpcdl.train.export.training_record import record_of_run
 from hpcdl.train.layouts.pipeline.state import StagedOptimizer
 from hpcdl.train.layouts.sharded import ShardedLayout
 from hpcdl.train.layouts.sharded_model.building import build_outside_memory
@@ -249,5 +250,5 @@ class ShardedModelLayout(ShardedLayout):
             self.strategy.task,
             comm=self.comm,
             state=Streamed(state, tensors),
-            seed=self.strategy.config.seed,
+            record=record_of_run(self.strategy.task, self.strategy.batches),
         )
