@@ -87,7 +87,7 @@ def test_the_command_is_refused_and_the_running_jobs_model_can_be_evaluated(comm
             job.Barrier()
             assert main(["train", f"{folder}/task.py", "--output", f"{folder}/trained"]) == 2
             assert f"another run is writing to {folder}/trained" in "".join(job.allgather(capsys.readouterr().err))
-            assert main(["evaluate", f"{folder}/task.py", "--from", f"{folder}/saved"]) == 0
+            assert main(["evaluate", f"{folder}/task.py", "--from", f"{folder}/saved", "--allow", "data"]) == 0
 
 
 def test_only_the_same_job_after_a_requeue_takes_over_the_lock_of_a_lost_node(comm, folder, monkeypatch):

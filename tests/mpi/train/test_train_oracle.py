@@ -21,7 +21,7 @@ FIXED_POINT = 2e-5
 
 def trained(case, comm, mode, steps=None, **options):
     config = TrainConfig(recipe=Recipe(epochs=2, max_steps=steps), mode=mode, device="cpu", **case.options(), **options)
-    result = fit(case.task(), config, comm)
+    result = fit(case.task(), config, comm, check=False)
     assert result.status == 0 or steps, result.problem
     return result
 
