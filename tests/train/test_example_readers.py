@@ -44,6 +44,17 @@ def load(tmp_path, monkeypatch):
 # ---- tables ----------------------------------------------------------------------------------------------------------
 
 
+def test_a_test_file_is_scaled_and_numbered_as_the_training_table(load, tmp_path):
+    rows = [f"{number * 1.5},{number % 7},{CLASSES[number % 3]}" for number in range(30)]
+    (tmp_path / "old.csv").write_text("\n".join(["a,b,label", *rows]))
+    (tmp_path / "new.csv").write_text("\n".join(["a,b,label", *rows[2::3], "1,1,"]))
+    x, y, _, _ = load("table.py", tmp_path / "old.csv")
+    new_x, new_y, _, _ = load("table.py", tmp_path / "old.csv", test_file=str(tmp_path / "new.csv"))
+    expected = x[y == 2]
+    torch.testing.assert_close(new_x[:10], expected[expected[:, 0].argsort()])
+    assert new_y[:10].tolist() == [2] * 10 and len(new_y) == 10 + 24
+
+
 def random_frame(dice):
     columns = {
         "größe, cm": [round(dice.uniform(-9, 9), 2) for _ in range(30)],

@@ -73,8 +73,8 @@ def _has_same_samples(record: TrainingRecord, task: Task, config: TrainConfig, g
 def _training_flags(record: TrainingRecord, task: Task, names: Collection[str]) -> list[str]:
     """Return the training's flags for those of these options that have other values here."""
     current = task.recorded_options
-    return [
-        f"{'--task.seed' if name == 'seed' else flag(name)} {format_argument(value)}"
-        for name, value in record.task_options.items()
-        if name in names and name in current and format_argument(value) != format_argument(current[name])
-    ]
+    flags = []
+    for name, value in record.task_options.items():
+        if name in names and name in current and format_argument(value) != format_argument(current[name]):
+            flags.append(f"{'--task.seed' if name == 'seed' else flag(name)} {format_argument(value)}")
+    return flags
