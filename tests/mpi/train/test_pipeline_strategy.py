@@ -220,7 +220,7 @@ def test_an_overflow_on_one_stage_skips_the_step_on_all(comm, folder):
         return model
 
     config = TrainConfig(mode=PipelineConfig(), precision="fp16", recipe=Recipe(epochs=1))
-    result = fit(Task("overflow", overflowing, pairs(), None), config, comm)
+    result = fit(Task("overflow", overflowing, pairs(), None), config, comm, check=False)
     assert result.history[0].skipped == 1
     assert result.model[comm.rank].weight.equal(make()[comm.rank].weight)
 
