@@ -1,7 +1,7 @@
 """Tell a further round of training from the repetition of a run: only the former gets other random numbers.
 
-Runs form a series if they train the same module, or if the script has drawn no random number between them, as when it
-trains one copy of a model after another.
+Runs form a series if they train the same module, or modules of one layout while the script draws no random number, as
+when it trains one copy of a model after another.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Round(NamedTuple):
 
 _series_by_model: WeakKeyDictionary[nn.Module, list[Start]] = WeakKeyDictionary()
 _last_series: dict[tuple[object, ...], list[Start]] = {}
-"""The series of the last run, by the states of the generators that it found."""
+"""The series of the last run, by the states of the generators that it found and the layout of its model."""
 
 
 class Rounds:
@@ -58,9 +58,10 @@ class Rounds:
     def enter(self, seed: int, model: nn.Module) -> Round:
         """Add the run to its series, and return its place there."""
         is_continued = self._has_model or model in _series_by_model
-        series = _series_by_model.get(model) or _last_series.get(self._key, [])
+        key = *self._key, _layout(model)
+        series = _series_by_model.get(model) or _last_series.get(key, [])
         _last_series.clear()
-        _series_by_model[model] = _last_series[self._key] = series
+        _series_by_model[model] = _last_series[key] = series
         start = Start(seed, _checksum(model))
         if start not in series:
             series.append(start)
@@ -73,6 +74,14 @@ class Rounds:
 def is_round_of(seed: int, base_seed: int) -> bool:
     """Return whether some round of a run with `base_seed` trains with `seed`."""
     return (seed - base_seed) % SEEDS % SEED_STRIDE == 0
+
+
+def _layout(model: nn.Module) -> tuple[object, ...]:
+    """Return the name, type and size of each parameter, which the copies of a model share."""
+    return tuple(
+        (name, parameter.dtype, None if nn.parameter.is_lazy(parameter) else parameter.shape)
+        for name, parameter in model.named_parameters()
+    )
 
 
 def _checksum(model: nn.Module) -> str | None:
