@@ -15,6 +15,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch import nn  # noqa: E402
 from training import flat  # noqa: E402
 
+from hpcdl.torch.random_states import generator_states  # noqa: E402
 from hpcdl.train import Callback, Run, Synchronous, Task, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 
@@ -128,3 +129,22 @@ def test_a_resumed_round_is_the_uninterrupted_one(comm, folder, by):
         run.resume(saved)
         run.fit()
     assert torch.equal(flat(network), expected)
+
+
+@pytest.mark.thorough
+def test_a_run_that_goes_on_after_fit_keeps_each_ranks_dropout(comm, folder):
+    seed_script(0)
+    task = replace(TASK, make=lambda: nn.Sequential(nn.Linear(4, 4), nn.Dropout()))
+    unbroken = fit(task, config(epochs=2), comm).model.state_dict()
+    run = Run(task, config(), comm)
+    run.fit()
+    draws()
+    script_states = generator_states()
+    run.save(folder)
+    assert generator_states() == script_states
+    run.progress.epochs = 2
+    continued = run.fit().model
+    assert comm.allgather(generator_states()) == [generator_states()] * comm.size
+    resumed = fit(task, config(epochs=2, checkpoint=str(folder), resume=True), comm).model
+    for trained in (continued, resumed):
+        torch.testing.assert_close(trained.state_dict(), unbroken, rtol=0, atol=0)

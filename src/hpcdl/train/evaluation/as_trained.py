@@ -12,11 +12,10 @@ from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from hpcdl.train.checkpoint.data_checksums import first_samples_checksum
+from hpcdl.train.checkpoint.data_checksums import RELOADS, first_samples_checksum
 from hpcdl.train.checkpoint.description import format_argument
 from hpcdl.train.config.fields import flag
 from hpcdl.train.data import make_batches
-from hpcdl.train.data.indexed import IndexedBatches
 from hpcdl.train.task.options import parameters_of
 
 if TYPE_CHECKING:
@@ -62,9 +61,10 @@ def _has_same_samples(record: TrainingRecord, task: Task, config: TrainConfig, g
         training = replace(config, seed=record.seed or 0, micro_batch=batch_size)
         with closing(make_batches(task, training, group.rank, group.size, group=group)) as batches:
             ((name, checksum),) = first_samples_checksum(task, batches).items()
-            # No seed reaches some augmentations.
-            if name == recorded_name and isinstance(batches, IndexedBatches) and batches.is_repeatable():
-                verdict = checksum == record.first_samples[name]
+            if name == recorded_name and checksum == record.first_samples[name]:
+                verdict = True
+            elif name == recorded_name and all(batches.is_repeatable() for _ in range(RELOADS)):
+                verdict = False  # unlike with an augmentation that no seed reaches
     if record.samples not in (None, train.length):
         return False
     return record.checksum == train.fingerprint if record.checksum and train.fingerprint else verdict
