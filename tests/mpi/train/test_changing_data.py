@@ -127,7 +127,9 @@ class RestoredChange(Change):
 
 def trained(comm, train, callbacks=(), test=None, scheduler=None, **options):
     task = Task("rows", model, train, test, optimizer=sgd, scheduler=scheduler)
-    return Run(task, from_options({"epochs": EPOCHS, "device": "cpu", **options}), comm, callbacks=callbacks).fit()
+    return Run(task, from_options({"epochs": EPOCHS, "device": "cpu", **options}), comm, callbacks=callbacks).fit(
+        check=False
+    )
 
 
 def changed(comm, name, kind=RestoredChange, **options):

@@ -10,7 +10,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch.utils.data import DataLoader, Dataset, IterableDataset  # noqa: E402
 
 from hpcdl.data import DataError  # noqa: E402
-from hpcdl.train import Run, Task, fit  # noqa: E402
+from hpcdl.train import Callback, Run, Task, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
