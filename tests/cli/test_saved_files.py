@@ -48,14 +48,17 @@ def told(tmp_path, capsys, monkeypatch):
 @pytest.mark.thorough
 def test_every_form_of_a_file_gives_the_clean_result(told, command, form):
     clean = told(command, READERS[command].encode())
-    assert clean[0] == 0 and told(command, FORMS[form](READERS[command])) == clean
+    name = "log.gz" if form == "gzip" else "log.jsonl"
+    status, out, err = told(command, FORMS[form](READERS[command]), name)
+    assert clean[0] == 0 and (status, out.replace(name, "log.jsonl"), err) == clean
 
 
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_of_a_tuning_table_is_read(tmp_path, form):
     text = table.Table({"inside": table.Link(1.0, 2.0, 3.0)}, made={"date": "", "host": "", "mpi": ""}).text()
-    (tmp_path / "t.json").write_bytes(FORMS[form](text))
-    assert table.read(tmp_path / "t.json").text() == text
+    file = tmp_path / ("t.json.gz" if form == "gzip" else "t.json")
+    file.write_bytes(FORMS[form](text))
+    assert table.read(file).text() == text
 
 
 @pytest.mark.parametrize("command", READERS)
@@ -76,7 +79,7 @@ def test_a_start_that_is_appended_to_half_a_line_takes_back_the_later_epochs(tol
 
 
 def test_a_damaged_line_is_mentioned_and_an_infinite_loss_is_left_out(told):
-    status, out, err = told("curves", f"{epoch(1, 2.0)}oops\n{epoch(2, 1.0)}{epoch(3, float('inf'))}".encode())
+    status, out, err = told("curves", f"{epoch(1, 2.0)}\0\0\0\n{epoch(2, 1.0)}{epoch(3, float('inf'))}".encode())
     assert (status, out) == told("curves", READERS["curves"].encode())[:2] and "first line 2" in err
 
 

@@ -3,7 +3,6 @@
 These tests download the model, and need transformers and peft.
 """
 
-import gzip
 import re
 import subprocess
 import sys
@@ -53,7 +52,6 @@ def test_a_text_is_the_same_however_it_was_saved(comm, tmp_path):
         spaced.encode("utf-8-sig"),
         spaced.encode("utf-16"),
         "\r".join(LINES).encode("utf-16-be"),
-        gzip.compress(spaced.encode()),
     ):
         file.write_bytes(content)
         samples = samples_of(file)

@@ -90,7 +90,8 @@ def test_idx_files_are_found_under_their_usual_names(name: str, tmp_path: Path) 
         part, kind, dimensions, _ = path.name.split("-")
         new = tmp_path / name.format(part=part, word=part.replace("t10k", "test"), kind=kind, n=dimensions[-1])
         new.parent.mkdir(parents=True, exist_ok=True)
-        path.rename(new)
+        new.write_bytes(path.read_bytes() if new.suffix == ".gz" else gzip.decompress(path.read_bytes()))
+        path.unlink()
     found = read_folder(tmp_path, "it")
     assert all((a == b).all() for a, b in zip((*found.train, *found.test), (*right.train, *right.test), strict=True))
 
@@ -109,11 +110,11 @@ WHOLE = np.zeros((400, 8, 8))
     ("name", "content", "words"),
     [
         ("train-images-idx3", None, "holds neither train-images-idx3-ubyte.gz nor"),
-        ("train-images-idx3", gzip.compress(idx(WHOLE), mtime=0)[:-20], "train-images-idx3-ubyte.gz: damaged"),
+        ("train-images-idx3", gzip.compress(idx(WHOLE), mtime=0)[:-20], "train-images-idx3-ubyte.gz is damaged"),
         (
             "train-images-idx3",
             gzip.compress(idx(WHOLE), mtime=0)[:-8] + bytes(8),
-            "train-images-idx3-ubyte.gz: damaged",
+            "train-images-idx3-ubyte.gz is damaged",
         ),
         ("train-images-idx3", idx(WHOLE)[:-1], "the header promises 25600 bytes after it, there are 25599"),
         ("train-images-idx3", b"", "begins with nothing, not with 00000803"),
@@ -127,7 +128,10 @@ WHOLE = np.zeros((400, 8, 8))
 )
 def test_a_damaged_folder_gets_one_line(name: str, content: bytes | None, words: str, tmp_path: Path) -> None:
     file = write_images(tmp_path) / f"{name}-ubyte.gz"
-    file.unlink() if content is None else file.write_bytes(content)
+    if content is None:
+        file.unlink()
+    else:
+        file.write_bytes(content if "damaged" in words else gzip.compress(content))
     with pytest.raises(DataError) as raised:
         read_folder(tmp_path, "it")
     assert words in str(raised.value) and str(tmp_path) in str(raised.value) and "\n" not in str(raised.value)

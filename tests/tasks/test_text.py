@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import bz2
 import gzip
-import lzma
 import tracemalloc
 from pathlib import Path
 from shutil import which
@@ -30,21 +28,22 @@ def test_a_text_can_be_read_back_from_its_numbers(tmp_path: Path) -> None:
     assert list(vocabulary) == sorted(set(content))
 
 
-@pytest.mark.parametrize("pack", [bytes, gzip.compress, bz2.compress, lzma.compress])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
-def test_encoding_and_compression_are_found_from_the_content(encoding: str, pack: Any, tmp_path: Path) -> None:
+def test_a_compressed_text_in_utf_16_is_read(tmp_path: Path) -> None:
     content = "Zwölf 😀\n" * 3
-    vocabulary, numbers = text.load(written(tmp_path, pack(f"\ufeff{content}".encode(encoding))))
+    (tmp_path / "a.txt.gz").write_bytes(gzip.compress(content.encode("utf-16")))
+    vocabulary, numbers = text.load(str(tmp_path / "a.txt.gz"))
     assert "".join(vocabulary[number] for number in numbers) == content
 
 
-@pytest.mark.parametrize("encoding", ["latin-1", "utf-16-le"])
+@pytest.mark.parametrize("encoding", ["cp1253", "utf-16-le"])
 def test_other_encodings_are_asked_for_and_read(encoding: str, tmp_path: Path) -> None:
-    source = written(tmp_path, "BZh9 Zwölf".encode(encoding))
+    source = written(tmp_path, "Ωμέγα 12".encode(encoding))
     with pytest.raises(ValueError, match="--encoding"):
         text.load(source)
+    with pytest.raises(ValueError, match="--encoding must be a text encoding"):
+        text.load(source, "base64")
     vocabulary, numbers = text.load(source, encoding)
-    assert "".join(vocabulary[number] for number in numbers) == "BZh9 Zwölf"
+    assert "".join(vocabulary[number] for number in numbers) == "Ωμέγα 12"
 
 
 @pytest.mark.parametrize("n", [70, 79, 80, 100])
@@ -60,11 +59,9 @@ def test_each_character_but_the_first_is_predicted_once_up_to_the_last_window(n:
     ("content", "words"),
     [
         (b"x" * 49, "too short: of its 49 characters 4 are for validation, but one window and its target need 5"),
-        (b"ab\xff" + b"c" * 100, "can't decode byte 0xff in position 2"),
-        (gzip.compress(b"x" * 100, mtime=0)[:-9], "damaged"),
-        (lzma.compress(b"x" * 100)[:30] + bytes(40), "damaged"),
+        (b"ab\xff" + b"c" * 100, "line 1 has the byte 0xff"),
+        (b"", "too short: of its 0 characters"),
         (b"PK\x03\x04" + b"x" * 100, "zip archive: unpack it"),
-        ("Text".encode("utf-16-be") * 20, "not text: it holds a zero at character 0"),
     ],
 )
 def test_what_is_no_text_is_refused(content: bytes, words: str, tmp_path: Path) -> None:

@@ -95,7 +95,7 @@ def read_entries(path: Path) -> Iterator[dict[str, Any]]:
     """
     file = min(path.glob("log.jsonl*"), default=path / "log.jsonl") if path.is_dir() else path
     try:
-        lines = read_text(file).split("\n")
+        lines = read_text(file, allow_zeros=True).split("\n")
     except OSError as error:
         hint = "hpcdl train --log-dir writes one"
         raise Refused(f"{path} has no log that can be read: {error.strerror}; {hint}") from None

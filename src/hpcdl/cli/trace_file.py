@@ -53,7 +53,7 @@ class Trace(NamedTuple):
 def load(file: Path) -> Trace:
     """Read a trace file. Raise Refused, with the cause, if it is unreadable, is not a trace, or has no operations."""
     try:
-        text = read_text(file)
+        text = read_text(file, allow_zeros=True)
     except OSError as error:
         raise Refused(f"{file}: {error.strerror}") from error
     except ValueError as error:

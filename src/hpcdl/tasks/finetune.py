@@ -25,7 +25,7 @@ from hpcdl.tasks import answers, legacy_encoding, pretrained
 from hpcdl.tasks.pretrained import tokenizer as tokenizer
 from hpcdl.tasks.records import ALPACA, FORMATS, format_of, library, records
 from hpcdl.tasks.token_cache import IGNORED, Row, samples_of
-from hpcdl.textfiles import read_lines, read_text
+from hpcdl.textfiles import check_text, read_lines, read_text
 
 MODEL = "distilbert/distilgpt2"
 EPOCHS = 1
@@ -279,6 +279,7 @@ def _load_samples(
 
 def _text_rows(path: Path, model: str, size: int, pack: bool) -> Iterator[Row]:
     """Yield the blocks of a text file, and then an empty row of notes."""
+    check_text(path)
     texts = [read_text(path)] if pack else (line.removesuffix("\n") for line in read_lines(path))
     rows = (
         Row(block) for tokens in _tokenize_lazily(filter(str.strip, texts), model) for block in blocks(tokens, size)

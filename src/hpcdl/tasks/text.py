@@ -13,11 +13,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from hpcdl.data import DataError
 from hpcdl.logs import logger
-from hpcdl.tasks.files import PIECE_CHARACTERS, read_text_pieces
+from hpcdl.textfiles import read_pieces
 from hpcdl.torch.optim.fast_import import light
 
 EPOCHS = 1
+PIECE_CHARACTERS = 1 << 14  # a text is held in pieces, as coding it whole would take many times its size
 BIBLE = ("bible", "-f", "Gen1:1-Rev22:21")  # Debian's bible-kjv: all of it, each line a verse after its number
 TABLE_SUFFIXES = {".csv", ".tsv", ".xlsx", ".xls", ".ods", ".parquet", ".feather", ".npy", ".npz"}
 TABLE_NOTE = (
@@ -87,10 +89,25 @@ def _read_pieces(source: str, encoding: str | None) -> list[str]:
     has_table_suffix = any(suffix.lower() in TABLE_SUFFIXES for suffix in path.suffixes)
     if has_table_suffix:  # first, as reading a binary table fails
         logger.info(TABLE_NOTE, source)
-    pieces = read_text_pieces(path, encoding)
-    if not has_table_suffix and _is_table(pieces[0][:PIECE_CHARACTERS]):
+    pieces = _read_file(path, encoding)
+    if not has_table_suffix and _is_table(pieces[0]):
         logger.info(TABLE_NOTE, source)
     return pieces
+
+
+def _read_file(path: Path, encoding: str | None) -> list[str]:
+    """Return a file's text in at least one piece. Raise DataError with the cause and the remedy."""
+    try:
+        "".encode(encoding or "utf-8")  # refuses codecs such as base64 too
+        return [*read_pieces(path, encoding)] or [""]
+    except LookupError:
+        raise DataError(f"--encoding must be a text encoding such as latin-1 or utf-16-le, got {encoding!r}") from None
+    except OSError as error:
+        raise DataError(f"{path}: {error.strerror}") from error
+    except UnicodeError as error:
+        raise DataError(f"{error}, or name its encoding, as in --encoding cp1252 or utf-16-le") from None
+    except ValueError as error:
+        raise DataError(str(error)) from error
 
 
 def _is_table(start: str) -> bool:

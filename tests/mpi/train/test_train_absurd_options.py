@@ -33,7 +33,7 @@ REFUSED = {
     f"--mode local --compress powersgd --compress-rank {LARGE}": "--compress-rank must be at most",
     "--lr 1e300": "--lr must be at most",
     "--step-time 1e30s": "--step-time must be",
-    "--config /dev/zero": "/dev/zero has more than 16 MiB",
+    "--config /dev/zero": "/dev/zero is not data",
     f"--compress qsgd --compress-bucket {LARGE}": "--compress-bucket must be at most",
     f"--compress onebit --compress-column {LARGE}": "--compress-column must be at most",
     f"--compress signsgd --compress-feedback --compress-block {LARGE}": "--compress-block must be at most",
