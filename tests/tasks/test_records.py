@@ -1,0 +1,38 @@
+"""A table's header is told from its titles and from its data."""
+
+import pytest
+
+from hpcdl.data import DataError
+from hpcdl.tasks.records import records
+
+
+def texts(tmp_path, table, columns=()):
+    (tmp_path / "a.csv").write_text(table)
+    return [record.values[-1] for record in records(tmp_path / "a.csv", "csv", columns)]
+
+
+@pytest.mark.parametrize(
+    ("table", "columns"),
+    [
+        ("id,type,content\n1,text,Hello\n2,image,a.jpg\n", ()),
+        (",type,content\n0,image,a.jpg\n1,Text,Hello\n", ()),
+        ("Export\n\ntype;content\n\ntext;Hello\n\nimage;a.jpg\n", ()),
+        ("id, type\n1, text\n2, image\n", ()),
+        ("1,text,Hello\n2,image,a.jpg\n3,text,Bye\n", ()),
+        ("id,type,content\n1,text,Hello\n2,text,Bye\n", ["text"]),
+    ],
+)
+def test_a_row_of_data_is_not_taken_for_the_header(tmp_path, table, columns):
+    with pytest.raises(DataError, match=r"may be a row of data.* --column"):
+        texts(tmp_path, table, columns)
+
+
+@pytest.mark.parametrize("title", ["", "March\n\n", "March,\n,\n", "By Ann, 4 March\n", "sep=,\n"])
+@pytest.mark.parametrize("header", ["type,text", "prompt,completion"])
+def test_titles_are_skipped(tmp_path, title, header):
+    assert texts(tmp_path, f"{title}{header}\ntext,Hello\n{header}\nnote,NA\n") == ["Hello", "NA"]
+
+
+@pytest.mark.parametrize("table", ["By,Ann\nid,text\n1,Hello\n", "id,text\n1,text\n2,Hello\n"])
+def test_naming_the_column_settles_a_doubtful_header(tmp_path, table):
+    assert texts(tmp_path, table, ["text"])[-1] == "Hello"
