@@ -79,7 +79,7 @@ def save_at_random(frame, dice, file):
 def test_a_table_is_read_the_same_in_any_dialect(load, tmp_path, seed):
     dice = random.Random(seed)
     save_at_random(frame := random_frame(dice), dice, tmp_path / "t.csv")
-    x, y, saved, notes = load("table.py", tmp_path / "t.csv")
+    x, y, saved, notes = load("table.py", tmp_path / "t.csv", na_labels="missing")
     frame = frame.iloc[torch.randperm(30, generator=torch.Generator().manual_seed(0)).tolist()]
     assert [saved["classes"][index] for index in y] == [*frame.pop("label")]
     assert sorted(saved["inputs"]) == ["größe, cm", "island=north", "island=south; far", "mass"]
@@ -105,7 +105,7 @@ def test_new_rows_in_any_dialect_get_the_inputs_of_the_training(load, tmp_path, 
     dice = random.Random(seed)
     frame = random_frame(dice).assign(**{"a=b": [dice.choice(["TRUE", "false", "None"]) for _ in range(30)]})
     save_at_random(frame, dice, tmp_path / "t.csv")
-    x, _, saved, _ = load("table.py", tmp_path / "t.csv")
+    x, _, saved, _ = load("table.py", tmp_path / "t.csv", na_labels="missing")
     save_at_random(frame[dice.sample([*frame], 5)].replace({"TRUE": "True"}), dice, tmp_path / "new.csv")
     order = torch.randperm(30, generator=torch.Generator().manual_seed(0))
     for name in ("t.csv", "new.csv"):
@@ -177,6 +177,9 @@ def test_spellings_of_one_class_and_a_row_of_totals_make_no_classes(load, tmp_pa
         ("5.1,3.5,setosa", lambda i: f"{i},1,a", {}, "among 5.1, 3.5, setosa: .* add a header"),
         ("PK\3\4\0", str, {}, "is no text file"),
         ("x,label", lambda i: "", {}, "0 rows"),
+        ("x,label", lambda i: f"{i},{'ab'[i % 2] if i else 'null'}", {}, "label null may be a class .* --na-labels"),
+        ("x,kind", lambda i: f"{i},{'ab'[i % 2]}", {"label": "a"}, "'a' as a value, and no such column among x, kind"),
+        ("a name of twenty letters\0\0,label", lambda i: f"{i},{i % 2}", {}, "is no text file"),
         ("", lambda i: "", {}, "no column 'label'"),
         ("x,label", lambda i: f"{i},{i % 2}", {"drop": ("y",)}, "named 'y', but the columns are x, label"),
         ("label,x,label", lambda i: f"{i % 2},{i},0", {}, "one column must be named 'label'"),
@@ -190,6 +193,20 @@ def test_spellings_of_one_class_and_a_row_of_totals_make_no_classes(load, tmp_pa
 def test_an_unclear_table_is_refused_with_what_was_found(load, tmp_path, header, row, options, message):
     with pytest.raises(DataError, match=message):
         load("table.py", write(tmp_path, header, row), **options)
+
+
+@pytest.mark.parametrize(
+    ("labels", "meaning", "classes"),
+    [
+        (["EU", "NA", "AS", ""], "class", "AS (5), EU (5), NA (5)"),
+        (["EU", "NA", "AS", ""], "missing", "AS (5), EU (5)"),
+        (["0", "NA", "1.0", ""], None, "0 (5), 1.0 (5)"),
+        (["EU", "", "AS", ""], None, "AS (5), EU (5)"),
+    ],
+)
+def test_a_label_na_is_what_the_option_says_or_a_gap_among_numbers(load, tmp_path, labels, meaning, classes):
+    file = write(tmp_path, "x,label", lambda number: f"{number % 3},{labels[number % 4]}")
+    assert f"classes: {classes}\n" in load("table.py", file, na_labels=meaning)[3]
 
 
 @pytest.mark.parametrize(("decimal", "mean"), [(",", 1.25), (".", 1250)])
