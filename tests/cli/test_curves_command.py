@@ -32,17 +32,36 @@ def test_two_runs_stand_side_by_side_and_what_was_taken_back_is_left_out(
     assert main(["curves", str(one), str(two)]) == 0
     name, top, *rows, bottom, axis, scale, _, first, second = capsys.readouterr().out.splitlines()
     assert name == "loss"
-    assert top.startswith("8 | *") and bottom.startswith("0 | ") and bottom.endswith("a")
+    assert top.split() == ["8", "|", "b", "a"] and bottom.startswith("0 | ") and bottom.endswith("a")
     assert [row.strip(" |") for row in rows if "b" in row] == ["b"] and len(rows) == 10
-    assert set(axis.strip()) == {"+", "-"} and scale.split() == ["1", "epoch", "2"]
+    assert set(axis.strip()) == {"+", "-"} and scale.split() == ["0", "step", "20,", "epoch", "2"]
     assert (first, second) == (f"a  {one}", f"b  {two}")
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_the_steps_of_one_epoch_are_plotted_without_their_mean(tmp_path, capsys, has_ended):
+    steps = [{"kind": "train", "step": step, "epoch": 1, "loss": 13 - step} for step in range(1, 13)]
+    tests = [{"kind": "eval", "step": step, "epoch": 1, "test_loss": 9 - step} for step in (4, 8)]
+    end = [epoch(1, 12, 6.5) | {"test_loss": 0}] * has_ended
+    assert main(["curves", str(log(tmp_path / "run", START, *steps, *tests, *end))]) == 0
+    loss, test_loss, _ = capsys.readouterr().out.split("\n\n")
+    rows = [row.partition("| ")[2] for row in loss.splitlines()[1:-2]]
+    assert rows == [" " * round(step / 12 * 66) + "a" for step in range(1, 13)]
+    assert test_loss.startswith("test_loss\n5 | ") and test_loss.count("a") == 2 + has_ended
+
+
+def test_only_points_of_different_runs_overlap(tmp_path, capsys):
+    dense = log(tmp_path / "dense", *(epoch(step, step, 1.0) for step in range(1, 200)))
+    for runs, marks in (([dense], {"a"}), ([dense, dense], {"*"})):
+        assert main(["curves", *map(str, runs)]) == 0
+        assert {*capsys.readouterr().out.splitlines()[1].removeprefix("1 | ")} == marks
 
 
 def test_what_cannot_be_drawn_is_said(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     begun = log(tmp_path / "begun", START)
     for words, says in (
         ([str(tmp_path)], f"{tmp_path} has no log that can be read: No such file or directory; hpcdl train --log-dir"),
-        ([str(begun)], f"{begun}: no epoch has ended yet"),
+        ([str(begun)], f"{begun}: no step has been logged yet"),
     ):
         assert main(["curves", *words]) == 2
         assert capsys.readouterr().err.startswith(f"hpcdl: {says}")
