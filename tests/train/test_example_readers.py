@@ -209,6 +209,11 @@ def test_a_label_na_is_what_the_option_says_or_a_gap_among_numbers(load, tmp_pat
     assert f"classes: {classes}\n" in load("table.py", file, na_labels=meaning)[3]
 
 
+def test_a_class_may_have_its_columns_name(load, tmp_path):
+    file = write(tmp_path, "x,spam", lambda number: f"{number % 3},{'spam' if number % 2 else 'ham'}")
+    assert load("table.py", file, label="spam")[2]["classes"] == ["ham", "spam"]
+
+
 @pytest.mark.parametrize(("decimal", "mean"), [(",", 1.25), (".", 1250)])
 def test_an_option_says_what_a_comma_means(load, tmp_path, decimal, mean):
     file = write(tmp_path, "x;label", lambda number: f"1,250;{number % 2}")
