@@ -6,6 +6,7 @@ import copy
 import dataclasses
 import hashlib
 import math
+import zlib
 from argparse import Namespace
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator
@@ -27,7 +28,7 @@ from hpcdl.torch.objects import as_bytes, check_consistent
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["CheckpointError", "Stateful", "contents", "describe_difference", "digest", "plain"]
+__all__ = ["CheckpointError", "Stateful", "contents", "crc32", "describe_difference", "digest", "plain"]
 
 PLAIN_TYPES = {type(None), bool, int, float, complex, str, bytes, torch.Size, torch.dtype, torch.device}
 
@@ -93,15 +94,28 @@ def _is_flat_sequence(value: Any) -> bool:
 
 
 def digest(state: Any) -> bytes:
-    """Return a hash of a state's names and bits. SHA-256 was the fastest, as processors have instructions for it."""
+    """Return a hash of a state's names and bits. Many processors have instructions for SHA-256."""
     sha256 = hashlib.sha256()
+    for data in _names_and_bits(state):
+        sha256.update(data)
+    return sha256.digest()
+
+
+def crc32(state: Any) -> int:
+    """Return a checksum of the same, by which ranks compare their states in less than half the time of `digest`."""
+    checksum = 0
+    for data in _names_and_bits(state):
+        checksum = zlib.crc32(data, checksum)
+    return checksum
+
+
+def _names_and_bits(state: Any) -> Iterator[bytes | memoryview]:
     for name, leaf in _leaves(state):
         if _has_data(leaf):
-            sha256.update(f"{name} {leaf.dtype} {tuple(leaf.shape)}".encode())
-            sha256.update(lent(as_bytes(_dense(leaf)).cpu()).data)
+            yield f"{name} {leaf.dtype} {tuple(leaf.shape)}".encode()
+            yield lent(as_bytes(_dense(leaf)).cpu()).data
         else:
-            sha256.update(f"{name} {leaf!r}".encode())
-    return sha256.digest()
+            yield f"{name} {leaf!r}".encode()
 
 
 def contents(state: Any) -> set[bytes]:
