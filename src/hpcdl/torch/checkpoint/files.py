@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 import torch
 
 from hpcdl.errors import HpcdlError
-from hpcdl.torch.checkpoint.mapping import load_mapped
+from hpcdl.torch.checkpoint.mapping import check_loadable
 
 FORMAT = "hpcdl checkpoint"
 MANIFEST, MODEL_FILE, RANKS_FILE, DTENSOR_FOLDER = "manifest.json", "model.pt", "ranks.pt", "sharded"
@@ -100,8 +100,7 @@ def write_tensors(path: Path, content: dict[Any, Any]) -> dict[str, Any]:
     """Write a file with `torch.save`, and check that it loads. Return its entry in the manifest."""
     entry = write(path, lambda file: torch.save(content, file))
     try:
-        # The file is only mapped, so no tensor is read, and this is cheap.
-        load_mapped(path)
+        check_loadable(path, content)
     except Exception as error:
         reason = str(error).partition("\n")[0]
         raise CheckpointError(f"{path} could not be loaded again by torch {torch.__version__}: {reason}") from error
