@@ -7,14 +7,24 @@ A protected checkpoint is never removed, and does not count towards `keep`.
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcdl.comm.errors import raise_on_all_ranks
-from hpcdl.torch.checkpoint.files import KEEP, MANIFEST, CheckpointError, is_newer, read_manifest, sync_directory
+from hpcdl.torch.checkpoint.files import (
+    COMMON_FILES,
+    KEEP,
+    MANIFEST,
+    CheckpointError,
+    is_newer,
+    read_manifest,
+    sync_directory,
+)
 from hpcdl.torch.checkpoint.folder import checkpoint_path, complete_numbers_in, folder_of, is_abandoned, numbers_in
-from hpcdl.torch.checkpoint.integrity import is_intact
+from hpcdl.torch.checkpoint.integrity import is_intact, verify_file
 from hpcdl.torch.checkpoint.removal import finish_removals, remove, start_removal
 
 if TYPE_CHECKING:
@@ -83,6 +93,25 @@ def prune(
                 path = checkpoint_path(folder, number)  # on this node's own disk, if it is still there
                 if is_abandoned(path) or (new is not None and (path / MANIFEST).is_file() and not _is_protected(path)):
                     remove(path)
+
+
+@contextmanager
+def verifying_kept(folder: Path, keep: int) -> Iterator[None]:
+    """Let a thread of rank 0 read the models that `prune` must verify after the enclosed save, which it then skips."""
+    with ThreadPoolExecutor(1, "hpcdl-checkpoint") as pool:
+        pool.submit(_verify_kept, folder, keep)  # if it fails, `prune` meets the same error
+        yield
+
+
+def _verify_kept(folder: Path, keep: int) -> None:
+    unprotected = _unprotected(folder)
+    if len(unprotected) < keep:
+        return
+    for number in unprotected[: keep - 1]:
+        path = checkpoint_path(folder, number)
+        for name, entry in read_manifest(path)["files"].items():
+            if name in COMMON_FILES:
+                verify_file(path / name, entry, reread=False)
 
 
 def _unprotected(folder: Path) -> list[int]:

@@ -38,7 +38,7 @@ from hpcdl.torch.checkpoint.frozen import FrozenWeights
 from hpcdl.torch.checkpoint.kinds import describe_parts
 from hpcdl.torch.checkpoint.parts import OneOrMany, named_parts, role_of
 from hpcdl.torch.checkpoint.pending import PendingCheckpoint
-from hpcdl.torch.checkpoint.retention import record_named
+from hpcdl.torch.checkpoint.retention import record_named, verifying_kept
 from hpcdl.torch.checkpoint.shards import ShardWriter, is_sharded
 from hpcdl.torch.checkpoint.snapshot import Snapshot
 from hpcdl.torch.checkpoint.states import crc32, describe_difference, plain
@@ -205,7 +205,8 @@ def _start_saving(
                     partial(_write_rank_files, pending.path, snapshot.copy(contents), shards), snapshot
                 )
             else:
-                pending.written |= _write_rank_files(pending.path, contents, shards)
+                with verifying_kept(pending.path.parent, keep) if is_root else nullcontext():
+                    pending.written |= _write_rank_files(pending.path, contents, shards)
         pending.written |= shards.collect_model(pending.path)
     return pending
 
