@@ -7,12 +7,14 @@ elements in a file.
 from __future__ import annotations
 
 import copy
+import json
 import math
 import struct
 import sys
 import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby, islice
 from operator import is_
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -81,6 +83,16 @@ class SavedTensor:
         """Return a CPU tensor with the saved shape, dtype and layout."""
         stored = torch.empty([self.shape[axis] for axis in self.order], dtype=self.dtype, device=HOST.name)
         return stored.permute([self.order.index(axis) for axis in range(self.ndim)])
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle all but the destinations, mostly as one string: torch's safe unpickler is slow for each object."""
+        return unpickle_saved_tensor, (self.dtype, json.dumps([self.shape, self.extents, [*self.order]]))
+
+
+def unpickle_saved_tensor(dtype: torch.dtype, description: str) -> SavedTensor:
+    """Return the `SavedTensor` that rank 0 has sent."""
+    shape, extents, order = json.loads(description)
+    return SavedTensor(torch.Size(shape), dtype, [Extent(*extent) for extent in extents], order)
 
 
 def read_into(saved: SavedTensor | Tensor, destination: Tensor, start: int = 0) -> None:
@@ -228,8 +240,14 @@ def fill(tensors: Sequence[SavedTensor], path: Path, wire: MPI.Intracomm) -> Non
     buffer = np.empty(files.CHUNK_BYTES, np.uint8)
     with raise_on_all_ranks(wire, CheckpointError):
         errors: list[Exception] = []
-        for saved in (saved for saved, is_wanted in zip(common, wanted, strict=True) if is_wanted):
-            chunks = _broadcast_chunks(saved, path, buffer, wire, errors)
+        extents = {
+            saved: [*chunks_of(saved.extents[0], saved.dtype)]
+            for saved, is_wanted in zip(common, wanted, strict=True)
+            if is_wanted
+        }
+        all_chunks = _broadcast_chunks(extents, path, buffer, wire, errors)
+        for saved in extents:
+            chunks = islice(all_chunks, len(extents[saved]))
             try:
                 _copy_to_destinations(saved, chunks)
             except Exception as error:
@@ -275,38 +293,74 @@ def chunks_of(extent: Extent, dtype: torch.dtype) -> Iterator[Extent]:
         yield Extent(extent.file, offset, start, min(start + step, extent.stop))
 
 
-def _read_bytes(path: Path, offset: int, out: NDArray[np.uint8]) -> None:
-    with open(path, "rb") as file:
-        file.seek(offset)
-        if file.readinto(out.data) != len(out):
-            raise CheckpointError(f"{path} was truncated while it was being read")
+class _Read(NamedTuple):
+    """A chunk, and the part of a buffer that it is read into."""
+
+    chunk: Extent
+    dtype: torch.dtype
+    place: slice
+
+
+def _batches(extents: dict[SavedTensor, list[Extent]]) -> Iterator[list[_Read]]:
+    """Group consecutive chunks that fit into a buffer of `CHUNK_BYTES`, so that small tensors share a broadcast."""
+    batch: list[_Read] = []
+    end = 0
+    for saved, chunks in extents.items():
+        itemsize = saved.dtype.itemsize
+        for chunk in chunks:
+            nbytes = (chunk.stop - chunk.start) * itemsize
+            start = end + -end % itemsize
+            if start + nbytes > files.CHUNK_BYTES:
+                yield batch
+                batch, start = [], 0
+            end = start + nbytes
+            batch.append(_Read(chunk, saved.dtype, slice(start, end)))
+    if batch:
+        yield batch
+
+
+def _read_batch(path: Path, batch: list[_Read], buffer: NDArray[np.uint8]) -> None:
+    for name, reads in groupby(batch, lambda read: read.chunk.file):
+        with open(path / name, "rb") as file:
+            for read in reads:
+                data = buffer[read.place]
+                file.seek(read.chunk.offset)
+                if file.readinto(data.data) != len(data):
+                    raise CheckpointError(f"{path / name} was truncated while it was being read")
+
+
+def _chunks_in(batch: list[_Read], buffer: NDArray[np.uint8]) -> Chunks:
+    return ((read.chunk.start, torch.from_numpy(buffer[read.place]).view(read.dtype)) for read in batch)
 
 
 def _read_chunks(saved: SavedTensor, path: Path, buffer: NDArray[np.uint8]) -> Chunks:
     """Yield the chunks that the tensor's destinations need, each read into `buffer`."""
-    for chunk in (chunk for extent in _needed_extents(saved) for chunk in chunks_of(extent, saved.dtype)):
-        data = buffer[: (chunk.stop - chunk.start) * saved.dtype.itemsize]
-        _read_bytes(path / chunk.file, chunk.offset, data)
-        yield chunk.start, torch.from_numpy(data).view(saved.dtype)
+    chunks = [chunk for extent in _needed_extents(saved) for chunk in chunks_of(extent, saved.dtype)]
+    for batch in _batches({saved: chunks}):
+        _read_batch(path, batch, buffer)
+        yield from _chunks_in(batch, buffer)
 
 
 def _broadcast_chunks(
-    saved: SavedTensor, path: Path, buffer: NDArray[np.uint8], wire: MPI.Intracomm, errors: list[Exception]
+    extents: dict[SavedTensor, list[Extent]],
+    path: Path,
+    buffer: NDArray[np.uint8],
+    wire: MPI.Intracomm,
+    errors: list[Exception],
 ) -> Chunks:
-    """Yield all of a tensor's chunks, which rank 0 reads into `buffer` and broadcasts.
+    """Yield the tensors' chunks in order, which rank 0 reads into `buffer` and broadcasts.
 
     A failed read is appended to `errors`, and the broadcasts continue, so that no rank hangs.
     """
-    for chunk in chunks_of(saved.extents[0], saved.dtype):
-        data = buffer[: (chunk.stop - chunk.start) * saved.dtype.itemsize]
+    for batch in _batches(extents):
         if wire.rank == 0 and not errors:
             try:
-                _read_bytes(path / chunk.file, chunk.offset, data)
+                _read_batch(path, batch, buffer)
             except (OSError, CheckpointError) as error:
                 errors.append(error)
         with waiting(wire, "Bcast"):
-            wire.Bcast(data)
-        yield chunk.start, torch.from_numpy(data).view(saved.dtype)
+            wire.Bcast(buffer[: batch[-1].place.stop])
+        yield from _chunks_in(batch, buffer)
 
 
 def _copy_to_destinations(saved: SavedTensor, chunks: Chunks) -> None:
