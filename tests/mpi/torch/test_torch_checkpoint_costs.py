@@ -6,6 +6,7 @@ import os
 import shutil
 import threading
 import time
+from pathlib import PurePosixPath
 
 import pytest
 from limits import HANG_S
@@ -219,3 +220,40 @@ def test_an_optimiser_of_your_own_resumes_a_second_time(comm, folder):
         load_checkpoint(folder, comm=comm, **parts)
         save_checkpoint(folder, comm=comm, **parts)
         assert parts["optimizer"].param_groups[0]["lr"] == 0
+
+
+def test_a_kept_model_is_read_once_and_beside_the_next_write(comm, folder, monkeypatch):
+    entry_of, reads = files.entry_of, []
+
+    def noting(path):
+        if path.name == files.MODEL_FILE:
+            reads.append((path.parent, threading.current_thread().name.startswith("hpcdl-checkpoint")))
+        return entry_of(path)
+
+    monkeypatch.setattr(files, "entry_of", noting)
+    paths = [save_checkpoint(folder, model=adapted(0), comm=comm) for _ in range(4)]
+    assert reads == [(path, True) for path in paths[1:3] if comm.rank == 0]
+
+
+def test_small_tensors_of_any_width_share_a_broadcast_and_keep_their_bits(comm, folder):
+    def make(seed):
+        torch.manual_seed(seed)
+        model = nn.Module()
+        for number, dtype in enumerate([torch.int8, torch.float64, torch.bfloat16, torch.complex128] * 3):
+            model.register_buffer(f"b{number}", torch.randint(99, (number | 1,)).to(dtype))
+        return model
+
+    save_checkpoint(folder, model=make(0), comm=comm)
+    load_checkpoint(folder, model=(other := make(1)), comm=comm)
+    assert_close(other.state_dict(), make(0).state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("is_on_tensor", [False, True], ids=["scanned", "loaded"])
+def test_a_model_that_torch_would_refuse_to_load_is_not_saved(comm, folder, is_on_tensor):
+    def attach(module, state, *_):
+        (state["bias"] if is_on_tensor else state).origin = PurePosixPath("data")
+
+    model = adapted(0)[2]
+    model.register_state_dict_post_hook(attach)
+    with pytest.raises(CheckpointError, match=r"model\.pt could not be loaded again"):
+        save_checkpoint(folder, model=model, comm=comm)

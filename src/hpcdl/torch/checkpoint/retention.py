@@ -99,7 +99,8 @@ def prune(
 def verifying_kept(folder: Path, keep: int) -> Iterator[None]:
     """Let a thread of rank 0 read the models that `prune` must verify after the enclosed save, which it then skips."""
     with ThreadPoolExecutor(1, "hpcdl-checkpoint") as pool:
-        pool.submit(_verify_kept, folder, keep)  # if it fails, `prune` meets the same error
+        with suppress(RuntimeError):  # no thread starts while Python exits
+            pool.submit(_verify_kept, folder, keep)  # if it fails, `prune` meets the same error
         yield
 
 
