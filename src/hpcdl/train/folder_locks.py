@@ -1,7 +1,7 @@
 """Keep a second job out of the folders to which a run writes its checkpoints and its model.
 
-Each has a hidden file with a POSIX lock. Unlike `flock` of the directory, that reaches other nodes over NFS, and a
-forked worker does not inherit it, so it ends with the rank. It does not keep out other runs of the same process.
+Each has a hidden file with a lock of its open file description. That reaches other nodes as a POSIX lock does, but does
+not end when a callback reads the file and closes it. It does not keep out other runs of the same process.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import struct
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -23,6 +25,17 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 LOCK = ".hpcdl-lock"
+
+_held_files: set[BinaryIO] = set()
+
+
+def _close_held_files() -> None:
+    """Let go of the locks in a forked process, such as a loader's worker, so that they end with the rank."""
+    while _held_files:
+        _held_files.pop().close()
+
+
+os.register_at_fork(after_in_child=_close_held_files)
 
 
 @contextmanager
@@ -52,10 +65,13 @@ def _locked(folder: Path) -> Iterator[None]:
     """Hold the folder's lock. Raise ValueError if another job has it."""
     folder.parent.mkdir(parents=True, exist_ok=True)
     path = hidden_path(folder, LOCK)
+    if any(_is_at(file, path) for file in _held_files):
+        yield
+        return
     while True:
         with open(path, "a+b", buffering=0) as file:
             try:
-                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                _lock(file)
             except (BlockingIOError, PermissionError):
                 _require_earlier_attempt(_read_owner(file), folder, path)
                 path.unlink()
@@ -69,12 +85,22 @@ def _locked(folder: Path) -> Iterator[None]:
                 file.truncate(0)
                 file.write(json.dumps(_this_process()).encode())
             try:
+                _held_files.add(file)
                 yield
             finally:
+                _held_files.discard(file)
                 with suppress(OSError):
-                    if _is_at(file, path):
+                    if not file.closed and _is_at(file, path):
                         path.unlink()
             return
+
+
+def _lock(file: BinaryIO) -> None:
+    """Lock the whole file until all descriptors of this opening are closed. Do not wait."""
+    if sys.platform == "linux":  # `flock` need not reach other nodes, nor meet the POSIX locks of earlier releases
+        fcntl.fcntl(file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+    else:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def _require_earlier_attempt(owner: dict[str, str], folder: Path, path: Path) -> None:

@@ -4,6 +4,7 @@ import errno
 import fcntl
 import os
 import re
+import shutil
 from contextlib import contextmanager
 
 import pytest
@@ -16,6 +17,7 @@ from hpcdl.train import Callback, Run, Task, fit  # noqa: E402
 from hpcdl.train.callbacks import Checkpointer, Output  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 from hpcdl.train.export.output import OutputError  # noqa: E402
+from hpcdl.train.folder_locks import locked_folders  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(3), pytest.mark.usefixtures("no_advice")]
 
@@ -33,6 +35,8 @@ def running_job(comm, folder):
 
     class Waiting(Callback):
         def on_end(self, run, result):
+            for lock in folder.glob(".*"):  # as a callback that packs or uploads the folder does
+                shutil.copy(lock, folder / "copy")
             comm.Barrier()
             comm.Barrier()
 
@@ -111,7 +115,7 @@ def test_neither_a_killed_jobs_file_nor_a_file_system_without_locks_stops_a_run(
 
     comm.rank or (folder / ".saved.hpcdl-lock").write_text("{}")
     if code:
-        monkeypatch.setattr(fcntl, "lockf", fail)
+        monkeypatch.setattr(fcntl, "fcntl", fail)
     assert fit(TASK, config(checkpoint=folder / "saved", output=folder / "saved"), comm).status == 0
     assert comm.rank or not [*folder.glob(".*")]
 
@@ -120,3 +124,17 @@ def test_a_link_to_itself_is_refused_as_an_output(comm, folder):
     comm.rank or (folder / "link").symlink_to("link")
     with pytest.raises(OutputError, match="is a file or a broken link"):
         fit(TASK, config(output=folder / "link"), comm)
+
+
+@pytest.mark.ranks(1)
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_worker_neither_holds_the_lock_nor_ends_it(comm, folder):
+    long_name = folder / ("é" * 124)
+    with locked_folders(comm, [long_name]):
+        (lock,) = folder.glob(".*")
+        if not (worker := os.fork()):
+            descriptors = [os.path.realpath(entry) for entry in os.scandir("/proc/self/fd")]
+            os._exit(str(lock.resolve()) in descriptors)
+        assert os.waitpid(worker, 0)[1] == 0
+        with open(lock, "a") as file, pytest.raises(BlockingIOError):
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as earlier releases lock it
