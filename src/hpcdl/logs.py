@@ -12,6 +12,8 @@ import sys
 import warnings
 from typing import TYPE_CHECKING
 
+from hpcdl.redaction import scrubbed
+
 if TYPE_CHECKING:
     from mpi4py import MPI
 
@@ -64,7 +66,7 @@ class _RankFormatter(logging.Formatter):
         self._prefix = prefix
 
     def format(self, record: logging.LogRecord) -> str:
-        text = super().format(record).strip()
+        text = scrubbed(super().format(record).strip())
         if record.name != "py.warnings":  # Python's warnings already name their category
             text = f"hpcdl: {LEVEL_PREFIXES.get(record.levelno, '')}{text}"
         return "\n".join(f"{self._prefix}{line}" for line in text.splitlines())

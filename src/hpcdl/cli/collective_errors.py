@@ -13,6 +13,7 @@ from hpcdl.comm import errors as verdict
 from hpcdl.comm.launch import crowding, singleton_error
 from hpcdl.comm.waits import waiting
 from hpcdl.logs import configure, logger
+from hpcdl.redaction import scrubbed
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -80,7 +81,7 @@ def rest(comm: MPI.Comm) -> None:
 def complain(comm: MPI.Comm | None, line: str) -> None:
     """Print a line to standard error on rank 0 of `comm`, or on this process if `comm` is None."""
     if comm is None or comm.rank == 0:
-        print(f"hpcdl: {line}", file=sys.stderr, flush=True)
+        print(f"hpcdl: {scrubbed(line)}", file=sys.stderr, flush=True)
 
 
 def in_a_line(error: Exception) -> str:

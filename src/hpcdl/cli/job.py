@@ -17,6 +17,7 @@ from pathlib import Path
 from hpcdl.cli.arguments import parse_nodes, quantity, time_limit
 from hpcdl.cli.collective_errors import Refused
 from hpcdl.cli.slurm import Partition, partitions, refusal_of, usable_cores
+from hpcdl.redaction import scrubbed
 
 MEBIBYTES = {"": 1} | {f"{unit}{end}": 1024**power for power, unit in enumerate("MGT") for end in ("", "B", "IB")}
 """The units of sbatch's --mem, which are all powers of 1024."""
@@ -189,9 +190,10 @@ def run(arguments: argparse.Namespace) -> int:
     template = files("hpcdl.cli").joinpath("run.sbatch").read_text()
     # `more` holds the words that argparse did not recognise.
     if arguments.more:
-        words = shlex.join([str(program), *arguments.more]) if program and program.is_file() else "my.py ARGUMENTS"
+        more = [*map(scrubbed, arguments.more)]
+        words = shlex.join([str(program), *more]) if program and program.is_file() else "my.py ARGUMENTS"
         raise Refused(
-            f"unrecognised argument {shlex.join(arguments.more)} (see hpcdl job --help). A program gets its arguments "
+            f"unrecognised argument {shlex.join(more)} (see hpcdl job --help). A program gets its arguments "
             f"when you submit it: hpcdl job > run.sbatch, then sbatch run.sbatch {words}"
         )
     try:

@@ -17,12 +17,14 @@ from typing import TYPE_CHECKING, NoReturn
 
 import hpcdl
 from hpcdl.cli.collective_errors import Refused, complain, refuse_if
+from hpcdl.cli.inputs import command_problem
 from hpcdl.cli.launch import terminal
 from hpcdl.comm import errors as verdict
 from hpcdl.comm.launch import classify, under_launcher
 from hpcdl.diagnostics.job_abort import abort_job, report
 from hpcdl.errors import VariableError
 from hpcdl.logs import speaker
+from hpcdl.redaction import remember_words, scrubbed
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -72,6 +74,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if words[:1] == ["run"] and words[1:2] not in (["-h"], ["--help"]):
         import_module("hpcdl.launch").main(words[1:])
         return 0
+    remember_words(words)
     if words[:1] == ["start"]:
         return _start(words)
     try:
@@ -139,6 +142,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         arguments.more = unknown
     elif unknown:
         active_parser.error(f"unrecognised argument {' '.join(unknown)}")
+    if problem := command_problem(str(command_name), arguments):
+        raise UsageError(problem)
     return arguments
 
 
@@ -207,7 +212,7 @@ def die(error: BaseException) -> int:
         text = "".join(traceback.format_exception(error))
         status = 1
     # In one write, each line with its rank and host in front: other ranks may be printing theirs.
-    report("".join(f"{prefix}{line}\n" for line in text.splitlines()))
+    report("".join(f"{prefix}{line}\n" for line in scrubbed(text).splitlines()))
     if comm and comm.size > 1:
         if terminal():
             # Show the cursor again: rank 0's progress bar may have hidden it, and rank 0 is about to be killed.

@@ -33,9 +33,6 @@ def join(arguments: argparse.Namespace, defaults: argparse.Namespace) -> list[Ro
             flag = "out-of-place" if name == "in_place" else name
             raise Refused(f"--join measures nothing: leave out --{flag}")
     files = {os.path.realpath(file): file for file in arguments.join}
-    for target in filter(None, (arguments.output, arguments.plot)):
-        if os.path.realpath(target) in files:
-            raise Refused(f"{target} is one of the files to join: write to another")
     rows_by_file = {file: read(file) for file in files.values()}
     rows = sorted((row for rows in rows_by_file.values() for row in rows), key=_place_in_table)
     if not rows:

@@ -45,6 +45,7 @@ class RunState(RunProgress, Protocol):
     strategy: Strategy
     task: Task
     unfinished: Unfinished | None
+    went_back: dict[str, Any] | None
 
     @property
     def model(self) -> nn.Module: ...

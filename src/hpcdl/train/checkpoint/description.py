@@ -7,6 +7,7 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from hpcdl.redaction import HIDDEN, redacted
 from hpcdl.torch.checkpoint.kinds import type_names, type_of
 from hpcdl.train.config.compression import SHARED
 
@@ -61,18 +62,14 @@ def require_same(prefix: str, saved: Mapping[str, Any], current: Mapping[str, An
     """Raise `error` if two runs' settings differ. It names the first difference, and the flags that remove all."""
     saved = dict(saved)
     current = dict(current)
-    saved_options = saved.get("task_options", {})
     current_options = current.get("task_options", {})
-    # A task's file may gain or lose options, and the files that they name may move.
-    changed = [
-        name
-        for name in current_options
-        if name in saved_options and format_argument(saved_options[name]) != format_argument(current_options[name])
-    ]
-    changed = [name for name in changed if not _is_path(current_options[name])]
-    saved["task_options"], current["task_options"] = (
-        {name: options[name] for name in changed} for options in (saved_options, current_options)
-    )
+    changed = changed_options(saved.get("task_options", {}), current_options)
+    # The files that options name may move.
+    saved["task_options"] = {name: value for name, value in changed.items() if not _is_path(current_options[name])}
+    current["task_options"] = {name: current_options[name] for name in saved["task_options"]}
+    if isinstance(saved.get("data"), dict):  # up to 0.10.0, its `source` had the secrets of --data
+        hidden = [name for name, value in current.get("data", {}).items() if value == HIDDEN]
+        saved["data"] = redacted(saved["data"], hidden)
     differing = [name for name in current if not _are_equal(saved.get(name), current[name])]
     if not differing:
         return
@@ -87,6 +84,19 @@ def require_same(prefix: str, saved: Mapping[str, Any], current: Mapping[str, An
         f"{prefix} a run with {LABELS.get(first, first)} {_format_setting(first, saved.get(first))}, "
         f"this one has {_format_setting(first, current[first])}{remedy and f': {remedy}'}"
     )
+
+
+def changed_options(saved: Mapping[str, Any], current: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of a task's saved options that differ from its current `recorded_options`, without secrets.
+
+    A task may gain or lose options, and a secret may be renewed. Releases up to 0.10.0 saved the secrets too.
+    """
+    changed = {}
+    for name, value in redacted(saved).items():
+        texts = {format_argument(value), format_argument(current.get(name, value))}
+        if len(texts) > 1 and HIDDEN not in texts:
+            changed[name] = value
+    return changed
 
 
 def _is_path(value: Any) -> bool:

@@ -25,12 +25,12 @@ def query_resumed_state(config: TrainConfig, comm: MPI.Intracomm, query: Callabl
     """Return `query(state)` for the trainer's state that is to be resumed; None without one (a collective call)."""
     if not config.resume or config.checkpoint is None:
         return None
-    saved = _newest_state(Path(config.checkpoint)) if comm.rank == 0 else None
+    saved = newest_state(Path(config.checkpoint)) if comm.rank == 0 else None
     answer: T | None = watched(comm).bcast(query(saved) if isinstance(saved, dict) else None)
     return answer
 
 
-def _newest_state(folder: Path) -> Any:
+def newest_state(folder: Path) -> Any:
     """Return the trainer's state in the newest readable checkpoint, without loading tensors; None if there is none."""
     # The resume itself reports whatever cannot be read.
     with suppress(OSError):

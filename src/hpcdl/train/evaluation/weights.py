@@ -18,7 +18,7 @@ from hpcdl.torch.checkpoint import CheckpointError, load_content, read_newest
 from hpcdl.torch.checkpoint.kinds import core
 from hpcdl.torch.optim.average import MovingAverage
 from hpcdl.torch.optim.fast_import import light
-from hpcdl.train.checkpoint.description import format_argument
+from hpcdl.train.checkpoint.description import changed_options, format_argument
 from hpcdl.train.config.fields import flag
 from hpcdl.train.export.output import WEIGHTS, plain_name, unwrapped
 from hpcdl.train.export.training_record import read_record
@@ -45,9 +45,8 @@ class Loaded(NamedTuple):
     def differing_flags(self, seed: int, task_options: Mapping[str, Any]) -> str:
         """Return the training's flags whose values differ from these, as on a command line."""
         flags = []
-        for name, value in self.run.get("task_options", {}).items():
-            if name in task_options and format_argument(value) != format_argument(task_options[name]):
-                flags.append(f"{'--task.seed' if name == 'seed' else flag(name)} {format_argument(value)}")
+        for name, value in changed_options(self.run.get("task_options", {}), task_options).items():
+            flags.append(f"{'--task.seed' if name == 'seed' else flag(name)} {format_argument(value)}")
         if self.run.get("seed", seed) != seed:
             flags.append(f"--seed {self.run['seed']}")
         return " ".join(flags)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+import re
 import typing
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -21,6 +22,8 @@ POSITIONAL_COUNTS |= {"loss": 2, "measure": 2, "predict": 2, "strategy": 3}
 """How many arguments hpcdl passes by position to each function of a task, and to the class of --mode my.py:Class."""
 SCHEDULER_ARGUMENTS = ("total_steps", "steps_per_epoch")
 REQUIRED = Parameter.empty
+SECRET_MARK = re.compile(r"""Annotated\[.*, *["']secret["'] *[],]""")
+"""It is looked for in an annotation's text, as the annotation may name what is imported only for type checkers."""
 SIGNATURES = {
     "model": "model(), which returns a torch.nn.Module",
     "data": "data(), which returns the training set and the test set",
@@ -84,6 +87,7 @@ class TaskOption(NamedTuple):
     functions: tuple[str, ...]
     fallback: Any = None
     """A second type that is accepted if the first was only inferred: `dropout=0` may be given 0.1."""
+    is_marked_secret: bool = False
 
     def convert(self, value: Any) -> Any:
         """Return typed words, or a file's value, in the option's type. Raise ConfigError if that is impossible."""
@@ -162,6 +166,11 @@ def task_options(functions: Mapping[str, Any]) -> dict[str, TaskOption]:
     return {name: _make_option(name, uses) for name, uses in uses_by_name.items()}
 
 
+def marked_secret(options: Mapping[str, TaskOption]) -> tuple[str, ...]:
+    """Return the names of the options that are annotated as in `Annotated[str, "secret"]`."""
+    return tuple(name for name, option in options.items() if option.is_marked_secret)
+
+
 def check_names(
     options: Mapping[str, TaskOption], user_options: Mapping[str, Any], task: str, hpcdl_options: Mapping[str, Any] = {}
 ) -> None:
@@ -200,14 +209,16 @@ def _make_option(name: str, uses: list[tuple[str, Parameter, Any]]) -> TaskOptio
     roles = tuple(role for role, _, _ in uses)
     defaults = [parameter.default for _, parameter, _ in uses]
     default = REQUIRED if any(value is REQUIRED for value in defaults) else defaults[0]
+    is_marked = any(SECRET_MARK.search(str(annotation or parameter.annotation)) for _, parameter, annotation in uses)
+    option = partial(TaskOption, name, default=default, functions=roles, is_marked_secret=is_marked)
     for _, parameter, annotation in uses:
         if annotation is not None:
-            return TaskOption(name, Optional[annotation] if parameter.default is None else annotation, default, roles)  # noqa: UP045
+            return option(Optional[annotation] if parameter.default is None else annotation)  # noqa: UP045
     example = next((value for value in defaults if value is not None and value is not REQUIRED), None)
     inferred = _inferred_type(example)
     if inferred is str or _is_path(example):
-        return TaskOption(name, inferred | None, default, roles)
-    return TaskOption(name, inferred, default, roles, None if inferred is Any else Optional[_relaxed_type(example)])  # noqa: UP045
+        return option(inferred | None)
+    return option(inferred, fallback=None if inferred is Any else Optional[_relaxed_type(example)])  # noqa: UP045
 
 
 def _annotation(function: Callable[..., Any], parameter: Parameter) -> Any:

@@ -1,0 +1,88 @@
+"""Secrets are recognised by name, form or mark, and nothing else is hidden."""
+
+import random
+import string
+
+import pytest
+
+from hpcdl import redaction
+from hpcdl.cli.main import main
+from hpcdl.redaction import redacted, remember, remember_words, scrubbed
+
+NAMES = "token hf_token github_token use_auth_token api_key apiKey wandb_key aws_secret_access_key db_password db_pass"
+NAMES += " client_secret credentials password_file X-Api-Key Authorization"
+TEXTS = [
+    "postgres://me:{}@db.invalid:5432/x",
+    "redis://:{}@db.invalid",
+    "mysql+pymysql://me:a/b@{}@db.invalid/x",
+    "https://{}@git.invalid/x.git",
+    "me:{}@tcp(db.invalid)/x",
+    "jdbc:oracle:thin:me/{}@db.invalid",
+    "jdbc:postgresql://db.invalid/x?user=me&password={}&ssl=true",
+    "host=db.invalid password='a {}' dbname=x",
+    "Server=db.invalid;Uid=me;Pwd={{a;{}}};",
+    "AccountName=me;AccountKey={}==;EndpointSuffix=invalid",
+    "https://files.invalid/a.csv?token={}",
+    "https://files.invalid/a.csv?key={}",
+    "https://files.invalid/a.csv?X-Amz-Date={0}&X-Amz-Signature={0}",
+    '{{"user": "me", "password": "{}"}}',
+    "Authorization: Bearer {}",
+    "hf_{0}{0}",
+]
+PUBLIC = {
+    "max_tokens": 5,
+    "pad_token": "other",
+    "eos_token": "END",
+    "think_token": "<think>",
+    "tokenizer": "gpt2",
+    "label_key": "y",
+    "key": "text",
+    "token": 7,
+    "use_auth_token": True,
+    "hf_token": "",
+    "password": None,
+    "author": "me",
+    "special_tokens": ["a", "b"],
+    "forward_pass": "fast",
+    "password_length": 8,
+    "model": "a/b@main",
+    "data": "https://files.invalid:8080/a@b?split=train",
+    "split": "train[:10%]",
+    "prompt": "a=1; pad_token=x",
+}
+
+
+@pytest.fixture(autouse=True)
+def nothing_remembered(monkeypatch):
+    monkeypatch.setattr(redaction, "_remembered", set())
+
+
+def options_with(secret):
+    options = dict.fromkeys([*NAMES.split(), "marked"], secret)
+    options |= {f"text_{number}": text.format(secret) for number, text in enumerate(TEXTS)}
+    return options | {"nested": {"headers": [dict.fromkeys(NAMES.split(), secret)], "urls": (TEXTS[0].format(secret),)}}
+
+
+def test_what_is_stored_does_not_depend_on_the_secret():
+    draw = random.Random(0)
+    expected = redacted(options_with("S" * 12), ["marked"])
+    assert expected["text_0"] == "postgres://***@db.invalid:5432/x" and redacted(expected) == expected
+    for _ in range(20):
+        secret = "".join(draw.choices(string.ascii_letters + string.digits, k=draw.randrange(10, 40)))
+        assert redacted(options_with(secret), ["marked"]) == expected
+
+
+def test_other_options_stay():
+    assert redacted(PUBLIC) == PUBLIC
+
+
+def test_messages_lose_only_the_remembered_secrets():
+    remember({"database": "postgres://me:first@db.invalid", "login": "a\\second", "pad_token": "kept"}, ["login"])
+    remember_words(["--api-key", "third", "--hf-token=fourth", "--width", "wide"])
+    assert scrubbed(r"first, 'a\\second', third, fourth; kept wide thirds") == "***, '***', ***, ***; kept wide thirds"
+
+
+def test_a_command_line_that_is_refused_is_not_quoted_with_its_secrets(capsys):
+    assert main(["job", "my.py", "--hf-token", "MADE'UP", "--db=postgres://me:MADEUP@db.invalid"]) == 2
+    message = capsys.readouterr().err
+    assert "--hf-token" in message and "MADE" not in message
