@@ -44,15 +44,15 @@ SHORTEST = 4
 _remembered: set[str] = set()
 
 
-def redacted(options: Mapping[str, Any], marked: Collection[str] = ()) -> dict[str, Any]:
-    """Return the options with HIDDEN in place of each secret. Those named in `marked` are secret as a whole."""
-    return {name: _redact(name, value, name in marked, lambda secret: None) for name, value in options.items()}
+def redacted(options: Mapping[str, Any], secret_names: Collection[str] = ()) -> dict[str, Any]:
+    """Return the options with HIDDEN in place of each secret. Those named in `secret_names` are secret as a whole."""
+    return {name: _redact(name, value, name in secret_names, lambda secret: None) for name, value in options.items()}
 
 
-def remember(options: Mapping[str, Any], marked: Collection[str] = ()) -> None:
+def remember(options: Mapping[str, Any], secret_names: Collection[str] = ()) -> None:
     """Have `scrubbed` hide the secrets that `redacted` finds in these options."""
     for name, value in options.items():
-        _redact(name, value, name in marked, _remember_value)
+        _redact(name, value, name in secret_names, _remember_value)
 
 
 def remember_words(words: Sequence[str]) -> None:
@@ -83,18 +83,18 @@ def _remember_value(secret: Any) -> None:
         _remembered.update(spelling for spelling in spellings if len(spelling) >= SHORTEST)
 
 
-def _redact(name: str, value: Any, is_marked: bool, found: Callable[[Any], None]) -> Any:
-    """Return the value without its secrets, and call `found` with each."""
+def _redact(name: str, value: Any, is_marked: bool, on_secret: Callable[[Any], None]) -> Any:
+    """Return the value without its secrets, and call `on_secret` with each."""
     if value is None or isinstance(value, bool) or (isinstance(value, str) and not value):
         return value
     if is_marked or _is_secret(name, value):
-        found(value)
+        on_secret(value)
         return HIDDEN
     if isinstance(value, dict):
-        return {key: _redact(str(key), item, False, found) for key, item in value.items()}
+        return {key: _redact(str(key), item, False, on_secret) for key, item in value.items()}
     if type(value) in (list, tuple, set, frozenset):
-        return type(value)(_redact(name, item, False, found) for item in value)
-    if isinstance(value, str | PathLike) and (text := _redact_text(str(value), found)) != str(value):
+        return type(value)(_redact(name, item, False, on_secret) for item in value)
+    if isinstance(value, str | PathLike) and (text := _redact_text(str(value), on_secret)) != str(value):
         return text
     return value
 
@@ -109,14 +109,14 @@ def _is_secret(name: str, value: Any) -> bool:
     return not (re.search(VOCABULARY_NAME, name) or value.startswith(("<", "[")))
 
 
-def _redact_text(text: str, found: Callable[[Any], None]) -> str:
-    """Return a text without the secrets inside it, and call `found` with each."""
+def _redact_text(text: str, on_secret: Callable[[Any], None]) -> str:
+    """Return a text without the secrets inside it, and call `on_secret` with each."""
     matches = [match for pattern in CREDENTIALS for match in re.finditer(pattern, text)]
     matches += [match for match in re.finditer(SETTING, text) if _is_secret(match["name"], match["secret"])]
     pieces = []
     position = 0
     for start, end in sorted(match.span("secret") for match in matches):
-        found(text[start:end])
+        on_secret(text[start:end])
         if start >= position:
             pieces += [text[position:start], HIDDEN]
         position = max(position, end)

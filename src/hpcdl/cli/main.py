@@ -24,7 +24,7 @@ from hpcdl.comm.launch import classify, under_launcher
 from hpcdl.diagnostics.job_abort import abort_job, report
 from hpcdl.errors import VariableError
 from hpcdl.logs import speaker
-from hpcdl.redaction import remember_words, scrubbed
+from hpcdl.redaction import remember_words
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -212,7 +212,7 @@ def die(error: BaseException) -> int:
         text = "".join(traceback.format_exception(error))
         status = 1
     # In one write, each line with its rank and host in front: other ranks may be printing theirs.
-    report("".join(f"{prefix}{line}\n" for line in scrubbed(text).splitlines()))
+    report("".join(f"{prefix}{line}\n" for line in text.splitlines()))
     if comm and comm.size > 1:
         if terminal():
             # Show the cursor again: rank 0's progress bar may have hidden it, and rank 0 is about to be killed.

@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.errors import RankEndedError
+from hpcdl.redaction import scrubbed
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -51,6 +52,7 @@ def report_to_console(text: str) -> None:
 
 def report(text: str) -> None:
     """Print why a job ends or stalls. Never raises: with its log on a full disk, the job must still end."""
+    text = scrubbed(text)
     with suppress(OSError, ValueError):
         sys.stdout.flush()
     with suppress(OSError, ValueError):
