@@ -30,12 +30,12 @@ def query_resumed_state(config: TrainConfig, comm: MPI.Intracomm, query: Callabl
 
 def query_state(folder: Path, comm: MPI.Intracomm, query: Callable[[dict[str, Any]], T]) -> T | None:
     """Return `query(state)` for a folder's newest checkpoint, or the one that is named; else None (collective)."""
-    saved = _newest_state(folder) if comm.rank == 0 else None
+    saved = newest_state(folder) if comm.rank == 0 else None
     answer: T | None = watched(comm).bcast(query(saved) if isinstance(saved, dict) else None)
     return answer
 
 
-def _newest_state(folder: Path) -> Any:
+def newest_state(folder: Path) -> Any:
     """Return the trainer's state in the newest readable checkpoint, without loading tensors; None if there is none."""
     # The resume itself reports whatever cannot be read.
     with suppress(OSError):

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from hpcdl.train.checkpoint.data_checksums import RELOADS, first_samples_checksum
-from hpcdl.train.checkpoint.description import format_argument
+from hpcdl.train.checkpoint.description import changed_options, format_argument
 from hpcdl.train.config.fields import flag
 from hpcdl.train.data import make_batches
 from hpcdl.train.task.options import parameters_of
@@ -72,9 +72,8 @@ def _has_same_samples(record: TrainingRecord, task: Task, config: TrainConfig, g
 
 def _training_flags(record: TrainingRecord, task: Task, names: Collection[str]) -> list[str]:
     """Return the training's flags for those of these options that have other values here."""
-    current = task.recorded_options
-    flags = []
-    for name, value in record.task_options.items():
-        if name in names and name in current and format_argument(value) != format_argument(current[name]):
-            flags.append(f"{'--task.seed' if name == 'seed' else flag(name)} {format_argument(value)}")
-    return flags
+    return [
+        f"{'--task.seed' if name == 'seed' else flag(name)} {format_argument(value)}"
+        for name, value in changed_options(record.task_options, task.recorded_options).items()
+        if name in names
+    ]
