@@ -102,7 +102,7 @@ def test_a_kept_gradient_of_a_sparse_embedding_stays_too(comm):
         table(torch.tensor(row)).backward()
         kept.append(table.weight.grad)
         optimizer.step()
-    assert [each.flatten().tolist() for each in kept] == [[1, 0, 0, 0], [0, 1, 0, 0]]
+    assert [each.to_dense().flatten().tolist() for each in kept] == [[1, 0, 0, 0], [0, 1, 0, 0]]
 
 
 @pytest.mark.thorough

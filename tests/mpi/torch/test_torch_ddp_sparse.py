@@ -1,5 +1,6 @@
 """Sparse gradients: every optimiser gets a layout that it accepts, and follows one process."""
 
+import random
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -12,7 +13,11 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch import Tensor, nn  # noqa: E402
 from training import SGD, assert_follows  # noqa: E402
 
-from hpcdl.torch import LARS, DistributedDataParallel, DistributedOptimizer  # noqa: E402
+import hpcdl  # noqa: E402
+from hpcdl.compress import Compression  # noqa: E402
+from hpcdl.compress import make as make_method
+from hpcdl.torch import LARS, DistributedDataParallel, DistributedOptimizer, ShardedOptimizer  # noqa: E402
+from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -37,9 +42,10 @@ def loss(model: Any, step: int, rank: int, part: int) -> Tensor:
     return model(torch.tensor([rank + part, rank + part, 4 + step])).square().sum() * (step != 2)
 
 
-@pytest.mark.parametrize("way", ["wrapper", "overlap", "closure", "optimizer", "sparse_as_dense"])
+@pytest.mark.parametrize("way", ["wrapper", "overlap", "closure", "optimizer", "sparse_as_dense", "hook"])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.thorough(but="SparseAdam-wrapper")
+@pytest.mark.filterwarnings("ignore:Sparse invariant checks:UserWarning")
 def test_ranks_follow_one_process(comm: MPI.Intracomm, name: str, way: str) -> None:
     make, sparse = OPTIMIZERS[name]
     model, alone = table(), table(sparse)
@@ -48,6 +54,8 @@ def test_ranks_follow_one_process(comm: MPI.Intracomm, name: str, way: str) -> N
         DistributedOptimizer(optimizer, comm=comm, sparse_as_dense=way == "sparse_as_dense")
     else:
         model = DistributedDataParallel(model, comm, overlap=way == "overlap")
+    if way == "hook":
+        model.register_comm_hook(comm, allreduce_hook)
 
     def backward(step: int) -> None:
         optimizer.zero_grad(set_to_none=step % 2 == 1)
@@ -62,13 +70,122 @@ def test_ranks_follow_one_process(comm: MPI.Intracomm, name: str, way: str) -> N
         plain.step()
     assert_follows(comm, model, alone)
     (weight,) = model.parameters()
-    assert weight.grad.is_sparse == (name == "SparseAdam" or (sparse and way == "sparse_as_dense"))
+    assert weight.grad.is_sparse == (name == "SparseAdam" or (sparse and way != "hook"))
 
 
-@pytest.mark.parametrize("same_result", [False, True])
-@pytest.mark.thorough(but="False")
-def test_gradients_can_be_clipped_before_sparse_adam_gets_them(comm: MPI.Intracomm, same_result: bool) -> None:
-    ddp = DistributedDataParallel(table(), comm, same_result=same_result)
+class Tables(nn.Module):
+    """Each part of the loss gives a gradient of another kind."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.words, self.bags = nn.Embedding(9, 2, sparse=True), nn.EmbeddingBag(9, 3, mode="sum", sparse=True)
+        self.plain, self.gathered, self.bias = (nn.Parameter(torch.randn(9, 2)) for _ in range(3))
+        self.tied, self.head = nn.Embedding(9, 2, sparse=True), nn.Linear(2, 9, bias=False)
+        self.head.weight = self.tied.weight
+        self.double()
+
+    def forward(self, seed: str) -> Tensor:
+        choices = random.Random(seed)
+        rows = torch.tensor(choices.choices(range(9), k=3))
+        parts = {
+            "words": lambda: self.words(rows),
+            "bags": lambda: self.bags(rows[None]),
+            "plain": lambda: nn.functional.embedding(rows, self.plain, sparse=True),
+            "gathered": lambda: self.gathered.gather(0, rows[:, None], sparse_grad=True),
+            "tied": lambda: self.tied(rows),
+            "bias": lambda: self.bias,
+            "words densely": lambda: self.words.weight,
+            "head": lambda: self.head(torch.ones(2).double()),
+        }
+        names = choices.choices(list(parts), [4, 4, 4, 4, 4, 4, 1, 1], k=3)
+        return sum(parts[name]().sin().sum() for name in names)
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("way", ["wrapper", "views", "overlap", "optimizer", "optimizer with views"])
+@pytest.mark.ranks(3)
+@pytest.mark.thorough(but="views-0")
+def test_gradients_have_the_values_and_layouts_of_one_process(comm: MPI.Intracomm, way: str, seed: int) -> None:
+    model, alone = Tables(), Tables()
+    options = {"comm": comm, "gradient_as_bucket_view": "views" in way, "bucket_cap_mb": 2e-4}
+    optimizer = SGD(model.parameters())
+    if "optimizer" in way:
+        reduce = DistributedOptimizer(optimizer, **options).synchronize
+    else:
+        model, reduce = DistributedDataParallel(model, overlap=way == "overlap", **options), lambda: None
+    for step in range(6):
+        model.zero_grad(), alone.zero_grad()
+        with getattr(model, "no_sync", nullcontext)():
+            model(f"{seed} {step} {comm.rank} early").backward()
+        model(f"{seed} {step} {comm.rank} last").backward()
+        reduce()
+        for rank in range(comm.size):
+            for part in ("early", "last"):
+                (alone(f"{seed} {step} {rank} {part}") / comm.size).backward()
+        for ours, expected in zip(model.parameters(), alone.parameters(), strict=True):
+            assert (ours.grad is None) == (expected.grad is None)
+            if expected.grad is not None:
+                assert ours.grad.is_sparse == expected.grad.is_sparse
+                torch.testing.assert_close(ours.grad.to_dense(), expected.grad.to_dense())
+
+
+@pytest.mark.parametrize("way", ["wrapper", "optimizer"])
+def test_only_the_touched_rows_are_sent(comm: MPI.Intracomm, way: str) -> None:
+    model = nn.Embedding.from_pretrained(torch.zeros(100_000, 2), freeze=False, sparse=True)
+    optimizer = SGD(model.parameters())
+    if way == "wrapper":
+        model = DistributedDataParallel(model, comm, algorithm="ring")
+    else:
+        DistributedOptimizer(optimizer, comm=comm, algorithm="ring")
+    for _ in range(2):  # an optimiser finds its tables in its first step
+        before = hpcdl.sent_bytes()
+        optimizer.zero_grad()
+        model(torch.tensor([comm.rank])).sum().backward()
+        optimizer.step()
+    assert hpcdl.sent_bytes() - before < 10_000
+
+
+@pytest.mark.parametrize("name", ["SGD", "Adam"])
+@pytest.mark.parametrize("way", ["wrapper", "optimizer"])
+def test_a_sparse_sum_is_not_summed_again(comm: MPI.Intracomm, way: str, name: str) -> None:
+    model = table()
+    optimizer = OPTIMIZERS[name][0](model.parameters())
+    if way == "wrapper":
+        model = DistributedDataParallel(model, comm, average=False)
+    else:
+        DistributedOptimizer(optimizer, comm=comm, op="sum")
+    for step in range(3):
+        optimizer.zero_grad(set_to_none=step == 1)
+        loss(model, 0, comm.rank, 0).backward()
+        optimizer.step()
+    with pytest.raises(RuntimeError, match="is a sum over the ranks"):
+        optimizer.step(loss(model, 0, comm.rank, 0).backward())
+
+
+@pytest.mark.parametrize("name", ["SparseAdam", "Adam", "SGD"])
+@pytest.mark.parametrize("way", ["sharded", "compressed"])
+@pytest.mark.thorough
+def test_sharding_and_compression_follow_one_process(comm: MPI.Intracomm, way: str, name: str) -> None:
+    make, sparse = OPTIMIZERS[name]
+    model, alone = DistributedDataParallel(table(), comm), table(sparse)
+    optimizer, plain = make(model.parameters()), make(alone.parameters())
+    if way == "sharded":
+        optimizer = ShardedOptimizer(optimizer, model, comm=comm)
+    else:
+        compression = Compression(model, make_method("topk", density=1.0))
+    for step in range(2):
+        optimizer.zero_grad(), plain.zero_grad()
+        loss(model, step, comm.rank, 0).backward()
+        (sum(loss(alone, step, rank, 0) for rank in range(comm.size)) / comm.size).backward()
+        optimizer.step(), plain.step()
+    torch.testing.assert_close(model.module.weight, alone.weight, atol=1e-6, rtol=1e-6)  # top-k sends float32
+    assert way == "sharded" or compression.told().dense_bytes > 0
+
+
+@pytest.mark.thorough
+def test_exact_sums_can_be_clipped_before_sparse_adam_gets_them(comm: MPI.Intracomm) -> None:
+    ddp = DistributedDataParallel(table(), comm, same_result=True)
     ddp(torch.tensor([comm.rank])).sum().backward()
     assert nn.utils.clip_grad_norm_(ddp.parameters(), 0.1) == 1
     torch.optim.SparseAdam(ddp.parameters()).step()

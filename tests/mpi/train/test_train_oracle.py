@@ -7,7 +7,7 @@ from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from oracle import assert_same_model, generate, plain_loop  # noqa: E402
+from oracle import Case, assert_same_model, generate, plain_loop  # noqa: E402
 
 from hpcdl.train.config import SameResultConfig, SyncConfig, TrainConfig  # noqa: E402
 from hpcdl.train.config.recipe import Recipe  # noqa: E402
@@ -46,6 +46,28 @@ def test_synchronous_training_is_the_plain_loop_also_after_a_resume_on_other_ran
     assert_same_model(result.model, expected.model, case=case)
     assert [epoch.loss for epoch in result.history] == pytest.approx(expected.losses, rel=1e-9)
     assert result.history[-1].test_loss == pytest.approx(expected.metrics["test_loss"], rel=1e-9)
+
+
+@pytest.mark.parametrize("way", ["momentum", "adam", "decay", "sharded", "tied"])
+@pytest.mark.ranks(2)
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="adam-np2")
+def test_a_sparse_embedding_is_clipped_and_updated_as_a_dense_one(comm, folder, way):
+    class Dense(Case):
+        def optimizer(self, parameters):
+            if way in ("adam", "sharded"):
+                return torch.optim.Adam(parameters, lr=0.01)
+            return torch.optim.SGD(parameters, lr=0.1, momentum=0.5, nesterov=True, weight_decay=0.1 * (way == "decay"))
+
+    class Sparse(Dense):
+        def model(self):
+            model = super().model()
+            model[0].sparse = True
+            return model
+
+    fields = vars(generate(0, tied=way == "tied", frozen=False, clip_norm=0.3, batch_size=5, micro_batch=2))
+    mode = SyncConfig(shard="optimizer") if way == "sharded" else SyncConfig()
+    assert_same_model(resumed(Sparse(**fields), comm, mode, folder, 2).model, plain_loop(Dense(**fields)).model)
 
 
 @pytest.mark.parametrize(

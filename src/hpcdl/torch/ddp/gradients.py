@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 from torch.utils.weak import TensorWeakRef
 
-from hpcdl.torch.ddp.buckets import Bucket, is_in_bucket
+from hpcdl.torch.ddp.buckets import Bucket, Slot, is_in_bucket
 from hpcdl.torch.ddp.sparse import SparseGradients
 from hpcdl.torch.private import LeafHook, layout_guard
 
@@ -42,7 +42,9 @@ class Gradients:
     memory of its own and no copy back, unless the program has supplied the tensor.
     """
 
-    def __init__(self, buckets: Sequence[Bucket], sparse: SparseGradients, *, as_views: bool) -> None:
+    def __init__(
+        self, buckets: Sequence[Bucket], tables: Sequence[Slot], sparse: SparseGradients, *, as_views: bool
+    ) -> None:
         self.as_views = as_views
         self.previous: dict[int, Tensor | None] = {}
         """Each `.grad` before autograd has added to it in this pass."""
@@ -50,6 +52,9 @@ class Gradients:
         self._sparse = sparse
         self._slots = [slot for bucket in buckets for slot in bucket.slots]
         self._all = self._members(range(len(self._slots)))
+        """The parameters in buckets."""
+        self._slots += tables
+        self._parameters = [slot.parameter for slot in self._slots]
         self._by_bucket = []
         first = 0
         for bucket in buckets:
@@ -68,7 +73,7 @@ class Gradients:
         self._owners: dict[int, int] = {}
         """The gradients that wait to be copied, by the address of their storage."""
         self._remembered: dict[int, Any] = {}
-        for index, parameter in enumerate(self._all.parameters):
+        for index, parameter in enumerate(self._parameters):
             if can_take_result(parameter.grad, parameter):
                 self.remember(index)
 
@@ -81,7 +86,7 @@ class Gradients:
 
     def begin_pass(self) -> None:
         """Note the gradients that are there before a backward pass: those outside the buckets are the program's."""
-        self.previous = dict(enumerate(map(_gradient_of, self._all.parameters)))
+        self.previous = dict(enumerate(map(_gradient_of, self._parameters)))
         self._owners = {}
 
     def can_wait(self, index: int, gradient: Tensor | None) -> bool:
@@ -96,17 +101,18 @@ class Gradients:
     def store(self, index: int, *, will_reduce: bool) -> None:
         """Give a gradient memory that no other has: its slot, or without views a tensor of its own.
 
-        A sparse one becomes dense if this pass `will_reduce`, and otherwise stays as it is.
+        A sparse one becomes dense if this pass `will_reduce` it in a bucket, and otherwise stays as it is.
         """
         slot = self._slots[index]
         gradient = slot.parameter.grad
-        if gradient is None or (gradient.is_sparse and not will_reduce):
+        in_bucket = index in self._all.indices
+        if gradient is None or (gradient.is_sparse and not (will_reduce and in_bucket)):
             return
         if gradient.is_sparse:
             self._sparse.make_dense(slot.parameter)
         elif index in self._unclassified:
             self._classify(index, gradient)
-        if self.as_views:
+        if self.as_views and in_bucket:
             if not (slot.holds_gradient() or self.is_supplied(index)):
                 slot.store_gradient()
         elif not gradient.is_sparse and gradient is not self.previous.get(index):
@@ -251,9 +257,13 @@ class Gradients:
                 self.remember(index)
 
     def is_remembered(self, index: int) -> bool:
-        """Return whether this parameter's `.grad` is still the tensor that `remember` has seen."""
-        gradient = self._slots[index].parameter.grad
-        return gradient is not None and index in self._remembered and self._remembered[index]() is gradient
+        """Return whether this parameter's `.grad` is still what `remember` has seen, perhaps in another layout."""
+        parameter = self._parameters[index]
+        gradient = parameter.grad
+        if gradient is None:
+            return False
+        is_same = index in self._remembered and self._remembered[index]() is gradient
+        return is_same or self._sparse.is_converted(parameter)
 
     def is_result(self, index: int) -> bool:
         """Return whether this `.grad` is still the tensor that got the last result, if `remember_all` came after it."""
@@ -262,7 +272,7 @@ class Gradients:
     @contextmanager
     def set_aside(self) -> Iterator[None]:
         """Inside, the gradients may be set to None. Afterwards the program's tensors are `.grad` again, unchanged."""
-        kept = [(each, each.grad) for each in self._all.parameters if can_take_result(each.grad, each)]
+        kept = [(each, each.grad) for each in self._parameters if can_take_result(each.grad, each)]
         try:
             yield
         finally:

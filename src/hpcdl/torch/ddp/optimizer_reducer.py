@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
@@ -23,6 +23,7 @@ from hpcdl.torch.ddp.guards import MOST_UPDATES, OnLoad, listen
 from hpcdl.torch.ddp.optimizer_overlap import EarlyReduction
 from hpcdl.torch.ddp.reducer import Reducer, is_wrapped, reducers_of
 from hpcdl.torch.ddp.status import GlobalStatus, Status
+from hpcdl.torch.gradients import stored_values
 from hpcdl.torch.instances import live_instances
 from hpcdl.torch.objects import NamedTensors
 from hpcdl.uncompiled import never_compiled
@@ -44,7 +45,6 @@ class StepReducer(Reducer):
         self,
         named_parameters: NamedTensors,
         comm: MPI.Comm | None,
-        stays_sparse: Callable[[Tensor], bool],
         *,
         passes: int | None = None,
         sums_once: bool = False,
@@ -54,7 +54,6 @@ class StepReducer(Reducer):
     ) -> None:
         self.passes = passes
         self.sums_once = sums_once
-        self._stays_sparse = stays_sparse
         self._arrivals = Counter[int]()
         self._summed: set[int] = set()
         """The ids of the parameters whose gradient contains a sum over the ranks."""
@@ -108,12 +107,13 @@ class StepReducer(Reducer):
             watch.check(name, parameter, per_pass=len(self._new_gradients or self.slots), reductions=reductions)
         gradient = parameter.grad
         self.gradients.previous[index] = gradient
-        if gradient is None or gradient.is_sparse or self.slots[index].holds_gradient():
-            self._is_added[index] = gradient is not None and not gradient.is_sparse
+        if gradient is None or self.slots[index].holds_gradient():
+            self._is_added[index] = gradient is not None
             return
         self._is_added[index] = self.gradients.is_remembered(index)
         is_due = parameter_id in self._summed or self._arrivals[parameter_id] == self.passes
-        if is_due and can_take_result(gradient, parameter) and not gradient.any():  # the program clears it in place
+        is_own = is_due and (gradient.is_sparse or can_take_result(gradient, parameter))
+        if is_own and not stored_values(gradient).any():  # the program clears it in place
             self._arrivals[parameter_id] = 0
             self._summed.discard(parameter_id)
 
@@ -138,10 +138,9 @@ class StepReducer(Reducer):
         if (self.passes or self.sums_once) and not self._is_added[index]:  # the old gradient was set to None
             self._arrivals[id(parameter)] = 0
             self._summed.discard(id(parameter))
-        if self.skips and not gradient.is_sparse:
+        if self.skips:
             self.skips.on_gradient(id(parameter), is_added=self._is_added[index])
-        if not (gradient.is_sparse and self._stays_sparse(parameter)):
-            self._keep(index, gradient)
+        self._keep(index, gradient)
         if self.passes:
             self._arrivals[id(parameter)] += 1
             if self._arrivals[id(parameter)] > self.passes:
@@ -149,14 +148,14 @@ class StepReducer(Reducer):
                     f"{slot.name} has got gradients from more than backward_passes_per_step={self.passes} backward "
                     "passes before step(): pass a larger number, or call optimizer.zero_grad() to start again"
                 )
-        if self._early_reduction and self.hook is self.allreduce:
+        if self._early_reduction and self.hook is self.allreduce and index < self._first_table:
             self._early_reduction.on_gradient(index)
 
     def _keep(self, index: int, gradient: Tensor) -> None:
         """Give a new gradient memory of its own, and note its tensor if passes are counted."""
         gradients = self.gradients
         if gradients.as_views or not gradients.can_wait(index, gradient):
-            gradients.store(index, will_reduce=True)
+            gradients.store(index, will_reduce=False)
         gradients.previous.pop(index, None)
         counts_passes = self.passes or self.sums_once or self.skips
         if counts_passes and not self._is_added[index] and not self.slots[index].holds_gradient():
@@ -192,15 +191,16 @@ class StepReducer(Reducer):
         if self.passes or self.sums_once or self.skips:
             self.gradients.remember_all()
         if self.sums_once:
-            gradients = [(each, each.grad) for _, each in self.reduced_parameters]
-            self._summed = {id(each) for each, gradient in gradients if gradient is not None and not gradient.is_sparse}
+            self._summed = {id(each) for _, each in self.reduced_parameters if each.grad is not None}
 
     def _holds_sum(self, index: int) -> bool:
         """Return whether the `.grad` of this parameter is still the one that a sum over the ranks was written to."""
         slot = self.slots[index]
         if id(slot.parameter) not in self._summed:
             return False
-        return slot.holds_gradient() or (self.gradients.is_remembered(index) and bool(slot.parameter.grad.any()))  # type: ignore[union-attr]
+        if slot.holds_gradient():
+            return True
+        return self.gradients.is_remembered(index) and bool(stored_values(slot.parameter.grad).any())  # type: ignore[arg-type]
 
     def unreduced_parameter(self) -> Tensor | None:
         """Return a parameter whose gradient is new on this rank, if there are other ranks and no wrapper reduces it."""
@@ -259,7 +259,7 @@ class UpdateWatch:
         """Look at a parameter that is about to get a gradient. `reductions` counts those of other reducers too."""
         self.limit = self.gradients + per_pass - 1
         gradient = parameter.grad
-        if gradient is not None and (gradient.is_sparse or gradient.any()):
+        if gradient is not None and stored_values(gradient).any():
             return  # it accumulates
         value = int(checksum(parameter))
         old_value, reductions_before, updates = self._observations.get(id(parameter), (value, reductions, 0))

@@ -1,29 +1,41 @@
-"""Sparse gradients: they are reduced as dense ones, and become sparse again for an optimiser that needs that."""
+"""Sparse gradients: how they are reduced, and which layout an optimiser gets.
+
+A table is a parameter that has no place in a bucket, as its gradients are sparse: the ranks exchange their rows. A
+sparse gradient of any other parameter is made dense, and travels in its bucket.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn, optim
 from torch.optim import Optimizer
+from torch.utils.weak import TensorWeakRef
 
 import hpcdl
-from hpcdl.torch.ddp.status import Status, sparse_dims
+from hpcdl.torch.ddp.buckets import Slot
+from hpcdl.torch.ddp.status import DENSE, NEW_GRADIENT, GlobalStatus, Status, sparse_dims
 from hpcdl.torch.optim.joint import JointOptimizer
+from hpcdl.torch.sparse_rows import message_of, sums_of
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 
 class SparseGradients:
-    """Tracks which parameters have sparse gradients, and which of their rows the ranks have touched.
+    """Knows which parameters have sparse gradients, and reduces those of the tables.
 
-    A touched row counts even if its gradient is zero: SparseAdam moves it by its momentum.
+    A row that a rank has touched counts even if its gradient is zero: SparseAdam moves it by its momentum.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, by_rows: bool = True) -> None:
+        self.by_rows = by_rows
+        """If False, there are no tables."""
+        self.tables: set[Tensor] = set()
         self.dimensions: dict[Tensor, int] = {}
         """The number of sparse dimensions, for each parameter that has had a sparse gradient on any rank."""
         self.on_first: Callable[[SparseGradients], object] = lambda _: None
@@ -31,12 +43,19 @@ class SparseGradients:
         self.local_indices: dict[Tensor, Tensor] = {}
         """The indices of this rank's gradients that have been made dense since the last reduction."""
         self._touched: dict[Tensor, Tensor] = {}
+        self._converted: dict[Tensor, TensorWeakRef] = {}
 
     def add_module(self, module: nn.Module) -> None:
-        """Register the module's sparse embeddings."""
-        for part in module.modules():
-            if isinstance(part, nn.Embedding | nn.EmbeddingBag) and part.sparse and part.weight.is_leaf:
-                self._add(part.weight, dims=1)
+        """Register the module's sparse embeddings. One whose weight is tied usually gets dense gradients."""
+        layers = [each for each in module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
+        weights = [each.weight for each in layers if each.sparse and each.weight.is_leaf]
+        if not weights:
+            return
+        owners = Counter(each for _, each in module.named_parameters(remove_duplicate=False))
+        for weight in weights:
+            self._add(weight, dims=1)
+            if self.by_rows and owners[weight] == 1:
+                self.tables.add(weight)
 
     def _add(self, parameter: Tensor, dims: int) -> None:
         """Register a parameter whose gradients have `dims` sparse dimensions."""
@@ -44,15 +63,51 @@ class SparseGradients:
             self.on_first(self)
         self.dimensions[parameter] = dims
 
+    # ---- tables --------------------------------------------------------------------------------------------------
+
+    def is_dense(self, table: Tensor) -> bool:
+        """Return whether this rank has a gradient of the table that cannot travel as its rows."""
+        gradient = table.grad
+        return gradient is not None and not (gradient.is_sparse and gradient.sparse_dim() == self.dimensions[table])
+
+    def reduce_tables(self, slots: Sequence[Slot], status: GlobalStatus, comm: MPI.Comm, op: str) -> list[Tensor]:
+        """Reduce the gradients of these tables, the reducer's last parameters, and return them (a collective call).
+
+        As in one process, the result is dense if any rank's gradient is, and None if no rank has one.
+        """
+        usage = status.usage[-len(slots) :]
+        tables = [slot.parameter for slot, code in zip(slots, usage, strict=True) if code]
+        are_dense = np.array([*map(self.is_dense, tables)], np.uint8)
+        if status.dense_table:
+            hpcdl.allreduce(are_dense, comm, op="max")
+        by_device: dict[torch.device, list[Tensor]] = {}
+        for table, is_dense in zip(tables, are_dense.tolist(), strict=True):
+            if is_dense:
+                table.grad = hpcdl.allreduce(_dense_gradient(table), comm, op=op)
+            else:
+                by_device.setdefault(table.device, []).append(table)
+        for members in by_device.values():
+            local = [*map(self._local_rows, members)]
+            messages = hpcdl.allgatherv(message_of(local), comm)
+            for table, total in zip(members, sums_of(messages, local, comm.size, is_mean=op == "mean"), strict=True):
+                table.grad = total
+        return [each.grad for each in tables if each.grad is not None]
+
+    def _local_rows(self, table: Tensor) -> Tensor:
+        """Return this rank's gradient of a table, coalesced. Without one it has no rows."""
+        if table.grad is not None:
+            return table.grad.coalesce()
+        dims = self.dimensions[table]
+        return _from_rows(table.new_empty((dims, 0), dtype=torch.int64), table.new_empty(0, *table.shape[dims:]), table)
+
+    # ---- sparse gradients in buckets -----------------------------------------------------------------------------
+
     def make_dense(self, parameter: Tensor) -> Tensor:
         """Replace a sparse `.grad` by a dense one, and return that. Keep the indices for `convert`."""
         gradient = parameter.grad
         assert gradient is not None
         self.local_indices[parameter] = gradient._indices()
-        dense = gradient.to_dense()
-        if not parameter.is_contiguous():  # fused optimisers assume the parameter's strides
-            dense = torch.empty_like(parameter).copy_(dense)
-        parameter.grad = dense
+        dense = parameter.grad = _dense_gradient(parameter)
         return dense
 
     def report(self, status: Status, index_of: Mapping[int, int]) -> None:
@@ -64,37 +119,61 @@ class SparseGradients:
                 status.usage[index] += len(indices)  # one row of indices for each sparse dimension
 
     def exchange_touched_rows(
-        self, named_parameters: Sequence[tuple[str, Tensor]], usage: list[int], comm: MPI.Comm
-    ) -> None:
+        self, slots: Sequence[Slot], local_usage: list[int], status: GlobalStatus, comm: MPI.Comm
+    ) -> list[Tensor]:
         """For each gradient that was sparse on any rank, find the rows that any rank has touched (collective).
 
-        Such gradients were all-reduced as dense tensors. These masks of rows allow making them sparse again.
+        These masks of rows allow making it sparse again. Return the parameters of which no rank had a dense gradient.
         """
         local_indices = self.local_indices
         self.local_indices = {}
         self._touched = {}
-        for index, dims in sparse_dims(usage).items():
-            _, parameter = named_parameters[index]
-            touched = torch.zeros(parameter.shape[:dims], dtype=torch.uint8, device=parameter.device)
+        self._converted = {}
+        always_sparse = []
+        for index, dims in sparse_dims(status.usage).items() if status.sparse else ():
+            parameter = slots[index].parameter
+            message = torch.zeros(parameter.shape[:dims].numel() + 1, dtype=torch.uint8, device=parameter.device)
+            touched = message[:-1].view(parameter.shape[:dims])
             if len(local_indices.get(parameter, ())) == dims:
                 touched[tuple(local_indices[parameter])] = 1
+            message[-1] = local_usage[index] % NEW_GRADIENT == DENSE
+            hpcdl.allreduce(message, comm, op="max")
             self._add(parameter, dims)
-            self._touched[parameter] = hpcdl.allreduce(touched, comm, op="max").bool()
+            self._touched[parameter] = touched.bool()
+            if self.by_rows and not message[-1]:
+                always_sparse.append(parameter)
+        return always_sparse
+
+    def add_tables(self, parameters: Sequence[Tensor]) -> None:
+        """Take these parameters for tables from now on, and make their reduced gradients sparse again."""
+        self.tables.update(parameters)
+        for parameter in parameters:
+            assert parameter.grad is not None
+            parameter.grad = self._sparse(parameter, parameter.grad)
+
+    # ---- for the optimiser ---------------------------------------------------------------------------------------
 
     @torch.no_grad()
     def convert(self, optimizer: Optimizer, *, if_accepted: bool = False) -> None:
-        """Make gradients sparse again where the optimiser needs that, or, with `if_accepted`, where it accepts that."""
+        """Give gradients the layout that the optimiser needs. If it takes both, `if_accepted` makes them sparse."""
         if not self.dimensions:
             return
         for group in optimizer.param_groups:
             for parameter in group["params"]:
-                if parameter not in self.dimensions or (gradient := parameter.grad) is None or gradient.is_sparse:
+                if parameter not in self.dimensions or (gradient := parameter.grad) is None:
                     continue
-                if needs_sparse(optimizer, parameter) or (if_accepted and _accepts_sparse(optimizer, group)):
-                    parameter.grad = self._sparse(parameter, gradient)
+                prefers_sparse = (gradient.is_sparse or if_accepted) and _accepts_sparse(optimizer, group, parameter)
+                if (prefers_sparse or needs_sparse(optimizer, parameter)) != gradient.is_sparse:
+                    converted = _dense_gradient(parameter) if gradient.is_sparse else self._sparse(parameter, gradient)
+                    parameter.grad = converted
+                    self._converted[parameter] = TensorWeakRef(converted)
+
+    def is_converted(self, parameter: Tensor) -> bool:
+        """Return whether `convert` has made this parameter's `.grad` since the last reduction."""
+        return parameter in self._converted and self._converted[parameter]() is parameter.grad
 
     def before_update(self, optimizer: Optimizer) -> None:
-        """Before an optimiser's step, make the gradients sparse that it needs so."""
+        """Before an optimiser's step, give the gradients the layout that it needs."""
         self.convert(optimizer)
 
     def _sparse(self, parameter: Tensor, gradient: Tensor) -> Tensor:
@@ -103,14 +182,24 @@ class SparseGradients:
         rows = gradient.ne(0).unsqueeze(-1).flatten(self.dimensions[parameter]).any(-1)
         if (touched := self._touched.get(parameter)) is not None:
             rows |= touched
-        return torch.sparse_coo_tensor(
-            rows.nonzero().t(),
-            gradient[rows],
-            gradient.shape,
-            device=gradient.device,
-            is_coalesced=True,
-            check_invariants=False,
-        )
+        return _from_rows(rows.nonzero().t(), gradient[rows], gradient)
+
+
+def _from_rows(indices: Tensor, values: Tensor, like: Tensor) -> Tensor:
+    """Return a sparse tensor with the shape of `like`. The indices must be sorted and distinct."""
+    return torch.sparse_coo_tensor(
+        indices, values, like.shape, device=like.device, is_coalesced=True, check_invariants=False
+    )
+
+
+def _dense_gradient(parameter: Tensor) -> Tensor:
+    """Return a dense `.grad` itself. Else make one with the parameter's strides, which fused optimisers assume."""
+    gradient = parameter.grad
+    if gradient is None:
+        return torch.zeros_like(parameter)
+    if gradient.is_sparse and not parameter.is_contiguous():
+        return torch.empty_like(parameter).copy_(gradient.to_dense())
+    return gradient.to_dense()
 
 
 def needs_sparse(optimizer: Optimizer, parameter: Tensor) -> bool:
@@ -122,9 +211,12 @@ def needs_sparse(optimizer: Optimizer, parameter: Tensor) -> bool:
     return isinstance(state, dict) and any(isinstance(each, Tensor) and each.is_sparse for each in state.values())
 
 
-def _accepts_sparse(optimizer: Optimizer, group: dict[str, Any]) -> bool:
+def _accepts_sparse(optimizer: Optimizer, group: dict[str, Any], parameter: Tensor) -> bool:
     """Of torch's and hpcdl's optimisers only SGD and Adagrad take both layouts. Others are trusted to."""
-    if isinstance(optimizer, optim.SGD | optim.Adagrad):
-        return not (group.get("weight_decay") or group.get("fused"))
-    packages = {kind.__module__.partition(".")[0] for kind in type(optimizer).__mro__ if kind is not Optimizer}
+    member = optimizer.member_of.get(parameter) if isinstance(optimizer, JointOptimizer) else optimizer
+    if isinstance(member, optim.SGD | optim.Adagrad):
+        momentum = member.state.get(parameter, {}).get("momentum_buffer")
+        has_dense_momentum = momentum is not None and not momentum.is_sparse
+        return not (group.get("weight_decay") or group.get("fused") or has_dense_momentum)
+    packages = {kind.__module__.partition(".")[0] for kind in type(member).__mro__ if kind is not Optimizer}
     return not packages & {"torch", "hpcdl"}

@@ -68,7 +68,9 @@ class Status:
     late: int = False
     """Whether a gradient came after its bucket had started."""
     sparse: int = False
-    """Whether a gradient was sparse."""
+    """Whether a gradient in a bucket was sparse."""
+    dense_table: int = False
+    """Whether a gradient outside the buckets is dense."""
     buffers: int = 0
     """A checksum of the buffers' names, shapes and types; 0 if there are none."""
     written: int = ABSENT
