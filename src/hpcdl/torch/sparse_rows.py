@@ -27,10 +27,11 @@ def message_of(tensors: Sequence[Tensor]) -> Tensor:
     return torch.cat(parts)
 
 
-def sums_of(messages: Tensor, tensors: Sequence[Tensor], ranks: int, *, is_mean: bool) -> list[Tensor]:
-    """Return the coalesced sums or means over all ranks' messages, of which this rank's was made of `tensors`."""
-    terms = [*_unpacked(messages, [*tensors] * ranks, divisor=ranks if is_mean else None)]
-    return [_merged(terms[index :: len(tensors)]).to(each.dtype) for index, each in enumerate(tensors)]
+def sum_into(targets: Sequence[Tensor], messages: Tensor, ranks: int, *, is_mean: bool) -> None:
+    """Replace sparse tensors by the coalesced sums or means over all ranks' messages of such tensors."""
+    terms = [*_unpacked(messages, [*targets] * ranks, divisor=ranks if is_mean else None)]
+    for index, target in enumerate(targets):
+        _merge(terms[index :: len(targets)], target)
 
 
 def _unpacked(messages: Tensor, likes: Sequence[Tensor], divisor: int | None) -> Iterator[Tensor]:
@@ -56,8 +57,13 @@ def _unpacked(messages: Tensor, likes: Sequence[Tensor], divisor: int | None) ->
         )
 
 
-def _merged(terms: list[Tensor]) -> Tensor:
+def _merge(terms: list[Tensor], target: Tensor) -> None:
     """Add coalesced tensors by pairs, so that no row is copied more than log2(len(terms)) times."""
-    while len(terms) > 1:
+    while len(terms) > 2:
         terms = [sum(terms[index + 1 : index + 2], terms[index]) for index in range(0, len(terms), 2)]
-    return terms[0].coalesce()
+    if len(terms) == 2 and terms[0].dtype == target.dtype:
+        torch.add(terms[0], terms[1], out=target)
+    else:
+        target.copy_(sum(terms[1:], terms[0]))
+    if not target.is_coalesced():
+        target.copy_(target.coalesce())

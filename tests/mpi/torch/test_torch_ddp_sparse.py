@@ -14,8 +14,7 @@ from torch import Tensor, nn  # noqa: E402
 from training import SGD, assert_follows  # noqa: E402
 
 import hpcdl  # noqa: E402
-from hpcdl.compress import Compression  # noqa: E402
-from hpcdl.compress import make as make_method
+import hpcdl.compress  # noqa: E402
 from hpcdl.torch import LARS, DistributedDataParallel, DistributedOptimizer, ShardedOptimizer  # noqa: E402
 from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
 
@@ -173,7 +172,7 @@ def test_sharding_and_compression_follow_one_process(comm: MPI.Intracomm, way: s
     if way == "sharded":
         optimizer = ShardedOptimizer(optimizer, model, comm=comm)
     else:
-        compression = Compression(model, make_method("topk", density=1.0))
+        compression = hpcdl.compress.Compression(model, hpcdl.compress.make("topk", density=1.0))
     for step in range(2):
         optimizer.zero_grad(), plain.zero_grad()
         loss(model, step, comm.rank, 0).backward()

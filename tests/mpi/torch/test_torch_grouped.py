@@ -143,7 +143,8 @@ def test_starting_a_group_waits_for_nobody_and_errors_reach_all(comm: MPI.Intrac
 def test_memory_that_is_in_several_batches_is_summed_once(
     comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch, is_blocking: bool
 ) -> None:
-    monkeypatch.setattr("hpcdl.torch.objects.BATCH_BYTES", 64)
+    monkeypatch.setattr("hpcdl.torch.packing.BATCH_BYTES", 64)
+    monkeypatch.setattr("hpcdl.torch.packing.ALONE_BYTES", 96)
     random = Random(0)
     for _ in range(20):
         weight = torch.arange(24.0).reshape(4, 6) * (comm.rank + 1)
@@ -160,7 +161,7 @@ def test_memory_that_is_in_several_batches_is_summed_once(
 
 
 def test_views_without_a_common_element_are_not_copied(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcdl.torch.objects.BATCH_BYTES", 16)
+    monkeypatch.setattr("hpcdl.torch.packing.BATCH_BYTES", 16)
     monkeypatch.setattr(torch.Tensor, "clone", None)
     flat, matrix = torch.ones(12), torch.ones(4, 3)
     grouped_allreduce([*flat.chunk(3), *matrix.t()], comm)

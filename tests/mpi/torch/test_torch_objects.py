@@ -16,7 +16,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from torch import nn  # noqa: E402
 
-from hpcdl.torch import objects  # noqa: E402
+from hpcdl.torch import packing  # noqa: E402
 from hpcdl.torch.objects import (  # noqa: E402
     average_metrics,
     broadcast_optimizer_state,
@@ -98,7 +98,8 @@ def test_autograd_notices_that_parameters_were_overwritten(comm, in_inference_mo
 @pytest.mark.ranks(2)
 def test_parameters_of_any_length_travel_in_batches(comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     for limit in (1, 16, 1000):
-        monkeypatch.setattr(objects, "BATCH_BYTES", limit)
+        monkeypatch.setattr(packing, "BATCH_BYTES", limit)
+        monkeypatch.setattr(packing, "ALONE_BYTES", 20)
         kinds = (torch.float32, torch.int8)
         tensors = [torch.full((n,), n * (1 - comm.rank), dtype=kind) for n in (1, 5, 0, 3, 2) for kind in kinds]
         broadcast_parameters(tensors, comm)

@@ -11,7 +11,7 @@ from torch import Tensor
 import hpcdl
 from hpcdl.arrays.device import HOST
 from hpcdl.compress.wire import Wire
-from hpcdl.torch.objects import batches
+from hpcdl.torch.packing import batches, pack, unpack
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -85,10 +85,7 @@ class OuterOptimizer:
     def _allreduce_mean(self, tensors: Iterable[Tensor], algorithm: Any) -> None:
         """Replace the tensors by their mean over the ranks, with one all-reduce per batch of them."""
         for batch in batches(tensors):
-            flat = torch.cat([tensor.view(-1) for tensor in batch])
-            hpcdl.allreduce(flat, self.comm, op="mean", algorithm=algorithm)
-            for tensor, part in zip(batch, flat.split_with_sizes([tensor.numel() for tensor in batch]), strict=True):
-                tensor.view(-1).copy_(part)
+            unpack(hpcdl.allreduce(pack(batch), self.comm, op="mean", algorithm=algorithm), batch)
 
     def residual(self, name: str) -> Tensor | None:
         """Return the part of this rank's pseudo-gradients that compression has held back, if there is any."""

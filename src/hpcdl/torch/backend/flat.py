@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,9 +9,8 @@ import torch
 from torch import Tensor
 
 from hpcdl.arrays.device import HOST, device_of
-from hpcdl.arrays.torch import PLAIN_TENSORS, lent
+from hpcdl.arrays.torch import lent
 from hpcdl.errors import UnsupportedArrayError
-from hpcdl.runtime.arguments import mark_modified
 
 
 def put(tensor: Tensor, flat: Tensor) -> None:
@@ -22,26 +20,6 @@ def put(tensor: Tensor, flat: Tensor) -> None:
     else:  # the thread that drives this is in another mode
         with torch.inference_mode(tensor.is_inference()):
             put(tensor, flat)
-
-
-def is_plain(tensor: Tensor) -> bool:
-    """Return whether the tensor's elements are the `nbytes` of host memory from its `data_ptr()` on."""
-    is_dense = type(tensor) in PLAIN_TENSORS and tensor.layout is torch.strided and tensor.is_cpu
-    is_lazy = tensor.is_conj() or tensor.is_neg() or tensor.is_nested
-    return is_dense and not is_lazy and tensor.is_contiguous() and tensor.data_ptr() != 0
-
-
-def put_pieces(tensors: Sequence[Tensor], flat: Tensor) -> None:
-    """Give tensors their elements, which lie one after the other in a new vector of their type."""
-    if not (flat.is_cpu and all(map(is_plain, tensors))):
-        for tensor, piece in zip(tensors, torch.split(flat, [each.numel() for each in tensors]), strict=True):
-            put(tensor, piece)
-        return
-    address = flat.data_ptr()
-    for tensor in tensors:  # a tenth of the time that torch's views and copies take
-        ctypes.memmove(tensor.data_ptr(), address, tensor.nbytes)
-        address += tensor.nbytes
-        mark_modified(tensor)
 
 
 class Flat:

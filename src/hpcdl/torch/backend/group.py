@@ -154,7 +154,7 @@ class ProcessGroupHpcdl(GroupBase):
         return self._run("all_reduce", partial(start, bucket=True) if bucket else start, [tensor], options)
 
     def allreduce_coalesced(self, tensors: TensorList, opts: Any = None) -> GroupWork:
-        """All-reduce several tensors, in one call for each type and device."""
+        """All-reduce several tensors, the short ones together."""
         options = options_of(dist.AllreduceCoalescedOptions, opts, reduceOp=None)
         tensor_list = list(tensors)
         targets = destination(tensor_list, options)

@@ -15,10 +15,11 @@ from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.comm.receive import SHORT_BYTES
 from hpcdl.runtime.arguments import mark_modified
 from hpcdl.runtime.plan import Steps
-from hpcdl.torch.backend.flat import Flat, is_plain
+from hpcdl.torch.backend.flat import Flat
 from hpcdl.torch.backend.group_base import GroupBase
 from hpcdl.torch.backend.outputs import destination
 from hpcdl.torch.backend.steps import caught_up
+from hpcdl.torch.packing import is_plain
 
 POOLED_BYTES = SLAB_BYTES // 4
 """A message keeps its memory until the peer comes, and the collectives need the communicator's pool too. Longer

@@ -17,7 +17,7 @@ from hpcdl.torch.backend import dispatch
 from hpcdl.torch.backend.calls import op_of, scaled
 from hpcdl.torch.backend.gather_scatter import name_of
 from hpcdl.torch.backend.group_base import GroupBase
-from hpcdl.torch.sparse_rows import message_of, sums_of
+from hpcdl.torch.sparse_rows import message_of, sum_into
 
 
 def all_reduce(group: GroupBase, tensor: Tensor, op: Any, operation: Operation) -> Steps:
@@ -35,8 +35,7 @@ def all_reduce(group: GroupBase, tensor: Tensor, op: Any, operation: Operation) 
     call = f"all_reduce of sparse {name_of(tensor)}, {tensor.sparse_dim()} dimensions sparse"
     messages = yield from _gathered(group, operation, call, message)
     with torch.inference_mode(tensor.is_inference()), torch.no_grad():
-        (total,) = sums_of(messages, [local_tensor], group.channel.size, is_mean=name == "mean")
-        tensor.copy_(total)
+        sum_into([tensor], messages, group.channel.size, is_mean=name == "mean")
 
 
 def _gathered(group: GroupBase, operation: Operation, call: str, message: Tensor) -> Generator[Any, None, Tensor]:

@@ -20,7 +20,7 @@ import hpcdl
 from hpcdl.torch.ddp.buckets import Slot
 from hpcdl.torch.ddp.status import DENSE, NEW_GRADIENT, GlobalStatus, Status, sparse_dims
 from hpcdl.torch.optim.joint import JointOptimizer
-from hpcdl.torch.sparse_rows import message_of, sums_of
+from hpcdl.torch.sparse_rows import message_of, sum_into
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -87,10 +87,10 @@ class SparseGradients:
             else:
                 by_device.setdefault(table.device, []).append(table)
         for members in by_device.values():
-            local = [*map(self._local_rows, members)]
-            messages = hpcdl.allgatherv(message_of(local), comm)
-            for table, total in zip(members, sums_of(messages, local, comm.size, is_mean=op == "mean"), strict=True):
-                table.grad = total
+            gradients = [*map(self._local_rows, members)]
+            sum_into(gradients, hpcdl.allgatherv(message_of(gradients), comm), comm.size, is_mean=op == "mean")
+            for table, gradient in zip(members, gradients, strict=True):
+                table.grad = gradient
         return [each.grad for each in tables if each.grad is not None]
 
     def _local_rows(self, table: Tensor) -> Tensor:
