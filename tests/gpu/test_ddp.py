@@ -195,10 +195,11 @@ def test_device_ids_move_the_inputs(comm, gpu, stream):
 # ---- streams -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("scaled", [False, True])
-def test_a_bucket_waits_for_every_stream_that_fills_it(comm, gpu, stream, scaled):
+@pytest.mark.parametrize(("scaled", "views"), [(False, False), (True, False), (False, True)])
+def test_a_bucket_waits_for_every_stream_that_fills_it(comm, gpu, stream, scaled, views):
     net, scaler = TwoBranches(gpu), GradScaler(comm, init_scale=1.0, enabled=scaled)
-    model = DistributedDataParallel(net, comm, bucket_cap_mb=128 / 2**20, scaler=scaler)  # branch and main share one
+    options = {"scaler": scaler, "gradient_as_bucket_view": views}
+    model = DistributedDataParallel(net, comm, bucket_cap_mb=128 / 2**20, **options)  # branch and main share one
     reduced, optimizer = signal_first_bucket(model), torch.optim.SGD(net.parameters(), 0)
     net.stem.weight.register_hook(lambda _: None if step == 0 or reduced.wait(HANG_S) else pytest.fail("no overlap"))
     for step in range(3):

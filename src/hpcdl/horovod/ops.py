@@ -61,8 +61,9 @@ def _scattered(tensors: Tensors, op: str, comm: Any) -> Tensors:
 
 
 def with_gradients(optimizer: Any) -> list[Tensor | None]:
-    """Return the optimiser's parameters and their gradients."""
-    return [each for group in optimizer.param_groups for p in group["params"] for each in (p, p.grad)]
+    """Return the optimiser's parameters on GPUs and their gradients, whose streams a step must wait for."""
+    parameters = [each for group in optimizer.param_groups for each in group["params"] if not each.is_cpu]
+    return [each for parameter in parameters for each in (parameter, parameter.grad)]
 
 
 def with_zeros(signature: Any) -> None:

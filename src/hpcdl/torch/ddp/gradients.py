@@ -6,7 +6,8 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from operator import attrgetter
+from itertools import compress, repeat
+from operator import attrgetter, is_not, ne
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -17,7 +18,7 @@ from torch.utils.weak import TensorWeakRef
 
 from hpcdl.torch.ddp.buckets import Bucket, Slot, is_in_bucket
 from hpcdl.torch.ddp.sparse import SparseGradients
-from hpcdl.torch.private import LeafHook, layout_guard
+from hpcdl.torch.private import LeafHook, layout_guard, storage_address
 
 SMALL_BYTES = 1 << 16
 """Up to this size the calls that copy a gradient take longer than the copy."""
@@ -62,13 +63,13 @@ class Gradients:
             first += len(bucket.slots)
         self._aliases = [view.detach() for view in self._all.views]
         """These become `.grad`. Making them in every step would take longer than the copy."""
-        # For a view, a large gradient should free its memory at once, and one on a GPU is copied on its own stream.
+        # For a view, a large gradient should free its memory at once.
         self._unclassified = {
-            index
-            for index, view in enumerate(self._all.views)
-            if not as_views or (view.is_cpu and view.nbytes <= SMALL_BYTES)
+            index for index, view in enumerate(self._all.views) if not as_views or view.nbytes <= SMALL_BYTES
         }
         self._deferrable: set[int] = set()
+        self._accumulating: set[int] = set()
+        """The deferrable ones whose `.grad` was there before this pass, so that autograd gives them no new memory."""
         self._first_owners: WeakKeyDictionary[torch.UntypedStorage, int] = WeakKeyDictionary()
         self._owners: dict[int, int] = {}
         """The gradients that wait to be copied, by the address of their storage."""
@@ -87,16 +88,25 @@ class Gradients:
     def begin_pass(self) -> None:
         """Note the gradients that are there before a backward pass: those outside the buckets are the program's."""
         self.previous = dict(enumerate(map(_gradient_of, self._parameters)))
+        self._accumulating = self._deferrable.intersection(compress(self.previous, _exist(self.previous.values())))
         self._owners = {}
 
-    def can_wait(self, index: int, gradient: Tensor | None) -> bool:
+    def end_pass(self) -> None:
+        """Forget what `begin_pass` has noted."""
+        self.previous = {}
+        self._accumulating = set()
+
+    def can_wait(self, index: int, parameter: Tensor) -> bool:
         """Return whether a new gradient can wait for `copy_in`, which copies a whole bucket in one call.
 
         Autograd may give two gradients the same memory. These cannot wait, or a write to one would alter both.
         """
+        if index in self._accumulating:
+            return True
+        gradient = parameter.grad
         if index not in self._deferrable or gradient is None or gradient.is_sparse:
             return False
-        return self._owners.setdefault(gradient.untyped_storage().data_ptr(), index) == index
+        return self._owners.setdefault(storage_address(gradient), index) == index
 
     def store(self, index: int, *, will_reduce: bool) -> None:
         """Give a gradient memory that no other has: its slot, or without views a tensor of its own.
@@ -106,16 +116,20 @@ class Gradients:
         slot = self._slots[index]
         gradient = slot.parameter.grad
         in_bucket = index in self._all.indices
-        if gradient is None or (gradient.is_sparse and not (will_reduce and in_bucket)):
+        if gradient is None:
             return
-        if gradient.is_sparse:
+        is_sparse = gradient.is_sparse
+        if is_sparse:
+            if not (will_reduce and in_bucket):
+                return
             self._sparse.make_dense(slot.parameter)
         elif index in self._unclassified:
             self._classify(index, gradient)
+        is_new = gradient is not self.previous.get(index)
         if self.as_views and in_bucket:
-            if not (slot.holds_gradient() or self.is_supplied(index)):
+            if is_new or not (slot.holds_gradient() or self.is_supplied(index)):
                 slot.store_gradient()
-        elif not gradient.is_sparse and gradient is not self.previous.get(index):
+        elif is_new and not is_sparse:
             slot.parameter.grad = gradient.clone()
 
     def _classify(self, index: int, first_gradient: Tensor) -> None:
@@ -128,6 +142,10 @@ class Gradients:
         else:
             self._deferrable.discard(owner)
 
+    def are_complete(self) -> bool:
+        """Return whether every parameter has a gradient."""
+        return all(_exist(map(_gradient_of, self._parameters)))
+
     def is_supplied(self, index: int) -> bool:
         """Return whether this `.grad` was there before the pass, outside all buckets, and can take the result."""
         parameter = self._slots[index].parameter
@@ -136,6 +154,7 @@ class Gradients:
 
     def forget_if_new(self, index: int) -> None:
         """Undo `begin_pass` for a gradient that autograd had already made, unless it seems to be the program's."""
+        self._accumulating.discard(index)
         stays_anyway = not self.as_views and index in self._deferrable
         if stays_anyway or index not in self.previous or self.is_remembered(index):
             return
@@ -149,10 +168,23 @@ class Gradients:
         bucket.restore_storage(copy=True)  # in case torch has moved the bucket to shared memory
         members = self._by_bucket[bucket.index]
         gradients = [*map(_gradient_of, members.parameters)]
-        if not self.as_views and members.are_like_views(*gradients):
+        if not members.are_like_views(*gradients):
+            outside = self._outside_each(members, gradients, will_reduce=will_reduce)
+        elif self.as_views:
+            are_outside = map(ne, _addresses(gradients), _addresses(members.views))
+            outside = dict(compress(zip(members.indices, gradients, strict=True), are_outside))
+        else:
             torch._foreach_copy_(members.views, gradients)
             return
-        dtype = bucket.flat.dtype
+        if outside:
+            torch._foreach_copy_([self._all.views[index] for index in outside], [*outside.values()])
+            if self.as_views:
+                self._make_views(bucket, outside)
+
+    def _outside_each(
+        self, members: _Members, gradients: Sequence[Tensor | None], *, will_reduce: bool
+    ) -> dict[int, Tensor]:
+        """Return the gradients that are to be copied into their slots, and deal with missing and unusual ones."""
         outside = {}
         for index, gradient, view in zip(members.indices, gradients, members.views, strict=True):
             if gradient is None or gradient.is_sparse:
@@ -160,25 +192,25 @@ class Gradients:
                     continue
                 if gradient is not None:
                     gradient = self._sparse.make_dense(self._slots[index].parameter)
-            if gradient is None or gradient.requires_grad or gradient.dtype is not dtype:
+            if gradient is None or gradient.requires_grad or gradient.dtype is not view.dtype:
                 self._slots[index].store_gradient()  # writes zeros, or raises
             elif gradient.data_ptr() != view.data_ptr():
                 outside[index] = gradient
-        if outside:
-            torch._foreach_copy_([self._all.views[index] for index in outside], [*outside.values()])
-        if self.as_views:
-            self._make_views(outside)
+        return outside
 
-    def _make_views(self, gradients: dict[int, Tensor]) -> None:
+    def _make_views(self, bucket: Bucket, gradients: dict[int, Tensor]) -> None:
         """Replace these gradients, which have been copied, by views of their slots, unless they are the program's."""
-        _, parameters, views, _ = self._all
+        indices, _, views, are_like_views = self._by_bucket[bucket.index]
+        aliases = self._aliases[indices.start : indices.stop]
+        if not (are_like_views(*aliases) and _addresses(aliases) == _addresses(views)):  # the program has altered one
+            self._aliases[indices.start : indices.stop] = [view.detach() for view in views]
+        if not bucket.device.is_host:  # autograd may have allocated them on another stream than that of the copy
+            stream = bucket.device.current_stream()
+            for gradient in gradients.values():
+                gradient.record_stream(stream)
         for index, gradient in gradients.items():
-            if gradient is self.previous.get(index) and self.is_supplied(index):
-                continue
-            alias = self._aliases[index]
-            if alias.requires_grad or not alias.is_set_to(views[index]):  # the program has altered an earlier `.grad`
-                alias = self._aliases[index] = views[index].detach()
-            parameters[index].grad = alias
+            if gradient is not self.previous.get(index) or not self.is_supplied(index):
+                self._parameters[index].grad = self._aliases[index]
 
     def snapshot(self, bucket: Bucket) -> None:
         """Copy those gradients into the bucket that fit it as they are, and change no `.grad`."""
@@ -200,8 +232,8 @@ class Gradients:
         _, parameters, views, are_like_views = self._all
         gradients = [*map(_gradient_of, parameters)]
         if gradients and are_like_views(*gradients):
-            addresses = [*map(Tensor.data_ptr, gradients)]
-            if self.as_views and addresses == [*map(Tensor.data_ptr, views)]:
+            addresses = _addresses(gradients)
+            if self.as_views and addresses == _addresses(views):
                 return
             if not self.as_views and len(set(addresses)) == len(addresses):
                 torch._foreach_copy_(gradients, views)
@@ -253,7 +285,7 @@ class Gradients:
     def remember_all(self) -> None:
         """Note all gradients that are not views of their slots."""
         for index, slot in enumerate(self._slots):
-            if not (slot.parameter.grad is None or self.is_remembered(index) or slot.holds_gradient()):
+            if not (self.is_remembered(index) or slot.parameter.grad is None or slot.holds_gradient()):
                 self.remember(index)
 
     def is_remembered(self, index: int) -> bool:
@@ -278,6 +310,14 @@ class Gradients:
         finally:
             for parameter, gradient in kept:
                 parameter.grad = gradient
+
+
+def _exist(gradients: Iterable[Tensor | None]) -> Iterator[bool]:
+    return map(is_not, gradients, repeat(None))
+
+
+def _addresses(tensors: Iterable[Tensor]) -> list[int]:
+    return [*map(Tensor.data_ptr, tensors)]
 
 
 def _can_hold(gradient: Tensor | None, like: Tensor) -> bool:

@@ -130,8 +130,10 @@ class StepReducer(Reducer):
         """Keep a new gradient, count the backward pass, and send a copy of the bucket if it is full."""
         slot = self.slots[index]
         parameter = slot.parameter
-        gradient = slot.parameter.grad
-        if gradient is None or (self.changes and not self.changes.is_covered(parameter)):
+        gradient = parameter.grad
+        if gradient is None:
+            return
+        if self.gradients.as_views and self.changes and not self.changes.is_covered(parameter):
             return  # a converted parameter gets its new place in the step
         if gradient.requires_grad:
             slot.store_gradient()  # raises
@@ -140,7 +142,7 @@ class StepReducer(Reducer):
             self._summed.discard(id(parameter))
         if self.skips:
             self.skips.on_gradient(id(parameter), is_added=self._is_added[index])
-        self._keep(index, gradient)
+        self._keep(index, parameter)
         if self.passes:
             self._arrivals[id(parameter)] += 1
             if self._arrivals[id(parameter)] > self.passes:
@@ -151,19 +153,19 @@ class StepReducer(Reducer):
         if self._early_reduction and self.hook is self.allreduce and index < self._first_table:
             self._early_reduction.on_gradient(index)
 
-    def _keep(self, index: int, gradient: Tensor) -> None:
+    def _keep(self, index: int, parameter: Tensor) -> None:
         """Give a new gradient memory of its own, and note its tensor if passes are counted."""
         gradients = self.gradients
-        if gradients.as_views or not gradients.can_wait(index, gradient):
+        if gradients.as_views or not gradients.can_wait(index, parameter):
             gradients.store(index, will_reduce=False)
         gradients.previous.pop(index, None)
         counts_passes = self.passes or self.sums_once or self.skips
-        if counts_passes and not self._is_added[index] and not self.slots[index].holds_gradient():
+        if counts_passes and not self._is_added[index]:
             gradients.remember(index)
 
     def reduce_buckets(self, status: Status) -> GlobalStatus:
         """Also compare how many steps the ranks have skipped."""
-        if self.skips and any(self._usage_codes()):
+        if self.skips and any(each.grad is not None for _, each in self.reduced_parameters):
             self.skips.report(status)
         global_status = super().reduce_buckets(status)
         if self.skips:

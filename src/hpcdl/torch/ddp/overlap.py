@@ -16,6 +16,7 @@ from hpcdl.errors import HpcdlError
 from hpcdl.logs import warn
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.hooks import AllReduce, Hook
+from hpcdl.torch.private import current_stream_id
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -37,17 +38,20 @@ class SequentialHooks:
 
         self._jobs = Jobs(FIRST_NAP_S if eager else LAST_NAP_S)
         self._futures: list[Future[Any]] = []
-        self._writers: dict[Bucket, set[Stream]] = {}
+        self._writers: dict[Bucket, dict[object, Stream]] = {}
         self._handoffs: list[Handoff] = []
         self._has_failed = False
 
     def note_stream(self, bucket: Bucket) -> None:
         """Note that the current stream writes to the bucket. Autograd gives each gradient the stream of its forward."""
-        self._writers.setdefault(bucket, set()).add(bucket.device.current_stream())
+        writers = self._writers.setdefault(bucket, {})
+        stream_id = current_stream_id(bucket.device.index)
+        if stream_id not in writers:
+            writers[stream_id] = bucket.device.current_stream()
 
     def wait_for_writers(self, bucket: Bucket) -> None:
         """Make the current stream wait for all streams that have written to the bucket."""
-        for stream in self._writers.pop(bucket, ()):
+        for stream in self._writers.pop(bucket, {}).values():
             bucket.device.order(stream, bucket.device.current_stream())
 
     def reduce(self, hook: Hook, bucket: Bucket) -> None:
