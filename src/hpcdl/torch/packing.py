@@ -50,17 +50,19 @@ def messages(tensors: Iterable[Tensor]) -> list[list[Tensor]]:
 
 def batches(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
     """Yield tensors of one type and device that have at most BATCH_BYTES together, or one alone."""
-    pending: dict[object, list[Tensor]] = {}
-    nbytes: dict[object, int] = {}
+    pending: dict[object, tuple[list[Tensor], int]] = {}
     for tensor in tensors:
         kind = tensor.dtype, tensor.device
-        batch = pending.setdefault(kind, [])
-        if batch and nbytes[kind] + tensor.nbytes > BATCH_BYTES:
+        nbytes = tensor.nbytes
+        batch, batch_bytes = pending.get(kind) or ([], 0)
+        if batch and batch_bytes + nbytes > BATCH_BYTES:
             yield batch
-            batch = pending[kind] = []
-        nbytes[kind] = tensor.nbytes + (nbytes[kind] if batch else 0)
+            batch = []
+            batch_bytes = 0
         batch.append(tensor)
-    yield from pending.values()
+        pending[kind] = batch, batch_bytes + nbytes
+    for batch, _ in pending.values():
+        yield batch
 
 
 def is_plain(tensor: Tensor) -> bool:
@@ -93,9 +95,11 @@ def unpack(vector: Tensor, tensors: Sequence[Tensor]) -> None:
         return
     address = vector.data_ptr()
     for tensor in tensors:  # a tenth of the time that torch's views and copies take
-        if tensor.data_ptr() != address:
-            ctypes.memmove(tensor.data_ptr(), address, tensor.nbytes)
-        address += tensor.nbytes
+        target = tensor.data_ptr()
+        nbytes = tensor.nbytes
+        if target != address:
+            ctypes.memmove(target, address, nbytes)
+        address += nbytes
     increment_version(tensors)
 
 

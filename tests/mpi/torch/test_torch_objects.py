@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,10 @@ from torch import nn  # noqa: E402
 
 from hpcdl.torch import packing  # noqa: E402
 from hpcdl.torch.objects import (  # noqa: E402
+    SHORT_BYTES,
+    allgather_object,
     average_metrics,
+    broadcast_object,
     broadcast_optimizer_state,
     broadcast_parameters,
     check_consistent,
@@ -39,6 +43,39 @@ def alike(comm: MPI.Intracomm, value: Any) -> Any:
     """The value, which all ranks have."""
     assert len(set(comm.allgather(str(value)))) == 1
     return value
+
+
+# ---- objects -------------------------------------------------------------------------------------------------------
+
+
+class Fragile:
+    def __reduce__(self):
+        return int, ("not a number",)
+
+
+@pytest.mark.ranks(1, 3)
+def test_objects_of_any_length_arrive_as_by_mpi4py(comm: MPI.Intracomm) -> None:
+    for length in 0, 5, SHORT_BYTES - 30, SHORT_BYTES:
+        for make in str, list, lambda text: np.frombuffer(bytearray(text.encode()), np.uint8):
+            mine = make(str(comm.rank) * (length + comm.rank))
+            root = length % comm.size
+            np.testing.assert_equal(broadcast_object(mine, comm, root=root), comm.bcast(mine, root))
+            np.testing.assert_equal(allgather_object(mine, comm), comm.allgather(mine))
+    assert (
+        broadcast_object(np.zeros(2), comm).flags.writeable and allgather_object(np.zeros(2), comm)[0].flags.writeable
+    )
+
+
+def test_one_ranks_mistake_with_an_object_is_raised_by_all(comm: MPI.Intracomm) -> None:
+    is_last = comm.rank == 2
+    for call in allgather_object, partial(broadcast_object, root=2):
+        assert "cannot be pickled" in refusal(comm, TypeError, call, (lambda: 0) if is_last else 1)
+        assert "cannot be rebuilt" in refusal(comm, TypeError, call, Fragile() if is_last else 1)
+    assert "same root: rank 2 has 1" in refusal(comm, MismatchError, broadcast_object, 1, root=int(is_last))
+    assert "root 3 is not a rank" in refusal(comm, ValueError, broadcast_object, 1, root=3)
+    assert "same collective" in refusal(comm, MismatchError, allgather_object if is_last else broadcast_object, 1)
+    assert "got -1.0 (on rank 2" in refusal(comm, ValueError, average_metrics, {"a": 1}, weights=-1 if is_last else 1)
+    assert allgather_object(comm.rank, comm) == [0, 1, 2]
 
 
 # ---- parameters ----------------------------------------------------------------------------------------------------
@@ -104,6 +141,19 @@ def test_parameters_of_any_length_travel_in_batches(comm: MPI.Intracomm, monkeyp
         tensors = [torch.full((n,), n * (1 - comm.rank), dtype=kind) for n in (1, 5, 0, 3, 2) for kind in kinds]
         broadcast_parameters(tensors, comm)
         assert all((tensor == len(tensor)).all() for tensor in tensors)
+
+
+@pytest.mark.ranks(2)
+def test_a_long_tensor_travels_where_it_lies_also_if_a_peer_has_another_layout(comm, monkeypatch):
+    monkeypatch.setattr(packing, "ALONE_BYTES", 24)
+    values = torch.arange(6.0).reshape(2, 3)
+    for root in range(2):
+        long = values.t().contiguous().t() if comm.rank else values.clone()
+        with monkeypatch.context() as patch:
+            if not comm.rank:
+                patch.setattr(torch, "cat", None)
+            broadcast_parameters([long.mul_(comm.rank == root), torch.ones(1)], comm, root=root)
+        assert long.equal(values)
 
 
 def test_parameters_that_differ_between_ranks_are_refused_by_all(comm: MPI.Intracomm) -> None:
