@@ -199,6 +199,14 @@ def test_a_sparse_gradient_of_a_plain_parameter_on_one_rank_is_sparse_on_all(com
     assert ddp.module[0].grad.indices().tolist() == [[2]]
 
 
+def test_adam_may_begin_with_a_local_step(comm: MPI.Intracomm) -> None:
+    model = table()
+    optimizer = DistributedOptimizer(torch.optim.Adam(model.parameters()), comm=comm)
+    with optimizer.skip_synchronize():
+        optimizer.step(loss(model, 0, 0, 0).backward())
+    assert (model.weight != table().weight).all(1).nonzero().flatten().tolist() == [0, 4]
+
+
 def test_a_sparse_momentum_from_a_checkpoint_gets_sparse_gradients(comm: MPI.Intracomm) -> None:
     model, alone = table(), table()
     optimizers = [SGD(each.parameters()) for each in (model, alone)]

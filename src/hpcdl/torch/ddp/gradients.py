@@ -120,6 +120,7 @@ class Gradients:
             return
         is_sparse = gradient.is_sparse
         if is_sparse:
+            self._sparse.add(slot.parameter, gradient.sparse_dim())
             if not (will_reduce and in_bucket):
                 return
             self._sparse.make_dense(slot.parameter)

@@ -158,9 +158,10 @@ class StepReducer(Reducer):
         gradients = self.gradients
         if gradients.as_views or not gradients.can_wait(index, parameter):
             gradients.store(index, will_reduce=False)
-        gradients.previous.pop(index, None)
+        previous = gradients.previous.pop(index, None)
         counts_passes = self.passes or self.sums_once or self.skips
-        if counts_passes and not self._is_added[index]:
+        # Autograd adds a dense gradient to a sparse one in a new tensor.
+        if counts_passes and not (self._is_added[index] and parameter.grad is previous):
             gradients.remember(index)
 
     def reduce_buckets(self, status: Status) -> GlobalStatus:

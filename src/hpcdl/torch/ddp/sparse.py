@@ -53,15 +53,15 @@ class SparseGradients:
             return
         owners = Counter(each for _, each in module.named_parameters(remove_duplicate=False))
         for weight in weights:
-            self._add(weight, dims=1)
+            self.add(weight, dims=1)
             if self.by_rows and owners[weight] == 1:
                 self.tables.add(weight)
 
-    def _add(self, parameter: Tensor, dims: int) -> None:
-        """Register a parameter whose gradients have `dims` sparse dimensions."""
+    def add(self, parameter: Tensor, dims: int) -> None:
+        """Register a parameter whose gradients have `dims` sparse dimensions, unless it is known."""
         if not self.dimensions:
             self.on_first(self)
-        self.dimensions[parameter] = dims
+        self.dimensions.setdefault(parameter, dims)
 
     # ---- tables --------------------------------------------------------------------------------------------------
 
@@ -138,7 +138,8 @@ class SparseGradients:
                 touched[tuple(local_indices[parameter])] = 1
             message[-1] = local_usage[index] % NEW_GRADIENT == DENSE
             hpcdl.allreduce(message, comm, op="max")
-            self._add(parameter, dims)
+            self.add(parameter, dims)
+            self.dimensions[parameter] = dims  # the same on all ranks
             self._touched[parameter] = touched.bool()
             if self.by_rows and not message[-1]:
                 always_sparse.append(parameter)
