@@ -107,7 +107,8 @@ def _unpack_by_torch(vector: Tensor, tensors: Sequence[Tensor]) -> None:
     """Write the ordinary tensors by one call, which on a GPU is a launch for dozens of them."""
     targets = []
     sources = []
-    for tensor, piece in zip(tensors, vector.detach().split([each.numel() for each in tensors]), strict=True):
+    pieces = torch.split(vector.detach(), [each.numel() for each in tensors])
+    for tensor, piece in zip(tensors, pieces, strict=True):
         is_lazy = tensor.is_conj() or tensor.is_neg()
         if type(tensor) in (Tensor, nn.Parameter) and not (is_lazy or tensor.is_inference()):
             targets.append(tensor)

@@ -51,7 +51,7 @@ class SparseGradients:
         weights = [each.weight for each in layers if each.sparse and each.weight.is_leaf]
         if not weights:
             return
-        owners = Counter(each for _, each in module.named_parameters(remove_duplicate=False))
+        owners = Counter[Tensor](each for _, each in module.named_parameters(remove_duplicate=False))
         for weight in weights:
             self.add(weight, dims=1)
             if self.by_rows and owners[weight] == 1:
