@@ -7,7 +7,7 @@ from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from oracle import Case, assert_same_model, generate, plain_loop  # noqa: E402
+from oracle import CHANGING, Case, assert_same_model, generate, plain_loop  # noqa: E402
 
 from hpcdl.train.config import SameResultConfig, SyncConfig, TrainConfig  # noqa: E402
 from hpcdl.train.config.recipe import Recipe  # noqa: E402
@@ -68,6 +68,16 @@ def test_a_sparse_embedding_is_clipped_and_updated_as_a_dense_one(comm, folder, 
     fields = vars(generate(0, tied=way == "tied", frozen=False, clip_norm=0.3, batch_size=5, micro_batch=2))
     mode = SyncConfig(shard="optimizer") if way == "sharded" else SyncConfig()
     assert_same_model(resumed(Sparse(**fields), comm, mode, folder, 2).model, plain_loop(Dense(**fields)).model)
+
+
+@pytest.mark.parametrize("container", CHANGING)
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but=["wrapped-np2", "growing loader-np2"])
+def test_data_that_changes_between_epochs_gives_the_plain_loop_also_after_a_resume(comm, folder, container):
+    case = generate(CHANGING.index(container), container=container, batch_size=5, micro_batch=None)
+    expected = plain_loop(case)
+    result = resumed(case, comm, SyncConfig(), folder, expected.steps - 2)
+    assert_same_model(result.model, expected.model, case=case)
 
 
 @pytest.mark.parametrize(
