@@ -114,7 +114,7 @@ class Channel(watch.ChannelCounts):
         self._extra_comms: dict[str, MPI.Intracomm] = {}
         self.cache: OrderedDict[tuple[Any, ...], Any] = OrderedDict()
         """Compiled plans by signature, the oldest first."""
-        self.cached_lines = 0
+        self.cached_bytes = 0
         self.route: Any = ...
         """How the calls with counts travel, once the first has asked."""
         self.balances: dict[int, Any] = {}
@@ -385,7 +385,7 @@ class Channel(watch.ChannelCounts):
 
     def clear_plan_cache(self) -> None:
         """Free the cached plans with their requests, and the spare scratch."""
-        plans, self.cache, self.cached_lines = self.cache, OrderedDict(), 0
+        plans, self.cache, self.cached_bytes = self.cache, OrderedDict(), 0
         if not MPI.Is_finalized():
             for plan in list(plans.values()):
                 plan.free()

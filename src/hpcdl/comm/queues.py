@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Generator, Sequence
+from mmap import PAGESIZE
 from typing import NamedTuple
 
 from mpi4py import MPI
@@ -29,7 +30,7 @@ class Slots:
     def reserve(self, nbytes: int) -> str:
         """Give the first `nbytes` of each slot their pages. Return why that failed, or "". It needs no other rank."""
         reserved = self._reserved
-        requested_bytes = min(nbytes, self._slot_bytes)
+        requested_bytes = min(-(-nbytes // PAGESIZE) * PAGESIZE, self._slot_bytes)
         if requested_bytes > reserved:
             try:
                 self._memory.reserve([(start + reserved, requested_bytes - reserved) for start in self._starts])

@@ -162,6 +162,10 @@ typedef struct {
     bool persistent, busy, closed;
 } Program;
 
+/* Beyond this many in a process, only persistent programs keep more requests: MPICH 4 has 2**18 in all. */
+enum { MOST_KEPT_REQUESTS = 1 << 15 };
+extern Py_ssize_t kept_requests;
+
 extern PyTypeObject ProgramType;
 int free_request(Kept *);
 int free_requests(Program *);

@@ -27,13 +27,14 @@ class NodeRoutine(NamedTuple):
 
     def written_bytes(self) -> int:
         """Return how far into a slot it writes. A `direct` routine writes only addresses, at the start."""
-        all_moves = (each for each in self.instructions if isinstance(each, Move))
-        moves = (move for move in all_moves if move.length and move.target[0] < 0)
         itemsize = stored_as(self.dtype).itemsize
-        return max(
-            (move.target[1] + min(move.length, self.chunk) * (4 if move.target[2] else itemsize) for move in moves),
-            default=0,
-        )
+        end = 0
+        for move in self.instructions:
+            if isinstance(move, Move) and move.length:
+                buffer, offset, wide = move.target
+                if buffer < 0:
+                    end = max(end, offset + min(move.length, self.chunk) * (4 if wide else itemsize))
+        return end
 
     def load(self) -> Routine:
         """Return the routine as the kernel holds it."""

@@ -65,7 +65,8 @@ class Program:
     """Lines that send `sent_bytes` of data. The first `checks` messages have CHECK_TAG, the others the call's tag.
 
     A `persistent` program always runs on the same buffers, by persistent requests. The C kernel also keeps a request
-    for any message that has had the same address and tag twice in a row. They belong to one port.
+    for any message that has had the same address and tag twice in a row, up to 2**15 in a process. They belong to one
+    port.
     """
 
     def __init__(self, lines: Sequence[EncodedLine], sent_bytes: int, checks: int, persistent: bool, /) -> None:

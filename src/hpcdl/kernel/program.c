@@ -3,6 +3,8 @@
 
 enum { KEPT_MESSAGES = 64 }; /* as in port_twin.py */
 
+Py_ssize_t kept_requests;
+
 static int invalid(PyObject *line) {
     PyErr_Format(PyExc_ValueError, "not a line: %R", line);
     return -1;
@@ -89,6 +91,7 @@ static PyObject *program_new(PyTypeObject *type, PyObject *args, PyObject *Py_UN
 static PyObject *take_request(Kept *kept) {
     PyObject *request = kept->request;
     kept->request = NULL;
+    kept_requests -= request != NULL;
     Py_CLEAR(kept->start);
     Py_CLEAR(kept->test);
     return request;

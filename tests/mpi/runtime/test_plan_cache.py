@@ -60,7 +60,8 @@ def test_a_tensors_memory_lives_while_its_call_is_in_flight(comm):
 
 
 @pytest.mark.thorough
-def test_memory_stays_flat_over_ever_new_lengths(comm):
+def test_memory_stays_flat_over_ever_new_lengths(comm, monkeypatch):
+    monkeypatch.setattr(compiled, "CACHED_BYTES", 1 << 20)
     x, sizes = np.ones(4000, bool), []
     tracemalloc.start()
     for n in range(len(x)):
@@ -68,15 +69,35 @@ def test_memory_stays_flat_over_ever_new_lengths(comm):
         if n in (2000, 3999):
             sizes.append(tracemalloc.get_traced_memory()[0])
     tracemalloc.stop()
-    assert len(channel(comm).cache) == compiled.CACHED_PLANS and sizes[1] - sizes[0] < 100_000
+    assert sizes[1] - sizes[0] < 100_000
+
+
+def compilations(comm, lengths, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(compiled, "Compiled", counted := Mock(wraps=compiled.Compiled))
+        for n in lengths:
+            assert (hpcdl.allreduce(np.ones(n), comm) == 2).all()
+    return counted.call_count
+
+
+def test_a_loop_over_many_lengths_compiles_each_once(comm, monkeypatch):
+    assert compilations(comm, 2 * [*range(600)], monkeypatch) == 600
+
+
+def test_a_full_cache_serves_most_of_a_longer_loop_and_admits_a_new_one(comm, monkeypatch):
+    monkeypatch.setattr(compiled, "CACHED_BYTES", 40 * compiled.PLAN_BYTES)
+    compilations(comm, range(50), monkeypatch)
+    assert compilations(comm, 3 * [*range(50)], monkeypatch) < 50
+    compilations(comm, 20 * [100, 101, 102], monkeypatch)
+    assert compilations(comm, [100, 101, 102], monkeypatch) == 0
 
 
 def test_long_scripts_and_spare_scratch_are_bounded(comm, monkeypatch):
-    monkeypatch.setattr(compiled, "CACHED_LINES", 50)
+    monkeypatch.setattr(compiled, "CACHED_BYTES", 20_000)
     own = channel(comm)
     for work in [hpcdl.iallreduce(np.ones(n), comm, algorithm="ring") for n in (9000, *range(100, 120))]:
         assert (work.result() == 2).all()
-    assert 0 < sum(each.lines for each in own.cache.values()) <= 50
+    assert 0 < sum(each.cached_bytes for each in own.cache.values()) <= 20_000
     assert 0 < len(own.spare) <= SPARE_BUFFERS
     own.spare.clear()
     hpcdl.allreduce(np.ones(SPARE_BYTES + 1, "u1"), comm, algorithm="doubling")
