@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpcdl import settings
 
-_INTERFACE = 3
+_INTERFACE = 4
 """As in module.c. Both are raised when a change would make an earlier build of the C kernel fail."""
 
 

@@ -219,6 +219,7 @@ typedef struct {
     Port *port;
     PyObject *plan, *work, *about, *code, *buffers;
     PyObject *mark, *marked; /* what to call on which array once that is written; NULL for nothing */
+    PyObject *answer;        /* what to return if it ends at once; NULL for True */
     Cargo *cargo;
     PyObject *operation; /* the caller's entry in the flight recorder; NULL to make one */
     long long patience_ns, tag, number, run; /* the last two are a persistent plan's */

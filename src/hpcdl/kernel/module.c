@@ -3,7 +3,7 @@
 
 #include "coding.h"
 
-enum { INTERFACE = 3 }; /* as in __init__.py */
+enum { INTERFACE = 4 }; /* as in __init__.py */
 
 static int bounds(PyObject *buffer, uintptr_t *low, uintptr_t *high) {
     Py_buffer view;

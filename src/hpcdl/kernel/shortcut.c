@@ -114,7 +114,7 @@ static bool is_within(uintptr_t address, PyObject *ranges) {
 
 enum { PORT, CACHE, COLLECTIVE, X, OP, ALGORITHM, OUT, ROOT, PATIENCE, COUNTS, ARGUMENTS }; /* the last is optional */
 enum { WORK, ABOUT, CODE, FORM_FIELDS };
-enum { WRITES, UNLESS, UNTIL, BLOCKING, STARTED = BLOCKING + FORM_FIELDS, FIELDS = STARTED + FORM_FIELDS }; /* of Compiled.shortcut */
+enum { WRITES, ANSWER, UNLESS, UNTIL, BLOCKING, STARTED = BLOCKING + FORM_FIELDS, FIELDS = STARTED + FORM_FIELDS }; /* of Compiled.shortcut */
 
 /* The buffers of a call. A program's scratch is the port's last spare one; if that is too short, Python gets another. */
 PyObject *buffers_for(Port *port, PyObject *work, PyObject *x, PyObject *out) {
@@ -162,9 +162,10 @@ static PyObject *start(const Call *call, PyObject **owned, bool *begun) {
     entry.met_ns = call->run ? 0 : outcome.met_ns;
     entry.ended_ns = ended ? now_ns() : 0;
     locate(&entry, (PyFrameObject *)caller);
-    if (ended && !is_traced) return remember(entry), Py_NewRef(Py_True);
+    PyObject *answer = call->answer ? call->answer : Py_True;
+    if (ended && !is_traced) return remember(entry), Py_NewRef(answer);
     OWN(operation, keep_operation(entry));
-    return ended ? Py_NewRef(Py_True) : PyTuple_Pack(4, call->plan, call->buffers, operation, started);
+    return ended ? Py_NewRef(answer) : PyTuple_Pack(4, call->plan, call->buffers, operation, started);
 }
 
 enum { OPERATION_ABOUT, OPERATION_NUMBER, OPERATION_CHECKED = 7 }; /* as in diagnostics/record.py */
@@ -311,7 +312,7 @@ static PyObject *start_cached(PyObject *operation, PyObject *const *args, Seen *
     OWN(buffers, buffers_for((Port *)args[PORT], form[WORK], x->buffer, target->buffer));
     Call call = {(Port *)args[PORT], PyTuple_GET_ITEM(objects, 0), form[WORK], form[ABOUT], form[CODE], buffers,
                  .mark = fields[WRITES] == Py_True ? target->mark : NULL, .marked = args[in_place ? X : OUT],
-                 .operation = operation, .patience_ns = patience_ns, .tag = patience_ns ? 0 : BY_NUMBER};
+                 .answer = fields[ANSWER], .operation = operation, .patience_ns = patience_ns, .tag = patience_ns ? 0 : BY_NUMBER};
     return operation ? start_step(&call, owned, begun) : start(&call, owned, begun);
 }
 

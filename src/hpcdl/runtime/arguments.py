@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from math import prod
 from operator import index
 from typing import Any, TypeAlias
@@ -36,8 +36,10 @@ Bound: TypeAlias = "tuple[Compiled, tuple[Any, ...], int, Any, Arrays | None]"
 """A call bound to its arrays: (plan, host buffers of x and out, code of their kind of memory, result, `Arrays`). The
 last wraps non-contiguous and GPU arrays, and then provides the result. A named tuple would be too slow to make."""
 
-_WITH_ROLES = frozenset(("reduce", "gather", "scatter", "alltoall", "exscan", "gatherv", "scatterv"))
-"""The collectives in which ranks have different roles, or out may have to be made."""
+ALLOCATING = frozenset(("gather", "scatter", "alltoall"))
+"""The collectives that return a new array if they get no out."""
+WITH_ROLES = ALLOCATING | {"reduce", "exscan", "gatherv", "scatterv"}
+"""Those, and the collectives in which ranks have different roles."""
 _REDUCING = frozenset(("allreduce", "reduce", "reduce_scatter", "scan", "exscan"))
 _IN_PLACE_AS_OUT = frozenset(("allreduce", "reduce", "broadcast", "scan", "exscan", "allgather"))
 """The collectives that work in place if out is x, or an equal view."""
@@ -56,7 +58,7 @@ def bind(
     source = x
     target = out
     has_result = True
-    if collective in _WITH_ROLES:  # the arrays to use depend on the rank, or out may have to be allocated
+    if collective in WITH_ROLES:  # the arrays to use depend on the rank, or out may have to be allocated
         source, target, has_result = _arrays_for_role(channel, collective, x, out, root)
     try:
         if type(source) is ndarray and source.flags.carray:
@@ -92,13 +94,18 @@ def bind(
         _check_options(collective, op, algorithm)
         compiled = compiled_for(channel, signature)
     # An in-place reduce-scatter returns a view of this rank's shard of x.
-    if target is None and collective == "reduce_scatter":
-        _, array = family(source)
-        result = array.reshape(-1)[compiled.share]
+    if compiled.returns_shard:
+        result = shard_of(source, compiled.share)
     # If x lies in memory from hpcdl.empty, the ranks can add each other's arrays without copies.
     if compiled.may_be_shared and lent_ranges:
         return _bind_in_place(channel, compiled, x_buffer, result, None)
     return compiled, (x_buffer, out_buffer), PRIVATE, result, None
+
+
+def shard_of(x: Array, share: slice) -> Array:
+    """Return a slice of the flat x, as a view if x is in C order."""
+    array = np.asarray(x) if isinstance(x, ndarray) else family(x)[1]  # a matrix would stay two-dimensional
+    return array.reshape(-1)[share]
 
 
 def _input_buffer(x: Array, *, is_written: bool) -> tuple[str, Any]:
@@ -218,25 +225,38 @@ def _arrays_for_role(channel: Channel, collective: str, x: Array, out: Array, ro
 
     A rank that uses only one array, such as a non-root in a gather or scatter, gets it back as x, with None for out.
     """
-    if collective == "scatter":
-        if out is None:
-            if x is None:
-                raise ValueError("scatter needs out, or an x of the root's shape and type, on every rank")
-            shape = shape_of(x)
-            if channel.rank == root and shape and shape[0] % channel.size and not prod(shape) % channel.size:
-                shape = (prod(shape),)  # MPI's in-place scatter: the other ranks' out takes elements, not rows
-            out = new_like(x, (rows_per_rank(shape, channel.size), *shape[1:]))
-        return (x, out, True) if channel.rank == root else (out, None, True)
+    if out is None and collective in ALLOCATING:
+        out = new_out(channel, collective, x, root)
     if collective in ("reduce", "gather", "gatherv") and channel.rank != root:
         return x, None, False
-    if collective == "scatterv" and channel.rank != root:
+    if collective in ("scatter", "scatterv") and channel.rank != root:
         return out, None, True
     if collective == "exscan" and channel.rank == 0:
         return x, None, False
-    if out is None and collective in ("gather", "alltoall"):
-        rows, *row_shape = shape_of(x) or (1,)
-        out = new_like(x, (rows * channel.size, *row_shape) if collective == "gather" else shape_of(x))
     return x, out, True
+
+
+def new_out(channel: Channel, collective: str, x: Array, root: int) -> Array:
+    """Return a new array for this rank's result of an ALLOCATING collective, or None if it gets none."""
+    is_root = channel.rank == root
+    if collective == "gather" and not is_root:
+        return None
+    if x is None and collective == "scatter":
+        raise ValueError("scatter needs out, or an x of the root's shape and type, on every rank")
+    return new_like(x, _out_shape(collective, shape_of(x), channel.size, is_root))
+
+
+@lru_cache(maxsize=256)
+def _out_shape(collective: str, shape: tuple[int, ...], size: int, is_root: bool) -> tuple[int, ...]:
+    """Return the shape of the result for an x of this shape."""
+    if collective == "gather":
+        rows, *row_shape = shape or (1,)
+        return rows * size, *row_shape
+    if collective == "scatter":
+        if is_root and shape and shape[0] % size and not prod(shape) % size:
+            shape = (prod(shape),)  # MPI's in-place scatter: the other ranks' out takes elements, not rows
+        return rows_per_rank(shape, size), *shape[1:]
+    return shape
 
 
 def _bind_in_place(channel: Channel, compiled: Compiled, x: Any, result: Any, arrays: Arrays | None) -> Bound:
@@ -312,7 +332,7 @@ class Arrays:
         out_shape = None if self.target is self.x else self.target.layout.shape
         signature = collective, self.x.element, self.x.layout.shape, out_shape, op, algorithm, root, counts, kind
         compiled = compiled_for(channel, signature)
-        if collective == "reduce_scatter" and out_shape is None:
+        if compiled.returns_shard:
             self._share = compiled.share
         return compiled
 
@@ -339,10 +359,7 @@ class Arrays:
         if result is not None:
             self.target.unpack()
         if self._share is not None:
-            full_array = self.x.array
-            if isinstance(full_array, ndarray):
-                full_array = np.asarray(full_array)  # a matrix would stay two-dimensional
-            result = full_array.reshape(-1)[self._share]
+            result = shard_of(self.x.array, self._share)
         return result
 
     def result_getter(self) -> Callable[[], Any]:

@@ -24,7 +24,17 @@ from hpcdl.diagnostics.record import CHECKED, ENDED, WAIT_STARTED, WAITS, now
 from hpcdl.kernel import Run
 from hpcdl.kernel.instructions import DONE
 from hpcdl.locks import TryLock
-from hpcdl.runtime.arguments import bind, bind_later, mark_modified, storage_of, with_counts
+from hpcdl.runtime.arguments import (
+    ALLOCATING,
+    WITH_ROLES,
+    bind,
+    bind_later,
+    mark_modified,
+    new_out,
+    shard_of,
+    storage_of,
+    with_counts,
+)
 from hpcdl.runtime.call import rejoin, run_barrier, run_blocking, start_bound, start_nonblocking
 from hpcdl.runtime.host.shortcut import COMPLETED, PendingCall, shortcut, shortcut_check
 from hpcdl.runtime.plan import BLOCKING, NO_WAIT_NS, NONBLOCKING, Steps, Work, finish
@@ -47,7 +57,7 @@ def run(
 ) -> Any:
     """Run a blocking collective, and return its result: by the shortcut if possible, else by the general path.
 
-    The shortcut returns COMPLETED, a call that is still pending after KERNEL_WAIT_NS, or None if it does not apply.
+    runtime/host/shortcut.py lists what the shortcut returns. It waits for up to KERNEL_WAIT_NS.
     """
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
@@ -56,14 +66,19 @@ def run(
         source = x
         target = out
         result = x if out is None else out
-        if collective in _ONE_ARRAY_ON_SOME_RANKS and (channel.rank == root) == (collective == "exscan"):
-            source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
+        if collective in WITH_ROLES:
+            if out is None and collective in ALLOCATING:
+                out = target = result = _try_new_out(channel, collective, x, root)
+            if collective in _ONE_ARRAY_ON_SOME_RANKS and (channel.rank == root) == (collective == "exscan"):
+                source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
         try:
             started = shortcut(
                 channel.port, channel.cache, collective, source, op, algorithm, target, root, KERNEL_WAIT_NS, counts
             )
             if started is COMPLETED:
                 return result
+            if type(started) is slice:
+                return shard_of(x, started)
             if started is not None:
                 return _wait_for_shortcut(channel, started, result)
         except BaseException as error:
@@ -72,9 +87,19 @@ def run(
     return run_blocking(channel, collective, x, op, algorithm, out, root, counts)
 
 
+def _try_new_out(channel: Channel, collective: str, x: Array, root: int) -> Array:
+    """Return `new_out`, or None if that fails. The general path then tries again, and raises on all ranks."""
+    try:
+        return new_out(channel, collective, x, root)
+    except Exception:
+        return None
+
+
 def _wait_for_shortcut(channel: Channel, pending: PendingCall, result: Any) -> Any:
     """Wait for a blocking call that the shortcut has started but not completed, and return its result."""
     compiled, buffers, operation, check = pending
+    if compiled.returns_shard:
+        result = shard_of(result, compiled.share)
     try:
         return finish(rejoin(channel, operation, BLOCKING, (compiled, buffers, PRIVATE, result, None), check))
     finally:
@@ -95,6 +120,8 @@ def start(
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
         channel = channel_of(comm, waits=False, is_call=True)
+    if out is None and collective in ALLOCATING:
+        out = _try_new_out(channel, collective, x, root)
     has_tensor = type(x) in PLAIN_TENSORS or type(out) in PLAIN_TENSORS
     keep_alive = (storage_of(x), storage_of(out)) if has_tensor else (x, out)
     if channel.opening is not None:
@@ -110,6 +137,8 @@ def start(
             channel.port, channel.cache, collective, source, op, algorithm, target, root, NO_WAIT_NS, counts
         )
         if pending:
+            if pending[0].returns_shard:
+                result = shard_of(x, pending[0].share)
             return QueuedWork(channel, pending, result, keep_alive)
     except BaseException as error:
         channel.interrupt(error, keep_alive)

@@ -5,7 +5,8 @@
 returns None, having done nothing, unless the arrays are contiguous, the cache has a plan with a `shortcut` for their
 signature, and the port has scratch for it. An x that is only read may be read-only or a NumPy scalar, and `op` may be
 one of mpi4py's constants. Otherwise it starts the call, as a blocking one if `patience_ns` > 0.
-It returns `COMPLETED` if a blocking call has ended, and else a `PendingCall`.
+If a blocking call has ended, it returns `COMPLETED`, or the slice of the flat x that is the result of an in-place
+reduce-scatter. Otherwise it returns a `PendingCall`.
 
     shortcut_check(port, prepared, patience_ns)
     shortcut_plan((port, work, buffers, tag, guard), about, number, run, patience_ns)
