@@ -238,7 +238,7 @@ TARGETS := large-batch compression recommended sgd-variants federated slow-links
 bench: ## run the study benchmarks/NAME; most write a page in benchmarks/results/, and those between hosts need root
 	$(if $(filter $(NAME),$(STUDIES)),,$(error NAME is one of $(STUDIES), not $(NAME)))
 	@$(MAKE) --no-print-directory $(if $(filter $(NAME),$(TARGETS)),,bench-)$(NAME) $(if $(filter survive-%,$(NAME)),MPI=openmpi)
-	$(if $(filter $(NAME),speed steps torchrun racks),.venv/bin/python benchmarks/overview.py)
+	$(if $(filter $(NAME),speed steps torchrun wide racks),.venv/bin/python benchmarks/overview.py)
 
 FOLDER = benchmarks/$(subst -,_,$*)
 $(patsubst %,bench-%,$(filter-out speed $(TARGETS),$(STUDIES))): bench-%:

@@ -1,6 +1,6 @@
 """Write the README's table of speed, its picture, and the page overview.md: python benchmarks/overview.py
 
-It measures nothing, and reads speed.json, torchrun.json, steps.json and racks.json in results/.
+It measures nothing, and reads speed.json, torchrun.json, steps.json, wide.json and racks.json in results/.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from benchmarks.speed.rows import LONG_BYTES
 from benchmarks.standard.report import MPIS
 from benchmarks.steps import run as steps
 from benchmarks.torchrun import report as torchrun
+from benchmarks.wide import report as wide
 from hpcdl.tuning.units import show_bytes
 
 RESULTS = Path(__file__).resolve().with_name("results")
@@ -48,6 +49,7 @@ TABLE_ROWS = {
     speed.LONG: "ring, halving, blocks: long / MPI",
     torchrun.SCRIPTS: "small unchanged scripts / gloo",
     steps.BACKEND: "larger models, unchanged DDP / gloo",
+    wide.CALLS: "each interface / its usual peer",
 }
 """The rows of the studies' summaries that the README's table repeats, with their labels in its picture."""
 PAGE = """\
@@ -99,9 +101,12 @@ def table_rows() -> Iterator[tuple[str, str, Sequence[Sequence[float]]]]:
         "speed": speed.summary_ratios([*load("speed").values()]),
         "torchrun": torchrun.summary_ratios(load("torchrun")),
         "steps": steps.summary_ratios(load("steps")),
+        "wide": wide.summary_ratios(wide.load(RESULTS)),
     }
     for study, summary in summaries.items():
-        yield from ((label, f"{study}.md", columns) for label, columns in summary.items() if label in TABLE_ROWS)
+        for label, columns in summary.items():
+            if label in TABLE_ROWS and any(columns):
+                yield label, f"{study}.md", columns
 
 
 def with_figures(readme: str) -> str:
@@ -198,6 +203,13 @@ def larger_models(entries: dict[str, Any]) -> Panel:
     )
 
 
+def interfaces(cells: Sequence[wide.Cell]) -> Panel:
+    """Return the calls of the study of every interface."""
+    dots = [Cell(wide.ratio_of(cell), wide.name_of(cell)) for cell in wide.calls_among(cells)]
+    title = "Every interface on one node, against what a user would take instead"
+    return Panel(title, "mpi4py, gloo and torch", {"all calls: 2 ranks": dots})
+
+
 def racks(cases: Sequence[Entry]) -> Panel:
     """Return the simulated all-reduces, of an `auto` that does not know the topology."""
     cells = [
@@ -213,13 +225,15 @@ def racks(cases: Sequence[Entry]) -> Panel:
 def panels() -> list[Panel]:
     """Read the results."""
     current = [each for each in load("speed").values() if each["code"] == "current"]
-    return [
+    all_panels = [
         collectives("Collectives on one node, against MPI's own", of(current, "map", "funneled", "ranks")),
         collectives("Collectives between emulated nodes, against MPI's own", of(current, "hosts", "limited", "long")),
         scripts(load("torchrun")),
         larger_models(load("steps")),
+        interfaces(wide.load(RESULTS)),
         racks(load("racks")),
     ]
+    return [panel for panel in all_panels if any(panel.rows.values())]
 
 
 def mean_of(cells: Iterable[Cell]) -> float:

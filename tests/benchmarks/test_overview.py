@@ -64,13 +64,13 @@ def test_the_readmes_figures_are_those_of_the_results():
 
 def test_each_row_of_the_readme_stands_on_its_linked_page_under_the_same_heads():
     head, *rows = table_rows(README)
-    assert 0 < len(rows) <= 5
+    assert 0 < len(rows) <= 6
     for link, *means in rows:
         label, page = re.fullmatch(r"\[(.+)\]\((.+)\)", link).groups()
         page_head, *page_rows = (row[: len(head)] for row in summary_of(page))
         assert page_head == head
         assert [label, *means] in page_rows, page
-        assert re.fullmatch(r"(\d\.\d\d)?(\|\d\.\d\d){2}", "|".join(means))
+        assert any(means) and all(re.fullmatch(r"(\d\.\d\d)?", mean) for mean in means)
 
 
 def test_the_readme_has_no_ratio_outside_its_table():
