@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from itertools import pairwise
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
@@ -24,6 +24,10 @@ INTEGERS = ("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uin
 TYPES = (*HALVES, "float32", "float64", *INTEGERS, "bool", "complex64", "complex128")
 ITEMSIZES = {name: 2 if name in HALVES else np.dtype(name).itemsize for name in TYPES}
 NUMPY_NAMES = {np.dtype(name): name for name in TYPES if name != "bfloat16"}
+
+MOST_PERMUTED_AXES = 7
+ORDERS = range(8, 8**MOST_PERMUTED_AXES)
+"""The numbers that `Layout.order` gives to other orders than C's."""
 
 
 class Layout(NamedTuple):
@@ -54,22 +58,48 @@ class Layout(NamedTuple):
 
     def overlaps_itself(self) -> bool:
         """Return whether two elements may share memory, as in a broadcast array. In doubt, return True."""
-        if self.contiguous:
-            return False
-        # From the smallest stride up, each must step past the `extent` bytes that the smaller dimensions span.
-        extent = self.itemsize
-        dimensions = sorted((abs(stride), length) for stride, length in zip(self.strides, self.shape, strict=True))
-        for stride, length in dimensions:
-            if length > 1 and self.size:
-                if stride < extent:
-                    return True
-                extent += stride * (length - 1)
-        return False
+        return not self.contiguous and _overlaps_itself(self.shape, self.strides, self.itemsize)
+
+    def order(self) -> int:
+        """Return the number of the axes' order if the elements fill a block of memory, but not in C order; else 0.
+
+        Its octal digits are the axes that are longer than 1, counted from 1, the fastest first. `order_of` in
+        kernel/shortcut.c gives the same numbers.
+        """
+        return 0 if self.contiguous else _order(self.shape, self.strides, self.itemsize)
 
     def has_flat_view(self) -> bool:
         """Return whether the elements in C order are evenly spaced, so that `reshape(-1)` need not copy them."""
         axes = [(length, stride) for length, stride in zip(self.shape, self.strides, strict=True) if length > 1]
         return all(outer == length * inner for (_, outer), (length, inner) in pairwise(axes))
+
+
+@lru_cache(maxsize=256)
+def _overlaps_itself(shape: tuple[int, ...], strides: tuple[int, ...], itemsize: int) -> bool:
+    # From the smallest stride up, each must step past the `extent` bytes that the smaller dimensions span.
+    extent = itemsize
+    for stride, length in sorted(zip(map(abs, strides), shape, strict=True)):
+        if length > 1 and 0 not in shape:
+            if stride < extent:
+                return True
+            extent += stride * (length - 1)
+    return False
+
+
+@lru_cache(maxsize=256)
+def _order(shape: tuple[int, ...], strides: tuple[int, ...], itemsize: int) -> int:
+    if len(shape) > MOST_PERMUTED_AXES or 0 in shape:
+        return 0
+    long_axes = [axis for axis, length in enumerate(shape) if length > 1]
+    fastest_first = sorted(long_axes, key=strides.__getitem__)
+    number = 0
+    extent = itemsize
+    for axis in fastest_first:
+        if strides[axis] != extent:
+            return 0
+        number = 8 * number + axis + 1
+        extent *= shape[axis]
+    return 0 if fastest_first == long_axes[::-1] else number
 
 
 class DeviceMemory(Protocol):
@@ -104,6 +134,10 @@ class Family:
     def shaped(self, flat: Array, shape: Sequence[int]) -> Array:
         """Return a view of a flat array with this shape."""
         return flat.reshape(shape)
+
+    def in_memory_order(self, x: Array) -> Array:
+        """Return a flat view of an array that fills a block of host memory, in the order of the addresses."""
+        return np.asarray(x).ravel("K")
 
     def put(self, target: Array, source: Array) -> None:
         """Copy source into target, which has the same shape, converting the type."""

@@ -37,6 +37,7 @@ typedef struct {
     Py_ssize_t ndim, elements;
     uintptr_t low; /* 0 for a scalar, which overlaps nothing */
     bool is_read_only;
+    long order; /* 0 for C order */
 } Seen;
 
 static void forget(Seen *seen) {
@@ -45,8 +46,33 @@ static void forget(Seen *seen) {
 }
 
 static void see_array(const NdArray *x, Seen *seen) {
-    *seen = (Seen){Py_NewRef(x->dtype), Py_NewRef((PyObject *)x), dtype_names, NULL, x->shape, x->ndim, 1, (uintptr_t)x->data, false};
+    *seen = (Seen){Py_NewRef(x->dtype), Py_NewRef((PyObject *)x), dtype_names, NULL, x->shape, x->ndim, 1, (uintptr_t)x->data, false, 0};
     for (int axis = 0; axis < x->ndim; axis++) seen->elements *= x->shape[axis];
+}
+
+enum { MOST_PERMUTED_AXES = 7 }; /* as in arrays/host.py */
+
+/* As Layout.order in arrays/host.py, for an array that is not in C order. `step` is the stride of adjacent elements. */
+static long order_of(const Seen *seen, const Py_ssize_t *strides, Py_ssize_t step) {
+    long order = 0;
+    for (Py_ssize_t filled = 1; filled != seen->elements;) {
+        int axis = 0;
+        while (axis < seen->ndim && (seen->shape[axis] < 2 || strides[axis] != filled * step)) axis++;
+        if (axis == seen->ndim || seen->ndim > MOST_PERMUTED_AXES) return 0;
+        order = 8 * order + axis + 1;
+        filled *= seen->shape[axis];
+    }
+    return order;
+}
+
+/* Its buffer is its memory, which only the caller keeps alive. */
+static bool see_permuted_array(const NdArray *x, Seen *seen) {
+    PyObject *size = PyObject_GetAttr(x->dtype, itemsize_name);
+    Py_ssize_t itemsize = size ? PyLong_AsSsize_t(size) : -1;
+    Py_XDECREF(size);
+    if (itemsize < 1 || !(seen->order = order_of(seen, x->strides, itemsize))) return false;
+    Py_SETREF(seen->buffer, PyMemoryView_FromMemory(x->data, seen->elements * itemsize, seen->is_read_only ? PyBUF_READ : PyBUF_WRITE));
+    return seen->buffer != NULL;
 }
 
 /* A masked array is known by its name, as importing numpy.ma would slow every start. */
@@ -83,21 +109,26 @@ static bool see_tensor(PyObject *x, PyObject *const *type, Seen *seen) {
     if (!seen->dtype || !PyDict_GetItemWithError(type[DTYPES], seen->dtype)) return false;
     if (exchange->describe(x, &tensor) || tensor.device_type != DL_CPU || !tensor.data) return false;
     int64_t elements = 1;
+    bool is_in_c_order = true;
     for (int axis = tensor.ndim - 1; axis >= 0; elements *= tensor.shape[axis--])
-        if (tensor.strides && tensor.shape[axis] > 1 && tensor.strides[axis] != elements) return false;
+        if (tensor.strides && tensor.shape[axis] > 1 && tensor.strides[axis] != elements) is_in_c_order = false;
     uintptr_t low = (uintptr_t)tensor.data + tensor.byte_offset;
     PyObject *buffer = PyMemoryView_FromMemory((char *)low, elements * (tensor.type_bits / 8), PyBUF_WRITE);
-    *seen = (Seen){seen->dtype, buffer, type[DTYPES], type[MARK], (const Py_ssize_t *)tensor.shape, tensor.ndim, elements, low, false};
-    return buffer != NULL;
+    *seen = (Seen){seen->dtype, buffer, type[DTYPES], type[MARK], (const Py_ssize_t *)tensor.shape, tensor.ndim, elements, low, false, 0};
+    return buffer && (is_in_c_order || (seen->order = order_of(seen, (const Py_ssize_t *)tensor.strides, 1)));
 }
 
-/* Whether x is contiguous and in host memory. If not, an error may be set. */
+/* Whether x fills a block of host memory. If not, an error may be set. */
 static bool see(PyObject *x, Seen *seen) {
     const NdArray *array = plain_array(x);
     if (array) return see_array(array, seen), true;
     PyObject *const *type = tensor_type_of(x);
     if (type) return see_tensor(x, type, seen);
-    if ((array = unmasked_array(x)) && is_contiguous(array)) return see_array(array, seen), seen->is_read_only = !is_writable(array), true;
+    if ((array = unmasked_array(x))) {
+        see_array(array, seen);
+        seen->is_read_only = !is_writable(array);
+        return is_contiguous(array) || see_permuted_array(array, seen);
+    }
     PyObject *dtype = dtype_of_scalar(x);
     if (dtype) *seen = (Seen){dtype, Py_NewRef(x), dtype_names, .elements = 1, .is_read_only = true};
     return dtype != NULL;
@@ -114,7 +145,7 @@ static bool is_within(uintptr_t address, PyObject *ranges) {
 
 enum { PORT, CACHE, COLLECTIVE, X, OP, ALGORITHM, OUT, ROOT, PATIENCE, COUNTS, ARGUMENTS }; /* the last is optional */
 enum { WORK, ABOUT, CODE, FORM_FIELDS };
-enum { WRITES, ANSWER, UNLESS, UNTIL, BLOCKING, STARTED = BLOCKING + FORM_FIELDS, FIELDS = STARTED + FORM_FIELDS }; /* of Compiled.shortcut */
+enum { WRITES, ANSWER, KEEPS_ORDER, UNLESS, UNTIL, BLOCKING, STARTED = BLOCKING + FORM_FIELDS, FIELDS = STARTED + FORM_FIELDS }; /* of Compiled.shortcut */
 
 /* The buffers of a call. A program's scratch is the port's last spare one; if that is too short, Python gets another. */
 PyObject *buffers_for(Port *port, PyObject *work, PyObject *x, PyObject *out) {
@@ -261,6 +292,7 @@ static PyObject *name_of(PyObject *op) {
 }
 
 enum { LOOKED_UP = 6 };
+enum { PRIVATE = 1 }; /* in a call's code, as in comm/start_and_wait.py */
 
 /* Returns the objects of a Recent from the cache of plans. It owns LOOKED_UP references. */
 static PyObject *look_up(PyObject *const *args, const Seen *x, const Seen *out, PyObject *counts, Py_ssize_t *itemsize,
@@ -309,8 +341,11 @@ static PyObject *start_cached(PyObject *operation, PyObject *const *args, Seen *
         return NULL;
     const Seen *target = in_place ? x : out;
     if (target->is_read_only && fields[WRITES] == Py_True) return NULL;
+    PyObject *code = form[CODE];
+    if (x->order != target->order || (x->order && fields[KEEPS_ORDER] != Py_True)) return NULL;
+    if (x->order && !(code = *owned++ = PyLong_FromUnsignedLongLong(PyLong_AsUnsignedLongLongMask(code) - PRIVATE + x->order))) return NULL;
     OWN(buffers, buffers_for((Port *)args[PORT], form[WORK], x->buffer, target->buffer));
-    Call call = {(Port *)args[PORT], PyTuple_GET_ITEM(objects, 0), form[WORK], form[ABOUT], form[CODE], buffers,
+    Call call = {(Port *)args[PORT], PyTuple_GET_ITEM(objects, 0), form[WORK], form[ABOUT], code, buffers,
                  .mark = fields[WRITES] == Py_True ? target->mark : NULL, .marked = args[in_place ? X : OUT],
                  .answer = fields[ANSWER], .operation = operation, .patience_ns = patience_ns, .tag = patience_ns ? 0 : BY_NUMBER};
     return operation ? start_step(&call, owned, begun) : start(&call, owned, begun);

@@ -24,7 +24,7 @@ from hpcdl.comm.start_and_wait import DEVICE, IN_NODE, OFFERING, OFFERS_IPC, OFF
 from hpcdl.errors import UnsupportedArrayError
 from hpcdl.kernel import address, overlap
 from hpcdl.runtime.compile.relay import Relayed
-from hpcdl.runtime.compile.signature import rows_per_rank, writer_named
+from hpcdl.runtime.compile.signature import ELEMENTWISE, rows_per_rank, writer_named
 from hpcdl.runtime.compiled import Compiled, compiled_for, compiled_for_kind
 from hpcdl.runtime.counts.parts import Parts, as_user_array, via_temporary
 from hpcdl.runtime.device import ipc, routes
@@ -41,7 +41,7 @@ ALLOCATING = frozenset(("gather", "scatter", "alltoall"))
 WITH_ROLES = ALLOCATING | {"reduce", "exscan", "gatherv", "scatterv"}
 """Those, and the collectives in which ranks have different roles."""
 _REDUCING = frozenset(("allreduce", "reduce", "reduce_scatter", "scan", "exscan"))
-_IN_PLACE_AS_OUT = frozenset(("allreduce", "reduce", "broadcast", "scan", "exscan", "allgather"))
+_IN_PLACE_AS_OUT = ELEMENTWISE | {"allgather"}
 """The collectives that work in place if out is x, or an equal view."""
 _NUMPY_TYPES = ndarray, np.generic
 _buffer_at = MPI.buffer.fromaddress
@@ -172,6 +172,8 @@ def _bind_arrays(
     source = arrays.x
     kind = "device" if source.device else "private"
     compiled = arrays.compile(channel, collective, op, algorithm, root, counts, kind)
+    if source.order:
+        return compiled, (source.host, arrays.target.host), source.order, None, arrays
     # A packed copy cannot be in node-shared memory.
     if compiled.may_be_shared and not source.packed:
         return _bind_in_place(channel, compiled, source.host, result=None, arrays=arrays)
@@ -241,6 +243,8 @@ def new_out(channel: Channel, collective: str, x: Array, root: int) -> Array:
     is_root = channel.rank == root
     if collective == "gather" and not is_root:
         return None
+    if type(x) is ndarray:  # a short call would notice the helpers for any library
+        return np.empty(_out_shape(collective, x.shape, channel.size, is_root), x.dtype)
     if x is None and collective == "scatter":
         raise ValueError("scatter needs out, or an x of the root's shape and type, on every rank")
     return new_like(x, _out_shape(collective, shape_of(x), channel.size, is_root))
@@ -302,13 +306,14 @@ class Arrays:
         is_broadcast_root = collective == "broadcast" and channel.rank == root
         # x must be writable only if the result goes into it.
         x_gets_result = out is None and has_result and not is_broadcast_root
-        self.x = self.target = as_user_array(x, is_read=True, writable=x_gets_result, reduced=is_reduction)
+        wrap = partial(as_user_array, reduced=is_reduction, keeps_order=collective in ELEMENTWISE)
+        self.x = self.target = wrap(x, is_read=True, writable=x_gets_result)
         # Most broadcast algorithms also write to the root's array. If it may be read-only, give them a temporary one.
         if is_broadcast_root and out is None and _must_not_be_written(self.x):
             out = new_like(x, self.x.layout.shape)
         self._share: slice | None = None  # this rank's shard of an in-place reduce-scatter, set by `compile`
         if out is not None:
-            self.target = as_user_array(out, is_read=False, reduced=is_reduction)
+            self.target = wrap(out, is_read=False)
             # As in MPI's in-place forms, the root's piece may be part of the whole array.
             if collective in ("gather", "gatherv") and shares_memory(self.x, self.target):
                 self.x = as_user_array(via_temporary(x), is_read=True)
@@ -328,13 +333,24 @@ class Arrays:
     def compile(
         self, channel: Channel, collective: str, op: str | None, algorithm: Any, root: int, counts: Any, kind: str
     ) -> Compiled:
-        """Return the plan of a collective on these arrays, and note this rank's share of an in-place reduce-scatter."""
+        """Return the plan of a collective on these arrays, and note this rank's share of an in-place reduce-scatter.
+
+        Arrays with permuted axes are packed now, unless the plan can take them as they lie.
+        """
         out_shape = None if self.target is self.x else self.target.layout.shape
         signature = collective, self.x.element, self.x.layout.shape, out_shape, op, algorithm, root, counts, kind
         compiled = compiled_for(channel, signature)
         if compiled.returns_shard:
             self._share = compiled.share
+        if not compiled.keeps_order or self.x.order != self.target.order:
+            self.to_c_order()
         return compiled
+
+    def to_c_order(self) -> tuple[Any, Any]:
+        """Pack host arrays whose vectors are in another order, and return the buffers of x and the target."""
+        self.x.to_c_order()
+        self.target.to_c_order()
+        return self.x.host, self.target.host
 
     def _check_out(self, collective: str) -> None:
         """Raise if out differs from x in type or kind of memory, or overlaps it in a way that is not in place."""

@@ -28,6 +28,7 @@ from hpcdl.runtime.arguments import (
     ALLOCATING,
     WITH_ROLES,
     bind,
+    bind_any,
     bind_later,
     mark_modified,
     new_out,
@@ -80,7 +81,7 @@ def run(
             if type(started) is slice:
                 return shard_of(x, started)
             if started is not None:
-                return _wait_for_shortcut(channel, started, result)
+                return _wait_for_shortcut(channel, started, result, (x, out))
         except BaseException as error:
             channel.interrupt(error, x, out)  # mark the communicator unusable, unless all ranks raise
             raise
@@ -95,15 +96,26 @@ def _try_new_out(channel: Channel, collective: str, x: Array, root: int) -> Arra
         return None
 
 
-def _wait_for_shortcut(channel: Channel, pending: PendingCall, result: Any) -> Any:
+def _wait_for_shortcut(channel: Channel, pending: PendingCall, result: Any, arrays: tuple[Array, Array]) -> Any:
     """Wait for a blocking call that the shortcut has started but not completed, and return its result."""
-    compiled, buffers, operation, check = pending
+    compiled, _, operation, _ = pending
     if compiled.returns_shard:
         result = shard_of(result, compiled.share)
     try:
-        return finish(rejoin(channel, operation, BLOCKING, (compiled, buffers, PRIVATE, result, None), check))
+        return finish(_steps_after_shortcut(channel, BLOCKING, pending, result, arrays))
     finally:
         operation[ENDED] = now()
+
+
+def _steps_after_shortcut(channel: Channel, form: str, pending: PendingCall, result: Any, keep_alive: Any) -> Steps:
+    """Return the steps that finish a call which the shortcut has started. `keep_alive` begins with x and out."""
+    compiled, buffers, operation, check = pending
+    rebind = None
+    if compiled.keeps_order:
+        call = compiled.signature
+        x, out, *_ = keep_alive
+        rebind = partial(bind_any, channel, call.collective, x, call.op, call.algorithm, out, call.root)
+    return rejoin(channel, operation, form, (compiled, buffers, PRIVATE, result, None), check, keep_alive, rebind)
 
 
 def start(
@@ -123,7 +135,7 @@ def start(
     if out is None and collective in ALLOCATING:
         out = _try_new_out(channel, collective, x, root)
     has_tensor = type(x) in PLAIN_TENSORS or type(out) in PLAIN_TENSORS
-    keep_alive = (storage_of(x), storage_of(out)) if has_tensor else (x, out)
+    keep_alive = (x, out, storage_of(x), storage_of(out)) if has_tensor else (x, out)
     if channel.opening is not None:
         capture = partial(with_counts, bind_later, channel, collective, x, op, algorithm, out, root, counts)
         return start_bound(channel, capture, keep_alive)
@@ -238,6 +250,4 @@ class QueuedWork(Work):
 
     def _remaining_steps(self, pending: PendingCall, result: Any, keep_alive: object) -> Steps:
         """Return the steps that finish the call."""
-        compiled, buffers, operation, check = pending
-        bound = compiled, buffers, PRIVATE, result, None
-        return rejoin(self._channel, operation, NONBLOCKING, bound, check, keep_alive)
+        return _steps_after_shortcut(self._channel, NONBLOCKING, pending, result, keep_alive)

@@ -13,10 +13,11 @@ import pytest
 from cases import FORMS, call
 
 import hpcdl
+from hpcdl import kernel
 from hpcdl.comm.channel import channel
 from hpcdl.diagnostics import record
 from hpcdl.kernel.instructions import SPARE_BUFFERS, SPARE_BYTES
-from hpcdl.runtime import compiled
+from hpcdl.runtime import compiled, fast_paths
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 pytestmark = pytest.mark.ranks(2)
@@ -201,3 +202,25 @@ def test_a_root_may_be_any_integer_and_a_share_of_an_inference_tensor_may_be_cha
         with torch.inference_mode():
             x = torch.ones(4)
         assert call("reduce_scatter", form, x, comm).add_(1).tolist() == [3, 3]
+
+
+@pytest.mark.skipif(not kernel.NATIVE, reason="only the C kernel has a shortcut")
+def test_a_repeated_call_without_out_takes_the_shortcut_and_returns_its_own_result(comm, monkeypatch):
+    values = np.arange(8.0).reshape(4, 2)
+    mine = values[2 * comm.rank :][:2]
+    expected = {
+        "gather": None if comm.rank else np.concatenate([values, values]).tolist(),
+        "scatter": mine.tolist(),
+        "alltoall": np.concatenate([mine, mine]).tolist(),
+        "reduce_scatter": (2 * mine).ravel().tolist(),
+    }
+    for collective in expected:
+        call(collective, "plain", values.copy(), comm)
+    hpcdl.allreduce(torch.ones(1), comm)
+    monkeypatch.setattr(fast_paths, "bind", None)
+    monkeypatch.setattr(fast_paths, "run_blocking", None)
+    for collective, form, wrap in product(expected, ("plain", "i"), (np.array, torch.tensor)):
+        x = wrap(values)
+        result = call(collective, form, x, comm)
+        assert (None if result is None else result.tolist()) == expected[collective]
+        assert result is None or type(result) is type(x)

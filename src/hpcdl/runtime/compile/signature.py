@@ -18,6 +18,8 @@ from hpcdl.collectives.schedule import blocks
 
 AUTO = catalogue.AUTO
 ROOTED = ("reduce", "broadcast", "gather", "scatter", "gatherv", "scatterv")
+ELEMENTWISE = frozenset(("allreduce", "reduce", "broadcast", "scan", "exscan"))
+"""The collectives in which an element of the result depends only on the same element of the inputs."""
 
 
 class Counts(NamedTuple):

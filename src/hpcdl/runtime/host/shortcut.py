@@ -3,8 +3,9 @@
     shortcut(port, cache, collective, x, op, algorithm, out, root, patience_ns, counts=None)
 
 returns None, having done nothing, unless the arrays are contiguous, the cache has a plan with a `shortcut` for their
-signature, and the port has scratch for it. An x that is only read may be read-only or a NumPy scalar, and `op` may be
-one of mpi4py's constants. Otherwise it starts the call, as a blocking one if `patience_ns` > 0.
+signature, and the port has scratch for it. If the plan `keeps_order`, x and out may also have the same permuted axes.
+An x that is only read may be read-only or a NumPy scalar, and `op` may be one of mpi4py's constants.
+Otherwise it starts the call, as a blocking one if `patience_ns` > 0.
 If a blocking call has ended, it returns `COMPLETED`, or the slice of the flat x that is the result of an in-place
 reduce-scatter. Otherwise it returns a `PendingCall`.
 
