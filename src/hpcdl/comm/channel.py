@@ -11,7 +11,7 @@ import gc
 import os
 import threading
 import weakref
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from contextlib import nullcontext, suppress
 from dataclasses import replace
@@ -112,8 +112,10 @@ class Channel(watch.ChannelCounts):
         self._blocking_calls = counts_of(comm)
         self.lock = threading.Lock()
         self._extra_comms: dict[str, MPI.Intracomm] = {}
-        self.cache: OrderedDict[tuple[Any, ...], Any] = OrderedDict()
-        """Compiled plans by signature, the oldest first."""
+        self.cache: dict[tuple[Any, ...], Any] = {}
+        """Compiled plans by signature."""
+        self.cached_plans: list[Any] = []
+        """The same plans, to draw one from."""
         self.cached_bytes = 0
         self.route: Any = ...
         """How the calls with counts travel, once the first has asked."""
@@ -385,9 +387,10 @@ class Channel(watch.ChannelCounts):
 
     def clear_plan_cache(self) -> None:
         """Free the cached plans with their requests, and the spare scratch."""
-        plans, self.cache, self.cached_bytes = self.cache, OrderedDict(), 0
+        plans = self.cached_plans
+        self.cache, self.cached_plans, self.cached_bytes = {}, [], 0
         if not MPI.Is_finalized():
-            for plan in list(plans.values()):
+            for plan in list(plans):
                 plan.free()
         program, self.route = getattr(self.route, "program", None), ...
         if program and not MPI.Is_finalized():

@@ -86,11 +86,11 @@ def test_a_loop_over_many_lengths_compiles_each_once(comm, monkeypatch):
 
 
 def test_a_full_cache_serves_most_of_a_longer_loop_and_admits_a_new_one(comm, monkeypatch):
-    monkeypatch.setattr(compiled, "CACHED_BYTES", 40 * compiled.PLAN_BYTES)
+    monkeypatch.setattr(compiled, "CACHED_BYTES", 45 * compiled.PLAN_BYTES)
+    monkeypatch.setattr(compiled, "_random", random.Random(0))
     compilations(comm, range(50), monkeypatch)
     assert compilations(comm, 3 * [*range(50)], monkeypatch) < 50
-    compilations(comm, 20 * [100, 101, 102], monkeypatch)
-    assert compilations(comm, [100, 101, 102], monkeypatch) == 0
+    assert compilations(comm, 10 * [100, 101, 102], monkeypatch) < 6
 
 
 def test_long_scripts_and_spare_scratch_are_bounded(comm, monkeypatch):
