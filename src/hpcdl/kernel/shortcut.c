@@ -10,14 +10,15 @@
 #define DECLARE(name) static PyObject *name##_name;
 NAMES(DECLARE)
 
-static PyObject *scalar_type, *dtype_names, *op_names, *tensor_types, *record, *readers, *get_frame;
+static PyObject *scalar_type, *dtype_names, *op_names, *tensor_types, *record, *readers, *get_frame, *new_scratch;
 
 PyObject *configure_shortcut(PyObject *Py_UNUSED(module), PyObject *args) {
 #define INTERN(name) if (!(name##_name = PyUnicode_InternFromString(#name))) return NULL;
     NAMES(INTERN)
     Py_INCREF(args); /* for good */
-    if (!PyArg_ParseTuple(args, "OO!O!O!O!OO!O", &array_type, &PyType_Type, &scalar_type, &PyDict_Type, &dtype_names,
-                          &PyDict_Type, &op_names, &PyDict_Type, &tensor_types, &record, &PyList_Type, &readers, &get_frame))
+    if (!PyArg_ParseTuple(args, "OO!O!O!O!OO!OO", &array_type, &PyType_Type, &scalar_type, &PyDict_Type, &dtype_names,
+                          &PyDict_Type, &op_names, &PyDict_Type, &tensor_types, &record, &PyList_Type, &readers, &get_frame,
+                          &new_scratch))
         return NULL;
     Py_RETURN_NONE;
 }
@@ -146,6 +147,13 @@ static bool is_within(uintptr_t address, PyObject *ranges) {
 enum { PORT, CACHE, COLLECTIVE, X, OP, ALGORITHM, OUT, ROOT, PATIENCE, COUNTS, ARGUMENTS }; /* the last is optional */
 enum { WORK, ABOUT, CODE, FORM_FIELDS };
 enum { WRITES, ANSWER, KEEPS_ORDER, UNLESS, UNTIL, BLOCKING, STARTED = BLOCKING + FORM_FIELDS, FIELDS = STARTED + FORM_FIELDS }; /* of Compiled.shortcut */
+
+/* For a call whose scratch cannot be a spare one, as many are in flight. Python tells all ranks of a lack of memory. */
+static PyObject *with_new_scratch(PyObject *x, PyObject *out, Py_ssize_t bytes) {
+    PyObject *buffers = Py_BuildValue("OON", x, out, PyObject_CallFunction(new_scratch, "n", bytes));
+    if (!buffers && PyErr_ExceptionMatches(PyExc_MemoryError)) PyErr_Clear();
+    return buffers;
+}
 
 /* The buffers of a call. A program's scratch is the port's last spare one; if that is too short, Python gets another. */
 PyObject *buffers_for(Port *port, PyObject *work, PyObject *x, PyObject *out) {
@@ -344,7 +352,10 @@ static PyObject *start_cached(PyObject *operation, PyObject *const *args, Seen *
     PyObject *code = form[CODE];
     if (x->order != target->order || (x->order && fields[KEEPS_ORDER] != Py_True)) return NULL;
     if (x->order && !(code = *owned++ = PyLong_FromUnsignedLongLong(PyLong_AsUnsignedLongLongMask(code) - PRIVATE + x->order))) return NULL;
-    OWN(buffers, buffers_for((Port *)args[PORT], form[WORK], x->buffer, target->buffer));
+    PyObject *buffers = buffers_for((Port *)args[PORT], form[WORK], x->buffer, target->buffer);
+    if (!buffers && !patience_ns && !PyErr_Occurred() && PyObject_Length(((Port *)args[PORT])->spare) == 0)
+        buffers = with_new_scratch(x->buffer, target->buffer, ((Program *)form[WORK])->needs.of[SCRATCH].bytes);
+    if (!(*owned++ = buffers)) return NULL;
     Call call = {(Port *)args[PORT], PyTuple_GET_ITEM(objects, 0), form[WORK], form[ABOUT], code, buffers,
                  .mark = fields[WRITES] == Py_True ? target->mark : NULL, .marked = args[in_place ? X : OUT],
                  .answer = fields[ANSWER], .operation = operation, .patience_ns = patience_ns, .tag = patience_ns ? 0 : BY_NUMBER};

@@ -339,7 +339,7 @@ def test_who_lacks_the_memory_is_every_ranks_error(
         own = comm.Dup()
         with monkeypatch.context() as patch:
             if comm.rank:
-                patch.setattr("hpcdl.runtime.arguments.new_like", Mock(side_effect=error))
+                patch.setattr("hpcdl.runtime.arguments._out_shape", Mock(side_effect=error))
                 patch.setattr("hpcdl.runtime.host.programs.new_scratch", Mock(side_effect=error))
             for collective in ("alltoall", "allreduce"):
                 with pytest.raises(hpcdl.UnsupportedArrayError, match=f"{type(error).__name__}: no room for 8 bytes"):

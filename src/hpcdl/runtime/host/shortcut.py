@@ -3,7 +3,7 @@
     shortcut(port, cache, collective, x, op, algorithm, out, root, patience_ns, counts=None)
 
 returns None, having done nothing, unless the arrays are contiguous, the cache has a plan with a `shortcut` for their
-signature, and the port has scratch for it. If the plan `keeps_order`, x and out may also have the same permuted axes.
+signature, and any spare scratch suffices. If the plan `keeps_order`, x and out may also have the same permuted axes.
 An x that is only read may be read-only or a NumPy scalar, and `op` may be one of mpi4py's constants.
 Otherwise it starts the call, as a blocking one if `patience_ns` > 0.
 If a blocking call has ended, it returns `COMPLETED`, or the slice of the flat x that is the result of an in-place
@@ -29,6 +29,7 @@ import numpy as np
 from hpcdl import kernel
 from hpcdl.arrays.host import NUMPY_NAMES
 from hpcdl.arrays.torch import PLAIN_TENSORS
+from hpcdl.comm.start_and_wait import new_scratch
 from hpcdl.diagnostics import record
 from hpcdl.runtime.native import MPI_OPS
 
@@ -43,7 +44,7 @@ def _load_shortcuts() -> tuple[Callable[..., Any], ...]:
         return (lambda *_: None,) * 4
     native = import_module("hpcdl.kernel._native")
     types = np.ndarray, np.generic, NUMPY_NAMES, MPI_OPS, PLAIN_TENSORS
-    native.configure_shortcut(*types, record, record.readers, sys._getframe)
+    native.configure_shortcut(*types, record, record.readers, sys._getframe, new_scratch)
     record.other_records.append(native.remembered)
     return native.shortcut, native.shortcut_check, native.shortcut_plan, native.forget_shortcuts
 
