@@ -34,6 +34,7 @@ from hpcdl.comm.memory import Place, lent, lent_ranges
 from hpcdl.comm.object_reductions import before_first_reduction
 from hpcdl.comm.peer_info import introduce, local_peer_info
 from hpcdl.comm.pending import keep_past_exit
+from hpcdl.comm.plan_cache import PlanCache
 from hpcdl.comm.position import Position
 from hpcdl.comm.progress import DeferredAction, engine, in_flight, poll_until, stop_before_finalize, wait
 from hpcdl.comm.queues import Queues
@@ -112,11 +113,7 @@ class Channel(watch.ChannelCounts):
         self._blocking_calls = counts_of(comm)
         self.lock = threading.Lock()
         self._extra_comms: dict[str, MPI.Intracomm] = {}
-        self.cache: dict[tuple[Any, ...], Any] = {}
-        """Compiled plans by signature."""
-        self.cached_plans: list[Any] = []
-        """The same plans, to draw one from."""
-        self.cached_bytes = 0
+        self.cache = PlanCache()
         self.route: Any = ...
         """How the calls with counts travel, once the first has asked."""
         self.balances: dict[int, Any] = {}
@@ -387,11 +384,9 @@ class Channel(watch.ChannelCounts):
 
     def clear_plan_cache(self) -> None:
         """Free the cached plans with their requests, and the spare scratch."""
-        plans = self.cached_plans
-        self.cache, self.cached_plans, self.cached_bytes = {}, [], 0
+        plans, self.cache = self.cache, PlanCache()
         if not MPI.Is_finalized():
-            for plan in list(plans):
-                plan.free()
+            plans.free()
         program, self.route = getattr(self.route, "program", None), ...
         if program and not MPI.Is_finalized():
             program.Free()

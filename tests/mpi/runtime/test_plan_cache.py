@@ -14,6 +14,7 @@ from cases import FORMS, call
 
 import hpcdl
 from hpcdl import kernel
+from hpcdl.comm import plan_cache
 from hpcdl.comm.channel import channel
 from hpcdl.diagnostics import record
 from hpcdl.kernel.instructions import SPARE_BUFFERS, SPARE_BYTES
@@ -62,7 +63,8 @@ def test_a_tensors_memory_lives_while_its_call_is_in_flight(comm):
 
 @pytest.mark.thorough
 def test_memory_stays_flat_over_ever_new_lengths(comm, monkeypatch):
-    monkeypatch.setattr(compiled, "CACHED_BYTES", 1 << 20)
+    limit_cache(comm, monkeypatch, 1 << 20, 1 << 30)
+    monkeypatch.setattr(plan_cache, "MOST_REMEMBERED", 100)
     x, sizes = np.ones(4000, bool), []
     tracemalloc.start()
     for n in range(len(x)):
@@ -71,6 +73,13 @@ def test_memory_stays_flat_over_ever_new_lengths(comm, monkeypatch):
             sizes.append(tracemalloc.get_traced_memory()[0])
     tracemalloc.stop()
     assert sizes[1] - sizes[0] < 100_000
+
+
+def limit_cache(comm, monkeypatch, first_bytes, most_bytes):
+    monkeypatch.setattr(plan_cache, "FIRST_BYTES", first_bytes)
+    monkeypatch.setattr(plan_cache, "MOST_BYTES", most_bytes)
+    monkeypatch.setattr(plan_cache, "_random", random.Random(0))
+    channel(comm).clear_plan_cache()
 
 
 def compilations(comm, lengths, monkeypatch):
@@ -85,16 +94,23 @@ def test_a_loop_over_many_lengths_compiles_each_once(comm, monkeypatch):
     assert compilations(comm, 2 * [*range(600)], monkeypatch) == 600
 
 
+def test_the_cache_grows_only_for_lengths_that_return(comm, monkeypatch):
+    limit_cache(comm, monkeypatch, 10 * compiled.PLAN_BYTES, 100 * compiled.PLAN_BYTES)
+    compilations(comm, range(50), monkeypatch)
+    assert len(channel(comm).cache) == 10
+    assert compilations(comm, 3 * [*range(50)], monkeypatch) == 40
+
+
 def test_a_full_cache_serves_most_of_a_longer_loop_and_admits_a_new_one(comm, monkeypatch):
-    monkeypatch.setattr(compiled, "CACHED_BYTES", 45 * compiled.PLAN_BYTES)
-    monkeypatch.setattr(compiled, "_random", random.Random(0))
+    limit_cache(comm, monkeypatch, 45 * compiled.PLAN_BYTES, 45 * compiled.PLAN_BYTES)
     compilations(comm, range(50), monkeypatch)
     assert compilations(comm, 3 * [*range(50)], monkeypatch) < 50
     assert compilations(comm, 10 * [100, 101, 102], monkeypatch) < 6
+    assert len(channel(comm).cache) == 45
 
 
 def test_long_scripts_and_spare_scratch_are_bounded(comm, monkeypatch):
-    monkeypatch.setattr(compiled, "CACHED_BYTES", 20_000)
+    limit_cache(comm, monkeypatch, 20_000, 20_000)
     own = channel(comm)
     for work in [hpcdl.iallreduce(np.ones(n), comm, algorithm="ring") for n in (9000, *range(100, 120))]:
         assert (work.result() == 2).all()
