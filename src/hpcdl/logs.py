@@ -12,6 +12,8 @@ import sys
 import warnings
 from typing import TYPE_CHECKING
 
+from hpcdl.redaction import scrubbed
+
 if TYPE_CHECKING:
     from mpi4py import MPI
 
@@ -37,11 +39,6 @@ def configure(comm: MPI.Comm) -> None:
         each.propagate = False  # the root logger's handlers would print it again
 
 
-def is_log_handled() -> bool:
-    """Return whether hpcdl's logger has a handler of its own, as after `configure`."""
-    return any(not isinstance(handler, _LastResort | logging.NullHandler) for handler in logger.handlers)
-
-
 def speaker(comm: MPI.Comm) -> str:
     """Return the prefix of this rank's log lines, such as "[rank 1 on node7] ", or "" if there is only one rank."""
     return f"[rank {comm.rank} on {host()}] " if comm.size > 1 else ""
@@ -64,7 +61,7 @@ class _RankFormatter(logging.Formatter):
         self._prefix = prefix
 
     def format(self, record: logging.LogRecord) -> str:
-        text = super().format(record).strip()
+        text = scrubbed(super().format(record).strip())
         if record.name != "py.warnings":  # Python's warnings already name their category
             text = f"hpcdl: {LEVEL_PREFIXES.get(record.levelno, '')}{text}"
         return "\n".join(f"{self._prefix}{line}" for line in text.splitlines())
