@@ -11,7 +11,7 @@ import gc
 import os
 import threading
 import weakref
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from contextlib import nullcontext, suppress
 from dataclasses import replace
@@ -34,6 +34,7 @@ from hpcdl.comm.memory import Place, lent, lent_ranges
 from hpcdl.comm.object_reductions import before_first_reduction
 from hpcdl.comm.peer_info import introduce, local_peer_info
 from hpcdl.comm.pending import keep_past_exit
+from hpcdl.comm.plan_cache import PlanCache
 from hpcdl.comm.position import Position
 from hpcdl.comm.progress import DeferredAction, engine, in_flight, poll_until, stop_before_finalize, wait
 from hpcdl.comm.queues import Queues
@@ -112,9 +113,7 @@ class Channel(watch.ChannelCounts):
         self._blocking_calls = counts_of(comm)
         self.lock = threading.Lock()
         self._extra_comms: dict[str, MPI.Intracomm] = {}
-        self.cache: OrderedDict[tuple[Any, ...], Any] = OrderedDict()
-        """Compiled plans by signature, the oldest first."""
-        self.cached_lines = 0
+        self.cache = PlanCache()
         self.route: Any = ...
         """How the calls with counts travel, once the first has asked."""
         self.balances: dict[int, Any] = {}
@@ -385,10 +384,9 @@ class Channel(watch.ChannelCounts):
 
     def clear_plan_cache(self) -> None:
         """Free the cached plans with their requests, and the spare scratch."""
-        plans, self.cache, self.cached_lines = self.cache, OrderedDict(), 0
+        plans, self.cache = self.cache, PlanCache()
         if not MPI.Is_finalized():
-            for plan in list(plans.values()):
-                plan.free()
+            plans.free()
         program, self.route = getattr(self.route, "program", None), ...
         if program and not MPI.Is_finalized():
             program.Free()

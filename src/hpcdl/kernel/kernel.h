@@ -162,6 +162,10 @@ typedef struct {
     bool persistent, busy, closed;
 } Program;
 
+/* Beyond this many in a process, only persistent programs keep more requests: MPICH 4 has 2**18 in all. */
+enum { MOST_KEPT_REQUESTS = 1 << 15 };
+extern Py_ssize_t kept_requests;
+
 extern PyTypeObject ProgramType;
 int free_request(Kept *);
 int free_requests(Program *);
@@ -215,6 +219,7 @@ typedef struct {
     Port *port;
     PyObject *plan, *work, *about, *code, *buffers;
     PyObject *mark, *marked; /* what to call on which array once that is written; NULL for nothing */
+    PyObject *answer;        /* what to return if it ends at once; NULL for True */
     Cargo *cargo;
     PyObject *operation; /* the caller's entry in the flight recorder; NULL to make one */
     long long patience_ns, tag, number, run; /* the last two are a persistent plan's */

@@ -24,7 +24,18 @@ from hpcdl.diagnostics.record import CHECKED, ENDED, WAIT_STARTED, WAITS, now
 from hpcdl.kernel import Run
 from hpcdl.kernel.instructions import DONE
 from hpcdl.locks import TryLock
-from hpcdl.runtime.arguments import bind, bind_later, mark_modified, storage_of, with_counts
+from hpcdl.runtime.arguments import (
+    ALLOCATING,
+    WITH_ROLES,
+    bind,
+    bind_any,
+    bind_later,
+    mark_modified,
+    new_out,
+    shard_of,
+    storage_of,
+    with_counts,
+)
 from hpcdl.runtime.call import rejoin, run_barrier, run_blocking, start_bound, start_nonblocking
 from hpcdl.runtime.host.shortcut import COMPLETED, PendingCall, shortcut, shortcut_check
 from hpcdl.runtime.plan import BLOCKING, NO_WAIT_NS, NONBLOCKING, Steps, Work, finish
@@ -47,7 +58,7 @@ def run(
 ) -> Any:
     """Run a blocking collective, and return its result: by the shortcut if possible, else by the general path.
 
-    The shortcut returns COMPLETED, a call that is still pending after KERNEL_WAIT_NS, or None if it does not apply.
+    runtime/host/shortcut.py lists what the shortcut returns. It waits for up to KERNEL_WAIT_NS.
     """
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
@@ -56,29 +67,55 @@ def run(
         source = x
         target = out
         result = x if out is None else out
-        if collective in _ONE_ARRAY_ON_SOME_RANKS and (channel.rank == root) == (collective == "exscan"):
-            source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
+        if collective in WITH_ROLES:
+            if out is None and collective in ALLOCATING:
+                out = target = result = _try_new_out(channel, collective, x, root)
+            if collective in _ONE_ARRAY_ON_SOME_RANKS and (channel.rank == root) == (collective == "exscan"):
+                source, target, result = (out, None, out) if collective == "scatter" else (x, None, None)
         try:
             started = shortcut(
                 channel.port, channel.cache, collective, source, op, algorithm, target, root, KERNEL_WAIT_NS, counts
             )
             if started is COMPLETED:
                 return result
+            if type(started) is slice:
+                return shard_of(x, started)
             if started is not None:
-                return _wait_for_shortcut(channel, started, result)
+                return _wait_for_shortcut(channel, started, result, (x, out))
         except BaseException as error:
             channel.interrupt(error, x, out)  # mark the communicator unusable, unless all ranks raise
             raise
     return run_blocking(channel, collective, x, op, algorithm, out, root, counts)
 
 
-def _wait_for_shortcut(channel: Channel, pending: PendingCall, result: Any) -> Any:
-    """Wait for a blocking call that the shortcut has started but not completed, and return its result."""
-    compiled, buffers, operation, check = pending
+def _try_new_out(channel: Channel, collective: str, x: Array, root: int) -> Array:
+    """Return `new_out`, or None if that fails. The general path then tries again, and raises on all ranks."""
     try:
-        return finish(rejoin(channel, operation, BLOCKING, (compiled, buffers, PRIVATE, result, None), check))
+        return new_out(channel, collective, x, root)
+    except Exception:
+        return None
+
+
+def _wait_for_shortcut(channel: Channel, pending: PendingCall, result: Any, arrays: tuple[Array, Array]) -> Any:
+    """Wait for a blocking call that the shortcut has started but not completed, and return its result."""
+    compiled, _, operation, _ = pending
+    if compiled.returns_shard:
+        result = shard_of(result, compiled.share)
+    try:
+        return finish(_steps_after_shortcut(channel, BLOCKING, pending, result, arrays))
     finally:
         operation[ENDED] = now()
+
+
+def _steps_after_shortcut(channel: Channel, form: str, pending: PendingCall, result: Any, keep_alive: Any) -> Steps:
+    """Return the steps that finish a call which the shortcut has started. `keep_alive` begins with x and out."""
+    compiled, buffers, operation, check = pending
+    rebind = None
+    if compiled.keeps_order:
+        call = compiled.signature
+        x, out, *_ = keep_alive
+        rebind = partial(bind_any, channel, call.collective, x, call.op, call.algorithm, out, call.root)
+    return rejoin(channel, operation, form, (compiled, buffers, PRIVATE, result, None), check, keep_alive, rebind)
 
 
 def start(
@@ -95,8 +132,10 @@ def start(
     last_comm, channel = last_lookup.comm_and_channel
     if comm is not last_comm or channel.interrupted:
         channel = channel_of(comm, waits=False, is_call=True)
+    if out is None and collective in ALLOCATING:
+        out = _try_new_out(channel, collective, x, root)
     has_tensor = type(x) in PLAIN_TENSORS or type(out) in PLAIN_TENSORS
-    keep_alive = (storage_of(x), storage_of(out)) if has_tensor else (x, out)
+    keep_alive = (x, out, storage_of(x), storage_of(out)) if has_tensor else (x, out)
     if channel.opening is not None:
         capture = partial(with_counts, bind_later, channel, collective, x, op, algorithm, out, root, counts)
         return start_bound(channel, capture, keep_alive)
@@ -110,6 +149,8 @@ def start(
             channel.port, channel.cache, collective, source, op, algorithm, target, root, NO_WAIT_NS, counts
         )
         if pending:
+            if pending[0].returns_shard:
+                result = shard_of(x, pending[0].share)
             return QueuedWork(channel, pending, result, keep_alive)
     except BaseException as error:
         channel.interrupt(error, keep_alive)
@@ -209,6 +250,4 @@ class QueuedWork(Work):
 
     def _remaining_steps(self, pending: PendingCall, result: Any, keep_alive: object) -> Steps:
         """Return the steps that finish the call."""
-        compiled, buffers, operation, check = pending
-        bound = compiled, buffers, PRIVATE, result, None
-        return rejoin(self._channel, operation, NONBLOCKING, bound, check, keep_alive)
+        return _steps_after_shortcut(self._channel, NONBLOCKING, pending, result, keep_alive)

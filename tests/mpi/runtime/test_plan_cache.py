@@ -13,10 +13,12 @@ import pytest
 from cases import FORMS, call
 
 import hpcdl
+from hpcdl import kernel
+from hpcdl.comm import plan_cache
 from hpcdl.comm.channel import channel
 from hpcdl.diagnostics import record
 from hpcdl.kernel.instructions import SPARE_BUFFERS, SPARE_BYTES
-from hpcdl.runtime import compiled
+from hpcdl.runtime import compiled, fast_paths
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 pytestmark = pytest.mark.ranks(2)
@@ -60,7 +62,9 @@ def test_a_tensors_memory_lives_while_its_call_is_in_flight(comm):
 
 
 @pytest.mark.thorough
-def test_memory_stays_flat_over_ever_new_lengths(comm):
+def test_memory_stays_flat_over_ever_new_lengths(comm, monkeypatch):
+    limit_cache(comm, monkeypatch, 1 << 20, 1 << 30)
+    monkeypatch.setattr(plan_cache, "MOST_REMEMBERED", 100)
     x, sizes = np.ones(4000, bool), []
     tracemalloc.start()
     for n in range(len(x)):
@@ -68,15 +72,49 @@ def test_memory_stays_flat_over_ever_new_lengths(comm):
         if n in (2000, 3999):
             sizes.append(tracemalloc.get_traced_memory()[0])
     tracemalloc.stop()
-    assert len(channel(comm).cache) == compiled.CACHED_PLANS and sizes[1] - sizes[0] < 100_000
+    assert sizes[1] - sizes[0] < 100_000
+
+
+def limit_cache(comm, monkeypatch, first_bytes, most_bytes):
+    monkeypatch.setattr(plan_cache, "FIRST_BYTES", first_bytes)
+    monkeypatch.setattr(plan_cache, "MOST_BYTES", most_bytes)
+    monkeypatch.setattr(plan_cache, "_random", random.Random(0))
+    channel(comm).clear_plan_cache()
+
+
+def compilations(comm, lengths, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(compiled, "Compiled", counted := Mock(wraps=compiled.Compiled))
+        for n in lengths:
+            assert (hpcdl.allreduce(np.ones(n), comm) == 2).all()
+    return counted.call_count
+
+
+def test_a_loop_over_many_lengths_compiles_each_once(comm, monkeypatch):
+    assert compilations(comm, 2 * [*range(600)], monkeypatch) == 600
+
+
+def test_the_cache_grows_only_for_lengths_that_return(comm, monkeypatch):
+    limit_cache(comm, monkeypatch, 10 * compiled.PLAN_BYTES, 100 * compiled.PLAN_BYTES)
+    compilations(comm, range(50), monkeypatch)
+    assert len(channel(comm).cache) == 10
+    assert compilations(comm, 3 * [*range(50)], monkeypatch) == 40
+
+
+def test_a_full_cache_serves_most_of_a_longer_loop_and_admits_a_new_one(comm, monkeypatch):
+    limit_cache(comm, monkeypatch, 45 * compiled.PLAN_BYTES, 45 * compiled.PLAN_BYTES)
+    compilations(comm, range(50), monkeypatch)
+    assert compilations(comm, 3 * [*range(50)], monkeypatch) < 50
+    assert compilations(comm, 10 * [100, 101, 102], monkeypatch) < 6
+    assert len(channel(comm).cache) == 45
 
 
 def test_long_scripts_and_spare_scratch_are_bounded(comm, monkeypatch):
-    monkeypatch.setattr(compiled, "CACHED_LINES", 50)
+    limit_cache(comm, monkeypatch, 20_000, 20_000)
     own = channel(comm)
     for work in [hpcdl.iallreduce(np.ones(n), comm, algorithm="ring") for n in (9000, *range(100, 120))]:
         assert (work.result() == 2).all()
-    assert 0 < sum(each.lines for each in own.cache.values()) <= 50
+    assert 0 < sum(each.cached_bytes for each in own.cache.values()) <= 20_000
     assert 0 < len(own.spare) <= SPARE_BUFFERS
     own.spare.clear()
     hpcdl.allreduce(np.ones(SPARE_BYTES + 1, "u1"), comm, algorithm="doubling")
@@ -180,3 +218,25 @@ def test_a_root_may_be_any_integer_and_a_share_of_an_inference_tensor_may_be_cha
         with torch.inference_mode():
             x = torch.ones(4)
         assert call("reduce_scatter", form, x, comm).add_(1).tolist() == [3, 3]
+
+
+@pytest.mark.skipif(not kernel.NATIVE, reason="only the C kernel has a shortcut")
+def test_a_repeated_call_without_out_takes_the_shortcut_and_returns_its_own_result(comm, monkeypatch):
+    values = np.arange(8.0).reshape(4, 2)
+    mine = values[2 * comm.rank :][:2]
+    expected = {
+        "gather": None if comm.rank else np.concatenate([values, values]).tolist(),
+        "scatter": mine.tolist(),
+        "alltoall": np.concatenate([mine, mine]).tolist(),
+        "reduce_scatter": (2 * mine).ravel().tolist(),
+    }
+    for collective in expected:
+        call(collective, "plain", values.copy(), comm)
+    hpcdl.allreduce(torch.ones(1), comm)
+    monkeypatch.setattr(fast_paths, "bind", None)
+    monkeypatch.setattr(fast_paths, "run_blocking", None)
+    for collective, form, wrap in product(expected, ("plain", "i"), (np.array, torch.tensor)):
+        x = wrap(values)
+        result = call(collective, form, x, comm)
+        assert (None if result is None else result.tolist()) == expected[collective]
+        assert result is None or type(result) is type(x)
