@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 import hpcdl
-from hpcdl.arrays.device import device_of
 from hpcdl.collectives import Span, cut
 from hpcdl.errors import UnsupportedArrayError
 
@@ -46,29 +45,6 @@ def all_reduce(x: Tensor, comm: MPI.Comm | None = None, *, op: str = "sum", algo
         return hpcdl.allreduce(x.resolve_conj().resolve_neg().clone(), comm, op=op, algorithm=algorithm)
 
     return _linear(x, reduced, reduced)
-
-
-def sum_on_host(x: Tensor, comm: MPI.Comm, local: Tensor | None = None) -> tuple[Tensor, Tensor]:
-    """Sum a short vector over the ranks as `all_reduce` does, with one host wait for a GPU here and one in backward.
-
-    Return the sum on the device of x, and on the host followed by `local`, a vector that is only downloaded.
-    """
-    device = device_of(x)
-    place = x.device
-    length = len(x)
-    downloaded: list[Tensor] = []
-
-    def reduced(x: Tensor, local: Tensor | None = None) -> Tensor:
-        both = x if local is None else torch.cat([x, local.to(x)])
-        downloaded[:] = [both.clone() if device.is_host else both.cpu()]
-        total = downloaded[0] if local is None else downloaded[0][:length]
-        hpcdl.allreduce(total, comm)
-        if device.is_host:
-            return total
-        with device.using_stream(device.current_stream()):  # pinning opens the current device
-            return total.pin_memory().to(place, non_blocking=True)
-
-    return _linear(x, partial(reduced, local=local), reduced), downloaded[0]
 
 
 def all_gather(x: Tensor, comm: MPI.Comm | None = None) -> Tensor:

@@ -1,0 +1,211 @@
+"""Batch normalisation by the statistics of all ranks' inputs: torch's kernels, and one collective in each direction."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+from zlib import crc32
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.functional import batch_norm
+from torch.overrides import handle_torch_function, has_torch_function_unary
+
+import hpcdl
+from hpcdl.arrays.device import device_of
+from hpcdl.errors import MismatchError, in_step
+from hpcdl.torch.functional import all_reduce
+from hpcdl.uncompiled import never_traced
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+
+class Participant(NamedTuple):
+    """A layer on one rank."""
+
+    comm: MPI.Comm
+    path: str
+    """The layer's name in its model, by which ranks notice that they are in different layers."""
+    counts: bool
+    """False if this rank's input is a placeholder, which must affect no other rank."""
+
+
+class _Statistics(NamedTuple):
+    """What the ranks have found together."""
+
+    count: int  # type: ignore[assignment]
+    """The values of one channel."""
+    mean: Tensor
+    variance: Tensor
+    needs_gradient: bool
+    """Whether any rank needs the gradient of its input."""
+
+
+@never_traced
+def global_batch_norm(
+    x: Tensor,
+    running_mean: Tensor | None,
+    running_var: Tensor | None,
+    weight: Tensor | None,
+    bias: Tensor | None,
+    momentum: float,
+    eps: float,
+    participant: Participant,
+) -> Tensor:
+    """Return what `F.batch_norm` returns in training for this rank's part of the global batch (a collective call)."""
+    if has_torch_function_unary(x):  # an enclosing layer's mode then sees one function, and no local statistic
+        arguments = x, running_mean, running_var, weight, bias, momentum, eps, participant
+        output: Tensor = handle_torch_function(global_batch_norm, (x,), *arguments)
+        return output
+    statistics = _gather_statistics(x, participant)
+    count, mean, variance, needs_gradient = statistics
+    if count == 1:
+        raise ValueError(
+            "training needs more than 1 value per channel, but the inputs of all ranks together hold 1: this "
+            f"rank's is of shape {tuple(x.shape)}"
+        )
+    if count and running_mean is not None and running_var is not None:
+        # Through .data, as torch's kernel leaves the versions alone: a graph of evaluation mode may have saved them.
+        running_mean.data.mul_(1 - momentum).add_(mean, alpha=momentum)
+        running_var.data.mul_(1 - momentum).add_(variance, alpha=momentum * count / (count - 1))
+    weight = torch.ones_like(mean) if weight is None else weight.to(mean.dtype)
+    bias = None if bias is None else bias.to(mean.dtype)
+    if not needs_gradient:
+        return batch_norm(x, mean, variance, weight, bias, eps=eps)
+    if not x.requires_grad:  # another rank waits for this one's backward pass
+        x = x.detach().requires_grad_()
+    output = _Normalise.apply(x, weight, bias, statistics, eps, participant)  # type: ignore[no-untyped-call]
+    return output
+
+
+def is_collective_node(node: object) -> bool:
+    """Return whether a node of autograd's graph receives gradients from the other ranks' losses."""
+    return hasattr(node, "participant")
+
+
+def _gather_statistics(x: Tensor, participant: Participant) -> _Statistics:
+    """Combine the ranks' means and variances. Sums of squares, which an all-reduce could add, cancel at large means."""
+    channels = x.shape[1]
+    dtype = torch.promote_types(x.dtype, torch.float32)
+    local_count = x.numel() // max(1, channels) if participant.counts else 0
+    local = np.zeros(3 + 2 * channels)
+    local[:3] = _tag(participant), x.requires_grad and torch.is_grad_enabled(), local_count
+    if local_count:
+        local[3:] = _downloaded(torch.batch_norm_update_stats(x.detach().to(dtype), None, None, 0.0))
+    table = np.empty((hpcdl.size(participant.comm), len(local)))
+    hpcdl.allgather(local, participant.comm, out=table)
+    tags, need_gradients, counts = table[:, :3].T
+    _require_same_layer(participant, tags.mean())
+    means, variances = table[:, 3 : 3 + channels], table[:, 3 + channels :]
+    count = int(counts.sum())
+    shares = counts[:, None] / max(count, 1)
+    with np.errstate(all="ignore"):  # a diverged run is reported by its loss
+        mean = (shares * means).sum(0)
+        variance = (shares * (variances + (means - mean) ** 2)).sum(0)
+    both = _uploaded(np.array([mean, variance]), x, dtype)
+    return _Statistics(count, both[0], both[1], bool(need_gradients.any()))
+
+
+class _Normalise(torch.autograd.Function):
+    """Normalises by given statistics, and in backward accounts for their dependence on all ranks' inputs."""
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        x: Tensor,
+        weight: Tensor,
+        bias: Tensor | None,
+        statistics: _Statistics,
+        eps: float,
+        participant: Participant,
+    ) -> Tensor:
+        ctx.save_for_backward(x, weight)
+        ctx.statistics, ctx.eps, ctx.participant = statistics, eps, participant
+        return batch_norm(x, statistics.mean, statistics.variance, weight, bias, eps=eps)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        x, weight = ctx.saved_tensors
+        gradients_of = _differentiable_gradients if torch.is_grad_enabled() else _fused_gradients
+        dx, dweight, dbias = gradients_of(gradients[0], x, weight, ctx.statistics, ctx.eps, ctx.participant)
+        return dx, dweight, dbias if ctx.needs_input_grad[2] else None, None, None, None
+
+
+def _fused_gradients(
+    dy: Tensor, x: Tensor, weight: Tensor, statistics: _Statistics, eps: float, participant: Participant
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the gradients of the input, the weight and the bias. The last two are this rank's terms."""
+    count, mean, variance, _ = statistics
+    inverse_deviation = (variance + eps).rsqrt()
+    has_values = participant.counts and x.numel() > 0
+    if has_values:  # as if the statistics were constants
+        dx, dweight, dbias = torch.ops.aten.native_batch_norm_backward(
+            dy, x, weight, mean, variance, mean, inverse_deviation, False, eps, [True] * 3
+        )
+    else:
+        dx, dweight, dbias = torch.zeros_like(x), torch.zeros_like(mean), torch.zeros_like(mean)
+    sums = np.empty(1 + 2 * len(mean))
+    sums[0] = _tag(participant)
+    sums[1:] = _downloaded([dweight, dbias])
+    hpcdl.allreduce(sums, participant.comm)
+    _require_same_layer(participant, sums[0] / hpcdl.size(participant.comm))
+    if has_values:  # the gradient through the statistics is itself an affine function of the normalised input
+        slope, offset = _uploaded(sums[1:].reshape(2, -1) / count, x, mean.dtype) * (weight * inverse_deviation)
+        dx.sub_(batch_norm(x, mean, variance, slope, offset, eps=eps))
+    return dx, dweight, dbias
+
+
+def _differentiable_gradients(
+    dy: Tensor, x: Tensor, weight: Tensor, statistics: _Statistics, eps: float, participant: Participant
+) -> tuple[Tensor, Tensor, Tensor]:
+    """As `_fused_gradients`, by operations that autograd can follow, for a second derivative."""
+    dimensions = [0, *range(2, x.dim())]
+
+    def local_sum(values: Tensor) -> Tensor:
+        return values.sum(dimensions) * participant.counts
+
+    def global_mean(values: Tensor) -> Tensor:
+        sums = local_sum(values)
+        total = all_reduce(sums if sums.requires_grad else sums.requires_grad_(), participant.comm)
+        return by_channel(total / max(statistics.count, 1))
+
+    def by_channel(values: Tensor) -> Tensor:
+        return values.view(-1, *[1] * (x.dim() - 2))
+
+    wide, dy = x.to(weight.dtype), dy.to(weight.dtype)
+    centred = wide - global_mean(wide)
+    inverse_deviation = (global_mean(centred.square()) + eps).rsqrt()
+    normalised = centred * inverse_deviation
+    dx = (dy - global_mean(dy) - normalised * global_mean(dy * normalised)) * inverse_deviation * by_channel(weight)
+    return dx.to(x.dtype), local_sum(dy * normalised), local_sum(dy)
+
+
+def _tag(participant: Participant) -> int:
+    return crc32(participant.path.encode())
+
+
+def _require_same_layer(participant: Participant, mean_tag: float) -> None:
+    if mean_tag != _tag(participant):
+        raise in_step(
+            MismatchError(
+                f"this rank is in the batch norm {participant.path!r}, and another rank in another one: all ranks must "
+                "go through the same synchronised layers, forward and backward"
+            )
+        )
+
+
+def _downloaded(vectors: Sequence[Tensor]) -> Any:
+    """Return the vectors as one NumPy array, with one wait for a GPU."""
+    return torch.cat([*vectors]).cpu().numpy()
+
+
+def _uploaded(values: Any, beside: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return a NumPy array as a tensor on another tensor's device, without a wait for a GPU."""
+    tensor = torch.from_numpy(values).to(dtype)
+    if beside.is_cpu:
+        return tensor
+    device = device_of(beside)
+    with device.using_stream(device.current_stream()):  # pinning opens the current device
+        return tensor.pin_memory().to(beside.device, non_blocking=True)
