@@ -32,7 +32,7 @@ from benchmarks.survive_soak.run import ulfm
 RANKS = (1, 2, 3, 4, 5, 7, 8)
 NETWORKS = {
     "MLP": "digits",
-    "CNN with batch norm": "examples/tasks/cnn.py",
+    "CNN with batch norm": "examples/tasks/cnn.py --allow batch-norm",
     "transformer with dropout": "examples/tasks/gpt.py",
 }
 KILLS, SEEDS, LIMIT_S = 20, 5, 1200

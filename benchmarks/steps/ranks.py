@@ -213,7 +213,8 @@ def main() -> None:
         total = WARM_UP + options.rounds
         data = torch.utils.data.DataLoader(everybody.repeat(total + 1, *[1] * (everybody.ndim - 1)), len(everybody))
         task = Task(options.model, lambda: make("train"), train=data, loss=kind.loss, optimizer=kind.optimizer)
-        fit(task, TrainConfig(recipe=Recipe(max_steps=total), threads=1), callbacks=[Compare()])
+        config = TrainConfig(recipe=Recipe(max_steps=total), threads=1, allow="batch-norm")  # as in the other ways
+        fit(task, config, callbacks=[Compare()])
         del rounds.times["train"][0]
     else:
         for _ in range(options.rounds):

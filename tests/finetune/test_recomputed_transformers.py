@@ -8,7 +8,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="torch is not installed")
 transformers = pytest.importorskip("transformers")
 
-from hpcdl.train import ConfigError, Task, fit  # noqa: E402
+from hpcdl.train import Task, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -47,15 +47,19 @@ def test_the_result_is_that_without_recomputation(comm, monkeypatch, options):
     torch.testing.assert_close(again, plain, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("options", [{}, {"shard": "model", "overlap": "on"}], ids=str)
-def test_a_layer_that_cannot_be_repeated_on_one_rank_is_refused_by_name(comm, monkeypatch, options):
+@pytest.mark.parametrize("options", [{}, {"shard": "model"}], ids=str)
+def test_a_layer_that_cannot_be_repeated_is_refused_by_name(comm, monkeypatch, options):
     monkeypatch.setattr("mpi4py.MPI.COMM_WORLD", comm)
-    with pytest.raises(ConfigError, match=r"block model\.layers\.0 \(LlamaDecoderLayer\)"):
-        trained(comm, itertools.count(1, comm.rank).__next__, activation_checkpointing=True, **options)
+    with pytest.raises(ValueError, match=r"block model\.layers\.1 \(LlamaDecoderLayer\)"):
+        trained(comm, itertools.count(1).__next__, activation_checkpointing=True, **options)
 
 
-def test_sharded_layers_whose_outputs_are_compared_train_the_same_model(comm, monkeypatch):
-    monkeypatch.setattr("mpi4py.MPI.COMM_WORLD", comm)
-    factor, options = itertools.repeat(0.5).__next__, {"shard": "model", "overlap": "on"}
-    plain, again = (trained(comm, factor, activation_checkpointing=each, **options) for each in (False, True))
-    torch.testing.assert_close(again, plain, rtol=0, atol=0)
+def test_the_loss_that_balances_experts_is_not_refused(comm):
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_key_value_heads": 2}
+    config = transformers.MixtralConfig(
+        vocab_size=30, num_hidden_layers=1, output_router_logits=True, router_aux_loss_coef=1.0, **sizes
+    )
+    tokens = torch.randint(30, (16, 6), generator=torch.Generator().manual_seed(0))
+    task = Task("mixtral", lambda: transformers.MixtralForCausalLM(config), {"input_ids": tokens, "labels": tokens})
+    result = fit(task, from_options({"max_steps": 1, "batch_size": 8}), comm)
+    assert result.status == 0 and result.model.router_aux_loss_coef == 1

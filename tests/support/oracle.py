@@ -40,6 +40,17 @@ class TinyForCausalLM(nn.Module):
         return SimpleNamespace(logits=logits, loss=cross_entropy(logits[:, :-1].flatten(0, 1), labels[:, 1:].flatten()))
 
 
+class TokenNorm(nn.Module):
+    """Batch norm over the samples and their positions."""
+
+    def __init__(self):
+        super().__init__()
+        self.norm = nn.BatchNorm1d(WIDTH)
+
+    def forward(self, x):
+        return self.norm(x.transpose(1, 2)).transpose(1, 2)
+
+
 class Rows(td.Dataset):
     def __init__(self, rows):
         self.rows = rows
@@ -86,12 +97,15 @@ class Case:
     frozen: bool
     clip_norm: float | None
     dtype: torch.dtype = torch.float64
+    batch_norm: bool = False
 
     def model(self):
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(self.seed)
             hidden = nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH), nn.Tanh()
             layers = nn.Sequential(nn.Embedding(VOCABULARY, WIDTH), *hidden, nn.Linear(WIDTH, VOCABULARY))
+        if self.batch_norm:
+            layers[2] = nn.Sequential(TokenNorm(), nn.Tanh())
         if self.tied:
             layers[-1].weight = layers[0].weight
         layers[1].weight.requires_grad_(not self.frozen)
@@ -242,7 +256,8 @@ def plain_loop(case, epochs=2, after_step=lambda model: None, clip_value=None, o
                 total, counted = total + loss.item() * float(count), counted + float(count)
         losses.append(total / counted)
     with torch.no_grad():
-        metrics = {"test_loss": case.mean_loss(model, case.test())[0].item()}
+        metrics = {"test_loss": case.mean_loss(model.eval(), case.test())[0].item()}
+    model.train()
     return SimpleNamespace(model=model, losses=losses, metrics=metrics, steps=steps, norms=[*map(float, norms)])
 
 

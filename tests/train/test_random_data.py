@@ -1,8 +1,6 @@
 """The check of the loss blames neither a sound loss for random data, nor random data for a wrong loss."""
 
-import logging
 from types import SimpleNamespace
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -81,15 +79,14 @@ RANDOM_DATA = {
 
 
 def check(loss, samples, collate, seed=0):
-    """Return the weighting of the loss, and the warnings."""
+    """Return the weighting of the loss, and its problem."""
     torch.manual_seed(seed)
     model = nn.Linear(4, 3)
     task = Task("check", lambda: model, DataLoader(samples, 8, collate_fn=collate), loss=loss)
     batches = make_batches(task, TrainConfig(seed=seed), 0, 2)
-    with patch.object(logging.getLogger("hpcdl"), "warning") as warning:
-        weighting = check_task(task, model, batches, SingleRankGroup())
+    weighting = check_task(task, model, batches, SingleRankGroup())
     assert not weighting.failed_check
-    return weighting, "\n".join(call.args[1] for call in warning.call_args_list)
+    return weighting, weighting.problem or ""
 
 
 @pytest.mark.parametrize("kind", RANDOM_DATA)
@@ -107,8 +104,8 @@ def test_a_loss_on_random_data_is_judged_as_on_any_data(kind):
     for seed in range(5):
         assert not check(loss, samples, collate, seed)[1]
         assert "It is a sum" in check(lambda model, batch: loss(model, batch, "sum"), samples, collate, seed)[1]
-        weighting, warnings = check(mean_and_count, samples, collate, seed)
-        assert not (weighting.returns_sum or warnings)
+        weighting, problem = check(mean_and_count, samples, collate, seed)
+        assert not (weighting.returns_sum or problem)
 
 
 @pytest.mark.parametrize("side", ["right", "left"])

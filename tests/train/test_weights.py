@@ -59,6 +59,7 @@ def test_the_ranks_weighted_gradients_are_those_of_the_plain_loop(seed, said):
     assert_same_model(model, expected.model, case=case)
     found = evaluate(model, case.task(), SingleRankGroup(), batch_size=1 + seed % 5, loss=loss)
     assert found["test_loss"] == pytest.approx(expected.metrics["test_loss"], rel=1e-9)
+    assert not loss.problem
     assert not [each for each in said.records if each.levelno >= logging.WARNING]
 
 
@@ -82,10 +83,8 @@ def checked(loss, model=None, data=None, same_result=False, **options):
     ],
 )
 @pytest.mark.thorough(but="<lambda>-taken for a count")
-def test_a_loss_that_is_no_mean_over_samples_or_labels_is_reported(loss, advice, said):
-    checked(loss)
-    (record,) = said.records
-    assert record.levelno == logging.WARNING and advice in record.getMessage()
+def test_a_loss_that_is_no_mean_over_samples_or_labels_is_reported(loss, advice):
+    assert advice in checked(loss)[0].problem
 
 
 def test_in_batch_negatives_get_no_micro_batch_of_one_sample():
@@ -93,10 +92,12 @@ def test_in_batch_negatives_get_no_micro_batch_of_one_sample():
     assert next(batches).sizes == [2, 2, 2, 2]
 
 
-def test_a_loss_with_noise_or_dropout_is_not_reported(said):
-    checked(lambda m, b: cross_entropy(m(b[0] + torch.randn_like(b[0])), b[1]))
-    checked(lambda m, b: cross_entropy(m(b[0]), b[1]), nn.Sequential(nn.Dropout(), nn.Linear(4, 3)))
-    assert not said.records
+def test_a_loss_with_noise_dropout_or_16_bits_is_not_reported():
+    assert not checked(lambda m, b: cross_entropy(m(b[0] + torch.randn_like(b[0])), b[1]))[0].problem
+    assert not checked(lambda m, b: cross_entropy(m(b[0]), b[1]), nn.Sequential(nn.Dropout(), nn.Linear(4, 3)))[
+        0
+    ].problem
+    assert not checked(lambda m, b: m(b[0]).bfloat16().square().mean())[0].problem
 
 
 @pytest.mark.parametrize("reduction", ["sum", "mean"])
@@ -125,7 +126,7 @@ def test_the_check_changes_no_state_and_survives_a_loss_that_raises(said):
     np.testing.assert_equal(np.random.get_state()[1:3], states[1])
     torch.testing.assert_close(dict(model.state_dict()), before, rtol=0, atol=0)
     assert (model.calls, model[0].training, model[1].training, batches.min_samples) == (0, True, False, 2)
-    assert "training mode only" in said.text and "batch norm (0)" in said.text
+    assert "training mode only" in said.text
 
 
 @pytest.mark.thorough

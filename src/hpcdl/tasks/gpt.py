@@ -4,6 +4,7 @@ It is a character-level model of the source of Python's argparse module.
 """
 
 import argparse
+import math
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +51,15 @@ def loss(model: nn.Module, batch: Tensor) -> Tensor:
 
 
 def measure(model: nn.Module, batch: Tensor) -> dict[str, Tensor]:
-    return {"perplexity": loss(model, batch).exp()}
+    return {"bpc": loss(model, batch) / math.log(2)}  # bits per character
+
+
+def predict(model: nn.Module, batch: Tensor) -> Tensor:
+    return cross_entropy(model(batch[:, :-1]).transpose(1, 2), batch[:, 1:], reduction="none").mean(1)
+
+
+def metrics(losses: Tensor) -> dict[str, Tensor]:
+    return {"perplexity": losses.mean().exp()}  # no mean over batches, so it needs the whole test set
 
 
 def optimizer(parameters: Any) -> torch.optim.Optimizer:

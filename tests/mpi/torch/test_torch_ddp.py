@@ -293,7 +293,7 @@ def test_a_rank_that_leaves_out_a_synchronised_forward_is_told_of_by_all(comm: M
     ddp = DistributedDataParallel(nn.Sequential(nn.Linear(WIDTH, 2), SyncBatchNorm(2, comm=comm)), comm)
     ddp(torch.ones(4, WIDTH)).sum().backward()
     ddp.train(comm.rank != 0)
-    with pytest.raises(hpcdl.MismatchError, match=r"(?s)rank 0: allreduce.*ranks 1-2: allreduce sum of float64"):
+    with pytest.raises(hpcdl.MismatchError, match=r"(?s)rank 0: allreduce.*ranks 1-2: allgather"):
         ddp(torch.ones(4, WIDTH)).sum().backward()
 
 

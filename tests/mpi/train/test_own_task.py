@@ -67,7 +67,8 @@ def last_loss(done: CompletedProcess[str]) -> float:
 @pytest.mark.exhaustive(only="group norm")
 def test_every_mode_trains_a_users_model(train: Train, folder: Path, mode: str, norm: str) -> None:
     (task := folder / "task.py").write_text(TASK.replace("NORM", norm))
-    done = train(task, "--mode", mode, "--epochs", 3, *["--backups", 0] * (mode == "backup-workers"))
+    more = {"backup-workers": ["--backups", 0], "pipeline": ["--allow", "batch-norm"]}.get(mode, [])
+    done = train(task, "--mode", mode, "--epochs", 3, *more)
     assert done.returncode == 0, done.stderr
     assert "task task (403 training" in done.stdout and "SGD, lr 0." in done.stdout
     assert re.search(r"accuracy +ones +samples/s +communication\n.*% +1 +\d+ .*%\n", done.stdout)

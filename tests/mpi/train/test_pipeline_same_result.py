@@ -167,7 +167,8 @@ def test_all_stages_learn_that_the_loss_needs_two_samples(comm):
         return nn.functional.cross_entropy(scores, torch.arange(len(scores)))
 
     task = replace(of_layers(lambda: (nn.Linear(4, 4), nn.Linear(4, 4))), loss=loss)
-    assert digest(task, comm, SameResultPipelineConfig(), micro_batch=1) == alone(task, comm, micro_batch=1)
+    options = {"micro_batch": 1, "allow": "loss"}
+    assert digest(task, comm, SameResultPipelineConfig(), **options) == alone(task, comm, **options)
 
 
 class Total(nn.Module):

@@ -1,9 +1,7 @@
 """--activation-checkpointing gives the result of a run without it, or refuses the block."""
 
 import itertools
-import math
 import random
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,7 +11,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from layouts import LAYOUTS  # noqa: E402
 from torch import nn  # noqa: E402
 
-from hpcdl.train import ConfigError, Task, fit  # noqa: E402
+from hpcdl.train import Task, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 from hpcdl.train.task.forward import checkpoint_activations  # noqa: E402
 
@@ -44,14 +42,14 @@ class Codebook(nn.Linear):
 class Router(nn.Linear):
     def __init__(self):
         super().__init__(4, 4)
-        self.load, self.calls, self.seen, self.counts, self.other = None, 0, [], {}, SimpleNamespace(calls=0)
+        self.load, self.calls, self.seen, self.counts = None, 0, [], {}
 
     def forward(self, x):
-        bias = self.calls + len(self.seen) + self.counts.get("calls", 0) + self.other.calls
+        bias = self.calls + len(self.seen) + self.counts.get("calls", 0)
         y = (super().forward(x) + bias / 50 + (0 if self.load is None else self.load / 9)).tanh()
         if self.training:
             self.load = y.detach().mean(0) + (0 if self.load is None else self.load)
-            self.calls = self.counts["calls"] = self.other.calls = self.calls + 1
+            self.calls = self.counts["calls"] = self.calls + 1
             self.seen.append(len(x))
         return y
 
@@ -67,7 +65,7 @@ class Noisy(nn.Linear):
 
 
 class Late(nn.Linear):
-    """From its fifth pass on it changes a parameter, which the trial cannot see."""
+    """From its fifth pass on it changes a parameter."""
 
     def __init__(self):
         super().__init__(4, 4)
@@ -162,50 +160,6 @@ def weights(model):
     return [getattr(each, "to_local", each.detach)() for each in model.state_dict().values() if not each.is_meta]
 
 
-@pytest.mark.parametrize("block", ["router", "view", "noisy", "spectral norm", "parameter data", "starts in place"])
-@pytest.mark.thorough
-def test_the_trial_leaves_no_trace(comm, block):
-    plain, again = (
-        trained(comm, lambda: Model(BLOCKS[block]), activation_checkpointing=each) for each in (False, True)
-    )
-    torch.testing.assert_close(state_of(again), state_of(plain), rtol=0, atol=0)
-
-
-@pytest.mark.parametrize("layout", ["replicated", "sharded model", "stages", "replicas of a stage"])
-@pytest.mark.parametrize("rank", [0, 1])
-@pytest.mark.thorough(but="0-replicated")
-def test_a_block_that_cannot_be_restored_on_one_rank_is_refused_on_all(comm, layout, rank):
-    counter = itertools.count(1, comm.rank == rank)
-
-    class Counting(nn.Linear):
-        def forward(self, x):
-            return super().forward(x) * (next(counter) if self.training else 1)
-
-    def make():
-        return nn.Sequential(Counting(4, 4), Counting(4, 4))
-
-    name = rank if layout == "stages" else 0
-    with pytest.raises(ConfigError, match=rf"block {name} \(Counting\) gives another result.*in a buffer"):
-        trained(comm, make, activation_checkpointing=True, **LAYOUTS[layout])
-
-
-@pytest.mark.parametrize("layout", ["sharded model", "stages"])
-@pytest.mark.thorough
-def test_a_trial_that_fails_on_one_rank_holds_no_rank_up(comm, layout):
-    def fail(module, *_):
-        assert comm.rank or torch.is_grad_enabled() or not module.training
-
-    def make():
-        model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 4))
-        model[0].register_forward_hook(fail)
-        return model
-
-    def run(recomputes):
-        return weights(trained(comm, make, activation_checkpointing=recomputes, overlap="on", **LAYOUTS[layout]))
-
-    torch.testing.assert_close(run(True), run(False), rtol=0, atol=0)
-
-
 @pytest.mark.parametrize("layout", ["sharded optimiser", "sharded model", "stages", "replicas of a stage"])
 @pytest.mark.thorough
 @pytest.mark.exhaustive(only=["sharded model", "stages"])
@@ -236,21 +190,10 @@ class Skipped(nn.Linear):
         return x
 
 
-def added(block, x):
-    x += block(x)
-    return x
-
-
-def kept(block, x):
-    block(x).mul_(0.5)  # which is x
-    return x
-
-
 IN_PLACE = {
-    "after the block": (lambda: nn.Sequential(nn.Tanh(), nn.Linear(4, 4)), added),
     "by the block": (lambda: nn.Sequential(nn.ReLU(inplace=True), nn.Linear(4, 4)), lambda block, x: block(x) + x),
     "in training only": (lambda: nn.Sequential(nn.Dropout(1e-9, True), nn.Linear(4, 4)), lambda block, x: block(x)),
-    "by both": (lambda: Adding(4, 4), kept),
+    "by both": (lambda: Adding(4, 4), lambda block, x: block(x).mul_(0.5)),
     "as a keyword": (lambda: Adding(4, 4), lambda block, x: block(x=x) * x.tanh()),
     "a view": (lambda: Adding(2, 2), lambda block, x: block(x[:, 1:3]).repeat(1, 2) + x),
     "returned unchanged": (lambda: Skipped(4, 4), lambda block, x: block(x).mul_(2)),
@@ -283,119 +226,45 @@ def test_an_input_may_be_changed_in_place(comm, how):
     torch.testing.assert_close(run(activation_checkpointing=True, shard="model"), sharded, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("is_frozen", [False, True])
-@pytest.mark.thorough(but="False")
-def test_an_input_may_be_changed_after_a_block_that_the_trial_has_not_reached(is_frozen):
-    def run(recomputes):
-        torch.manual_seed(0)
-        model = Calling(*IN_PLACE["after the block"])
-        model.first.requires_grad_(not is_frozen)
-        if recomputes:
-            checkpoint_activations(model)
-        for _ in range(3):
-            model(torch.randn(8, 4)).square().mean().backward()
-        return [each.grad for each in model.parameters()]
-
-    torch.testing.assert_close(run(True), run(False), rtol=0, atol=0)
+def test_an_input_that_is_changed_after_the_block_is_refused():
+    model = Calling(lambda: nn.Sequential(nn.Tanh(), nn.Linear(4, 4)), lambda block, x: x.add_(block(x)))
+    checkpoint_activations(model)
+    with pytest.raises(ValueError, match=r"block blocks\.2 .* changed in place later: pass it a clone"):
+        model(torch.randn(8, 4)).sum().backward()
 
 
 # ---- state outside the block ----
 
-PROGRAM = """
-import itertools, types, torch
-from torch import nn
 
-passes, table, extra, state, module = 0, [0], [], types.SimpleNamespace(count=0), types.ModuleType("module")
-module.count, tensor, iterator = 0, torch.zeros(()), itertools.count()
+@pytest.mark.parametrize("layout", ["replicated", "sharded model"])
+@pytest.mark.thorough(but="replicated")
+def test_a_block_that_gives_another_result_again_is_refused_by_name(comm, layout):
+    counter = itertools.count(1)
 
-def counter():
-    count = 0
-    def tick():
-        nonlocal count
-        count += 1
-        return count
-    return tick
-
-tick = counter()
-
-class Block(nn.Linear):
-    shared = 0
-    def forward(self, x):
-        global passes
-        y, count = super().forward(x), 0
-        if self.training:
-            {}
-        return (y * (2 if count > 12 else 1)).tanh()
-
-def make():
-    return nn.Sequential(Block(4, 4), Block(4, 4), nn.Linear(4, 2))
-
-def loss(model, batch):
-    value = nn.functional.cross_entropy(model(batch[0]), batch[1]) + sum(extra)
-    extra.clear()
-    return value
-"""
-OUTSIDE = {
-    "global": "passes += 1; count = passes",
-    "item": "table[0] += 1; count = table[0]",
-    "object": "state.count += 1; count = state.count",
-    "module": "module.count += 1; count = module.count",
-    "class": "Block.shared += 1; count = self.shared",
-    "tensor": "tensor.add_(1); count = tensor.item()",
-    "closure": "count = tick()",
-    "for the loss": "extra.append(y.square().mean())",
-}
-
-
-def of_program(comm, line, **options):
-    exec(PROGRAM.format(line), program := {"__name__": "program"})
-    return weights(trained(comm, program["make"], program["loss"], epochs=2, **options)), program
-
-
-@pytest.mark.parametrize("where", OUTSIDE)
-@pytest.mark.thorough
-def test_a_variable_outside_the_block_that_matters_later_is_restored(comm, where):
-    plain, again = (of_program(comm, OUTSIDE[where], activation_checkpointing=each)[0] for each in (False, True))
-    torch.testing.assert_close(again, plain, rtol=0, atol=0)
-
-
-@pytest.mark.thorough
-def test_a_task_files_global_is_restored(comm, command, folder):
-    data = "def data():\n    x = torch.eye(4).repeat(8, 1)\n    return (x, x[:, 0].long()), None\nmodel = make\n"
-    if comm.rank == 0:
-        (folder / "task.py").write_text(PROGRAM.format(OUTSIDE["global"]) + data)
-    comm.Barrier()
-    for name, flags in {"plain": [], "again": ["--activation-checkpointing"]}.items():
-        command("train", str(folder / "task.py"), "--epochs=4", "--batch-size=16", f"--output={folder / name}", *flags)
-    plain, again = ((folder / name / "model.safetensors").read_bytes() for name in ("plain", "again"))
-    assert again == plain
-
-
-@pytest.mark.thorough
-def test_a_mere_counter_counts_the_recomputations_too(comm):
-    plain, again = (of_program(comm, "passes += 1", activation_checkpointing=each)[1] for each in (False, True))
-    assert again["passes"] == 2 * plain["passes"] > 0
-
-
-def test_another_result_in_a_later_recomputation_ends_the_run_by_name(comm):
-    with pytest.raises(ValueError, match=r"block \d \(Block\) gives another result") as caught:
-        of_program(comm, "count = next(iterator)", activation_checkpointing=True)
-    assert not isinstance(caught.value, ConfigError)
-
-
-@pytest.mark.thorough
-def test_an_ordinary_block_is_recomputed_without_comparing_values():
-    """A comparison would wait for a GPU."""
-    width = 4
-
-    class Block(nn.Linear):
+    class Counting(nn.Linear):
         def forward(self, x):
-            return x + nn.functional.gelu(super().forward(x)) / math.sqrt(width)
+            return super().forward(x) * (next(counter) if self.training else 1)
 
-    checkpoint_activations(model := Model(lambda: nn.Sequential(Block(4, 4), nn.TransformerEncoderLayer(4, 2, 8))))
-    model(torch.randn(8, 4)).sum().backward()
-    with torch.profiler.profile() as profile:
-        model(torch.randn(8, 4)).sum().backward()
-    names = {each.name for each in profile.events()}
-    assert "aten::gelu" in names
-    assert not names & {"aten::equal", "aten::is_nonzero", "aten::linalg_vector_norm"}
+    def make():
+        return nn.Sequential(Counting(4, 4), Counting(4, 4))
+
+    with pytest.raises(ValueError, match=r"block 1 \(Counting\) gives another result.*in a buffer"):
+        trained(comm, make, activation_checkpointing=True, **LAYOUTS[layout])
+
+
+def test_a_term_that_a_recomputation_leaves_outside_its_block_never_enters_a_loss():
+    class Penalised(nn.Linear):
+        def forward(self, x):
+            terms.append(x.square().mean())
+            return super().forward(x).tanh()
+
+    def step():
+        loss = model(torch.randn(8, 4)).mean() + sum(terms)
+        terms.clear()
+        loss.backward()
+
+    terms, model = [], Model(lambda: Penalised(4, 4))
+    checkpoint_activations(model)
+    step()
+    with pytest.raises(ValueError, match="has left a tensor outside itself"):
+        step()

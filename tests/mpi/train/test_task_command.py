@@ -92,7 +92,7 @@ def measure(model, batch):
 @pytest.mark.thorough
 def test_in_batch_negatives_learn_under_same_result(train):
     source = "def loss(model, b): return cross_entropy(model(b[0]) @ model(b[0] + 0.1).T, torch.arange(len(b[0])))"
-    assert train(source, "--same-result", "--batch-size", 8)["loss"] > 0
+    assert train(source, "--same-result", "--batch-size", 8, "--allow", "loss")["loss"] > 0
 
 
 @pytest.mark.thorough

@@ -109,7 +109,7 @@ def evaluate(
                             with failures.catching("predict()"):
                                 output = on_host(task.predict(model, move(_shallow_copy(micro.data))))
                         with failures.catching("measure() or loss()"):
-                            measured = _measure(model, task, loss, micro, move)
+                            measured = measure_batch(model, task, loss, micro, move)
                             measurements += [((batch.step, micro.number), measured)] if micro.samples else []
                     outputs += [(output, micro.samples)] if micro.samples else []
                 failures.raise_on_all_ranks()
@@ -126,9 +126,7 @@ def evaluate(
         finally:
             if trial:
                 batches.rewind()
-        metrics = _weighted_means(
-            [row for _, row in sorted(chain(*group.gather(measurements)), key=lambda row: row[0])]
-        )
+        metrics = weighted_means([row for _, row in sorted(chain(*group.gather(measurements)), key=lambda row: row[0])])
         with failures.catching("metrics()"):
             metrics |= whole_set_metrics.compute() if whole_set_metrics else {}
         failures.raise_on_all_ranks()
@@ -209,7 +207,7 @@ def _with_gradients_if_needed(function: Callable[[Any, Any], Any], model: Any, d
         return function(model, _shallow_copy(data))
 
 
-def _measure(
+def measure_batch(
     model: Any, task: Task, loss: Loss | None, micro: MicroBatch, move: Callable[[Any], Any]
 ) -> dict[str, tuple[float, float]]:
     """Return the mean and the weight of the loss and of each metric on one micro-batch."""
@@ -244,7 +242,7 @@ def _measure(
     return metrics
 
 
-def _weighted_means(rows: list[dict[str, tuple[float, float]]]) -> dict[str, float]:
+def weighted_means(rows: list[dict[str, tuple[float, float]]]) -> dict[str, float]:
     """Return each metric's weighted mean, given its (mean, weight) in each micro-batch."""
     means = {}
     for name in dict.fromkeys(name for row in rows for name in row):

@@ -78,6 +78,11 @@ class AveragingStrategy(Strategy):
         self._layout, self._sums = Layout(self), LocalSums(self)
 
     @property
+    def splits_batches(self) -> bool:
+        """Whether a rank's share, on which it takes its own step, is cut into micro-batches."""
+        return self._needs_micro_batches(self.data_size)
+
+    @property
     def can_abandon_step(self) -> bool:
         """True unless a subclass overrides a part of the step."""
         return self._has_built_in_steps()

@@ -114,6 +114,11 @@ class FederatedStrategy(Strategy):
         self._polls: Iterator[int] = iter(())
         """Advanced before each pass of this rank's clients, to poll for a signal."""
 
+    @property
+    def splits_batches(self) -> bool:
+        """Whether a client's batch is cut into micro-batches."""
+        return self._needs_micro_batches(ranks=1)
+
     def setup(self, make_model: MakeModel, device: Device) -> nn.Module:
         """Make the model, and partition the samples among the clients."""
         model = super().setup(make_model, device)

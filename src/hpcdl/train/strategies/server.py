@@ -132,6 +132,11 @@ class ServedStrategy(Strategy):
         self.epochs = Epochs(batches, self._growth)
         return batches
 
+    @property
+    def splits_batches(self) -> bool:
+        """Whether an update joins the shares of several workers, or a share is cut into micro-batches."""
+        return self.gradients > 1 or self._needs_micro_batches(self._shares_per_update)
+
     def steps_in(self, epochs: float) -> int | None:
         """Return the number of updates in these epochs if all workers are equally fast. Short batches count too."""
         if self.batches.steps_per_epoch is None:

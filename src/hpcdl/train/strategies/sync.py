@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from hpcdl.arrays.device import Device
 from hpcdl.torch.learner import Learner
+from hpcdl.torch.norm import without_own_samples
 from hpcdl.torch.optim.average import MovingAverage
 from hpcdl.torch.optim.fast_import import light
 from hpcdl.train.config import PipelineConfig, SameResultConfig, SyncConfig
@@ -24,6 +25,7 @@ from hpcdl.train.progress import Figures, StepResult
 from hpcdl.train.step import step
 from hpcdl.train.strategies.base import BeforeBackward, MakeModel, State, Strategy
 from hpcdl.train.sums.rules import loss_scaler
+from hpcdl.train.task.batch_norm import global_statistics, local_norms, norm_problem
 from hpcdl.train.task.loss import Loss
 
 if TYPE_CHECKING:
@@ -57,6 +59,8 @@ class SyncStrategy(Strategy):
             self.name = " ".join(names) or self.name
         self.layout, self.sums = make_parts(self, mode)
         self.divides_model = self.layout.divides_model
+        self._norms: dict[str, nn.Module] = {}
+        """The batch norm layers that are to see the global batch in this epoch."""
 
     # ---- building ------------------------------------------------------------------------------------------------
 
@@ -99,6 +103,21 @@ class SyncStrategy(Strategy):
             self._built_in_ema = light(MovingAverage)(self.model.parameters(), self.config.ema)
         self.summary = self._parts_summary()
 
+    def refusal(self) -> str | None:
+        """Also refuse a batch norm that cannot see the global batch."""
+        if layers := self._global_norms():
+            self.training_mode()  # the model's `train` may freeze layers
+            is_pipeline = isinstance(self.mode, PipelineConfig)
+            cut_by = "--mode pipeline" if is_pipeline else "--same-result" if self.micro_batch else None
+            return norm_problem(layers, cut_by) or super().refusal()
+        return super().refusal()
+
+    def _global_norms(self) -> dict[str, nn.Module]:
+        """Return the batch norm layers that a split batch would change. --micro-batch asks for smaller batches."""
+        if self.config.micro_batch or "batch-norm" in self.allowed or not self.splits_batches:
+            return {}
+        return local_norms(self.module if isinstance(self.mode, PipelineConfig) else self.model)
+
     def _parts_summary(self) -> str:
         return ", ".join(filter(None, [self.layout.summary, self.sums.summary]))
 
@@ -118,17 +137,22 @@ class SyncStrategy(Strategy):
         """Also pass the epoch to the sums."""
         super().begin_epoch(epoch)
         self.sums.begin_epoch(epoch)
+        self._norms = {} if self.micro_batch else self._global_norms()
 
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take one step on a global batch."""
-        result = step(self.layout, self.sums, self.learner, batch)
+        norms = {name: layer for name, layer in self._norms.items() if layer.training}
+        self.shares_statistics = bool(norms)
+        with global_statistics(norms, self.comm) if norms else nullcontext():
+            result = step(self.layout, self.sums, self.learner, batch)
         if self._built_in_ema and not result.skipped:
             self._built_in_ema.step()
         return result
 
     def backward(self, micro: MicroBatch, samples: int, before: BeforeBackward | None = None) -> tuple[Tensor, float]:
         """Run a micro-batch forward and backward on the layout."""
-        return self.layout.backward(micro, samples, before)
+        with nullcontext() if micro.samples else without_own_samples(self.model):  # backward may recompute a filler
+            return self.layout.backward(micro, samples, before)
 
     @contextmanager
     def consensus(self) -> Iterator[None]:

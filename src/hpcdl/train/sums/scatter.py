@@ -10,6 +10,7 @@ import numpy as np
 
 import hpcdl
 from hpcdl.comm.channel import channel
+from hpcdl.comm.communicators import own_communicator
 from hpcdl.torch.ddp.buffers import Buffers
 from hpcdl.torch.ddp.parameter_changes import Wrapped
 from hpcdl.train.config import SyncConfig
@@ -56,6 +57,8 @@ class ScatterSums(Sums[GlobalBatch]):
         factor = 1 if strategy.scaler else size
         results = []
         passes = self.layout.passes(batch)
+        if strategy.shares_statistics and not passes:
+            passes = [strategy.batches.filler()]
         for number, micro in enumerate(strategy.polled(passes), 1):
             with self.layout.accumulating() if number < len(passes) else nullcontext():
                 results.append(strategy.backward(micro, batch.samples, lambda value, _: value * factor))
@@ -73,7 +76,8 @@ class ScatterSums(Sums[GlobalBatch]):
         """Return the valid targets of all ranks, and broadcast the buffers of the first rank that has seen samples."""
         table = np.zeros((3, self.comm.size))
         table[:, self.comm.rank] = local_targets, local_samples > 0, self._buffers.checksum()
-        counts, have_seen, checksums = hpcdl.allreduce(table, self.comm)
+        # On batch norm's communicator, so that a rank that has skipped a layer is noticed.
+        counts, have_seen, checksums = hpcdl.allreduce(table, own_communicator(self.comm))
         self._buffers.root = int(have_seen.argmax())
         self._buffers.broadcast(same_layout=bool((checksums == checksums[0]).all()))
         return float(counts.sum())

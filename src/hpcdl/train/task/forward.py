@@ -8,47 +8,29 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from copy import deepcopy
+from collections.abc import Callable
 from functools import cache, partial
 from inspect import Signature, signature
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
 
-from hpcdl.logs import logger
-from hpcdl.torch.random_states import keeping_random_states
-from hpcdl.train.config.fields import ConfigError
-from hpcdl.train.data.randomness import find_generators, preserving_generators
 from hpcdl.train.task.blocks import blocks_of
-from hpcdl.train.task.checks import without_compile
-from hpcdl.train.task.recomputation import Recomputation, Trial
-from hpcdl.train.task.snapshot import Snapshot
-from hpcdl.train.task.training_mode import frozen_modules
-from hpcdl.train.task.variables import Usage
-
-if TYPE_CHECKING:
-    from hpcdl.train.data import Batches
-    from hpcdl.train.ranks.group import Group
-    from hpcdl.train.task.definition import Task
+from hpcdl.train.task.recomputation import Recomputation
 
 CHECKPOINT_FUNCTION = "_gradient_checkpointing_func"
 """The attribute by which a module of Transformers runs a function that is to be recomputed."""
-Attempt = Callable[[nn.Module], Exception | None]
-"""Runs the loss on a model, and returns its error."""
 
 
-def checkpoint_activations(model: nn.Module, loss: Callable[..., Any] | None = None) -> None:
+def checkpoint_activations(model: nn.Module) -> None:
     """Have each block keep only its inputs, and run again in the backward pass. ValueError if there are no blocks."""
-    model_names = Usage(model, loss).names
     if getattr(model, "supports_gradient_checkpointing", False):  # Transformers also turns its key-value cache off
         enable: Any = model.gradient_checkpointing_enable
         enable(gradient_checkpointing_kwargs={"use_reentrant": False})
         for name, module in model.named_modules():
             if CHECKPOINT_FUNCTION in vars(module):  # which would restore only torch's random state
-                vars(module)[CHECKPOINT_FUNCTION] = Recomputation(module, name, model_names)
+                vars(module)[CHECKPOINT_FUNCTION] = Recomputation(module, name)
         return
     if not (blocks := blocks_of(model)):
         raise ValueError(
@@ -56,73 +38,7 @@ def checkpoint_activations(model: nn.Module, loss: Callable[..., Any] | None = N
             "Sequential, or name their classes in its _no_split_modules"
         )
     for name, block in blocks.items():
-        _Forward.install(block).recomputation = Recomputation(block, name, model_names)
-
-
-def check_recomputation(
-    task: Task, model: nn.Module, batches: Batches, group: Group, run: Callable[[Attempt], object] | None = None
-) -> None:
-    """Try the blocks on a few samples, and raise ConfigError if one cannot be recomputed (a collective call).
-
-    The layout of a divided model passes `run`, which calls its argument with something that runs the whole model.
-    A block that the samples do not reach is tried in its first training pass.
-    """
-    modules = [*model.modules()]
-    if any(group.gather(any(map(nn.parameter.is_lazy, model.parameters())))):
-        return
-    needs_gradients = any(
-        CHECKPOINT_FUNCTION in vars(module) for module in modules
-    )  # or Transformers would not call it
-
-    def attempt(full_model: nn.Module) -> Exception | None:
-        try:
-            with torch.set_grad_enabled(needs_gradients):
-                task.loss(full_model, deepcopy(batches.probes[0].full_batch[1]))
-        except Exception as error:  # the loss may need gradients or a certain batch size
-            logger.debug("recomputation could not be tried before training: %s", error)
-            return error
-        return None
-
-    generators = find_generators(task.loss, *(type(module).forward for module in modules))
-    with (
-        without_compile(),
-        keeping_random_states(),
-        preserving_generators(generators),
-        _trial_mode(model, task.loss) as trial,
-    ):
-        if run:
-            run(attempt)
-        else:
-            attempt(model)
-    if problem := next(filter(None, group.gather(str(trial.errors[0]) if trial.errors else None)), None):
-        raise ConfigError(problem)
-
-
-@contextmanager
-def _trial_mode(model: nn.Module, loss: Callable[..., Any]) -> Iterator[Trial]:
-    """Inside, the model is in training mode and its blocks are tried. Afterwards its state is as before."""
-    modules = [*model.modules()]
-    frozen = {*frozen_modules(model, notes=False)}
-    recomputations = (
-        vars(module).get(CHECKPOINT_FUNCTION) or getattr(vars(module).get("forward"), "recomputation", None)
-        for module in modules
-    )
-    blocks = [block for block in recomputations if isinstance(block, Recomputation)]
-    trial = Trial()
-    usage = Usage(model, loss)
-    before = Snapshot(model, (loss,), usage.variables(usage.names), on_host=True)
-    for module in modules:
-        module.training = module not in frozen
-    for block in blocks:
-        block.trial = trial
-    try:
-        yield trial
-        for block, snapshot in trial.passes:
-            block.note_inputs(snapshot)
-    finally:
-        for block in blocks:
-            block.trial = None
-        before.restore()
+        _Forward.install(block).recomputation = Recomputation(block, name)
 
 
 def compile_model(model: nn.Module, *, is_divided: bool) -> None:
@@ -167,7 +83,7 @@ class _Forward:
         function = self._function(compiled=self.compiles and trains)
         if self.recomputation is None:
             return function(*args, **kwargs)
-        return self.recomputation.run(function, self._function(compiled=False), args, kwargs)
+        return self.recomputation(function, *args, **kwargs)
 
     def _function(self, *, compiled: bool) -> Callable[..., Any]:
         """Return the module's original forward as a bound function, compiled if asked."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from hpcdl.torch.global_statistics import is_collective_node
 from hpcdl.torch.norm import without_own_samples
 from hpcdl.train.task.labels import IGNORE_INDEX, Labels, usual_labels
 from hpcdl.train.task.loss_calls import CrossEntropies, Mean
@@ -150,6 +151,8 @@ class Loss:
     """The other entries of the dicts that the function has returned to `weighted`."""
     failed_check: bool = field(default=False, compare=False)
     """Whether the function raised an error in `check_task`."""
+    problem: str | None = field(default=None, compare=False)
+    """Why the weighted parts of a batch do not give its loss or its metrics, if they do not."""
 
     @property
     def counts_samples(self) -> bool:
@@ -180,7 +183,7 @@ class Loss:
         if not isinstance(mean, Tensor) or mean.numel() != 1:
             got = f"a tensor of shape {tuple(mean.shape)}" if isinstance(mean, Tensor) else type(mean).__name__
             raise TypeError(f"loss() must return a scalar tensor or (sum, count), got {got}")
-        return mean if actual_count else _zero_with_graph(mean), actual_count, returned
+        return mean if actual_count else _zero_with_graph(mean, serves_others=samples > 0), actual_count, returned
 
     def observe(self, function: Callable[..., Any], *arguments: Any) -> tuple[Any, Mean | None]:
         """Call a function. Return its result, and its first cross-entropy call if this loss is counted by that."""
@@ -214,7 +217,7 @@ class Loss:
             data = dict(micro.data) if not micro.samples and type(micro.data) is dict else micro.data
             mean, count, returned = self._mean_count_and_output(model, data, micro.samples)
         if not micro.samples:
-            return _zero_with_graph(mean) if count else mean, 0.0
+            return _zero_with_graph(mean, serves_others=False) if count else mean, 0.0
         self.terms.note(returned, count)
         return mean * (count / (global_samples * self.targets_per_sample)), count
 
@@ -249,20 +252,32 @@ def is_value_and_count(returned: Any) -> bool:
     return isinstance(returned, tuple | list) and len(returned) == 2
 
 
-def _zero_with_graph(loss: Tensor) -> Tensor:
-    """Return 0 with the loss's graph, so that backward reaches the same hooks, and gives zeros even from 0 / 0."""
+def _zero_with_graph(loss: Tensor, *, serves_others: bool) -> Tensor:
+    """Return 0 with the loss's graph, so that backward reaches the same hooks, and gives zeros even from 0 / 0.
+
+    With `serves_others`, the gradients that other ranks' losses send through a synchronised batch norm are kept.
+    """
+    nodes = _nodes_behind([loss.grad_fn])
+    if serves_others:
+        nodes -= _nodes_behind(filter(is_collective_node, nodes))
+    for node in nodes:
+        node.register_hook(
+            lambda inputs, _: tuple(None if gradient is None else torch.zeros_like(gradient) for gradient in inputs)
+        )
+    return torch.nan_to_num(loss) * 0
+
+
+def _nodes_behind(roots: Iterable[Any]) -> set[Any]:
+    """Return these nodes of a graph, and those that backward reaches from them."""
     seen: set[Any] = set()
-    nodes = [loss.grad_fn]
+    nodes = [*roots]
     while nodes:
         node = nodes.pop()
         # A leaf's node has no successor, and outlives this graph.
         if node is not None and node not in seen and node.next_functions:
             seen.add(node)
-            node.register_hook(
-                lambda inputs, _: tuple(None if gradient is None else torch.zeros_like(gradient) for gradient in inputs)
-            )
             nodes += [next_node for next_node, _ in node.next_functions]
-    return torch.nan_to_num(loss) * 0
+    return seen
 
 
 @contextmanager

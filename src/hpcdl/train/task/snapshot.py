@@ -1,254 +1,142 @@
-"""The state from which a forward pass starts, kept so that the pass can be repeated without lasting effects."""
+"""The state from which a block's forward pass starts, kept so that the pass can be repeated without lasting effects."""
 
 from __future__ import annotations
 
 import random
-from collections import deque
-from collections.abc import Iterator, Sequence
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from types import SimpleNamespace
+from copy import copy
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpcdl.arrays.device import HOST
-from hpcdl.arrays.torch import is_dtensor
 from hpcdl.torch.private import version
-from hpcdl.train.data.randomness import DEPTH, GENERATORS, WIDTH, get_state, set_state
-from hpcdl.train.task.variables import LIBRARIES, SMALL_BYTES, Variable, is_large
+from hpcdl.train.data.randomness import get_state, set_state
 
+SMALL_BYTES = 2**20
+"""The copy of a larger buffer is kept only if the pass has changed the buffer's version."""
 INTERNAL_ATTRIBUTES = {*vars(nn.Module()), "forward"} - {"training", "_buffers"}
 """A module's attributes that are left alone: sharding changes hooks and parameters between the passes."""
-_NUMPY = np.random.get_state.__self__  # type: ignore[attr-defined]
-"""The generator that NumPy's global functions use."""
+GLOBAL_GENERATORS = random.getstate.__self__, np.random.get_state.__self__  # type: ignore[attr-defined]
+"""Those behind the functions of `random` and NumPy. torch's checkpoint restores torch's own."""
 
 
 class Snapshot:
-    """A module's attributes, buffers and parameters, its arguments, outside variables, and the global generators."""
+    """A block's arguments, buffers, attributes, small frozen parameters and generators.
 
-    def __init__(
-        self, module: nn.Module, arguments: Any = (), variables: Sequence[Variable] = (), *, on_host: bool = False
-    ) -> None:
-        """`on_host` keeps the copies out of a GPU's memory. Such a snapshot is only for `restore`."""
-        self._saves_large, self._on_host = True, on_host
+    A repeated pass gets copies, so what it writes is dropped.
+    """
+
+    def __init__(self, block: nn.Module, arguments: Any, generators: list[Any]) -> None:
         self._tensors: dict[int, _SavedTensor] = {}
-        self._contents: dict[int, tuple[Any, Any]] = {}
-        self._generators: list[tuple[Any, Any]] = [
-            (generator, _generator_state(generator)) for generator in (random, np.random)
-        ]
-        self._modules = [(submodule, _attributes(submodule)) for submodule in module.modules()]
-        self._arguments = self._save(arguments, 0)
+        self._arguments = _copied(arguments, self._save)
         self._inputs = [*self._tensors.values()]
-        self._modules = [
-            (submodule, {key: self._save(value, 0) for key, value in attributes.items()})
-            for submodule, attributes in self._modules
-        ]
-        for parameter in module.parameters():
-            self._save(parameter, 0)
-        self._saves_large = False  # a variable may hold a whole data set
-        self._variables = [(variable, self._save(variable.get(), 0)) for variable in variables]
+        self._modules = [(module, _copied(_state(module), self._save)) for module in block.modules()]
+        self._own_generators = [(generator, get_state(generator)) for generator in generators]
+        self._global_generators = [(generator, get_state(generator)) for generator in GLOBAL_GENERATORS]
 
-    def trim(self, earlier: list[Snapshot], *, compares: bool, keeps_inputs: bool) -> None:
-        """After the pass, free the large copies that it has not changed, and give `earlier` passes the others.
+    def _save(self, value: Any) -> Any:
+        if not _is_plain_tensor(value) or (value.requires_grad and isinstance(value, nn.Parameter)):
+            return value
+        if id(value) not in self._tensors:
+            self._tensors[id(value)] = _SavedTensor(value)
+        return self._tensors[id(value)]
 
-        A change is known by the tensor's version. With `compares` also by its values, for which a GPU must finish.
-        """
-        inputs = {*self._inputs}
-        for key, saved in self._tensors.items():
-            tensor = saved.tensor
-            assert tensor is not None
-            if saved in inputs:
-                saved.final_version = version(saved.data)
-            if saved in inputs or isinstance(tensor, nn.Parameter) or is_large(saved.data):
-                if saved.has_versioned_change() or (compares and saved.has_other_values()):
-                    for other in (snapshot._tensors.get(key) for snapshot in earlier):
-                        if other and other.values is None and other.data.is_set_to(saved.data):
-                            other.values = saved.values
-                elif not (keeps_inputs and saved in inputs):
-                    saved.values = None
-            if tensor.grad_fn is not None:
-                saved.tensor = None  # else each step's graph would keep that of the step before
-        # A loader's thread may draw from a global generator, which must not be rewound without need.
-        self._generators[:2] = [
-            (generator, state) for generator, state in self._generators[:2] if _generator_state(generator) != state
-        ]
-
-    def has_unversioned_change(self) -> bool:
-        """Before `trim`: return whether a parameter or a large tensor was changed without a new version."""
+    def trim(self) -> None:
+        """After the pass, free the copies of inputs and large tensors that it has not changed."""
         for saved in self._tensors.values():
-            is_checked = isinstance(saved.tensor, nn.Parameter) or is_large(saved.data)
-            if is_checked and not saved.has_versioned_change() and saved.has_other_values():
-                return True
-        return False
-
-    def has_changed_input(self) -> bool:
-        """Return whether an input was changed in place after the pass."""
-        return any(saved.is_overwritten for saved in self._inputs)
+            if not saved.has_changed() and (saved in self._inputs or saved.alias.nbytes > SMALL_BYTES):
+                saved.copy = None
+        # A loader's thread may draw from a global generator, which must not be rewound without need.
+        self._global_generators = [pair for pair in self._global_generators if get_state(pair[0]) != pair[1]]
 
     def has_lost_input(self) -> bool:
-        """Return whether an input of which no copy is kept was changed in place."""
-        return any(saved.values is None and version(saved.data) != saved.version for saved in self._inputs)
+        """Return whether an input of which no copy is kept was changed in place after the pass."""
+        return any(saved.copy is None and saved.has_changed() for saved in self._inputs)
 
     @contextmanager
-    def rewound(self) -> Iterator[Any]:
-        """Restore the snapshot inside, and the present state on exit. Yield the arguments."""
+    def rewound(self, on_gradient: Callable[[Tensor], None]) -> Iterator[Any]:
+        """Inside, the block is in the saved state, and afterwards in the present one. Yield the arguments.
+
+        `on_gradient` is called if a later backward pass reaches one of these arguments.
+        """
+        tensors = {saved: saved.tensor(is_input=saved in self._inputs) for saved in self._tensors.values()}
+
+        def restored(value: Any) -> Any:
+            return tensors[value] if isinstance(value, _SavedTensor) else value
+
         with ExitStack() as undo:
-            yield self._rewind({saved: saved.rewind(undo) for saved in self._tensors.values()}, undo)
-
-    def restore(self) -> None:
-        """Restore the snapshot permanently. It must not have been trimmed."""
-        for saved in self._tensors.values():
-            saved.restore()
-        self._rewind({saved: saved.tensor for saved in self._tensors.values()}, ExitStack())
-
-    def _rewind(self, tensors: dict[_SavedTensor, Any], undo: ExitStack) -> Any:
-        """Restore all state but the tensors' values, and return the arguments. `undo` gets the callbacks to revert."""
-        for owner, state in self._generators:
-            undo.callback(_set_generator_state, owner, _generator_state(owner))
-            _set_generator_state(owner, state)
-        for container, items in self._contents.values():
-            undo.callback(_restore_items, container, _copy_items(container))
-            _restore_items(container, _with_tensors(items, tensors))
-        for module, attributes in self._modules:
-            undo.callback(_set_attributes, module, _attributes(module))
-            _set_attributes(module, {key: _with_tensors(value, tensors) for key, value in attributes.items()})
-        for variable, value in self._variables:
-            undo.callback(variable.set, variable.get())
-            variable.set(_with_tensors(value, tensors))
-        return _with_tensors(self._arguments, tensors)
-
-    def _save(self, value: Any, depth: int) -> Any:
-        """Record what is mutable in a value, and return the value with a `_SavedTensor` for each tensor."""
-        if value is None or isinstance(value, int | float | str | nn.Module) or depth > DEPTH:
-            return value
-        if isinstance(value, Tensor):
-            if id(value) not in self._tensors and _can_copy(value) and (self._saves_large or not is_large(value)):
-                self._tensors[id(value)] = _SavedTensor(value, self._on_host)
-            return self._tensors.get(id(value), value)
-        if isinstance(value, tuple):
-            return _rebuild_tuple(value, [self._save(item, depth + 1) for item in value])
-        if isinstance(value, GENERATORS):
-            if not isinstance(value, random.SystemRandom):
-                self._generators.append((value, _generator_state(value)))
-        elif isinstance(value, np.ndarray):
-            if value.flags.writeable and value.nbytes <= SMALL_BYTES:
-                self._contents[id(value)] = value, _copy_items(value)
-        elif isinstance(value, list | dict | set | deque):
-            if id(value) not in self._contents:
-                self._contents[id(value)] = value, (items := _copy_items(value))
-                if len(items) <= WIDTH:
-                    self._contents[id(value)] = value, self._save(items, depth - isinstance(value, dict))
-        elif isinstance(value, SimpleNamespace) or str(type(value).__module__).partition(".")[0] not in LIBRARIES:
-            self._save(getattr(value, "__dict__", None), depth + 1)
-        return value
+            for generator, state in self._own_generators + self._global_generators:
+                undo.callback(set_state, generator, get_state(generator))
+                set_state(generator, state)
+            for module, state in self._modules:
+                undo.callback(_set_state, module, *_state(module))
+                _set_state(module, *_copied(state, restored))
+            yield _copied(self._arguments, restored)
+        for saved in self._inputs:
+            if tensors[saved].requires_grad:
+                tensors[saved].register_hook(on_gradient)  # type: ignore[no-untyped-call]
 
 
 class _SavedTensor:
-    """A tensor, its memory and a copy of its values. A recomputation gets a new leaf for one that autograd made."""
+    """A tensor without its graph, which would keep that of the step before, and a copy of its values."""
 
-    def __init__(self, tensor: Tensor, on_host: bool) -> None:
-        self.tensor: Tensor | None = tensor
-        self.data, self.version, self.requires_grad = tensor.detach(), version(tensor), tensor.requires_grad
-        self.values: Tensor | None = None
-        if 0 not in tensor.stride():  # an expanded one cannot be written to
-            self.values = self.data.to(HOST.name, copy=True) if on_host else self.data.clone()
-        self.final_version: int | None = None
-        """An input's version at the end of the pass."""
+    def __init__(self, tensor: Tensor) -> None:
+        self.alias = tensor.detach()
+        self.copy: Tensor | None = self.alias.clone()
+        self._version = version(tensor)
+        self._requires_grad = tensor.requires_grad
+        self._is_parameter = isinstance(tensor, nn.Parameter)
 
-    @property
-    def is_overwritten(self) -> bool:
-        return self.final_version not in (None, version(self.data))
+    def has_changed(self) -> bool:
+        return version(self.alias) != self._version
 
-    def has_versioned_change(self) -> bool:
-        assert self.tensor is not None
-        return version(self.data) != self.version or not self.tensor.is_set_to(self.data)
-
-    def has_other_values(self) -> bool:
-        return self.values is not None and not torch.equal(self.data, self.values)
-
-    def rewind(self, undo: ExitStack) -> Tensor:
-        """Return a tensor with the saved values. If that overwrites the original, `undo` can revert it."""
-        tensor, values = self.tensor, self.values
-        if tensor is None or tensor.grad_fn is not None or self.is_overwritten:
-            with torch.enable_grad():
-                leaf = (self.data if values is None else values).detach().requires_grad_(self.requires_grad)
-                return leaf if values is None else leaf.clone()
-        if values is not None:
-            # In the same memory, so that backward sees later writes through .data, as it does without recomputation.
-            undo.callback(setattr, tensor, "data", tensor.data)
-            undo.callback(self.data.data.copy_, self.data.clone())
-            self.restore()
-        return tensor
-
-    def restore(self) -> None:
-        if self.tensor is not None and self.values is not None:
-            self.data.data.copy_(self.values)
-            if self.tensor.grad_fn is None:
-                self.tensor.data = self.data
+    def tensor(self, *, is_input: bool) -> Tensor:
+        """Return a tensor with the saved values: a new one, but for an input that the pass only reads."""
+        leaf = (self.alias if self.copy is None else self.copy).detach().requires_grad_(self._requires_grad)
+        if is_input and self.copy is None:
+            return leaf
+        return nn.Parameter(leaf.clone(), requires_grad=False) if self._is_parameter else leaf.clone()
 
 
-def _can_copy(tensor: Tensor) -> bool:
-    if nn.parameter.is_lazy(tensor) or is_dtensor(tensor) or tensor.layout != torch.strided:
+def _is_plain_tensor(value: Any) -> bool:
+    """Return whether it is a dense tensor that a pass could write to."""
+    if type(value) not in (Tensor, nn.Parameter) or value.layout != torch.strided:
         return False
-    is_special = tensor.is_meta or tensor.is_nested or tensor.is_quantized or tensor.is_inference()
-    is_wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
-    return not (is_special or is_wrapper) and tensor.untyped_storage().nbytes() > 0  # sharding frees storages
+    if value.is_meta or value.is_nested or value.is_quantized or value.is_inference():
+        return False
+    return 0 not in value.stride() and value.untyped_storage().nbytes() > 0  # sharding frees storages
 
 
-def _with_tensors(value: Any, tensors: dict[_SavedTensor, Tensor]) -> Any:
-    """Return a value with each `_SavedTensor` replaced by its entry in `tensors`."""
-    if isinstance(value, tuple):
-        return _rebuild_tuple(value, [_with_tensors(item, tensors) for item in value])
-    return tensors[value] if isinstance(value, _SavedTensor) else value
+def _copied(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Return a copy of nested standard containers, with `convert` applied to what they hold."""
+    kind = type(value)
+    if kind in (dict, OrderedDict, defaultdict, Counter):
+        result = copy(value)
+        for key, item in value.items():
+            result[key] = _copied(item, convert)
+        return result
+    if kind in (list, tuple):
+        return kind(_copied(item, convert) for item in value)
+    return copy(value) if kind in (set, deque) else convert(value)
 
 
-def _rebuild_tuple(original: tuple[Any, ...], items: list[Any]) -> Any:
-    """Return a tuple of the original's type with these items; the original itself if they are the same objects."""
-    if all(new is old for new, old in zip(items, original, strict=True)):
-        return original
-    return getattr(original, "_make", type(original))(items)
+def _state(module: nn.Module) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return a module's attributes, with its buffers, and the parameters that may serve as buffers do."""
+    attributes = {name: value for name, value in vars(module).items() if name not in INTERNAL_ATTRIBUTES}
+    parameters = {name: value for name, value in module._parameters.items() if _is_small_and_frozen(value)}
+    return attributes, parameters
 
 
-def _copy_items(container: Any) -> Any:
-    if isinstance(container, np.ndarray):
-        return container.copy()
-    return tuple(container.items() if isinstance(container, dict) else container)
+def _is_small_and_frozen(parameter: Any) -> bool:
+    return _is_plain_tensor(parameter) and not parameter.requires_grad and parameter.nbytes <= SMALL_BYTES
 
 
-def _restore_items(container: Any, items: Any) -> None:
-    """Give a container these items in place, unless it has the same objects already."""
-    if isinstance(container, np.ndarray):
-        container[...] = items
-    elif isinstance(container, dict):
-        if [(key, id(value)) for key, value in container.items()] != [(key, id(value)) for key, value in items]:
-            container.clear()
-            for key, value in items:  # a Counter's update would count the pairs
-                container[key] = value
-    elif [*map(id, container)] != [*map(id, items)]:
-        container.clear()
-        (container.update if isinstance(container, set) else container.extend)(items)
-
-
-def _attributes(module: nn.Module) -> dict[str, Any]:
-    return {key: value for key, value in vars(module).items() if key not in INTERNAL_ATTRIBUTES}
-
-
-def _set_attributes(module: nn.Module, attributes: dict[str, Any]) -> None:
-    for key in vars(module).keys() - INTERNAL_ATTRIBUTES - attributes.keys():
-        del vars(module)[key]
+def _set_state(module: nn.Module, attributes: dict[str, Any], parameters: dict[str, Any]) -> None:
+    for name in vars(module).keys() - INTERNAL_ATTRIBUTES - attributes.keys():
+        del vars(module)[name]
     vars(module).update(attributes)
-
-
-def _generator_state(generator: Any) -> Any:
-    if generator is np.random:
-        return get_state(_NUMPY)
-    return random.getstate() if generator is random else get_state(generator)
-
-
-def _set_generator_state(generator: Any, state: Any) -> None:
-    if generator is random:
-        random.setstate(state)
-    else:
-        set_state(generator, state)
+    module._parameters.update(parameters)

@@ -127,15 +127,13 @@ def on_last_stage(
     model: nn.Module,
     forward_context: Callable[[], AbstractContextManager[Any]],
     poll: Callable[[], None] | None = None,
-    trains: bool = False,
 ) -> T | None:
     """Return `function(whole model)` on the last stage, while the other stages run its forward passes.
 
-    They do so in `forward_context()`. The layers are in evaluation mode, or with `trains` in the mode that they have.
+    They do so in `forward_context()`. The layers are in evaluation mode.
     """
     modes = [(module, module.training) for module in pipeline.stage.modules()]
-    if not trains:
-        pipeline.stage.eval()
+    pipeline.stage.eval()
     try:
         if not pipeline.last:
             _serve_forward_passes(pipeline, forward_context, poll)
@@ -145,8 +143,7 @@ def on_last_stage(
         finally:
             _send_through_stages(pipeline, None)
     finally:
-        if not trains:
-            pipeline.stage.train(modes[0][1])
+        pipeline.stage.train(modes[0][1])
         for module, training in modes:
             module.training = training
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -54,7 +54,6 @@ from hpcdl.train.strategies.base import PASSES_BETWEEN_POLLS, MakeModel, Strateg
 from hpcdl.train.sums.algorithm import algorithm_of
 from hpcdl.train.sums.rules import independence
 from hpcdl.train.task.checks import check_task
-from hpcdl.train.task.forward import check_recomputation
 from hpcdl.train.task.loss import Loss, cross_entropy
 
 if TYPE_CHECKING:
@@ -173,9 +172,12 @@ class PipelineLayout(Layout):
             run_model=False,
             warns=self.pipeline.last,
         )
-        loss_on_last_stage = self._on_last_stage(
-            lambda full_model: check_task(self.strategy.task, full_model, batches, self._replicas)
-        )
+
+        def checked_loss(full_model: nn.Module) -> Loss:
+            loss = check_task(self.strategy.task, full_model, batches, self._replicas)
+            return self.strategy.with_problem(loss, full_model)
+
+        loss_on_last_stage = self._on_last_stage(checked_loss)
         # The loss may need larger micro-batches, and all stages must use the same size.
         batches.min_samples, size = watched(self.comm).bcast(
             (batches.min_samples, batches.loading.micro_batch), self._last_stage_rank
@@ -184,11 +186,6 @@ class PipelineLayout(Layout):
         agreed = watched(self.comm).bcast(
             loss_on_last_stage and replace(loss_on_last_stage, function=cross_entropy), self._last_stage_rank
         )  # which can be pickled
-        if self.config.activation_checkpointing:
-            run = partial(
-                calls.on_last_stage, pipeline=self.pipeline, model=self.model, forward_context=nullcontext, trains=True
-            )
-            check_recomputation(self.strategy.task, self.model, batches, self.strategy.start_group, run)
         return replace(agreed, function=self.strategy.task.loss)  # type: ignore[no-any-return]
 
     def _try_loss(self, full_model: nn.Module | None) -> None:

@@ -55,7 +55,6 @@ from hpcdl.train.ranks.consistency import hash_line, spread
 from hpcdl.train.ranks.process_group import start_process_group
 from hpcdl.train.strategies.base import BeforeBackward, MakeModel
 from hpcdl.train.sums.compressed import ONE_NODE_NOTE
-from hpcdl.train.task.forward import check_recomputation
 from hpcdl.train.task.loss import Loss
 
 
@@ -150,11 +149,7 @@ class ShardedModelLayout(ShardedLayout):
         return None
 
     def make_loss(self) -> Loss:
-        """Try the recomputation of the blocks, and check the loss on the sharded model."""
-        strategy = self.strategy
-        # In this order: a block that fails in the trial stays open for `fully_shard` until its next pass.
-        if self.config.activation_checkpointing:
-            check_recomputation(strategy.task, self.model, strategy.batches, strategy.start_group, self.sharded.attempt)
+        """Check the loss on the sharded model."""
         return self.sharded.run(super().make_loss)
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:

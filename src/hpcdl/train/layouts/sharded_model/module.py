@@ -6,7 +6,7 @@ A block is a part of the model that is gathered and sharded as one unit.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import fields, is_dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -20,6 +20,7 @@ from torch.distributed.tensor import DTensor
 
 import hpcdl
 from hpcdl.arrays.device import Device
+from hpcdl.comm.communicators import own_communicator
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
 from hpcdl.comm.waits import watched
 from hpcdl.errors import MismatchError, in_step
@@ -149,7 +150,7 @@ class ShardedModel:
         """Raise MismatchError unless all ranks are at the same block, or else they would gather the wrong one."""
         positions = np.zeros(self.comm.size, np.int64)
         positions[self.comm.rank] = position
-        hpcdl.allreduce(positions, self.comm)
+        hpcdl.allreduce(positions, own_communicator(self.comm))  # where it meets a rank in a batch norm
         if CONSTANT in positions:
             raise in_step(
                 MismatchError(
@@ -191,16 +192,6 @@ class ShardedModel:
         finally:
             for module in (*self.blocks.values(), self._root):
                 module.reshard()
-
-    def attempt(self, function: Callable[[nn.Module], Exception | None]) -> None:
-        """`run` a function of the model that returns its error. If some ranks stop early, the others stop there too."""
-
-        def run_and_check() -> None:
-            if not isinstance(function(self.model), MismatchError):
-                with suppress(MismatchError):
-                    self.check_same_position()
-
-        self.run(run_and_check)
 
     def finish_gradients(self) -> None:
         """Average the gradients of replicated parameters, and drop those of parameters that no rank has used."""
