@@ -145,7 +145,9 @@ def _fused_gradients(
             dy, x, weight, mean, variance, mean, inverse_deviation, False, eps, [True] * 3
         )
     else:
-        dx, dweight, dbias = torch.zeros_like(x), torch.zeros_like(mean), torch.zeros_like(mean)
+        dx = torch.zeros_like(x)
+        dweight = torch.zeros_like(mean)
+        dbias = torch.zeros_like(mean)
     sums = np.empty(1 + 2 * len(mean))
     sums[0] = _tag(participant)
     sums[1:] = _downloaded([dweight, dbias])
@@ -174,7 +176,8 @@ def _differentiable_gradients(
     def by_channel(values: Tensor) -> Tensor:
         return values.view(-1, *[1] * (x.dim() - 2))
 
-    wide, dy = x.to(weight.dtype), dy.to(weight.dtype)
+    wide = x.to(weight.dtype)
+    dy = dy.to(weight.dtype)
     centred = wide - global_mean(wide)
     inverse_deviation = (global_mean(centred.square()) + eps).rsqrt()
     normalised = centred * inverse_deviation

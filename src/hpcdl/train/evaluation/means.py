@@ -55,7 +55,9 @@ def measure_problem(
     any random state changes.
     """
     test = task.test
-    if test is None or test.is_stream or not task.has_own_measure or batch_size < 2 or not can_run(model):
+    if test is None or test.is_stream or batch_size < 2:
+        return None
+    if not (task.has_own_measure and can_run(model)):
         return None
 
     def measured(parts: list[tuple[int, Any]], seed: int = 0) -> dict[str, float]:
@@ -95,7 +97,8 @@ def _probes(test: Samples, size: int) -> list[Probe]:
                     break
             batches.rewind()
 
-    wholes, splits = [*first_batches(size)], [*first_batches(max(1, size * 3 // 4))]
+    wholes = [*first_batches(size)]
+    splits = [*first_batches(size * 3 // 4)]
     probes = [Probe(whole, parts) for (whole,), parts in zip(wholes, splits, strict=True) if len(parts) > 1]
     return [probe for probe in probes if not slices.is_random(probe)]
 
