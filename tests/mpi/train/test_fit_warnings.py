@@ -24,11 +24,6 @@ def model():
     return torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 2))
 
 
-def dice(model, batch):
-    guess = model(batch[0])[:, 0].sigmoid()
-    return 1 - (2 * (guess * batch[1]).sum() + 1) / (guess.sum() + batch[1].sum() + 1)
-
-
 class Noisy(torch.nn.Linear):
     def get_extra_state(self):
         return 0
@@ -57,8 +52,8 @@ class Counting:
 def printed(comm, monkeypatch):
     """Run `fit` without pytest's log handlers, and return the lines that all ranks print on standard error."""
 
-    def run(train=(X, Y), handlers=list, loss=None, model=model, **options):
-        task = Task("rows", model, train, **{"loss": loss} if loss else {})
+    def run(train=(X, Y), handlers=list, model=model, **options):
+        task = Task("rows", model, train)
         with redirect_stderr(StringIO()) as stderr, monkeypatch.context() as patch:
             patch.setattr(logging.root, "handlers", handlers())
             patch.setattr(logger, "handlers", logger.handlers[:1])  # without those of an earlier command
@@ -71,10 +66,10 @@ def printed(comm, monkeypatch):
 
 def test_a_warning_is_printed_once_with_or_without_the_programs_logging(printed):
     assert printed() == []
-    (line,) = printed(loss=dice)
-    assert line.startswith("[rank 0 on ") and "] hpcdl: warning: the loss of a small batch is" in line
-    (line,) = printed(loss=dice, handlers=lambda: [logging.StreamHandler()])
-    assert line.startswith("the loss of a small batch is")
+    (line,) = printed(Counting(), same_result=True)
+    assert line.startswith("[rank 0 on ") and "] hpcdl: warning: the dataset returns other values" in line
+    (line,) = printed(Counting(), same_result=True, handlers=lambda: [logging.StreamHandler()])
+    assert line.startswith("the dataset returns other values")
 
 
 @pytest.mark.thorough

@@ -78,7 +78,7 @@ def test_same_result_has_the_hash_of_one_unsharded_rank(comm, folder, optimizer)
 @pytest.mark.exhaustive(only="np2")
 def test_a_loss_that_is_not_finite_on_one_rank_fails_on_all(comm):
     task = awkward()
-    task = replace(task, loss=lambda model, batch: model(batch[0]).sum() * (torch.nan if comm.rank == 1 else 1))
+    task = replace(task, loss=lambda model, batch: model(batch[0]).mean() * (torch.nan if comm.rank == 1 else 1))
     with pytest.raises(AssertionError, match=r"diverged .* step 1 on rank 1"):
         train(task, comm, SHARDED, batch_size=8)
 

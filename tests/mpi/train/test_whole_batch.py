@@ -161,7 +161,7 @@ def f1(model, batch):
     return {"f1": 2 * (said * batch[1]).sum() / (said.sum() + batch[1].sum()).clamp(min=1)}
 
 
-SPLITS = {**LAYOUTS, "exact": SUMS["exact"], "local micro-batches": {"mode": "local", "micro_batch": 2}}
+SPLITS = {**LAYOUTS, "exact": SUMS["exact"], "local micro-batches": {"mode": "local", "micro_batch": 4}}
 
 
 @pytest.mark.parametrize("split", SPLITS)
@@ -172,14 +172,14 @@ def test_a_loss_or_measure_of_the_whole_batch_is_refused_unless_allowed(comm, sp
     for remedy, functions in remedies.items():
         task = Task("whole", plain, (X, Y), (X, Y), **functions)
         with pytest.raises(ConfigError, match=f"{remedy}.*--allow loss"):
-            fit(task, config(eval_batch_size=8, **SPLITS[split]), comm)
+            fit(task, config(batch_size=32, **SPLITS[split]), comm)
     assert fit(task, config(allow="loss", max_steps=1, **SPLITS[split]), comm).status == 0
 
 
-def test_a_batch_that_is_not_split_may_have_any_loss(comm):
+def test_a_batch_that_is_not_split_may_have_any_loss_and_measure(comm):
     task = Task("whole", plain, (X, Y), (X, Y), loss=dice, measure=f1)
     assert fit(task, config(max_steps=1), MPI.COMM_SELF).status == 0
-    assert fit(replace(task, test=None), config(max_steps=1, mode="local"), comm).status == 0
+    assert fit(task, config(max_steps=1, mode="local", eval_batch_size=8), comm).status == 0
     with pytest.raises(ConfigError, match="--allow loss"):
         fit(task, config(micro_batch=4), MPI.COMM_SELF)
 

@@ -51,11 +51,11 @@ def measure_problem(
 ) -> str | None:
     """Return why a metric is no mean over the test samples; None if all are, or if that cannot be checked.
 
-    Forward passes have at most `batch_size` samples, which `move` brings to the model's device. Neither the model nor
-    any random state changes.
+    Forward passes have at most `batch_size` samples, or two, which `move` brings to the model's device. Neither the
+    model nor any random state changes.
     """
     test = task.test
-    if test is None or test.is_stream or batch_size < 2:
+    if test is None or test.is_stream:
         return None
     if not (task.has_own_measure and can_run(model)):
         return None
@@ -69,7 +69,7 @@ def measure_problem(
     try:
         with warnings.catch_warnings(), without_compile(), preserving_generators(generators), probing_model(model):
             warnings.simplefilter("ignore")  # such as that a metric is undefined on so few samples
-            probes = _probes(test, min(batch_size, PROBE_SAMPLES))
+            probes = _probes(test, max(2, min(batch_size, PROBE_SAMPLES)))
             with model.register_forward_hook(_Centring()):
                 names = [*_mismatches(probes, measured, tolerances([*model.parameters()])[1])]
     except Exception as error:  # the trial of the evaluation reports a real fault
@@ -79,8 +79,8 @@ def measure_problem(
         if names.count(name) >= min(2, len(probes)):  # once, rounding may have changed a predicted class
             return (
                 f"{name!r} of measure() is no mean of the samples, so it would depend on the number of ranks and on "
-                "the micro-batch size. Compute it in metrics(), which gets the whole test set, or return (sum, count) "
-                "for it"
+                "the micro-batch size. Compute it in metrics(), which gets the whole test set, return (sum, count) "
+                "for it, or fix the test batches by --eval-batch-size"
             )
     return None
 
