@@ -89,7 +89,7 @@ def _probes(test: Samples, size: int) -> list[Probe]:
     """Return the first test batches, each with two parts that hold the same values."""
 
     def first_batches(micro_batch: int) -> Iterator[list[tuple[int, Any]]]:
-        loading = Loading(lambda epoch: size, micro_batch=micro_batch, shuffle=False, keep_batches=False)
+        loading = Loading(lambda epoch: size, micro_batch=micro_batch, is_training=False, keep_batches=False)
         with closing(IndexedBatches(test, loading)) as batches:
             for batch in batches:
                 yield [(micro.samples, micro.data) for micro in batch.micro_batches]
