@@ -102,6 +102,21 @@ If an argument has the name of one of hpcdl's options:
 | `--task.NAME` | the task, always |
 
 Unless both get it, the command says which does.
+
+## Secrets
+
+A secret appears as `***` in outputs, checkpoints, logs, trackers, messages and the help. It is not compared, so you may
+renew it before a resume. These are secret:
+
+- An option that is marked in any of the task's functions, as in `def data(login: Annotated[str, "secret"] = "")`.
+  In Python, write `Task(..., secrets=("login",))`.
+- An option or a dict's key whose name ends as `hf_token`, `api_key`, `db_password`, `client_secret` or `credentials`
+  do. A tokenizer's `pad_token` is not, nor is `max_tokens`.
+- The secret part of a text: `postgres://me:PASSWORD@host`, `Server=host;Pwd=PASSWORD`, `?token=TOKEN`, a signed URL's
+  query, or `Bearer TOKEN`.
+
+What your own code prints or saves is not filtered. Other users of a node can read a command line, so prefer `--config`
+or an environment variable.
 """
 COMBINATIONS_HEAD = """\
 # Options that cannot be combined
