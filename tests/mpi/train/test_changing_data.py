@@ -1,6 +1,7 @@
 """A training set is an object that changes between epochs, and a resume continues the unbroken run or is refused."""
 
 import random
+from itertools import count, islice
 
 import pytest
 from mpi4py import MPI
@@ -256,3 +257,59 @@ def test_a_run_of_an_earlier_release_keeps_its_data_and_its_rate(folder, comm, m
         rows = Rows()
         trained(MPI.COMM_SELF, td.Subset(rows, range(8)), epochs=epochs, lr=0.1, allow="data", **options)
         assert not rows.epochs
+
+
+class Endless(td.Sampler):
+    """Each epoch continues an iterator, which no copy of the sampler can have to itself."""
+
+    def __init__(self):
+        self.sources = [count()]
+
+    def __iter__(self):
+        return (index % 12 for index in islice(self.sources[0], 4))
+
+
+class Forwarding(td.Sampler):
+    def __init__(self, inner):
+        self.inner = inner
+
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
+
+    def __iter__(self):
+        return iter(self.inner)
+
+
+def test_watching_the_data_takes_no_samples_from_a_sampler(comm, folder):
+    def drawn(callbacks, **options):
+        sampler = Endless()
+        trained(comm, td.DataLoader(Rows(), 4, sampler=sampler), callbacks, **options)
+        return next(sampler.sources[0])
+
+    class Watching(Callback):
+        pass
+
+    assert drawn([Watching()], checkpoint=str(folder)) == drawn([])
+
+
+def test_a_sampler_may_forward_its_attributes(comm):
+    assert trained(comm, td.DataLoader(Rows(), 4, sampler=Forwarding(range(4))), epochs=1).status == 0
+
+
+def test_a_collator_may_cache_in_its_samples_and_one_rank_may_have_a_callback(comm):
+    def collate(rows):
+        return td.default_collate([(row.setdefault("x", X[row["index"]]), Y[row["index"]]) for row in rows])
+
+    class Printing(Callback):
+        pass
+
+    loader = td.DataLoader([{"index": index} for index in range(24)], 12, collate_fn=collate)
+    assert trained(comm, loader, [] if comm.rank else [Printing()]).status == 0
+
+
+@pytest.mark.parametrize(("mode", "name", "default"), [("diloco", "outer_lr", 0.7), ("elastic", "moving_rate", 0.9)])
+@pytest.mark.thorough
+def test_a_resume_may_return_to_an_options_default(comm, folder, mode, name, default):
+    options = {"checkpoint": str(folder), "resume": True, "batch_size": 24, "mode": mode, "every": 1}
+    trained(comm, (X, Y), epochs=1, **options, **{name: 0.5})
+    assert len(trained(comm, (X, Y), epochs=2, **options, **{name: default}).history) == 2

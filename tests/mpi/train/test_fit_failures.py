@@ -11,6 +11,7 @@ from torch import nn  # noqa: E402
 
 from hpcdl.train import Callback, Task, Trainer, TrainingError, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
+from hpcdl.train.ranks.failures import Failures  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -79,3 +80,14 @@ def test_an_error_that_can_reach_all_ranks_does_and_the_next_run_is_sound(comm, 
     with pytest.raises(Exception, match="pruned"):
         fit(TASK, config(mode=mode), comm, callbacks=on(event, prune))
     assert len(fit(TASK, config(mode=mode), comm).history) == 2
+
+
+def test_an_error_of_all_ranks_can_be_caught_although_one_is_slow_to_close_its_callbacks(comm, monkeypatch):
+    """The ranks must have met by then, or the others lose patience while a tracker uploads."""
+    events = []
+    all_arrive = Failures._all_arrive
+    monkeypatch.setattr(Failures, "_all_arrive", lambda *arguments: events.append("meet") or all_arrive(*arguments))
+    callbacks = on("on_epoch", lambda run, figures: {}["pruned"]) + on("close", lambda error: events.append("close"))
+    with pytest.raises(KeyError, match="pruned"):
+        fit(TASK, config(), comm, callbacks=callbacks)
+    assert events[-2:] == ["meet", "close"]

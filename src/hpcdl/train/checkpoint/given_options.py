@@ -21,6 +21,7 @@ OF_TRAINING = (
     *("warmup_epochs", "warmup_steps", "milestones", "gamma", "cycle_epochs", "min_lr", "low_momentum"),
     *("compensate", "compensation"),
 )
+"""Those that a resume may change have the default None, so that any value can be told from none."""
 
 
 def of_config(config: TrainConfig) -> dict[str, str]:

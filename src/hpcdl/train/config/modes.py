@@ -271,8 +271,10 @@ class ElasticConfig(CompressedConfig):
     name, strategy = "elastic", f"{STRATEGIES}.averaging:ElasticStrategy"
     refuses = refusals.OWN_STEPS | refusals.NO_MOMENTUM
     every: int = option(10, POSITIVE_INT, EVERY)
-    moving_rate: float = option(
-        0.9, POSITIVE, "how far the centre moves towards the mean; a rank moves by this divided by the number of ranks"
+    moving_rate: float | None = option(
+        None,
+        POSITIVE,
+        "how far the centre moves towards the mean; a rank moves by this divided by the number of ranks (default: 0.9)",
     )
     algorithm: str | Callable[..., Any] | None = _algorithm_option()
 
@@ -309,8 +311,12 @@ class DiLoCoConfig(CompressedConfig):
     delay: int | None = option(
         None, NATURAL, "steps that overlap a fragment's exchange, at most --every (default: --every / --fragments)"
     )
-    outer_lr: float = option(diloco.OUTER_LR, POSITIVE.up_to(3e38), "learning rate of the outer step")
-    outer_momentum: float = option(diloco.OUTER_MOMENTUM, BELOW_ONE, "Nesterov momentum of the outer step")
+    outer_lr: float | None = option(
+        None, POSITIVE.up_to(3e38), f"learning rate of the outer step (default: {diloco.OUTER_LR})"
+    )
+    outer_momentum: float | None = option(
+        None, BELOW_ONE, f"Nesterov momentum of the outer step (default: {diloco.OUTER_MOMENTUM})"
+    )
     mixing: float | None = option(
         None,
         BELOW_ONE,

@@ -81,6 +81,7 @@ class DataGuard:
         """Raise DataError on all ranks if their data differ, or if a DataLoader's own `__iter__` would be skipped."""
         run, strategy = self._run, self._run.strategy
         group = CommGroup(strategy.start_comm)
+        self._has_user_code = any(group.gather(self._has_user_code))  # a callback may be on one rank only
         train = None if self._has_own_batches else run.batches
         if train and self._needs_equal_epochs:
             require_equal_epochs(train, group)
@@ -151,11 +152,12 @@ class DataGuard:
         may_differ = self._is_allowed or strategy.allows_rank_data
         if may_differ and not self._needs_equal_epochs:
             return
-        if batches.epoch == self._run.progress.epoch:  # federated clients draw their own batches
+        has_begun = batches.epoch == self._run.progress.epoch  # federated clients draw their own batches
+        if has_begun:
             batches.begin_epoch(batches.epoch)
-        outlines = strategy.group.gather(_outline(batches))
+        outlines = strategy.group.gather(_outline(batches, has_begun=has_begun))
         for name in (STEPS,) if may_differ else outlines[0]:
-            if ranks := [rank for rank, outline in enumerate(outlines) if outline[name] != outlines[0][name]]:
+            if ranks := [rank for rank, outline in enumerate(outlines) if outline.get(name) != outlines[0].get(name)]:
                 raise DataError(
                     f"the ranks' data differ in epoch {self._run.progress.epoch + 1}, rank {ranks[0]} from rank 0 in "
                     f"{name}: change the data in the same way on all ranks{'' if may_differ else f'. {OPT_IN}'}"
@@ -172,18 +174,17 @@ class DataGuard:
             self._server_digests = _digests(batches)
 
 
-def _outline(batches: IndexedBatches) -> dict[str, str]:
+def _outline(batches: IndexedBatches, *, has_begun: bool = False) -> dict[str, str]:
     """Return checksums of the training set that need no sample to be loaded, by what they cover."""
     samples = batches.samples
-    order = steps = None
+    outline = {"the length": str(samples.dataset_length)}
     with suppress(Exception):  # the epoch that needs this order reports the error
-        order, steps = batches.next_order()
-    return {
-        "the length": str(samples.dataset_length),
-        STEPS: str(steps),
-        ORDER: digest(order),
-        "the values": str(samples.bounded_fingerprint(WATCHED_BYTES)),
-    }
+        if upcoming := batches.next_order(has_begun=has_begun):
+            order, steps = upcoming
+            outline |= {STEPS: str(steps), ORDER: digest(order)}
+    if not samples.is_changed_by_loading:
+        outline["the values"] = str(samples.bounded_fingerprint(WATCHED_BYTES))
+    return outline
 
 
 def _digest_passes(batches: IndexedBatches) -> Generator[dict[str, str]]:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator, Sized
 from contextlib import ExitStack, contextmanager
-from copy import copy
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
@@ -16,6 +14,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Rando
 
 from hpcdl.torch.sampler import ExactSampler
 from hpcdl.train.data.randomness import find_generators, get_state, preserving_generators, reseed, seed_of, set_state
+from hpcdl.train.data.sampler_copy import SamplerCopy
 
 Indices: TypeAlias = NDArray[np.int64]
 
@@ -85,7 +84,7 @@ class SamplerOrder:
             getattr(sampler, "__dict__", {}).update(counters)
             counters.clear()
         self.initial = initial
-        self._first_copy = self._copy(self._sampler)
+        self._first_copy = self._copy(self._sampler).sampler
         self._previewed: _Drawn | None = None
         self._drawn: _Drawn | None = None
 
@@ -99,7 +98,7 @@ class SamplerOrder:
                 self._set_generators(last.generators)
             else:
                 first = 0
-                sampler = self._copy(self._first_copy)
+                sampler = self._copy(self._first_copy).sampler
                 self._set_generators(self.initial["generators"])
             for number in range(first, epoch + 1):
                 order = self._run(sampler, seed, number)
@@ -119,13 +118,16 @@ class SamplerOrder:
             self._drawn = _Drawn(seed, number, order, self._sampler, states)
         return self._drawn.order
 
-    def peek(self, seed: int, epoch: int) -> Epoch:
-        """Return what `draw` would, for the current epoch or the next. The sampler stays as it is."""
+    def peek(self, seed: int, epoch: int) -> Epoch | None:
+        """Return what `draw` would, for the current epoch or the next; None if that may change the sampler."""
+        duplicate = self._copy(self._sampler)
+        if duplicate.shares_state:
+            return None
         if self._drawn and self._drawn.epoch == epoch:
             return self._drawn.order
         with preserving_generators(self._generators):
             self._set_generators(self.generators_before(epoch))
-            return self._run(self._copy(self._sampler), seed, epoch)
+            return self._run(duplicate.sampler, seed, epoch)
 
     def generators_before(self, epoch: int) -> list[Any]:
         """Return the states of the sampler's generators at the start of the current epoch or the next."""
@@ -149,8 +151,8 @@ class SamplerOrder:
         for generator, state in zip(self._generators, states, strict=False):
             set_state(generator, state)
 
-    def _copy(self, sampler: Any) -> Any:
-        return _detached(sampler, {id(self._dataset): self._dataset}, _with_inner(sampler))
+    def _copy(self, sampler: Any) -> SamplerCopy:
+        return SamplerCopy(_with_inner(sampler), self._dataset)
 
     @contextmanager
     def _noting_counters(self) -> Iterator[None]:
@@ -205,23 +207,3 @@ def _for_all_ranks(sampler: Any, length: int) -> dict[str, Any]:
         total = min(sampler.total_size, len(sampler.dataset))  # type: ignore[arg-type]
         return {"num_replicas": 1, "rank": 0, "num_samples": total, "total_size": total}
     return {}
-
-
-def _detached(value: Any, copies: dict[int, Any], samplers: list[Any]) -> Any:
-    """Copy samplers with their containers and vectors. `deepcopy` would also copy datasets, models and open files."""
-    if id(value) in copies:
-        return copies[id(value)]
-    is_sampler = isinstance(value, Sampler) or any(value is sampler for sampler in samplers)
-    if isinstance(value, torch.Tensor | np.ndarray) and value.ndim > 1:  # samples, rather than indices or weights
-        return value
-    if type(value) is torch.Tensor:
-        result = copies[id(value)] = value.detach().clone()
-    elif isinstance(value, list | dict | set | deque) or type(value) is np.ndarray or is_sampler:
-        result = copies[id(value)] = copy(value)
-    else:
-        return value
-    members = result if isinstance(result, list | dict) else getattr(result, "__dict__", {})
-    for key, member in [*members.items()] if isinstance(members, dict) else enumerate(members):
-        if type(member) not in (int, float, str):
-            members[key] = _detached(member, copies, samplers)
-    return result

@@ -29,6 +29,8 @@ class Failures:
         self.fails_alone = False
         """Whether the others continue without a rank that has ended, so that some may be missing."""
         self._comm = comm if comm.size == 1 else _private_duplicate(comm)
+        self._have_all_raised: bool | None = None
+        """The outcome of `meeting`; None unless that has seen an error."""
 
     @contextmanager
     def shared(self, *, ends_together: bool = True) -> Iterator[None]:
@@ -36,12 +38,14 @@ class Failures:
 
         With `ends_together`, a rank that completes the block waits for the others, and raises if one of them has.
         """
+        self._have_all_raised = None
         try:
-            yield
-        except RankEndedError:  # which every rank gets that waits for the one that has ended
+            with self.meeting():
+                yield
+        except RankEndedError:
             raise
         except Exception as error:
-            if not self._all_arrive(PATIENCE_S):
+            if not self._have_all_raised:
                 self._end(error)
             with raise_on_all_ranks(self._comm):
                 raise
@@ -49,6 +53,18 @@ class Failures:
             self._all_arrive(math.inf)
             with raise_on_all_ranks(self._comm):
                 pass
+
+    @contextmanager
+    def meeting(self) -> Iterator[None]:
+        """If this part of a `shared` block raises, meet at once: cleaning up may outlast the others' patience."""
+        try:
+            yield
+        except RankEndedError:  # which every rank gets that waits for the one that has ended
+            raise
+        except Exception:
+            if self._have_all_raised is None:
+                self._have_all_raised = self._all_arrive(PATIENCE_S)
+            raise
 
     def _all_arrive(self, patience_s: float) -> bool:
         """Return whether all ranks call this in time."""

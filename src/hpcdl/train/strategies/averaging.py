@@ -315,7 +315,9 @@ class ElasticStrategy(CompressedAveragingStrategy):
         """Return `hpcdl.sgd.ElasticAveraging`."""
         mode = self.config.mode
         assert isinstance(mode, ElasticConfig)
-        options: dict[str, Any] = {"every": mode.every, "moving_rate": mode.moving_rate, "compress": self.compression}
+        options: dict[str, Any] = {"every": mode.every, "compress": self.compression}
+        if mode.moving_rate is not None:
+            options["moving_rate"] = mode.moving_rate
         return ElasticAveraging(self.model, self.comm, algorithm=algorithm_of(mode.algorithm), **options)
 
     def make_optimizer(self, module: nn.Module) -> torch.optim.Optimizer:

@@ -30,7 +30,7 @@ class DiLoCoStrategy(AveragingStrategy):
         mode = self.config.mode
         assert isinstance(mode, DiLoCoConfig)
         names = ("every", "fragments", "delay", "outer_lr", "outer_momentum", "mixing")
-        options: dict[str, Any] = {name: getattr(mode, name) for name in names}
+        options: dict[str, Any] = {name: value for name in names if (value := getattr(mode, name)) is not None}
         options["compress"] = update_compression(self.config, momentum=0.0)  # the outer optimiser has the momentum
         return DiLoCo(self.model, self.comm, algorithm=algorithm_of(mode.algorithm), **options)
 
