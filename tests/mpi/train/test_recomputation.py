@@ -252,19 +252,48 @@ def test_a_block_that_gives_another_result_again_is_refused_by_name(comm, layout
         trained(comm, make, activation_checkpointing=True, **LAYOUTS[layout])
 
 
-def test_a_term_that_a_recomputation_leaves_outside_its_block_never_enters_a_loss():
+@pytest.mark.thorough
+def test_a_leftover_term_is_refused_before_it_reads_freed_shards(comm):
     class Penalised(nn.Linear):
         def forward(self, x):
-            terms.append(x.square().mean())
-            return super().forward(x).tanh()
+            terms.append(self.weight.square().mean())
+            return super().forward(x)
+
+    def loss(model, batch):
+        value = model(batch[0]).mean() + sum(terms)
+        terms.clear()
+        return value
+
+    terms = []
+    with pytest.raises(ValueError, match="has left a tensor outside itself"):
+        trained(comm, lambda: Model(lambda: Penalised(4, 4)), loss, activation_checkpointing=True, shard="model")
+
+
+TERMS = {
+    "input": lambda block, x: x.square().mean(),
+    "parameter": lambda block, x: block.weight.mean(),
+    "attribute": lambda block, x: block.view.mean(),
+}
+
+
+@pytest.mark.parametrize("source", TERMS)
+def test_a_term_that_a_recomputation_leaves_outside_its_block_never_enters_a_loss(source):
+    class Penalised(Transposed):
+        def forward(self, x):
+            terms.append(TERMS[source](self, x))
+            return super().forward(x)
 
     def step():
         loss = model(torch.randn(8, 4)).mean() + sum(terms)
         terms.clear()
         loss.backward()
 
-    terms, model = [], Model(lambda: Penalised(4, 4))
+    terms, model = [], Model(Penalised)
+    parameters = [*map(id, model.parameters())]
     checkpoint_activations(model)
+    step()
+    assert [*map(id, model.parameters())] == parameters
+    terms.clear()  # a program that does so before each pass is sound
     step()
     with pytest.raises(ValueError, match="has left a tensor outside itself"):
         step()

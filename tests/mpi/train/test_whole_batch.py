@@ -13,7 +13,7 @@ from torch import nn  # noqa: E402
 from torch.nn import functional  # noqa: E402
 
 import hpcdl  # noqa: E402
-from hpcdl.train import ConfigError, Run, Task, fit  # noqa: E402
+from hpcdl.train import Callback, ConfigError, Run, Task, fit  # noqa: E402
 from hpcdl.train.checkpoint import state  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 
@@ -144,6 +144,33 @@ def test_ranks_that_run_other_layers_are_all_told_of_the_option(comm, way, other
         model_of(comm, lambda: network(Either), **WAYS[way])
 
 
+@pytest.mark.parametrize("way", ["replicated", "sharded optimiser", "sharded model"])
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="sharded model")
+def test_a_layer_that_only_some_ranks_losses_use_is_refused(comm, way):
+    def loss(model, batch):
+        hidden = model[0](batch[0])
+        normalised = model[1](hidden)
+        return functional.cross_entropy(model[3](hidden if comm.rank and model.training else normalised), batch[1])
+
+    with pytest.raises(hpcdl.MismatchError, match="--allow batch-norm"):
+        model_of(comm, loss=loss, **WAYS[way])
+
+
+@pytest.mark.parametrize("options", [SUMS["exact"], LAYOUTS["replicas of a stage"]], ids=["exact", "pipeline"])
+@pytest.mark.thorough(but="exact")
+def test_a_batch_norm_that_is_unfrozen_later_is_refused_in_micro_batches(comm, options):
+    class Unfreezing(Callback):
+        def on_step(self, run, result):
+            steps.append(result)
+            run.model.train()
+
+    steps, task = [], Task("norm", lambda: network(lambda: nn.BatchNorm1d(6).eval()), (X, Y))
+    with pytest.raises(ConfigError, match=r"batch norm '1' .*cuts.*--allow batch-norm"):
+        fit(task, config(batch_size=16, **options), comm, callbacks=[Unfreezing()])
+    assert len(steps) == 1
+
+
 # ---- losses and metrics ----
 
 
@@ -182,6 +209,31 @@ def test_a_batch_that_is_not_split_may_have_any_loss_and_measure(comm):
     assert fit(task, config(max_steps=1, mode="local", eval_batch_size=8), comm).status == 0
     with pytest.raises(ConfigError, match="--allow loss"):
         fit(task, config(micro_batch=4), MPI.COMM_SELF)
+
+
+SQUARED_MEAN = """
+import torch
+def model():
+    return torch.nn.Linear(1, 1)
+def data():
+    return [(torch.arange(21.0)[:, None], torch.zeros(21))] * 2
+def loss(model, batch):
+    return 0 * model(batch[0]).mean() + batch[0].mean() ** {loss}
+def measure(model, batch):
+    return dict(moment=batch[0].mean() ** {measure})
+"""
+
+
+@pytest.mark.parametrize("name", ["test_loss", "moment"])
+@pytest.mark.thorough(but="moment")
+def test_evaluate_gives_one_processs_figure_for_what_is_no_mean(comm, command, folder, name):
+    if comm.rank == 0:
+        powers = {"loss": 1, "measure": 2} if name == "moment" else {"loss": 2, "measure": 1}
+        (folder / "task.py").write_text(SQUARED_MEAN.format(**powers))
+    comm.Barrier()
+    printed = command("evaluate", folder / "task.py", "--batch-size", 8).stdout.split()
+    expected = sum(batch.mean() ** 2 * len(batch) for batch in torch.arange(21.0).split(8)) / 21
+    assert float(printed[printed.index(name) + 1]) == pytest.approx(float(expected))
 
 
 @pytest.mark.parametrize("began", ["in an earlier release", "with the option", "on one rank"])

@@ -31,9 +31,9 @@ MAX_BATCH = 250
 """The most samples of a forward pass by default."""
 
 
-def eval_batch_size(task: Task, config: Any, batches: Batches) -> int:
+def eval_batch_size(task: Task, config: Any, batches: Batches, *, as_one_process: bool = False) -> int:
     """Return the samples of one forward pass: as configured, else the test DataLoader's, else as in training."""
-    loading = batches.loading
+    loading = replace(batches.loading, rank=0, size=1) if as_one_process else batches.loading
     loader_size = task.test and task.test.local_batch_size
     if loader_size:
         return int(config.eval_batch_size or min(loader_size, config.micro_batch or loader_size))

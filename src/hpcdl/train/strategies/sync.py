@@ -18,7 +18,7 @@ from hpcdl.torch.learner import Learner
 from hpcdl.torch.norm import without_own_samples
 from hpcdl.torch.optim.average import MovingAverage
 from hpcdl.torch.optim.fast_import import light
-from hpcdl.train.config import PipelineConfig, SameResultConfig, SyncConfig
+from hpcdl.train.config import ConfigError, PipelineConfig, SameResultConfig, SyncConfig
 from hpcdl.train.data import Batches, GlobalBatch, MicroBatch, make_batches
 from hpcdl.train.parts import make_parts
 from hpcdl.train.progress import Figures, StepResult
@@ -107,10 +107,15 @@ class SyncStrategy(Strategy):
         """Also refuse a batch norm that cannot see the global batch."""
         if layers := self._global_norms():
             self.training_mode()  # the model's `train` may freeze layers
-            is_pipeline = isinstance(self.mode, PipelineConfig)
-            cut_by = "--mode pipeline" if is_pipeline else "--same-result" if self.micro_batch else None
-            return norm_problem(layers, cut_by) or super().refusal()
+            return norm_problem(layers, self._cut_by) or super().refusal()
         return super().refusal()
+
+    @property
+    def _cut_by(self) -> str | None:
+        """The option other than --micro-batch that cuts each batch into micro-batches, if one does."""
+        if isinstance(self.mode, PipelineConfig):
+            return "--mode pipeline"
+        return "--same-result" if self.micro_batch else None
 
     def _global_norms(self) -> dict[str, nn.Module]:
         """Return the batch norm layers that a split batch would change. --micro-batch asks for smaller batches."""
@@ -137,11 +142,13 @@ class SyncStrategy(Strategy):
         """Also pass the epoch to the sums."""
         super().begin_epoch(epoch)
         self.sums.begin_epoch(epoch)
-        self._norms = {} if self.micro_batch else self._global_norms()
+        self._norms = self._global_norms()
 
     def step(self, batch: GlobalBatch) -> StepResult:
         """Take one step on a global batch."""
         norms = {name: layer for name, layer in self._norms.items() if layer.training}
+        if problem := norm_problem(norms, self._cut_by):  # a layer that was frozen at the start
+            raise ConfigError(problem)
         self.shares_statistics = bool(norms)
         with global_statistics(norms, self.comm) if norms else nullcontext():
             result = step(self.layout, self.sums, self.learner, batch)

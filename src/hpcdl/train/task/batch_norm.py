@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from hpcdl.comm.communicators import own_communicator
-from hpcdl.errors import MismatchError
+from hpcdl.comm.waits import watched
+from hpcdl.errors import MismatchError, in_step
+from hpcdl.torch.global_statistics import is_collective_node
 from hpcdl.torch.norm import SyncBatchNorm, synchronised
+from hpcdl.torch.private import nodes_since
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -58,6 +62,15 @@ def norm_problem(layers: Mapping[str, nn.Module], cut_by: str | None) -> str | N
             "--allow batch-norm accepts the statistics of each part of a batch"
         )
     return None
+
+
+def require_same_backward(loss: Tensor, comm: MPI.Intracomm) -> None:
+    """Raise MismatchError unless the losses of all ranks depend on the same synchronised layers (a collective call)."""
+    paths = Counter(node.participant.path for node in nodes_since(0, loss) if is_collective_node(node))
+    first, *others = watched(comm).allgather(paths)
+    for other in others:
+        if differing := [*(first - other), *(other - first)]:
+            raise in_step(MismatchError(f"only some ranks' losses depend on the batch norm {differing[0]!r}"))
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cached_property
 from itertools import chain
 from typing import Any
@@ -12,6 +13,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
 from hpcdl.arrays.torch import is_dtensor
+from hpcdl.torch.private import saved_tensor_hooks
 from hpcdl.train.data.randomness import find_generators
 from hpcdl.train.task.snapshot import Snapshot
 
@@ -63,7 +65,7 @@ class Recomputation:
     def _repeat(self, function: Callable[..., Any], snapshot: Snapshot, expected: list[Tensor]) -> Any:
         if snapshot.has_lost_input():
             raise self._error("has an input that is changed in place later: pass it a clone")
-        with snapshot.rewound(self._refuse_leftover) as (args, kwargs):
+        with snapshot.rewound(self._refuse_leftover) as (args, kwargs), _expiring_graph(self._refuse_leftover):
             result = function(*args, **kwargs)
         if not _are_close(expected, _output_sample(result)):
             raise self._error(
@@ -80,6 +82,22 @@ class Recomputation:
 
     def _error(self, problem: str) -> ValueError:
         return ValueError(f"--activation-checkpointing: block {self._label} {problem}, or drop the option")
+
+
+@contextmanager
+def _expiring_graph(on_late_use: Callable[[Tensor], None]) -> Iterator[None]:
+    """Call `on_late_use` before a later backward pass reads a tensor saved inside, which sharding may free."""
+    pack, unpack = saved_tensor_hooks()
+    is_over = False
+
+    def checked_unpack(packed: Any) -> Any:
+        if is_over:
+            on_late_use(packed)
+        return unpack(packed)
+
+    with torch.autograd.graph.saved_tensors_hooks(pack, checked_unpack):
+        yield
+    is_over = True
 
 
 def _tensors(value: Any) -> Iterator[Tensor]:

@@ -39,7 +39,7 @@ class Snapshot:
         self._global_generators = [(generator, get_state(generator)) for generator in GLOBAL_GENERATORS]
 
     def _save(self, value: Any) -> Any:
-        if not _is_plain_tensor(value) or (value.requires_grad and isinstance(value, nn.Parameter)):
+        if not _is_plain_tensor(value) or _is_trainable(value):
             return value
         if id(value) not in self._tensors:
             self._tensors[id(value)] = _SavedTensor(value)
@@ -61,11 +61,15 @@ class Snapshot:
     def rewound(self, on_gradient: Callable[[Tensor], None]) -> Iterator[Any]:
         """Inside, the block is in the saved state, and afterwards in the present one. Yield the arguments.
 
-        `on_gradient` is called if a later backward pass reaches one of these arguments.
+        `on_gradient` is called if a later backward pass reaches one of these arguments, attributes or parameters.
         """
         tensors = {saved: saved.tensor(is_input=saved in self._inputs) for saved in self._tensors.values()}
 
+        stand_ins: dict[Tensor, Tensor] = {}
+
         def restored(value: Any) -> Any:
+            if _is_trainable(value):
+                return stand_ins[value] if value in stand_ins else stand_ins.setdefault(value, _stand_in(value))
             return tensors[value] if isinstance(value, _SavedTensor) else value
 
         with ExitStack() as undo:
@@ -75,10 +79,13 @@ class Snapshot:
             for module, state in self._modules:
                 undo.callback(_set_state, module, *_state(module))
                 _set_state(module, *_copied(state, restored))
+                trainable = {name: value for name, value in module._parameters.items() if _is_trainable(value)}
+                undo.callback(module._parameters.update, trainable)
+                module._parameters.update(_copied(trainable, restored))
             yield _copied(self._arguments, restored)
-        for saved in self._inputs:
-            if tensors[saved].requires_grad:
-                tensors[saved].register_hook(on_gradient)  # type: ignore[no-untyped-call]
+        for tensor in (*tensors.values(), *stand_ins.values()):
+            if tensor.requires_grad:
+                tensor.register_hook(on_gradient)  # type: ignore[no-untyped-call]
 
 
 class _SavedTensor:
@@ -109,6 +116,17 @@ def _is_plain_tensor(value: Any) -> bool:
     if value.is_meta or value.is_nested or value.is_quantized or value.is_inference():
         return False
     return 0 not in value.stride() and value.untyped_storage().nbytes() > 0  # sharding frees storages
+
+
+def _is_trainable(value: Any) -> bool:
+    return isinstance(value, nn.Parameter) and value.requires_grad and _is_plain_tensor(value)
+
+
+def _stand_in(parameter: Tensor) -> Tensor:
+    """Return another leaf with a parameter's memory and attributes."""
+    stand_in = nn.Parameter(parameter.data)
+    vars(stand_in).update(vars(parameter))
+    return stand_in
 
 
 def _copied(value: Any, convert: Callable[[Any], Any]) -> Any:

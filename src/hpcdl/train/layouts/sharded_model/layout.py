@@ -56,6 +56,7 @@ from hpcdl.train.ranks.consistency import hash_line, spread
 from hpcdl.train.ranks.process_group import start_process_group
 from hpcdl.train.strategies.base import BeforeBackward, MakeModel
 from hpcdl.train.sums.compressed import ONE_NODE_NOTE
+from hpcdl.train.task.batch_norm import require_same_backward
 from hpcdl.train.task.loss import Loss
 
 
@@ -178,6 +179,8 @@ class ShardedModelLayout(ShardedLayout):
         """Add a micro-batch's gradient to the shards (a collective call)."""
         with self._autocast(), self.sharded.recasting(PRECISIONS[self.config.precision]):
             value, count = self.sharded.loss(lambda: self.strategy.loss.weighted(self.model, micro, samples))
+        if self.strategy.shares_statistics:  # a rank that skips a layer would wait for a block, on another communicator
+            require_same_backward(value, self.comm)
         value = self.strategy.learner.backpropagate(before_backward(value, count) if before_backward else value)
         if self._overlap:
             self._overlap.wait()
