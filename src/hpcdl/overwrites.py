@@ -9,16 +9,20 @@ from pathlib import Path
 from typing import Any
 
 
-def overwrite_problem(label: str, outputs: Iterable[str | Path], inputs: Mapping[str, Any]) -> str | None:
+def overwrite_problem(
+    label: str, outputs: Iterable[str | Path], inputs: Mapping[str, Any], *, by_rename: bool = False
+) -> str | None:
     """Return an error message if one of `outputs` is or holds an input, else None.
 
     `outputs` are the files and folders that the option `label` replaces. `inputs` has the values of options by their
-    labels; whatever in them is not an existing path is ignored.
+    labels; whatever in them is not an existing path is ignored. Files that are replaced `by_rename` leave their other
+    hard links intact.
     """
-    replaced = {_identity(output) for output in outputs} - {None}
+    identity = _entry if by_rename else _identity
+    replaced = {identity(output) for output in outputs} - {None}
     for name, value in inputs.items() if replaced else ():
         for path in paths_in(value):
-            if any(_identity(place) in replaced for place in (path, *path.resolve().parents)):
+            if any(identity(place) in replaced for place in (path, *path.resolve().parents)):
                 return f"{label} would overwrite {path}, which is {name}: write to another place, or read a copy"
     return None
 
@@ -45,3 +49,11 @@ def _identity(path: str | Path) -> tuple[int, int] | None:
         status = os.stat(os.path.realpath(path))  # new/../file names a file once the folder is made
         return status.st_dev, status.st_ino
     return None
+
+
+def _entry(path: str | Path) -> object:
+    """As `_identity`, but tell a file's hard links apart."""
+    real = Path(os.path.realpath(path))
+    if os.path.isfile(real):
+        return _identity(real), _identity(real.parent), real.name.casefold()  # some file systems ignore case
+    return _identity(real)

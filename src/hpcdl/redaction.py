@@ -24,6 +24,8 @@ VOCABULARY_NAME = (
     r"|last|next|prefix|suffix|image|audio|video|prompt|answer|response|placeholder|per|by)_?token$"
 )
 """The names that end in "token" and mean a tokenizer's."""
+WORD = r"\W*([A-Za-z][a-z]{0,6})?\W*"
+"""A value that no service issues as a token, such as "mean" for pool_token."""
 CREDENTIALS = (
     r"(?i)\?(?P<secret>(\S*&)?(sig|signature|x-amz-signature|x-goog-signature)=\S+)",  # all of it is renewed
     r"://(?P<secret>[^\s/:@]*:(?!\d+/)\S*)@",  # user:password@, unlike a port and a path
@@ -106,7 +108,8 @@ def _is_secret(name: str, value: Any) -> bool:
         return True
     if not (name.endswith("token") and isinstance(value, str)):
         return False
-    return not (re.search(VOCABULARY_NAME, name) or value.startswith(("<", "[")))
+    is_word = name.strip("_") != "token" and re.fullmatch(WORD, value)
+    return not (is_word or re.search(VOCABULARY_NAME, name) or value.startswith(("<", "[")))
 
 
 def _redact_text(text: str, on_secret: Callable[[Any], None]) -> str:

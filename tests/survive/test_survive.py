@@ -366,6 +366,27 @@ MPI.COMM_WORLD.Barrier()
 """
 
 
+OWN_HOOK = """
+import os, sys, traceback
+from hpcdl import redaction
+from hpcdl.survive import ending
+
+def print_and_end(*error):
+    traceback.print_exception(*error)
+    os._exit(3)
+
+sys.excepthook = print_and_end
+redaction.remember({"password": "made up".upper()})
+ending.group_opened("a group")
+raise KeyError("the cause: " + "made up".upper())
+"""
+
+
+def test_an_excepthook_that_ends_the_rank_itself_shows_the_error_without_secrets() -> None:
+    done = run_ranks(1, "-c", OWN_HOOK, timeout_s=HANG_S)
+    assert done.returncode == 3 and "KeyError: 'the cause: ***'" in done.stderr, done.stderr
+
+
 @loses_ranks
 def test_a_signal_does_not_cancel_an_abort_that_waits_for_its_turn() -> None:
     done = run_ranks(2, "-c", INTERRUPTED_IN_ITS_WAIT, options=ulfm(), timeout_s=HANG_S)

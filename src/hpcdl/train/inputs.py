@@ -19,7 +19,7 @@ from hpcdl.train.callbacks import Checkpointer, JsonLog, Output
 from hpcdl.train.config.fields import flag
 from hpcdl.train.export.output import WEIGHTS, unwrapped
 from hpcdl.train.export.staging import LOGS, replaced_paths
-from hpcdl.train.export.training_record import read_record
+from hpcdl.train.export.training_record import record_or_empty
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState
@@ -51,7 +51,7 @@ def _problems(run: RunState) -> Iterator[str | None]:
             folder = Path(callback.directory).resolve()
             label = f"--output {callback.directory}"
             yield overwrite_problem(label, [folder], pretrained | _inputs_that_are(folder, run))
-            yield overwrite_problem(label, [folder / WEIGHTS, *replaced_paths(folder)], inputs)
+            yield overwrite_problem(label, [folder / WEIGHTS, *replaced_paths(folder)], inputs, by_rename=True)
         elif isinstance(callback, Checkpointer):
             removable = _removable_checkpoints(Path(callback.folder))
             yield overwrite_problem(f"--checkpoint {callback.folder}", removable, inputs)
@@ -74,7 +74,7 @@ def _inputs_that_are(folder: Path, run: RunState) -> dict[str, Any]:
     inputs = {}
     for name, value in {**run.task.options, **run.task.arguments}.items():
         if any(path.resolve() == folder for path in paths_in(value)):
-            recorded = read_record(folder).get("task_options", {})
+            recorded = record_or_empty(folder).task_options
             is_read = recorded[name] != value if name in recorded else not run.resumed_from and _has_files(folder)
             if is_read:
                 inputs[f"the task's {flag(name)}"] = value

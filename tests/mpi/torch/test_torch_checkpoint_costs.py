@@ -2,7 +2,9 @@
 
 import errno
 import gc
+import gzip
 import os
+import random
 import shutil
 import threading
 import time
@@ -257,3 +259,12 @@ def test_a_model_that_torch_would_refuse_to_load_is_not_saved(comm, folder, is_o
     model.register_state_dict_post_hook(attach)
     with pytest.raises(CheckpointError, match=r"model\.pt could not be loaded again"):
         save_checkpoint(folder, model=model, comm=comm)
+
+
+def test_the_ranks_states_are_told_apart_if_they_end_in_their_own_crc(comm, folder):
+    packed = gzip.compress(random.Random(comm.rank).randbytes(64), mtime=0)  # all of these have one CRC-32
+    own = torch.tensor([*packed], dtype=torch.uint8)
+    model = nn.Linear(1, 1)
+    model.load_state_dict({"weight": torch.ones(1, 1), "bias": torch.ones(1)})
+    save_checkpoint(folder, model=model, extra=own, comm=comm)
+    assert torch.equal(load_checkpoint(folder, model=model, comm=comm).extra, own)

@@ -84,6 +84,22 @@ def test_the_output_may_lie_beside_the_data_and_be_named_after_an_option(comm, f
     assert (out / "rows.csv").read_text() == "1"
 
 
+def test_a_hard_linked_copy_of_the_output_may_be_read(comm, folder):
+    out, copy = folder / "out", folder / "copy"
+    fit(TASK, config(output=out), comm)
+    on_rank_0(comm, lambda: shutil.copytree(out, copy, copy_function=os.link))
+    weights = (copy / "model.safetensors").read_bytes()
+    fit(replace(TASK, options={"init": f"{copy}/model.safetensors"}), config(output=out, seed=1), comm)
+    assert (copy / "model.safetensors").read_bytes() == weights != (out / "model.safetensors").read_bytes()
+
+
+def test_an_output_whose_record_is_damaged_is_still_protected(comm, folder):
+    fit(TASK, config(output=folder), comm)
+    on_rank_0(comm, (folder / ".hpcdl-training.json").write_text, "{")
+    with pytest.raises(ValueError, match="which is the task's --init"):
+        fit(replace(TASK, options={"init": str(folder)}), config(output=folder), comm)
+
+
 def test_the_commands_refuse_to_replace_what_they_read(command, folder, task_file):
     out, saved = folder / "out", folder / "saved"
     assert command("train", task_file, "--epochs", 1, "--output", out, "--checkpoint", saved).returncode == 0

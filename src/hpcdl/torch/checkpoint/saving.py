@@ -41,7 +41,7 @@ from hpcdl.torch.checkpoint.pending import PendingCheckpoint
 from hpcdl.torch.checkpoint.retention import record_named, verifying_kept
 from hpcdl.torch.checkpoint.shards import ShardWriter, is_sharded
 from hpcdl.torch.checkpoint.snapshot import Snapshot
-from hpcdl.torch.checkpoint.states import crc32, describe_difference, plain
+from hpcdl.torch.checkpoint.states import describe_difference, digest, plain
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.random_states import random_states
 from hpcdl.torch.versions import VERSION
@@ -329,7 +329,7 @@ def _state_of(name: str, part: Any, dtensors: dict[str, Tensor], table: DTensorT
 def _differing_names(wire: MPI.Intracomm, states: dict[str, Any]) -> list[str]:
     """Return the names of the states that differ between the ranks (a collective call)."""
     with raise_on_all_ranks(wire, CheckpointError):
-        checksums = {name: crc32(state) for name, state in states.items()}
-    all_checksums = wire.allgather(checksums)
-    names = sorted(set().union(*all_checksums))
-    return [name for name in names if len({checksums.get(name) for checksums in all_checksums}) > 1]
+        digests = {name: digest(state, is_quick=True) for name, state in states.items()}
+    all_digests = wire.allgather(digests)
+    names = sorted(set().union(*all_digests))
+    return [name for name in names if len({digests.get(name) for digests in all_digests}) > 1]

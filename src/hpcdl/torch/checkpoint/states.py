@@ -28,7 +28,7 @@ from hpcdl.torch.objects import as_bytes, check_consistent
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["CheckpointError", "Stateful", "contents", "crc32", "describe_difference", "digest", "plain"]
+__all__ = ["CheckpointError", "Stateful", "contents", "describe_difference", "digest", "plain"]
 
 PLAIN_TYPES = {type(None), bool, int, float, complex, str, bytes, torch.Size, torch.dtype, torch.device}
 
@@ -93,29 +93,21 @@ def _is_flat_sequence(value: Any) -> bool:
     return type(value) in (list, tuple) and {*map(type, value)} <= PLAIN_TYPES
 
 
-def digest(state: Any) -> bytes:
-    """Return a hash of a state's names and bits. Many processors have instructions for SHA-256."""
+def digest(state: Any, *, is_quick: bool = False) -> bytes:
+    """Return a hash of a state's names and bits. Many processors have instructions for SHA-256.
+
+    `is_quick` halves the time by taking the CRC-32 of each floating-point tensor. Other data may end in its own CRC-32,
+    as gzip's does, and all such data of one length has the same.
+    """
     sha256 = hashlib.sha256()
-    for data in _names_and_bits(state):
-        sha256.update(data)
-    return sha256.digest()
-
-
-def crc32(state: Any) -> int:
-    """Return a checksum of the same, by which ranks compare their states in less than half the time of `digest`."""
-    checksum = 0
-    for data in _names_and_bits(state):
-        checksum = zlib.crc32(data, checksum)
-    return checksum
-
-
-def _names_and_bits(state: Any) -> Iterator[bytes | memoryview]:
     for name, leaf in _leaves(state):
         if _has_data(leaf):
-            yield f"{name} {leaf.dtype} {tuple(leaf.shape)}".encode()
-            yield lent(as_bytes(_dense(leaf)).cpu()).data
+            bits = lent(as_bytes(_dense(leaf)).cpu()).data
+            sha256.update(f"{name} {leaf.dtype} {tuple(leaf.shape)}".encode())
+            sha256.update(zlib.crc32(bits).to_bytes(4, "little") if is_quick and leaf.is_floating_point() else bits)
         else:
-            yield f"{name} {leaf!r}".encode()
+            sha256.update(f"{name} {leaf!r}".encode())
+    return sha256.digest()
 
 
 def contents(state: Any) -> set[bytes]:
