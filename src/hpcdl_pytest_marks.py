@@ -46,6 +46,11 @@ def ranks_mark(item: pytest.Item | pytest.Collector) -> pytest.Mark | None:
     return mark
 
 
+def is_ranks_decorator(value: Any) -> bool:
+    """Return whether a value is `pytest.mark.ranks`, with or without numbers."""
+    return type(value) is pytest.MarkDecorator and value.name == "ranks"
+
+
 def ranks_of(item: pytest.Item | pytest.Collector) -> int:
     """On how many ranks an item runs; 0 for what no other rank takes part in."""
     callspec = getattr(item, "callspec", None)

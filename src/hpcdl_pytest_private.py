@@ -72,6 +72,20 @@ def is_imported(file: pytest.Module) -> bool:
     return vars(file).get("_obj") is not None
 
 
+def has_failed_last(node: pytest.Item | pytest.Collector) -> bool:
+    """Return whether --lf selects a node. Once pytest has a collector's report, it selects the contents instead."""
+    return getattr(node, "id", node.nodeid) in _last_failures(node.config)  # `id` is the key since pytest 9.2
+
+
+def add_to_last_failures(item: pytest.Item) -> None:
+    """Let --lf select this test."""
+    _last_failures(item.config)[getattr(item, "id", item.nodeid)] = True
+
+
+def _last_failures(config: pytest.Config) -> dict[Any, bool]:
+    return getattr(config.pluginmanager.getplugin("lfplugin"), "lastfailed", {})
+
+
 def count_as_collected(config: pytest.Config, count: int) -> None:
     """Add to the number of collected tests that the terminal shows."""
     reporter: Any = config.pluginmanager.getplugin("terminalreporter")

@@ -83,6 +83,7 @@ SIZED_CHOICES = {
     "deselect": ("-k test_root --deselect test_it.py::test_root[0", 2),
     "lf": ("--lf test_it.py::test_root[0-np2]", 2),
     "lf_id": ("--lf test_it.py::test_root[1-np2]", 2),
+    "lf_file": ("--lf test_it.py", 2),  # after an error in its collection
     "xdist": ("-n 1 -k 'test_root or peer'", 4),
 }
 SKIPS_ALONE = """
@@ -184,7 +185,7 @@ def test_tests_that_exist_in_every_process(tmp_path, monkeypatch, kind, choice):
 @pytest.mark.parametrize(
     "choice",
     [
-        cell(choice, jobs=jobs, is_in_ci=choice in ("k_other_file", "module_id"))
+        cell(choice, jobs=jobs, is_in_ci=choice in ("k_other_file", "module_id", "lf_file"))
         for choice, (_, jobs) in SIZED_CHOICES.items()
     ],
 )
@@ -305,3 +306,18 @@ def test_without_a_listing_a_job_that_finds_further_cases_fails(tmp_path):
     done = run_here(tmp_path, *UNASKED)
     assert done.status == pytest.ExitCode.INTERRUPTED and "Remove the setting ranks_collect" in done.output, done.output
     assert "test_root than were listed: 2, not 1" in done.output and "test_further than were listed" in done.output
+
+
+LINTER = """
+import pytest
+class Lint(pytest.Item):
+    def runtest(self): assert 0
+def pytest_collection_modifyitems(session, items): items.append(Lint.from_parent(session, name="lint"))
+"""
+
+
+@pytest.mark.thorough
+def test_under_the_users_launcher_the_tests_that_a_hook_adds_run(tmp_path):
+    write(tmp_path, conftest=LINTER, test_it="def test_it(comm): pass")
+    done = run(tmp_path, "-p", "hpcdl", ranks=2, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+    assert (done.status, done.verdicts) == (1, {"test_it[np2]": "passed", "lint": "failed"}), done.output

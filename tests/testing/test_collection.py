@@ -159,6 +159,17 @@ def test_dynamic(request):
     assert "test_dynamic is not known to need ranks" in done.output
 
 
+def test_a_test_on_ranks_that_a_hook_creates_is_refused(tmp_path):
+    conftest = """
+def pytest_collection_modifyitems(items):
+    items += [type(each).from_parent(each.parent, name="test_it[again]", originalname="test_it", callspec=each.callspec)
+              for each in items]
+"""
+    write(tmp_path, conftest=conftest, test_it="def test_it(comm): pass")
+    done = run_here(tmp_path, *UNASKED)
+    assert done.status == pytest.ExitCode.USAGE_ERROR and "test_it[again] was created after" in done.output, done.output
+
+
 @pytest.mark.parametrize("order", [("other", "hpcdl_pytest"), ("hpcdl_pytest", "other")], ids=["before", "after"])
 def test_another_plugin_keeps_its_fixture_its_mark_and_its_ini_key(tmp_path, order):
     other = """
@@ -360,6 +371,7 @@ def test_where_mpi_cannot_start_a_listing_says_so_and_a_run_fails(tmp_path, monk
     assert run_here(tmp_path, "-m", "not ranks").status == 0
 
 
+METHOD = "class Test{}:\n    def test_a(self, comm): pass\n"
 ASKED = {
     # A file's source, the arguments, and the numbers of ranks that are asked for its tests.
     "each number": ("@ranks(3, 1)\ndef test_a(): pass\ndef test_b(comm): pass", [], "1 2 3"),
@@ -374,6 +386,16 @@ ASKED = {
     "undefined, not ranks": ("if False:\n    @ranks(4)\n    def test_a(): pass", ["-m", "not ranks"], ""),
     "by a fixture": ("if False:\n    def test_a(folder): pass", [], "2"),
     "marked on ranks": ("if False:\n    pytestmark = ranks(3)\ndef test_a(): pass", [], "3"),
+    "namesake": ("def test_a(): pass\nif False:\n    class TestA:\n        def test_a(self, comm): pass", [], "2"),
+    "collected namesakes": (
+        f"@ranks(3)\n{METHOD.format('A')}@ranks(4)\n{METHOD.format('B')}",
+        ["-k", "not TestB"],
+        "3",
+    ),
+    "another prefix": ("if False:\n    def check_a(*, comm): pass", ["-o", "python_functions=check"], "2"),
+    "computed": ("SIZES = range(3, 5)\nif False:\n    @ranks(*SIZES)\n    def test_a(): pass", [], "3 4"),
+    "constant": ("N = 4\npytest.skip('', allow_module_level=True)\n@ranks(N)\ndef test_a(): pass", [], "4"),
+    "imported mark": ("from conftest import three, many\nif False:\n    @three\n    def test_a(): pass", [], "3"),
     "in a string": ("'@ranks(64)'  # @ranks(32)\ndef test_a(): pass", [], ""),
     "fixtures": ("def test_a(comm): pass", ["--fixtures"], ""),
 }
@@ -383,7 +405,8 @@ ASKED = {
 def test_each_number_of_ranks_that_may_have_selected_tests_is_asked_once_for_all_files(tmp_path, monkeypatch, case):
     source, words, sizes = ASKED[case]
     source = "import pytest\n" + source.replace("ranks(", "pytest.mark.ranks(")
-    conftest = "import pytest\n@pytest.fixture\ndef folder(comm): pass"
+    conftest = "import pytest\n@pytest.fixture\ndef folder(comm): pass\n"
+    conftest += "three, many = pytest.mark.ranks(3), pytest.mark.ranks(64)"
     write(tmp_path, conftest=conftest, test_it=source, test_other="" if words else source)
     (tmp_path / "asked").touch()
     use_launcher(tmp_path, monkeypatch, 'echo "$2" >> asked')

@@ -35,8 +35,6 @@ def test_lacking(x): pass
 @pytest.mark.parametrize("b", ["doubling-sum", "sum"])
 @pytest.mark.parametrize("a", ["halving", "halving-doubling"])
 def test_twins(a, b): assert (a, b) != ("halving", "doubling-sum")
-"""
-ROLES = """
 @pytest.mark.parametrize("role", ["sender", "receiver"][:: 1 - 2 * world.rank])
 def test_roles(role): assert not is_common(role)
 """
@@ -44,11 +42,11 @@ def test_roles(role): assert not is_common(role)
 
 @pytest.mark.parametrize("ranks", [0, 2], ids=["started", "mpiexec"])
 def test_each_rank_runs_its_own_values_and_a_case_that_one_lacks_fails(tmp_path, ranks):
-    write(tmp_path, test_it=TESTS if ranks else TESTS + ROLES)
+    write(tmp_path, test_it=TESTS)
     words = ["-p", "hpcdl", "-rf", "-o", "filterwarnings=ignore::DeprecationWarning"]
     done = run(tmp_path, *words, ranks=ranks, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", PYTHONHASHSEED="random")
     assert re.findall(r"(?m)^FAILED test_it.py::(\w+)", done.output) == ["test_lacking", "test_twins"], done.output
-    assert f"2 failed, {24 if ranks else 26} passed in" in done.output, done.output
+    assert "2 failed, 26 passed in" in done.output, done.output
     assert "Rank 0: this case was not collected; the rank has 1 of the 2 cases" in done.texts["test_lacking[1-np2]"]
 
 

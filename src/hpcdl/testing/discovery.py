@@ -41,6 +41,8 @@ class Discovery:
         self.cases_by_file: dict[tuple[str, int], list[Cases]] = {}
         """By file and number of ranks, the cases of each rank."""
         self.reported_errors: set[str] = set()
+        self.failed_last: set[pytest.Item | pytest.Collector] = set()
+        """The files and classes that could not be collected in the last run: `--lf` runs all their tests."""
 
     # While this process collects
 
@@ -65,6 +67,8 @@ class Discovery:
             return
         path = self._note_path(nodes[0].path)
         self.factory.register(nodes)
+        if private.has_failed_last(nodes[0]):
+            self.failed_last.add(nodes[0])
         counts = Counter[tuple[Function, int]]()
         for item in items:
             function = function_of(item)
@@ -188,6 +192,8 @@ class Discovery:
         items[:] = kept + sorted(item_places, key=item_places.__getitem__)
         for item in items:
             if item not in local_items:
+                if self.failed_last.intersection(item.listchain()):
+                    private.add_to_last_failures(item)
                 item.ihook.pytest_itemcollected(item=item)
 
     def _listed_items(self, session: pytest.Session, path: str, size: int) -> Iterator[pytest.Item]:

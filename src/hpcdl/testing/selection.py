@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
 
 from hpcdl.testing.cases import Case, Function, Key, by_function, describe, describe_fully
 from hpcdl.testing.pairing import pair
+from hpcdl.testing.sets import parameters_from_sets
 from hpcdl.testing.sizes import Arguments, may_be_selected
 from hpcdl.testing.stand_ins import ItemFactory
 from hpcdl_pytest_marks import ranks_of
@@ -91,6 +93,15 @@ def agree(
     return {key: pool[key] for key in counterparts}
 
 
+def added_by_hooks(link: Link, items: Sequence[pytest.Item], collected: Set[pytest.Item]) -> dict[Key, pytest.Item]:
+    """Return the tests that hooks have created after the collection, in the order in which they run (collective)."""
+    added = [item for item in items if item not in collected]
+    counts = link.decide_on_root(len(added), tuple)
+    if len({*counts}) > 1:
+        raise pytest.UsageError(f"pytest_collection_modifyitems must add as many tests on each rank, not {counts}")
+    return {((), position): item for position, item in enumerate(added)}
+
+
 def unlisted_cases(items: Sequence[pytest.Item], request: RunRequest, rank: int) -> dict[str, pytest.CollectReport]:
     """Return by path an error for each file in which this rank has more cases than the starter knows of."""
     errors = {}
@@ -123,7 +134,8 @@ def _counterparts(
     counterparts = {}
     for function, theirs in cases.items():
         group = groups.get(function, ())
-        for position, index in enumerate(pair([describe(item, rank) for item in group], theirs)):
+        indices = pair([describe(item, rank) for item in group], theirs, partial(parameters_from_sets, group))
+        for position, index in enumerate(indices):
             counterparts[function, position] = None if index is None else group[index]
     return counterparts
 
