@@ -20,7 +20,7 @@ from cluster.endings import CASES, COMPLETED, DIE_UNDER_LINUXPROC, FAILED, LAUNC
 from cluster.hosts import NAMES, pids
 from cluster.slurm import LINUXPROC, PMIX, PREEMPTION, PREEMPTION_BY_JOBS_SIGNAL, TASKS, Slurm, missing, until
 from cluster.test_jobs import OFI, WANTED, variables
-from hpcdl.launch.reporter import has_signal
+from hpcdl.jobs.reporter import has_signal
 
 pytestmark = [
     pytest.mark.real_start,

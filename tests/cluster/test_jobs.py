@@ -34,7 +34,7 @@ needs_mpich = pytest.mark.skipif(OPEN_MPI, reason="shown with MPICH alone")
 EPOCHS = 12
 NODES = 3  # the fewest whose sum depends on its order
 TRAINING = ("--epochs", str(EPOCHS), "--data", "mnist5k", "--batch-size", "256")
-OFI = {"MPIR_CVAR_CH4_NETMOD": "ofi"}  # for MPICH under srun: see cli/start/choice.py
+OFI = {"MPIR_CVAR_CH4_NETMOD": "ofi"}  # for MPICH under srun: see jobs/choice.py
 ONE_A_NODE = "--ntasks-per-node=1"
 RUN = JOBS / "run.sbatch"
 TRAIN = (RUN, "-m", "hpcdl", "train", "--checkpoint=saved", "--checkpoint-every=5", "--resume", *TRAINING)

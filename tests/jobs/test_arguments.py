@@ -8,8 +8,8 @@ from random import Random
 import pytest
 from job_scripts import finished, template
 
-from hpcdl.cli.start.choice import OPEN_MPI, Launch
-from hpcdl.cli.start.site import Mpi
+from hpcdl.jobs.choice import OPEN_MPI, Launch
+from hpcdl.jobs.site import Mpi
 
 pytestmark = pytest.mark.real_start
 

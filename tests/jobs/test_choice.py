@@ -7,9 +7,9 @@ from unittest.mock import patch
 import pytest
 from ulfm import PYTHON
 
-from hpcdl.cli.start.choice import choose
-from hpcdl.cli.start.site import EXECUTE, JobError, Mpi, Site
 from hpcdl.comm.libfabric import FIRST_NODE
+from hpcdl.jobs.choice import choose
+from hpcdl.jobs.site import EXECUTE, JobError, Mpi, Site
 
 JOB = {"SLURM_JOB_NAME": "mine", "SLURM_JOB_ID": "7", "SLURM_TASKS_PER_NODE": "3(x2),2", "SLURM_JOB_NODELIST": "h[1-3]"}
 JOB["PYTHON"] = "python3"
@@ -54,7 +54,7 @@ def chosen(mpi, variables, answers, **options):
         def local_bridges(self):
             return answers.get("bridges", "").split()
 
-    with patch("hpcdl.cli.start.choice.Site", Table):
+    with patch("hpcdl.jobs.choice.Site", Table):
         return choose(JOB | variables, **options)
 
 
@@ -271,7 +271,7 @@ def test_open_mpi_tells_of_interfaces_that_were_chosen_elsewhere(tmp_path, place
 
 
 def test_the_ranks_find_their_interface_by_the_first_nodes_route_to_another(monkeypatch):
-    monkeypatch.setattr("hpcdl.cli.start.site.address_toward", {"10.0.0.2": "10.0.0.3"}.get)
+    monkeypatch.setattr("hpcdl.jobs.site.address_toward", {"10.0.0.2": "10.0.0.3"}.get)
     nodes = "\n".join(f"NodeName=h{node} Gres=gpu:2 NodeAddr=10.0.0.{node} Version=22" for node in (2, 3))
     variables = CYCLIC | {"SLURM_JOB_NUM_NODES": "2", "SLURMD_NODENAME": "h3"}
     launch = chosen(MPICH, variables, PMI2 | FROM_PIP | {"scontrol --oneliner show node": nodes})

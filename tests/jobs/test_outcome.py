@@ -6,7 +6,7 @@ import pytest
 from cluster import stops
 from cluster.endings import CASES, COMPLETED, LAUNCHERS, LOST, REQUEUED, TABLE, keeps_the_rule
 
-from hpcdl.cli.start.outcome import Report, decide
+from hpcdl.jobs.outcome import Report, decide
 
 
 def report_of(ends, *signals, size=2, is_certain=False, is_listening=True):

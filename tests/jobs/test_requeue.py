@@ -6,9 +6,9 @@ from random import Random
 import pytest
 from job_scripts import ARRAY, JOB, Run, finished, template
 
-from hpcdl.cli.start import job
-from hpcdl.cli.start.outcome import Outcome
-from hpcdl.cli.start.requeue import Requeuer
+from hpcdl.jobs import job
+from hpcdl.jobs.outcome import Outcome
+from hpcdl.jobs.requeue import Requeuer
 
 pytestmark = pytest.mark.real_start
 

@@ -9,8 +9,8 @@ from cluster.stops import LIGHTNING, NOT_AGREED, PRELUDE, WRONG_SAVE, program
 from job_scripts import Run, finished, template
 from limits import HANG_S
 
-from hpcdl.comm.job_report import REQUESTS
-from hpcdl.launch.reporter import has_signal
+from hpcdl.jobs.job_report import REQUESTS
+from hpcdl.jobs.reporter import has_signal
 from hpcdl.launch.torchrun.launcher import _on_this_node
 from hpcdl.testing import run_ranks
 from hpcdl.testing.launch import is_open_mpi

@@ -12,7 +12,7 @@ from idx import write_images
 from job_scripts import ARRAY, COMMAND, JOBS, Run, finished, install, python_with, template
 
 from hpcdl.cli.main import main
-from hpcdl.cli.start.choice import UNESCAPE
+from hpcdl.jobs.choice import UNESCAPE
 
 pytestmark = pytest.mark.real_start
 

@@ -11,14 +11,13 @@ from unittest.mock import Mock
 import pytest
 from job_scripts import ARRAY, JOB, install
 
-from hpcdl.cli import start
 from hpcdl.cli.main import main
-from hpcdl.cli.start import job, ranks, survivors
-from hpcdl.cli.start.choice import OPEN_MPI, Launch
-from hpcdl.cli.start.idle_step import idle_step
-from hpcdl.cli.start.outcome import Outcome
-from hpcdl.cli.start.site import JobError, Mpi
-from hpcdl.cli.start.supervisor import SIGNALS, Supervisor, lasted
+from hpcdl.jobs import job, ranks, start, survivors
+from hpcdl.jobs.choice import OPEN_MPI, Launch
+from hpcdl.jobs.idle_step import idle_step
+from hpcdl.jobs.outcome import Outcome
+from hpcdl.jobs.site import JobError, Mpi
+from hpcdl.jobs.supervisor import SIGNALS, Supervisor, lasted
 
 pytestmark = pytest.mark.real_start
 
@@ -127,7 +126,7 @@ def test_a_signal_that_nohup_ignores_stays_ignored():
 
 def test_a_condition_counts_from_when_it_was_first_seen(monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: now)
-    monkeypatch.setattr("hpcdl.cli.start.supervisor.time", clock)
+    monkeypatch.setattr("hpcdl.jobs.supervisor.time", clock)
     has_lasted, found = lasted(lambda: now in (5, 9), 10), []
     for now in (0, 5, 9, 14, 15):  # noqa: B007
         found.append(has_lasted())

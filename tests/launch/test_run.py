@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from limits import HANG_S
 
-from hpcdl.launch.reporter import has_signal
+from hpcdl.jobs.reporter import has_signal
 from hpcdl.testing import Job, run_ranks
 
 pytest.importorskip("torch", reason="torch is not installed")

@@ -13,7 +13,7 @@ from functools import cache, wraps
 from types import FrameType
 from typing import Any
 
-from hpcdl.comm.job_report import REQUESTS
+from hpcdl.jobs.job_report import REQUESTS
 from hpcdl.preemption import note_request
 
 received_at: dict[int, float] = {}

@@ -14,8 +14,8 @@ from importlib.machinery import BuiltinImporter, SourceFileLoader, SourcelessFil
 from importlib.util import MAGIC_NUMBER
 from types import ModuleType
 
-from hpcdl.comm.job_report import REQUESTS, rank_destination
 from hpcdl.comm.launch import SRUN, classify
+from hpcdl.jobs.job_report import REQUESTS, rank_destination
 from hpcdl.launch.options import Options
 from hpcdl.preemption import note_request
 

@@ -16,7 +16,7 @@ from typing import Any
 from torch import distributed as dist
 from torch.multiprocessing.spawn import ProcessContext, ProcessExitedException
 
-from hpcdl.comm.job_report import REQUESTS, STOPPED, rank_destination, report_left_waiting
+from hpcdl.jobs.job_report import REQUESTS, STOPPED, rank_destination, report_left_waiting
 from hpcdl.launch import ending, handlers
 from hpcdl.launch.patching import environment_with
 from hpcdl.launch.spawn.surplus import Node

@@ -16,9 +16,9 @@ from multiprocessing import util
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from hpcdl.comm.cores import allowed_cores
-from hpcdl.comm.job_report import REQUESTS
 from hpcdl.comm.waits import counts_of, waiting_for, watched
 from hpcdl.errors import HpcdlError
+from hpcdl.jobs.job_report import REQUESTS
 from hpcdl.launch.ending import Ending
 from hpcdl.launch.spawn.refusals import AFTER_SPAWN, communicating_methods, refuse_communication
 from hpcdl.preemption import note_request, stop_request

@@ -14,11 +14,11 @@ from math import inf
 from multiprocessing.connection import Connection
 from typing import Any
 
-from hpcdl.comm import job_report
 from hpcdl.comm.after_import import after_import
+from hpcdl.jobs import job_report
+from hpcdl.jobs.reporter import REPEATED_S, SPREAD_S
 from hpcdl.launch import children, handlers
 from hpcdl.launch.ending import is_about_ended_rank
-from hpcdl.launch.reporter import REPEATED_S, SPREAD_S
 from hpcdl.launch.spawn.refusals import refuse_before_start
 from hpcdl.launch.torchrun.nodes import RANK_VARIABLES
 from hpcdl.preemption import has_agreed, keep_for_later, keep_until_exit

@@ -1,7 +1,7 @@
 """What a rank tells its job: that it listens for SIGUSR1, that it is stopping, and that it has stopped.
 
 $HPCDL_REPORT is the address of hpcdl start, as in TOKEN@IP:PORT,IP:PORT, or the absolute path of a folder, with a slash
-at its end. `cli/start/report.py` is the other side. Under mpiexec each rank also has a `launch/reporter.py`.
+at its end. `jobs/report.py` is the other side. Under mpiexec each rank also has a `jobs/reporter.py`.
 """
 
 from __future__ import annotations

@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from hpcdl.cli.start import job
-from hpcdl.cli.start.choice import PER_TASK, without
-from hpcdl.cli.start.supervisor import KILL_AFTER_S
-from hpcdl.comm.job_report import REQUESTS
+from hpcdl.jobs import job
+from hpcdl.jobs.choice import PER_TASK, without
+from hpcdl.jobs.job_report import REQUESTS
+from hpcdl.jobs.supervisor import KILL_AFTER_S
 
 SRUN = "srun --overlap --nodes=1 --ntasks=1 --mem=0 --gres=none --mpi=none --job-name=hpcdl-signals"
 OF_THE_RANKS = (

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from functools import cache
 from math import inf
 
-from hpcdl.cli.start import job
-from hpcdl.cli.start.outcome import UNSAVED_AT_LIMIT, Outcome
-from hpcdl.cli.start.report import Collector
-from hpcdl.cli.start.requeue import Requeuer
-from hpcdl.comm.job_report import STOPPED
 from hpcdl.errors import format_by_rank
+from hpcdl.jobs import job
+from hpcdl.jobs.job_report import STOPPED
+from hpcdl.jobs.outcome import UNSAVED_AT_LIMIT, Outcome
+from hpcdl.jobs.report import Collector
+from hpcdl.jobs.requeue import Requeuer
 
 SETTLED_S = 1.0
 """Ranks that stop within this time of each other get no line in the log."""

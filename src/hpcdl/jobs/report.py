@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
-from hpcdl.cli.start.outcome import Report
-from hpcdl.comm.job_report import STOPPED, TIMEOUT_S
 from hpcdl.diagnostics.addresses import addresses
 from hpcdl.diagnostics.server import LineServer
+from hpcdl.jobs.job_report import STOPPED, TIMEOUT_S
+from hpcdl.jobs.outcome import Report
 
 HOLD_S = 20.0
 """Without a request to stop, how long a rank's end is kept from mpiexec, which would kill the ranks that still work."""

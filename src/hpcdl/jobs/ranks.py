@@ -8,16 +8,16 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import partial
 
-from hpcdl.cli.start import job
-from hpcdl.cli.start.choice import OPEN_MPI, is_srun
-from hpcdl.cli.start.idle_step import idle_step, python_tool
-from hpcdl.cli.start.outcome import Outcome, Report, decide
-from hpcdl.cli.start.partial_stop import PartialStop
-from hpcdl.cli.start.report import Collector
-from hpcdl.cli.start.requeue import Requeuer
-from hpcdl.cli.start.site import Mpi
-from hpcdl.cli.start.supervisor import Supervisor, lasted
-from hpcdl.comm.job_report import REQUESTS, STOPPED, VARIABLE
+from hpcdl.jobs import job
+from hpcdl.jobs.choice import OPEN_MPI, is_srun
+from hpcdl.jobs.idle_step import idle_step, python_tool
+from hpcdl.jobs.job_report import REQUESTS, STOPPED, VARIABLE
+from hpcdl.jobs.outcome import Outcome, Report, decide
+from hpcdl.jobs.partial_stop import PartialStop
+from hpcdl.jobs.report import Collector
+from hpcdl.jobs.requeue import Requeuer
+from hpcdl.jobs.site import Mpi
+from hpcdl.jobs.supervisor import Supervisor, lasted
 
 HUNG_AFTER_S = 30.0
 """How long mpiexec may outlive ranks that have failed or stopped. It may crash or deadlock then."""

@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
-from hpcdl.cli.start.site import CONTAINER_REMEDY, JobError, Mpi, Site
 from hpcdl.comm import libfabric
+from hpcdl.jobs.site import CONTAINER_REMEDY, JobError, Mpi, Site
 
 OPEN_MPI = "Open MPI"
 SITE_PLUGINS = ("pspmi", "cray_shasta")

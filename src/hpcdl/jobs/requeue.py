@@ -8,9 +8,9 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from hpcdl.cli.start import job
-from hpcdl.cli.start.outcome import Outcome
-from hpcdl.cli.start.supervisor import remove
+from hpcdl.jobs import job
+from hpcdl.jobs.outcome import Outcome
+from hpcdl.jobs.supervisor import remove
 
 MOST_IN_A_ROW = 2
 REMEDY = "hpcdl.preemption() stops all ranks at one step, and --stop-before gives a save more time"

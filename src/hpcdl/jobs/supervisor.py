@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
-from hpcdl.cli.start.site import JobError
-from hpcdl.launch.reporter import has_signal
+from hpcdl.jobs.reporter import has_signal
+from hpcdl.jobs.site import JobError
 
 SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 TICK_S = 0.2

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM, SIGUSR1
 from typing import NamedTuple
 
-from hpcdl.comm.job_report import STOPPED
+from hpcdl.jobs.job_report import STOPPED
 
 KILLED = (128 + SIGKILL, 128 + SIGTERM)
 """The statuses of ranks that a launcher ends, mostly because of something else."""

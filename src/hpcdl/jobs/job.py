@@ -15,7 +15,7 @@ from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcdl.cli.slurm import output_of, seconds_of
+from hpcdl.jobs.slurm import output_of, seconds_of
 from hpcdl.redaction import scrubbed
 
 MARGIN_S = 120
