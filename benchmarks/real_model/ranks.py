@@ -16,9 +16,9 @@ from torch.utils.data import DataLoader, Dataset
 
 import hpcdl
 from hpcdl.tasks import finetune, text
-from hpcdl.textfiles import read_text
 from hpcdl.train import Callback, Task, fit
 from hpcdl.train.config.flat import from_options
+from hpcdl.utils.textfiles import read_text
 
 comm = MPI.COMM_WORLD
 

@@ -16,9 +16,9 @@ from idx import write_images
 from limits import HANG_S
 from pages import ROOT
 
-from hpcdl.logs import host
 from hpcdl.testing import run_ranks
 from hpcdl.testing.launch import Job
+from hpcdl.utils.logs import host
 
 PROGRAM = """
 import os, signal, sys, threading, time

@@ -8,8 +8,8 @@ import shutil
 
 import pytest
 
-from hpcdl import textfiles
-from hpcdl.textfiles import read_lines, read_text
+from hpcdl.utils import textfiles
+from hpcdl.utils.textfiles import read_lines, read_text
 
 ENCODINGS = ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]
 WORDS = ["the", "ranks", "größer", "naïve", "привет", "数", "🙂", "BZh9", "1,5", "\u2028", "\n"]

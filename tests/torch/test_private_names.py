@@ -29,7 +29,7 @@ EXCEPTIONS = {
     # It is below hpcdl.torch, and falls back to the public function, which is slower.
     "arrays/torch.py": {"_C", "_increment_version"},
     # The collectives need it, and do not import torch.
-    "uncompiled.py": {"_C", "_dynamo", "_FrameExecStrategy", "_FrameAction", "_torchdynamo_disable"},
+    "utils/uncompiled.py": {"_C", "_dynamo", "_FrameExecStrategy", "_FrameAction", "_torchdynamo_disable"},
     # torch's plugin imports nothing of hpcdl. tests/programs/test_torchrun.py breaks the functions that it wraps.
     "../hpcdl_backend.py": {"_FR_SELF_RECORDING_BACKENDS", "_new_process_group_helper", "_set_pg_timeout"},
 }

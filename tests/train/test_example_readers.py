@@ -28,7 +28,7 @@ def load(tmp_path, monkeypatch):
     def load_task(example, data, **options):
         """Return all inputs and labels, test set first, what `save` writes, and the notes."""
         notes = []
-        monkeypatch.setattr("hpcdl.logs.logger.info", notes.append)
+        monkeypatch.setattr("hpcdl.utils.logs.logger.info", notes.append)
         task = read(EXAMPLES / example, {"data": str(data), **options})
         task.save(tmp_path)
         task.train.dataset.augment = False

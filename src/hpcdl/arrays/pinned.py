@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 from hpcdl.arrays.device import Device, Event
 from hpcdl.arrays.device_errors import is_lasting
-from hpcdl.logs import warn
+from hpcdl.utils.logs import warn
 
 SLAB_BYTES, MAX_SLABS = 16 << 20, 8
 ALIGNMENT = 256

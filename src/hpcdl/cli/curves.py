@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from hpcdl.cli.collective_errors import Refused, complain
 from hpcdl.cli.launch import terminal
-from hpcdl.textfiles import read_text
+from hpcdl.utils.textfiles import read_text
 
 PLOTTED_KINDS = ("train", "eval", "epoch")
 FIRST_PLOTS = ("loss", "test_loss", "accuracy")

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcdl.cli.collective_errors import Refused, complain, in_a_line
-from hpcdl.textfiles import read_text
+from hpcdl.utils.textfiles import read_text
 
 LONGEST_US = 1e18
 

@@ -50,8 +50,8 @@ from hpcdl.errors import HpcdlError
 from hpcdl.kernel import Port, Queue
 from hpcdl.kernel.instructions import PLAIN_TAG, SILENT_TAG, SLOTS
 from hpcdl.kernel.lines import Listing
-from hpcdl.logs import warn
 from hpcdl.tuning import short
+from hpcdl.utils.logs import warn
 
 DUPLICATE_TAGS = {"native": PLAIN_TAG + 5, "grouped": PLAIN_TAG + 6}
 """The tags by which `Channel.other_steps` creates its duplicates."""

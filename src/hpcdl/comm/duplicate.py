@@ -21,7 +21,7 @@ from hpcdl.comm.creation import creation_steps, duplicate_by_group, open_mpi_lib
 from hpcdl.comm.pending import keep_alive
 from hpcdl.comm.waits import watched
 from hpcdl.errors import HpcdlError
-from hpcdl.logs import warn
+from hpcdl.utils.logs import warn
 
 DuplicationSteps: TypeAlias = Generator[Any, None, MPI.Intracomm]
 

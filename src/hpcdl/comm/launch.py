@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from hpcdl.comm.cores import allowed_cores, cpu_quota
 from hpcdl.comm.waits import watched
-from hpcdl.switches import truth
+from hpcdl.utils.switches import truth
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -28,7 +28,7 @@ from hpcdl.comm.pump import pump
 from hpcdl.comm.signals import signals_postponed
 from hpcdl.comm.start_and_wait import Message, Waitable
 from hpcdl.diagnostics.record import now
-from hpcdl.locks import TryLock
+from hpcdl.utils.locks import TryLock
 
 Result = TypeVar("Result")
 

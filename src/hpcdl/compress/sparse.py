@@ -17,7 +17,7 @@ from hpcdl.compress.method import Memory, Method, Piece
 from hpcdl.compress.selection import random_indices, select_largest
 from hpcdl.compress.selection import selected_count as selected_count
 from hpcdl.compress.wire import Wire
-from hpcdl.logs import logger
+from hpcdl.utils.logs import logger
 
 VALUE_TYPES = (torch.float32, torch.float16, torch.bfloat16)
 INDEX_BYTES = SCALE_BYTES = 4

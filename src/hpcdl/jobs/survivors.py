@@ -7,11 +7,11 @@ from collections.abc import Callable, Mapping
 from math import inf
 from pathlib import Path
 
-from hpcdl.durations import in_seconds
 from hpcdl.jobs import job
 from hpcdl.jobs.choice import OPEN_MPI
 from hpcdl.jobs.site import JobError
 from hpcdl.jobs.supervisor import Supervisor, lasted, remove
+from hpcdl.utils.durations import in_seconds
 
 TRIES = 4
 LINGER_S = 10.0

@@ -37,7 +37,7 @@ from hpcdl.kernel.instructions import (
     EncodedLine,
 )
 from hpcdl.kernel.twin import SPIN_NS, Queue, Routine, Run
-from hpcdl.locks import TryLock
+from hpcdl.utils.locks import TryLock
 
 KEPT_MESSAGES = 64
 """A longer program keeps no requests unless it is persistent: MPICH 4 has 2**18 in all."""

@@ -31,7 +31,7 @@ from hpcdl.kernel.instructions import (
     Instruction,
     Move,
 )
-from hpcdl.locks import TryLock
+from hpcdl.utils.locks import TryLock
 
 WORD, MASK, NEGATIVE = 8, (1 << 64) - 1, 1 << 63
 FLOAT32 = np.dtype("float32")

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from hpcdl.comm.progress import engine, in_flight
 from hpcdl.errors import HpcdlError
-from hpcdl.locks import TryLock
 from hpcdl.runtime.plan import Plan, Work
+from hpcdl.utils.locks import TryLock
 
 
 class Chain:

@@ -23,7 +23,6 @@ from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS, PRIVATE
 from hpcdl.diagnostics.record import CHECKED, ENDED, WAIT_STARTED, WAITS, now
 from hpcdl.kernel import Run
 from hpcdl.kernel.instructions import DONE
-from hpcdl.locks import TryLock
 from hpcdl.runtime.arguments import (
     ALLOCATING,
     WITH_ROLES,
@@ -39,6 +38,7 @@ from hpcdl.runtime.arguments import (
 from hpcdl.runtime.call import rejoin, run_barrier, run_blocking, start_bound, start_nonblocking
 from hpcdl.runtime.host.shortcut import COMPLETED, PendingCall, shortcut, shortcut_check
 from hpcdl.runtime.plan import BLOCKING, NO_WAIT_NS, NONBLOCKING, Steps, Work, finish
+from hpcdl.utils.locks import TryLock
 
 _ONE_ARRAY_ON_SOME_RANKS = frozenset(("reduce", "gather", "scatter", "exscan"))
 """Those ranks are all but the root; in an exclusive scan it is rank 0, which is passed as its root."""

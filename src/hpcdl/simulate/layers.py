@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpcdl.textfiles import read_text
+from hpcdl.utils.textfiles import read_text
 
 COLUMNS = ("layer", "parameters", "work")
 MAX_COUNT = 1e30

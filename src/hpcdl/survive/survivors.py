@@ -57,7 +57,6 @@ from hpcdl.collectives import Span
 from hpcdl.comm.nodes import group_by
 from hpcdl.errors import HpcdlError, MismatchError, RankFailedError, UnsupportedArrayError
 from hpcdl.kernel.arithmetic import UFUNCS
-from hpcdl.logs import warn
 from hpcdl.runtime.compile.selection import depends_on_order
 from hpcdl.runtime.native import op_name
 from hpcdl.runtime.plan import finish
@@ -66,6 +65,7 @@ from hpcdl.survive.exchange import Exchange, ExchangeContext, placement
 from hpcdl.survive.faults import CountingComm, Fault
 from hpcdl.survive.members import Members, format_ranks
 from hpcdl.survive.pulse import TRUE_VALUES, detection_time_s, setting
+from hpcdl.utils.logs import warn
 
 Policy: TypeAlias = Literal["exact", "survivors", "raise"]
 

@@ -20,12 +20,12 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
 
 from hpcdl.data import DataError
-from hpcdl.logs import logger
 from hpcdl.tasks import answers, legacy_encoding, pretrained
 from hpcdl.tasks.pretrained import tokenizer as tokenizer
 from hpcdl.tasks.records import ALPACA, FORMATS, format_of, library, records
 from hpcdl.tasks.token_cache import IGNORED, Row, samples_of
-from hpcdl.textfiles import check_text, read_lines, read_text
+from hpcdl.utils.logs import logger
+from hpcdl.utils.textfiles import check_text, read_lines, read_text
 
 MODEL = "distilbert/distilgpt2"
 EPOCHS = 1
@@ -273,7 +273,7 @@ def _load_samples(
         return samples_of(path, settings, make_rows, label)
     except OSError as error:
         raise DataError(f"{path}: {error.strerror or error}") from error
-    except ValueError as error:  # as hpcdl.textfiles raises it, with the file's name
+    except ValueError as error:  # as hpcdl.utils.textfiles raises it, with the file's name
         raise DataError(str(error)) from error
 
 

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdl.data import DataError
-from hpcdl.textfiles import read_chunks
+from hpcdl.utils.textfiles import read_chunks
 
 CLASSES = 10
 FASHION = Path("/usr/share/datasets/fashion-mnist")  # where Debian's dataset-fashion-mnist puts it

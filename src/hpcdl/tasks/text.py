@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from hpcdl.data import DataError
-from hpcdl.logs import logger
-from hpcdl.textfiles import read_pieces
 from hpcdl.torch.optim.fast_import import light
+from hpcdl.utils.logs import logger
+from hpcdl.utils.textfiles import read_pieces
 
 EPOCHS = 1
 PIECE_CHARACTERS = 1 << 14  # a text is held in pieces, as coding it whole would take many times its size

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from hpcdl.data import DataError, Stored
-from hpcdl.logs import logger
 from hpcdl.tasks.records import library
+from hpcdl.utils.logs import logger
 
 IGNORED = -100
 """The label of padding and of prompts."""
@@ -112,7 +112,7 @@ def _cache_key(path: Path, settings: Iterable[object]) -> str:
     digest = hashlib.sha256(repr([*settings]).encode())
     data = sorted(path.iterdir()) if path.is_dir() else [path]
     package = Path(__file__).parent
-    for source in (*filter(Path.is_file, data), *sorted(package.glob("*.py")), package.with_name("textfiles.py")):
+    for source in (*filter(Path.is_file, data), *sorted(package.glob("*.py")), package.parent / "utils/textfiles.py"):
         with source.open("rb") as file:
             while chunk := file.read(1 << 20):
                 digest.update(chunk)

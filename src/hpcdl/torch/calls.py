@@ -16,8 +16,8 @@ from hpcdl.arrays.device import Device, Event, device_of
 from hpcdl.arrays.handoff import Handoff
 from hpcdl.comm.signals import signals_postponed
 from hpcdl.errors import HpcdlError
-from hpcdl.locks import TryLock
 from hpcdl.torch.private import outside_modes, outside_trace
+from hpcdl.utils.locks import TryLock
 
 if TYPE_CHECKING:
     from hpcdl.runtime.plan import Work

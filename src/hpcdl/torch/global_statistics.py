@@ -16,7 +16,7 @@ import hpcdl
 from hpcdl.arrays.device import device_of
 from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.functional import all_reduce
-from hpcdl.uncompiled import never_traced
+from hpcdl.utils.uncompiled import never_traced
 
 if TYPE_CHECKING:
     from mpi4py import MPI

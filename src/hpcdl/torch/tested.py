@@ -6,7 +6,7 @@ import torch
 
 from hpcdl.arrays.torch_version import minor_version, why_too_old
 from hpcdl.comm.launch import classify
-from hpcdl.logs import warn
+from hpcdl.utils.logs import warn
 
 NEWEST_TESTED = (2, 16)
 

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from hpcdl.comm.errors import raise_on_all_ranks
-from hpcdl.logs import host
 from hpcdl.torch.checkpoint.folder import folder_of, names_checkpoint
 from hpcdl.train.export.staging import hidden_path
+from hpcdl.utils.logs import host
 
 if TYPE_CHECKING:
     from mpi4py import MPI

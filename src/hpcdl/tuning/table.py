@@ -42,9 +42,9 @@ from hpcdl.arrays.host import TYPES
 from hpcdl.collectives import COLLECTIVES, Cost, Link, Topology, topology
 from hpcdl.collectives.algorithm_spec import Writer
 from hpcdl.collectives.catalogue import UNSCHEDULED
-from hpcdl.logs import warn
-from hpcdl.textfiles import read_text
 from hpcdl.tuning.model import BUILT_IN, KINDS, Links, Shape, serves
+from hpcdl.utils.logs import warn
+from hpcdl.utils.textfiles import read_text
 
 FORMAT, WITH_IPC, WITH_TOPOLOGY = "hpcdl-tuning-1", "hpcdl-tuning-2", "hpcdl-tuning-3"
 

@@ -18,8 +18,8 @@ from mpi4py import MPI
 
 import hpcdl
 from hpcdl.errors import MismatchError
-from hpcdl.logs import host
 from hpcdl.preemption import Preemption, preemption
+from hpcdl.utils.logs import host
 
 pytestmark = [pytest.mark.ranks(1, 3), pytest.mark.thorough(only="np1")]
 

@@ -10,9 +10,9 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from hpcdl.logs import logger  # noqa: E402
 from hpcdl.train import Task, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
+from hpcdl.utils.logs import logger  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 

@@ -62,7 +62,9 @@ def run_script(case, comm):
     for repeat in range(2 if case.sequel == "second_fit" else 1):
         with (
             warnings.catch_warnings(record=True) as caught,
-            patch("hpcdl.logs.logger.warning", lambda text, *values, **_: warnings.warn(text % values, stacklevel=2)),
+            patch(
+                "hpcdl.utils.logs.logger.warning", lambda text, *values, **_: warnings.warn(text % values, stacklevel=2)
+            ),
         ):
             warnings.simplefilter("always")
             try:
@@ -118,7 +120,7 @@ def check(comm, command, folder, monkeypatch):
                 run_commands(case, comm, command, folder / str(number), monkeypatch)
             else:
                 with monkeypatch.context() as patch:  # as in a script, where no command has configured the log
-                    patch.setattr("hpcdl.logs.logger.handlers", [])
+                    patch.setattr("hpcdl.utils.logs.logger.handlers", [])
                     run_script(case, comm)
 
     return check_cases

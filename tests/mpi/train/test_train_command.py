@@ -24,7 +24,7 @@ from train_lines import printed
 
 from hpcdl.arrays.device import GPU_COUNT, GPU_LISTS
 from hpcdl.cli.main import main
-from hpcdl.logs import host
+from hpcdl.utils.logs import host
 
 pytest.importorskip("torch", reason="torch is not installed")
 

@@ -15,7 +15,7 @@ from hpcdl.cli.bench.output import JSON_END, results
 from hpcdl.cli.bench.report import context_of_header, described, plot
 from hpcdl.cli.collective_errors import Refused, complain, unwritable
 from hpcdl.cli.plots import MOST_PANELS, cannot_plot
-from hpcdl.textfiles import read_text
+from hpcdl.utils.textfiles import read_text
 
 OPTIONS = ("join", "format", "output", "plot")
 """The options of hpcdl bench that do not describe a measurement."""

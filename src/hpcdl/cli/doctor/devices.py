@@ -13,7 +13,7 @@ from typing import Any
 
 from hpcdl.cli.collective_errors import in_a_line
 from hpcdl.cli.doctor.watch import IMPORT_S
-from hpcdl.logs import host
+from hpcdl.utils.logs import host
 
 NOTICE_S = 30.0
 """After each such time, the doctor says what it is waiting for."""

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from hpcdl.cli.doctor.report import ERROR, NOTE, OK, WARNING, Finding
-from hpcdl.switches import truth
+from hpcdl.utils.switches import truth
 
 
 def refused(environ: Mapping[str, str]) -> Iterator[Finding]:

@@ -23,7 +23,7 @@ from hpcdl.collectives import Span
 from hpcdl.collectives.catalogue import FLAT
 from hpcdl.comm.waits import watched
 from hpcdl.errors import UnsupportedArrayError
-from hpcdl.logs import logger
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from time import perf_counter
 from typing import TYPE_CHECKING
 
-from hpcdl.logs import logger
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState

@@ -12,9 +12,9 @@ from mpi4py import MPI
 from hpcdl.cli.collective_errors import rest
 from hpcdl.comm.waits import watched
 from hpcdl.errors import RankFailedError
-from hpcdl.logs import logger
 from hpcdl.torch.exact import ExactGradients
 from hpcdl.torch.learner import Learner
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from hpcdl.train.data import GlobalBatch

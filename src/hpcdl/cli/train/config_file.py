@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from hpcdl.textfiles import read_text
 from hpcdl.train.config.fields import ConfigError
+from hpcdl.utils.textfiles import read_text
 
 MOST_BYTES = 16 << 20
 TASK = "task."

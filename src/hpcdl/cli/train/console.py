@@ -16,9 +16,9 @@ from hpcdl import kernel
 from hpcdl.cli.collective_errors import complain
 from hpcdl.cli.launch import terminal
 from hpcdl.cli.train.bar import Recent, can_show_bar, fitting, fraction_done, progress_bar
-from hpcdl.logs import logger
 from hpcdl.train.callbacks import Callback
 from hpcdl.train.ranks.placement import describe
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState

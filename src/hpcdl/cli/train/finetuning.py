@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from hpcdl.cli.collective_errors import Refused
 from hpcdl.comm.errors import raise_on_all_ranks
-from hpcdl.logs import logger
 from hpcdl.train.checkpoint.lookahead import query_resumed_state
 from hpcdl.train.task.definition import BUILT_IN, Task
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI

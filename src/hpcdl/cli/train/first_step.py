@@ -12,11 +12,11 @@ from hpcdl.cli.collective_errors import Refused, complain
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import waiting, watched
 from hpcdl.diagnostics.job_abort import wait_until_read
-from hpcdl.logs import logger, speaker
 from hpcdl.train.callbacks import Callback
 from hpcdl.train.config.modes import ServedConfig
 from hpcdl.train.task.checks import recurring_error
 from hpcdl.train.task.mistakes import explain
+from hpcdl.utils.logs import logger, speaker
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from hpcdl.cli.collective_errors import Refused, complain
 from hpcdl.cli.train.launch import build, load
-from hpcdl.logs import configure
+from hpcdl.utils.logs import configure
 
 if TYPE_CHECKING:
     from mpi4py import MPI

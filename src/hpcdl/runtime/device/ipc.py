@@ -20,9 +20,9 @@ from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.progress import poll_until
 from hpcdl.comm.start_and_wait import Message, Waitable
 from hpcdl.kernel.instructions import NUMBERED_TAGS
-from hpcdl.logs import warn
 from hpcdl.runtime.device.ipc_lane import IpcLink
 from hpcdl.runtime.plan import Steps
+from hpcdl.utils.logs import warn
 
 SETUP_TAG = NUMBERED_TAGS - 1
 PATTERN_BYTES = 1024

@@ -21,8 +21,8 @@ from hpcdl.comm.channel import Channel, raise_interrupted
 from hpcdl.comm.progress import engine, in_flight, poll_until
 from hpcdl.comm.start_and_wait import Message, Waitable
 from hpcdl.diagnostics.record import now
-from hpcdl.locks import TryLock
 from hpcdl.runtime.plan import Steps
+from hpcdl.utils.locks import TryLock
 
 
 class _Order:

@@ -23,11 +23,11 @@ from hpcdl.comm.libfabric import plugin_advice
 from hpcdl.comm.pending import kept_on_error
 from hpcdl.comm.progress import poll_until
 from hpcdl.kernel.instructions import NUMBERED_TAGS
-from hpcdl.logs import warn
 from hpcdl.runtime.device.nccl_order import Ticket
 from hpcdl.runtime.device.nccl_speed import MUCH_SLOWER, PLUGIN, SLOW, speeds_if_slower
 from hpcdl.runtime.device.nccl_watch import WatchedCommunicator
 from hpcdl.runtime.plan import Steps
+from hpcdl.utils.logs import warn
 
 SETUP_TAG = NUMBERED_TAGS - 4
 PATTERN_BYTES = 256 << 10

@@ -22,7 +22,7 @@ from hpcdl.comm.channel import Channel
 from hpcdl.diagnostics import watch
 from hpcdl.diagnostics.job_abort import report
 from hpcdl.diagnostics.record import copied
-from hpcdl.logs import host
+from hpcdl.utils.logs import host
 
 POLL_S = 0.5
 ABORT_DELAY_S = 20.0

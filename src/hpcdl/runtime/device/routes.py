@@ -16,11 +16,11 @@ from hpcdl.comm.channel import Channel
 from hpcdl.comm.channel import channel as channel_of
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.comm.libfabric import plugin_advice
-from hpcdl.logs import warn
 from hpcdl.runtime.compile.signature import AUTO, Preferred, writer_named
 from hpcdl.runtime.device import ipc, nccl_setup
 from hpcdl.runtime.device.nccl_setup import Connection
 from hpcdl.runtime.device.nccl_speed import SLOW
+from hpcdl.utils.logs import warn
 
 NCCL, IPC, POINTERS, STAGED = "NCCL", "CUDA IPC", "device pointers", "staged"
 """The routes, as traces name them."""

@@ -12,7 +12,7 @@ from hpcdl.comm.background_jobs import Jobs
 from hpcdl.comm.channel import channel
 from hpcdl.comm.progress import engine, has_threads
 from hpcdl.comm.waits import watched
-from hpcdl.logs import warn
+from hpcdl.utils.logs import warn
 
 T = TypeVar("T")
 

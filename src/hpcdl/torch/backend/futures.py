@@ -19,7 +19,7 @@ from hpcdl.comm.progress import in_flight
 from hpcdl.diagnostics.record import STARTED
 from hpcdl.torch.backend.progress import Callback, Lane, Task, current
 from hpcdl.torch.private import after_collect_all
-from hpcdl.uncompiled import never_compiled
+from hpcdl.utils.uncompiled import never_compiled
 
 Future: Any = torch.Future  # the class in C++
 _torch_then, _torch_add_done_callback, _torch_wait = Future.then, Future.add_done_callback, Future.wait

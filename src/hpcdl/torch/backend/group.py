@@ -36,7 +36,7 @@ from hpcdl.torch.backend.progress import Lane, Task
 from hpcdl.torch.backend.steps import Start, any_gpu_in_use, on_devices, with_shared_errors
 from hpcdl.torch.backend.work import CoalescedWork, GroupWork
 from hpcdl.torch.private import allgather_options, called_by_ddp, in_backward, in_make_fx, is_tracking_works, profiled
-from hpcdl.uncompiled import never_compiled
+from hpcdl.utils.uncompiled import never_compiled
 
 CLOSED = "this process group was destroyed"
 

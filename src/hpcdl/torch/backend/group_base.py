@@ -16,7 +16,7 @@ from hpcdl.collectives.catalogue import AUTO, UNSCHEDULED
 from hpcdl.comm.channel import Channel, channel
 from hpcdl.diagnostics import watch
 from hpcdl.torch.backend.progress import Health, Lane
-from hpcdl.uncompiled import never_compiled
+from hpcdl.utils.uncompiled import never_compiled
 
 if TYPE_CHECKING:
 

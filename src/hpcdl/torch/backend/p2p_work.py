@@ -13,7 +13,7 @@ from hpcdl.errors import RankEndedError
 from hpcdl.torch.backend.messages import Turn
 from hpcdl.torch.backend.progress import Task
 from hpcdl.torch.backend.work import GroupWork
-from hpcdl.uncompiled import never_compiled
+from hpcdl.utils.uncompiled import never_compiled
 
 
 class MessageTask(Task):

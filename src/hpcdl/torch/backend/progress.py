@@ -30,10 +30,10 @@ from hpcdl.comm.start_and_wait import KERNEL_WAIT_NS, Queued, Waitable
 from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, STARTED, WAITS, Operation, now
 from hpcdl.diagnostics.watch import retire, watch
 from hpcdl.errors import HpcdlError, RankEndedError, UnsupportedArrayError
-from hpcdl.locks import TryLock
 from hpcdl.runtime.plan import Steps
 from hpcdl.torch.backend.ddp_passes import DdpPasses
 from hpcdl.torch.private import dispatch_modes, without_dispatch_modes
+from hpcdl.utils.locks import TryLock
 
 NO_LIMIT = timedelta(0)
 

@@ -22,14 +22,14 @@ from hpcdl.comm.waits import waiting_for, watched
 from hpcdl.diagnostics.job_abort import install_abort_hook
 from hpcdl.errors import HpcdlError
 from hpcdl.launch.bootstrap import interface, world_name
-from hpcdl.logs import warn
 from hpcdl.runtime.plan import finish
 from hpcdl.torch.backend import Options, options
 from hpcdl.torch.backend.ending import finish_at_exit
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.backend.rendezvous import check_alive, keep_serving, wait_for_members
 from hpcdl.torch.private import check_backend_names, other_backends, without_dispatch_modes
-from hpcdl.uncompiled import frame_skipper
+from hpcdl.utils.logs import warn
+from hpcdl.utils.uncompiled import frame_skipper
 
 LEAST_OPENING_S = 5.0
 """MPI may take this long to connect a group whose timeout is shorter, as that is meant for its collectives."""

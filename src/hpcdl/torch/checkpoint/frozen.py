@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 
 from hpcdl.comm.errors import raise_on_all_ranks
-from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.files import FROZEN, CheckpointError
 from hpcdl.torch.checkpoint.folder import candidates
@@ -20,6 +19,7 @@ from hpcdl.torch.checkpoint.integrity import verify_file
 from hpcdl.torch.checkpoint.lazy import Shard, mapped
 from hpcdl.torch.checkpoint.shards import ShardWriter
 from hpcdl.torch.checkpoint.states import digest
+from hpcdl.utils.logs import warn
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.comm.errors import raise_on_all_ranks
-from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.folder import (
@@ -28,6 +27,7 @@ from hpcdl.torch.checkpoint.folder import (
 from hpcdl.torch.checkpoint.integrity import is_intact, verify_file
 from hpcdl.torch.checkpoint.retention import prune
 from hpcdl.torch.checkpoint.snapshot import Snapshot
+from hpcdl.utils.logs import warn
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -20,7 +20,6 @@ from torch import Tensor, nn
 
 from hpcdl.arrays.device import HOST
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
-from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.attached import attached_states
 from hpcdl.torch.checkpoint.dtensors import is_dtensor, save_or_load_dtensors
@@ -45,6 +44,7 @@ from hpcdl.torch.checkpoint.states import describe_difference, digest, plain
 from hpcdl.torch.optimizer_state import parameters_of
 from hpcdl.torch.random_states import random_states
 from hpcdl.torch.versions import VERSION
+from hpcdl.utils.logs import warn
 
 if TYPE_CHECKING:
     from mpi4py import MPI

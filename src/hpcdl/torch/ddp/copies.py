@@ -17,7 +17,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from hpcdl.logs import warn
+from hpcdl.utils.logs import warn
 
 INNER = "module."
 KEY = -1

@@ -25,7 +25,7 @@ from hpcdl.torch.exact.replay import Replay
 from hpcdl.torch.exact.sums import HostSums
 from hpcdl.torch.objects import NamedTensors
 from hpcdl.torch.private import in_backward, version
-from hpcdl.uncompiled import never_compiled, never_traced
+from hpcdl.utils.uncompiled import never_compiled, never_traced
 
 if TYPE_CHECKING:
     from mpi4py import MPI

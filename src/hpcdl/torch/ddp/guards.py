@@ -15,13 +15,13 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcdl.errors import HpcdlError
-from hpcdl.logs import warn
 from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.ddp.parameter_changes import Wrapped
 from hpcdl.torch.ddp.reducer import UNREDUCED_STEP, Reducer, clock, reducers_of
 from hpcdl.torch.ddp.status import Status
 from hpcdl.torch.private import accumulates_into, in_transform, outside_modes, returns_gradient_of, running_steps
-from hpcdl.uncompiled import never_compiled, never_traced
+from hpcdl.utils.logs import warn
+from hpcdl.utils.uncompiled import never_compiled, never_traced
 
 MOST_UPDATES = 2
 """After this many updates of a parameter without a reduction they are reported. One may be a loaded checkpoint."""

@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 
 import hpcdl
 from hpcdl.errors import MismatchError, in_step
-from hpcdl.logs import warn
 from hpcdl.torch.checksums import checksum
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.gradients import can_take_result
@@ -26,7 +25,8 @@ from hpcdl.torch.ddp.status import GlobalStatus, Status
 from hpcdl.torch.gradients import stored_values
 from hpcdl.torch.instances import live_instances
 from hpcdl.torch.objects import NamedTensors
-from hpcdl.uncompiled import never_compiled
+from hpcdl.utils.logs import warn
+from hpcdl.utils.uncompiled import never_compiled
 
 if TYPE_CHECKING:
     from mpi4py import MPI

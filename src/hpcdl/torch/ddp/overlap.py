@@ -13,10 +13,10 @@ from hpcdl.arrays.device import Stream
 from hpcdl.arrays.handoff import Handoff
 from hpcdl.comm.cores import usable_cores
 from hpcdl.errors import HpcdlError
-from hpcdl.logs import warn
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.hooks import AllReduce, Hook
 from hpcdl.torch.private import current_stream_id
+from hpcdl.utils.logs import warn
 
 if TYPE_CHECKING:
     from mpi4py import MPI

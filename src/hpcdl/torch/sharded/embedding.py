@@ -22,7 +22,7 @@ from hpcdl.torch.embeddings import MOST_ROWS, edges_to_leaves, padding
 from hpcdl.torch.private import as_plain_tensors, in_trace, in_transform, outside_modes, will_accumulate
 from hpcdl.torch.sharded.block import Block, Entry, indices_within
 from hpcdl.torch.sharded.drop_in.pending_parameters import Arrival
-from hpcdl.uncompiled import never_compiled
+from hpcdl.utils.uncompiled import never_compiled
 
 if TYPE_CHECKING:
     from mpi4py import MPI

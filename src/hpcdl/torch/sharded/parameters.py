@@ -20,7 +20,6 @@ import hpcdl
 from hpcdl.arrays.torch import is_dtensor
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.errors import MismatchError, in_step
-from hpcdl.logs import warn
 from hpcdl.torch.objects import as_bytes, broadcast_parameters
 from hpcdl.torch.private import storage_users, version
 from hpcdl.torch.sharded import layout, memory
@@ -29,6 +28,7 @@ from hpcdl.torch.sharded.block import Block, Entry, Topology
 from hpcdl.torch.sharded.drop_in import heap
 from hpcdl.torch.sharded.overlap import Overlap
 from hpcdl.torch.sharded.rail import Rail
+from hpcdl.utils.logs import warn
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -8,8 +8,8 @@ from collections.abc import Collection, Mapping
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.logs import logger
 from hpcdl.train.callbacks.base import Callback
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from hpcdl.comm.errors import any_problem
 from hpcdl.comm.waits import watched
-from hpcdl.logs import logger
 from hpcdl.train.callbacks.logs import Records, json_default
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcdl.comm.waits import watched
-from hpcdl.logs import warn
 from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.torch.checkpoint.extra_dtensors import DTensorTable
 from hpcdl.torch.checkpoint.loading import broadcast_state
 from hpcdl.torch.checkpoint.states import contents, digest, plain
+from hpcdl.utils.logs import warn
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import Callback, RunState

@@ -8,7 +8,6 @@ from typing import Any, Protocol
 from torch.utils.data import DataLoader
 
 from hpcdl.data import DataError
-from hpcdl.logs import logger
 from hpcdl.train.data.batches import Batches, GlobalBatch, Loading, MicroBatch
 from hpcdl.train.data.fingerprint import fingerprint
 from hpcdl.train.data.indexed import IndexedBatches
@@ -16,6 +15,7 @@ from hpcdl.train.data.order import is_bare
 from hpcdl.train.data.samples import Samples
 from hpcdl.train.data.streamed import StreamedBatches
 from hpcdl.train.ranks.group import Group, SingleRankGroup
+from hpcdl.utils.logs import logger
 
 __all__ = ["Batches", "GlobalBatch", "Loading", "MicroBatch", "Samples", "make_batches", "open_batches"]
 

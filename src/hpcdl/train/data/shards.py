@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 from torch.utils.data import SubsetRandomSampler
 
-from hpcdl.logs import logger
 from hpcdl.train.data.fingerprint import fingerprint
 from hpcdl.train.data.order import Indices, SamplerOrder
 from hpcdl.train.data.samples import Samples
 from hpcdl.train.ranks.group import Group
+from hpcdl.utils.logs import logger
 
 
 def unite_shards(samples: Samples | None, group: Group) -> None:

@@ -16,7 +16,6 @@ from torch import Tensor
 from torch.utils.data import get_worker_info
 
 from hpcdl.data import DataError
-from hpcdl.logs import logger
 from hpcdl.train.data.batches import PROBE_SAMPLES, Batches, GlobalBatch, Loading, Probe, probe_spans, share, split
 from hpcdl.train.data.fingerprint import digest
 from hpcdl.train.data.randomness import (
@@ -30,6 +29,7 @@ from hpcdl.train.data.randomness import (
 from hpcdl.train.data.samples import Samples
 from hpcdl.train.data.workers import make_loader
 from hpcdl.train.ranks.group import Group
+from hpcdl.utils.logs import logger
 
 
 class _CollatedBatch(NamedTuple):

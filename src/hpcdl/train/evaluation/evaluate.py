@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from hpcdl.logs import logger
 from hpcdl.torch.random_states import keeping_random_states, seed_all
 from hpcdl.train.data import Batches, Loading, MicroBatch, open_batches
 from hpcdl.train.evaluation.metrics import WholeSetMetrics
@@ -22,6 +21,7 @@ from hpcdl.train.task.labels import usual_labels
 from hpcdl.train.task.loss import Loss, accuracy, cross_entropy, is_value_and_count
 from hpcdl.train.task.mistakes import explain_model_error, failed_function, failed_layer, location
 from hpcdl.train.task.options import SIGNATURES
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from hpcdl.train.ranks.group import Group

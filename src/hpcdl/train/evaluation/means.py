@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
-from hpcdl.logs import logger
 from hpcdl.torch.random_states import seed_all
 from hpcdl.train.data import Loading, MicroBatch, slices
 from hpcdl.train.data.batches import Probe
@@ -20,6 +19,7 @@ from hpcdl.train.data.randomness import find_generators, preserving_generators
 from hpcdl.train.evaluation.evaluate import measure_batch, weighted_means
 from hpcdl.train.task.checks import can_run, probing_model, tolerances, without_compile
 from hpcdl.train.task.loss import Loss
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from hpcdl.train.data.samples import Samples

@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from time import perf_counter
 from typing import TYPE_CHECKING, NamedTuple
 
-from hpcdl.logs import logger
 from hpcdl.train.callbacks.evaluation import Best, missing_metric
 from hpcdl.train.config.fields import ConfigError
 from hpcdl.train.data.randomness import find_generators, preserving_generators
@@ -16,6 +15,7 @@ from hpcdl.train.evaluation.evaluate import TrialError
 from hpcdl.train.optim.schedulers import OnPlateau
 from hpcdl.train.ranks.group import CommGroup
 from hpcdl.train.task.checks import probing_model, without_compile
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState

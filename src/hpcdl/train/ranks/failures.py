@@ -16,7 +16,7 @@ from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import waiting, watched
 from hpcdl.diagnostics.job_abort import abort_job, report
 from hpcdl.errors import RankEndedError
-from hpcdl.logs import speaker
+from hpcdl.utils.logs import speaker
 
 PATIENCE_S = 15.0
 """How long a rank that has raised waits for the others to raise too. They may first have to finish a slow callback."""

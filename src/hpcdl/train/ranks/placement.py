@@ -17,8 +17,8 @@ import hpcdl
 from hpcdl.arrays.device import HOST, Device, TorchDevice, choose_device, granted_gpus
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.waits import watched
-from hpcdl.logs import logger
 from hpcdl.torch.random_states import gpus_of
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -20,7 +20,6 @@ from torch import nn
 
 from hpcdl.arrays.device import Device
 from hpcdl.data import DataError
-from hpcdl.logs import logger
 from hpcdl.sgd import FederatedAveraging, deal
 from hpcdl.sgd.averaging.base import is_averaged, tensors_of
 from hpcdl.sgd.federated.clients import Numbers
@@ -46,6 +45,7 @@ from hpcdl.train.sums.compressed_updates import (
     update_compression,
 )
 from hpcdl.train.sums.local import LocalSums, Share
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -21,7 +21,6 @@ from torch import nn
 from hpcdl.comm.waits import waiting
 from hpcdl.diagnostics.job_abort import wait_until_read
 from hpcdl.errors import HpcdlError, RankFailedError
-from hpcdl.logs import logger
 from hpcdl.sgd import Report, Serving
 from hpcdl.sgd.server.first import First, Updates
 from hpcdl.sgd.server.flat import Flat
@@ -50,6 +49,7 @@ from hpcdl.train.sums.compressed_updates import (
     update_compression,
 )
 from hpcdl.train.sums.rules import gradient_rounding
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from hpcdl.train.task.definition import Task

@@ -17,7 +17,6 @@ from mpi4py import MPI
 
 import hpcdl
 from hpcdl.errors import FaultyRankError, HpcdlError
-from hpcdl.logs import logger
 from hpcdl.survive.survivors import Survivors
 from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.torch.nested import moved
@@ -34,6 +33,7 @@ from hpcdl.train.ranks.members import Change, MemberGroup, Members, UnchangedGro
 from hpcdl.train.strategies.base import StopFlag, Strategy, T
 from hpcdl.train.strategies.federated_exact import ExactFederatedStrategy
 from hpcdl.train.strategies.sync import SyncStrategy
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState

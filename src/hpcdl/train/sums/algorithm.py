@@ -10,8 +10,8 @@ import numpy as np
 import hpcdl
 from hpcdl.collectives.custom_file import FileFunction, names_file
 from hpcdl.errors import HpcdlError
-from hpcdl.logs import logger
 from hpcdl.train.checkpoint.lookahead import query_resumed_state
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI

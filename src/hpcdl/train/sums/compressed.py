@@ -12,13 +12,13 @@ import torch
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.compress import Compression, Method
 from hpcdl.compress.catalogue import defaults, storable
-from hpcdl.logs import logger
 from hpcdl.torch.ddp.buckets import FIXED_MB
 from hpcdl.torch.ddp.hooks import spans_nodes
 from hpcdl.train.config import SyncConfig
 from hpcdl.train.strategies.base import State, Strategy
 from hpcdl.train.sums import compression_rules as rules
 from hpcdl.train.sums.allreduce import AllReduceSums
+from hpcdl.utils.logs import logger
 
 ONE_NODE_NOTE = (
     "all ranks are on one node, where they add up gradients in their shared memory: there is no wire, and compression "

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.logs import logger
 from hpcdl.train.checkpoint.lookahead import query_resumed_state
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI

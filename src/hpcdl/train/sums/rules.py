@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from hpcdl.compress.updates import UpdateCompression
-from hpcdl.logs import logger
 from hpcdl.torch.ddp.hooks import spans_nodes
 from hpcdl.torch.optim.scaler import GradScaler
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from torch import nn
 
-from hpcdl.logs import logger
+from hpcdl.utils.logs import logger
 
 
 def frozen_modules(model: nn.Module, notes: bool = True) -> list[nn.Module]:

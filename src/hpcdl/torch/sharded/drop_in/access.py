@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 
 from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.errors import MismatchError, in_step
-from hpcdl.logs import warn
 from hpcdl.torch.sharded.agreement import checksum_of_state
 from hpcdl.torch.sharded.block import Entry
 from hpcdl.torch.sharded.drop_in.view import StateView, is_referenced, overwritten
 from hpcdl.torch.sharded.parameters import Parameters
 from hpcdl.torch.sharded.state import State
 from hpcdl.torch.sharded.update import Shards
+from hpcdl.utils.logs import warn
 
 EMPTY_CHECKSUM = 0
 """The checksum of the empty dict that a lookup leaves in a defaultdict."""

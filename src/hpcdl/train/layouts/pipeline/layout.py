@@ -24,7 +24,6 @@ from hpcdl.comm.errors import raise_on_all_ranks
 from hpcdl.comm.launch import cores_per_rank
 from hpcdl.comm.waits import watched
 from hpcdl.compress import UpdateCompression
-from hpcdl.logs import logger
 from hpcdl.torch.backend.group import ProcessGroupHpcdl
 from hpcdl.torch.gradients import Gradients
 from hpcdl.torch.learner import autocast
@@ -56,6 +55,7 @@ from hpcdl.train.sums.algorithm import algorithm_of
 from hpcdl.train.sums.rules import independence
 from hpcdl.train.task.checks import check_task
 from hpcdl.train.task.loss import Loss, cross_entropy
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI

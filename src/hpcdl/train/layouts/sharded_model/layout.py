@@ -21,7 +21,6 @@ from hpcdl.compress import Method
 from hpcdl.compress.half import Half
 from hpcdl.compress.quantise import QSGD
 from hpcdl.compress.wire import Wire
-from hpcdl.logs import logger
 from hpcdl.torch import backend
 from hpcdl.torch.ddp.hooks import spans_nodes
 from hpcdl.torch.ddp.parallel import overlap_options
@@ -58,6 +57,7 @@ from hpcdl.train.strategies.base import BeforeBackward, MakeModel
 from hpcdl.train.sums.compressed import ONE_NODE_NOTE
 from hpcdl.train.task.batch_norm import require_same_backward
 from hpcdl.train.task.loss import Loss
+from hpcdl.utils.logs import logger
 
 
 class ShardedModelLayout(ShardedLayout):
