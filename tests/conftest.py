@@ -28,8 +28,8 @@ import tiers
 from limits import HANG_S
 from startup import fork_server
 
-from hpcdl_pytest import is_rank
-from hpcdl_pytest_marks import ranks_of
+from hpcdl_plugins.pytest_marks import ranks_of
+from hpcdl_plugins.pytest_plugin import is_rank
 
 if TYPE_CHECKING:
     from mpi4py import MPI

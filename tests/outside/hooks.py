@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpcdl_pytest import is_rank
-from hpcdl_pytest_marks import FOLDER
+from hpcdl_plugins.pytest_marks import FOLDER
+from hpcdl_plugins.pytest_plugin import is_rank
 
 RANK = int(os.environ.get("PMI_RANK", os.environ.get("PMIX_RANK", -1)))
 HAS_STARTER = FOLDER in os.environ or not is_rank()

@@ -59,7 +59,7 @@ PLUGIN = [Fault(*row) for row in [
      "columns = _of_sets(columns, find_sets())",
      "pass"),
     ("a rank that skips a file does not start MPI",
-     "../hpcdl_pytest.py", "testing/test_collection",
+     "../hpcdl_plugins/pytest_plugin.py", "testing/test_collection",
      "if not report.passed and is_rank()",
      "if report.failed and is_rank()"),
     ("a run without MPI passes",

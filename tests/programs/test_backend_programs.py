@@ -16,7 +16,8 @@ needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not in
 TRIALS = """
 import os, sys, time
 from datetime import timedelta
-import hpcdl_backend, torch, torch.distributed as dist
+import torch, torch.distributed as dist
+from hpcdl_plugins import torch_backend
 from mpi4py import MPI
 
 rank, size, limit = int(os.environ["RANK"]), 2, timedelta(days=1)
@@ -30,9 +31,9 @@ for method in (None, tcp, f"file://{os.getcwd()}/store", "env://"):
         groups = [None, dist.new_group()]
         if "file" not in str(method) and hasattr(dist.Store, "list_keys"):
             time.sleep(0.05 * (rank == late))
-            hpcdl_backend.is_asked_by_run = False  # a real gloo group must not find the addresses of an earlier one
+            torch_backend.is_asked_by_run = False  # a real gloo group must not find the addresses of an earlier one
             groups.append(dist.new_group(backend="gloo"))
-            hpcdl_backend.is_asked_by_run = True
+            torch_backend.is_asked_by_run = True
         for group in groups:
             x = torch.tensor([trial + rank])
             dist.all_reduce(x, group=group)

@@ -148,7 +148,7 @@ def test_theirs():
 
 
 def test_a_rank_whose_mpi_never_starts_exits_with_its_stack(tmp_path):
-    conftest = "import hpcdl_pytest\nhpcdl_pytest.START_LIMIT_S = 0.5"
+    conftest = "from hpcdl_plugins import pytest_plugin\npytest_plugin.START_LIMIT_S = 0.5"
     write(tmp_path, conftest=conftest, mpi4py="import time\ntime.sleep(1e6)", test_it="def test_it(comm): pass")
     done = run(tmp_path, PMI_RANK="0")
     assert done.status == 1 and "Timeout (" in done.output and "most recent call first" in done.output

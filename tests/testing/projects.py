@@ -62,7 +62,7 @@ def run(folder, *words, ranks=0, start=("-m", "pytest"), **variables):
     return _result(folder, done.returncode, done.stdout + done.stderr)
 
 
-def run_here(folder, *words, plugins=(), load=("hpcdl_pytest",)):
+def run_here(folder, *words, plugins=(), load=("hpcdl_plugins.pytest_plugin",)):
     """Run pytest in this process, with only these plugin objects and modules. It costs a twentieth of `run`."""
     output = StringIO()
     arguments = [JUNIT, "--assert=plain", "-p", "no:faulthandler", "-p", "no:unraisableexception"]

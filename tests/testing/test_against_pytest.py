@@ -38,7 +38,7 @@ def test_all_pairs_of_an_action_a_phase_and_a_rank_in_one_run(mode):
 def test_an_action_in_a_run_of_its_own(action, phases, who, mode):
     # MPICH's mpiexec ignores a rank that exits before MPI_Init, so the other one waits out the plugin's limit.
     is_unnoticed = (action, phases, mode) == ("crash", ["collection"], "mpiexec")
-    head = "import hpcdl_pytest; hpcdl_pytest.START_LIMIT_S = 2\n" if is_unnoticed else ""
+    head = "from hpcdl_plugins import pytest_plugin; pytest_plugin.START_LIMIT_S = 2\n" if is_unnoticed else ""
 
     def project(who):
         later = {} if "teardown_session" in phases else {"then": source(body=ONE("", "pass"))}

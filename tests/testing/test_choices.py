@@ -135,7 +135,9 @@ def outcome(folder, files, arguments, monkeypatch, *, is_oracle=False):
         elif "-n" in words:
             done = run(folder, "-q", "-p", "xdist", "-p", "hpcdl", *words, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
         else:
-            done = run_here(folder, "-q", *words, load=["hpcdl_pytest", *["editor"] * ("--collect-only" in words)])
+            done = run_here(
+                folder, "-q", *words, load=["hpcdl_plugins.pytest_plugin", *["editor"] * ("--collect-only" in words)]
+            )
     verdicts = {without_size(name): verdict for name, verdict in done.verdicts.items()}
     listed = sorted(re.findall(r"(?m)^test_\w+\.py::\S+$", without_size(done.output)))
     return (done.status, verdicts, listed), done.output

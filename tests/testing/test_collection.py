@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 from testing.projects import UNASKED, collect, run, run_here, use_launcher, write
 
-import hpcdl_pytest
 from hpcdl.testing.requirements import counts, time_limit_s
-from hpcdl_pytest_marks import FOLDER, ranks_of
+from hpcdl_plugins import pytest_plugin
+from hpcdl_plugins.pytest_marks import FOLDER, ranks_of
 
 YEAR_S = 365 * 24 * 3600
 
@@ -102,7 +102,10 @@ def test_a_time_limit_that_is_no_number_of_seconds_is_refused_before_ranks_start
 )
 def test_the_limit_of_pytest_timeout_holds_unless_a_more_specific_one_is_given(tmp_path, words, seconds):
     write(tmp_path, test_it="import pytest\n@pytest.mark.timeout(method='thread')\ndef test_it(comm): pass")
-    assert time_limit_s(collect(tmp_path, *words, load=["hpcdl_pytest", "pytest_timeout"]).items[0]) == seconds
+    assert (
+        time_limit_s(collect(tmp_path, *words, load=["hpcdl_plugins.pytest_plugin", "pytest_timeout"]).items[0])
+        == seconds
+    )
 
 
 @pytest.mark.parametrize("given", [(), (0,), (2, -1), ("two",), ([2, 3],)], ids=str)
@@ -170,7 +173,11 @@ def pytest_collection_modifyitems(items):
     assert done.status == pytest.ExitCode.USAGE_ERROR and "test_it[again] was created after" in done.output, done.output
 
 
-@pytest.mark.parametrize("order", [("other", "hpcdl_pytest"), ("hpcdl_pytest", "other")], ids=["before", "after"])
+@pytest.mark.parametrize(
+    "order",
+    [("other", "hpcdl_plugins.pytest_plugin"), ("hpcdl_plugins.pytest_plugin", "other")],
+    ids=["before", "after"],
+)
 def test_another_plugin_keeps_its_fixture_its_mark_and_its_ini_key(tmp_path, order):
     other = """
 import pytest
@@ -227,7 +234,7 @@ def test_with_a_fixture_comm_of_the_project_only_the_mark_starts_ranks(tmp_path)
 def test_only_a_fixture_named_comm_replaces_ours(tmp_path):
     write(tmp_path, test_it="def test_it(comm): pass", other="def comm(): pass")
     assert names(collect(tmp_path, plugins=[Provider()])) == ["test_it"]
-    assert names(collect(tmp_path, load=["other", "hpcdl_pytest"])) == ["test_it[np2]"]
+    assert names(collect(tmp_path, load=["other", "hpcdl_plugins.pytest_plugin"])) == ["test_it[np2]"]
 
 
 def test_a_fixture_of_a_plugin_object_is_refused_for_tests_on_ranks_only(tmp_path, monkeypatch):
@@ -252,9 +259,9 @@ def test_a_fixture_of_a_plugin_object_is_refused_for_tests_on_ranks_only(tmp_pat
 def test_each_launchers_variable_makes_a_rank_and_a_batch_script_is_none(monkeypatch, name):
     with monkeypatch.context() as patch:
         patch.setenv("SLURM_PROCID", "0")
-        assert not hpcdl_pytest.is_rank()
+        assert not pytest_plugin.is_rank()
         patch.setenv(name, "0")
-        assert hpcdl_pytest.is_rank()
+        assert pytest_plugin.is_rank()
 
 
 BROKEN = "import absent\n"
@@ -281,7 +288,7 @@ def test_a_rank_that_cannot_collect_a_file_starts_mpi_only_if_the_others_may_wai
     (tmp_path / "folder/deeper").mkdir(parents=True)
     write(tmp_path / "folder", **(NEEDS_MPI | NEEDS_NO_MPI)[case])
     with monkeypatch.context() as patch:
-        patch.setattr(hpcdl_pytest, "role", start := Mock())
+        patch.setattr(pytest_plugin, "role", start := Mock())
         patch.setenv("PMI_RANK", "0")
         if "without mpi4py" in case:
             patch.setitem(sys.modules, "mpi4py", None)

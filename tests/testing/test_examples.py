@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.internal.conjecture import providers
 
 from hpcdl.testing.examples import Outcome, in_lockstep, uses_hypothesis
-from hpcdl_pytest_private import seed_hypothesis
+from hpcdl_plugins.pytest_private import seed_hypothesis
 
 PASSED, REJECTED, FAILED = Outcome.PASSED, Outcome.REJECTED, Outcome.FAILED
 FEW = settings(max_examples=5, database=None, phases=[Phase.generate])

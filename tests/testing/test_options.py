@@ -26,7 +26,7 @@ def test_the_command_line_of_the_ranks_repeats_what_pytest_needs_at_its_start(tm
 
 def test_ranks_load_the_plugin_modules_and_keep_the_plugins_that_they_need(tmp_path):
     config = collect(tmp_path, plugins=[ModuleType("module"), ModuleType("__main__")]).config
-    config.option.plugins = ["no:terminal", "no:hpcdl", "no:hpcdl_pytest"]
+    config.option.plugins = ["no:terminal", "no:hpcdl", "no:hpcdl_plugins.pytest_plugin"]
     config.option.hypothesis_seed, config.option.disable_plugin_autoload = None, False
 
     def plugins():

@@ -1,4 +1,4 @@
-"""Private names of pytest and its plugins stand in hpcdl_pytest_private.py, and the installed versions have them."""
+"""Private names of pytest and its plugins stand in pytest_private.py, and the installed versions have them."""
 
 import ast
 import re
@@ -9,9 +9,9 @@ import pytest
 from pages import ROOT
 from testing.projects import run, run_here, write
 
-import hpcdl_pytest_private as private
+from hpcdl_plugins import pytest_private as private
 
-HOME = ROOT / "src" / "hpcdl_pytest_private.py"
+HOME = ROOT / "src/hpcdl_plugins/pytest_private.py"
 PYTHONS = {"_replace", "_exit", "_thread"}
 
 
@@ -29,14 +29,14 @@ def private_names(text):
 
 
 def test_no_other_module_of_the_plugin_uses_a_private_name():
-    files = {*(ROOT / "src/hpcdl/testing").glob("*.py"), *(ROOT / "src").glob("hpcdl_pytest*.py")} - {HOME}
+    files = {*(ROOT / "src/hpcdl/testing").glob("*.py"), *HOME.parent.glob("pytest_*.py")} - {HOME}
     assert not {file.name: names for file in files if (names := private_names(file.read_text()))}
     assert {"_inner_hookexec", "_env_timeout", "_pytest.runner"} <= private_names(HOME.read_text())
 
 
 INSIDE = """
 import io, logging, sys, pytest
-import hpcdl_pytest_private as private
+from hpcdl_plugins import pytest_private as private
 @pytest.fixture(name="other")
 def fixture(): pass
 @pytest.mark.parametrize("x", [1])
@@ -75,7 +75,7 @@ def test_pytest_and_pytest_timeout_have_the_private_names(tmp_path):
     write(tmp_path, test_it=INSIDE)
     words = ["--basetemp=base", "--log-file=log", "--log-cli-level=INFO", "--sw-skip"]
     words += ["--timeout=900", "-o", "timeout_func_only=true", "-o", "timeout_method=thread"]
-    done = run_here(tmp_path, *words, load=["hpcdl_pytest", "pytest_timeout"])
+    done = run_here(tmp_path, *words, load=["hpcdl_plugins.pytest_plugin", "pytest_timeout"])
     assert done.verdicts == {"test_it[1]": "passed"}, done.output
 
 
@@ -164,7 +164,7 @@ def test_the_arguments_of_a_subtest_are_serialized_under_the_known_key(tmp_path)
 @pytest.mark.skipif(not find_spec("pytest_cov"), reason="pytest-cov is not installed")
 def test_the_report_of_pytest_cov_can_be_muted(tmp_path):
     tests = """
-import hpcdl_pytest_private as private
+from hpcdl_plugins import pytest_private as private
 def test_it(pytestconfig):
     assert private.measures_coverage(pytestconfig)
     private.mute_coverage(pytestconfig)

@@ -13,11 +13,11 @@ import pytest
 from limits import HANG_S
 from testing.projects import UNASKED, run_here, use_launcher, write
 
-import hpcdl_pytest_marks
 from hpcdl.testing import job as rank_job
 from hpcdl.testing import rank_main, starter
 from hpcdl.testing.requirements import all_stacks
 from hpcdl.testing.selection import RunRequest
+from hpcdl_plugins import pytest_marks
 
 TESTS = """
 import pytest
@@ -92,7 +92,7 @@ def test_a_reason_that_all_ranks_of_all_jobs_print_is_shown_once(run):
 
 
 def test_a_job_that_never_begins_a_test_is_killed(run, monkeypatch):
-    assert rank_job.START_LIMIT_S > hpcdl_pytest_marks.START_LIMIT_S >= 60  # the ranks dump their stacks first
+    assert rank_job.START_LIMIT_S > pytest_marks.START_LIMIT_S >= 60  # the ranks dump their stacks first
     monkeypatch.setattr(rank_job, "START_LIMIT_S", 0.05)
     done = run("exec sleep 100000", "-k", "1-np2", "-o", "ranks_timeout=0")
     assert done.status == 1 and "before this test began, with status -15" in done.texts["test_ranked[1-np2]"]

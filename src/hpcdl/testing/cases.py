@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-import hpcdl_pytest_private as private
-from hpcdl_pytest_marks import ranks_of
+from hpcdl_plugins import pytest_private as private
+from hpcdl_plugins.pytest_marks import ranks_of
 
 Function = tuple[str, ...]
 """A test's file, classes and name without parameters. Node ids of files outside the rootdir depend on the arguments."""

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-import hpcdl_pytest_private as private
 from hpcdl.testing.cases import KEY, Case, Function, describe, function_of
 from hpcdl.testing.events import replay
 from hpcdl.testing.job import Death, RankJob
@@ -18,7 +17,8 @@ from hpcdl.testing.requirements import require_launcher
 from hpcdl.testing.selection import Cases, Listing, ListRequest, RunRequest
 from hpcdl.testing.sizes import Argument, may_be_selected, options_allow, sizes_in_source
 from hpcdl.testing.stand_ins import ItemFactory, give_empty_module
-from hpcdl_pytest_marks import ranks_of
+from hpcdl_plugins import pytest_private as private
+from hpcdl_plugins.pytest_marks import ranks_of
 
 
 class Discovery:

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-import hpcdl_pytest_private as private
 from hpcdl.testing.merge import Event, Report
+from hpcdl_plugins import pytest_private as private
 
 ENDINGS = {
     kind.__name__: kind

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-import hpcdl_pytest_private as private
+from hpcdl_plugins import pytest_private as private
 
 
 class Outcome(Enum):

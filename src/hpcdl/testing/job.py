@@ -24,7 +24,7 @@ from hpcdl.testing.merge import Event
 from hpcdl.testing.options import command_line, python_arguments, write_options
 from hpcdl.testing.requirements import all_stacks
 from hpcdl.testing.selection import Listing, ListRequest, RunRequest
-from hpcdl_pytest_marks import FOLDER
+from hpcdl_plugins.pytest_marks import FOLDER
 
 START_LIMIT_S = 180  # longer than the ranks' limit, so that they can dump their stacks first
 OUTPUT_TAIL = 6000  # characters of a dead job's output to show

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-import hpcdl_pytest_private as private
 from hpcdl.testing.cases import pickled
-from hpcdl_pytest_marks import IMPORT_PATH, INITIAL_PATH
+from hpcdl_plugins import pytest_private as private
+from hpcdl_plugins.pytest_marks import IMPORT_PATH, INITIAL_PATH
 
-REQUIRED_PLUGINS = ("no:terminal", "no:hpcdl", "no:hpcdl_pytest")
+REQUIRED_PLUGINS = ("no:terminal", "no:hpcdl", "no:hpcdl_plugins.pytest_plugin")
 """Plugins that the ranks keep, even if the starting process has disabled or replaced them."""
 NOT_FOR_RANKS = ("report_log", "usepdb", "trace", "numprocesses", "maxprocesses", "dist", "tx", "px")
 """Options of which each rank would make something of its own: reports, debuggers, further processes."""

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-import hpcdl_pytest_private as private
 from hpcdl.testing.launch import mpiexec
+from hpcdl_plugins import pytest_private as private
 
 PYTESTS: tuple[str, ...] = ("/pluggy/", "/_pytest/", "/pytest/__main__.py", "<frozen runpy>")
 PYTESTS += tuple(f"/hpcdl/testing/{name}.py" for name in ("rank", "rank_main", "sender", "watch"))
-PYTESTS += ("/hpcdl_pytest_private.py",)
+PYTESTS += ("/hpcdl_plugins/pytest_private.py",)
 """Thirty frames under every test."""
 DEFAULT_LIMIT_S = 60
 NO_LIMIT_S = 30 * 24 * 3600.0

@@ -13,7 +13,7 @@ from hpcdl.testing.pairing import pair
 from hpcdl.testing.sets import parameters_from_sets
 from hpcdl.testing.sizes import Arguments, may_be_selected
 from hpcdl.testing.stand_ins import ItemFactory
-from hpcdl_pytest_marks import ranks_of
+from hpcdl_plugins.pytest_marks import ranks_of
 
 if TYPE_CHECKING:
     from hpcdl.testing.link import Link

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 from mpi4py import MPI
 
-import hpcdl_pytest_private as private
 from hpcdl.diagnostics.job_abort import wait_until_read
 from hpcdl.testing.events import pack_record, pack_report, pack_warning, replay
 from hpcdl.testing.merge import FAILED, SKIP_RULE, SKIPPED, XFAILED, merge, severity
 from hpcdl.testing.watch import ALL_IN_TEARDOWN, TICK_S, Watch, sleep
+from hpcdl_plugins import pytest_private as private
 
 REPORTING = "rank 0 is writing its summary"
 SUMMARY_S = 20  # how long the others let it
@@ -178,4 +178,4 @@ def is_reporter(hook: Any) -> bool:
 def is_external(hook: Any) -> bool:
     """Return whether a hook belongs neither to pytest, nor to hpcdl, nor to a conftest.py."""
     package = hook.function.__module__.partition(".")[0]
-    return package not in ("_pytest", "hpcdl", "hpcdl_pytest") and not hook.plugin_name.endswith("conftest.py")
+    return package not in ("_pytest", "hpcdl", "hpcdl_plugins") and not hook.plugin_name.endswith("conftest.py")

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 import pytest
 
-import hpcdl_pytest_private as private
 from hpcdl.testing.cases import Function, function_of
 from hpcdl.testing.requirements import counts
-from hpcdl_pytest_marks import has_other_ranks_mark, is_ranks_decorator, ranks_mark, ranks_of
+from hpcdl_plugins import pytest_private as private
+from hpcdl_plugins.pytest_marks import has_other_ranks_mark, is_ranks_decorator, ranks_mark, ranks_of
 
 MAX_OPEN_WORDS = 8  # of an expression, since all their combinations are tried
 Test = ast.FunctionDef | ast.AsyncFunctionDef

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-import hpcdl_pytest_private as private
-from hpcdl_pytest_marks import HAS_RANKS
+from hpcdl_plugins import pytest_private as private
+from hpcdl_plugins.pytest_marks import HAS_RANKS
 
 
 def keep_unused(config: pytest.Config) -> None:

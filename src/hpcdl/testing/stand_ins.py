@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-import hpcdl_pytest_private as private
 from hpcdl.testing.cases import KEY, Case, Function, function_of
-from hpcdl_pytest_marks import RANKS_PARAMETER
+from hpcdl_plugins import pytest_private as private
+from hpcdl_plugins.pytest_marks import RANKS_PARAMETER
 
 
 class StandIn(pytest.Function):

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-import hpcdl_pytest_private as private
-from hpcdl_pytest_marks import RANKS_PARAMETER
+from hpcdl_plugins import pytest_private as private
+from hpcdl_plugins.pytest_marks import RANKS_PARAMETER
 
 
 def on_ranks(item: private.TestCaseFunction | pytest.DoctestItem, count: int) -> pytest.Item:

@@ -17,11 +17,11 @@ from types import FrameType
 
 import pytest
 
-import hpcdl_pytest_private as private
 from hpcdl.diagnostics.record import thread_frames
 from hpcdl.testing.link import Link
 from hpcdl.testing.probe import BusyProbe, is_communicating
 from hpcdl.testing.requirements import PYTESTS
+from hpcdl_plugins import pytest_private as private
 
 TICK_S = 0.25
 GRACE_S = 5  # how long a rank that has failed or skipped waits for the others

@@ -42,7 +42,7 @@ def never_traced(target: T) -> T:
 
 
 def tell_torch() -> None:
-    """Have torch skip the marked code, if torch is imported. Otherwise its import calls this, by hpcdl_backend.py."""
+    """Have torch skip the marked code, if torch is imported. Otherwise its import calls this, by our plugin."""
     try:
         skip = frame_skipper()
     except (KeyError, AttributeError):  # the collectives also serve a torch that lacks this

@@ -1,7 +1,4 @@
-"""The pytest plugin that runs tests on several MPI ranks. It imports hpcdl only once a test needs ranks.
-
-This module is outside the package, since importing that would load NumPy into every run of pytest.
-"""
+"""The pytest plugin that runs tests on several MPI ranks. It imports hpcdl only once a test needs ranks."""
 
 from __future__ import annotations
 
@@ -19,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-import hpcdl_pytest_private as private
-from hpcdl_pytest_marks import (
+from hpcdl_plugins import pytest_private as private
+from hpcdl_plugins.pytest_marks import (
     CONFTEST_TEXTS,
     FOLDER,
     HAS_RANKS,
