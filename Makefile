@@ -47,7 +47,7 @@ help: ## list the targets and variables
 	  'ARGS=          more arguments, as in make run ARGS="--algorithm ring"' \
 	  'PROGRAM=my.py  what run-gpu runs in place of examples/gpu.py' \
 	  'REPORT=        the file that check-gpu writes in place of gpu-report.md' \
-	  'TESTS=tests    what to test, as in make test TESTS=tests/mpi ARGS="-k np3"' \
+	  'TESTS=tests    what to test, as in make test TESTS=tests/api ARGS="-k np3"' \
 	  'NAME=speed     the study: the collectives against MPI; steps, training against gloo; a wrong name lists all' \
 	  'MPI=mpich      or openmpi, or impi (Intel MPI), each in an environment of its own' \
 	  'MPIEXEC=       what starts the ranks, as in MPIEXEC="srun --mpi=pmi2"' \
@@ -155,7 +155,8 @@ test-thorough: $(READY)
 test-all: ## everything: CI's steps, the exhaustive cases, Open MPI, the oldest versions, torch's own tests, verbs, cgroups and Arm: hours
 	bash tests/ci/all.sh $(PARTS)
 
-test-numpy: TESTS = $(foreach name,against_mpi agreement arrays collectives lifetime plan_cache progress shared short_calls,$(wildcard tests/mpi/*/test_$(name).py))
+test-numpy: TESTS = $(patsubst %,tests/api/test_%.py,against_mpi array_kinds works_and_plans) \
+  $(patsubst %,tests/comm/test_%.py,agreement lifetime progress) $(patsubst %,tests/runtime/test_%.py,plan_cache shared_arrays short_calls)
 # Test the collectives without the C kernel
 test-numpy: $(READY)
 	HPCDL_KERNEL=0 $(PYTHON) -m pytest $(TESTS) $(ARGS)
@@ -164,8 +165,8 @@ test-numpy: $(READY)
 test-oldest:
 	bash tests/ci/oldest.sh $(ARGS)
 
-test-newest: TESTS = $(addprefix tests/mpi/,api comm runtime train/test_train_command.py) tests/torch/test_private_*.py \
-  $(patsubst %,tests/mpi/torch/test_%.py,torch_backend* torch_checkpoint torch_ddp* torch_sharded unchanged_training)
+test-newest: TESTS = $(addprefix tests/,api comm runtime/test_*.py train/test_train_command.py) \
+  $(addprefix tests/torch/,test_private_*.py backend ddp checkpoint/test_save_and_load.py sharded/test_sharded_optimizer.py)
 # Test the collectives and the torch layer with the newest Python, torch and Open MPI, in .venv-newest
 test-newest: .venv-newest/.ready
 	.venv-newest/bin/python -m pytest $(TESTS) $(ARGS)

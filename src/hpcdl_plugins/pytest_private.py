@@ -1,6 +1,6 @@
 """Parts of pytest, its plugins and unittest without a public name. A newer version may lack them.
 
-tests/testing/test_private_names.py keeps them out of the other modules, and fails if one of them is gone. Every run of
+test_private_names_of_pytest.py keeps them out of the other modules, and fails if one of them is gone. Every run of
 pytest imports this module, also with versions that hpcdl does not support, so the functions import what they need.
 """
 

@@ -13,7 +13,7 @@ lightning() {  # for the jobs that run it, and out of the other tests' sight
 }
 
 # `exhaustive` names these three parts together. Steps that mostly use one core, or sleep, run beside each other.
-ranks() { step make test-rest TIERS=exhaustive TESTS=tests/mpi; }
+ranks() { step make test-rest TIERS=exhaustive TESTS="${library[*]} tests/train"; }
 races() { beside gpus_and_models explorer; }
 launchers() { lightning; beside on_hosts on_this_host; }
 
@@ -23,10 +23,10 @@ gpus_and_models() {
 }
 explorer() { step make test-rest TIERS=exhaustive TESTS=tests/races; }
 on_hosts() { step make cluster-test TIERS=exhaustive; }
-on_this_host() { step make test-rest TIERS=exhaustive ARGS="$(echo --ignore=tests/{cluster,mpi,races})"; }
+on_this_host() { step make test-rest TIERS=exhaustive ARGS="$(echo --ignore=tests/{cluster,train,races} "${library[@]/#/--ignore=}")"; }
 
 openmpi() {
-    step make test MPI=openmpi TESTS=tests/mpi
+    step make test MPI=openmpi TESTS="${library[*]} tests/train"
     step make test-thorough MPI=openmpi TESTS=tests/programs
     step make survive-demo MPI=openmpi
     step make cluster-test MPI=openmpi TIERS=quick,thorough,exhaustive
@@ -43,7 +43,7 @@ gpus() {  # another transport and order of kernels, for the tests that they can 
     local gpu=(make test-gpu TIERS=quick,thorough,exhaustive)
     step "${gpu[@]}" MPI=openmpi FAKECUDA_ORDER=random FAKECUDA_AWARE=1 HPCDL_NCCL=0 \
         TESTS="$(echo tests/gpu/test_{arrays,backend,collectives,commands,ddp,handoff,ipc,messages,pipeline,torchdevice}.py)"
-    step "${gpu[@]}" MPI=openmpi FAKECUDA_ORDER=random TESTS="$(echo tests/gpu/test_{nccl,layers_by_nccl,compress}.py)"
+    step "${gpu[@]}" MPI=openmpi FAKECUDA_ORDER=random TESTS="$(echo tests/gpu/test_{nccl,layers_by_nccl,compression}.py)"
     step "${gpu[@]}" FAKECUDA_AWARE=1 TESTS=tests/gpu/test_collectives.py
     step "${gpu[@]}" MPI=openmpi TESTS=tests/gpu/test_collectives.py
     step env CUPY_CUDA_PER_THREAD_DEFAULT_STREAM=1 make test-gpu TESTS=tests/gpu/test_program_state.py

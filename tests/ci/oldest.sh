@@ -21,6 +21,7 @@ if [ ! -e "$venv/.ready" ]; then
     "$venv/bin/pip" install --quiet --no-deps --editable .
     touch "$venv/.ready"
 fi
-"$venv/bin/python" -m pytest tests/mpi/torch/test_torch_{backend,checkpoint,ddp,objects,scaler,sharded*}.py \
-    tests/torch/test_private_parts.py tests/mpi/torch/test_unchanged_training.py tests/mpi/train/test_train_command.py "$@"
-"$venv/bin/python" -m pytest --all tests/testing/test_{private_names,choices,parameters,collection,pairing,canary}.py "$@"
+"$venv/bin/python" -m pytest tests/torch/{ddp,sharded} tests/torch/test_{objects,scaler,private_parts}.py \
+    tests/torch/backend/test_{backend_collectives,unchanged_training}.py tests/torch/checkpoint/test_save_and_load.py \
+    tests/train/test_train_command.py "$@"
+"$venv/bin/python" -m pytest --all tests/testing/test_{private_names_of_pytest,choices,parameters,collection,pairing,canary}.py "$@"

@@ -10,27 +10,28 @@ static_checks() { step make check; }
 quick_tests() { step make test; }
 
 # Threads and messages are not the subject of these, so they may share a core.
-programs=(tests/{releases,docs,benchmarks,train} tests/mpi/api/test_readme.py)
+programs=(tests/{releases,docs,benchmarks})
 # They are the subject of these tests of the trainer.
-concurrent=(tests/mpi/train/test_{signal_in_*,mode_strategies,gossip_start}.py)
+concurrent=(tests/train/test_{signal_in_*,mode_strategies,gossip_start}.py)
+# Most of their cases run on ranks.
+library=(tests/{api,comm,compress,horovod,runtime,sgd,torch,tuning})
 
 launches() {
     bound_step 0 make test-rest TESTS="${programs[*]}"
     bound_step 0 make test-finetune
     step make cluster-test
-    step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_{deaths,messages}.py  # under Open MPI
+    step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_{deaths,messages_between_hosts}.py  # under Open MPI
     remaining_steps
 }
 
 on_ranks() {
-    local others=($(find tests/mpi -mindepth 1 -maxdepth 1 -type d ! -name train ! -name __pycache__ | sort))
-    bound_step 1 make test-rest TESTS=tests/mpi/train ARGS="${concurrent[*]/#/--ignore=}"
-    step make test-rest TESTS="${others[*]} ${concurrent[*]}" ARGS="${programs[*]/#/--ignore=}"
+    bound_step 1 make test-rest TESTS=tests/train ARGS="${concurrent[*]/#/--ignore=}"
+    step make test-rest TESTS="${library[*]} ${concurrent[*]}"
     remaining_steps
 }
 
 remaining_steps() {  # the longest first, so that both lanes end at about the same time
-    once make test-rest ARGS="$(echo --ignore=tests/{cluster,mpi,programs,survive} "${programs[@]/#/--ignore=}")"
+    once make test-rest ARGS="$(echo --ignore=tests/{cluster,train,programs,survive} "${programs[@]/#/--ignore=}" "${library[@]/#/--ignore=}")"
     once make test-gpu
     once make test-rest TESTS="tests/programs tests/survive"
     once make test-newest

@@ -170,15 +170,15 @@ WAITS = [Fault(*row) for row in [
 
     # ---- NCCL
     ("a call is launched without its place in the order",
-     "runtime/device/nccl_order.py", "mpi/runtime/test_nccl_order",
+     "runtime/device/nccl_order.py", "runtime/test_nccl_order",
      "yield from poll_until(self._is_next, channel.check_errors)",
      "pass"),
     ("a call is launched while a peer still waits for this rank's stamp of another",
-     "runtime/device/nccl_order.py", "mpi/runtime/test_nccl_order",
+     "runtime/device/nccl_order.py", "runtime/test_nccl_order",
      "yield from max_over_ranks(channel, tag, [False])",
      "pass"),
     ("a call that a peer has not started holds up the others",
-     "runtime/device/nccl_order.py", "mpi/runtime/test_nccl_order",
+     "runtime/device/nccl_order.py", "runtime/test_nccl_order",
      "yield from max_over_ranks(channel, tag, [failed])",
      "[failed]"),
     ("a launch overtakes the kernels of the other library",

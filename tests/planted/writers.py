@@ -1,4 +1,4 @@
-"""Mutants of the compiler, which `hpcdl verify --compiled` must refuse. compile/test_proof.py plants them in memory."""
+"""Mutants of the compiler, which `hpcdl verify --compiled` must refuse. test_proof.py plants them in memory."""
 
 import builtins
 import inspect

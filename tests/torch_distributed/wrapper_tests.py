@@ -18,7 +18,7 @@ NOT_RUN = by_test(
         "it needs a GPU's streams": "DistributedDataParallel_non_default_stream",
         "it looks for gloo's calls in a profile": """
             ddp_profiling_autograd_profiler ddp_profiling_execution_trace ddp_profiling_torch_profiler""",
-        "it compiles for minutes; test_torch_ddp_options.py compiles the wrapper": "ddp_compile_static_graph",
+        "it compiles for minutes; test_ddp_options.py compiles the wrapper": "ddp_compile_static_graph",
         "it calls torch's private checks directly, or waits for a process group's time-out": """
             compute_bucket_assignment_by_size_sparse_error_with_logger
             compute_bucket_assignment_by_size_sparse_error_without_logger

@@ -4,7 +4,7 @@ from math import ceil, log2
 from pathlib import Path
 
 import pytest
-from compile import costs
+from runtime.compile import costs
 
 from hpcdl.collectives.catalogue import entry_of
 from hpcdl.tuning.least_traffic import is_ruled_out

@@ -1,6 +1,8 @@
 """What `auto` chooses for a grid of calls, and what that costs: the text of costs.txt.
 
-    python tests/compile/costs.py > tests/compile/costs.txt      record anew, and read in the diff what a change trades
+    python tests/runtime/compile/costs.py > tests/runtime/compile/costs.txt
+
+That records anew, and the diff shows what a change trades.
 
 It also runs under releases from 0.8.0 on.
 """

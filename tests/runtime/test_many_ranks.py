@@ -22,7 +22,7 @@ from hpcdl import collectives
 from hpcdl.comm import descriptors, memory
 from hpcdl.comm.channel import channel
 
-sys.path.append(str(Path(__file__).resolve().parents[3]))
+sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 pytestmark = pytest.mark.ranks(2, 3)
 

@@ -653,7 +653,7 @@ def test_plain_tensors_go_straight_to_the_kernel_as_one_recorded_call(world, com
             assert same(output, expected) and (output._version > version or not is_written)
             last = record.snapshot()[-1]
             assert last[record.ENDED] and last[record.NUMBER] == world.channel.last_number == number + 1
-            assert call.__module__ == __name__ or record.describe(last).endswith(f"test_torch_backend.py:{line}")
+            assert call.__module__ == __name__ or record.describe(last).endswith(f"test_backend_collectives.py:{line}")
 
 
 @pytest.mark.ranks(3)

@@ -36,8 +36,8 @@ def test_messages_pass_their_tests_over_tcp(tmp_path, ranks):
     pytest.importorskip("torch")
     launcher = tmp_path / "launcher.py"
     launcher.write_text(LAUNCHER.format(tests=str(TESTS), mpi="openmpi" if is_open_mpi() else "mpich"))
-    files = [TESTS / "mpi" / "torch" / f"test_torch_backend{name}.py" for name in ("", "_messages")]
-    files += [f"{TESTS / 'mpi' / 'api' / 'test_messages.py'}::test_{name}" for name in OWN_TESTS]
+    files = [TESTS / f"torch/backend/test_backend_{name}.py" for name in ("collectives", "messages")]
+    files += [f"{TESTS / 'api' / 'test_send_recv.py'}::test_{name}" for name in OWN_TESTS]
     chosen = f"message and np{ranks} and not (between_nodes or unposted)"  # these set the nodes themselves
     command = [sys.executable, "-m", "pytest", "-v", "-p", "no:cacheprovider", "-k", chosen, *files]
     env = environment() | {"MPIEXEC": f"{sys.executable} {launcher}"}

@@ -1,8 +1,8 @@
 """Digests of what the compiler makes of seeded calls, for every algorithm, kind of memory and 1 to 17 ranks.
 
-    python tests/compile/record.py [SIZE ...]          compare with recorded.json
-    python tests/compile/record.py --write             record anew, after a change that is meant to alter scripts
-    python tests/compile/record.py --show KEY SIZE     print what is behind one digest, to diff two checkouts
+    python tests/runtime/compile/record.py [SIZE ...]          compare with recorded.json
+    python tests/runtime/compile/record.py --write             record anew, after an intended change of scripts
+    python tests/runtime/compile/record.py --show KEY SIZE     print what is behind one digest, to diff two checkouts
 
 It reads the programs and routines as the kernel gets them, so it uses the kernel's NumPy twin, which shows them.
 """
