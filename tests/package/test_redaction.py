@@ -5,9 +5,9 @@ import string
 
 import pytest
 
-from hpcdl import redaction
 from hpcdl.cli.main import main
-from hpcdl.redaction import redacted, remember, remember_words, scrubbed
+from hpcdl.utils import redaction
+from hpcdl.utils.redaction import redacted, remember, remember_words, scrubbed
 
 NAMES = "token hf_token github_token use_auth_token api_key apiKey wandb_key aws_secret_access_key db_password db_pass"
 NAMES += " client_secret credentials password_file X-Api-Key Authorization"

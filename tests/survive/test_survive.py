@@ -368,7 +368,7 @@ MPI.COMM_WORLD.Barrier()
 
 OWN_HOOK = """
 import os, sys, traceback
-from hpcdl import redaction
+from hpcdl.utils import redaction
 from hpcdl.survive import ending
 
 def print_and_end(*error):

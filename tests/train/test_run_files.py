@@ -9,10 +9,10 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
-from hpcdl import redaction  # noqa: E402
 from hpcdl.train import Callback, Run, Task, fit  # noqa: E402
 from hpcdl.train.callbacks import KeepBest  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
+from hpcdl.utils import redaction  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.usefixtures("no_advice")]
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from hpcdl.comm import errors as verdict
 from hpcdl.comm.launch import crowding, singleton_error
 from hpcdl.comm.waits import waiting
-from hpcdl.redaction import scrubbed
 from hpcdl.utils.logs import configure, logger
+from hpcdl.utils.redaction import scrubbed
 
 if TYPE_CHECKING:
     from mpi4py import MPI

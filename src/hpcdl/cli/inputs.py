@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from hpcdl.overwrites import overwrite_problem
+from hpcdl.utils.overwrites import overwrite_problem
 
 OUTPUTS = {
     "bench": ("output", "plot"),

@@ -17,7 +17,7 @@ from pathlib import Path
 from hpcdl.cli.arguments import parse_nodes, quantity, time_limit
 from hpcdl.cli.collective_errors import Refused
 from hpcdl.jobs.slurm import Partition, partitions, refusal_of, usable_cores
-from hpcdl.redaction import scrubbed
+from hpcdl.utils.redaction import scrubbed
 
 MEBIBYTES = {"": 1} | {f"{unit}{end}": 1024**power for power, unit in enumerate("MGT") for end in ("", "B", "IB")}
 """The units of sbatch's --mem, which are all powers of 1024."""

@@ -23,8 +23,8 @@ from hpcdl.comm import errors as verdict
 from hpcdl.comm.launch import classify, under_launcher
 from hpcdl.diagnostics.job_abort import abort_job, report
 from hpcdl.errors import VariableError
-from hpcdl.redaction import remember_words
 from hpcdl.utils.logs import speaker
+from hpcdl.utils.redaction import remember_words
 
 if TYPE_CHECKING:
     from mpi4py import MPI

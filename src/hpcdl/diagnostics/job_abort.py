@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.errors import RankEndedError
-from hpcdl.redaction import scrubbed
+from hpcdl.utils.redaction import scrubbed
 
 if TYPE_CHECKING:
     from mpi4py import MPI

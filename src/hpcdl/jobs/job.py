@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcdl.jobs.slurm import output_of, seconds_of
-from hpcdl.redaction import scrubbed
+from hpcdl.utils.redaction import scrubbed
 
 MARGIN_S = 120
 """The default time to save in. A short job gets a quarter of its limit."""

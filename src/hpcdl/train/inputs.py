@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcdl.comm.errors import any_problem
-from hpcdl.overwrites import overwrite_problem, paths_in
 from hpcdl.torch.checkpoint.files import KEEP
 from hpcdl.torch.checkpoint.folder import NAME, candidates, folder_of, names_checkpoint
 from hpcdl.train.callbacks import Checkpointer, JsonLog, Output
@@ -20,6 +19,7 @@ from hpcdl.train.config.fields import flag
 from hpcdl.train.export.output import WEIGHTS, unwrapped
 from hpcdl.train.export.staging import LOGS, replaced_paths
 from hpcdl.train.export.training_record import record_or_empty
+from hpcdl.utils.overwrites import overwrite_problem, paths_in
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState

@@ -12,7 +12,7 @@ import sys
 import warnings
 from typing import TYPE_CHECKING
 
-from hpcdl.redaction import scrubbed
+from hpcdl.utils.redaction import scrubbed
 
 if TYPE_CHECKING:
     from mpi4py import MPI

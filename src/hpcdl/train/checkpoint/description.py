@@ -7,9 +7,9 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from hpcdl.redaction import HIDDEN, redacted
 from hpcdl.torch.checkpoint.kinds import type_names, type_of
 from hpcdl.train.config.compression import SHARED
+from hpcdl.utils.redaction import HIDDEN, redacted
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState
