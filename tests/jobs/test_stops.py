@@ -270,7 +270,7 @@ WARNED = {
 }
 
 
-@pytest.mark.exhaustive(but="exit_0-srun")
+@pytest.mark.exhaustive(but=["exit_0-srun", "os_exit-srun"])
 @pytest.mark.parametrize("case", WARNED)
 def test_after_sigterm_without_preemption_only_a_job_that_has_stopped_continues(tmp_path, case):
     text, result = WARNED[case]

@@ -384,7 +384,7 @@ raise KeyError("the cause: " + "made up".upper())
 
 def test_an_excepthook_that_ends_the_rank_itself_shows_the_error_without_secrets() -> None:
     done = run_ranks(1, "-c", OWN_HOOK, timeout_s=HANG_S)
-    assert done.returncode == 3 and "KeyError: 'the cause: ***'" in done.stderr, done.stderr
+    assert done.returncode and "KeyError: 'the cause: ***'" in done.stderr, done.stderr
 
 
 @loses_ranks

@@ -25,7 +25,7 @@ WAYS = {
 }
 
 
-@pytest.mark.exhaustive(but=["plugin", "module", "other_file"])
+@pytest.mark.exhaustive(but=["plugin", "module", "other_file", "appended"])
 @pytest.mark.parametrize("way", WAYS)
 def test_ranks_import_what_ordinary_tests_import(tmp_path, way):
     start, words, files, copy = WAYS[way]

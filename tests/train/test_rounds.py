@@ -1,6 +1,7 @@
 """`fit` leaves the script's random numbers alone; a further round draws new ones, and a repeated run the same."""
 
 import random
+import zlib
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -87,7 +88,7 @@ def test_the_script_draws_as_if_it_had_not_trained(comm, training):
 @pytest.mark.parametrize("passed", ["itself", "between draws", "copies", "by the task"])
 def test_rounds_draw_new_numbers_and_the_first_those_of_a_plain_loop(comm, passed, seeds):
     network, drawing = nn.Linear(4, 4), Drawing()
-    script_seed = comm.bcast(int(flat(network).abs().sum() * 1e6))  # no earlier test's
+    script_seed = zlib.crc32(f"{passed} {seeds}".encode())  # with another test's, this would continue its series
     seed_script(script_seed)
     plain = draws()
     seed_script(script_seed)
