@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from mpi4py import MPI
 
 import hpcdl
 
@@ -48,3 +49,11 @@ def test_each_all_reduce_is_waited_for_once(comm, monkeypatch):
 
 def test_it_fits_on_a_screen():
     assert len(Path(reference.__file__).read_text().splitlines()) <= 60
+
+
+@pytest.mark.ranks(2)
+def test_only_the_given_communicator_shares_its_weights(comm):
+    model = torch.nn.Linear(2, 1)
+    torch.nn.init.constant_(model.weight, comm.rank)
+    reference.average_gradients(model, MPI.COMM_SELF)
+    assert (model.weight == comm.rank).all()
