@@ -227,9 +227,7 @@ MISTAKES = {
     "an unseeded model": Mistake("optimizer", "torch.manual_seed(0)", "", DRIFTED),
     "an update by hand": Mistake("optimizer", "optimizer.synchronize()", "", "without a step() of its"),
     "a sum into a saved tensor": Mistake("optimizer", ".detach().clone()", ".detach()", "inplace operation"),
-    "a Dice loss": Mistake(
-        "fit", "(guess - y).square().mean()", DICE, "warning: the loss of a small batch is", status=0, times=2
-    ),
+    "a Dice loss": Mistake("fit", "(guess - y).square().mean()", DICE, "--allow loss"),
     "unseeded data": Mistake("fit", "seed(0)", "seed(hpcdl.rank())", "has other training samples"),
     "a resume with other data": Mistake("fit", "train(3)", "x += 1; train(3)", "the data has changed"),
     "a damaged checkpoint": Mistake("fit", "train(3)", f"{DAMAGE}; train(3)", "is loaded instead", status=0, times=1),

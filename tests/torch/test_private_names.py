@@ -4,6 +4,7 @@ In a module that imports torch, a private name that hpcdl does not define is tak
 """
 
 import ast
+import os
 import re
 from collections.abc import Iterator
 
@@ -80,8 +81,7 @@ def misplaced(sources: dict[str, str]) -> dict[str, set[str]]:
 
 @pytest.mark.thorough
 def test_unstable_private_names_of_torch_stand_in_one_place() -> None:
-    texts = {path.relative_to(SOURCE).as_posix(): path.read_text(encoding="utf-8") for path in SOURCE.rglob("*.py")}
-    texts |= {f"../{path.name}": path.read_text(encoding="utf-8") for path in SOURCE.parent.glob("*.py")}
+    texts = {os.path.relpath(path, SOURCE): path.read_text(encoding="utf-8") for path in SOURCE.parent.rglob("*.py")}
     assert misplaced(texts) == EXCEPTIONS
 
 

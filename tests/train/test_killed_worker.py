@@ -29,9 +29,9 @@ def counting(*given, **named):
     return cross_entropy(*given, **named)
 from hpcdl.train import Run
 fit = Run.fit
-def armed(run):  # not sooner: the checks at the start call the loss too
+def armed(run, **options):  # not sooner: the checks at the start call the loss too
     functional.cross_entropy = counting
-    return fit(run)
+    return fit(run, **options)
 Run.fit = armed
 from hpcdl.cli.main import main
 sys.exit(main(sys.argv[1:]))
