@@ -1,5 +1,4 @@
-"""The plugins that torch and pytest load in every program of an environment.
+"""The plugin that pytest loads in every run of an environment.
 
-They stand outside `hpcdl`, whose import would give each such program NumPy and an excepthook. PYTEST_DONT_REWRITE,
-since torch may have imported this package before pytest starts.
+It stands outside `hpcdl`, whose import would give each such run NumPy and an excepthook.
 """

@@ -101,7 +101,7 @@ def test_torchs_plugin_changes_what_the_page_lists(has_lightning, tmp_path):
     setup = "import torch"
     if not has_lightning:
         setup += "; sys.modules['lightning'] = sys.modules['lightning_fabric'] = None"
-    action = "from hpcdl_plugins import torch_backend; torch_backend.register(); assert 'hpcdl' not in sys.modules"
+    action = "import hpcdl_backend; hpcdl_backend.register(); assert 'hpcdl' not in sys.modules"
     found = changes(action, setup, path=str(tmp_path), TORCH_DEVICE_BACKEND_AUTOLOAD="0")
     assert found == listed("import torch", *conditions)
 

@@ -18,7 +18,7 @@ import torch._dynamo
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from hpcdl_plugins import torch_backend
+import hpcdl_backend
 
 
 def hide(path):
@@ -52,7 +52,7 @@ def work(name, rank, folder, results):
     if str(rank) in sys.argv[2]:
         damage(name)
     with redirect_stderr(StringIO()) as printed:
-        torch_backend.register()
+        hpcdl_backend.register()
         try:
             dist.init_process_group(sys.argv[1], f"file://{folder}/store", rank=rank, world_size=2)
             model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))

@@ -17,7 +17,7 @@ TRIALS = """
 import os, sys, time
 from datetime import timedelta
 import torch, torch.distributed as dist
-from hpcdl_plugins import torch_backend
+import hpcdl_backend
 from mpi4py import MPI
 
 rank, size, limit = int(os.environ["RANK"]), 2, timedelta(days=1)
@@ -31,9 +31,9 @@ for method in (None, tcp, f"file://{os.getcwd()}/store", "env://"):
         groups = [None, dist.new_group()]
         if "file" not in str(method) and hasattr(dist.Store, "list_keys"):
             time.sleep(0.05 * (rank == late))
-            torch_backend.is_asked_by_run = False  # a real gloo group must not find the addresses of an earlier one
+            hpcdl_backend.is_asked_by_run = False  # a real gloo group must not find the addresses of an earlier one
             groups.append(dist.new_group(backend="gloo"))
-            torch_backend.is_asked_by_run = True
+            hpcdl_backend.is_asked_by_run = True
         for group in groups:
             x = torch.tensor([trial + rank])
             dist.all_reduce(x, group=group)

@@ -21,7 +21,7 @@ PRELOADED = ("pytest", "numpy", "torch._dynamo", "torch.distributed.fsdp", "torc
 READ_AT_START = ("PYTHON", "TORCH_", "OMP_", "MKL_", "CUDA_", "FAKE", "HF_", "LD_", "MALLOC_", "LANG", "LC_")
 """Prefixes of the variables that the server's Python and its libraries have read already."""
 ADOPTED = ("PYTHONPATH", "PYTHONUNBUFFERED", "TORCH_NCCL_ASYNC_ERROR_HANDLING")  # the last is torchrun's, and read late
-LOADED_FROM_PATH = ("sitecustomize", "torch", "hpcdl_plugins")
+LOADED_FROM_PATH = ("sitecustomize", "torch", "hpcdl_backend")
 HOST = ("net", "uts", "ipc", "mnt")  # the namespaces that make a host of tests/cluster
 SERVERS = 2  # even and odd ranks differ in their hash seeds and addresses, as real ranks do
 MAX_DESCRIPTORS = 253  # that Linux passes in one message

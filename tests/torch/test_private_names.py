@@ -32,7 +32,7 @@ EXCEPTIONS = {
     # The collectives need it, and do not import torch.
     "utils/uncompiled.py": {"_C", "_dynamo", "_FrameExecStrategy", "_FrameAction", "_torchdynamo_disable"},
     # torch's plugin imports nothing of hpcdl. tests/programs/test_torchrun.py breaks the functions that it wraps.
-    "../hpcdl_plugins/torch_backend.py": {
+    "../hpcdl_backend.py": {
         "_FR_SELF_RECORDING_BACKENDS",
         "_new_process_group_helper",
         "_set_pg_timeout",
