@@ -59,8 +59,8 @@ venv: $(READY)
 
 ifdef VENV
 $(READY): setup.py constraints.txt $(wildcard src/hpcdl/kernel/*.[ch])
-	@python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))' || \
-	  { echo "hpcdl needs Python 3.10 or newer; this is $$(python3 --version)"; exit 1; }
+	@python3 -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
+	  { echo "hpcdl needs Python 3.14 or newer; this is $$(python3 --version)"; exit 1; }
 	@python3 -c 'import ensurepip' 2>/dev/null || \
 	  { echo "python3 cannot make environments here; on Debian and Ubuntu: apt-get install python3-venv"; exit 1; }
 	@echo "Setting up $(VENV): MPI, torch, the C kernel and the tests' tools; a minute or more, once"

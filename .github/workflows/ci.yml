@@ -15,7 +15,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: ${{ matrix.part == 'ci' && 90 || 360 }}
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       # The tests make hosts in network namespaces, and ranks share memory in /dev/shm.
       options: --privileged --init --shm-size=4g
     steps:
