@@ -10,13 +10,14 @@ from hpcdl.utils import redaction
 from hpcdl.utils.redaction import redacted, remember, remember_words, scrubbed
 
 NAMES = "token hf_token github_token use_auth_token api_key apiKey wandb_key aws_secret_access_key db_password db_pass"
-NAMES += " client_secret credentials password_file X-Api-Key Authorization"
+NAMES += " client_secret credentials password_file X-Api-Key Authorization db_pw dbPwd password2 hf_token_2 gemini_key"
 TEXTS = [
     "postgres://me:{}@db.invalid:5432/x",
     "redis://:{}@db.invalid",
     "mysql+pymysql://me:a/b@{}@db.invalid/x",
     "https://{}@git.invalid/x.git",
     "me:{}@tcp(db.invalid)/x",
+    "me:{}@10.0.0.1:3306/x",
     "jdbc:oracle:thin:me/{}@db.invalid",
     "jdbc:postgresql://db.invalid/x?user=me&password={}&ssl=true",
     "host=db.invalid password='a {}' dbname=x",
@@ -27,6 +28,8 @@ TEXTS = [
     "https://files.invalid/a.csv?X-Amz-Date={0}&X-Amz-Signature={0}",
     '{{"user": "me", "password": "{}"}}',
     "Authorization: Bearer {}",
+    "PRIVATE-TOKEN: {}",
+    "Cookie: session={}",
     "hf_{0}{0}",
 ]
 PUBLIC = {
@@ -35,6 +38,7 @@ PUBLIC = {
     "eos_token": "END",
     "think_token": "<think>",
     "pool_token": "mean",
+    "query_token": "CLS",
     "true_token": " Yes",
     "word_delimiter_token": "|",
     "tokenizer": "gpt2",
@@ -51,6 +55,8 @@ PUBLIC = {
     "model": "a/b@main",
     "data": "https://files.invalid:8080/a@b?split=train",
     "split": "train[:10%]",
+    "schedule": "cosine:0.1@100",
+    "backbone": "ViT-L-14:openai@336px",
     "prompt": "a=1; pad_token=x",
 }
 
@@ -77,6 +83,17 @@ def test_what_is_stored_does_not_depend_on_the_secret():
 
 def test_other_options_stay():
     assert redacted(PUBLIC) == PUBLIC
+
+
+@pytest.mark.parametrize("name", ["token", "admin_token", "vault_token", "db_token", "private_token", "JUPYTER_TOKEN"])
+def test_a_word_is_secret_as_the_token_of_a_service(name):
+    options = {name: "letmein", "url": f"https://files.invalid?{name}=letmein"}
+    assert "letmein" not in str(redacted(options))
+
+
+@pytest.mark.parametrize("value", ["$ecret!", "@dmin", "!@#$%^&*", "abc123", "aBcDeF"])
+def test_a_password_is_not_taken_for_a_word(value):
+    assert redacted({"our_token": value}) == {"our_token": "***"}
 
 
 def test_messages_lose_only_the_remembered_secrets():

@@ -27,10 +27,20 @@ def test_a_row_of_data_is_not_taken_for_the_header(tmp_path, table, columns):
         texts(tmp_path, table, columns)
 
 
-@pytest.mark.parametrize("title", ["", "March\n\n", "March,\n,\n", "By Ann, 4 March\n", "sep=,\n"])
+@pytest.mark.parametrize(
+    "title",
+    ["", "March\n\n", "March,\n,\n", "By Ann, 4 March\n", "sep=,\n", "Messages\n", "Text,\n", "Date,4 March\n\n"],
+)
 @pytest.mark.parametrize("header", ["type,text", "prompt,completion"])
 def test_titles_are_skipped(tmp_path, title, header):
     assert texts(tmp_path, f"{title}{header}\ntext,Hello\n{header}\nnote,NA\n") == ["Hello", "NA"]
+
+
+@pytest.mark.parametrize("line_end", ["\n", "\n\n"])
+@pytest.mark.parametrize("columns", [[], ["text"]])
+def test_a_single_row_with_the_name_as_a_value_is_no_header(tmp_path, line_end, columns):
+    with pytest.raises(DataError, match="may be a row of data"):
+        texts(tmp_path, line_end.join(["id,type,body", "1,text,Hello", "2,note,Bye"]), columns)
 
 
 @pytest.mark.parametrize("table", ["By,Ann\nid,text\n1,Hello\n", "id,text\n1,text\n2,Hello\n"])

@@ -14,32 +14,38 @@ from typing import Any
 
 HIDDEN = "***"
 SECRET_NAME = (
-    r"(password|passwd|passphrase|secret|credential|(^|_)(auth|authorization|cookie|creds|pwd|jwt)"
-    r"|(db|user|smtp|ftp|proxy|mysql|pg|redis)_?pass|(hf|hub|api|auth|access)_?token"
+    r"(password|passwd|passphrase|secret|credential|(^|_)(auth|authorization|cookie|creds|pwd?|jwt)"
+    r"|(db|user|smtp|ftp|proxy|mysql|pg|redis|mongo)_?(pass|pwd?)"
+    r"|(hf|hub|api|auth|access|admin|bearer|client|db|influx|jupyter|login|private|refresh|secret|security|server"
+    r"|service|session|vault)_?token"
     r"|(api|access|account|auth|app|aws|client|encryption|licen[cs]e|master|private|secret|service|ssh|storage"
-    r"|subscription|wandb|comet|neptune|kaggle|openai|anthropic|hf)_?key)s?(_file|_path)?$"
+    r"|subscription|wandb|comet|neptune|kaggle|openai|anthropic|hf|azure|gemini|google|s3)_?key)"
+    r"s?(_?\d+|_file|_path)?$"
 )
 VOCABULARY_NAME = (
     r"(^|_)(pad|padding|bos|eos|eot|sos|unk|unknown|oov|sep|separator|cls|class|mask|blank|special|start|end|stop|first"
     r"|last|next|prefix|suffix|image|audio|video|prompt|answer|response|placeholder|per|by)_?token$"
 )
 """The names that end in "token" and mean a tokenizer's."""
-WORD = r"\W*([A-Za-z][a-z]{0,6})?\W*"
-"""A value that no service issues as a token, such as "mean" for pool_token."""
+WORD = r"[ ▁]?([A-Za-z][a-z]{0,6}|[A-Z]{2,3})|\W{1,3}"
+"""A value that is too short to be issued as a token, such as "mean" for pool_token.
+
+People choose such words for their own servers too, so SECRET_NAME has the names of those tokens.
+"""
 CREDENTIALS = (
     r"(?i)\?(?P<secret>(\S*&)?(sig|signature|x-amz-signature|x-goog-signature)=\S+)",  # all of it is renewed
     r"://(?P<secret>[^\s/:@]*:(?!\d+/)\S*)@",  # user:password@, unlike a port and a path
     r"(?i)https?://(?P<secret>[^\s/@]+)@",
-    r"(^|\s)(?P<secret>[\w.-]+:[^\s/]+)(?<!\*\*\*)@(?!sha256:)",
+    r"(^|\s)(?P<secret>[\w.-]+:[^\s/]+)(?<!\*\*\*)@(?!sha256:|\d+(\.\d+)?[a-z]{0,2}(?![\w.-]))",  # a host, not a size
     r"(?i):oracle:\w+:(?P<secret>[^\s@]+)@",
     r"(?i)[?&]key=(?P<secret>[^\s&]+)",
     r"\b(Bearer|[Aa]uthorization: *\w+) +(?P<secret>[\w.~+/=-]{6,})",
     r"\b(?P<secret>(hf_|gh[opsu]_|github_pat_|glpat-|sk-|xox[bp]-)[\w-]*[A-Za-z0-9]{20}[\w-]*)",
 )
 """Where a text has a secret, whatever the option's name."""
-SETTING = r"""(?<![\w.-])(?P<name>[\w.-]+)(["']?\s*=|["']\s*:|(?<=-[Kk]ey):)\s*"""
+SETTING = r"""(?<![\w.-])(?P<name>[\w.-]+)(["']?\s*=|["']\s*:|(?i:(?<=-key)|(?<=-token)|(?<=cookie)):)\s*"""
 SETTING += r"""(?=(?P<secret>\*\*\*|"[^"]*"|'[^']*'|\{[^}]*\}|[^\s;&]+))"""
-"""One setting of a connection string, of a URL's query or of JSON. Its value may have further ones."""
+"""One setting of a connection string, of a URL's query, of JSON or of HTTP. Its value may have further ones."""
 SHORTEST = 4
 """A shorter value is not looked for in messages, where it would match words and numbers."""
 
