@@ -16,7 +16,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import pairwise
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 
 class Span(NamedTuple):
@@ -52,17 +52,17 @@ class Copy(NamedTuple):
     span: Span
 
 
-Step: TypeAlias = Send | Reduce | Copy
-Round: TypeAlias = tuple[Step, ...]
-Rounds: TypeAlias = Generator[Round, None, Span]
+type Step = Send | Reduce | Copy
+type Round = tuple[Step, ...]
+type Rounds = Generator[Round, None, Span]
 """A generator that yields one rank's rounds, and returns the span that the rank has fully reduced."""
-ReduceScatter: TypeAlias = Callable[[Sequence[int], int, Span], Rounds]
+type ReduceScatter = Callable[[Sequence[int], int, Span], Rounds]
 """The reducing phase of an algorithm, called as `reduce_scatter(group, me, span)`."""
-Function: TypeAlias = Callable[[Sequence[int], int, Span], Generator[Step | Iterable[Step], None, Span]]
+type Function = Callable[[Sequence[int], int, Span], Generator[Step | Iterable[Step], None, Span]]
 """A user-defined algorithm: like `ReduceScatter`, but it may also yield a single step or a list of steps as a round."""
-Owners: TypeAlias = Callable[[Sequence[int], Span, Span], Iterable[tuple[int, Span]]]
+type Owners = Callable[[Sequence[int], Span, Span], Iterable[tuple[int, Span]]]
 """`owners(group, span, part)` gives (place, elements) for each rank that ends up holding elements of `part`."""
-Nodes: TypeAlias = tuple[tuple[int, ...], ...]
+type Nodes = tuple[tuple[int, ...], ...]
 """The ranks of each node."""
 
 

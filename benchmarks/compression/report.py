@@ -6,13 +6,13 @@ import math
 import sys
 from pathlib import Path
 from statistics import median
-from typing import Any, TypeAlias
+from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.reporting import table
 
-Numbers: TypeAlias = dict[str, Any]
+type Numbers = dict[str, Any]
 
 DENSE = "dense"
 NETWORKS = {"100mbit": "four hosts, 100 Mbit/s", "1gbit": "four hosts, 1 Gbit/s", "one node": "one node"}

@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from statistics import mean, stdev
 from textwrap import fill
-from typing import Any, TypeAlias
+from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.reporting import table
 
-Numbers: TypeAlias = dict[str, Any]
-Points: TypeAlias = Sequence[tuple[float, float]]
+type Numbers = dict[str, Any]
+type Points = Sequence[tuple[float, float]]
 
 PLOTS = "large-batch-plots"
 

@@ -99,7 +99,7 @@ def open_mpi(nbytes: int, cluster: simgrid.Cluster, cache: Cache) -> tuple[float
     replay = simgrid.native_replay(nbytes, cluster)
     try:
         return cached(replay, cache), False
-    except (simgrid.SimGridError, FileNotFoundError):  # an abort is not cached
+    except simgrid.SimGridError, FileNotFoundError:  # an abort is not cached
         return cached(replay._replace(settings=(*simgrid.SETTINGS, "smpi/allreduce:rab_rdb")), cache), True
 
 

@@ -9,7 +9,7 @@ from itertools import chain, groupby
 from operator import sub
 from statistics import median
 from textwrap import fill
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from hpcdl.cli.bench.host_cases import Row
 from hpcdl.cli.bench.report import format_cell, label
@@ -18,7 +18,7 @@ from hpcdl.tuning.units import show_bytes, show_seconds
 MPIS = {"mpich": "MPICH", "openmpi": "Open MPI", "impi": "Intel MPI"}
 MIB = 1 << 20
 
-Who: TypeAlias = tuple[str, str]
+type Who = tuple[str, str]
 """An algorithm, and the kind of buffers."""
 
 SHARED = ("shared", "shared")
@@ -53,7 +53,7 @@ def file_name(*parts: str) -> str:
     return "-".join(filter(None, parts)).replace(" ", "-")
 
 
-Outcomes: TypeAlias = Sequence[Outcome]
+type Outcomes = Sequence[Outcome]
 
 
 class Found(NamedTuple):
@@ -111,7 +111,7 @@ def backend_sizes(outcome: Outcome) -> list[int]:
 
 # ---- the summary -----------------------------------------------------------------------------------------------------
 
-Find: TypeAlias = Callable[[Outcome], list[Found]]
+type Find = Callable[[Outcome], list[Found]]
 
 
 def place(outcome: Outcome, size: int) -> str:

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import groupby
-from typing import TypeVar
-
-Error = TypeVar("Error", bound=Exception)
 
 
 class HpcdlError(Exception):
@@ -52,7 +49,7 @@ class FaultyRankError(HpcdlError):
     """A rank computed a different result from the same input as other ranks, so its hardware may be faulty."""
 
 
-def in_step(error: Error) -> Error:
+def in_step[Error: Exception](error: Error) -> Error:
     """Mark an exception as leaving the communicator usable, and return it.
 
     That holds if all ranks raise it, or if it is raised before any communication has started.

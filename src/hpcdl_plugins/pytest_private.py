@@ -193,7 +193,7 @@ def is_in_phase(frame: FrameType | None) -> bool:
 def before_unittest_teardown(item: pytest.Item, callback: Callable[[BaseException | None], None]) -> Iterator[None]:
     """Inside, call back before a TestCase's `tearDown` and cleanups, with the error of `setUp` or the test, if any.
 
-    pytest learns of that error only afterwards, and before Python 3.11 so does unittest's result object.
+    pytest learns of that error only afterwards.
     """
     testcase: Any = getattr(item.obj, "__self__", None) if isinstance(item, TestCaseFunction) else None
     if not hasattr(testcase, "_callTestMethod"):

@@ -5,13 +5,10 @@ cd "$(dirname "$0")/../.."
 venv=.venv-oldest
 
 if [ ! "$venv/.prepared" -nt setup.py ] || [ ! "$venv/.prepared" -nt "$0" ]; then
-    for python in python3.10 ~/.pyenv/versions/3.10.*/bin/python3 python3; do  # newer than 3.11, NumPy has no wheels
-        "$python" -c 'import ensurepip' 2>/dev/null && break
-    done
     echo "Setting up $venv, with 1 GB of downloads: some minutes, once"
-    "$python" -m venv --clear "$venv"
+    python3 -m venv --clear "$venv"
     oldest=$(grep -oE '"(numpy|mpi4py|mpich|rich|torch|pandas|pillow|pytest|pluggy|pytest-timeout)>=[^"]+' setup.py | tr -d '"' | sed 's/>=/==/')
-    "$venv/bin/pip" install --quiet $(grep -v torch <<< "$oldest") pytest-xdist syrupy hypothesis tensorboardX safetensors tomli \
+    "$venv/bin/pip" install --quiet $(grep -v torch <<< "$oldest") pytest-xdist syrupy hypothesis tensorboardX safetensors \
         filelock fsspec jinja2 networkx 'sympy>=1.13.3' typing-extensions nvidia-cuda-runtime-cu12
     "$venv/bin/pip" install --quiet --no-deps "$(grep torch <<< "$oldest")" mlxtend
     bash tests/ci/cuda_stubs.sh "$venv"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import json
 import socket
 from collections.abc import Iterator
@@ -183,14 +182,6 @@ def test_a_survey_says_how_far_each_rank_has_come(comms: list[Comm], monkeypatch
         f"  rank 6 ({more}) has ended its program",
         "  of the others 1 wait in it, and 2 have completed it",
     ]
-
-
-def test_no_garbage_collection_starts_while_the_threads_frames_are_read(comms, monkeypatch) -> None:
-    """One that does can deadlock Python 3.11."""
-    collecting = []
-    monkeypatch.setattr("sys._current_frames", lambda: collecting.append(gc.isenabled()) or {})
-    comms[0].watch._state("0.1", 1, 0)
-    assert collecting == [False] and gc.isenabled()
 
 
 def test_each_stalled_first_collective_is_reported_once(comms: list[Comm], alarms: list[str]) -> None:

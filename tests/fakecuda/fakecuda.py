@@ -88,7 +88,7 @@ def redirect_pathfinder():
     def load(name):
         try:
             handle = ctypes.CDLL(LIBRARIES[name])._handle
-        except (KeyError, OSError):
+        except KeyError, OSError:
             raise pathfinder.DynamicLibNotFoundError(f"the emulated GPUs have no {name}") from None
         # CuPy takes the folder above the library's for CUDA's root.
         return SimpleNamespace(_handle_uint=handle, abs_path=str(HERE / "lib" / name), found_via="CUDA_PATH")

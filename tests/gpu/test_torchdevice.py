@@ -17,7 +17,7 @@ pytestmark = pytest.mark.usefixtures("gpu")
 def raises(call):
     try:
         call()
-    except (RuntimeError, TypeError):
+    except RuntimeError, TypeError:
         return True
     return False
 

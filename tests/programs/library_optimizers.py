@@ -72,7 +72,7 @@ def relative_error(kind, options):
     """Return the sharded run's error, or None if the class fails or diverges with these options in one process."""
     try:
         expected = train(model := network(), optimizer_of(model, kind, options), slice(None))
-    except (Exception, SystemExit):  # lion_pytorch exits if it lacks Triton
+    except Exception, SystemExit:  # lion_pytorch exits if it lacks Triton
         return None
     if not expected.norm().isfinite():
         return None

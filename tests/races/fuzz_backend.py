@@ -318,7 +318,7 @@ def draw(shared, key, members):
             try:
                 work = wrong(async_op=async_op) if make.own and size > 1 else 1 / 0
                 work and work.wait()
-            except (RuntimeError, ValueError, ZeroDivisionError):
+            except RuntimeError, ValueError, ZeroDivisionError:
                 raised.fill_(1)
 
         return start, [raised], [torch.ones(1)]

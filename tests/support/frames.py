@@ -18,12 +18,7 @@ def listed(title):
     table = page.partition(f"\n| {title} |")[2].partition("\n\n")[0]
     frames = [(file, name) for file, names in ROW.findall(table) for name in re.findall(r"`([\w.]+)`", names)]
     assert frames, f"the page has no table {title!r}"
-    return [named(*frame) for frame in frames]
-
-
-def named(file, function):
-    """Return a frame as `traced` gives it: before Python 3.11, without the function's class."""
-    return file, function if sys.version_info >= (3, 11) else function.rpartition(".")[2]
+    return frames
 
 
 def traced(action, innermost):
@@ -33,7 +28,7 @@ def traced(action, innermost):
     def describe(frame):
         code = frame.f_code
         if PACKAGE in Path(code.co_filename).parents:
-            return Path(code.co_filename).relative_to(PACKAGE).as_posix(), getattr(code, "co_qualname", code.co_name)
+            return Path(code.co_filename).relative_to(PACKAGE).as_posix(), code.co_qualname
         return None
 
     def on_event(frame, event, _):

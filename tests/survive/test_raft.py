@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from itertools import combinations, permutations
 from random import Random
 from types import SimpleNamespace
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 from raft_simulator import Simulation, Violation, Weather
@@ -216,7 +216,7 @@ def test_what_cannot_be_is_refused() -> None:
 
 # ---- planted mistakes, and schedules that bring them to light --------------------------------------------------------
 
-Schedule: TypeAlias = Callable[[type[Node]], object]
+type Schedule = Callable[[type[Node]], object]
 
 
 def seeds(many: int = 30, size: int = 0, weather: Weather | None = None) -> Schedule:

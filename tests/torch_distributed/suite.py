@@ -20,7 +20,6 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeAlias
 
 from wrapper_tests import DIFFERENT, NOT_RUN
 
@@ -39,7 +38,7 @@ LEFT_OUT: dict[str, str] = {
 }
 """Tests that pass on gloo and not here, each with the reason."""
 
-Found: TypeAlias = dict[str, tuple[str, str]]
+type Found = dict[str, tuple[str, str]]
 
 
 def variables(tests: str, named: str) -> dict[str, str]:

@@ -12,14 +12,14 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from hpcdl.errors import UnsupportedArrayError, in_step
 
-Stream: TypeAlias = Any
+type Stream = Any
 """A torch.cuda.Stream or a cupy.cuda.Stream; None on the host."""
 
 CUDA_SUCCESS, CUDA_NOT_READY = 0, 600

@@ -61,5 +61,5 @@ def _is_read_only(x: Any) -> bool:
             return bool(_Header.from_address(_pointer(capsule, VERSIONED)).flags & (READ_ONLY | IS_COPIED))
     try:
         return memoryview(x).readonly  # immutable arrays, such as JAX's, declare it only here
-    except (BufferError, TypeError, ValueError):
+    except BufferError, TypeError, ValueError:
         return False

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from functools import cache, lru_cache, partial
 from itertools import pairwise
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -14,10 +14,10 @@ import numpy.typing as npt
 from hpcdl.arrays.opaque import has_gaps
 from hpcdl.errors import UnsupportedArrayError
 
-Array: TypeAlias = Any
+type Array = Any
 """A NumPy array, a torch tensor, a CuPy array, or an object with the buffer protocol or DLPack."""
 
-Action: TypeAlias = Callable[[], object]
+type Action = Callable[[], object]
 
 HALVES = ("float16", "bfloat16")
 INTEGERS = ("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64")

@@ -71,6 +71,6 @@ def _view_of(layout: Layout) -> npt.NDArray[Any]:
 def share_a_byte(first: npt.NDArray[Any], second: npt.NDArray[Any]) -> bool:
     """Return whether two NumPy arrays have a byte in common. In doubt, return True."""
     try:
-        return np.shares_memory(first, second, max_work=MAX_WORK)  # type: ignore[arg-type]
+        return np.shares_memory(first, second, max_work=MAX_WORK)
     except np.exceptions.TooHardError:
         return True

@@ -165,7 +165,7 @@ def _tuned() -> Table | None:
 
         mpi4py.rc.initialize = False  # only the library's name is needed, as each MPI has a separate table
         return tuning.current_table()
-    except (ImportError, RuntimeError):  # there is no MPI here
+    except ImportError, RuntimeError:  # there is no MPI here
         return None
 
 

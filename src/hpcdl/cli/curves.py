@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from string import ascii_lowercase
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from hpcdl.cli.collective_errors import Refused, complain
 from hpcdl.cli.launch import terminal
@@ -41,7 +41,7 @@ class Point(NamedTuple):
     value: float
 
 
-Curve: TypeAlias = list[Point]
+type Curve = list[Point]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -138,7 +138,7 @@ def parse_line(line: str) -> Any:
     for text in (line.lstrip("\N{BYTE ORDER MARK}"), line[max(0, line.rfind(START)) :]):
         try:
             return json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
     return None
 

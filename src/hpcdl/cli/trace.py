@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean, median
-from typing import Any, TypeAlias
+from typing import Any
 
 from hpcdl.cli.trace_file import Event, Trace, load
 from hpcdl.diagnostics.exposure import Call, exposure, length
@@ -17,8 +17,8 @@ from hpcdl.tuning.units import columns, show_bytes, show_seconds
 # The maximum number of rows in the tables of ranks and of calls. --json shows all of them.
 MOST_LINES = 20
 
-Span: TypeAlias = tuple[float, float]
-Row: TypeAlias = dict[str, Any]
+type Span = tuple[float, float]
+type Row = dict[str, Any]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

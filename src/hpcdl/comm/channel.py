@@ -135,7 +135,7 @@ class Channel(watch.ChannelCounts):
         peer_info = local_peer_info()
         self.opening = Opening(self._setup_steps(duplicate(comm, blocking=blocking), peer_info), self._end_setup)
 
-    def _setup_steps(self, duplicating: DuplicationSteps, peer_info: str) -> Generator[Any, None, None]:
+    def _setup_steps(self, duplicating: DuplicationSteps, peer_info: str) -> Generator[Any]:
         """Duplicate the communicator, exchange the ranks' peer information, and create the queues and the port."""
         self.wire = watched((yield from duplicating))
         introduction = yield from introduce(self.wire, peer_info, wants_queues=not self.no_memory)

@@ -12,21 +12,21 @@ import ctypes
 import threading
 from collections.abc import Callable, Generator
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from mpi4py import MPI
 
 from hpcdl import kernel
 from hpcdl.comm.progress import engine, has_threads, without_blocking
 
-Result = TypeVar("Result")
-
 HIDDEN_TAG = -(1 << 20)
 """Open MPI's non-blocking collectives count their tags down from about -33: only a millionth one could meet this. A
 negative tag also gives a creation the highest priority."""
 
 
-def creation_steps(call: Callable[[], Result], check_errors: Callable[[], object]) -> Generator[Any, None, Result]:
+def creation_steps[Result](
+    call: Callable[[], Result], check_errors: Callable[[], object]
+) -> Generator[Any, None, Result]:
     """Return a blocking call that creates communicators as steps."""
     if open_mpi_library() and has_threads() and kernel.create_and_free:
         call = partial(_call_while_lifting_ban, call, kernel.create_and_free)
@@ -56,7 +56,7 @@ def open_mpi_library() -> Any:
     return library if hasattr(library, "ompi_comm_create_group") else None
 
 
-def _call_while_lifting_ban(call: Callable[[], Result], create_and_free: Callable[..., object]) -> Result:
+def _call_while_lifting_ban[Result](call: Callable[[], Result], create_and_free: Callable[..., object]) -> Result:
     """Call `call` while a thread keeps creating and freeing a communicator of this rank alone."""
     self_comm = duplicate_by_group(MPI.COMM_SELF)  # without our attributes, whose callbacks would need the GIL
     group = self_comm.Get_group()

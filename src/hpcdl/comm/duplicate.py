@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from mpi4py import MPI
@@ -23,7 +23,7 @@ from hpcdl.comm.waits import watched
 from hpcdl.errors import HpcdlError
 from hpcdl.utils.logs import warn
 
-DuplicationSteps: TypeAlias = Generator[Any, None, MPI.Intracomm]
+type DuplicationSteps = Generator[Any, None, MPI.Intracomm]
 
 
 def duplicate(comm: MPI.Intracomm, *, blocking: bool) -> DuplicationSteps:

@@ -71,7 +71,7 @@ def can_reserve_later() -> bool:
     try:
         with mmap.mmap(-1, mmap.PAGESIZE) as page:
             page.madvise(MADV_POPULATE_WRITE)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return False
     return True
 

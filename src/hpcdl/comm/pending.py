@@ -9,12 +9,10 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from mpi4py import MPI
-
-Request = TypeVar("Request", bound="MPI.Request")
 
 
 def keep_past_exit(value: object) -> None:
@@ -36,7 +34,7 @@ _pending: dict[int, tuple[MPI.Request, tuple[object, ...]]] = {}
 keep_past_exit(_pending)
 
 
-def keep_alive(request: Request, *buffers: object) -> Request:
+def keep_alive[Request: "MPI.Request"](request: Request, *buffers: object) -> Request:
     """Keep a request and its buffers until it has completed or, if persistent, is freed. Return it."""
     release_completed()
     _pending[id(request)] = request, buffers

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import wraps
 from itertools import count
 from types import ModuleType
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 from mpi4py import MPI
 
@@ -29,8 +29,6 @@ from hpcdl.comm.signals import signals_postponed
 from hpcdl.comm.start_and_wait import Message, Waitable
 from hpcdl.diagnostics.record import now
 from hpcdl.utils.locks import TryLock
-
-Result = TypeVar("Result")
 
 NEGLECTED_NS = 1_000_000
 """A call is neglected if no thread waits for it this long after its start."""
@@ -443,13 +441,15 @@ class Polled:
         self.Test = condition
 
 
-def poll_until(condition: Callable[[], object], check_errors: Callable[[], object]) -> Generator[Any, None, None]:
+def poll_until(condition: Callable[[], object], check_errors: Callable[[], object]) -> Generator[Any]:
     """Wait, as steps, until `condition()` is true. `check_errors` is called between polls."""
     if not condition():
         yield Message(Polled(condition), check_errors, is_transfer=False)
 
 
-def without_blocking(call: Callable[[], Result], check_errors: Callable[[], object]) -> Generator[Any, None, Result]:
+def without_blocking[Result](
+    call: Callable[[], Result], check_errors: Callable[[], object]
+) -> Generator[Any, None, Result]:
     """Return a blocking MPI call's result, as steps that run it on a new thread if MPI allows one."""
     if not has_threads():
         return call()

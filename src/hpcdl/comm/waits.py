@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
 from types import FrameType
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from hpcdl.diagnostics.peers import PeerWait
     from hpcdl.diagnostics.server import Peer
 
-Comm = TypeVar("Comm", bound="MPI.Comm")
 
 COLLECTIVES = ("allgather", "allreduce", "alltoall", "bcast", "gather", "scatter", "barrier", "Barrier")
 CONSTRUCTORS = ("Dup", "Split", "Split_type")
@@ -41,7 +40,7 @@ _SKIPPED_MODULES = (
 )
 
 
-def watched(comm: Comm) -> Comm:
+def watched[Comm: "MPI.Comm"](comm: Comm) -> Comm:
     """Return the same communicator with its `COLLECTIVES` and `CONSTRUCTORS` watched, also on what those return."""
     from mpi4py import MPI
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import linecache
 import re
-import threading
 from traceback import walk_stack
 from typing import Any
 
-from hpcdl.diagnostics.record import WAITS, in_flight, thread_frames
+from hpcdl.diagnostics.record import WAITS, in_flight, main_thread_frame
 
 
 def activity() -> dict[str, Any]:
@@ -16,7 +15,7 @@ def activity() -> dict[str, Any]:
 
     Compiled methods, such as mpi4py's, have no frame. So "methods" are those that the innermost source line calls.
     """
-    innermost = thread_frames().get(threading.main_thread().ident or 0)
+    innermost = main_thread_frame()
     frames = [*walk_stack(innermost)] if innermost else []
     line = "".join(linecache.getline(frame.f_code.co_filename, number or 0) for frame, number in frames[:1])
     return {

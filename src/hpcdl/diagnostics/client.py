@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 from hpcdl.diagnostics.addresses import LOOPBACK
 from hpcdl.diagnostics.server import Answer, Peer, decode, encode
@@ -31,8 +31,8 @@ GONE, SILENT, UNKNOWN, NOT_ASKED = "gone", "silent", "unknown", "not asked"
 """Why there is no answer: a port that has answered before refuses; nothing comes; nobody was ever reached there; the
 deadline came first. Only the first shows that a process has ended."""
 
-Host: TypeAlias = tuple[str, ...]
-Task: TypeAlias = Generator[tuple[socket.socket, int, float], None, Any]
+type Host = tuple[str, ...]
+type Task = Generator[tuple[socket.socket, int, float], None, Any]
 """A coroutine that yields a socket, the event that it waits for, and when it is to get a TimeoutError instead."""
 
 
@@ -143,7 +143,7 @@ class Client:
             except ConnectionRefusedError:  # not a reset: a busy server closes slow connections too
                 if was_reached:
                     return GONE
-            except (OSError, ValueError, KeyError):
+            except OSError, ValueError, KeyError:
                 continue
         return SILENT if was_reached else UNKNOWN
 

@@ -5,14 +5,13 @@ No collective can ask for that: in a sound program the other ranks may be in any
 
 from __future__ import annotations
 
-import threading
 import time
 import traceback
 
 from hpcdl.diagnostics.client import Client
 from hpcdl.diagnostics.counts import ChannelCounts, has_entered
 from hpcdl.diagnostics.deadlock import fail_all
-from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, RUN, WAITS, Operation, in_flight, thread_frames
+from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, RUN, WAITS, Operation, in_flight, main_thread_frame
 from hpcdl.diagnostics.server import Answer
 
 MOST_ASKED = 8
@@ -74,7 +73,7 @@ def _blocking_call(channel: ChannelCounts) -> tuple[int, int] | None:
 
 def _is_main_thread_in_a_call() -> bool:
     """Return whether it is inside a collective. If another thread waits in one, this rank can still go on."""
-    innermost = thread_frames().get(threading.main_thread().ident or 0)
+    innermost = main_thread_frame()
     if innermost is None:
         return False
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(innermost)]

@@ -11,11 +11,11 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from hpcdl.diagnostics.listeners import bind_all, listen, port_of
 
-Answer: TypeAlias = dict[str, Any]
+type Answer = dict[str, Any]
 
 READ_S = 2.0
 """A connection that is silent for this long is closed."""

@@ -11,14 +11,13 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby
-from typing import TypeAlias
 
 from hpcdl.diagnostics import client as asking
 from hpcdl.diagnostics.client import GONE, NOT_ASKED, SILENT, Client, host_of
 from hpcdl.diagnostics.counts import ChannelCounts, name_of
 from hpcdl.diagnostics.server import Answer
 
-Identity: TypeAlias = tuple[str, int, int]
+type Identity = tuple[str, int, int]
 """An operation: its communicator's key, its number, and the run of the plan."""
 
 RANK, HOST, JOB = range(3)

@@ -228,7 +228,7 @@ def forms(start: Callable[..., Started], *, grouped: bool = False) -> list[Calla
             return results if grouped else results[0] if len(results) == 1 else tuple(results)
 
         if waits:
-            return finish(handle() if in_place else _DifferentiableWait.apply((handle, back), *sent))  # type: ignore[no-untyped-call]
+            return finish(handle() if in_place else _DifferentiableWait.apply((handle, back), *sent))
         previous_then = handle.then
         handle.then = lambda results: finish(previous_then(results))
         return handle

@@ -24,7 +24,7 @@ class Requeuer:
         self._file = job.submit_folder() / f".hpcdl-{job.job_id()}.unconfirmed"
         try:
             self._earlier_stops = int(self._file.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._earlier_stops = 0
         remove(self._file)
 

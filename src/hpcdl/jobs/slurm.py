@@ -112,5 +112,5 @@ def _run(*command: str, variables: Mapping[str, str] | None = None) -> subproces
         return subprocess.run(
             command, env=variables, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=30
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None

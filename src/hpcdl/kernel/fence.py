@@ -16,7 +16,7 @@ def find(machine: str) -> Callable[[], object] | None:
         return tuple  # it keeps stores in order, and loads: the cheapest call will do
     try:
         return partial(ctypes.PyDLL("libatomic.so.1").atomic_thread_fence, SEQUENTIALLY_CONSISTENT)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
 
 

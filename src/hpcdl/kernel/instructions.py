@@ -9,9 +9,9 @@ Two ranks also trade their slots at every second barrier: writing to lines that 
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
-Operand: TypeAlias = tuple[int, int, bool]
+type Operand = tuple[int, int, bool]
 """A buffer, an offset in bytes, and whether it holds float32 in a routine of 16-bit floats.
 
 Buffers from 0 up are the caller's, and the offset advances with each chunk. Buffer `~rank` is that rank's slot, which
@@ -46,7 +46,7 @@ class Barrier(NamedTuple):
     chunk: int = -1
 
 
-Instruction: TypeAlias = Move | Barrier
+type Instruction = Move | Barrier
 BARRIER = Barrier()
 
 PENDING, DONE, DIFFERENT = range(3)
@@ -63,7 +63,7 @@ POST_BYTES = 32
 """An announcement: the run's number, and the lowest and the highest code that its rank knows of."""
 
 WAIT, SEND, RECEIVE, MOVE, NODE, JOIN, ENTER, LEAVE, STAMP, MERGE, VERDICT, WATCH, CALL = range(13)
-EncodedLine: TypeAlias = tuple[Any, ...]
+type EncodedLine = tuple[Any, ...]
 """A line as the kernel reads it: one of these kinds, and four or five values. lines.py encodes and explains them."""
 
 INWARD, OUTWARD = range(2)

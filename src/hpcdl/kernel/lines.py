@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple, TypeAlias
+from typing import Any, ClassVar, NamedTuple
 
 from hpcdl.kernel import Program, Routine
 from hpcdl.kernel import instructions as kinds
@@ -139,7 +139,7 @@ class Callback:
     scratch_bytes: int = 0
 
 
-Line: TypeAlias = Post | Wait | Move | InNode | Join | Enter | Leave | Stamp | Merge | Verdict | Watch | Callback
+type Line = Post | Wait | Move | InNode | Join | Enter | Leave | Stamp | Merge | Verdict | Watch | Callback
 
 
 class Listing(NamedTuple):

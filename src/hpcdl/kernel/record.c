@@ -10,11 +10,7 @@ static int next;
 
 void locate(Entry *entry, PyFrameObject *frame) {
     entry->code = (PyObject *)PyFrame_GetCode(frame);
-#if PY_VERSION_HEX >= 0x030b0000
     entry->instruction = PyFrame_GetLasti(frame);
-#else
-    entry->instruction = 2 * frame->f_lasti;
-#endif
     entry->thread = PyThread_get_thread_ident();
 }
 

@@ -55,8 +55,6 @@ def run(options: Options) -> None:
             return
     main = ModuleType("__main__")
     vars(main).update(__builtins__=builtins, __loader__=BuiltinImporter)
-    if sys.version_info < (3, 14):
-        main.__annotations__ = {}
     _replaced_main.append(sys.modules["__main__"])
     sys.modules["__main__"] = sys.modules["__mp_main__"] = main  # multiprocessing has made the alias for the old one
     flag = {"module": "-m", "code": "-c"}.get(kind)

@@ -44,7 +44,7 @@ def _create_store(original: Any, arguments: dict[str, Any]) -> Any:
         return original(**arguments)
     try:
         descriptor, port = listening_descriptor(_addresses[host], arguments["port"])
-    except (OSError, OverflowError):  # torch reuses this process's server on the port, or reports the error
+    except OSError, OverflowError:  # torch reuses this process's server on the port, or reports the error
         return original(**arguments)
     return rendezvous.TCPStore(
         host,

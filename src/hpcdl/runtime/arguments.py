@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from math import prod
 from operator import index
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from mpi4py import MPI
@@ -32,7 +32,7 @@ from hpcdl.runtime.device.nccl_setup import Connection
 from hpcdl.runtime.device.turn import Turn
 from hpcdl.runtime.native import op_name
 
-Bound: TypeAlias = "tuple[Compiled, tuple[Any, ...], int, Any, Arrays | None]"
+type Bound = tuple[Compiled, tuple[Any, ...], int, Any, Arrays | None]
 """A call bound to its arrays: (plan, host buffers of x and out, code of their kind of memory, result, `Arrays`). The
 last wraps non-contiguous and GPU arrays, and then provides the result. A named tuple would be too slow to make."""
 
@@ -86,7 +86,7 @@ def bind(
             op = op_name(op)
         signature = collective, dtype, source.shape, out_shape, op, algorithm, root, counts, "private"
         compiled = channel.cache.get(signature)
-    except (KeyError, TypeError, ValueError):  # another kind of array, or an argument that bind_any will refuse
+    except KeyError, TypeError, ValueError:  # another kind of array, or an argument that bind_any will refuse
         signature = None
     if signature is None:
         return bind_any(channel, collective, x, op, algorithm, out, root, counts)
@@ -123,7 +123,7 @@ def _tensor_buffer(x: Array) -> tuple[str, Any]:
     try:
         if type(x) in PLAIN_TENSORS and x.is_cpu and x.is_contiguous() and not x.is_neg():
             return TORCH_NAMES[x.dtype], _buffer_at(x.data_ptr(), x.nbytes)
-    except (KeyError, RuntimeError):  # an unusual type or layout
+    except KeyError, RuntimeError:  # an unusual type or layout
         pass
     raise TypeError
 

@@ -58,7 +58,7 @@ class Reduction:
     def __init__(self, channel: Channel, host: Any, vector: Vector | None, n: int, dtype: str, op: str) -> None:
         """Prepare to reduce n elements of the device's `vector`, or of the buffer `host` if there is no vector."""
         self._channel, self._wire, self._vector, self._is_mean = channel, channel.wire, vector, op == "mean"
-        self._memory = vector.device.bytes(0, vector.nbytes) if vector and vector.device else host
+        self._memory: Any = vector.device.bytes(0, vector.nbytes) if vector and vector.device else host
         element = np.dtype(dtype)
         datatype, self._op, itemsize = MPI.Datatype.fromcode(element.char), _mpi_op(op, dtype), element.itemsize
         self._buffer_specs: list[Any] = [[self._memory, n, datatype]]

@@ -110,7 +110,7 @@ def _layer(place: str, row: Any) -> Layer:
         )
     try:
         operations = float(work)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         operations = -1
     if not 0 <= operations <= MAX_COUNT:
         raise ValueError(f"{place}: work must be a number from 0 to {MAX_COUNT:g} without separators, got {work!r}")

@@ -10,13 +10,13 @@ import signal
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-When: TypeAlias = Literal["before", "after", "completion"]
-Kind: TypeAlias = Literal["kill", "stop", "delay"]
+When = Literal["before", "after", "completion"]
+Kind = Literal["kill", "stop", "delay"]
 
 
 @dataclass(frozen=True)

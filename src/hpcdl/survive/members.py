@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from mpi4py import MPI
@@ -42,8 +42,6 @@ EXEC_WITH_ALARM = "import os, signal, sys; signal.alarm(int(sys.argv[1])); os.ex
 
 MEMBERS_COMMITTED, QUORUM_POSSIBLE = 1, 2
 """The flags on which the members agree in `Members._agree_on_members`."""
-
-CommT = TypeVar("CommT", bound=MPI.Comm)
 
 
 class JoinInfo(NamedTuple):
@@ -405,7 +403,7 @@ def _share_join_info(merged: MPI.Intracomm, info: JoinInfo | None) -> tuple[MPI.
         return None
 
 
-def with_exceptions(comm: CommT) -> CommT:
+def with_exceptions[CommT: MPI.Comm](comm: CommT) -> CommT:
     """Make MPI errors on `comm` raise MPI.Exception instead of aborting the job, and return `comm`."""
     comm.Set_errhandler(MPI.ERRORS_RETURN)
     return comm

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 
 class _Members(NamedTuple):
@@ -102,8 +102,8 @@ class Committed(NamedTuple):
     log: tuple[Entry, ...]
 
 
-Message: TypeAlias = RequestVote | Vote | Append | Appended | Report | Committed
-Outgoing: TypeAlias = list[tuple[int, Message]]
+type Message = RequestVote | Vote | Append | Appended | Report | Committed
+type Outgoing = list[tuple[int, Message]]
 """The messages to send, as (destination rank, message) pairs."""
-Role: TypeAlias = Literal["follower", "candidate", "leader"]
-StandIns: TypeAlias = tuple[tuple[int, int | None], ...]
+type Role = Literal["follower", "candidate", "leader"]
+type StandIns = tuple[tuple[int, int | None], ...]

@@ -44,7 +44,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, NamedTuple, TypeAlias, get_args
+from typing import Any, Literal, NamedTuple, get_args
 from zlib import crc32
 
 import numpy as np
@@ -67,7 +67,7 @@ from hpcdl.survive.members import Members, format_ranks
 from hpcdl.survive.pulse import TRUE_VALUES, detection_time_s, setting
 from hpcdl.utils.logs import warn
 
-Policy: TypeAlias = Literal["exact", "survivors", "raise"]
+Policy = Literal["exact", "survivors", "raise"]
 
 MAX_CACHED_EXCHANGES = 16
 """How many of the most recently used exchanges are kept for reuse."""
@@ -264,7 +264,7 @@ class Survivors:
         try:
             with self._members.collective_call():
                 result = self._run(operation)
-        except (HpcdlError, ValueError):
+        except HpcdlError, ValueError:
             raise
         except BaseException:
             self._members.fatal_error = HpcdlError(

@@ -12,7 +12,7 @@ from functools import partial
 from inspect import signature
 from itertools import chain, groupby, islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -33,7 +33,6 @@ BATCH_SIZE = 8
 TEST_EVERY, MAX_TEST_SAMPLES = 20, 500
 TEXT_TOKENS, ANSWERED_TOKENS = 128, 1024
 """The default block size for texts, and for records with answers, which cannot be continued in another block."""
-Tokens = TypeVar("Tokens", Tensor, list[int])
 
 
 class _ByKind(int):
@@ -211,7 +210,7 @@ def _tokenize_lazily(texts: Iterable[str], model: str, at_once: int = 1000) -> I
             yield tokens if eos is None or tokens[-1:] == [eos] else [*tokens, eos]
 
 
-def blocks(tokens: Tokens, size: int) -> list[Tokens]:
+def blocks[Tokens: (Tensor, list[int])](tokens: Tokens, size: int) -> list[Tokens]:
     """Cut tokens into blocks that overlap by one, as a block's first is not predicted: each other is a target once."""
     return [tokens[start : start + size] for start in range(0, len(tokens) - 1, size - 1)]
 

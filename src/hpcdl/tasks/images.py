@@ -8,7 +8,7 @@ import struct
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -171,7 +171,7 @@ def _find_idx_file(folder: Path, name: str) -> Path:
     )
 
 
-def _check_labels(path: Path, labels: NDArray[np.generic]) -> None:
+def _check_labels(path: Path, labels: NDArray[Any]) -> None:
     lowest = labels.min()
     highest = labels.max()
     if lowest < 0 or highest >= CLASSES:

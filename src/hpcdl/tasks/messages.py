@@ -8,9 +8,9 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import product
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
-Message: TypeAlias = dict[str, Any]
+type Message = dict[str, Any]
 ROLES = {name: name for name in ("system", "developer", "user", "assistant", "tool")}
 ROLES |= {"human": "user", "gpt": "assistant", "model": "assistant", "bot": "assistant"}
 ROLES |= {"function_call": "assistant", "observation": "tool", "function": "tool", "ipython": "tool"}
@@ -67,7 +67,7 @@ def parse_cell(cell: Any, name: str) -> Any:
     except ValueError as error:
         try:
             return ast.literal_eval(_NO_COMMA.sub(lambda match: match[1] or ", ", cell.strip()))
-        except (ValueError, SyntaxError):
+        except ValueError, SyntaxError:
             raise ValueError(f"{name} are not valid JSON: {error}") from None
 
 

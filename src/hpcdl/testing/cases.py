@@ -106,7 +106,7 @@ def _parameters(item: pytest.Item) -> dict[str, Any]:
 def _label(value: object) -> Label:
     """A value that no set can hold gets an empty label."""
     with suppress(Exception):  # a mock or a proxy may raise anything
-        value_hash = 0 if value is None else hash(value)  # before Python 3.12, that of None is its address
+        value_hash = hash(value)
         return Label(_text(value), value_hash)
     return Label("", 0)
 

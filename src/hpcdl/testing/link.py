@@ -124,7 +124,7 @@ class Link:
                     rank, connection = self._peers[fd]
                     try:
                         kind, value = connection.recv()
-                    except (EOFError, OSError):
+                    except EOFError, OSError:
                         self.gone = self._peers.pop(fd)[0]
                         continue
                     self._deliver(rank, kind, value)

@@ -28,8 +28,8 @@ def pair(
         columns = [column for column in remote_cases[0].labels if _is_reordered(column, local_cases, remote_cases)]
         # One rank has the same cases in the job that has listed them and in one that runs them.
         if columns and local_cases[0].rank != remote_cases[0].rank:
-            columns = _of_sets(columns, find_sets())
-            columns = [each for each in columns if _hashes(local_cases, each) != _hashes(remote_cases, each)]
+            of_sets = _of_sets(columns, find_sets())
+            columns = [each for each in of_sets if _hashes(local_cases, each) != _hashes(remote_cases, each)]
         indices = _match(
             (_texts(case, columns) for case in local_cases), (_texts(case, columns) for case in remote_cases)
         )

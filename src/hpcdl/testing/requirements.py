@@ -26,7 +26,7 @@ def counts(config: pytest.Config, mark: pytest.Mark | None) -> tuple[int, ...]:
     )
     try:
         numbers = tuple(map(int, arguments))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         numbers = ()
     if not numbers or min(numbers) < 1:
         raise pytest.UsageError(f"ranks takes numbers of ranks, as in ranks(2, 3), got {arguments or 'nothing'}")

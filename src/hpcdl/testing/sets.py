@@ -38,7 +38,7 @@ def _in_source(module: ModuleType) -> list[tuple[str, str]]:
     """Return such parameters, each after the name of the test or class that it is limited to, or an empty one."""
     try:
         tree = ast.parse(inspect.getsource(module))
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return []
     definitions = dict(_definitions(tree))
     owners = {

@@ -86,7 +86,7 @@ def sizes_in_source(file: pytest.Module, items: Sequence[pytest.Item], fixtures:
     """
     try:
         tree = ast.parse(file.path.read_bytes())
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return set()
     if any(item.get_closest_marker("ranks") and not ranks_mark(item) for item in items):
         return set()  # the mark is another plugin's
@@ -131,7 +131,7 @@ def _variables(file: pytest.Module, tree: ast.Module) -> dict[str, Any]:
         if isinstance(node, ast.Assign):
             with suppress(ValueError, TypeError):
                 literals[ast.unparse(node.targets[0])] = ast.literal_eval(node.value)
-    return literals | vars(file.obj)
+    return {**literals, **vars(file.obj)}
 
 
 def _ranks_marks(nodes: Iterable[ast.AST], variables: dict[str, Any]) -> list[Sequence[object]]:

@@ -7,6 +7,7 @@ import faulthandler
 import math
 import os
 import signal
+import sys
 import threading
 import time
 import traceback
@@ -17,7 +18,6 @@ from types import FrameType
 
 import pytest
 
-from hpcdl.diagnostics.record import thread_frames
 from hpcdl.testing.link import Link
 from hpcdl.testing.probe import BusyProbe, is_communicating
 from hpcdl.testing.requirements import PYTESTS
@@ -106,7 +106,7 @@ class Watch:
             signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
             return ""
         text = f"Rank {self.link.rank} of {self.link.size} is still at {self.activity} after {self.seconds:g} s:\n"
-        for ident, frame in thread_frames().items():
+        for ident, frame in sys._current_frames().items():
             stack = [each for each in traceback.extract_stack(frame) if not any(p in each.filename for p in PYTESTS)]
             if ident != _thread.get_ident() and not all("/threading.py" in each.filename for each in stack):
                 text += "".join(traceback.format_list(stack)) + "\n"

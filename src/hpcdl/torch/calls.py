@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from dataclasses import dataclass
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor
 
@@ -22,7 +22,6 @@ from hpcdl.utils.locks import TryLock
 if TYPE_CHECKING:
     from hpcdl.runtime.plan import Work
 
-T = TypeVar("T")
 
 LINGER_S = 1.0
 
@@ -41,7 +40,7 @@ class Call(NamedTuple):
         return getattr(hpcdl, form + self.collective)(*self.arguments, **self.options)
 
 
-Calls: TypeAlias = Generator[Call, None, T]
+type Calls[T] = Generator[Call, None, T]
 """It is resumed when the call that it has yielded is complete."""
 
 
@@ -50,7 +49,7 @@ def call(collective: str, *arguments: Any, is_last: bool = False, **options: Any
     return Call(collective, arguments, options, is_last)
 
 
-def run(calls: Calls[T], through: Callable[[Callable[[], object]], object] = lambda make: make()) -> T:
+def run[T](calls: Calls[T], through: Callable[[Callable[[], object]], object] = lambda make: make()) -> T:
     """Make the calls, blocking, and return what the generator does. `through` may time each."""
     while True:
         try:

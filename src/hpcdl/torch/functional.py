@@ -148,7 +148,7 @@ def _check(x: Tensor, comm: MPI.Comm | None, op: str = "sum") -> None:
 
 
 def _linear(x: Tensor, function: Callable[[Tensor], Tensor], adjoint: Callable[[Tensor], Tensor]) -> Tensor:
-    result: Tensor = _Linear.apply(x, function, adjoint)  # type: ignore[no-untyped-call]
+    result: Tensor = _Linear.apply(x, function, adjoint)
     return result
 
 

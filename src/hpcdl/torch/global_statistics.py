@@ -76,7 +76,7 @@ def global_batch_norm(
         return batch_norm(x, mean, variance, weight, bias, eps=eps)
     if not x.requires_grad:  # another rank waits for this one's backward pass
         x = x.detach().requires_grad_()
-    result: Tensor = _Normalise.apply(x, weight, bias, statistics, eps, participant)  # type: ignore[no-untyped-call]
+    result: Tensor = _Normalise.apply(x, weight, bias, statistics, eps, participant)
     return result
 
 

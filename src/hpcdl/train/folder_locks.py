@@ -72,7 +72,7 @@ def _locked(folder: Path) -> Iterator[None]:
         with open(path, "a+b", buffering=0) as file:
             try:
                 _lock(file)
-            except (BlockingIOError, PermissionError):
+            except BlockingIOError, PermissionError:
                 _require_earlier_attempt(_read_owner(file), folder, path)
                 path.unlink()
                 continue

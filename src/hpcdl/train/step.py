@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from time import perf_counter
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from hpcdl.train.layouts.base import Layout
 from hpcdl.train.progress import StepResult
 from hpcdl.train.sums.base import Batch, Sums
-
-B = TypeVar("B", bound=Batch)
 
 
 class Update(Protocol):
@@ -25,7 +23,7 @@ class Update(Protocol):
         """Unscale, clip and step. Return False if loss scaling has skipped the step."""
 
 
-def step(layout: Layout, sums: Sums[B], update: Update, batch: B) -> StepResult:
+def step[B: Batch](layout: Layout, sums: Sums[B], update: Update, batch: B) -> StepResult:
     """Compute the gradient of a batch's mean loss, and update the parameters by it."""
     start_time = perf_counter()
     waited_s = layout.waited_s + sums.waited_s

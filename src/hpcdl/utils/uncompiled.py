@@ -8,15 +8,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable
 from types import CodeType, FunctionType
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _pending: list[CodeType] = []
 """The code of which torch has not been told, because it is not imported yet."""
 
 
-def never_compiled(target: T) -> T:
+def never_compiled[T](target: T) -> T:
     """Keep torch.compile out of a function or a class's methods, and out of all that they call.
 
     This suffices for what C++ calls in the midst of compiled code, such as a hook.
@@ -32,7 +29,7 @@ def never_compiled(target: T) -> T:
     return target
 
 
-def never_traced(target: T) -> T:
+def never_traced[T](target: T) -> T:
     """As `never_compiled`, for what compiled code calls, and would inline. A class's bases count too."""
     for base in target.__mro__[:-1] if isinstance(target, type) else [target]:
         for each in _members(never_compiled(base)):
@@ -45,7 +42,7 @@ def tell_torch() -> None:
     """Have torch skip the marked code, if torch is imported. Otherwise its import calls this, by our plugin."""
     try:
         skip = frame_skipper()
-    except (KeyError, AttributeError):  # the collectives also serve a torch that lacks this
+    except KeyError, AttributeError:  # the collectives also serve a torch that lacks this
         return
     while _pending:
         skip(_pending.pop())

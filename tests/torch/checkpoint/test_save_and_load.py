@@ -8,7 +8,6 @@ import resource
 import shutil
 import signal
 import stat
-import sys
 import time
 import warnings
 from argparse import Namespace
@@ -65,7 +64,7 @@ class Training:
         for stream in (torch.manual_seed, random.seed, np.random.seed):
             stream(seed + 10 * comm.rank)
 
-    def go(self, steps: int) -> "Training":
+    def go(self, steps: int) -> Training:
         model, optimizer, scheduler, scaler = self.parts.values()
         for _ in range(steps):
             optimizer.zero_grad()
@@ -467,7 +466,6 @@ class Crash(BaseException):
     """The end of the process, as far as a test can have it."""
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="its pathlib keeps the functions of os that it found first")
 @pytest.mark.ranks(2)
 @pytest.mark.thorough
 def test_a_crash_at_any_point_leaves_the_one_before_or_the_new_one(comm: MPI.Intracomm, tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from functools import partial
 from statistics import median
 from time import perf_counter, thread_time
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -22,7 +22,7 @@ from hpcdl.cli.bench.peer import Peer
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-Row: TypeAlias = dict[str, Any]
+type Row = dict[str, Any]
 """The result for one algorithm, kind of buffer and size, by column name."""
 
 

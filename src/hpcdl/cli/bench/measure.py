@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import cache, lru_cache, reduce
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -17,8 +17,7 @@ from hpcdl.comm.waits import waiting, watched
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-NumPyArray: TypeAlias = npt.NDArray[Any]
-Key = TypeVar("Key", bound=Hashable)
+type NumPyArray = npt.NDArray[Any]
 
 UFUNCS = {"sum": np.add, "prod": np.multiply, "min": np.minimum, "max": np.maximum}
 
@@ -58,7 +57,7 @@ class Timed(NamedTuple):
     """The number of wrong elements, summed over the ranks, in the worst round."""
 
 
-def timed(
+def timed[Key: Hashable](
     comm: MPI.Intracomm,
     competitors: Mapping[Key, Competitor],
     seconds: float,
@@ -91,7 +90,7 @@ def timed(
     }
 
 
-def measure(
+def measure[Key: Hashable](
     comm: MPI.Intracomm,
     competitors: Mapping[Key, Competitor],
     rounds: int,

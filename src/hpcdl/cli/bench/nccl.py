@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from hpcdl.arrays.host import Array
 from hpcdl.arrays.nccl import how_to_install
@@ -18,7 +18,6 @@ from hpcdl.comm.waits import watched
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-Result = TypeVar("Result")
 
 TYPES = ("int8", "uint8", "int32", "uint32", "int64", "uint64", "float16", "bfloat16", "float32", "float64")
 
@@ -55,7 +54,7 @@ def nccl(comm: MPI.Intracomm, gpu: Gpu, op: str, dtype: str, in_place: bool) -> 
         yield communicator
 
 
-def _run_or_refuse(comm: MPI.Intracomm, step: Callable[[], Result]) -> Result:
+def _run_or_refuse[Result](comm: MPI.Intracomm, step: Callable[[], Result]) -> Result:
     """Call `step` and return its result. Raise Refused on all ranks if it raises on any (a collective call)."""
     result, problem = None, None
     try:

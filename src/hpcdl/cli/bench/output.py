@@ -6,7 +6,7 @@ import json
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import TextIO, TypeAlias
+from typing import TextIO
 
 from hpcdl.cli.bench.host_cases import Row
 from hpcdl.cli.bench.report import csv_lines, table_lines
@@ -14,8 +14,8 @@ from hpcdl.cli.bench.report import csv_lines, table_lines
 TIMES = "of a call on the slowest rank, the mean of a block: median, 10th and 90th percentile of the rounds"
 JSON_END = " ]}\n"
 
-Write: TypeAlias = Callable[[Sequence[Row]], None]
-Lines: TypeAlias = Callable[[Sequence[Row], bool], Iterable[str]]
+type Write = Callable[[Sequence[Row]], None]
+type Lines = Callable[[Sequence[Row], bool], Iterable[str]]
 """Formats rows, after the titles of their columns if the second argument is true."""
 
 

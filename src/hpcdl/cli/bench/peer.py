@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from hpcdl.arrays.host import Array
 from hpcdl.cli.bench.measure import MOST_ROUNDING_RANKS
@@ -16,7 +16,7 @@ from hpcdl.comm.waits import watched
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-Peer: TypeAlias = Callable[[Array], Callable[[], object]]
+type Peer = Callable[[Array], Callable[[], object]]
 """Takes an array, and returns a function that all-reduces it in place."""
 
 TORCH_OPS = {"sum": "SUM", "prod": "PRODUCT", "min": "MIN", "max": "MAX"}

@@ -85,7 +85,7 @@ def watched(start_s: float = START_S, phase_s: float = PHASE_S) -> Child | End:
             if STARTED in all_facts:
                 limit = time.monotonic() + phase_s + facts.get(EXTRA_S, 0)
         os.kill(pid, signal.SIGKILL)
-    except (EOFError, OSError):  # the child has exited, perhaps in the middle of a message
+    except EOFError, OSError:  # the child has exited, perhaps in the middle of a message
         stuck = False
     status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     return End(None if stuck else status, phase, all_facts)

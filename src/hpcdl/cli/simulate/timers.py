@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeAlias
 
 from hpcdl.cli.arguments import load_algorithm
 from hpcdl.collectives import CALM, Trouble, clock, find, predicted, radix_schedule, schedule
@@ -15,7 +14,7 @@ from hpcdl.collectives.timing.topology import SWITCH
 from hpcdl.simulate import simgrid
 from hpcdl.tuning.model import Links, Shape, candidates, intra_node_link, predict
 
-Timer: TypeAlias = Callable[[str], Callable[[int], float]]
+type Timer = Callable[[str], Callable[[int], float]]
 """timer(algorithm)(nbytes) returns the predicted seconds of an all-reduce."""
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+import tomllib
 from typing import Any
 
 from hpcdl.train.config.fields import ConfigError
@@ -19,10 +19,6 @@ def read_config(file: str) -> dict[str, Any]:
     Keys of the table [task] get the prefix "task.". Raise ConfigError if the file cannot be read, is not TOML, or sets
     an option twice.
     """
-    if sys.version_info >= (3, 11):
-        import tomllib
-    else:
-        import tomli as tomllib  # type: ignore[import-not-found, unused-ignore]
     try:
         document = tomllib.loads(read_text(file, MOST_BYTES))
     except OSError as error:

@@ -10,9 +10,9 @@ import json
 import secrets
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
-Message: TypeAlias = dict[str, Any]
+type Message = dict[str, Any]
 
 PREFIX = "hpcdl-start"
 MIN_SLEEP_S, MAX_SLEEP_S, POLLS_PER_S = 5e-4, 0.05, 10_000

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from hpcdl.arrays.vector import widens
 from hpcdl.collectives import Algorithm, Nodes, Reduce, Send, Span, overlap
@@ -43,7 +43,7 @@ class ScheduledSend(NamedTuple):
     terms: tuple[ScheduledSend, ...]
 
 
-Opening: TypeAlias = Mapping[tuple[int, int], Sequence[ScheduledSend]]
+type Opening = Mapping[tuple[int, int], Sequence[ScheduledSend]]
 """By the first ranks of the sending and the receiving node: the messages that travel as one, in this order."""
 
 

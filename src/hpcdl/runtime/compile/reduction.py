@@ -10,16 +10,15 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from itertools import groupby
-from typing import Generic, NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 from hpcdl.arrays.vector import segments, widens
 from hpcdl.collectives import Round, Span, Step, overlap
 from hpcdl.kernel.instructions import Operand
 from hpcdl.runtime.compile.script import Region, Script
 
-Storage = TypeVar("Storage")
 """How a subclass names what holds a value: the input, partial sums or the result."""
-CutRound: TypeAlias = Sequence[tuple[Step, list[Span]]]
+type CutRound = Sequence[tuple[Step, list[Span]]]
 """The steps of a round, each with the pieces in which it travels."""
 
 
@@ -41,7 +40,7 @@ class Stripe(NamedTuple):
         return [piece for lo in starts for piece in segments(overlap(span, Span(lo, lo + self.block)), self.longest)]
 
 
-class ReductionWriter(ABC, Generic[Storage]):
+class ReductionWriter[Storage](ABC):
     """Appends a rank's reducing rounds to a script. Its terms are at `source`, and its finished sums go to `final`."""
 
     def __init__(self, script: Script, source: Storage, final: Region, rank: int, divisor: int) -> None:

@@ -54,7 +54,7 @@ def speeds_if_slower(
     try:
         with device.using_stream(stream):
             routes = _exchanges(channel, tag, device, communicator, peers)
-    except (MemoryError, RuntimeError):  # CuPy's and torch's lack of memory
+    except MemoryError, RuntimeError:  # CuPy's and torch's lack of memory
         pass
     if (yield from max_over_ranks(channel, tag, [routes is None]))[0] or routes is None:
         return None

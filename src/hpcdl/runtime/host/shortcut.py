@@ -22,7 +22,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -34,7 +34,7 @@ from hpcdl.diagnostics import record
 from hpcdl.runtime.native import MPI_OPS
 
 COMPLETED = True
-PendingCall: TypeAlias = tuple[Any, ...]
+type PendingCall = tuple[Any, ...]
 """A call that a shortcut has started: its plan, its buffers, its entry in the flight recorder, and the port's call."""
 
 

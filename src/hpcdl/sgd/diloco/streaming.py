@@ -317,7 +317,7 @@ class DiLoCo(Averaging):
         self.wait()
         self._drop_replaced()
         outer = self._outer
-        state = super().state_dict() | {"every": self.every, "fragments": self.fragments}
+        state: dict[str, Any] = super().state_dict() | {"every": self.every, "fragments": self.fragments}
         state |= {"numbers": dict(self._fragments.numbers), "velocities": _copies(outer.velocities)}
         state["outer"] = _copies(dict(sorted(outer.values.items())))
         state["parameters"] = [name for name in state["outer"] if self._fingerprints[name][0] is not None]

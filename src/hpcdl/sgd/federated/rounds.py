@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -33,7 +33,7 @@ from hpcdl.torch.versions import VERSION, version_of
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-Train: TypeAlias = Callable[[int, list[Numbers]], tuple[float, ...]]
+type Train = Callable[[int, list[Numbers]], tuple[float, ...]]
 
 
 class Round(NamedTuple):

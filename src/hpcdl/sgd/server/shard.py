@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -16,7 +16,7 @@ from hpcdl.sgd.server.flat import Flat
 from hpcdl.sgd.server.serving import Serving
 from hpcdl.torch.learner import Learner
 
-States: TypeAlias = dict[int, dict[str, Any]]
+type States = dict[int, dict[str, Any]]
 """An optimiser's state of each parameter, by its position among the trainable ones."""
 
 

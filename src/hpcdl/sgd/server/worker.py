@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import count
 from time import perf_counter, process_time
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -16,7 +16,7 @@ from hpcdl.sgd.server.messages import STATE_TAG, Header, Kind, Link, server_lost
 from hpcdl.sgd.server.pushes import Pushes
 from hpcdl.sgd.server.serving import Report, Serving
 
-Loss: TypeAlias = Callable[[int], tuple[Tensor, int] | None]
+type Loss = Callable[[int], tuple[Tensor, int] | None]
 """Given the number of a step, it returns the mean loss of some samples and their number, or None to end."""
 
 
@@ -30,7 +30,7 @@ class Computed(NamedTuple):
     skipped: int = 0  # 1 if the gradient overflowed under loss scaling: then there is none, and the weight is 0
 
 
-Compute: TypeAlias = Callable[[int], Computed | None]
+type Compute = Callable[[int], Computed | None]
 """Given the number of a step, it leaves the gradient of a mean loss in the model, or returns None to end."""
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import Tensor
 
-TensorList: TypeAlias = Sequence[Tensor]
-Tensors: TypeAlias = Tensor | Sequence[Tensor]
-Lists: TypeAlias = Sequence[Tensor] | Sequence[Sequence[Tensor]]
+type TensorList = Sequence[Tensor]
+type Tensors = Tensor | Sequence[Tensor]
+type Lists = Sequence[Tensor] | Sequence[Sequence[Tensor]]
 
 
 def options_of(kind: type[Any], argument: Any, timeout: Any = None, **field: Any) -> Any:

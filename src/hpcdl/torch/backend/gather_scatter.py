@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,7 +21,7 @@ from hpcdl.torch.backend import dispatch
 from hpcdl.torch.backend.flat import Flat, adjoining, put
 from hpcdl.torch.backend.group_base import GroupBase
 
-ByRank: TypeAlias = dict[int, Tensor]
+type ByRank = dict[int, Tensor]
 
 
 def exchange(group: GroupBase, operation: Operation, call: str, sends: ByRank, receives: ByRank) -> Steps:

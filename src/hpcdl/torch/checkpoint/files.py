@@ -131,7 +131,7 @@ def read_manifest(path: Path) -> dict[str, Any]:
             return manifest  # to be refused by its version: its checksum may be of another kind
         del manifest["sha256"]
         is_intact = _manifest_text(manifest) == text
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         is_intact = False
     if not is_intact:
         raise CheckpointError(f"{path} is corrupt: it is not the text that was written")

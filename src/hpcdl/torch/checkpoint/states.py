@@ -56,7 +56,7 @@ def plain(value: Any, name: str, stand_in: Callable[[str, Tensor], Any] | None =
     if isinstance(value, np.ndarray):
         try:
             return torch.tensor(value, device=HOST.name)
-        except (TypeError, ValueError):  # an array of strings, say
+        except TypeError, ValueError:  # an array of strings, say
             value = value.tolist()
     if isinstance(value, Namespace) or (dataclasses.is_dataclass(value) and not isinstance(value, type)):
         value = vars(value)

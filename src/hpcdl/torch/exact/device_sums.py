@@ -80,7 +80,7 @@ class DeviceSums(FixedPointSums):
             self._device.protect(values, self._stream)
             self._add_fixed(index, values)
         self._deferred = []
-        for high, low, count in zip(self._high, self._low, self._counts, strict=False):
+        for high, low, count in zip(self._high, self._low, self._counts.tolist(), strict=False):
             if not count and len(high):
                 high.zero_()
                 low.zero_()

@@ -27,7 +27,7 @@ State = dict[str, Tensor]
 
 def buffer_of(module: nn.Module, name: str) -> Tensor | None:
     """Return a module's buffer, or None if forward has removed it."""
-    return module._buffers[name] if name in module._buffers else None  # noqa: SIM401  a ScriptModule's have no get
+    return module._buffers[name] if name in module._buffers else None
 
 
 class _InitialBuffer(NamedTuple):

@@ -261,7 +261,7 @@ class HostSums(FixedPointSums):
         values = host_floats(tensor)
         if self._is_deferred[index]:
             self._deferred.append((index, values))
-            largest = np.abs(values).max(initial=0.0)
+            largest = float(np.abs(values).max(initial=0.0))
         else:
             largest = self._add_fixed(index, values)
         self._record_magnitude(index, float(largest))

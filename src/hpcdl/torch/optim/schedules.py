@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -13,7 +13,7 @@ from torch.optim.optimizer import Optimizer
 
 from hpcdl.torch.versions import VERSION, version_of
 
-Rate: TypeAlias = float | Tensor  # what torch lets a group have
+type Rate = float | Tensor  # what torch lets a group have
 
 
 def linear_scaled_lr(base: float, batch: int, base_batch: int = 256) -> float:

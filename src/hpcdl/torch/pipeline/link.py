@@ -134,7 +134,7 @@ class Link:
 
     def _usable(self, arrived: Tensor, strides: tuple[int, ...]) -> Tensor:
         if self.keeps_strides and strides != arrived.stride():
-            return _Restrided.apply(arrived, strides)  # type: ignore[no-untyped-call, no-any-return]
+            return _Restrided.apply(arrived, strides)  # type: ignore[no-any-return]
         # A layer may work in place, which autograd does not allow on a leaf.
         return arrived.clone() if arrived.requires_grad else arrived
 

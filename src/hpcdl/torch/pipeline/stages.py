@@ -372,7 +372,7 @@ class Pipeline:
 
         def backward(sending: Packed | None) -> Packed | None:
             number, got, gave = pending.popleft()
-            came = (
+            came: Any = (
                 ([*map(torch.ones_like, gave)], {}) if self.last else self.link.receive(stage_index + 1, sending).value
             )
             gradients, note = came

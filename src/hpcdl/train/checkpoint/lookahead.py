@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -18,17 +18,15 @@ if TYPE_CHECKING:
 
     from hpcdl.train.config import TrainConfig
 
-T = TypeVar("T")
 
-
-def query_resumed_state(config: TrainConfig, comm: MPI.Intracomm, query: Callable[[dict[str, Any]], T]) -> T | None:
+def query_resumed_state[T](config: TrainConfig, comm: MPI.Intracomm, query: Callable[[dict[str, Any]], T]) -> T | None:
     """Return `query(state)` for the trainer's state that is to be resumed; None without one (a collective call)."""
     if not config.resume or config.checkpoint is None:
         return None
     return query_state(Path(config.checkpoint), comm, query)
 
 
-def query_state(folder: Path, comm: MPI.Intracomm, query: Callable[[dict[str, Any]], T]) -> T | None:
+def query_state[T](folder: Path, comm: MPI.Intracomm, query: Callable[[dict[str, Any]], T]) -> T | None:
     """Return `query(state)` for a folder's newest checkpoint, or the one that is named; else None (collective)."""
     saved = newest_state(folder) if comm.rank == 0 else None
     answer: T | None = watched(comm).bcast(query(saved) if isinstance(saved, dict) else None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sized
 from contextlib import ExitStack, contextmanager
 from itertools import islice
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -16,7 +16,7 @@ from hpcdl.torch.sampler import ExactSampler
 from hpcdl.train.data.randomness import find_generators, get_state, preserving_generators, reseed, seed_of, set_state
 from hpcdl.train.data.sampler_copy import SamplerCopy
 
-Indices: TypeAlias = NDArray[np.int64]
+type Indices = NDArray[np.int64]
 
 MAX_REPEATS = 100
 """A sampler without a length is taken to be endless once it has yielded this many times the dataset's length."""
@@ -187,7 +187,7 @@ class SamplerOrder:
             items = [index for batch in items for index in batch]
         try:
             indices = np.fromiter(map(int, items), np.int64, len(items))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise TypeError(f"the sampler {self.name} must yield integer indices, got {items[0]!r}") from None
         if not len(indices):
             raise ValueError(f"the sampler {self.name} yields no sample in epoch {epoch + 1}")

@@ -173,7 +173,7 @@ class UnusedGenerators:
 
 def _twister_words() -> bytes | None:
     """Return the 624 words and the position of NumPy's global generator; None if it is no Mersenne Twister."""
-    generator = np.random.get_bit_generator()  # type: ignore[attr-defined]
+    generator = np.random.get_bit_generator()
     return ctypes.string_at(generator.ctypes.state_address, 625 * 4) if type(generator) is np.random.MT19937 else None
 
 

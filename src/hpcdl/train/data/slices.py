@@ -30,7 +30,7 @@ def is_random(probe: Probe) -> bool:
     """Return whether the parts hold other values than their samples have in the batch, apart from padding."""
     try:
         return any(map(_differs, _probe_fields(probe)))
-    except (AttributeError, LookupError, TypeError, ValueError):  # even the structure differs
+    except AttributeError, LookupError, TypeError, ValueError:  # even the structure differs
         return True
     except RuntimeError:  # sparse and nested tensors cannot be sliced
         return False

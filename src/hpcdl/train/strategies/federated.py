@@ -12,7 +12,7 @@ from copy import deepcopy
 from functools import partial
 from itertools import accumulate as partial_sums
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -62,7 +62,7 @@ COUNTED_ROUNDS, SAMPLED_ROUNDS = 100_000, 1000
 SCALE_GROWTH_STEPS = 2000
 """After this many steps without an overflow the scale doubles, as torch's does."""
 
-Schedule: TypeAlias = list[list[dict[str, Any]]]
+type Schedule = list[list[dict[str, Any]]]
 """The hyperparameters of each parameter group at each step of a round."""
 
 
@@ -442,7 +442,7 @@ def labels_for_skew(samples: Samples, skew: str) -> Numbers:
     try:
         batches = (samples(indices[start : start + LABELS_AT_ONCE]) for start in range(0, len(indices), LABELS_AT_ONCE))
         labels = torch.cat([batch["labels"] if isinstance(batch, Mapping) else batch[1] for batch in batches]).cpu()
-    except (LookupError, TypeError, RuntimeError):
+    except LookupError, TypeError, RuntimeError:
         labels = torch.empty(0)
     if labels.shape != indices.shape:
         raise ConfigError(

@@ -53,6 +53,10 @@ def make_survivors(config: TrainConfig, comm: MPI.Intracomm) -> Survivors:
         raise ValueError(f"--algorithm {algorithm}: {error}") from error
 
 
+type Report[R] = tuple[R | None, tuple[type[Exception], str] | None] | None
+"""The result of an action and its failure, or None from a rank that did not run it."""
+
+
 class AmongSurvivors(Strategy):
     """One rank's part in a fault-tolerant run. Its `comm` is COMM_SELF, as no communicator outlives a failure.
 
@@ -249,14 +253,15 @@ class AmongSurvivors(Strategy):
         """Run the action on the lowest member, and on the next if that one fails. Its error is raised on all."""
         while True:
             result: T | None = None
-            report: tuple[T | None, tuple[type[Exception], str] | None] | None = None
+            report: Report[T] = None
             if self._group.rank == 0:
                 try:
                     result = action(MPI.COMM_SELF)
                     report = (result, None)
                 except (CheckpointError, OutputError) as error:
                     report = (None, (type(error), str(error)))
-            report = self._group.gather(report)[0]
+            reports: list[Report[T]] = self._group.gather(report)
+            report = reports[0]
             self._notify_changes(what)
             if report is not None:
                 result, failure = report

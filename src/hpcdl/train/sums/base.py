@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from time import perf_counter
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import nn
@@ -25,9 +25,6 @@ class Batch(Protocol):
         """Whether it is the last of an epoch."""
 
 
-B_contra = TypeVar("B_contra", bound=Batch, contravariant=True)
-
-
 class Totals(NamedTuple):
     """The result of a step's passes. Over the ranks, `loss`, `targets` and `samples` add up to the batch's."""
 
@@ -40,7 +37,7 @@ class Totals(NamedTuple):
     samples: int
 
 
-class Sums(Generic[B_contra]):
+class Sums[B_contra: Batch]:
     """Decides which micro-batches this rank computes, and sums their gradients over the replicas.
 
     A constructor may set the strategy's `recipe`, `micro_batch` and `needs_same_ranks`.

@@ -64,7 +64,7 @@ def is_helper(name: str, functions: Mapping[str, Callable[..., Any]]) -> bool:
         return True
     try:
         parameters = [*signature(functions[name]).parameters.values()]
-    except (TypeError, ValueError):  # a built-in without a signature
+    except TypeError, ValueError:  # a built-in without a signature
         return True
     positional = [parameter for parameter in parameters if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]
     required = [parameter.name for parameter in positional if parameter.default is Parameter.empty]

@@ -112,7 +112,7 @@ def _definition_line(path: Path, name: str | None) -> list[int]:
     """Return the last line at which a file defines or assigns a name, if it does."""
     try:
         statements = ast.parse(path.read_bytes()).body
-    except (OSError, SyntaxError):  # it has changed since it was run
+    except OSError, SyntaxError:  # it has changed since it was run
         return []
     targets = [(node, target) for node in statements for target in getattr(node, "targets", [node])]
     return [node.lineno for node, target in targets if name in (getattr(target, "name", 0), getattr(target, "id", 0))][

@@ -121,7 +121,7 @@ def parameters_of(role: str, function: Callable[..., Any]) -> dict[str, Paramete
     """Return the arguments of a task's function that are options. `role` is its name in the task file."""
     try:
         parameters = [*signature(function).parameters.values()]
-    except (TypeError, ValueError):  # a function of C
+    except TypeError, ValueError:  # a function of C
         return {}
     if isinstance(function, type):
         for base in function.__mro__[1:-1]:  # a class may pass **options on

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import nn
@@ -14,7 +14,6 @@ from hpcdl.torch.pipeline.stages import Pipeline
 from hpcdl.train.data.fingerprint import fingerprint
 from hpcdl.train.progress import Interrupted
 
-T = TypeVar("T")
 ONE_CALL = "in a pipeline, loss() must call the model exactly once, with one positional argument"
 
 
@@ -82,7 +81,7 @@ def check_repeatable(first: Any, second: Any) -> None:
         )
 
 
-def broadcast_in_stage(value: T, pipeline: Pipeline) -> T:
+def broadcast_in_stage[T](value: T, pipeline: Pipeline) -> T:
     """Broadcast a value from the first of the ranks that split this stage's layers (a collective call of those)."""
     mesh = pipeline.mesh
     link = Link(mesh.mesh.get_group("part"), pipeline.link.device)
@@ -121,7 +120,7 @@ class RemoteModel(nn.Module):
 
 
 @torch.no_grad()
-def on_last_stage(
+def on_last_stage[T](
     function: Callable[[RemoteModel], T],
     pipeline: Pipeline,
     model: nn.Module,

@@ -61,7 +61,7 @@ class WritableInputs:
             for known, alias, _ in self._aliases:
                 if known is original:
                     return alias
-            alias = _Alias.apply(value)  # type: ignore[no-untyped-call]
+            alias = _Alias.apply(value)
             self._aliases.append((original, alias, alias.grad_fn))
             return alias
 

@@ -87,7 +87,8 @@ class ShardedModelLayout(ShardedLayout):
         start_process_group(self.comm, None, "--shard model")
         algorithm: Any = self.mode.algorithm
         # A group of its own, whose algorithm a checkpoint may change.
-        self._group: Any = dist.new_group(backend="hpcdl", pg_options=backend.options(algorithm=algorithm))
+        group: Any = dist.new_group(backend="hpcdl", pg_options=backend.options(algorithm=algorithm))
+        self._group = group
         return_freed_memory()
         self.model = self.strategy.model = build_outside_memory(lambda: make_model(place=False), self.comm)
         self.sharded = ShardedModel(self.model, group_mesh(self._group, device.type), device, self.comm)

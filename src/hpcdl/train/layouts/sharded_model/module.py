@@ -190,7 +190,8 @@ class ShardedModel:
                 result: T = self._root(lambda: [function()]).pop()
                 return result
         finally:
-            for module in (*self.blocks.values(), self._root):
+            modules: list[Any] = [*self.blocks.values(), self._root]
+            for module in modules:
                 module.reshard()
 
     def finish_gradients(self) -> None:
