@@ -338,7 +338,7 @@ def test_records_must_agree_in_their_layout_and_hold_no_objects(comm):
     ):
         with pytest.raises(hpcdl.UnsupportedArrayError, match="references to objects"):
             getattr(hpcdl, name)(np.zeros(2, dtype), comm)
-    dates = hpcdl.allgatherv(np.datetime64("2020-01-01") + comm.rank, comm)
+    dates = hpcdl.allgatherv(np.datetime64("2020-01-01") + np.timedelta64(comm.rank, "D"), comm)
     assert same(dates, np.arange("2020-01-01", "2020-01-04", dtype="M8[D]"))
 
 

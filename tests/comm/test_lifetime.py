@@ -143,6 +143,7 @@ def test_plans_made_thousands_of_operations_apart_are_kept_apart(comm: MPI.Intra
 
 
 @pytest.mark.filterwarnings("ignore:Setting the strides:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:Setting the (shape|dtype) on a NumPy array:DeprecationWarning")
 def test_a_kept_plan_notices_that_its_array_has_changed(comm: MPI.Intracomm) -> None:
     torch = pytest.importorskip("torch", reason="torch is not installed")
     x = np.ones(4)

@@ -25,6 +25,10 @@ class FreezeDuringImports:
 
 sys.meta_path.insert(0, FreezeDuringImports)
 
+# Triton, which torch's compiler imports, reports its frozen objects as leaks at exit. Only a real GPU needs it.
+if not any(map(os.path.exists, ("/dev/nvidiactl", "/dev/kfd"))):
+    sys.modules.setdefault("triton", None)
+
 if __name__ == "sitecustomize" and "TEST_FORK_SERVER" in os.environ:
     import fork_server
 

@@ -12,7 +12,7 @@ from testing.projects import run, run_here, write
 from hpcdl_plugins import pytest_private as private
 
 HOME = ROOT / "src/hpcdl_plugins/pytest_private.py"
-PYTHONS = {"_replace", "_exit", "_thread"}
+PYTHONS = {"_replace", "_exit", "_thread", "_current_frames"}
 
 
 def private_names(text):

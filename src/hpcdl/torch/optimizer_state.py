@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
+import torch
 from torch import Tensor
 
 KERNEL_OPTIONS = ("foreach", "fused", "capturable")
@@ -26,7 +28,9 @@ def load_state(part: Any, saved: dict[str, Any], *, own_kernels: bool = True) ->
     parameters = parameters_of(part)
     if own_kernels and parameters and len(saved.get("param_groups", ())) == len(part.param_groups):
         saved = {**saved, "param_groups": [*map(_for_this_device, saved["param_groups"], part.param_groups)]}
-    part.load_state_dict(saved)
+    # From torch 2.16 on, a cast that was not asked for is warned of.
+    with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)(False):
+        part.load_state_dict(saved)
     parameters = parameters_of(part)
     if not (
         parameters and isinstance(getattr(part, "state", None), dict) and {"state", "param_groups"} <= saved.keys()
