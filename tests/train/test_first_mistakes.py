@@ -27,7 +27,7 @@ MISTAKES = [
     ("def optimizer(model): return torch.optim.SGD(model.parameters())", "", "task.py:5: AttributeError", OPTIMIZER),
     ("def optimizer(): pass", "", "task.py:5: TypeError in optimizer()", OPTIMIZER),
     ("def scheduler(optimizer): return optimizer.lr", "", "task.py:5: AttributeError", "calls scheduler(optimizer)"),
-    ("def model(): return torch.nn.Linear(7, 3)", "", "task.py:5: RuntimeError in the model: mat1", "model() must"),
+    ("def model(): return torch.nn.Linear(7, 3)", "", "task.py:5: RuntimeError in the model: addmm", "model() must"),
     (NARROW, "--tested", "the model fails on the first test samples", "layer 2, Linear(in_features=7, "),
     (NARROW, "", "task.py:5: RuntimeError in the model", "bias=True) got ["),
     (
