@@ -3,9 +3,7 @@
 // Work on a stream is written down and done as late as the rules of CUDA allow, so that whoever reads a result without
 // waiting for it reads old numbers. Device memory is closed to the host while no kernel runs.
 #include <dlfcn.h>
-#include <elf.h>
 #include <fcntl.h>
-#include <link.h>
 #include <signal.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
@@ -504,66 +502,4 @@ API void *fakecuda_launch(void *handle, int device, int (*attempt)(void *), void
 API void fakecuda_advance(Task *launched) {
     LOCKED;
     advance(*launched, 1 << 30);
-}
-
-// ---------------------------------------------------------------------------- the runtime inside of CuPy's own modules
-
-namespace {
-
-int unknown(const char *name) {
-    fprintf(stderr, "fakecuda: %s is not there\n", name);
-    return fail(not_supported);
-}
-
-void jump(unsigned char *at, const void *argument, const void *target) {
-    if (argument) {
-        *at++ = 0x48, *at++ = 0xbf;  // movabs $argument, %rdi
-        memcpy(at, &argument, 8), at += 8;
-    }
-    *at++ = 0x49, *at++ = 0xbb;  // movabs $target, %r11
-    memcpy(at, &target, 8), at += 8;
-    *at++ = 0x41, *at++ = 0xff, *at++ = 0xe3;  // jmp *%r11
-}
-
-}  // namespace
-
-// CuPy's wheels have the CUDA runtime linked into their extension modules. Have its public functions, which the symbol
-// table names, jump to ours. The module must be loaded, and none of them be running.
-API int fakecuda_adopt(const char *path) {
-    void *loaded = dlopen(path, RTLD_LAZY | RTLD_NOLOAD), *self = dlopen("libcuda.so.1", RTLD_LAZY);
-    struct link_map *map = nullptr;
-    struct stat status;
-    int file = open(path, O_RDONLY);
-    if (!loaded || dlinfo(loaded, RTLD_DI_LINKMAP, &map) || file < 0 || fstat(file, &status)) return -1;
-    char *data = static_cast<char *>(mmap(nullptr, size_t(status.st_size), PROT_READ, MAP_PRIVATE, file, 0));
-    close(file);
-    auto *header = reinterpret_cast<Elf64_Ehdr *>(data);
-    auto *sections = reinterpret_cast<Elf64_Shdr *>(data + header->e_shoff);
-    unsigned char *thunks = nullptr;  // of 32 bytes, one for each function that is not there
-    for (auto *section = sections; section < sections + header->e_shnum; section++) {
-        if (section->sh_type != SHT_SYMTAB) continue;
-        auto *symbols = reinterpret_cast<Elf64_Sym *>(data + section->sh_offset);
-        const char *names = data + sections[section->sh_link].sh_offset;
-        for (auto *symbol = symbols; symbol < symbols + section->sh_size / sizeof *symbol; symbol++) {
-            const char *name = names + symbol->st_name;
-            if (ELF64_ST_TYPE(symbol->st_info) != STT_FUNC || !symbol->st_value || strncmp(name, "cuda", 4) ||
-                !isupper(name[4]))
-                continue;
-            void *target = dlsym(self, name);
-            if (!target) {
-                if (!thunks)
-                    thunks = static_cast<unsigned char *>(mmap(nullptr, 1 << 16, PROT_READ | PROT_WRITE | PROT_EXEC,
-                                                               MAP_PRIVATE | MAP_ANONYMOUS, -1, 0));
-                jump(thunks, strdup(name), reinterpret_cast<void *>(&unknown));
-                target = thunks;
-                thunks += 32;
-            }
-            auto *code = reinterpret_cast<unsigned char *>(map->l_addr + symbol->st_value);
-            void *page = reinterpret_cast<void *>(reinterpret_cast<size_t>(code) & ~size_t(4095));
-            mprotect(page, 8192, PROT_READ | PROT_WRITE | PROT_EXEC);
-            jump(code, nullptr, target);
-            mprotect(page, 8192, PROT_READ | PROT_EXEC);
-        }
-    }
-    return munmap(data, size_t(status.st_size));
 }

@@ -7,7 +7,6 @@ import sys
 from contextlib import contextmanager, suppress
 from functools import cache
 from importlib.abc import MetaPathFinder
-from importlib.machinery import ExtensionFileLoader, PathFinder
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,6 +16,7 @@ DEVICES = 4
 COUNTS = ("waits", "kernels", "downloads", "uploads", "bytes_down", "bytes_up", "pinned_bytes", "calls")
 LIBRARIES = {"cudart": "libcuda.so.1", "nvrtc": "libcuda.so.1", "nccl": "libfakenccl.so"}
 HERE = Path(__file__).parent
+NOT_SUPPORTED = 801  # CUDA's error
 
 
 @cache
@@ -97,23 +97,41 @@ def redirect_pathfinder():
     pathfinder.find_nvidia_header_directory = lambda name: str(HERE / "include")
 
 
-class Adopting(MetaPathFinder):
-    """Finds what Python would find, and loads CuPy's libraries a moment earlier to redirect the runtime in them."""
+@cache
+def missing_function(name):
+    """Return a C function that says that the emulator lacks `name`, and fails."""
+
+    def fail():
+        os.write(2, f"fakecuda: {name} is not there\n".encode())
+        return NOT_SUPPORTED
+
+    return ctypes.CFUNCTYPE(ctypes.c_int)(fail)
+
+
+def redirect_bindings():
+    """Put the emulator's functions into the tables of cuda-bindings, from which CuPy takes them when it is imported.
+
+    NVIDIA's runtime is linked into cuda-bindings, so no library can replace it.
+    """
+    from cuda.bindings import cydriver, cyruntime
+
+    for module in (cydriver, cyruntime):
+        for name, capsule in module.__pyx_capi__.items():
+            function = getattr(library(), name, None) or missing_function(name)
+            ctypes.pythonapi.PyCapsule_SetPointer(ctypes.py_object(capsule), function)
+
+
+class Redirecting(MetaPathFinder):
+    """Finds nothing, but puts the emulators in place just before CuPy, nccl4py or torch is imported."""
 
     def find_spec(self, name, path=None, target=None):
         if name in ("cupy", "nccl"):
             redirect_pathfinder()
+        if name == "cupy":
+            redirect_bindings()
         if name == "torch":  # nccl4py takes the first NCCL that was loaded, and a CUDA build of torch loads NVIDIA's
             with suppress(OSError):
                 ctypes.CDLL(LIBRARIES["nccl"], ctypes.RTLD_GLOBAL)
-        if not name.startswith(("cupy.", "cupy_backends.")):
-            return None
-        spec = PathFinder.find_spec(name, path, target)
-        if spec is not None and isinstance(spec.loader, ExtensionFileLoader):
-            with suppress(OSError):  # it wants a library that is not there: Python will say so
-                ctypes.CDLL(spec.origin)
-                library().fakecuda_adopt(spec.origin.encode())
-        return spec
 
 
 def refuse_real_gpus():
@@ -131,4 +149,4 @@ def refuse_real_gpus():
 
 def install():
     refuse_real_gpus()
-    sys.meta_path.insert(0, Adopting())
+    sys.meta_path.insert(0, Redirecting())

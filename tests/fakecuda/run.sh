@@ -3,19 +3,20 @@
 set -e
 here=$(cd "$(dirname "$0")" && pwd -P)
 built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/fakecuda  # git ignores it, and `make clean` removes it
-libraries=$built/$( (echo "$here" "$built"; cat "$here"/*.cpp "$here"/*.h) | cksum | cut -d' ' -f1)
+libraries=$built/$( (echo "$here" "$built"; cat "$here"/run.sh "$here"/*.cpp "$here"/*.h) | cksum | cut -d' ' -f1)
 mkdir -p "$built"
 (
   flock 9
-  if [ ! -e "$built/python/ml_dtypes" ]; then  # not in the user's environment, where CuPy would wait for a real GPU
+  # Not in the user's environment, where CuPy would wait for a real GPU, and torch wants the bindings of CUDA 13.
+  if [ ! -e "$built/python/cuda/bindings" ]; then
     "${PYTHON:-python3}" -m pip install --quiet --constraint "$here/../../constraints.txt" --no-deps --upgrade \
-      --target "$built/python.new" cupy-cuda12x cuda-pathfinder ml-dtypes
+      --target "$built/python.new" cupy-cuda12x cuda-bindings==12.9.11 cuda-pathfinder ml-dtypes
     rm -rf "$built/python"
     mv "$built/python.new" "$built/python"
   fi
   if [ ! -e "$libraries" ]; then
     mkdir -p "$libraries.new"
-    "${CXX:-g++}" -std=c++17 -O2 -Wall -Wextra -Werror -fPIC -shared -fvisibility=hidden \
+    "${CXX:-g++}" -std=c++17 -O2 -Wall -Wextra -Werror -fPIC -shared -fvisibility=hidden -Wl,-Bsymbolic \
       -DINCLUDE="\"$here/include\"" -DBUILT="\"$built\"" -o "$libraries.new/libfakecuda.so" "$here"/*.cpp -ldl -pthread
     for name in libcuda.so.1 libcudart.so.12 libnvrtc.so.12; do ln -sf libfakecuda.so "$libraries.new/$name"; done
     mv "$libraries.new" "$libraries"
