@@ -1,6 +1,5 @@
 """Fail unless every library that the GPU tests need can be used: without one, its tests would only skip."""
 
-import os
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,8 +16,7 @@ def problems():
         yield cupy
     elif not is_rocm() and (problem := why_no_nccl()):
         yield f"{problem}: pip install '.[nccl]', and {nccl.how_to_install()}"
-    # Only the CPU build of torch can be emulated, and the emulator has said so if this is another.
-    if "FAKECUDA_BUILT" not in os.environ and isinstance(torch := with_torch(), str):
+    if isinstance(torch := with_torch(), str):
         yield f"{torch}: install a build for this GPU and driver, as https://pytorch.org/get-started says"
     yield from (f"{name} is not installed" for name in ("ml_dtypes", "safetensors") if not find_spec(name))
 

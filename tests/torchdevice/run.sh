@@ -1,10 +1,10 @@
 #!/bin/sh
-# Run a command in which the CPU build of torch has four emulated CUDA devices; see README.md.
+# Run a command in which torch has four emulated CUDA devices; see README.md.
 set -e
 here=$(cd "$(dirname "$0")" && pwd -P)
 torch=$("${PYTHON:-python3}" -c 'from importlib.util import find_spec as f; print(*f("torch").submodule_search_locations if f("torch") else "")')
-if [ -z "$torch" ] || [ -e "$torch/lib/libtorch_cuda.so" ]; then
-  echo "torch's devices are not emulated: that needs the CPU build of torch" >&2
+if [ -z "$torch" ]; then
+  echo "torch's devices are not emulated: torch is not installed" >&2
   exec "$@"
 fi
 
@@ -20,6 +20,12 @@ mkdir -p "$folder"
     -isystem "$torch/include" -o "$library.new" "$here/device.cpp" -L"$torch/lib" -lc10 -ltorch_cpu
   mv "$library.new" "$library"
 ) 9>"$built/lock"
+
+if [ -e "$torch/lib/libtorch_cuda.so" ]; then
+  stubs=$built/stubs-$(cat "$here/stubs.sh" "$here/stubs.h" "$torch/version.py" | cksum | cut -d' ' -f1)
+  [ -e "$stubs" ] || flock "$built/lock" "$here/stubs.sh" "$torch" "$stubs"
+  folder=$folder:$stubs
+fi
 
 export TORCHDEVICE_LIBRARY="$library" PYTHONPATH="$here${PYTHONPATH:+:$PYTHONPATH}:$here/../fakecuda"  # for fault_switch.py
 export LD_LIBRARY_PATH="$folder${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"

@@ -7,7 +7,12 @@ from pathlib import Path
 
 from fault_switch import Faults
 
-ctypes.CDLL(str(Path(PathFinder.find_spec("torch").origin).parent / "lib/libtorch_cpu.so"))
+TORCH_LIBRARIES = Path(PathFinder.find_spec("torch").origin).parent / "lib"
+ctypes.CDLL(str(TORCH_LIBRARIES / "libtorch_cpu.so"))
+if (TORCH_LIBRARIES / "libtorch_cuda.so").exists():
+    # The loader takes one library of each name, so these stubs keep torch from loading its own.
+    ctypes.CDLL("libtorch_cuda.so")
+    ctypes.CDLL("libc10_cuda.so")
 library = ctypes.CDLL("libtorchdevice.so")
 library.torchdevice_count.restype = library.torchdevice_of_stream.restype = ctypes.c_int64
 

@@ -1,4 +1,4 @@
-"""The parts of torch.cuda that the CPU build leaves out, over the emulated devices."""
+"""The bindings of torch.cuda, over the emulated devices."""
 
 import atexit
 import ctypes
@@ -64,8 +64,9 @@ def _resize_storage(self, nbytes):
     return self
 
 
-# What the CPU build leaves out of torch._C. The Python of torch.cuda above it is torch's own.
+# A CUDA build has these only as stubs, and the CPU build not at all. The Python above them is torch's own.
 vars(torch._C).update(
+    _has_cudnn=False,
     _cuda_init=_init,
     _cuda_getDeviceCount=lambda: DEVICES,
     _cuda_getDevice=lambda: library.torchdevice_get(),  # torch._dynamo hashes it
@@ -91,6 +92,7 @@ vars(torch.cuda).update(
     _get_device_properties=lambda index: SimpleNamespace(name=NAME, uuid=index, major=8, minor=0, total_memory=MEMORY),
     mem_get_info=lambda device=None: (MEMORY, MEMORY),
 )
+torch.distributed.distributed_c10d._NCCL_AVAILABLE = False
 torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: bool(captured) and torch.cuda.current_stream() in captured
 torch.UntypedStorage.__new__, torch.UntypedStorage.resize_ = _new_storage, _resize_storage
 
