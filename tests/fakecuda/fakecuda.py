@@ -108,6 +108,7 @@ def missing_function(name):
     return ctypes.CFUNCTYPE(ctypes.c_int)(fail)
 
 
+@cache
 def redirect_bindings():
     """Put the emulator's functions into the tables of cuda-bindings, from which CuPy takes them when it is imported.
 
@@ -127,8 +128,10 @@ class Redirecting(MetaPathFinder):
     def find_spec(self, name, path=None, target=None):
         if name in ("cupy", "nccl"):
             redirect_pathfinder()
-        if name == "cupy":
+        if name in ("cupy", "cuda.bindings.runtime"):  # torch imports the second
             redirect_bindings()
+        if name == "cupy_backends.cuda.libs.nccl":  # it would mix the stand-in with the library that torch has loaded
+            raise ImportError("the emulated CuPy has no NCCL of its own")
         if name == "torch":  # nccl4py takes the first NCCL that was loaded, and a CUDA build of torch loads NVIDIA's
             with suppress(OSError):
                 ctypes.CDLL(LIBRARIES["nccl"], ctypes.RTLD_GLOBAL)

@@ -11,7 +11,7 @@ const size_t page = 4096;
 struct Handle {
     int process, file;
     size_t size;
-    char unused[48];
+    unsigned char unused[48] = {0xff};  // a real handle may hold any byte
 };
 
 // FAKECUDA_IPC, or fakecuda_break_ipc: "export", "open" or "event" fails there; "wrong" opens memory with other data.
@@ -121,7 +121,7 @@ API int cudaIpcGetMemHandle(Handle *handle, void *pointer) {
         map_over(pointer, size, file);
         exports[pointer] = {file, map_page<std::atomic<long>>(file, size)};
     }
-    return *handle = {getpid(), exports[pointer].file, size, {}}, ok;
+    return *handle = {getpid(), exports[pointer].file, size}, ok;
 }
 
 API int cudaIpcOpenMemHandle(void **result, Handle handle, unsigned flags) {
@@ -172,7 +172,7 @@ API int cudaIpcGetEventHandle(Handle *handle, Event *event) {
             }
         }).detach();
     });
-    return *handle = {getpid(), event->file, page, {}}, ok;
+    return *handle = {getpid(), event->file, page}, ok;
 }
 
 API int cudaIpcOpenEventHandle(Event **result, Handle handle) {

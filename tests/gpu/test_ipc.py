@@ -12,6 +12,7 @@ import hpcdl
 from hpcdl import collectives, settings
 from hpcdl.arrays.device import device_of
 from hpcdl.arrays.handoff import stream_ordered
+from hpcdl.arrays.ipc import open_memory
 from hpcdl.comm.channel import channel
 from hpcdl.comm.cuda import mpi_reads_devices
 from hpcdl.runtime.device import ipc
@@ -152,12 +153,12 @@ def test_the_emulator_has_cudas_restrictions(comm, cupy, fakecuda):
     handle = api.ipcGetMemHandle(address)
     for wrong in (
         lambda: api.ipcGetMemHandle(address + 512),
-        lambda: api.ipcOpenMemHandle(handle),
+        lambda: open_memory(handle),
         lambda: api.ipcGetEventHandle(api.eventCreateWithFlags(api.eventDisableTiming)),
         lambda: api.ipcCloseMemHandle(address),
     ):
         with pytest.raises(api.CUDARuntimeError):
             wrong()
-    api.ipcCloseMemHandle(api.ipcOpenMemHandle(comm.allgather(handle)[comm.rank - 1]))
+    api.ipcCloseMemHandle(open_memory(comm.allgather(handle)[comm.rank - 1]))
     comm.Barrier()  # else the next line would abort
     api.free(address)

@@ -7,7 +7,9 @@ All of this is called with the device as the current one.
 
 from __future__ import annotations
 
+import ctypes
 import threading
+from importlib import import_module
 from typing import Any
 
 from hpcdl.arrays.device import Stream
@@ -28,6 +30,29 @@ def copy(target: int, source: int, nbytes: int, stream: Stream) -> None:
     """Launch a copy between two addresses."""
     api = runtime()
     api.memcpyAsync(target, source, nbytes, api.memcpyDefault, stream.ptr)
+
+
+def open_memory(handle: bytes) -> int:
+    """Map another process's allocation, which also enables peer access, and return its address."""
+    return _open("Mem", handle, runtime().cudaIpcMemLazyEnablePeerAccess)
+
+
+def open_event(handle: bytes) -> int:
+    """Open another process's event and return it."""
+    return _open("Event", handle)
+
+
+def _open(kind: str, handle: bytes, *flags: int) -> int:
+    api = runtime()
+    try:
+        return int(getattr(api, f"ipcOpen{kind}Handle")(handle, *flags))
+    except OverflowError:  # CuPy 14.3 refuses a handle with a byte above 127, before it calls CUDA
+        bindings = import_module("cuda.bindings.runtime")  # on which that version is built
+    struct = getattr(bindings, f"cudaIpc{kind}Handle_t")()
+    ctypes.memmove(struct.getPtr(), handle, HANDLE_BYTES)
+    status, opened = getattr(bindings, f"cudaIpcOpen{kind}Handle")(struct, *flags)
+    api.check_status(status)
+    return int(opened)
 
 
 class Outbox:
@@ -71,13 +96,12 @@ class Inbox:
     """A peer's outbox, opened here."""
 
     def __init__(self, handles: bytes) -> None:
-        api = runtime()
         memory, *events = (handles[lo : lo + HANDLE_BYTES] for lo in range(0, HANDLES_BYTES, HANDLE_BYTES))
-        self.address: int = api.ipcOpenMemHandle(memory)  # which also enables peer access
+        self.address = open_memory(memory)
         self._events: list[int] = []
         try:
             for event in events:
-                self._events.append(api.ipcOpenEventHandle(event))
+                self._events.append(open_event(event))
         except BaseException:
             self.close()
             raise
