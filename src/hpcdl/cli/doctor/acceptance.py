@@ -18,6 +18,7 @@ from hpcdl.cli.collective_errors import rest
 from hpcdl.cli.doctor.ddp_step import by_hpcdl, by_torch
 from hpcdl.cli.doctor.gpu_checks import (
     FELL_BACK,
+    INCORRECT,
     IPC,
     LEFT_OUT,
     NCCL,
@@ -156,6 +157,10 @@ class Acceptance:
             self._progress.begin(name, "NCCL_DEBUG=INFO shows what NCCL does", PHASE_S + _setup_s())
             results.steps[name] = step(Case(comm, gpu, "the default route", 0, not results.is_emulated))
             self._progress.end(results.steps[name])
+            if step is by_hpcdl and backend == "hpcdl" and results.steps[name].outcome == INCORRECT:
+                # torch's wrapper would take the same route, and raise an error of its own that ends the run.
+                results.note(LEFT_OUT, "torch's DDP over the backend hpcdl", "the step of hpcdl's DDP was wrong")
+                return
 
 
 def _run_on(run: Callable[[Case], Result], case: Case, group: MPI.Intracomm) -> Result:

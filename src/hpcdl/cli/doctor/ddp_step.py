@@ -11,6 +11,7 @@ from hpcdl.cli.bench.measure import Competitor, NumPyArray
 from hpcdl.cli.bench.peer import process_group
 from hpcdl.cli.doctor.gpu_checks import CORRECT, INCORRECT, Case, Result, check_and_time
 from hpcdl.comm.waits import waiting
+from hpcdl.errors import MismatchError
 
 if TYPE_CHECKING:
     from torch import nn
@@ -27,7 +28,10 @@ def by_hpcdl(case: Case) -> Result:
     from hpcdl.torch import DistributedDataParallel, check_consistent
 
     model = _network(case)
-    result = _check_step(case, model, lambda: DistributedDataParallel(model, case.comm))
+    try:
+        result = _check_step(case, model, lambda: DistributedDataParallel(model, case.comm))
+    except MismatchError as error:  # on all ranks: a route that delivers wrong data lets their parameters differ
+        return Result(INCORRECT, str(error).partition(", so ")[0])
     if result.outcome == CORRECT and (difference := check_consistent(model, case.comm)):
         return Result(INCORRECT, difference)
     return result
