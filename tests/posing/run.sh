@@ -8,7 +8,7 @@ if [ -z "$POSING_GPUS" ]; then  # build and set up the emulators, and come back
   PYTHON=${PYTHON:-$here/../../.venv/bin/python} \
     exec "$here/../fakecuda/run.sh" "$here/../torchdevice/run.sh" "$here/../fakenccl/run.sh" "$0" "$@"
 fi
-[ "$TORCHDEVICE_LIBRARY" ] || { echo "Posing as GPUs needs the CPU build of torch, from https://pytorch.org/get-started" >&2; exit 1; }
+[ "$TORCHDEVICE_LIBRARY" ] || { echo "Posing as GPUs needs torch" >&2; exit 1; }
 shift
 export PYTHONPATH="$here:$FAKECUDA_BUILT/python:$FAKENCCL_BUILT/python${POSING_PATH:+:$POSING_PATH}" PATH="$here:$PATH"
 unset FAKECUDA_BUILT FAKECUDA_ORDER FAKENCCL_BUILT TORCHDEVICE_LIBRARY POSING_PATH PYTHON

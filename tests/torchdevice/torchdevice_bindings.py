@@ -92,6 +92,7 @@ vars(torch.cuda).update(
     _get_device_properties=lambda index: SimpleNamespace(name=NAME, uuid=index, major=8, minor=0, total_memory=MEMORY),
     mem_get_info=lambda device=None: (MEMORY, MEMORY),
 )
+torch._C._distributed_c10d._release_nvshmem_team_pool = lambda group_name: None
 torch.distributed.distributed_c10d._NCCL_AVAILABLE = False
 torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: bool(captured) and torch.cuda.current_stream() in captured
 torch.UntypedStorage.__new__, torch.UntypedStorage.resize_ = _new_storage, _resize_storage
