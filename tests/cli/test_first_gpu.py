@@ -81,6 +81,17 @@ def test_an_environment_for_cuda_12_that_has_only_cupy_gets_a_torch(tmp_path):
     assert done.returncode == 0 and done.stderr.endswith(f" {OLDER_TORCH}\n"), done.stderr
 
 
+def test_python_3_15_gets_no_nccl_and_is_told_the_remedy(tmp_path):
+    newer = f'#!/bin/sh\nexec "{sys.executable}" -c "import sys; sys.version_info = 3, 15; $2"\n'
+    write(tmp_path, {"nvidia-smi": SMI, "bin/python": newer})
+    python = str(tmp_path / "bin/python")
+    on_gpus = started(tmp_path, ["tests/gpu/install.sh"], PYTHON=python)
+    emulated = started(tmp_path, ["tests/fakenccl/run.sh", "sh", "-c", "echo nccl:$FAKENCCL_BUILT"], PYTHON=python)
+    assert (on_gpus.stdout, on_gpus.returncode) == ("", 1)
+    assert (emulated.stdout, emulated.returncode) == ("nccl:\n", 0)
+    assert "python3.14 -m venv" in on_gpus.stderr and "python3.14 -m venv" in emulated.stderr
+
+
 AMD_SMI = '#!/bin/sh\nfor n in 0 1 2; do echo "GPU[$n] : Device Name: MI250X"; echo "GPU[$n] : Device ID: 1"; done\n'
 
 
@@ -146,7 +157,7 @@ def test_the_ranks_learn_which_host_chose_the_emulators_unless_the_user_did(tmp_
 
 def test_the_emulators_do_not_pose_as_gpus_without_torchs(tmp_path):
     done = started(tmp_path, ["tests/posing/run.sh", "2", "echo", "ran"], POSING_GPUS="2")
-    assert (done.stdout, done.returncode) == ("", 1) and "CPU build" in done.stderr
+    assert (done.stdout, done.returncode) == ("", 1) and "needs torch" in done.stderr
 
 
 @pytest.mark.skipif(shutil.which("nvidia-smi") is not None, reason="this machine has nvidia-smi")
@@ -169,6 +180,15 @@ def test_the_gpu_tests_fail_without_their_libraries(tmp_path):
     write(tmp_path, {"nvidia-smi": SMI, "cupy.py": "raise ImportError", "torch.py": "raise ImportError"})
     done = started(tmp_path, ["make", "test-gpu", f"PYTHON={sys.executable}"], PYTHONPATH=str(tmp_path))
     assert done.returncode and "CuPy cannot be imported" in done.stderr and "torch is not installed" in done.stderr
+
+
+@pytest.mark.thorough
+def test_the_gpu_tests_fail_on_the_emulators_too_if_torch_has_no_device(tmp_path):
+    without_device = "__version__ = '2.16'\nclass cuda:\n    is_available = lambda: False"
+    write(tmp_path, {"cupy.py": "raise ImportError", "torch.py": without_device})
+    path = os.pathsep.join([str(tmp_path), str(ROOT / "src")])
+    done = started(tmp_path, [sys.executable, "tests/gpu/require.py"], PYTHONPATH=path, FAKECUDA_BUILT="build")
+    assert done.returncode and "torch 2.16 finds no CUDA device" in done.stderr
 
 
 @pytest.mark.thorough

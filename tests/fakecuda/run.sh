@@ -8,7 +8,8 @@ mkdir -p "$built"
 (
   flock 9
   # Not in the user's environment, where CuPy would wait for a real GPU, and torch wants the bindings of CUDA 13.
-  if [ ! -e "$built/python/cuda/bindings" ]; then
+  suffix=$("${PYTHON:-python3}" -c 'import sysconfig; print(sysconfig.get_config_var("EXT_SUFFIX"))')
+  if [ ! -e "$built/python/cuda/bindings/runtime$suffix" ]; then  # also if another version of Python was here
     "${PYTHON:-python3}" -m pip install --quiet --constraint "$here/../../constraints.txt" --no-deps --upgrade \
       --target "$built/python.new" cupy-cuda12x cuda-bindings==12.9.11 cuda-pathfinder ml-dtypes
     rm -rf "$built/python"

@@ -2,6 +2,10 @@
 # Run a command in which the real nccl4py finds a stand-in for NCCL; see README.md. It needs the emulators around it.
 set -e
 here=$(cd "$(dirname "$0")" && pwd -P)
+if "${PYTHON:-python3}" -c 'import sys; sys.exit(sys.version_info < (3, 15))'; then
+  echo "Without NCCL: nccl4py needs Python 3.14. For it, run python3.14 -m venv --clear .venv, and make again" >&2
+  exec "$@"
+fi
 built=${EMULATORS_BUILT:-$(cd "$here/../.." && pwd)/build}/fakenccl
 libraries=$built/$(cat "$here/run.sh" "$here/nccl.cpp" "$here/../fakecuda/fault_switch.h" | cksum | cut -d' ' -f1)
 mkdir -p "$built"

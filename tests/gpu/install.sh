@@ -13,6 +13,10 @@ if [ "$("$(dirname "$0")/vendor.sh")" = amd ]; then
     "launcher: make ... PYTHON=python3 MPIEXEC=srun (docs/how-to/gpu.md). FAKECUDA_ORDER=late takes the emulators instead"
   exit 1
 fi
+if "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 15))'; then
+  echo "The extras for GPUs need Python 3.14, as nccl4py does. Run python3.14 -m venv --clear $venv, and make again"
+  exit 1
+fi
 
 driver=$(nvidia-smi | sed -n 's/.*CUDA[A-Z ]* Version: *\([0-9][0-9]*\).*/\1/p' | head -n 1)
 capability=$(nvidia-smi --query-gpu=compute_cap --format=csv,noheader 2>/dev/null | grep -E '^[0-9]+\.[0-9]$' | sort -n | head -n 1)

@@ -15,7 +15,7 @@ def problems():
     if isinstance(cupy := with_cupy(), str):
         yield cupy
     elif not is_rocm() and (problem := why_no_nccl()):
-        yield f"{problem}: pip install '.[nccl]', and {nccl.how_to_install()}"
+        yield f"{problem}: with Python 3.14, pip install '.[nccl]', and {nccl.how_to_install()}"
     if isinstance(torch := with_torch(), str):
         yield f"{torch}: install a build for this GPU and driver, as https://pytorch.org/get-started says"
     yield from (f"{name} is not installed" for name in ("ml_dtypes", "safetensors") if not find_spec(name))
