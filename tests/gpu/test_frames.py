@@ -34,7 +34,7 @@ def test_the_page_lists_the_frames_from_allreduce_to_the_first_message(comm, cup
 )
 def test_the_page_lists_the_frames_that_branch_off(comm, cupy, title, fork, length):
     trunk, branch = frames.listed("from allreduce to Isend"), frames.listed(title)
-    end = trunk.index(frames.named(*fork.split(":"))) + 1
+    end = trunk.index(tuple(fork.split(":"))) + 1
     x, fresh = cupy.ones(length), comm.Dup()  # which has no cached plan
     hpcdl.barrier(fresh)
     try:

@@ -138,7 +138,7 @@ def test_a_training_resumes_on_any_device(comm, folder, gpu, way):
         assert_same(result(loaded), result(saved), way, tolerance(way) * (first != then))
 
 
-def test_fit_leaves_the_gpu_a_new_random_state_that_follows_from_the_scripts(comm, gpu):
+def test_fit_leaves_the_gpu_the_random_state_of_the_script(comm, gpu):
     states = []
     for seed in (0, 1):
         torch.manual_seed(7)
@@ -146,7 +146,7 @@ def test_fit_leaves_the_gpu_a_new_random_state_that_follows_from_the_scripts(com
         before = torch.cuda.get_rng_state(gpu)
         make_run(task(), comm, batch_size=16, recipe=Recipe(max_steps=1), device="cuda", seed=seed).fit()
         states += comm.allgather(torch.cuda.get_rng_state(gpu).tolist())
-    assert states == [states[0]] * len(states) and states[0] != before.tolist()
+    assert states == [before.tolist()] * len(states)
 
 
 @pytest.mark.parametrize(("precision", "dtype"), [("bf16", torch.bfloat16), ("fp16", torch.float16)])

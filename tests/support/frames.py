@@ -16,7 +16,7 @@ def listed(title):
     """Return (file, function) for each frame of the page's table whose first column has this title."""
     page = (ROOT / "docs" / "explanation" / "architecture.md").read_text()
     table = page.partition(f"\n| {title} |")[2].partition("\n\n")[0]
-    frames = [(file, name) for file, names in ROW.findall(table) for name in re.findall(r"`([\w.]+)`", names)]
+    frames = [(file, name) for file, names in ROW.findall(table) for name in re.findall(r"`([\w.<>]+)`", names)]
     assert frames, f"the page has no table {title!r}"
     return frames
 
