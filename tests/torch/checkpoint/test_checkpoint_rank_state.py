@@ -10,7 +10,7 @@ from mpi4py import MPI
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 from hpcdl.torch import CheckpointError, load_checkpoint, save_checkpoint  # noqa: E402
-from hpcdl.train import Callback, Recipe, Task, TrainConfig, fit  # noqa: E402
+from hpcdl.train import Callback, Recipe, Task, TrainConfig, TrainingError, fit  # noqa: E402
 from hpcdl.train.checkpoint import callback_states  # noqa: E402
 from hpcdl.train.config import SyncConfig  # noqa: E402
 from hpcdl.train.ranks.group import CommGroup  # noqa: E402
@@ -181,5 +181,5 @@ class Unsavable(Holder, Callback):
 
 
 def test_a_state_that_one_rank_cannot_save_fails_the_run_on_all(comm, folder):
-    with pytest.raises(AssertionError, match=r"the state of Unsavable 1\.state is a object"):
+    with pytest.raises(TrainingError, match=r"the state of Unsavable 1\.state is a object"):
         train(comm, folder, 1, Unsavable())
