@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch.utils import data as td  # noqa: E402
 
 from hpcdl.data import DataError  # noqa: E402
-from hpcdl.torch.checkpoint import CheckpointError  # noqa: E402
+from hpcdl.torch.checkpoint import CheckpointError, save_checkpoint  # noqa: E402
 from hpcdl.train import Callback, Run, Task  # noqa: E402
 from hpcdl.train.checkpoint import state  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
@@ -239,14 +239,70 @@ def test_a_resume_may_change_an_option_but_not_forget_it(comm, folder, given):
     assert len(trained(comm, (X, Y), epochs=2, **options, **{name: value / 2}).history) == 2
 
 
+def save_as_released(folder, sampler, **parts):
+    new_keys = ("follows_data", "data_digests", "given_options")
+    old = {key: value for key, value in sampler.items() if key not in new_keys}
+    return save_checkpoint(folder, sampler=old | {"version": 4}, **parts)
+
+
+def run_of(comm, folder, make=model, **options):
+    options = {"checkpoint": folder / "saved", "resume": True, "batch_size": 24, "device": "cpu", **options}
+    return Run(Task("rows", make, (X, Y), (X, Y), optimizer=sgd), from_options(options), comm)
+
+
+FORGOTTEN = {
+    "--warmup-steps 1": {"warmup_steps": 1},
+    "--staleness-bound 0": {"mode": "parameter-server", "staleness_bound": 0},
+    "--softsync 1": {"mode": "parameter-server", "softsync": 1},
+    "--stale-rate,": {"mode": "parameter-server", "stale_rate": True},
+    "--weight-decay 0.5": {"weight_decay": 0.5},
+    "--momentum 0.5": {"momentum": 0.5},
+}
+
+
+@pytest.mark.parametrize("words", FORGOTTEN)
+@pytest.mark.thorough
+def test_a_forgotten_option_is_named_also_for_an_earlier_releases_run(comm, folder, monkeypatch, words):
+    options = FORGOTTEN[words]
+    mode = options.get("mode", "sync")
+    if mode == "sync":  # of the others, those releases have left no trace
+        monkeypatch.setattr(state, "save_checkpoint", save_as_released)
+    run_of(comm, folder, epochs=1, **options).fit()
+    with pytest.raises(CheckpointError, match=words):
+        run_of(comm, folder, mode=mode)
+    assert run_of(comm, folder, **options).resumed_from
+
+
+@pytest.mark.thorough
+def test_a_resume_may_leave_out_an_option_that_only_repeated_the_tasks_value(comm, folder):
+    run_of(comm, folder, epochs=1, lr=0.3).fit()
+    assert run_of(comm, folder).resumed_from
+
+
+@pytest.mark.thorough
+def test_a_resume_may_leave_out_the_micro_batch_unless_batch_norm_sees_it(comm, folder):
+    def make(is_trained=True):
+        return model().append(torch.nn.BatchNorm1d(4).double().train(is_trained))
+
+    run_of(comm, folder, make, epochs=1, micro_batch=4).fit()
+    with pytest.raises(CheckpointError, match="--micro-batch 4"):
+        run_of(comm, folder, make)
+    assert run_of(comm, folder, make, allow="batch-norm").resumed_from
+    assert run_of(comm, folder, lambda: make(is_trained=False)).resumed_from
+
+
+@pytest.mark.parametrize("epochs", [1, 2])
+@pytest.mark.thorough
+def test_a_resume_without_keep_best_does_not_replace_the_best_model(comm, folder, monkeypatch, epochs):
+    monkeypatch.setattr(state, "save_checkpoint", save_as_released)
+    run_of(comm, folder, epochs=1, output=folder / "best", keep_best="accuracy").fit()
+    with pytest.raises(CheckpointError, match="--keep-best max:accuracy"):
+        run_of(comm, folder, epochs=epochs, output=folder / "best")
+    assert run_of(comm, folder, epochs=epochs, output=folder / "last").resumed_from
+
+
 @pytest.mark.thorough
 def test_a_run_of_an_earlier_release_keeps_its_data_and_its_rate(folder, comm, monkeypatch):
-    def save_as_released(folder, sampler, **parts):
-        new_keys = ("follows_data", "data_digests", "given_options")
-        old = {key: value for key, value in sampler.items() if key not in new_keys}
-        return save_checkpoint(folder, sampler=old | {"version": 4}, **parts)
-
-    save_checkpoint = state.save_checkpoint
     options = {"checkpoint": str(folder / str(comm.rank)), "resume": True, "batch_size": 4}
     with monkeypatch.context() as patch:
         patch.setattr(state, "save_checkpoint", save_as_released)

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import RunState
 
 FORMAT = "hpcdl training"
+NO_SCHEDULE: dict[str, Any] = {"schedule": "constant", "warmup_epochs": 0.0, "warmup_steps": None}
 LABELS = {"batch_size": "a global batch of", "micro_batch": "micro-batches of", "task_options": "task options"}
 """How a setting is called in a message, unless by its key."""
 SETTINGS_WITH_FLAGS = (
@@ -41,7 +42,7 @@ def describe_run(run: RunState) -> dict[str, Any]:
     """Return the settings that must be the same to resume a run in any mode."""
     config, learner = run.config, run.learner
     # Without a scheduler, whoever resumes chooses the learning rate; without a decay, the length of the run.
-    rates = dict(run.initial_rates) if learner.scheduler else {"schedule": "constant", "warmup_epochs": 0.0}
+    rates = dict(run.initial_rates if learner.scheduler else NO_SCHEDULE)
     if rates["schedule"] == "constant" and not run.task.schedules_by_length:
         rates = {name: value for name, value in rates.items() if name not in ("epochs", "max_steps")}
     return {
