@@ -173,6 +173,7 @@ def test_an_older_record_is_used_as_far_as_it_goes_and_a_damaged_one_is_refused(
     rewrite(json.dumps({"format": "hpcdl-training-1", "seed": 3, "task_options": options}))
     assert metrics(hpcdl("evaluate split.py --from out"))["test_loss"] == expected
     assert "trained with --tests 20" in hpcdl("evaluate split.py --from out --tests 10", 2).stderr
+    assert "trained with --seed 3" in hpcdl("evaluate split.py --from out --seed 4", 2).stderr
     by_hand = "evaluate split.py --from out --widths 5 --slope 0.5 --seed 3"
     for text in ("[", '{"format": "hpcdl-training-9"}'):
         rewrite(text)

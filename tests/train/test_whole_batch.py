@@ -203,6 +203,32 @@ def test_a_loss_or_measure_of_the_whole_batch_is_refused_unless_allowed(comm, sp
     assert fit(task, config(allow="loss", max_steps=1, **SPLITS[split]), comm).status == 0
 
 
+@pytest.mark.thorough
+def test_a_loss_of_the_whole_batch_is_refused_beside_an_embedding_that_renormalises(comm):
+    def make():
+        return nn.Sequential(nn.Embedding(19, 4, max_norm=0.5), plain()).double()
+
+    run = Run(Task("rows", make, (torch.arange(19), Y), loss=dice), config(), comm)
+    with pytest.raises(ConfigError, match="--allow loss"):
+        run.check()
+    assert run.model[0].weight.norm(dim=1).min() > 0.5
+
+
+@pytest.mark.thorough
+def test_a_measure_is_checked_on_as_many_samples_in_small_micro_batches(comm):
+    test = torch.cat([X[:1].expand(10, 4), X]), torch.cat([Y[:1].expand(10), Y])
+    with pytest.raises(ConfigError, match="'f1' of measure"):
+        fit(Task("whole", plain, (X, Y), test, measure=f1), config(micro_batch=2), comm)
+
+
+@pytest.mark.thorough
+def test_a_measure_that_is_a_mean_of_random_values_is_accepted(comm):
+    def noisy(model, batch):
+        return {"noisy": model(batch[0] + torch.randn_like(batch[0])).square().mean()}
+
+    Run(Task("noisy", plain, (X, Y), (X, Y), measure=noisy), config(), comm).check()
+
+
 def test_a_batch_that_is_not_split_may_have_any_loss_and_measure(comm):
     task = Task("whole", plain, (X, Y), (X, Y), loss=dice, measure=f1)
     assert fit(task, config(max_steps=1), MPI.COMM_SELF).status == 0

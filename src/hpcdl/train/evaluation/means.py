@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from hpcdl.train.data.samples import Samples
     from hpcdl.train.task.definition import Task
 
-PROBES, PROBE_SAMPLES = 5, 8
-"""At most this many test batches of this size are compared with their parts."""
+PROBED_SAMPLES, PROBE_SAMPLES = 40, 8
+"""At most this many test samples, in batches of at most this size, are compared with their parts."""
 
 
 class _Centring:
@@ -93,7 +93,7 @@ def _probes(test: Samples, size: int) -> list[Probe]:
         with closing(IndexedBatches(test, loading)) as batches:
             for batch in batches:
                 yield [(micro.samples, micro.data) for micro in batch.micro_batches]
-                if batch.ends_epoch or batch.step + 1 == PROBES:
+                if batch.ends_epoch or batch.step + 1 == PROBED_SAMPLES // size:
                     break
             batches.rewind()
 
