@@ -16,6 +16,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch import nn  # noqa: E402
 from training import flat  # noqa: E402
 
+from hpcdl.torch.checkpoint import CheckpointError  # noqa: E402
 from hpcdl.torch.random_states import generator_states  # noqa: E402
 from hpcdl.train import Callback, Run, Synchronous, Task, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
@@ -116,6 +117,50 @@ def test_the_same_seed_and_weights_repeat_a_run_and_another_seed_does_not(comm, 
     assert (first == again).all() and (first != other).all()
 
 
+@pytest.mark.parametrize("seed", [4, 5], ids=["again", "anew"])
+def test_seeding_between_building_and_fitting_reaches_the_run(comm, seed):
+    seed_script(seed)
+    plain = draws()
+    seed_script(4)
+    draws()
+    drawing = Drawing()
+    run = Run(TASK, config(), comm, callbacks=[drawing])
+    seed_script(seed)
+    run.fit()
+    first, other = comm.allgather(drawing.drawn[0])
+    assert first == plain and not {*first} & {*other} and draws() == plain
+
+
+@pytest.mark.thorough
+def test_drawing_between_building_and_fitting_leaves_torch_to_the_seed(comm):
+    drawing = Drawing()
+    for count_drawn in (0, 1):
+        seed_script(6 + count_drawn)
+        run = Run(TASK, config(max_steps=1), comm, callbacks=[drawing])
+        torch.rand(count_drawn)
+        run.fit()
+    assert drawing.drawn[0][0] == drawing.drawn[1][0]
+
+
+@pytest.mark.thorough
+def test_the_parts_of_a_split_layer_draw_alike_whatever_the_script_has_seeded(comm):
+    seed_script(comm.rank)
+    drawing = Drawing()
+    network = nn.Sequential(nn.Linear(4, 4), nn.Dropout(), nn.Linear(4, 4))
+    fit(TASK, config(mode="pipeline", stages=1, split=2), comm, model=network, callbacks=[drawing])
+    assert comm.allgather(drawing.drawn) == [drawing.drawn] * comm.size
+
+
+@pytest.mark.thorough
+def test_gpus_that_start_after_a_run_get_the_scripts_seed(comm, monkeypatch):
+    seeds = []
+    monkeypatch.setattr(torch.cuda, "default_generators", ())
+    monkeypatch.setattr(torch.cuda, "manual_seed_all", seeds.append)
+    seed_script(8)
+    fit(TASK, config(max_steps=1), comm)
+    assert seeds[-1] == 8
+
+
 @pytest.mark.parametrize("by", ["option", "method"])
 def test_a_resumed_round_is_the_uninterrupted_one(comm, folder, by):
     network = nn.Sequential(nn.Linear(4, 4), nn.Dropout())
@@ -130,6 +175,13 @@ def test_a_resumed_round_is_the_uninterrupted_one(comm, folder, by):
         run.resume(saved)
         run.fit()
     assert torch.equal(flat(network), expected)
+
+
+@pytest.mark.thorough
+def test_a_resume_of_a_passed_model_refuses_the_seed_of_another_run(comm, folder):
+    fit(TASK, config(seed=1, checkpoint=folder), comm, model=nn.Linear(4, 4))
+    with pytest.raises(CheckpointError, match="seed 1"):
+        Run(TASK, config(seed=2, epochs=2, checkpoint=folder, resume=True), comm, model=nn.Linear(4, 4))
 
 
 @pytest.mark.thorough

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,6 +11,7 @@ from zlib import crc32
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from hpcdl.torch.random_states import seed_all
 
@@ -35,7 +37,9 @@ class TrainingStream:
     """The states of the global generators with which a rank trains. They begin as the script's."""
 
     def __init__(self) -> None:
-        self._states = _get_states()
+        self._found_states = _get_states()
+        self._states = self._found_states
+        self._script_states = self._found_states
         self._is_active = False
 
     @contextmanager
@@ -44,7 +48,7 @@ class TrainingStream:
         if self._is_active:
             yield
             return
-        script_states = _get_states()
+        self._script_states = _get_states()
         _set_states(self._states)
         self._is_active = True
         try:
@@ -52,7 +56,26 @@ class TrainingStream:
         finally:
             self._is_active = False
             self._states = _get_states()
-            _set_states(script_states)
+            _set_states(self._script_states)
+
+    def follow_script(self) -> None:
+        """Inside `active`, continue the script's generators that have changed since the stream was made.
+
+        torch's count only if they were seeded: otherwise the run's own seed decides them.
+        """
+        found, script = self._found_states, self._script_states
+        names = [name for name in ("numpy", "python") if pickle.dumps(script[name]) != pickle.dumps(found[name])]
+        if _was_seeded(found["torch"], script["torch"]):
+            names += ["torch", "gpus"]
+        if names:
+            _set_states(_get_states() | {name: script[name] for name in names})
+
+
+def _was_seeded(before: Tensor, after: Tensor) -> bool:
+    """Return whether two states of torch's generator show that it was seeded between them."""
+    old_seed, seed = (torch.Generator().set_state(state).initial_seed() for state in (before, after))
+    is_at_start = torch.equal(after, torch.Generator().manual_seed(seed).get_state())
+    return seed != old_seed or (is_at_start and not torch.equal(before, after))
 
 
 def _get_states() -> dict[str, Any]:
@@ -65,10 +88,13 @@ def _get_states() -> dict[str, Any]:
 
 
 def _set_states(states: dict[str, Any]) -> None:
+    earlier_seed = torch.initial_seed()
     torch.set_rng_state(states["torch"])
     np.random.set_state(states["numpy"])
     random.setstate(states["python"])
     generators: tuple[torch.Generator, ...] = torch.cuda.default_generators
+    if not generators and torch.initial_seed() != earlier_seed:  # torch keeps the last seed until CUDA starts
+        torch.cuda.manual_seed_all(torch.initial_seed())
     for index, generator in enumerate(generators):
         if states["gpus"]:
             generator.set_state(states["gpus"][index])
