@@ -46,3 +46,27 @@ def test_a_single_row_with_the_name_as_a_value_is_no_header(tmp_path, line_end, 
 @pytest.mark.parametrize("table", ["By,Ann\nid,text\n1,Hello\n", "id,text\n1,text\n2,Hello\n"])
 def test_naming_the_column_settles_a_doubtful_header(tmp_path, table):
     assert texts(tmp_path, table, ["text"])[-1] == "Hello"
+
+
+@pytest.mark.parametrize("cell", ["audio; text; video", "image | text", "A table:\nid,text\n1,a"])
+def test_a_cell_of_a_single_column_is_no_header(tmp_path, cell):
+    quoted = f'"{cell}"' if "\n" in cell else cell
+    assert texts(tmp_path, f"text\nHello\n{quoted}\nBye\n") == ["Hello", cell, "Bye"]
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        "text\nHello\nimage | text\nyes | no\n",
+        "type,2024\n\ntext,Hello\n\nimage,a.jpg\n",
+        "id,,content\n1,text,Hello\n2,image,a.jpg\n",
+    ],
+)
+def test_a_header_and_its_rows_are_not_taken_for_titles(tmp_path, table):
+    with pytest.raises(DataError, match="may be a row of data"):
+        texts(tmp_path, table)
+
+
+@pytest.mark.parametrize("delimiter", ",;\t|")
+def test_a_lone_name_is_a_title_above_a_wider_table(tmp_path, delimiter):
+    assert texts(tmp_path, 'Messages\n\nid,text\n\n1,"Hello\nthere"\n'.replace(",", delimiter)) == ["Hello\nthere"]
