@@ -11,6 +11,7 @@ from hpcdl.utils.redaction import redacted, remember, remember_words, scrubbed
 
 NAMES = "token hf_token github_token use_auth_token api_key apiKey wandb_key aws_secret_access_key db_password db_pass"
 NAMES += " client_secret credentials password_file X-Api-Key Authorization db_pw dbPwd password2 hf_token_2 gemini_key"
+NAMES += " pw admin_pw"
 TEXTS = [
     "postgres://me:{}@db.invalid:5432/x",
     "redis://:{}@db.invalid",
@@ -30,6 +31,7 @@ TEXTS = [
     "Authorization: Bearer {}",
     "PRIVATE-TOKEN: {}",
     "Cookie: session={}",
+    "Cookie: lang=en; session={}",
     "hf_{0}{0}",
 ]
 PUBLIC = {
@@ -41,6 +43,13 @@ PUBLIC = {
     "query_token": "CLS",
     "true_token": " Yes",
     "word_delimiter_token": "|",
+    "final_token": "####",
+    "reason_token": "Think:",
+    "yes_token": "Ġyes",
+    "cls_pw": 0.631,
+    "obj_pw": ["1.25"],
+    "pw": 16,
+    "question": "Rate this cookie: good or bad?",
     "tokenizer": "gpt2",
     "label_key": "y",
     "key": "text",

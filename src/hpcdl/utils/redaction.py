@@ -14,7 +14,7 @@ from typing import Any
 
 HIDDEN = "***"
 SECRET_NAME = (
-    r"(password|passwd|passphrase|secret|credential|(^|_)(auth|authorization|cookie|creds|pwd?|jwt)"
+    r"(password|passwd|passphrase|secret|credential|(^|_)(auth|authorization|cookie|creds|pwd|jwt)"
     r"|(db|user|smtp|ftp|proxy|mysql|pg|redis|mongo)_?(pass|pwd?)"
     r"|(hf|hub|api|auth|access|admin|bearer|client|db|influx|jupyter|login|private|refresh|secret|security|server"
     r"|service|session|vault)_?token"
@@ -27,7 +27,7 @@ VOCABULARY_NAME = (
     r"|last|next|prefix|suffix|image|audio|video|prompt|answer|response|placeholder|per|by)_?token$"
 )
 """The names that end in "token" and mean a tokenizer's."""
-WORD = r"[ ▁]?([A-Za-z][a-z]{0,6}|[A-Z]{2,3})|\W{1,3}"
+WORD = r"[ ▁Ġ]?([A-Za-z][a-z]{0,6}|[A-Z]{2,3}):?|\W{1,3}|(?P<sign>\W)(?P=sign)+"
 """A value that is too short to be issued as a token, such as "mean" for pool_token.
 
 People choose such words for their own servers too, so SECRET_NAME has the names of those tokens.
@@ -39,11 +39,12 @@ CREDENTIALS = (
     r"(^|\s)(?P<secret>[\w.-]+:[^\s/]+)(?<!\*\*\*)@(?!sha256:|\d+(\.\d+)?[a-z]{0,2}(?![\w.-]))",  # a host, not a size
     r"(?i):oracle:\w+:(?P<secret>[^\s@]+)@",
     r"(?i)[?&]key=(?P<secret>[^\s&]+)",
+    r"(?i)\bcookie: *(?P<secret>[\w.-]+=[^\s;]*(; *[^\s;]+)*)",
     r"\b(Bearer|[Aa]uthorization: *\w+) +(?P<secret>[\w.~+/=-]{6,})",
     r"\b(?P<secret>(hf_|gh[opsu]_|github_pat_|glpat-|sk-|xox[bp]-)[\w-]*[A-Za-z0-9]{20}[\w-]*)",
 )
 """Where a text has a secret, whatever the option's name."""
-SETTING = r"""(?<![\w.-])(?P<name>[\w.-]+)(["']?\s*=|["']\s*:|(?i:(?<=-key)|(?<=-token)|(?<=cookie)):)\s*"""
+SETTING = r"""(?<![\w.-])(?P<name>[\w.-]+)(["']?\s*=|["']\s*:|(?i:(?<=-key)|(?<=-token)):)\s*"""
 SETTING += r"""(?=(?P<secret>\*\*\*|"[^"]*"|'[^']*'|\{[^}]*\}|[^\s;&]+))"""
 """One setting of a connection string, of a URL's query, of JSON or of HTTP. Its value may have further ones."""
 SHORTEST = 4
@@ -112,6 +113,8 @@ def _is_secret(name: str, value: Any) -> bool:
     name = re.sub(r"[.-]", "_", name).lower()
     if re.search(SECRET_NAME, name):
         return True
+    if re.search(r"(^|_)pw$", name) and isinstance(value, str | int):  # also a patch's width, or a positive weight
+        return not re.fullmatch(r"\d{1,3}|\d*\.\d+", str(value))
     if not (name.endswith("token") and isinstance(value, str)):
         return False
     is_word = name.strip("_") != "token" and re.fullmatch(WORD, value)
