@@ -5,6 +5,8 @@ import gzip
 import lzma
 import random
 import shutil
+import sys
+from compression import zstd
 
 import pytest
 
@@ -14,6 +16,7 @@ from hpcdl.utils.textfiles import read_lines, read_text
 ENCODINGS = ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]
 WORDS = ["the", "ranks", "größer", "naïve", "привет", "数", "🙂", "BZh9", "1,5", "\u2028", "\n"]
 PACK = {".txt": bytes, ".GZ": gzip.compress, ".bz2": bz2.compress, ".xz": lambda data: lzma.compress(data, preset=0)}
+PACK[".zst"] = zstd.compress
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
@@ -37,6 +40,8 @@ BAD = {
     "cut.gz": (gzip.compress(b"words " * 99)[:-9], "damaged"),
     "cut.bz2": (bz2.compress(b"words " * 99)[:-9], "damaged"),
     "plain.xz": (b"words " * 99, r"no \.xz file"),
+    "empty.xz": (b"", "damaged"),
+    "zstd.txt": (zstd.compress(b"words"), r"compressed by zstd: .* add \.zst"),
     "gzip.txt": (gzip.compress(b"words"), r"compressed by gzip: .* add \.gz"),
     "twice.gz": (gzip.compress(bz2.compress(b"words")), "compressed by bzip2"),
 }
@@ -58,7 +63,27 @@ def test_an_archive_is_not_taken_for_text(kind, tmp_path):
         next(read_lines(archive))
 
 
-@pytest.mark.parametrize("suffix", [".GZ", ".bz2", ".xz"])
+@pytest.mark.parametrize("suffix", [".GZ", ".bz2", ".xz", ".zst"])
+def test_a_file_of_several_streams_is_read_whole_or_refused(suffix, tmp_path):
+    """pbzip2 and cat make such files."""
+    file = tmp_path / f"words{suffix}"
+    first, second = PACK[suffix](b"one\n"), PACK[suffix](b"two\n")
+    for padding in (b"", bytes(4), bytes(1 << 16)):
+        file.write_bytes(first + padding + second + padding)
+        assert read_text(file) == "one\ntwo\n"
+    file.write_bytes(first + b"?" + second[1:] + first)
+    with pytest.raises(ValueError, match="damaged"):
+        read_text(file)
+
+
+def test_a_compression_that_python_lacks_is_named(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "compression.zstd", None)
+    (tmp_path / "words.zst").write_bytes(zstd.compress(b"words"))
+    with pytest.raises(ValueError, match=r"lacks compression\.zstd: unpack it"):
+        read_text(tmp_path / "words.zst")
+
+
+@pytest.mark.parametrize("suffix", [".GZ", ".bz2", ".xz", ".zst"])
 def test_unpacking_stops_at_its_limit_unless_the_file_is_large_itself(suffix, tmp_path, monkeypatch):
     monkeypatch.setattr(textfiles, "UNPACKED_BYTES", 1 << 16)
     file = tmp_path / f"words{suffix}"
