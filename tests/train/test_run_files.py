@@ -84,6 +84,14 @@ def test_the_output_may_lie_beside_the_data_and_be_named_after_an_option(comm, f
     assert (out / "rows.csv").read_text() == "1"
 
 
+def test_the_working_directory_may_have_the_data_and_the_output(comm, folder, task_file, monkeypatch):
+    monkeypatch.chdir(folder)
+    for _ in range(2):
+        assert fit(replace(TASK, options={"root": "."}), config(output="."), comm).status == 0
+    with pytest.raises(ValueError, match="which is the task's --init"):
+        fit(replace(TASK, options={"init": "."}), config(output="."), comm)
+
+
 def test_a_hard_linked_copy_of_the_output_may_be_read(comm, folder):
     out, copy = folder / "out", folder / "copy"
     fit(TASK, config(output=out), comm)

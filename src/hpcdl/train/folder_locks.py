@@ -54,8 +54,7 @@ def locked_folders(
         if paths := [Path(folder) for folder in folders if folder is not None]:
             with raise_on_all_ranks(comm, error):
                 for path in paths if is_writer and comm.rank == 0 else ():
-                    # The run's own checks say why a folder is unusable. A loop of links raises RuntimeError.
-                    with suppress(OSError, RuntimeError):
+                    with suppress(OSError):  # the run's own checks say why a folder is unusable
                         locks.enter_context(_locked(folder_of(path) if names_checkpoint(path) else path))
         yield
 

@@ -17,7 +17,7 @@ from hpcdl.torch.checkpoint.folder import NAME, candidates, folder_of, names_che
 from hpcdl.train.callbacks import Checkpointer, JsonLog, Output
 from hpcdl.train.config.fields import flag
 from hpcdl.train.export.output import WEIGHTS, unwrapped
-from hpcdl.train.export.staging import LOGS, replaced_paths
+from hpcdl.train.export.staging import LOGS, PRETRAINED_FILES, replaced_paths
 from hpcdl.train.export.training_record import record_or_empty
 from hpcdl.utils.overwrites import overwrite_problem, paths_in
 
@@ -36,7 +36,7 @@ def protect_inputs(run: RunState) -> None:
     """Raise ValueError on all ranks if the run would overwrite what it reads (a collective call)."""
     comm = run.strategy.start_comm
     problem = None
-    with suppress(OSError, RuntimeError):  # the callbacks say why a folder is unusable, as for a loop of links
+    with suppress(OSError):  # the callbacks say why a folder is unusable
         problem = next(filter(None, _problems(run)), None) if comm.rank == 0 else None
     if problem := any_problem(comm, problem):
         raise ValueError(problem)
@@ -82,7 +82,12 @@ def _inputs_that_are(folder: Path, run: RunState) -> dict[str, Any]:
 
 
 def _has_files(folder: Path) -> bool:
-    """Return whether the folder holds any file but logs, checkpoints and hidden ones."""
+    """Return whether the folder holds any file but logs, checkpoints and hidden ones.
+
+    In the working directory only a model counts: it has the task's file too, and "." is a usual default for the data.
+    """
+    if folder == Path.cwd():
+        return any((folder / name).exists() for name in PRETRAINED_FILES)
     files = (path for path in folder.rglob("*") if path.is_file() and not NAME.fullmatch(path.parent.name))
     return any(not path.name.startswith((".", *LOGS)) for path in files)
 
