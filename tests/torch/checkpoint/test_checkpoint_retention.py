@@ -55,6 +55,24 @@ def flip(file):
     file.write_bytes(content)
 
 
+@pytest.mark.parametrize("name", ["saved", "manifest.json", "keep"])
+def test_a_file_that_cannot_be_examined_is_not_taken_for_missing(comm, folder, monkeypatch, name):
+    def stat(path, *, real=os.stat, **options):
+        if os.path.basename(str(path)) == name:
+            raise OSError(errno.EIO, "Input/output error", str(path))
+        return real(path, **options)
+
+    folder /= "saved"
+    first = save(folder, comm, 1)
+    on_rank_0(comm, (first / "keep").touch)
+    action = partial(save, step=2, keep=1) if name == "keep" else load
+    with monkeypatch.context() as failing:
+        failing.setattr(os, "stat", stat)
+        with pytest.raises(CheckpointError, match="Input/output error"):
+            action(folder, comm)
+    assert load(first, comm) == 1
+
+
 # Naming a checkpoint
 
 

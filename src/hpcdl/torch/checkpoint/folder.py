@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import re
+import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -31,15 +33,29 @@ def checkpoint_path(folder: Path, number: int) -> Path:
     return folder / f"checkpoint-{number:06}"
 
 
+def file_mode(path: Path) -> int:
+    """Return the path's type and permissions, or 0 if nothing is there. Raise OSError if that cannot be told.
+
+    `Path.exists` takes a failing disk or a missing permission for absence, and a run would then start from scratch.
+    """
+    try:
+        return path.stat().st_mode
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            raise
+        return 0
+
+
 def numbers_in(folder: Path) -> list[int]:
     """Return the numbers of the checkpoints in a folder, including incomplete ones."""
-    names = os.listdir(folder) if folder.exists() else []
+    names = os.listdir(folder) if file_mode(folder) else []
     return [int(match[1]) for match in map(NAME.fullmatch, names) if match]
 
 
 def complete_numbers_in(folder: Path) -> list[int]:
     """Return the numbers of the checkpoints that have a manifest."""
-    return [number for number in numbers_in(folder) if (checkpoint_path(folder, number) / MANIFEST).is_file()]
+    manifests = {number: checkpoint_path(folder, number) / MANIFEST for number in numbers_in(folder)}
+    return [number for number, manifest in manifests.items() if stat.S_ISREG(file_mode(manifest))]
 
 
 def create_directory(path: Path) -> bool:
@@ -81,7 +97,7 @@ def locked(path: Path) -> Iterator[bool]:
 
 def may_be_finished(path: Path) -> bool:
     """Return whether the directory has weights and no mark of an unfinished save. It may have lost its manifest."""
-    return (path / MODEL_FILE).exists() and not (path / PARTIAL_MANIFEST).exists()
+    return bool(file_mode(path / MODEL_FILE)) and not (path / PARTIAL_MANIFEST).exists()
 
 
 def is_abandoned(path: Path) -> bool:

@@ -23,7 +23,14 @@ from hpcdl.torch.checkpoint.files import (
     read_manifest,
     sync_directory,
 )
-from hpcdl.torch.checkpoint.folder import checkpoint_path, complete_numbers_in, folder_of, is_abandoned, numbers_in
+from hpcdl.torch.checkpoint.folder import (
+    checkpoint_path,
+    complete_numbers_in,
+    file_mode,
+    folder_of,
+    is_abandoned,
+    numbers_in,
+)
 from hpcdl.torch.checkpoint.integrity import is_intact, verify_file
 from hpcdl.torch.checkpoint.removal import finish_removals, remove, start_removal
 
@@ -128,7 +135,7 @@ def _unprotected(folder: Path) -> list[int]:
 
 def _is_protected(path: Path) -> bool:
     """Return whether the checkpoint has a `KEEP` file, is read-only, or has a newer format."""
-    if (path / KEEP).exists() or not os.access(path, os.W_OK):
+    if file_mode(path / KEEP) or not os.access(path, os.W_OK):
         return True
     with suppress(CheckpointError, OSError):
         return is_newer(read_manifest(path))  # which this hpcdl cannot verify
