@@ -160,12 +160,22 @@ def test_a_renewed_secret_resumes_a_checkpoint_that_holds_the_old_one(comm, fold
     monkeypatch.setattr(redaction, "_remembered", set())
     settings = config(checkpoint=folder, resume=True)
     with monkeypatch.context() as as_released:
-        as_released.setattr(Task, "public_options", property(lambda task: task.options))
+        as_released.setattr(Task, "recorded_options", property(lambda task: task.options))
         fit(task("MADEUP1"), settings, comm)
     assert Run(task("MADEUP2"), settings, comm).resumed_from
+    assert Run(replace(task(""), options={"login": ""}), settings, comm).resumed_from
     with pytest.raises(Exception, match=r"pass --database postgres://\*\*\*@db.invalid$") as refusal:
         Run(task("MADEUP2", "other.invalid"), settings, comm)
     assert "MADEUP" not in str(refusal.value)
+
+
+def test_an_evaluation_does_not_reuse_a_secret_that_an_earlier_release_stored(comm, command, folder, task_file):
+    record = folder / "out/.hpcdl-training.json"
+    assert command("train", task_file, "--epochs", 1, "--output", record.parent).returncode == 0
+    released = {"format": "hpcdl-training-1", "seed": 0, "task_options": {"login": "MADEUP1"}}
+    on_rank_0(comm, record.write_text, json.dumps(released))
+    done = command("evaluate", task_file, "--from", record.parent)
+    assert done.returncode == 0 and "--login" not in done.stderr
 
 
 # ---- the best model --------------------------------------------------------------------------------------------------
