@@ -115,3 +115,8 @@ def test_a_command_line_that_is_refused_is_not_quoted_with_its_secrets(capsys):
     assert main(["job", "my.py", "--hf-token", "MADE'UP", "--db=postgres://me:MADEUP@db.invalid"]) == 2
     message = capsys.readouterr().err
     assert "--hf-token" in message and "MADE" not in message
+
+
+def test_a_secret_that_contains_another_is_hidden_whole():
+    remember({"db_password": "made-up-1", "api_key": "made-up-1-and-more"})
+    assert scrubbed("made-up-1-and-more, made-up-1") == "***, ***"
