@@ -37,6 +37,8 @@ def test_lacking(x): pass
 def test_twins(a, b): assert (a, b) != ("halving", "doubling-sum")
 @pytest.mark.parametrize("role", ["sender", "receiver"][:: 1 - 2 * world.rank])
 def test_roles(role): assert not is_common(role)
+@pytest.mark.parametrize("x", [[word] for word in {*"abcdefghijkl"}], ids=lambda each: each[0])
+def test_from_set(x, request): assert is_common(x) and f"[{x[0]}-" in request.node.name
 """
 
 
@@ -45,8 +47,12 @@ def test_each_rank_runs_its_own_values_and_a_case_that_one_lacks_fails(tmp_path,
     write(tmp_path, test_it=TESTS)
     words = ["-p", "hpcdl", "-rf", "-o", "filterwarnings=ignore::DeprecationWarning"]
     done = run(tmp_path, *words, ranks=ranks, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", PYTHONHASHSEED="random")
-    assert re.findall(r"(?m)^FAILED test_it.py::(\w+)", done.output) == ["test_lacking", "test_twins"], done.output
-    assert "2 failed, 26 passed in" in done.output, done.output
+    # Only a listing job, with its one seed, can tell the last two apart.
+    refused = ["test_roles"] * 2 + ["test_from_set"] * 12 if ranks else []
+    failed = ["test_lacking", "test_twins", *refused]
+    assert re.findall(r"(?m)^FAILED test_it.py::(\w+)", done.output) == failed, done.output
+    assert f"{len(failed)} failed, {38 - len(refused)} passed in" in done.output, done.output
+    assert not ranks or "Rank 1: the values of role are in another order" in done.texts["test_roles[sender-np2]"]
     assert "Rank 0: this case was not collected; the rank has 1 of the 2 cases" in done.texts["test_lacking[1-np2]"]
 
 

@@ -57,16 +57,15 @@ class Case(NamedTuple):
 def describe(item: pytest.Item, rank: int | None) -> Case:
     """Return what another process needs to pair its own cases with this one."""
     ids = private.parameter_ids(item)
-    labels: dict[str | int, Label] = {name: _label(value) for name, value in _parameters(item).items()}
-    for index, part in enumerate(ids):
-        labels[index] = Label(part, hash(part) if re.search("[a-zA-Z]", part.replace("None", "")) else 0)
+    labels: dict[str | int, Label] = {name: _label(value) for name, value in parameters_of(item).items()}
+    labels |= {index: Label(part, hash(part)) for index, part in enumerate(ids)}
     return Case(function_of(item), item.name, ids, ranks_of(item), labels, rank)
 
 
 def describe_fully(item: pytest.Item, rank: int, known_cases: Set[tuple[str, ...]]) -> Case:
     """Return also what a starter needs to make an item for the case. `known_cases` are the identities of its own."""
     case = describe(item, rank)
-    parameters = {} if case.identity in known_cases else _parameters(item)
+    parameters = {} if case.identity in known_cases else parameters_of(item)
     marks = [mark for mark in item.iter_markers() if mark.name != "parametrize"]
     return case._replace(
         line=item.location[1] or 0,
@@ -99,7 +98,8 @@ def pickled(value: object) -> bytes | None:
     return None
 
 
-def _parameters(item: pytest.Item) -> dict[str, Any]:
+def parameters_of(item: pytest.Item) -> dict[str, Any]:
+    """Return a case's parameter values by their names."""
     return item.callspec.params if hasattr(item, "callspec") else {}
 
 

@@ -1,39 +1,75 @@
 """Decide which of a function's cases run together on the ranks.
 
 As under plain mpiexec, the first cases of all ranks run together, then the second, and so on. The exception is a set,
-whose order follows its members' hashes, and so differs between processes if these do.
+whose order follows its members' hashes, and so differs between processes if these do. A list that is made from such a
+set looks like one that is ordered by rank, so both are refused. A listing job avoids that for strings, by one seed.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Sequence, Set
+from collections.abc import Hashable, Iterable, Sequence, Set
 
-from hpcdl.testing.cases import Case
+import pytest
+
+from hpcdl.testing.cases import Case, parameters_of
+from hpcdl_plugins import pytest_private as private
 
 Column = str | int
 """The name of a parameter, or the index of a part of the ids."""
 
 
-def pair(
-    local_cases: Sequence[Case], remote_cases: Sequence[Case], find_sets: Callable[[], Set[str]]
-) -> list[int | None]:
+class AmbiguousOrderError(Exception):
+    """The cases are in another order in each process, and the reason is unknown."""
+
+
+def pair(local_cases: Sequence[Case], remote_cases: Sequence[Case], sets: Set[Column]) -> list[int | None]:
     """Return for each of another process's cases the index of this process's counterpart, or None if it has none.
 
-    `find_sets` returns the parameters that come from sets. It is slow, and called only if the orders differ.
+    `sets` is the result of `columns_of_sets`. Raise AmbiguousOrderError if another column may have a set's order.
     """
     if len(local_cases) < len(remote_cases):
         indices = _match((case.name for case in local_cases), (case.name for case in remote_cases))
     else:
         columns = [column for column in remote_cases[0].labels if _is_reordered(column, local_cases, remote_cases)]
         # One rank has the same cases in the job that has listed them and in one that runs them.
-        if columns and local_cases[0].rank != remote_cases[0].rank:
-            of_sets = _of_sets(columns, find_sets())
-            columns = [each for each in of_sets if _hashes(local_cases, each) != _hashes(remote_cases, each)]
+        if local_cases[0].rank != remote_cases[0].rank:
+            _refuse_ambiguous([column for column in columns if column not in sets], local_cases, remote_cases)
+            columns = [column for column in columns if column in sets]
         indices = _match(
             (_texts(case, columns) for case in local_cases), (_texts(case, columns) for case in remote_cases)
         )
     return indices or [index if index < len(local_cases) else None for index in range(len(remote_cases))]
+
+
+def columns_of_sets(items: Sequence[pytest.Item]) -> set[Column]:
+    """Return the parameters for which `parametrize` was given a set, and their parts of the ids."""
+    columns: set[Column] = set()
+    for mark in items[0].iter_markers("parametrize") if items else ():
+        arguments = dict(zip(("argnames", "argvalues"), mark.args, strict=False), **mark.kwargs)
+        if not isinstance(arguments["argvalues"], set | frozenset):
+            continue
+        names = re.findall(r"\w+", str(arguments["argnames"]))
+        columns.update(names)
+        members = [tuple(id(parameters_of(item).get(name)) for name in names) for item in items]
+        for index, parts in enumerate(zip(*map(private.parameter_ids, items), strict=False)):
+            if len({*zip(members, parts, strict=True)}) == len({*members}):  # the member determines the part
+                columns.add(index)
+    return columns
+
+
+def _refuse_ambiguous(columns: Sequence[Column], local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> None:
+    """Accept reordered columns only if their hashes are equal, so that a set would have one order in both processes."""
+    names = [column for column in columns if isinstance(column, str)]
+    for column in names or columns:  # the ids count only if no parameter explains them
+        if _hashes(local_cases, column) != _hashes(remote_cases, column):
+            subject = f"values of {column}" if names else "ids"
+            raise AmbiguousOrderError(
+                f"the {subject} are in another order than in another process, so it is unknown which cases belong "
+                "together. If they come from a set, sort them. If they are ordered by rank, choose by rank inside the "
+                "test. For strings, PYTHONHASHSEED=0 settles both."
+            )
 
 
 def _is_reordered(column: Column, local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> bool:
@@ -43,13 +79,6 @@ def _is_reordered(column: Column, local_cases: Sequence[Case], remote_cases: Seq
     local_texts = [case.labels[column].text for case in local_cases]
     remote_texts = [case.labels[column].text for case in remote_cases]
     return local_texts != remote_texts and sorted(local_texts) == sorted(remote_texts)
-
-
-def _of_sets(columns: Sequence[Column], set_names: Set[str]) -> Sequence[Column]:
-    """Return those of the reordered columns that come from sets. The ids do if no other parameter explains them."""
-    if set_names and all(column in set_names for column in columns if isinstance(column, str)):
-        return columns
-    return [column for column in columns if column in set_names]
 
 
 def _hashes(cases: Sequence[Case], column: Column) -> set[int]:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
 
 from hpcdl.testing.cases import Case, Function, Key, by_function, describe, describe_fully
-from hpcdl.testing.pairing import pair
-from hpcdl.testing.sets import parameters_from_sets
+from hpcdl.testing.pairing import AmbiguousOrderError, columns_of_sets, pair
 from hpcdl.testing.sizes import Arguments, may_be_selected
 from hpcdl.testing.stand_ins import ItemFactory
 from hpcdl_plugins.pytest_marks import ranks_of
@@ -54,8 +52,8 @@ def list_cases(link: Link, items: Sequence[pytest.Item], request: ListRequest, n
     """Describe this rank's tests, in an order in which those at one position run together (collective)."""
     groups = by_function(item for item in items if ranks_of(item) in (0, link.size))
     cases = _cases_of_all_ranks(link, groups)
-    for (function, position), item in _counterparts(groups, cases, link.rank).items():
-        if item:
+    for (function, position), item in _counterparts(groups, cases, link.rank, notes).items():
+        if isinstance(item, pytest.Item):
             cases[function][position] = describe_fully(item, link.rank, request.known_cases)
     wanted = [item for item in items if ranks_of(item) and may_be_selected(item, request.arguments)]
     return Listing(cases, {(str(item.path), ranks_of(item)) for item in wanted}, tuple(notes))
@@ -74,11 +72,11 @@ def agree(
     """
     groups = by_function(item for item in items if not request or ranks_of(item) == link.size)
     cases = request.cases[link.rank] if request else _cases_of_all_ranks(link, groups)
-    counterparts = _counterparts(groups, cases, link.rank)
+    counterparts = _counterparts(groups, cases, link.rank, notes)
     if request:
         counterparts = {key: counterparts[key] for key in request.keys}
-    pool = {key: item for key, item in counterparts.items() if item}
-    reasons = {key: _explain_lack(key[0], groups, cases, notes) for key in counterparts if key not in pool}
+    pool = {key: item for key, item in counterparts.items() if isinstance(item, pytest.Item)}
+    reasons = {key: reason for key, reason in counterparts.items() if key not in pool}
     reasons_by_rank = link.decide_on_root(reasons, tuple)
 
     factory = ItemFactory()
@@ -129,14 +127,20 @@ def _cases_of_all_ranks(link: Link, groups: Mapping[Function, Sequence[pytest.It
 
 
 def _counterparts(
-    groups: Mapping[Function, Sequence[pytest.Item]], cases: Cases, rank: int
-) -> dict[Key, pytest.Item | None]:
-    counterparts = {}
+    groups: Mapping[Function, Sequence[pytest.Item]], cases: Cases, rank: int, notes: Mapping[str, Any]
+) -> dict[Key, pytest.Item | str]:
+    """Return this rank's item for each case, or the reason why it has none."""
+    counterparts: dict[Key, pytest.Item | str] = {}
     for function, theirs in cases.items():
         group = groups.get(function, ())
-        indices = pair([describe(item, rank) for item in group], theirs, partial(parameters_from_sets, group))
+        try:
+            indices = pair([describe(item, rank) for item in group], theirs, columns_of_sets(group))
+            reason = _explain_lack(function, groups, cases, notes)
+        except AmbiguousOrderError as error:
+            indices = [None] * len(theirs)
+            reason = str(error)
         for position, index in enumerate(indices):
-            counterparts[function, position] = None if index is None else group[index]
+            counterparts[function, position] = reason if index is None else group[index]
     return counterparts
 
 
