@@ -98,11 +98,13 @@ def sizes_in_source(file: pytest.Module, items: Sequence[pytest.Item], fixtures:
         marked_sizes = marked_sizes or {*counts(file.config, None)}
     sizes = marked_sizes - collected_sizes
     for node in _uncollected_tests(file, tree, items):
-        own_sizes = _numbers(_ranks_marks(node.decorator_list, variables))
+        own_marks = _ranks_marks(node.decorator_list, variables)
+        own_sizes = _numbers(own_marks)
         takes_comm = any(parameter.arg in fixtures for parameter in (*node.args.args, *node.args.kwonlyargs))
+        needs_ranks = takes_comm or (own_marks and not has_other_ranks_mark(file.config))
         sizes |= own_sizes or marked_sizes
         # A marked file that cannot be imported here may refuse the default numbers too.
-        if takes_comm and not own_sizes and (items or not marks):
+        if needs_ranks and not own_sizes and (items or not marks):
             sizes.update(counts(file.config, None))
     mark_names = ["ranks"] if marks or any(map(ranks_mark, items)) else []
     return {size for size in sizes if options_allow(file.config, size, mark_names)}
@@ -147,10 +149,11 @@ def _ranks_marks(nodes: Iterable[ast.AST], variables: dict[str, Any]) -> list[Se
     return marks
 
 
-def _values(argument: ast.expr, variables: dict[str, Any]) -> list[object]:
-    with suppress(Exception):  # it may need what only the ranks define
-        return [*eval(f"[{ast.unparse(argument)}]", variables)]
-    return []
+def _values(argument: ast.expr, variables: dict[str, Any]) -> Iterable[object]:
+    """Return what a literal or a variable holds. Expressions are left to the ranks."""
+    node = argument.value if isinstance(argument, ast.Starred) else argument
+    value = node.value if isinstance(node, ast.Constant) else variables.get(ast.unparse(node))
+    return value if isinstance(value, list | tuple | range | set) else [value]
 
 
 def _numbers(marks: Iterable[Sequence[object]]) -> set[int]:
