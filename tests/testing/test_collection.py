@@ -402,7 +402,11 @@ ASKED = {
     "another prefix": ("if False:\n    def check_a(*, comm): pass", ["-o", "python_functions=check"], "2"),
     "computed": ("SIZES = range(3, 5)\nif False:\n    @ranks(*SIZES)\n    def test_a(): pass", [], "3 4"),
     "not evaluated": ("if False:\n    @ranks(int('4'))\n    def test_a(): pass", [], "2"),
-    "unknown beside known": ("@ranks(1)\ndef test_a(): pass\nif False:\n    @ranks(N)\n    def test_b(): pass", [], "1 2"),
+    "unknown beside known": (
+        "@ranks(1)\ndef test_a(): pass\nif False:\n    @ranks(N)\n    def test_b(): pass",
+        [],
+        "1 2",
+    ),
     "constant": ("N = 4\npytest.skip('', allow_module_level=True)\n@ranks(N)\ndef test_a(): pass", [], "4"),
     "imported mark": ("from conftest import three, many\nif False:\n    @three\n    def test_a(): pass", [], "3"),
     "in a string": ("'@ranks(64)'  # @ranks(32)\ndef test_a(): pass", [], ""),

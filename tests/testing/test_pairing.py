@@ -14,6 +14,9 @@ RANK = int(os.environ["SIDE"])
 @dataclasses.dataclass(frozen=True)
 class Options:
     name: str
+@dataclasses.dataclass
+class Settings:
+    name: str
 class Opaque:
     def __init__(self, name): self.name = name
 def turned(*values):
@@ -40,7 +43,7 @@ def test_opaque(x): pass
 @pytest.mark.parametrize(argnames=["x", "y"], argvalues=Set((A, 1), (A, 2)))
 def test_keywords(x, y): pass
 @each(WORDS, "y")
-@pytest.mark.parametrize("x", turned([A], [B]), ids=lambda each: each[0])
+@pytest.mark.parametrize("x", turned(Opaque(A), Opaque(B)), ids=lambda each: each.name)
 def test_words_and_named(x, y): pass
 @each(WORDS, "y")
 @each([RANK + 0.5, RANK + 0.25])
@@ -53,7 +56,7 @@ def test_words_and_numbers(x, y): pass
 def test_words_and_roles(x, y): pass
 @pytest.mark.parametrize("x", LISTED)
 def test_listed(x): pass
-@pytest.mark.parametrize("x", [[word] for word in WORDS], ids=lambda each: each[0])
+@pytest.mark.parametrize("x", [Opaque(word) for word in WORDS], ids=lambda each: each.name)
 def test_named(x): pass
 @pytest.fixture(params=WORDS)
 def word(request): pass
@@ -71,8 +74,12 @@ def test_functions(x): pass
 def test_numbers(x): pass
 @each(turned(None, True))
 def test_none(x): pass
-@each(turned([A], [B]))
+@each(turned([0], [1]))
 def test_lists(x): pass
+@each([{"words": [word]} for word in WORDS])
+def test_dicts(x): pass
+@each([Settings(word) for word in WORDS])
+def test_settings(x): pass
 @each(turned(np.zeros(2), np.ones(2)))
 def test_arrays(x): pass
 @each([f"a{RANK}", f"b{RANK}"])
@@ -117,7 +124,7 @@ PAIRS = {
     "subset": [0, None, 1],
     "fewer": [0, 1, None],
 }
-FROM_SETS = ["listed", "named", "fixture"]
+FROM_SETS = ["listed", "named", "fixture", "dicts", "settings"]
 BY_RANK = ["roles", "sorted", "filtered", "functions", "words_and_roles", "words_and_named"]
 
 
@@ -125,7 +132,7 @@ def paired(ranks, name, *, has_one_seed=False):
     (remote_cases, _), (local_cases, sets) = (rank[f"test_{name}"] for rank in ranks)
     for case in *local_cases, *remote_cases:
         for column, label in case.labels.items():
-            if isinstance(column, int) or label.text.startswith("'"):  # a string, hashed as by the rank's own process
+            if isinstance(column, int) or {"a", "b"} & {*label.text}:  # strings, hashed as by the rank's own process
                 case.labels[column] = label._replace(hash=hash((label.text, 0 if has_one_seed else case.rank)))
     return pair(local_cases, remote_cases, sets)
 

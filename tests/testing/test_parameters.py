@@ -37,8 +37,8 @@ def test_lacking(x): pass
 def test_twins(a, b): assert (a, b) != ("halving", "doubling-sum")
 @pytest.mark.parametrize("role", ["sender", "receiver"][:: 1 - 2 * world.rank])
 def test_roles(role): assert not is_common(role)
-@pytest.mark.parametrize("x", [[word] for word in {*"abcdefghijkl"}], ids=lambda each: each[0])
-def test_from_set(x, request): assert is_common(x) and f"[{x[0]}-" in request.node.name
+@pytest.mark.parametrize("x", [{"word": word} for word in {*"abcdefghijkl"}])
+def test_from_set(x): assert is_common(x)
 """
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pickle
 import re
-from collections.abc import Iterable, Set
+from collections.abc import Hashable, Iterable, Set
 from contextlib import suppress
+from dataclasses import fields, is_dataclass
+from itertools import islice
 from numbers import Number
 from typing import Any, NamedTuple
 
@@ -14,6 +16,7 @@ import pytest
 from hpcdl_plugins import pytest_private as private
 from hpcdl_plugins.pytest_marks import ranks_of
 
+MAX_ELEMENTS = 32  # of a list or a dict in a label, since it may hold a test's data
 Function = tuple[str, ...]
 """A test's file, classes and name without parameters. Node ids of files outside the rootdir depend on the arguments."""
 Key = tuple[Function, int]
@@ -104,11 +107,23 @@ def parameters_of(item: pytest.Item) -> dict[str, Any]:
 
 
 def _label(value: object) -> Label:
-    """A value that no set can hold gets an empty label."""
+    """A value without a hash, such as an array, gets an empty label."""
     with suppress(Exception):  # a mock or a proxy may raise anything
-        value_hash = hash(value)
-        return Label(_text(value), value_hash)
+        frozen = _frozen(value)
+        value_hash = hash(frozen)
+        return Label(_text(frozen), value_hash)
     return Label("", 0)
+
+
+def _frozen(value: object) -> object:
+    """Return tuples in place of lists, dicts and mutable dataclasses, which may each wrap a member of a set."""
+    if is_dataclass(value) and not isinstance(value, Hashable):
+        value = [getattr(value, field.name) for field in fields(value)]
+    if isinstance(value, dict):
+        return tuple((key, _frozen(each)) for key, each in islice(value.items(), MAX_ELEMENTS))
+    if isinstance(value, list):
+        value = tuple(value[:MAX_ELEMENTS])
+    return tuple(map(_frozen, value)) if type(value) is tuple else value
 
 
 def _text(value: object) -> str:
