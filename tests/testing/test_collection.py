@@ -376,6 +376,9 @@ def test_where_mpi_cannot_start_a_listing_says_so_and_a_run_fails(tmp_path, monk
         done = run_here(tmp_path, *words)
         assert done.status not in (0, pytest.ExitCode.NO_TESTS_COLLECTED) and "nothere" in done.output, done.output
     assert run_here(tmp_path, "-m", "not ranks").status == 0
+    write(tmp_path, test_unmarked="def test_it(comm): pass")
+    assert launcher == "missing" or "add 'not np2' to -k" in run_here(tmp_path, "-k", "plain").output
+    assert run_here(tmp_path, "-k", "plain and not np2 and not np3").status == 0
 
 
 METHOD = "class Test{}:\n    def test_a(self, comm): pass\n"
