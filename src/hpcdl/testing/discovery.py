@@ -42,7 +42,7 @@ class Discovery:
         """By file and number of ranks, the cases of each rank."""
         self.reported_errors: set[str] = set()
         self.failed_last: set[pytest.Item | pytest.Collector] = set()
-        """The files and classes that could not be collected in the last run: `--lf` runs all their tests."""
+        """The files and classes that could not be collected in the last run: `--lf` runs the tests directly in them."""
 
     # While this process collects
 
@@ -192,7 +192,7 @@ class Discovery:
         items[:] = kept + sorted(item_places, key=item_places.__getitem__)
         for item in items:
             if item not in local_items:
-                if self.failed_last.intersection(item.listchain()):
+                if item.parent in self.failed_last:
                     private.add_to_last_failures(item)
                 item.ihook.pytest_itemcollected(item=item)
 
