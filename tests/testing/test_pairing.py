@@ -27,11 +27,15 @@ A, B = "a", "b"
 class Set(set):
     def __init__(self, *values): self.values = turned(*values); self.update(values)
     def __iter__(self): return iter(self.values)
+class Frozen(frozenset):
+    def __iter__(self): return iter(WORDS)
 WORDS = Set(A, B)
 LISTED = list(WORDS)
 
 @each(Set(A, B))
 def test_words(x): pass
+@each(Frozen([A, B]))
+def test_frozen(x): pass
 @each(Set((A, 1), (A, 2)))
 def test_tuples(x): pass
 @each(Set(Options(A), Options(B)))
@@ -76,7 +80,7 @@ def test_numbers(x): pass
 def test_none(x): pass
 @each(turned([0], [1]))
 def test_lists(x): pass
-@each([{"words": [word]} for word in WORDS])
+@each([{"words": [[word]]} for word in WORDS])
 def test_dicts(x): pass
 @each([Settings(word) for word in WORDS])
 def test_settings(x): pass
@@ -117,7 +121,7 @@ def ranks(tmp_path_factory):
 
 
 PAIRS = {
-    **{name: [1, 0] for name in ("words", "tuples", "objects", "classes", "opaque", "keywords")},
+    **{name: [1, 0] for name in ("words", "frozen", "tuples", "objects", "classes", "opaque", "keywords")},
     **{name: [0, 1] for name in ("numbers", "none", "lists", "arrays", "own_words")},
     "words_and_drawn": [1, 0, 3, 2],
     "words_and_numbers": [1, 0, 3, 2],
