@@ -376,6 +376,9 @@ def test_where_mpi_cannot_start_a_listing_says_so_and_a_run_fails(tmp_path, monk
         done = run_here(tmp_path, *words)
         assert done.status not in (0, pytest.ExitCode.NO_TESTS_COLLECTED) and "nothere" in done.output, done.output
     assert run_here(tmp_path, "-m", "not ranks").status == 0
+    write(tmp_path, test_unmarked="def test_it(comm): pass")
+    assert launcher == "missing" or "add 'not np2' to -k" in run_here(tmp_path, "-k", "plain").output
+    assert run_here(tmp_path, "-k", "plain and not np2 and not np3").status == 0
 
 
 METHOD = "class Test{}:\n    def test_a(self, comm): pass\n"
@@ -401,6 +404,13 @@ ASKED = {
     ),
     "another prefix": ("if False:\n    def check_a(*, comm): pass", ["-o", "python_functions=check"], "2"),
     "computed": ("SIZES = range(3, 5)\nif False:\n    @ranks(*SIZES)\n    def test_a(): pass", [], "3 4"),
+    "listed": ("SIZES = [3, 4]\nif False:\n    @ranks(*SIZES)\n    def test_a(): pass", [], "3 4"),
+    "not evaluated": ("if False:\n    @ranks(int('4'))\n    def test_a(): pass", [], "2"),
+    "unknown beside known": (
+        "@ranks(1)\ndef test_a(): pass\nif False:\n    @ranks(N)\n    def test_b(): pass",
+        [],
+        "1 2",
+    ),
     "constant": ("N = 4\npytest.skip('', allow_module_level=True)\n@ranks(N)\ndef test_a(): pass", [], "4"),
     "imported mark": ("from conftest import three, many\nif False:\n    @three\n    def test_a(): pass", [], "3"),
     "in a string": ("'@ranks(64)'  # @ranks(32)\ndef test_a(): pass", [], ""),
