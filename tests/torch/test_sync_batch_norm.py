@@ -107,6 +107,19 @@ def test_16_bits_get_statistics_in_float32(comm: MPI.Intracomm, kind: Any) -> No
     close(ours.running_var, plain.running_var, rtol=1e-5)
 
 
+@pytest.mark.parametrize("kind", [torch.bfloat16, torch.float16])
+@pytest.mark.thorough(but="kind0")
+def test_a_16_bit_gradient_is_rounded_once(comm: MPI.Intracomm, kind: Any) -> None:
+    """The layer removes the mean of the output's gradient, and would leave its rounding errors."""
+    plain, ours = pair(nn.BatchNorm2d(3), comm)
+    whole = images(comm)[0].detach().to(kind).float().requires_grad_()
+    slope = (50 + torch.randn_like(whole)).to(kind)
+    x = mine(whole.detach(), comm).to(kind).requires_grad_()
+    plain(whole).backward(slope.float())
+    ours(x).backward(mine(slope, comm))
+    close(x.grad.float(), mine(whole.grad, comm), rtol=torch.finfo(kind).eps / 2)
+
+
 def test_ranks_with_images_of_other_sizes_and_layouts_count_by_value(comm: MPI.Intracomm) -> None:
     torch.manual_seed(0)
     both = [torch.randn(2, 3, 4, 4, dtype=torch.float64), 3 + torch.randn(3, 3, 2, 5, dtype=torch.float64)]

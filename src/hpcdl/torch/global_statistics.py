@@ -129,8 +129,10 @@ class _Normalise(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         x, weight = ctx.saved_tensors
         gradients_of = _differentiable_gradients if torch.is_grad_enabled() else _fused_gradients
-        dx, dweight, dbias = gradients_of(gradients[0], x, weight, ctx.statistics, ctx.eps, ctx.participant)
-        return dx, dweight, dbias if ctx.needs_input_grad[2] else None, None, None, None
+        # The input's gradient is a difference of two terms, which may cancel beyond the digits of a 16-bit type.
+        dy = gradients[0].to(weight.dtype)
+        dx, dweight, dbias = gradients_of(dy, x.to(weight.dtype), weight, ctx.statistics, ctx.eps, ctx.participant)
+        return dx.to(x.dtype), dweight, dbias if ctx.needs_input_grad[2] else None, None, None, None
 
 
 def _fused_gradients(
@@ -176,13 +178,11 @@ def _differentiable_gradients(
     def by_channel(values: Tensor) -> Tensor:
         return values.view(-1, *[1] * (x.dim() - 2))
 
-    wide = x.to(weight.dtype)
-    dy = dy.to(weight.dtype)
-    centred = wide - global_mean(wide)
+    centred = x - global_mean(x)
     inverse_deviation = (global_mean(centred.square()) + eps).rsqrt()
     normalised = centred * inverse_deviation
     dx = (dy - global_mean(dy) - normalised * global_mean(dy * normalised)) * inverse_deviation * by_channel(weight)
-    return dx.to(x.dtype), local_sum(dy * normalised), local_sum(dy)
+    return dx, local_sum(dy * normalised), local_sum(dy)
 
 
 def _tag(participant: Participant) -> int:
