@@ -199,6 +199,13 @@ def test_a_sparse_gradient_of_a_plain_parameter_on_one_rank_is_sparse_on_all(com
     assert ddp.module[0].grad.indices().tolist() == [[2]]
 
 
+def test_ranks_whose_tables_differ_are_told_so(comm: MPI.Intracomm) -> None:
+    """The buckets would have equal sizes, and add one rank's first table to the other's second."""
+    model = nn.ModuleList(table(sparse=comm.rank == number) for number in range(2))
+    with pytest.raises(hpcdl.MismatchError, match="sparse=True"):
+        DistributedDataParallel(model, comm)
+
+
 def test_adam_may_begin_with_a_local_step(comm: MPI.Intracomm) -> None:
     model = table()
     optimizer = DistributedOptimizer(torch.optim.Adam(model.parameters()), comm=comm)
