@@ -25,6 +25,7 @@ import torch.distributed as dist
 from mpi4py import MPI
 
 import hpcdl.horovod as hvd
+from hpcdl.cli.bench import surroundings
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
@@ -67,8 +68,16 @@ def race(contest: Contest, seconds: float, name: str) -> tuple[float, float]:
     return median(our_times), median(their_times)
 
 
+def software() -> list[str]:
+    """Return the name and version of MPI and of each library (a collective call). The commit names hpcdl's."""
+    header = surroundings(comm)
+    versions = header["versions"] | {"torch": torch.__version__}
+    return [header["mpi"], *(f"{name} {version}" for name, version in versions.items() if name != "hpcdl")]
+
+
 def cells(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
     """Measure the chosen cases."""
+    libraries = software()
     for group in options.groups:
         for case in GROUPS[group]:
             if not any(word in case.name for word in options.words):
@@ -83,6 +92,7 @@ def cells(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
                     "input": label,
                     "our_s": our_s,
                     "peer_s": peer_s,
+                    "software": libraries,
                 }
 
 

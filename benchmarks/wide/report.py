@@ -22,7 +22,9 @@ CALLS = "Each interface on a small and a large input / what a user would take in
 COMMANDS = "Whole commands / what a user would run instead"
 
 Cell = dict[str, Any]
-"""A case on one input under one MPI: mpi, group, name, peer, input, our_s, peer_s, commit and machine."""
+"""A case on one input under one MPI: mpi, group, name, peer, input, our_s, peer_s, commit and machine.
+
+That of a call also lists its software."""
 
 
 def load(folder: Path) -> list[Cell]:
@@ -93,7 +95,9 @@ def page(cells: Sequence[Cell]) -> str:
     """Return the text of wide.md."""
     groups = {title: [cell for cell in cells if cell["group"] == group] for group, title in GROUPS.items()}
     template = (HERE / "template.md").read_text(encoding="utf-8")
+    software = sorted({name for cell in cells for name in cell.get("software", ())}, key=str.lower)
     return template.format(
+        software=", ".join(software) or "not recorded",
         commit=" and ".join(dict.fromkeys(cell["commit"] for cell in cells)),
         machine=" and ".join(dict.fromkeys(cell["machine"] for cell in cells)),
         summary=summary_table(summary_ratios(cells)),

@@ -28,7 +28,9 @@ LIMIT_S = 1200
 def environment_of(mpi: str) -> dict[str, str]:
     """Return the variables under which this MPI's programs are found and start."""
     path = os.pathsep.join([str(ROOT / FOLDERS[mpi] / "bin"), os.environ["PATH"]])
-    return os.environ | variables(mpi) | {"PATH": path, "GLOO_SOCKET_IFNAME": "lo"}
+    environment = os.environ | variables(mpi) | {"PATH": path, "GLOO_SOCKET_IFNAME": "lo"}
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # or every command's time would be that of compiling its imports
+    return environment
 
 
 def measure_calls(mpi: str, groups: Sequence[str], seconds: float) -> list[Cell]:

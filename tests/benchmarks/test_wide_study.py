@@ -34,12 +34,18 @@ def test_a_run_replaces_only_its_own_cells_and_the_page_shows_a_loss(tmp_path):
     [pytest.param(["gather"], 8, marks=pytest.mark.thorough), pytest.param([], 67, marks=pytest.mark.exhaustive)],
 )
 def test_the_chosen_cases_are_timed(tmp_path, words, least):
-    pytest.importorskip("torch", reason="torch is not installed")
+    torch = pytest.importorskip("torch", reason="torch is not installed")
     options = "--inputs", "small", "--seconds", "0", "--output", str(tmp_path / "cells.json")
     done = run_ranks(2, str(report.HERE / "ranks.py"), *words, *options, timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr
     cells = json.loads((tmp_path / "cells.json").read_text())
+    assert f"torch {torch.__version__}" in report.page([cells[0] | {"mpi": "mpich", "commit": "", "machine": ""}])
     assert len({each["name"] for each in cells if report.ratio_of(each) > 0}) >= least
+
+
+def test_commands_keep_their_bytecode_as_a_users_do(monkeypatch):
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    assert "PYTHONDONTWRITEBYTECODE" not in run.environment_of("mpich")
 
 
 def test_a_commands_start_up_is_subtracted(monkeypatch):
