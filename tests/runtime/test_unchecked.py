@@ -49,3 +49,9 @@ def test_plans_and_long_calls_are_still_compared(hosts):
         hpcdl.plan_allreduce(np.ones(1 + hosts.rank), hosts)
     with pytest.raises(hpcdl.MismatchError):
         hpcdl.allreduce(np.ones(9000 + hosts.rank), hosts)
+
+
+def test_elements_are_matched_by_index_although_orders_are_not_compared(hosts):
+    values = np.arange(6).reshape(2, 3)
+    x = np.array(values, order="CF"[hosts.rank % 2])
+    assert hpcdl.allreduce(x, hosts, algorithm="ring").tolist() == (hosts.size * values).tolist()

@@ -730,6 +730,15 @@ def test_a_queued_sparse_sum_may_be_driven_in_another_mode_than_that_of_its_call
 
 
 @pytest.mark.ranks(2)
+def test_transposed_tensors_of_different_shapes_are_summed_in_c_order(world, comm):
+    """The call is made twice, because the second may enter through the kernel's shortcut."""
+    for _ in range(2):
+        x = torch.arange(6.0).view(2 + comm.rank, -1).T.contiguous().T
+        dist.all_reduce(x)
+        assert x.flatten().tolist() == [0, 2, 4, 6, 8, 10]
+
+
+@pytest.mark.ranks(2)
 def test_a_broadcast_leaves_the_version_of_the_roots_tensor(world, comm):
     for is_async, step, dtype in product((False, True), (1, 2), (torch.float32, torch.float8_e5m2)):
         x = torch.full((4,), comm.rank + 1.0).to(dtype)[::step]

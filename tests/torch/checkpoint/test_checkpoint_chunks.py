@@ -15,7 +15,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 from torch import nn  # noqa: E402
 
 from hpcdl.data import part  # noqa: E402
-from hpcdl.torch.checkpoint import CheckpointError, Shard, load_checkpoint, read_into, save_checkpoint  # noqa: E402
+from hpcdl.torch.checkpoint import CheckpointError, Shard, lazy, load_checkpoint, read_into, save_checkpoint  # noqa: E402
 
 pytestmark = pytest.mark.ranks(3)
 
@@ -45,7 +45,16 @@ def odd_tensor(chance, shape, dtype):
     return stored[1, ..., 0].permute([order.index(axis) for axis in range(len(shape))])
 
 
+def test_chunks_that_share_a_buffer_are_aligned():
+    """x86 would read them all the same."""
+    dtypes = torch.int8, torch.complex128, torch.bool, torch.float32
+    extents = [lazy.Extent("file", 0, 0, 3)]
+    (batch,) = lazy._batches({lazy.SavedTensor(torch.Size([3]), dtype, extents, [0]): extents for dtype in dtypes})
+    assert [read.place.start % read.dtype.itemsize for read in batch] == [0, 0, 0, 0]
+
+
 @pytest.mark.thorough
+@pytest.mark.filterwarnings("ignore:Validating sparse tensor invariants:UserWarning")
 def test_any_dtype_and_layout_loads_into_any_other_layout(comm, folder, small_chunks):
     def model(seed):
         torch.manual_seed(seed)
