@@ -10,7 +10,7 @@ trap 'rm -rf "$home"' EXIT
 touch "$home/record"
 chown -R nobody "$home"
 become=(setpriv --reuid=nobody --regid=nogroup --clear-groups)
-if ! "${become[@]}" "$PWD/.venv/bin/python" -c 'import hpcdl' 2>/dev/null; then
+if ! "${become[@]}" env "$PWD/.venv/bin/python" -c 'import hpcdl' 2>/dev/null; then
     # The checkout or its Python lies in a folder that only root can read. Writing still needs the user's permissions.
     become+=(--inh-caps=+dac_read_search --ambient-caps=+dac_read_search --securebits=+no_setuid_fixup)
 fi

@@ -55,8 +55,7 @@ step() {  # a failure does not stop later steps, so that one run shows everythin
 }
 
 once() {  # a step for the lane that reaches it first
-    local name=$*
-    if mkdir "$claimed/${name//\//-}" 2>/dev/null; then step "$@"; fi
+    if mkdir "$claimed/$(cksum <<< "$*")" 2>/dev/null; then step "$@"; fi
 }
 
 # bound_step N COMMAND: a step on the Nth allowed core. Ranks that share a core hand it over when they wait. Spread over

@@ -52,7 +52,7 @@ def network() -> nn.Module:
 
 def trained(comm: MPI.Intracomm, kind: str = "sgd", audit: float = 0.0, **options: Any) -> Run:
     options |= {"recipe": Recipe(optimizer=kind, epochs=3), "mode": SameResultConfig(audit=audit)}
-    return make_run(noise(50, torch.float32), comm, network(), batch_size=20, **options)
+    return make_run(noise(50, torch.float32), comm, network(), batch_size=20, allow="batch-norm", **options)
 
 
 def state(trainer: Run) -> bytes:
@@ -234,7 +234,7 @@ def test_what_would_change_the_bits_under_ddp_is_refused(comm: MPI.Intracomm) ->
 def test_16_bits_and_a_growing_batch_come_to_the_bits_of_one(comm: MPI.Intracomm) -> None:
     def train(among: MPI.Intracomm) -> bytes:
         recipe = Recipe(optimizer="sgd", epochs=3, schedule="step", milestones=(1,), gamma=0.5, grow_batch=40)
-        options: dict[str, Any] = {"recipe": recipe, "batch_size": 20, "precision": "fp16"}
+        options: dict[str, Any] = {"recipe": recipe, "batch_size": 20, "precision": "fp16", "allow": "batch-norm"}
         trainer = make_run(noise(50, torch.float32), among, network(), mode=SameResultConfig(), **options)
         assert [epoch.batch for epoch in trainer.train()] == [20, 40, 40] and np.isfinite(trainer.history[-1].test_loss)
         return state(trainer)
@@ -340,7 +340,9 @@ def test_where_a_rank_is_lost_the_others_come_to_the_bits_of_one(comm: MPI.Intra
             changes.append(change)
 
     task = noise(50, torch.float32)
-    config = TrainConfig(recipe=Recipe(optimizer="sgd", epochs=3), mode=SurviveConfig(), batch_size=20, device="cpu")
+    config = TrainConfig(
+        recipe=Recipe(optimizer="sgd", epochs=3), mode=SurviveConfig(), batch_size=20, device="cpu", allow="batch-norm"
+    )
     strategy = SurviveStrategy(task, config, Played(comm, lost_in))  # type: ignore[arg-type]
     several = Run(task, config, model=network(), callbacks=[Changes()], strategy=strategy)
     try:

@@ -150,10 +150,10 @@ def _ranks_marks(nodes: Iterable[ast.AST], variables: dict[str, Any]) -> list[Se
 
 
 def _values(argument: ast.expr, variables: dict[str, Any]) -> Iterable[object]:
-    """Return what a literal or a variable holds. Expressions are left to the ranks."""
-    node = argument.value if isinstance(argument, ast.Starred) else argument
-    value = node.value if isinstance(node, ast.Constant) else variables.get(ast.unparse(node))
-    return value if isinstance(value, list | tuple | range | set) else [value]
+    """Return the values of a mark's argument, as Python computes them from the file's globals."""
+    with suppress(Exception):  # it may need what only the ranks define
+        return [*eval(f"[{ast.unparse(argument)}]", variables)]
+    return []
 
 
 def _numbers(marks: Iterable[Sequence[object]]) -> set[int]:

@@ -24,7 +24,7 @@ SECRET_NAME = (
 )
 VOCABULARY_NAME = (
     r"(^|_)(pad|padding|bos|eos|eot|sos|unk|unknown|oov|sep|separator|cls|class|mask|blank|special|start|end|stop|first"
-    r"|last|next|prefix|suffix|image|audio|video|prompt|answer|response|placeholder|per|by)_?token$"
+    r"|last|next|prefix|suffix|image|audio|video|prompt|answer|response|placeholder|label|target|per|by)_?token$"
 )
 """The names that end in "token" and mean a tokenizer's."""
 WORD = r"[ ▁Ġ]?([A-Za-z][a-z]{0,6}|[A-Z]{2,3}):?|\W{1,3}|(?P<sign>\W)(?P=sign)+"
