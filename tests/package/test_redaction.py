@@ -37,6 +37,7 @@ TEXTS = [
 PUBLIC = {
     "max_tokens": 5,
     "pad_token": "other",
+    "label_token": "positive",
     "eos_token": "END",
     "think_token": "<think>",
     "pool_token": "mean",

@@ -404,9 +404,9 @@ ASKED = {
     ),
     "another prefix": ("if False:\n    def check_a(*, comm): pass", ["-o", "python_functions=check"], "2"),
     "computed": ("SIZES = range(3, 5)\nif False:\n    @ranks(*SIZES)\n    def test_a(): pass", [], "3 4"),
-    "computed": ("N = 3\nif False:\n    @ranks(N + 1)\n    def test_a(): pass", [], "4"),
+    "a sum": ("N = 3\nif False:\n    @ranks(N + 1)\n    def test_a(): pass", [], "4"),
     "listed": ("SIZES = [3, 4]\nif False:\n    @ranks(*SIZES)\n    def test_a(): pass", [], "3 4"),
-    "not evaluated": ("if False:\n    @ranks(int('4'))\n    def test_a(): pass", [], "2"),
+    "a call": ("if False:\n    @ranks(int('4'))\n    def test_a(): pass", [], "4"),
     "unknown beside known": (
         "@ranks(1)\ndef test_a(): pass\nif False:\n    @ranks(N)\n    def test_b(): pass",
         [],
