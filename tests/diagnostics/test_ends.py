@@ -164,6 +164,7 @@ def test_what_ranks_raise_alike_is_told_once() -> None:
 
 
 GOOD = """
+import warnings; warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # of the fork below
 import atexit, builtins, os, time, numpy as np, hpcdl
 from mpi4py import MPI
 # Runs after our own hook; one write, or the ranks' words would mix.
