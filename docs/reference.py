@@ -112,6 +112,7 @@ renew it before a resume. These are secret:
   In Python, write `Task(..., secrets=("login",))`.
 - An option or a dict's key whose name ends as `hf_token`, `api_key`, `db_password`, `client_secret` or `credentials`
   do. A tokenizer's `pad_token` is not, nor is `max_tokens` or a short word, as in `--pool-token mean`.
+  A longer word is hidden, so `hpcdl evaluate` asks for it again.
 - The secret part of a text: `postgres://me:PASSWORD@host`, `Server=host;Pwd=PASSWORD`, `?token=TOKEN`, a signed URL's
   query, or `Bearer TOKEN`.
 

@@ -132,7 +132,7 @@ def test_a_token_may_arrive_in_pieces_but_not_for_ever(watches, monkeypatch):
 
 @pytest.mark.parametrize(("question", "threads"), [("time", 1), ("report", 2)])
 def test_no_thread_is_still_starting_when_the_watchdog_has_left(watches, monkeypatch, question, threads):
-    """Python before 3.11.6 crashes if it is finalised then, and the other ranks send their notices at that time."""
+    """Python may be finalised then, and the other ranks send their notices at that time."""
     first, second = watches(0), watches(1)
     peers, start = introduce(first, second), threading.Thread.start
     starting, started, reached = [], [], threading.Event()

@@ -263,7 +263,7 @@ def test_a_wait_that_cannot_raise_about_a_dead_rank_is_ended_after_a_while(job, 
 
 
 def test_a_rank_ends_without_starting_a_thread(job, monkeypatch):
-    """Python 3.12.1 starts none at exit."""
+    """Python starts none while it is finalised."""
 
     def refuse(self):
         raise RuntimeError("can't create new thread at interpreter shutdown")

@@ -255,6 +255,8 @@ FORGOTTEN = {
     "--staleness-bound 0": {"mode": "parameter-server", "staleness_bound": 0},
     "--softsync 1": {"mode": "parameter-server", "softsync": 1},
     "--stale-rate,": {"mode": "parameter-server", "stale_rate": True},
+    "--push-every 2": {"mode": "parameter-server", "push_every": 2},
+    "--fetch-every 2": {"mode": "parameter-server", "fetch_every": 2},
     "--weight-decay 0.5": {"weight_decay": 0.5},
     "--momentum 0.5": {"momentum": 0.5},
 }
@@ -271,6 +273,19 @@ def test_a_forgotten_option_is_named_also_for_an_earlier_releases_run(comm, fold
     with pytest.raises(CheckpointError, match=words):
         run_of(comm, folder, mode=mode)
     assert run_of(comm, folder, **options).resumed_from
+
+
+@pytest.mark.thorough
+def test_a_resume_may_return_to_the_defaults_by_naming_them(comm, folder):
+    run_of(comm, folder, epochs=1, mode="parameter-server", stale_rate=True, push_every=2).fit()
+    assert run_of(comm, folder, mode="parameter-server", stale_rate=False, push_every=1).resumed_from
+
+
+@pytest.mark.thorough
+def test_a_resume_does_not_forget_to_stop_early(comm, folder):
+    run_of(comm, folder, epochs=1, early_stopping=3).fit()
+    with pytest.raises(CheckpointError, match="--early-stopping 3"):
+        run_of(comm, folder)
 
 
 @pytest.mark.thorough

@@ -190,3 +190,23 @@ def test_without_a_source_it_scores_the_tasks_own_model(hpcdl):
     model, (x, y) = task["model"]().eval(), task["data"]()[1]
     expected = torch.nn.functional.cross_entropy(model(x), y).item()
     assert metrics(hpcdl("evaluate task.py --seed 5"))["test_loss"] == pytest.approx(expected, rel=1e-6)
+
+
+WITH_TOKENS = """
+import torch
+def model(): return torch.nn.Linear(2, 2)
+def data(verdict_token="negative", hf_token="none"):
+    pair = torch.eye(2).repeat(8, 1), torch.arange(16) % 2 ^ (verdict_token == "positive")
+    return pair, pair
+"""
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.thorough
+def test_a_word_that_was_hidden_as_a_token_is_not_replaced_by_the_default(hpcdl, comm, folder):
+    if comm.rank == 0:
+        (folder / "tokens.py").write_text(WITH_TOKENS)
+    comm.Barrier()
+    hpcdl("train tokens.py --verdict-token positive --epochs 30 --lr 0.5 --batch-size 8 --output out")
+    assert "--verdict-token" in hpcdl("evaluate tokens.py --from out --allow data", 2).stderr
+    assert metrics(hpcdl("evaluate tokens.py --from out --verdict-token positive"))["accuracy"] == 1

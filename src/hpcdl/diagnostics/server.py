@@ -98,9 +98,9 @@ class _TokenServer:
     def try_thread(self, function: Callable[..., object], *arguments: object) -> bool:
         """Call a function on a new thread, and return whether one was started.
 
-        None is after `close`: Python before 3.11.6 crashes if a thread starts while it is finalised (gh-108987).
+        None is after `close`.
         """
-        with self._starting, suppress(RuntimeError):  # Python 3.12.1 starts no thread at exit
+        with self._starting, suppress(RuntimeError):  # Python starts no thread while it is finalised
             if self._sockets:
                 threading.Thread(target=function, args=arguments, daemon=True).start()
                 return True

@@ -133,3 +133,10 @@ def _redact_text(text: str, on_secret: Callable[[Any], None]) -> str:
             pieces += [text[position:start], HIDDEN]
         position = max(position, end)
     return "".join([*pieces, text[position:]])
+
+
+def may_be_word(name: str, default: object) -> bool:
+    """Return whether an option's name leaves open if it is secret, and its default is a word, not a token."""
+    if not (isinstance(default, str) and default) or redacted({name: "a"})[name] == HIDDEN:
+        return False
+    return default.isalpha() or redacted({name: default})[name] == default

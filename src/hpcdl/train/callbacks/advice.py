@@ -186,7 +186,7 @@ def _candidate_changes(run: Observed, options: Mapping[str, Any]) -> Iterator[di
     elif run.larger_batch:
         yield {"batch_size": run.larger_batch}
     if hasattr(mode, "push_every") and hasattr(mode, "fetch_every"):
-        yield {"push_every": FACTOR * mode.push_every, "fetch_every": FACTOR * mode.fetch_every}
+        yield {"push_every": FACTOR * (mode.push_every or 1), "fetch_every": FACTOR * (mode.fetch_every or 1)}
 
 
 class _Cost(NamedTuple):
@@ -235,7 +235,9 @@ def _predict_cost(run: Observed, options: Mapping[str, Any]) -> _Cost:
         exchanges_per_step /= FACTOR
     if isinstance(mode, ServedConfig):
         servers = getattr(mode, "servers", 1)
-        pushes, fetches = (exchanges_per_step / getattr(mode, name, 1) for name in ("push_every", "fetch_every"))
+        pushes, fetches = (
+            exchanges_per_step / (getattr(mode, name, None) or 1) for name in ("push_every", "fetch_every")
+        )
         contention = max(1.0, (nodes.size - servers) / servers / 2)  # the workers share the server's full-duplex link
         nbytes = pushes * (reduced_bytes + gathered_bytes) + fetches * 4 * elements
         return _Cost((pushes + fetches) * link.alpha + contention * nbytes * link.beta, pushes * cpu_s, 0.0)

@@ -132,7 +132,7 @@ class Communication(Callback):
             return None
         # Backup workers and a bound on the staleness make workers wait for each other.
         is_unsynchronised = hasattr(mode, "staleness_bound") and mode.staleness_bound is None
-        count = updates * getattr(mode, "push_every", self._nodes.size - 1)  # of the workers' steps
+        count = updates * (getattr(mode, "push_every", self._nodes.size - 1) or 1)  # of the workers' steps
         self._measured_steps = count
         return Times(seconds / count, waited_s / count, waited_s / count if is_unsynchronised else None)
 

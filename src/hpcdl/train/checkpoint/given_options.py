@@ -23,7 +23,8 @@ OF_OPTIMIZER = ("optimizer", "lr", "base_batch", "momentum", "weight_decay", "ex
 OF_TRAINING = (
     *("clip_norm", "clip_value", "outer_lr", "outer_momentum", "mixing", "delay", "moving_rate"),
     *("warmup_epochs", "warmup_steps", "milestones", "gamma", "cycle_epochs", "min_lr", "low_momentum"),
-    *("compensate", "compensation", "staleness_bound", "softsync", "stale_rate", "micro_batch"),
+    *("compensate", "compensation", "staleness_bound", "softsync", "stale_rate", "push_every", "fetch_every"),
+    *("micro_batch", "early_stopping"),
 )
 """Those with a value that a resume may change have the default None, so that any value can be told from none."""
 KEEP_BEST = "KeepBest 1"

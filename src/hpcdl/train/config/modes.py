@@ -224,8 +224,10 @@ class ParameterServerConfig(ServedConfig):
     name, strategy = "parameter-server", f"{STRATEGIES}.server_modes:ParameterServerStrategy"
     refuses = refusals.SERVED
     servers: int = option(1, POSITIVE_INT, "number of server ranks, each with a shard of the parameters")
-    fetch_every: int = option(1, POSITIVE_INT, "a worker fetches the parameters every N steps")
-    push_every: int = option(1, POSITIVE_INT, "a worker pushes the sum of its gradients every N steps")
+    fetch_every: int | None = option(None, POSITIVE_INT, "a worker fetches the parameters every N steps (default: 1)")
+    push_every: int | None = option(
+        None, POSITIVE_INT, "a worker pushes the sum of its gradients every N steps (default: 1)"
+    )
     staleness_bound: int | None = option(
         None, NATURAL, "a worker waits if it is more than N fetches ahead of the slowest"
     )
@@ -233,7 +235,7 @@ class ParameterServerConfig(ServedConfig):
         None, POSITIVE_INT, "an update averages floor(workers / N) gradients (default: one gradient)"
     )
     warm_start: int = option(0, NATURAL, "the first N gradients come from a single worker")
-    stale_rate: bool = option(False, SWITCH, "divide the learning rate by the staleness of the gradient")
+    stale_rate: bool | None = option(None, SWITCH, "divide the learning rate by the staleness of the gradient")
     compensate: str | None = option(None, one_of("constant", "adaptive"), "delay compensation (DC-ASGD)")
     compensation: float | None = option(
         None, POSITIVE, "strength of the delay compensation (default: 0.04 for constant, 2 for adaptive)"

@@ -34,18 +34,20 @@ class ParameterServerStrategy(ServedStrategy):
         assert isinstance(config.mode, ParameterServerConfig)
         mode = self.mode = config.mode
         mode.check_ranks(comm.size)
+        self._fetch_every = mode.fetch_every or 1
+        self._push_every = mode.push_every or 1
         gradients = softsync_group(mode.softsync, comm.size - mode.servers)
-        super().__init__(task, config, comm, servers=mode.servers, gradients=gradients, summed=mode.push_every)
+        super().__init__(task, config, comm, servers=mode.servers, gradients=gradients, summed=self._push_every)
         self._strength = mode.compensation or STRENGTHS.get(mode.compensate or "", 0.0)
         phrases = [_pluralise(self.servers, "server"), _pluralise(self.workers, "worker")]
         phrases += [
-            f"fetch every {_pluralise(mode.fetch_every, 'step')}",
-            f"push every {_pluralise(mode.push_every, 'step')}",
+            f"fetch every {_pluralise(self._fetch_every, 'step')}",
+            f"push every {_pluralise(self._push_every, 'step')}",
         ]
         phrases += [f"{gradients} gradients per update"] * (gradients > 1)
         phrases += [f"staleness bound {mode.staleness_bound}"] * (mode.staleness_bound is not None)
         phrases += [f"warm start of {_pluralise(mode.warm_start, 'gradient')}"] * bool(mode.warm_start)
-        phrases += ["learning rate divided by staleness"] * mode.stale_rate
+        phrases += ["learning rate divided by staleness"] * bool(mode.stale_rate)
         phrases += [f"{mode.compensate} delay compensation {self._strength:g}"] * bool(self._strength)
         self.summary = ", ".join(phrases)
 
@@ -56,8 +58,8 @@ class ParameterServerStrategy(ServedStrategy):
         bound = math.inf if mode.staleness_bound is None else mode.staleness_bound
         return asynchronous(bound, mode.softsync, mode.warm_start), {
             "servers": mode.servers,
-            "n_fetch": mode.fetch_every,
-            "n_push": mode.push_every,
+            "n_fetch": self._fetch_every,
+            "n_push": self._push_every,
             "rate": staleness_aware if mode.stale_rate else None,
             "compensate": DelayCompensation(self._strength, decay) if self._strength else None,
         }
@@ -65,7 +67,7 @@ class ParameterServerStrategy(ServedStrategy):
     def start(self) -> None:
         """Refuse the options that need a learning rate, if the optimiser has none."""
         super().start()
-        if math.isnan(self.learner.lr) and (self.mode.stale_rate or self.mode.fetch_every > 1):
+        if math.isnan(self.learner.lr) and (self.mode.stale_rate or self._fetch_every > 1):
             option = "--stale-rate" if self.mode.stale_rate else "--fetch-every"
             name = type(self.learner.optimizer).__name__
             raise ConfigError(f"{option} requires a learning rate, but that of {name} is None")
