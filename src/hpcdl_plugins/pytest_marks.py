@@ -53,5 +53,11 @@ def is_ranks_decorator(value: Any) -> bool:
 
 def ranks_of(item: pytest.Item | pytest.Collector) -> int:
     """On how many ranks an item runs; 0 for what no other rank takes part in."""
+    size: int = parameters_of(item).get(RANKS_PARAMETER, 0)
+    return size
+
+
+def parameters_of(item: pytest.Item | pytest.Collector) -> dict[str, Any]:
+    """Return a case's parameter values by their names."""
     callspec = getattr(item, "callspec", None)
-    return callspec.params.get(RANKS_PARAMETER, 0) if callspec else 0
+    return callspec.params if callspec else {}

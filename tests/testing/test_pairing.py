@@ -6,7 +6,7 @@ import pytest
 from testing.projects import collect, write
 
 from hpcdl.testing.cases import Case, Label, by_function, describe
-from hpcdl.testing.pairing import AmbiguousOrderError, columns_of_sets, pair
+from hpcdl.testing.pairing import AmbiguousOrderError, pair
 
 TESTS = """
 import dataclasses, os, numpy as np, pytest
@@ -30,7 +30,9 @@ class Set(set):
 class Frozen(frozenset):
     def __iter__(self): return iter(WORDS)
 WORDS = Set(A, B)
-LISTED = list(WORDS)
+LISTED, PAIRS, KINDS = list(WORDS), Set(("e", 1), ("e", 2)), Set(max, Settings)
+CASES, NUMBERS = Set(pytest.param("f", id="g"), pytest.param("h", id="i")), {0, 1}
+C, D = "c", "d"
 
 @each(Set(A, B))
 def test_words(x): pass
@@ -56,7 +58,7 @@ def test_words_and_drawn(x, y): pass
 @each(turned(0, 1))
 def test_words_and_numbers(x, y): pass
 @each(WORDS, "y")
-@each(turned(A, B))
+@each(turned(C, D))
 def test_words_and_roles(x, y): pass
 @pytest.mark.parametrize("x", LISTED)
 def test_listed(x): pass
@@ -65,13 +67,28 @@ def test_named(x): pass
 @pytest.fixture(params=WORDS)
 def word(request): pass
 def test_fixture(word): pass
+@each(list(PAIRS), "x, y")
+def test_unpacked(x, y): pass
+@each(list(KINDS))
+def test_kinds(x): pass
+@each(list(CASES))
+def test_cases(x): pass
+def test_shared(shared): pass
+class TestOwn:
+    OWN = Set("j", "k")
+    @each(list(OWN))
+    def test_own(self, x): pass
 
-@pytest.mark.parametrize("x", turned(A, B))
+@each(list(Set(C, D)))
+def test_vanished(x): pass
+@each(turned(C, D))
 def test_roles(x): pass
-@pytest.mark.parametrize("x", turned(*sorted(WORDS)))
-def test_sorted(x): pass
-@pytest.mark.parametrize("x", [word for word in turned(A, B) if word in WORDS])
-def test_filtered(x): pass
+@each(turned(B, A))
+def test_against_the_set(x): pass
+STILL = {"l": 0, "m": 0}
+ON_ONE_RANK = Set(*STILL) if RANK else None
+@each(turned(*STILL))
+def test_set_on_one_rank(x): pass
 @each(turned(turned, each))
 def test_functions(x): pass
 @each(turned(0, 1))
@@ -99,46 +116,52 @@ class TestA:
 class TestB:
     def test_twin(self): pass
 """
+CONFTEST = """
+import os, pytest
+ORDER = "on" if int(os.environ["SIDE"]) else "no"
+class Set(set):
+    def __iter__(self): return iter(ORDER)
+SHARED = Set("no")
+@pytest.fixture(params=SHARED)
+def shared(request): pass
+"""
 
 
 @pytest.fixture(scope="module")
 def ranks(tmp_path_factory):
-    """For two ranks, the cases of each function, and its columns from sets."""
+    """For two ranks, the cases of each function."""
     folder = tmp_path_factory.mktemp("pairing")
-    write(folder, test_it=TESTS)
+    write(folder, test_it=TESTS, conftest=CONFTEST)
     found = []
     for rank in range(2):
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("SIDE", str(rank))
             groups = by_function(collect(folder).items)
-        found.append(
-            {
-                "::".join(key[1:]): ([describe(item, rank) for item in items], columns_of_sets(items))
-                for key, items in groups.items()
-            }
-        )
+        found.append({"::".join(key[1:]): describe(items, rank) for key, items in groups.items()})
     return found
 
 
 PAIRS = {
     **{name: [1, 0] for name in ("words", "frozen", "tuples", "objects", "classes", "opaque", "keywords")},
     **{name: [0, 1] for name in ("numbers", "none", "lists", "arrays", "own_words")},
+    **{name: [1, 0] for name in ("listed", "fixture", "unpacked", "kinds", "cases", "shared")},
     "words_and_drawn": [1, 0, 3, 2],
     "words_and_numbers": [1, 0, 3, 2],
+    "TestOwn::test_own": [1, 0],
     "subset": [0, None, 1],
     "fewer": [0, 1, None],
 }
-FROM_SETS = ["listed", "named", "fixture", "dicts", "settings"]
-BY_RANK = ["roles", "sorted", "filtered", "functions", "words_and_roles", "words_and_named"]
+FROM_SETS = ["vanished", "named", "dicts", "settings"]
+BY_RANK = ["roles", "against_the_set", "set_on_one_rank", "functions", "words_and_roles", "words_and_named"]
 
 
 def paired(ranks, name, *, has_one_seed=False):
-    (remote_cases, _), (local_cases, sets) = (rank[f"test_{name}"] for rank in ranks)
+    remote_cases, local_cases = (rank[name if "::" in name else f"test_{name}"] for rank in ranks)
     for case in *local_cases, *remote_cases:
         for column, label in case.labels.items():
-            if isinstance(column, int) or {"a", "b"} & {*label.text}:  # strings, hashed as by the rank's own process
+            if isinstance(column, int) or {*"abcdlm"} & {*label.text}:  # strings, hashed as by the rank's own process
                 case.labels[column] = label._replace(hash=hash((label.text, 0 if has_one_seed else case.rank)))
-    return pair(local_cases, remote_cases, sets)
+    return pair(local_cases, remote_cases)
 
 
 def test_cases_are_paired_by_position_unless_they_are_a_set(ranks):
@@ -151,13 +174,13 @@ def test_an_order_that_may_be_a_sets_or_the_ranks_is_refused(ranks, name):
         paired(ranks, name)
 
 
-@pytest.mark.parametrize("name", ["roles", "sorted", "filtered"])
+@pytest.mark.parametrize("name", ["roles", "against_the_set", "set_on_one_rank"])
 def test_under_one_seed_another_order_is_the_ranks(ranks, name):
     assert paired(ranks, name, has_one_seed=True) == [0, 1]
 
 
 def test_methods_of_one_name_in_two_classes_are_kept_apart(ranks):
-    assert [len(ranks[0][f"{name}::test_twin"][0]) for name in ("TestA", "TestB")] == [1, 1]
+    assert [len(ranks[0][f"{name}::test_twin"]) for name in ("TestA", "TestB")] == [1, 1]
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -166,5 +189,5 @@ def test_a_rank_finds_the_cases_that_it_has_listed_in_any_order_and_each_once(se
     texts = generator.choices("01234", k=12)
     listed = [Case(("file", "test"), text, (text,), 2, {0: Label(text, 0)}, rank=1) for text in texts]
     collected = generator.sample(listed, len(listed))
-    indices = pair(collected, listed, set())
+    indices = pair(collected, listed)
     assert [collected[index] for index in indices] == listed and sorted(indices) == [*range(12)]

@@ -28,6 +28,12 @@ def test_fixture(comm, settings): assert is_local(settings["rank"])
 def test_set(word, request): assert is_common(word) and f"[{word}-" in request.node.name
 @pytest.mark.parametrize("pair", {(word, 1) for word in "abcdef"})
 def test_set_of_pairs(pair): assert is_common(pair)
+WORDS, KINDS = {*"ghijkl"}, {type(word, (), {}) for word in sorted("mnopqr", reverse=world.rank)}
+@pytest.mark.parametrize("word", list(WORDS))
+def test_listed_set(word): assert is_common(word)
+@pytest.fixture(params=KINDS)
+def kind(request): return request.param
+def test_set_of_a_fixture(kind): assert is_common(kind.__name__)
 def test_hashes_differ(): assert not is_common(hash("a"))
 
 @pytest.mark.parametrize("x", range(1 + world.rank))
@@ -51,7 +57,7 @@ def test_each_rank_runs_its_own_values_and_a_case_that_one_lacks_fails(tmp_path,
     refused = ["test_roles"] * 2 + ["test_from_set"] * 12 if ranks else []
     failed = ["test_lacking", "test_twins", *refused]
     assert re.findall(r"(?m)^FAILED test_it.py::(\w+)", done.output) == failed, done.output
-    assert f"{len(failed)} failed, {38 - len(refused)} passed in" in done.output, done.output
+    assert f"{len(failed)} failed, {50 - len(refused)} passed in" in done.output, done.output
     assert not ranks or "Rank 1: the values of role are in another order" in done.texts["test_roles[sender-np2]"]
     assert "Rank 0: this case was not collected; the rank has 1 of the 2 cases" in done.texts["test_lacking[1-np2]"]
 

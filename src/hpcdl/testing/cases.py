@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 import re
-from collections.abc import Hashable, Iterable, Set
+from collections.abc import Hashable, Iterable, Sequence, Set
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from itertools import islice
@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from hpcdl.testing.sets import Column, columns_of_sets
 from hpcdl_plugins import pytest_private as private
-from hpcdl_plugins.pytest_marks import ranks_of
+from hpcdl_plugins.pytest_marks import parameters_of, ranks_of
 
 MAX_ELEMENTS = 32  # of a list or a dict in a label, since it may hold a test's data
 Function = tuple[str, ...]
@@ -40,10 +41,11 @@ class Case(NamedTuple):
     ids: tuple[str, ...]
     size: int
     """Its number of ranks."""
-    labels: dict[str | int, Label]
-    """By the name of the parameter, and by the index of the part of the id."""
+    labels: dict[Column, Label]
     rank: int | None
     """The rank that has collected it; None for the starter."""
+    sets: frozenset[Column] = frozenset()
+    """The columns in which its function's cases have the order of a set."""
     line: int = 0
     fixtures: tuple[str, ...] = ()
     marks: tuple[tuple[str, bytes | None], ...] = ()
@@ -57,17 +59,20 @@ class Case(NamedTuple):
         return *self.function, self.name, *(label.text for label in self.labels.values())
 
 
-def describe(item: pytest.Item, rank: int | None) -> Case:
-    """Return what another process needs to pair its own cases with this one."""
-    ids = private.parameter_ids(item)
-    labels: dict[str | int, Label] = {name: _label(value) for name, value in parameters_of(item).items()}
-    labels |= {index: Label(part, hash(part)) for index, part in enumerate(ids)}
-    return Case(function_of(item), item.name, ids, ranks_of(item), labels, rank)
+def describe(items: Sequence[pytest.Item], rank: int | None) -> list[Case]:
+    """Return what another process needs to pair its own cases with these, which are those of one function."""
+    sets = columns_of_sets(items)
+    cases = []
+    for item in items:
+        ids = private.parameter_ids(item)
+        labels: dict[Column, Label] = {name: _label(value) for name, value in parameters_of(item).items()}
+        labels |= {index: Label(part, hash(part)) for index, part in enumerate(ids)}
+        cases.append(Case(function_of(item), item.name, ids, ranks_of(item), labels, rank, sets))
+    return cases
 
 
-def describe_fully(item: pytest.Item, rank: int, known_cases: Set[tuple[str, ...]]) -> Case:
-    """Return also what a starter needs to make an item for the case. `known_cases` are the identities of its own."""
-    case = describe(item, rank)
+def with_details(case: Case, item: pytest.Item, known_cases: Set[tuple[str, ...]]) -> Case:
+    """Add what a starter needs to make an item for the case. `known_cases` are the identities of its own."""
     parameters = {} if case.identity in known_cases else parameters_of(item)
     marks = [mark for mark in item.iter_markers() if mark.name != "parametrize"]
     return case._replace(
@@ -99,11 +104,6 @@ def pickled(value: object) -> bytes | None:
     with suppress(Exception):  # __reduce__ may raise anything
         return pickle.dumps(value)
     return None
-
-
-def parameters_of(item: pytest.Item) -> dict[str, Any]:
-    """Return a case's parameter values by their names."""
-    return item.callspec.params if hasattr(item, "callspec") else {}
 
 
 def _label(value: object) -> Label:

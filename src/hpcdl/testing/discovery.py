@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from hpcdl.testing.cases import KEY, Case, Function, describe, function_of
+from hpcdl.testing.cases import KEY, Case, Function, by_function, describe, function_of
 from hpcdl.testing.events import replay
 from hpcdl.testing.job import Death, RankJob
 from hpcdl.testing.merge import Event, merge
@@ -138,7 +138,8 @@ class Discovery:
             if only_lists(self.config):
                 return Death(str(error), str(error))
             raise
-        known_cases = {describe(item, None).identity for path in paths for item in self.local_items[path].values()}
+        groups = by_function(item for path in paths for item in self.local_items[path].values())
+        known_cases = {case.identity for group in groups.values() for case in describe(group, None)}
         job = RankJob(self.config, size, paths, ListRequest(self.arguments, known_cases))
         try:
             ranks, is_complete = job.next_step(list)
@@ -255,11 +256,8 @@ class Discovery:
         return RunRequest([item.stash[KEY] for item in items], ranks, whole_files)
 
     def _local_cases(self, path: str, size: int) -> Cases:
-        cases: Cases = {}
-        for item in self.local_items[path].values():
-            if ranks_of(item) == size:
-                cases.setdefault(function_of(item), []).append(describe(item, None))
-        return cases
+        groups = by_function(item for item in self.local_items[path].values() if ranks_of(item) == size)
+        return {function: describe(group, None) for function, group in groups.items()}
 
 
 def shows_fixtures(config: pytest.Config) -> bool:

@@ -1,33 +1,28 @@
 """Decide which of a function's cases run together on the ranks.
 
 As under plain mpiexec, the first cases of all ranks run together, then the second, and so on. The exception is a set,
-whose order follows its members' hashes, and so differs between processes if these do. A list that is made from such a
-set looks like one that is ordered by rank, so both are refused. A listing job avoids that for strings, by one seed.
+whose order follows its members' hashes, and so differs between processes if these do. A list that is made from a set
+which no longer exists looks like one that is ordered by rank, so both are refused. A listing job avoids that for
+strings, by one seed.
 """
 
 from __future__ import annotations
 
-import re
 from collections import Counter
-from collections.abc import Hashable, Iterable, Sequence, Set
+from collections.abc import Hashable, Iterable, Sequence
 
-import pytest
-
-from hpcdl.testing.cases import Case, parameters_of
-from hpcdl_plugins import pytest_private as private
-
-Column = str | int
-"""The name of a parameter, or the index of a part of the ids."""
+from hpcdl.testing.cases import Case
+from hpcdl.testing.sets import Column
 
 
 class AmbiguousOrderError(Exception):
     """The cases are in another order in each process, and the reason is unknown."""
 
 
-def pair(local_cases: Sequence[Case], remote_cases: Sequence[Case], sets: Set[Column]) -> list[int | None]:
+def pair(local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> list[int | None]:
     """Return for each of another process's cases the index of this process's counterpart, or None if it has none.
 
-    `sets` is the result of `columns_of_sets`. Raise AmbiguousOrderError if another column may have a set's order.
+    Raise AmbiguousOrderError if a column may have the order of a set, and no such set is known.
     """
     if len(local_cases) < len(remote_cases):
         indices = _match((case.name for case in local_cases), (case.name for case in remote_cases))
@@ -35,28 +30,13 @@ def pair(local_cases: Sequence[Case], remote_cases: Sequence[Case], sets: Set[Co
         columns = [column for column in remote_cases[0].labels if _is_reordered(column, local_cases, remote_cases)]
         # One rank has the same cases in the job that has listed them and in one that runs them.
         if local_cases[0].rank != remote_cases[0].rank:
+            sets = local_cases[0].sets & remote_cases[0].sets
             _refuse_ambiguous([column for column in columns if column not in sets], local_cases, remote_cases)
             columns = [column for column in columns if column in sets]
         indices = _match(
             (_texts(case, columns) for case in local_cases), (_texts(case, columns) for case in remote_cases)
         )
     return indices or [index if index < len(local_cases) else None for index in range(len(remote_cases))]
-
-
-def columns_of_sets(items: Sequence[pytest.Item]) -> set[Column]:
-    """Return the parameters for which `parametrize` was given a set, and their parts of the ids."""
-    columns: set[Column] = set()
-    for mark in items[0].iter_markers("parametrize") if items else ():
-        arguments = dict(zip(("argnames", "argvalues"), mark.args, strict=False), **mark.kwargs)
-        if not isinstance(arguments["argvalues"], set | frozenset):
-            continue
-        names = re.findall(r"\w+", str(arguments["argnames"]))
-        columns.update(names)
-        members = [tuple(id(parameters_of(item).get(name)) for name in names) for item in items]
-        for index, parts in enumerate(zip(*map(private.parameter_ids, items), strict=False)):
-            if len({*zip(members, parts, strict=True)}) == len({*members}):  # the member determines the part
-                columns.add(index)
-    return columns
 
 
 def _refuse_ambiguous(columns: Sequence[Column], local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> None:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
 
-from hpcdl.testing.cases import Case, Function, Key, by_function, describe, describe_fully
-from hpcdl.testing.pairing import AmbiguousOrderError, columns_of_sets, pair
+from hpcdl.testing.cases import Case, Function, Key, by_function, describe, with_details
+from hpcdl.testing.pairing import AmbiguousOrderError, pair
 from hpcdl.testing.sizes import Arguments, may_be_selected
 from hpcdl.testing.stand_ins import ItemFactory
 from hpcdl_plugins.pytest_marks import ranks_of
@@ -52,9 +52,12 @@ def list_cases(link: Link, items: Sequence[pytest.Item], request: ListRequest, n
     """Describe this rank's tests, in an order in which those at one position run together (collective)."""
     groups = by_function(item for item in items if ranks_of(item) in (0, link.size))
     cases = _cases_of_all_ranks(link, groups)
+    own_cases = {
+        item: case for group in groups.values() for item, case in zip(group, describe(group, link.rank), strict=True)
+    }
     for (function, position), item in _counterparts(groups, cases, link.rank, notes).items():
         if isinstance(item, pytest.Item):
-            cases[function][position] = describe_fully(item, link.rank, request.known_cases)
+            cases[function][position] = with_details(own_cases[item], item, request.known_cases)
     wanted = [item for item in items if ranks_of(item) and may_be_selected(item, request.arguments)]
     return Listing(cases, {(str(item.path), ranks_of(item)) for item in wanted}, tuple(notes))
 
@@ -122,7 +125,7 @@ def _cases_of_all_ranks(link: Link, groups: Mapping[Function, Sequence[pytest.It
         functions = dict.fromkeys(function for cases in ranks for function in cases)
         return {function: max((cases.get(function, []) for cases in ranks), key=len) for function in functions}
 
-    mine = {function: [describe(item, link.rank) for item in group] for function, group in groups.items()}
+    mine = {function: describe(group, link.rank) for function, group in groups.items()}
     return link.decide_on_root(mine, longest)
 
 
@@ -134,7 +137,7 @@ def _counterparts(
     for function, theirs in cases.items():
         group = groups.get(function, ())
         try:
-            indices = pair([describe(item, rank) for item in group], theirs, columns_of_sets(group))
+            indices = pair(describe(group, rank), theirs)
             reason = _explain_lack(function, groups, cases, notes)
         except AmbiguousOrderError as error:
             indices = [None] * len(theirs)
