@@ -11,6 +11,8 @@ import pytest
 
 RANKS_PARAMETER = "hpcdl_ranks"
 """The name of the parameter that holds a test's number of ranks."""
+SIZE_IN_ID = r"[\[-]np(\d+)(?=[\]-])"
+"""How a test's id shows that number."""
 FOLDER = "HPCDL_TEST_FOLDER"
 """The variable that names the folder through which a starter passes tests to its ranks, and receives the results."""
 HAS_RANKS = "hpcdl_has_ranks"

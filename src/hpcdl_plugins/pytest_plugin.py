@@ -25,6 +25,7 @@ from hpcdl_plugins.pytest_marks import (
     MARK,
     RANKS_PARAMETER,
     ROLE,
+    SIZE_IN_ID,
     START_LIMIT_S,
     UNCOLLECTED,
     is_ranks_decorator,
@@ -136,7 +137,10 @@ def pytest_make_collect_report(
         if may_use_ranks(collector) and (report.failed or find_spec("mpi4py")):
             role(config)
     if isinstance(collector, pytest.Session):  # it repeats the tests that are named in the arguments
-        if ROLE in config.stash and not is_rank():
+        names_ranks = private.unmatched_arguments(collector) and any(
+            re.search(SIZE_IN_ID, each) for each in config.args
+        )
+        if (ROLE in config.stash or names_ranks) and not is_rank():
             role(config).discovery.postpone_missing_names(collector)
         return report
     collected: list[pytest.Item | pytest.Collector] = []

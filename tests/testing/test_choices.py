@@ -122,7 +122,8 @@ def pytest_sessionfinish(exitstatus):
 
 def outcome(folder, files, arguments, monkeypatch, *, is_oracle=False):
     """Return the status, the verdicts and the listed tests of a run, without the ranks' part of the ids."""
-    write(folder, conftest=HOOKS, editor=EDITOR, **{name: HEAD + text for name, text in files.items()})
+    conftest = HOOKS + HEAD + files.get("ignoring", "")
+    write(folder, conftest=conftest, editor=EDITOR, **{name: HEAD + text for name, text in files.items()})
     (folder / "pytest.ini").write_text("[pytest]\nmarkers = far\n" + "    ranks\n" * is_oracle)
     words = shlex.split(without_size(arguments) if is_oracle else arguments)
     if "--lf" in words:  # what follows is the last run's failure
@@ -201,6 +202,45 @@ def test_cases_that_only_the_ranks_have(tmp_path, monkeypatch, choice):
 )
 def test_a_file_that_skips_itself_on_one_process(tmp_path, monkeypatch, choice):
     compare(tmp_path, monkeypatch, {"test_it": SKIPS_ALONE, "test_other": ORDINARY}, *SKIPS_CHOICES[choice])
+
+
+HIDDEN = {
+    "imported": {"test_it": "if size > 1:\n    from cases import *", "cases": CLASS.format("")},
+    "ignored": {"test_it": CLASS.format(""), "ignoring": "collect_ignore = ['test_it.py'] * (size == 1)"},
+}
+HIDDEN_CHOICES = {
+    "suite": ("", 3),
+    "list": ("--collect-only", 2),
+    "k": ("-x -k wrong", 3),
+    "id": ("test_it.py::TestIt::test_wrong[np2]", 2),
+    "wrong_id": ("test_it.py::TestIt::test_mistyped[np2]", 1),
+    "other_file": ("test_other.py", 2),
+}
+
+
+@pytest.mark.parametrize(
+    ("kind", "choice"),
+    [
+        cell(kind, choice, jobs=jobs, is_in_ci=(kind, choice) in [("ignored", "list"), ("imported", "id")])
+        for kind in HIDDEN
+        for choice, (_, jobs) in HIDDEN_CHOICES.items()
+    ],
+)
+def test_a_file_in_which_one_process_sees_no_sign_of_ranks(tmp_path, monkeypatch, kind, choice):
+    files = HIDDEN[kind] | {"test_other": "@pytest.mark.ranks(2)\ndef test_elsewhere(): pass"}
+    compare(tmp_path, monkeypatch, files, *HIDDEN_CHOICES[choice])
+
+
+@pytest.mark.thorough
+def test_files_without_tests_for_a_job_cannot_fail_it(tmp_path):
+    files = {
+        "test_alone": "assert size == 1\n" + ORDINARY,
+        "test_it": "@pytest.mark.ranks(2)\ndef test_it(): pass",
+        "test_one": "assert size == 1 or os._exit(1)\n@pytest.mark.ranks(7)\ndef test_one(): pass",
+    }
+    write(tmp_path, **{name: HEAD + text for name, text in files.items()})
+    done = run_here(tmp_path, "-x", "-k", "not np7")
+    assert (done.status, done.verdicts) == (0, {"test_ordinary": "passed", "test_it[np2]": "passed"}), done.output
 
 
 RESIZED = """

@@ -15,7 +15,7 @@ from hpcdl.testing.job import Death, RankJob
 from hpcdl.testing.merge import Event, merge
 from hpcdl.testing.requirements import require_launcher
 from hpcdl.testing.selection import Cases, Listing, ListRequest, RunRequest
-from hpcdl.testing.sizes import Argument, may_be_selected, options_allow, sizes_in_source
+from hpcdl.testing.sizes import Argument, arguments_for, may_be_selected, options_allow, sizes_in_source
 from hpcdl.testing.stand_ins import ItemFactory, give_empty_module
 from hpcdl_plugins import pytest_private as private
 from hpcdl_plugins.pytest_marks import ranks_of
@@ -50,9 +50,11 @@ class Discovery:
         self, file: pytest.Module, report: pytest.CollectReport, fixtures: Collection[str]
     ) -> pytest.CollectReport:
         """Note a file that mentions tests on ranks. Return its report, or an empty one in place of an error or skip."""
-        if not self.asks_ranks or (report.passed and not private.is_imported(file)):
+        if not self.asks_ranks:
             return report
         path = self._note_path(file.path)
+        if report.passed and not private.is_imported(file):
+            return report
         self.sources[path] = file, fixtures
         if report.passed:
             return report
@@ -79,8 +81,7 @@ class Discovery:
 
     def _note_path(self, path: Path) -> str:
         if str(path) not in self.arguments:
-            folders = {path, *path.parents}
-            self.arguments[str(path)] = [argument for argument in self.all_arguments if argument.path in folders]
+            self.arguments[str(path)] = arguments_for(path, self.all_arguments)
         return str(path)
 
     def postpone_missing_names(self, session: pytest.Session) -> None:
@@ -88,6 +89,9 @@ class Discovery:
         unmatched = private.unmatched_arguments(session)
         for entry in [*unmatched] if self.asks_ranks else ():
             _, collectors = entry
+            for collector in collectors:
+                if any(argument.size for argument in arguments_for(collector.path, self.all_arguments)):
+                    self._note_path(collector.path)
             if paths := {str(collector.path) for collector in collectors} & self.arguments.keys():
                 self.files_with_missing_names |= paths
                 unmatched.remove(entry)
@@ -101,16 +105,23 @@ class Discovery:
         deaths = {}
         asked: set[tuple[str, int]] = set()
         wanted = set() if shows_fixtures(self.config) else {*self._wanted_sizes()}
+        has_seen_all_files = False
         while pending := wanted - asked:
             size = min(size for _, size in pending)
             paths = [path for path in self.arguments if (path, size) in pending]
             asked |= {(path, size) for path in paths}
-            answer = self._request_listings(session, size, paths)
+            sees_all_files = size > 1 and not has_seen_all_files
+            answer = self._request_listings(session, size, paths, sees_all_files=sees_all_files)
             if isinstance(answer, Death):
                 deaths[size] = answer
                 continue
+            has_seen_all_files |= sees_all_files
             self._note_listings(answer, paths)
-            wanted |= {each for listing in answer for each in listing.sizes}  # a new test may name another number
+            # A new test may name another number, or lie in a file that has none here.
+            found = {(path, each) for listing in answer for path, each in listing.sizes}
+            for path, _ in sorted(found):
+                self._note_path(Path(path))
+            wanted |= found
         self._replace_items(session, items)
         if not deaths and not session.testsfailed:
             self._refuse_missing_names(items)
@@ -121,7 +132,7 @@ class Discovery:
         for path, arguments in self.arguments.items():
             items = [*self.local_items[path].values()]
             functions = {(function_of(item), ranks_of(item)): item for item in items if ranks_of(item)}
-            sizes = {size for (_, size), item in functions.items() if may_be_selected(item, self.arguments)}
+            sizes = {size for (_, size), item in functions.items() if may_be_selected(item, arguments)}
             names = {function_of(item)[1:] for item in items}
             others = [each for each in arguments if tuple(name.partition("[")[0] for name in each.names) not in names]
             sizes |= {each.size for each in others if each.size and options_allow(self.config, each.size, ["ranks"])}
@@ -130,8 +141,14 @@ class Discovery:
                 sizes |= sizes_in_source(file, items, fixtures)
             yield from ((path, size) for size in sizes)
 
-    def _request_listings(self, session: pytest.Session, size: int, paths: Sequence[str]) -> list[Listing] | Death:
-        """Let a job collect the files, and report its errors."""
+    def _request_listings(
+        self, session: pytest.Session, size: int, paths: Sequence[str], *, sees_all_files: bool
+    ) -> list[Listing] | Death:
+        """Let a job collect the files, and report its errors.
+
+        With `sees_all_files` it collects all that pytest's arguments name, except the files that are known to be for
+        other numbers of ranks. So it finds tests on ranks of which one process sees no sign.
+        """
         try:
             require_launcher()
         except pytest.UsageError as error:
@@ -140,7 +157,11 @@ class Discovery:
             raise
         groups = by_function(item for path in paths for item in self.local_items[path].values())
         known_cases = {case.identity for group in groups.values() for case in describe(group, None)}
-        job = RankJob(self.config, size, paths, ListRequest(self.arguments, known_cases))
+        request = ListRequest(paths, self.all_arguments, known_cases)
+        other_files = self.arguments.keys() - paths
+        roots = [root for root in _outermost(self.all_arguments) if root not in other_files]
+        ignored = [*(self.config.option.ignore or ()), *other_files]
+        job = RankJob(self.config, size, roots if sees_all_files else paths, request, ignore=ignored, maxfail=0)
         try:
             ranks, is_complete = job.next_step(list)
             events = [(kind, data) for kind, data in merge(ranks) if kind in ("report", "exit")]
@@ -268,6 +289,12 @@ def shows_fixtures(config: pytest.Config) -> bool:
 def only_lists(config: pytest.Config) -> bool:
     """Return whether pytest only lists tests or fixtures, and runs nothing."""
     return config.option.collectonly or shows_fixtures(config)
+
+
+def _outermost(arguments: Sequence[Argument]) -> list[str]:
+    """Return the arguments' files and folders, without those that another contains."""
+    paths = dict.fromkeys(argument.path for argument in arguments)
+    return [str(path) for path in paths if paths.keys().isdisjoint(path.parents)]
 
 
 def _has_marks_of(case: Case, item: Any) -> bool:

@@ -41,7 +41,12 @@ class RankJob:
     """The ranks go through steps: the collection, each test, and a last teardown if they stop early."""
 
     def __init__(
-        self, config: pytest.Config, size: int, files: Iterable[str], request: ListRequest | RunRequest, **options: int
+        self,
+        config: pytest.Config,
+        size: int,
+        files: Iterable[str],
+        request: ListRequest | RunRequest,
+        **options: object,
     ) -> None:
         """Start the ranks on these files. `options` override those of pytest."""
         self.size = size

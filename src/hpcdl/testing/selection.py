@@ -9,7 +9,7 @@ import pytest
 
 from hpcdl.testing.cases import Case, Function, Key, by_function, describe, with_details
 from hpcdl.testing.pairing import AmbiguousOrderError, pair
-from hpcdl.testing.sizes import Arguments, may_be_selected
+from hpcdl.testing.sizes import Argument, arguments_for, may_be_selected
 from hpcdl.testing.stand_ins import ItemFactory
 from hpcdl_plugins.pytest_marks import ranks_of
 
@@ -22,7 +22,9 @@ Cases = dict[Function, list[Case]]
 class ListRequest(NamedTuple):
     """A starter's request to collect tests, and to run none."""
 
-    arguments: Arguments
+    paths: Sequence[str]
+    """The files whose cases it wants. Of any other that the job collects, it wants only the numbers of ranks."""
+    arguments: Sequence[Argument]
     known_cases: Set[tuple[str, ...]]
     """The identities of the cases that the starter has collected."""
 
@@ -45,12 +47,13 @@ class Listing(NamedTuple):
     sizes: set[tuple[str, int]]
     """The files, each with the numbers of ranks of the tests that may be selected."""
     uncollected: tuple[str, ...]
-    """The files and folders that have failed or skipped."""
+    """The files and folders that have failed, skipped, or given no test."""
 
 
 def list_cases(link: Link, items: Sequence[pytest.Item], request: ListRequest, notes: Mapping[str, Any]) -> Listing:
     """Describe this rank's tests, in an order in which those at one position run together (collective)."""
-    groups = by_function(item for item in items if ranks_of(item) in (0, link.size))
+    paths = {*request.paths}
+    groups = by_function(item for item in items if ranks_of(item) in (0, link.size) and str(item.path) in paths)
     cases = _cases_of_all_ranks(link, groups)
     own_cases = {
         item: case for group in groups.values() for item, case in zip(group, describe(group, link.rank), strict=True)
@@ -58,8 +61,10 @@ def list_cases(link: Link, items: Sequence[pytest.Item], request: ListRequest, n
     for (function, position), item in _counterparts(groups, cases, link.rank, notes).items():
         if isinstance(item, pytest.Item):
             cases[function][position] = with_details(own_cases[item], item, request.known_cases)
-    wanted = [item for item in items if ranks_of(item) and may_be_selected(item, request.arguments)]
-    return Listing(cases, {(str(item.path), ranks_of(item)) for item in wanted}, tuple(notes))
+    arguments = {path: arguments_for(path, request.arguments) for path in {item.path for item in items}}
+    wanted = [item for item in items if ranks_of(item) and may_be_selected(item, arguments[item.path])]
+    empty_files = paths - {*map(str, arguments)}
+    return Listing(cases, {(str(item.path), ranks_of(item)) for item in wanted}, (*notes, *empty_files))
 
 
 def agree(

@@ -16,7 +16,7 @@ import pytest
 from hpcdl.testing.cases import Function, function_of
 from hpcdl.testing.requirements import counts
 from hpcdl_plugins import pytest_private as private
-from hpcdl_plugins.pytest_marks import has_other_ranks_mark, is_ranks_decorator, ranks_mark, ranks_of
+from hpcdl_plugins.pytest_marks import SIZE_IN_ID, has_other_ranks_mark, is_ranks_decorator, ranks_mark, ranks_of
 
 MAX_OPEN_WORDS = 8  # of an expression, since all their combinations are tried
 Test = ast.FunctionDef | ast.AsyncFunctionDef
@@ -36,7 +36,7 @@ class Argument(NamedTuple):
     @property
     def size(self) -> int:
         """The number of ranks in its id, or 0."""
-        sizes = re.findall(r"[\[-]np(\d+)(?=[\]-])", "".join(self.names))
+        sizes = re.findall(SIZE_IN_ID, "".join(self.names))
         return int(sizes[-1]) if sizes else 0
 
     def concerns(self, function: Function, size: int) -> bool:
@@ -49,15 +49,20 @@ class Argument(NamedTuple):
         return self.names == (*function[1:-1], name) if self.has_id else self.concerns(function, 0)
 
 
-Arguments = Mapping[str, Sequence[Argument]]
-"""By the path of a file, the arguments that concern it."""
+def arguments_for(path: Path, arguments: Iterable[Argument]) -> list[Argument]:
+    """Return the arguments that name a file, or a folder above it."""
+    folders = {path, *path.parents}
+    return [argument for argument in arguments if argument.path in folders]
 
 
-def may_be_selected(item: pytest.Item, arguments: Arguments) -> bool:
-    """Return whether any case of this test's function and number of ranks can be selected, whatever its parameters."""
+def may_be_selected(item: pytest.Item, arguments: Iterable[Argument]) -> bool:
+    """Return whether any case of this test's function and number of ranks can be selected, whatever its parameters.
+
+    `arguments` are those for its file.
+    """
     function = function_of(item)
     size = ranks_of(item)
-    if not any(argument.concerns(function, size) for argument in arguments.get(function[0], ())):
+    if not any(argument.concerns(function, size) for argument in arguments):
         return False
     common_id = f"{item.nodeid.removesuffix(item.name)}{function[-1]}["
     if common_id.startswith(tuple(item.config.option.deselect or ())):
