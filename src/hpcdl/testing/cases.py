@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from itertools import islice
 from numbers import Number
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pytest
 

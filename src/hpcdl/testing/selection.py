@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
@@ -27,6 +28,10 @@ class ListRequest(NamedTuple):
     arguments: Sequence[Argument]
     known_cases: Set[tuple[str, ...]]
     """The identities of the cases that the starter has collected."""
+
+    def concerns(self, path: str) -> bool:
+        """Return whether a file is wanted, or a folder contains one that is."""
+        return any(Path(each).is_relative_to(path) for each in self.paths)
 
 
 class RunRequest(NamedTuple):
