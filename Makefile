@@ -213,7 +213,7 @@ test-finetune: $(READY) $(FINETUNE:%=%/.ready)
 
 # Simulate one rank of 64 to 16,384 through every collective, then run 128 real ranks
 scale: $(READY)
-	$(PYTHON) benchmarks/scale/run.py $(ARGS)
+	$(PYTHON) benchmarks/speed/scale/run.py $(ARGS)
 
 cluster-test: $(READY) ## bring up four hosts and SLURM, and run every job of jobs/ on them; needs root, minutes
 	HPCDL_TEST_CLUSTER=1 $(PYTHON) -m pytest -rs --tiers=$(TIERS) tests/cluster $(ARGS)
@@ -232,7 +232,7 @@ format: $(READY) ## format the code
 	$(PYTHON) -m ruff format .
 
 NAME    ?= speed
-STUDIES := $(subst _,-,$(patsubst benchmarks/%/run.py,%,$(wildcard benchmarks/*/run.py)))
+STUDIES := $(subst _,-,$(patsubst collectives,speed,$(notdir $(patsubst %/run.py,%,$(wildcard benchmarks/*/*/run.py)))))
 # These have a target of the same name below. The others, but speed, are run by bench-%.
 TARGETS := large-batch compression recommended sgd-variants federated slow-links frameworks scale calibrate survive-cost survive-soak
 
@@ -241,7 +241,7 @@ bench: ## run the study benchmarks/NAME; most write a page in benchmarks/results
 	@$(MAKE) --no-print-directory $(if $(filter $(NAME),$(TARGETS)),,bench-)$(NAME) $(if $(filter survive-%,$(NAME)),MPI=openmpi)
 	$(if $(filter $(NAME),speed steps torchrun wide racks),.venv/bin/python benchmarks/overview.py)
 
-FOLDER = benchmarks/$(subst -,_,$*)
+FOLDER = $(wildcard benchmarks/*/$(subst -,_,$*))
 $(patsubst %,bench-%,$(filter-out speed $(TARGETS),$(STUDIES))): bench-%:
 	@$(MAKE) --no-print-directory venv MPI=mpich
 	@$(MAKE) --no-print-directory venv MPI=openmpi
@@ -254,50 +254,50 @@ bench-speed:
 	@$(MAKE) --no-print-directory venv MPI=mpich
 	@$(MAKE) --no-print-directory venv MPI=openmpi
 	@$(MAKE) --no-print-directory venv MPI=impi || echo 'Intel MPI could not be installed; measuring without it'
-	.venv/bin/python benchmarks/speed/run.py $(ARGS)
+	.venv/bin/python benchmarks/speed/collectives/run.py $(ARGS)
 
 # Train with large batches, LARS and 16 bits, a quarter of an hour, and write benchmarks/results/large-batch.md
 large-batch: $(READY)
-	$(PYTHON) benchmarks/large_batch/run.py $(ARGS)
+	$(PYTHON) benchmarks/techniques/large_batch/run.py $(ARGS)
 
 # Train with each method of compression, a quarter of an hour, and write benchmarks/results/compression.md
 compression: $(READY)
-	$(PYTHON) benchmarks/compression/run.py $(ARGS)
+	$(PYTHON) benchmarks/techniques/compression/run.py $(ARGS)
 
 # Train with DGC and LARS against dense LARS, ten minutes, and write benchmarks/results/recommended.md
 recommended: $(READY)
-	$(PYTHON) benchmarks/recommended/run.py $(ARGS)
+	$(PYTHON) benchmarks/techniques/recommended/run.py $(ARGS)
 
 # Train in every mode, without and with a straggler, a quarter of an hour, and write benchmarks/results/sgd-variants.md
 sgd-variants: $(READY)
-	$(PYTHON) benchmarks/sgd_variants/run.py $(ARGS)
+	$(PYTHON) benchmarks/techniques/sgd_variants/run.py $(ARGS)
 
 # Train federated rounds with and without compression, two minutes, and write benchmarks/results/federated.md
 federated: $(READY)
-	$(PYTHON) benchmarks/federated/run.py $(ARGS)
+	$(PYTHON) benchmarks/techniques/federated/run.py $(ARGS)
 
 # Train by DiLoCo on four hosts with slow links (root), 35 minutes, and write benchmarks/results/slow-links.md
 slow-links: $(READY)
-	$(PYTHON) benchmarks/slow_links/run.py $(ARGS)
+	$(PYTHON) benchmarks/techniques/slow_links/run.py $(ARGS)
 
 # Train with Lightning, Transformers and others over gloo and hpcdl, and write benchmarks/results/frameworks.md
 frameworks:
 	python3 -m venv .venv-frameworks
 	.venv-frameworks/bin/python -m pip install --quiet --constraint constraints.txt --editable '.[mpich,torch]' \
 	  lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 pytorch-ignite==0.5.5 deepspeed==0.20.3
-	.venv-frameworks/bin/python benchmarks/frameworks/run.py
+	.venv-frameworks/bin/python benchmarks/training/frameworks/run.py
 
 # Inject one failure of each kind and continue; with MPI=openmpi
 survive-demo: $(READY)
-	$(PYTHON) benchmarks/survive_soak/run.py --demo
+	$(PYTHON) benchmarks/techniques/survive_soak/run.py --demo
 
 # Kill a rank at every message, and 200 at random; long, with MPI=openmpi; ARGS=--hosts needs root
 survive-soak: $(READY)
-	$(PYTHON) benchmarks/survive_soak/run.py $(ARGS)
+	$(PYTHON) benchmarks/techniques/survive_soak/run.py $(ARGS)
 
 # Time all-reduces among survivors without failures; on four hosts, with MPI=openmpi and root
 survive-cost: $(READY)
-	$(PYTHON) benchmarks/survive_cost/run.py $(ARGS)
+	$(PYTHON) benchmarks/techniques/survive_cost/run.py $(ARGS)
 
 # Run torch's own distributed tests over this backend, beside gloo; minutes
 torch-suite: $(READY)
@@ -316,7 +316,7 @@ pictures: $(READY)
 
 # Measure links and all-reduces here and on four hosts (root), predict them, and write benchmarks/results/prediction.md
 calibrate: $(READY)
-	$(PYTHON) benchmarks/calibrate/run.py $(ARGS)
+	$(PYTHON) benchmarks/speed/calibrate/run.py $(ARGS)
 
 clean: ## remove caches and build products; the environments .venv* stay
 	rm -rf build dist site src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage*

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from benchmarks.speed.picture import text
+from benchmarks.speed.collectives.picture import text
 
 BLUE, ORANGE = "#2b7bba", "#e8590c"
 LEFT, TOP, PANEL, GAP, LINE = 256, 28, 160, 24, 22  # pixels

@@ -18,14 +18,14 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.bars import BLUE, ORANGE, bars, svg
 from benchmarks.reporting import SUMMARY_HEAD, congestion, show_mean, table
-from benchmarks.speed import report as speed
-from benchmarks.speed.picture import show_ratio, text
-from benchmarks.speed.report import Entry, of, sizes_of
-from benchmarks.speed.rows import LONG_BYTES
-from benchmarks.standard.report import MPIS
-from benchmarks.steps import run as steps
-from benchmarks.torchrun import report as torchrun
-from benchmarks.wide import report as wide
+from benchmarks.speed.collectives import report as speed
+from benchmarks.speed.collectives.picture import show_ratio, text
+from benchmarks.speed.collectives.report import Entry, of, sizes_of
+from benchmarks.speed.collectives.rows import LONG_BYTES
+from benchmarks.speed.standard.report import MPIS
+from benchmarks.speed.wide import report as wide
+from benchmarks.training.steps import run as steps
+from benchmarks.training.torchrun import report as torchrun
 from hpcdl.tuning.units import show_bytes
 
 RESULTS = Path(__file__).resolve().with_name("results")

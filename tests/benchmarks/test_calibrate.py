@@ -12,7 +12,7 @@ import pytest
 from hpcdl.tuning.model import BUILT_IN, Shape, candidates, predict
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
-from benchmarks.calibrate.run import SIZES, Place, cases, data, main, report
+from benchmarks.speed.calibrate.run import SIZES, Place, cases, data, main, report
 
 HERE = Place((4,))
 NAMES = candidates("allreduce", Shape((4,), memory=True), "private")

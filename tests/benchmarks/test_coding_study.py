@@ -11,7 +11,7 @@ from hpcdl.testing import run_ranks
 
 sys.path.append(str(ROOT))
 
-from benchmarks.coding import run
+from benchmarks.training.coding import run
 
 
 def entry(same_bits=True):
@@ -39,7 +39,7 @@ def test_a_job_replaces_its_own_entry_and_other_bits_fail_the_run(tmp_path, monk
 
 def test_the_fast_products_give_the_gradients_of_autocast(tmp_path):
     torch = pytest.importorskip("torch")
-    from benchmarks.coding import workloads
+    from benchmarks.training.coding import workloads
 
     model, (inputs, labels) = workloads.make("tiny"), workloads.batch("tiny", 0)
     with torch.autocast("cpu", torch.bfloat16):
@@ -57,7 +57,7 @@ def test_the_ranks_count_saved_bytes_and_compare_bits(tmp_path):
     port = "29573"  # below the range from which outgoing connections take theirs
     env = {"HPCDL_NODES": "1+1", "HPCDL_CODING": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
     words = ["tiny", "autocast", "random", "--rounds=2", f"--cache={tmp_path}", f"--output={tmp_path}/found"]
-    done = run_ranks(2, str(ROOT / "benchmarks/coding/ranks.py"), *words, env=env, timeout_s=HANG_S)
+    done = run_ranks(2, str(ROOT / "benchmarks/training/coding/ranks.py"), *words, env=env, timeout_s=HANG_S)
     assert done.returncode == 0, done.stderr
     found = json.loads((tmp_path / "found").read_text())
     assert run.has_same_bits({"cases": found})

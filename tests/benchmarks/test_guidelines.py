@@ -9,8 +9,8 @@ from pages import ROOT
 
 sys.path.append(str(ROOT))
 
-from benchmarks.guidelines import run
-from benchmarks.guidelines.replay import SLACK, Layout, blocks_to_time, ratios, times_on
+from benchmarks.speed.guidelines import run
+from benchmarks.speed.guidelines.replay import SLACK, Layout, blocks_to_time, ratios, times_on
 
 SAMPLE = ["2x8", "7x1", "6x2", "13x2"]
 OTHERS = ["5x1", "9x1", "16x1", "7x2", "23x2", "8x3", "41x2", "51x2", "4x8", "16x8", "23x8", "32x2-dealt"]

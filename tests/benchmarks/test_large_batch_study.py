@@ -14,7 +14,7 @@ from idx import write_images
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.large_batch import run as large_batch
+from benchmarks.techniques.large_batch import run as large_batch
 
 pytestmark = [
     pytest.mark.thorough,
@@ -57,7 +57,7 @@ def test_a_search_goes_on_on_the_better_side_and_linear_scaling_from_the_small_b
 
 @pytest.mark.parametrize("lars", [91.0, 80.0])
 def test_the_report_has_what_was_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lars: float) -> None:
-    from benchmarks.large_batch.report import write
+    from benchmarks.techniques.large_batch.report import write
 
     usual = best_at(0.05)
     monkeypatch.setattr(large_batch, "Farm", pretended(lambda run: lars if run.kind == "lars" else usual(run)))

@@ -11,7 +11,7 @@ from hpcdl.testing import run_ranks
 
 sys.path.append(str(ROOT))
 
-from benchmarks.messages import run
+from benchmarks.speed.messages import run
 
 
 @pytest.mark.exhaustive

@@ -7,7 +7,7 @@ from pages import ROOT
 
 sys.path.append(str(ROOT))
 
-from benchmarks.named import run
+from benchmarks.speed.named import run
 
 FORCED = "OMPI_MCA_coll_tuned_allreduce_algorithm"
 

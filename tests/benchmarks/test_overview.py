@@ -11,7 +11,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from benchmarks import bars, overview
 from benchmarks.overview import Cell, Panel
-from benchmarks.speed import report
+from benchmarks.speed.collectives import report
 
 README = overview.README.read_text(encoding="utf-8")
 

@@ -10,7 +10,7 @@ from pages import ROOT
 
 sys.path.append(str(ROOT))
 
-from benchmarks.sharded import resident
+from benchmarks.training.sharded import resident
 
 pytestmark = pytest.mark.real_start
 

@@ -9,8 +9,8 @@ from pages import ROOT
 
 sys.path.append(str(ROOT))
 
-from benchmarks.slow_links import report
-from benchmarks.slow_links.report import DILOCO, FAR, NEAR, ONE_NODE, POWERSGD, SLOW, SYNC, UNLIMITED
+from benchmarks.techniques.slow_links import report
+from benchmarks.techniques.slow_links.report import DILOCO, FAR, NEAR, ONE_NODE, POWERSGD, SLOW, SYNC, UNLIMITED
 
 RESULTS = ROOT / "benchmarks" / "results"
 

@@ -14,11 +14,11 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 # Modules that start MPI are imported inside the tests that run on ranks.
-from benchmarks.speed import data as speed_data  # noqa: E402
-from benchmarks.speed import run as speed  # noqa: E402
-from benchmarks.speed.report import coded, fabric, long_calls, with_counts  # noqa: E402
-from benchmarks.speed.rows import GROUPS, MAP, OVER_EQUAL, SIZES, WITH_OUT  # noqa: E402
-from benchmarks.speed.timing import WrongResultError, block  # noqa: E402
+from benchmarks.speed.collectives import data as speed_data  # noqa: E402
+from benchmarks.speed.collectives import run as speed  # noqa: E402
+from benchmarks.speed.collectives.report import coded, fabric, long_calls, with_counts  # noqa: E402
+from benchmarks.speed.collectives.rows import GROUPS, MAP, OVER_EQUAL, SIZES, WITH_OUT  # noqa: E402
+from benchmarks.speed.collectives.timing import WrongResultError, block  # noqa: E402
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
@@ -41,7 +41,7 @@ def test_the_lossless_code_saves_as_much_of_the_data_as_of_normal_numbers():
 
 @pytest.mark.ranks(2)
 def test_a_cell_records_whether_any_rank_has_coded_and_the_page_lists_it(comm, monkeypatch):
-    from benchmarks.speed import map as speed_map
+    from benchmarks.speed.collectives import map as speed_map
     from hpcdl.diagnostics.record import traffic
 
     def saving(x, allreduce=hpcdl.allreduce):
@@ -69,7 +69,7 @@ def test_one_wrong_element_is_noticed(factor: float) -> None:
 @pytest.mark.thorough
 @pytest.mark.exhaustive(but="np3")
 def test_every_row_passes_its_check() -> None:
-    from benchmarks.speed import map as speed_map
+    from benchmarks.speed.collectives import map as speed_map
 
     for row in filter(speed_map.available, [*GROUPS["all"], *GROUPS["counts"], *OVER_EQUAL, *WITH_OUT]):
         assert speed_map.measure(row, 1024, budget_s=0)["rounds"] == 3
@@ -78,7 +78,7 @@ def test_every_row_passes_its_check() -> None:
 @pytest.mark.ranks(2)
 @pytest.mark.thorough
 def test_every_spelling_passes_its_check_and_the_worst_is_on_the_page() -> None:
-    from benchmarks.speed import report, spellings
+    from benchmarks.speed.collectives import report, spellings
 
     for call in (*spellings.SPELLINGS, *spellings.SPELLINGS.values()):
         contender = spellings.contender(call)
@@ -91,7 +91,7 @@ def test_every_spelling_passes_its_check_and_the_worst_is_on_the_page() -> None:
 
 @pytest.mark.ranks(3)
 def test_the_expected_results_are_those_of_mpi() -> None:
-    from benchmarks.speed.cases import collective, comm
+    from benchmarks.speed.collectives.cases import collective, comm
 
     for row in ("alltoall", "gather", "scatter"):
         contender = collective(row, 30, ours=False)
@@ -103,7 +103,7 @@ def test_the_expected_results_are_those_of_mpi() -> None:
 
 @pytest.mark.ranks(2)
 def test_the_rows_with_counts_notice_a_call_that_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    from benchmarks.speed import map as speed_map
+    from benchmarks.speed.collectives import map as speed_map
 
     for row in ("gatherv", "allgatherv_displs", "alltoallv", "alltoallw_pencils"):
         monkeypatch.setattr(hpcdl, row.split("_")[0], lambda *_, **__: None)
@@ -127,7 +127,7 @@ def test_the_calls_with_counts_have_their_means() -> None:
     ("row", "good_calls"), [("allreduce", 0), ("float16", 1), ("fresh_torch", 1), ("allgather", 1)]
 )
 def test_a_wrong_result_on_one_rank_stops_all(row: str, good_calls: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    from benchmarks.speed import map as speed_map
+    from benchmarks.speed.collectives import map as speed_map
 
     name = "allgather" if row == "allgather" else "allreduce"
     real, results = getattr(hpcdl, name), []

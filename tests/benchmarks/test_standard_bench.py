@@ -21,9 +21,9 @@ from hpcdl.testing import run_ranks
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.standard import report as results
-from benchmarks.standard import run as standard
-from benchmarks.standard.report import AUTO, COMPARISONS, MIB, NATIVE, SECTIONS, SHARED, Outcome, compare
+from benchmarks.speed.standard import report as results
+from benchmarks.speed.standard import run as standard
+from benchmarks.speed.standard.report import AUTO, COMPARISONS, MIB, NATIVE, SECTIONS, SHARED, Outcome, compare
 
 
 def row(size: int, algorithm: str, times: list[float], buffers: str = "private") -> Any:

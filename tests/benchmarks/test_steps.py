@@ -8,7 +8,7 @@ from pages import ROOT
 
 sys.path.append(str(ROOT))
 
-from benchmarks.steps import run
+from benchmarks.training.steps import run
 
 RESULTS = ROOT / "benchmarks" / "results"
 

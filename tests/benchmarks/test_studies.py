@@ -18,10 +18,10 @@ from hpcdl.testing import run_ranks
 
 sys.path.append(str(ROOT))
 
-from benchmarks.compression import run as compression
-from benchmarks.compression.report import write
-from benchmarks.recommended import run as recommended
-from benchmarks.sgd_variants import run as sgd_variants
+from benchmarks.techniques.compression import run as compression
+from benchmarks.techniques.compression.report import write
+from benchmarks.techniques.recommended import run as recommended
+from benchmarks.techniques.sgd_variants import run as sgd_variants
 
 # ---- compression -----------------------------------------------------------------------------------------------------
 
@@ -64,7 +64,7 @@ WORK = """
 import sys
 from pathlib import Path
 sys.path.append(sys.argv[1])
-from benchmarks.compression import run as compression
+from benchmarks.techniques.compression import run as compression
 from hpcdl.tasks import digits, images
 from hpcdl.train.task.definition import Samples, Task
 found = images.load(sys.argv[2])

@@ -7,7 +7,7 @@ from pages import ROOT
 
 sys.path.append(str(ROOT))
 
-from benchmarks.torchrun.report import page
+from benchmarks.training.torchrun.report import page
 
 
 def test_the_page_is_made_from_the_stored_parts():

@@ -12,7 +12,7 @@ from hpcdl.testing import run_ranks
 
 sys.path.append(str(ROOT))
 
-from benchmarks.wide import commands, report, run
+from benchmarks.speed.wide import commands, report, run
 
 
 def cell(group, name, our_s):

@@ -15,7 +15,7 @@ from cluster.hosts import Hosts, missing
 
 sys.path.append(str(ROOT))
 
-from benchmarks.survive_soak import run as survive_soak
+from benchmarks.techniques.survive_soak import run as survive_soak
 
 WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 pytestmark = [

@@ -1,4 +1,4 @@
-"""The study of benchmarks/real_model trains and reports what it says, on a tiny model that needs no download."""
+"""The study real-model trains and reports what it says, on a tiny model that needs no download."""
 
 import json
 import random
@@ -9,7 +9,7 @@ from pages import ROOT
 
 sys.path.append(str(ROOT))
 
-from benchmarks.real_model import ranks, report, run
+from benchmarks.techniques.real_model import ranks, report, run
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""benchmarks/scale/run.py, at a small size."""
+"""benchmarks/speed/scale/run.py, at a small size."""
 
 import subprocess
 import sys
@@ -26,7 +26,7 @@ def test_it_plays_a_rank_and_runs_real_ones():
         "--timeout",
         "120",
     ]
-    command = [sys.executable, ROOT / "benchmarks" / "scale" / "run.py", *words]
+    command = [sys.executable, ROOT / "benchmarks/speed/scale/run.py", *words]
     run = subprocess.run(command, capture_output=True, text=True, env=environment(), timeout=HANG_S, check=False)
     assert run.returncode == 0, run.stdout + run.stderr
     assert run.stdout.count("| 3x4+1 |") == 12

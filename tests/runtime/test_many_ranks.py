@@ -30,7 +30,7 @@ MOST_REQUESTS = 1000
 
 
 def check_counts(sizes, rank, root, cases):
-    from benchmarks.scale.played import first_use, function_calls, measure, played
+    from benchmarks.speed.scale.played import first_use, function_calls, measure, played
 
     hpcdl.barrier()  # a process's first call opens more, whatever the job's size
     # On a busy machine a call lasts long enough for the watchdog to open a connection of its own.
@@ -57,7 +57,7 @@ def check_counts(sizes, rank, root, cases):
 @pytest.mark.thorough
 @pytest.mark.exhaustive(but="1021")
 def test_set_up_grows_with_a_ranks_own_messages(comm, sizes):
-    from benchmarks.scale.played import COLLECTIVES
+    from benchmarks.speed.scale.played import COLLECTIVES
 
     root = sum(sizes) * 2 // 3
     cases = [(name, nbytes, "auto") for name in COLLECTIVES.split() for nbytes in (1 << 10, 4 << 20)]
@@ -117,7 +117,7 @@ def test_compiling_leaves_the_garbage_collector_as_it_was(comm, enabled):
 
 
 def test_a_disagreement_is_told_in_few_messages():
-    from benchmarks.scale.played import played
+    from benchmarks.speed.scale.played import played
     from hpcdl.comm.agreement import texts_of_all
     from hpcdl.runtime.plan import finish
 

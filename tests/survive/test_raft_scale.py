@@ -10,7 +10,7 @@ from hpcdl.survive import raft
 from hpcdl.survive.raft_timers import Timers
 
 sys.path.append(str(ROOT))
-from benchmarks.elections.run import simulate
+from benchmarks.techniques.elections.run import simulate
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -24,8 +24,8 @@ from hpcdl.testing import run_ranks
 
 sys.path.append(str(ROOT))
 
-from benchmarks.survive_soak import run as survive_soak
-from benchmarks.survive_soak.run import Line, Played, Scenario, bits, perform, ulfm, violations
+from benchmarks.techniques.survive_soak import run as survive_soak
+from benchmarks.techniques.survive_soak.run import Line, Played, Scenario, bits, perform, ulfm, violations
 
 
 def kill(rank: int, message: int, when: str = "before") -> dict[str, Any]:

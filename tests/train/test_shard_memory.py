@@ -27,7 +27,7 @@ from hpcdl.train import Recipe, Run, Task, TrainConfig
 from hpcdl.train.config import SyncConfig
 
 sys.path.append({str(ROOT)!r})
-from benchmarks.sharded.resident import resident_bytes, status_bytes
+from benchmarks.training.sharded.resident import resident_bytes, status_bytes
 
 comm, LAYERS, WIDTH = MPI.COMM_WORLD, 24, 1024
 PARAMETERS = LAYERS * WIDTH * (WIDTH + 1)

@@ -18,7 +18,7 @@ from hpcdl.runtime.proof.prove import prove
 
 sys.path.append(str(ROOT))
 
-from benchmarks.named.rounds import calls, nodes_of, rounds
+from benchmarks.speed.named.rounds import calls, nodes_of, rounds
 
 LAYOUTS = [*((1,) * size for size in range(2, 9)), (2, 2), (2, 1), (1, 2), (3, 1, 2), (4, 4), (2,) * 8]
 NAMES = ("ring", "halving", "binary_blocks", "doubling")

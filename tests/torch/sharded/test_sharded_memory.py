@@ -13,7 +13,7 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 
 sys.path.append(str(ROOT))
 
-from benchmarks.sharded.run import memory_of  # noqa: E402
+from benchmarks.training.sharded.run import memory_of  # noqa: E402
 from hpcdl.torch.sharded.drop_in import heap  # noqa: E402
 
 pytestmark = pytest.mark.real_start
