@@ -35,7 +35,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run run-gpu check-gpu check-extras test-nvrtc test test-rest test-thorough test-all test-numpy test-oldest test-newest test-rdma test-cgroup test-arm planted guard test-gpu test-finetune scale cluster-test check format bench bench-speed frameworks large-batch compression recommended survive-demo survive-soak survive-cost torch-suite sgd-variants slow-links federated docs reference pictures calibrate clean
+.PHONY: help venv run run-gpu check-gpu check-extras test-nvrtc test test-rest test-thorough test-all test-numpy test-oldest test-newest test-rdma test-cgroup test-arm planted guard test-gpu test-finetune scale cluster-test check format bench torch-suite docs reference pictures clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets and variables
@@ -211,10 +211,6 @@ test-finetune: $(READY) $(FINETUNE:%=%/.ready)
 	$(if $(FINETUNE),PYTHONPATH="$$(echo "$$PWD"/$(FINETUNE)/lib/python*/site-packages)") \
 	  $(PYTHON) -m pytest --tiers=$(TIERS) $(TESTS) $(ARGS)
 
-# Simulate one rank of 64 to 16,384 through every collective, then run 128 real ranks
-scale: $(READY)
-	$(PYTHON) benchmarks/speed/scale/run.py $(ARGS)
-
 cluster-test: $(READY) ## bring up four hosts and SLURM, and run every job of jobs/ on them; needs root, minutes
 	HPCDL_TEST_CLUSTER=1 $(PYTHON) -m pytest -rs --tiers=$(TIERS) tests/cluster $(ARGS)
 
@@ -231,73 +227,13 @@ format: $(READY) ## format the code
 	$(PYTHON) -m ruff check --fix .
 	$(PYTHON) -m ruff format .
 
-NAME    ?= speed
-STUDIES := $(subst _,-,$(patsubst collectives,speed,$(notdir $(patsubst %/run.py,%,$(wildcard benchmarks/*/*/run.py)))))
-# These have a target of the same name below. The others, but speed, are run by bench-%.
-TARGETS := large-batch compression recommended sgd-variants federated slow-links frameworks scale calibrate survive-cost survive-soak
+NAME ?= speed
+bench: ## run the study NAME; most write a page in benchmarks/results/, and those between hosts need root
+	python3 benchmarks/run.py "$(NAME)" $(ARGS)
 
-bench: ## run the study benchmarks/NAME; most write a page in benchmarks/results/, and those between hosts need root
-	$(if $(filter $(NAME),$(STUDIES)),,$(error NAME is one of $(STUDIES), not $(NAME)))
-	@$(MAKE) --no-print-directory $(if $(filter $(NAME),$(TARGETS)),,bench-)$(NAME) $(if $(filter survive-%,$(NAME)),MPI=openmpi)
-	$(if $(filter $(NAME),speed steps torchrun wide racks),.venv/bin/python benchmarks/overview.py)
-
-FOLDER = $(wildcard benchmarks/*/$(subst -,_,$*))
-$(patsubst %,bench-%,$(filter-out speed $(TARGETS),$(STUDIES))): bench-%:
-	@$(MAKE) --no-print-directory venv MPI=mpich
-	@$(MAKE) --no-print-directory venv MPI=openmpi
-	@$(if $(wildcard $(FOLDER)/requirements.txt),for venv in .venv .venv-openmpi; do \
-	  $$venv/bin/python -m pip install --quiet --constraint constraints.txt -r $(FOLDER)/requirements.txt || exit; done)
-	.venv/bin/python $(FOLDER)/run.py $(ARGS)
-
-# The collectives against three MPIs, 30 minutes. Intel MPI's wheel does not exist for every platform.
-bench-speed:
-	@$(MAKE) --no-print-directory venv MPI=mpich
-	@$(MAKE) --no-print-directory venv MPI=openmpi
-	@$(MAKE) --no-print-directory venv MPI=impi || echo 'Intel MPI could not be installed; measuring without it'
-	.venv/bin/python benchmarks/speed/collectives/run.py $(ARGS)
-
-# Train with large batches, LARS and 16 bits, a quarter of an hour, and write benchmarks/results/large-batch.md
-large-batch: $(READY)
-	$(PYTHON) benchmarks/techniques/large_batch/run.py $(ARGS)
-
-# Train with each method of compression, a quarter of an hour, and write benchmarks/results/compression.md
-compression: $(READY)
-	$(PYTHON) benchmarks/techniques/compression/run.py $(ARGS)
-
-# Train with DGC and LARS against dense LARS, ten minutes, and write benchmarks/results/recommended.md
-recommended: $(READY)
-	$(PYTHON) benchmarks/techniques/recommended/run.py $(ARGS)
-
-# Train in every mode, without and with a straggler, a quarter of an hour, and write benchmarks/results/sgd-variants.md
-sgd-variants: $(READY)
-	$(PYTHON) benchmarks/techniques/sgd_variants/run.py $(ARGS)
-
-# Train federated rounds with and without compression, two minutes, and write benchmarks/results/federated.md
-federated: $(READY)
-	$(PYTHON) benchmarks/techniques/federated/run.py $(ARGS)
-
-# Train by DiLoCo on four hosts with slow links (root), 35 minutes, and write benchmarks/results/slow-links.md
-slow-links: $(READY)
-	$(PYTHON) benchmarks/techniques/slow_links/run.py $(ARGS)
-
-# Train with Lightning, Transformers and others over gloo and hpcdl, and write benchmarks/results/frameworks.md
-frameworks:
-	python3 -m venv .venv-frameworks
-	.venv-frameworks/bin/python -m pip install --quiet --constraint constraints.txt --editable '.[mpich,torch]' \
-	  lightning==2.6.6 transformers==5.27.1 accelerate==1.16.0 pytorch-ignite==0.5.5 deepspeed==0.20.3
-	.venv-frameworks/bin/python benchmarks/training/frameworks/run.py
-
-# Inject one failure of each kind and continue; with MPI=openmpi
-survive-demo: $(READY)
-	$(PYTHON) benchmarks/techniques/survive_soak/run.py --demo
-
-# Kill a rank at every message, and 200 at random; long, with MPI=openmpi; ARGS=--hosts needs root
-survive-soak: $(READY)
-	$(PYTHON) benchmarks/techniques/survive_soak/run.py $(ARGS)
-
-# Time all-reduces among survivors without failures; on four hosts, with MPI=openmpi and root
-survive-cost: $(READY)
-	$(PYTHON) benchmarks/techniques/survive_cost/run.py $(ARGS)
+# Short for make bench NAME=scale
+scale:
+	python3 benchmarks/run.py scale $(ARGS)
 
 # Run torch's own distributed tests over this backend, beside gloo; minutes
 torch-suite: $(READY)
@@ -313,10 +249,6 @@ reference: $(READY)
 # Redraw docs/pictures
 pictures: $(READY)
 	$(PYTHON) docs/pictures.py
-
-# Measure links and all-reduces here and on four hosts (root), predict them, and write benchmarks/results/prediction.md
-calibrate: $(READY)
-	$(PYTHON) benchmarks/speed/calibrate/run.py $(ARGS)
 
 clean: ## remove caches and build products; the environments .venv* stay
 	rm -rf build dist site src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage*

@@ -28,7 +28,7 @@ on_this_host() { step make test-rest TIERS=exhaustive ARGS="$(echo --ignore=test
 openmpi() {
     step make test MPI=openmpi TESTS="${library[*]} tests/train"
     step make test-thorough MPI=openmpi TESTS=tests/programs
-    step make survive-demo MPI=openmpi
+    step make bench NAME=survive-soak MPI=openmpi ARGS=--demo
     step make cluster-test MPI=openmpi TIERS=quick,thorough,exhaustive
 }
 

@@ -1,4 +1,4 @@
-"""What large jobs cost a rank: python benchmarks/speed/scale/run.py, or make scale.
+"""What large jobs cost a rank: make bench NAME=scale
 
 First one process plays a rank of 64 to 16,384 through every collective. Then 128 real ranks run every collective
 under `ulimit -n 1024`, as one node and as four, arriving and leaving in seeded random order.
