@@ -26,6 +26,11 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - if: github.event_name != 'schedule'
         run: .ci/run
+      - if: github.event_name == 'schedule'  # for Arm's Python, AMD's compiler and conda-forge's newest Python
+        uses: mamba-org/setup-micromamba@v3
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba  # the newcomer, who is not root, needs it too
+          init-shell: none
       - if: github.event_name == 'schedule'
         run: . tests/ci/debian.sh && make test-all PARTS=${{ matrix.part }}
         shell: bash

@@ -13,23 +13,23 @@ lightning() {  # for the jobs that run it, and out of the other tests' sight
 }
 
 # `exhaustive` names these three parts together. Steps that mostly use one core, or sleep, run beside each other.
-ranks() { step make test-rest TIERS=exhaustive TESTS="${library[*]} tests/train"; }
+ranks() { step make test TIERS=exhaustive TESTS="${library[*]} tests/train"; }
 races() { beside gpus_and_models explorer; }
 launchers() { lightning; beside on_hosts on_this_host; }
 
 gpus_and_models() {
     step make test-gpu TIERS=exhaustive
-    step make test-finetune TIERS=exhaustive
+    step tests/ci/suite.sh finetune TIERS=exhaustive
 }
-explorer() { step make test-rest TIERS=exhaustive TESTS=tests/races; }
-on_hosts() { step make cluster-test TIERS=exhaustive; }
-on_this_host() { step make test-rest TIERS=exhaustive ARGS="$(echo --ignore=tests/{cluster,train,races} "${library[@]/#/--ignore=}")"; }
+explorer() { step make test TIERS=exhaustive TESTS=tests/races; }
+on_hosts() { step tests/ci/suite.sh cluster TIERS=exhaustive; }
+on_this_host() { step make test TIERS=exhaustive ARGS="$(echo --ignore=tests/{cluster,train,races} "${library[@]/#/--ignore=}")"; }
 
 openmpi() {
     step make test MPI=openmpi TESTS="${library[*]} tests/train"
-    step make test-thorough MPI=openmpi TESTS=tests/programs
+    step make test MPI=openmpi TIERS=quick,thorough,exhaustive TESTS=tests/programs
     step make bench NAME=survive-soak MPI=openmpi ARGS=--demo
-    step make cluster-test MPI=openmpi TIERS=quick,thorough,exhaustive
+    step tests/ci/suite.sh cluster MPI=openmpi TIERS=quick,thorough,exhaustive
 }
 
 slurm() {  # the templates, the usual GPU options and a sample of endings on a current SLURM
@@ -54,12 +54,12 @@ gpus() {  # another transport and order of kernels, for the tests that they can 
 versions() {
     step make torch-suite
     step make torch-suite PYTHON=.venv-newest/bin/python
-    step make test-oldest
+    step tests/ci/suite.sh oldest
 }
 
 guests() {
     step make test-rdma
-    step make test-cgroup
+    step tests/ci/suite.sh cgroup
     step make test-arm
 }
 

@@ -23,6 +23,8 @@ if [ ! "$venv/.prepared" -nt requirements-newest.txt ] || [ ! "$venv/.prepared" 
     touch "$venv/.prepared"
 fi
 [ "${1:-}" != --prepare ] || exit 0  # the rest writes into src/, as every other environment's set-up does
+sources=(setup.py requirements-newest.txt tests/ci/newest.sh src/hpcdl/kernel/*.[ch])
+[ ! -e "$venv/.ready" ] || [ "$(find "${sources[@]}" -newer "$venv/.ready")" ] || exit 0
 "${pip[@]}" --no-deps --editable .
 "$venv/bin/python" -c 'import hpcdl.kernel._native'
 touch "$venv/.ready"

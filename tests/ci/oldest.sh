@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make test-oldest`: the torch layer and the pytest plugin with the oldest versions that setup.py promises, in .venv-oldest.
+# `suite.sh oldest`: the torch layer and the pytest plugin with the oldest versions that setup.py promises, in .venv-oldest.
 set -eu
 cd "$(dirname "$0")/../.."
 venv=.venv-oldest

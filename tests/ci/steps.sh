@@ -17,28 +17,29 @@ concurrent=(tests/train/test_{signal_in_*,mode_strategies,gossip_start}.py)
 library=(tests/{api,comm,compress,horovod,runtime,sgd,torch,tuning})
 
 launches() {
-    bound_step 0 make test-rest TESTS="${programs[*]}"
-    bound_step 0 make test-finetune
-    step make cluster-test
+    bound_step 0 make test TIERS=thorough TESTS="${programs[*]}"
+    bound_step 0 tests/ci/suite.sh finetune
+    step tests/ci/suite.sh cluster
     step .venv-newest/bin/python -m pytest --tiers=thorough tests/cluster/test_{deaths,messages_between_hosts}.py  # under Open MPI
     remaining_steps
 }
 
 on_ranks() {
-    bound_step 1 make test-rest TESTS=tests/train ARGS="${concurrent[*]/#/--ignore=}"
-    step make test-rest TESTS="${library[*]} ${concurrent[*]}"
+    bound_step 1 make test TIERS=thorough TESTS=tests/train ARGS="${concurrent[*]/#/--ignore=}"
+    step make test TIERS=thorough TESTS="${library[*]} ${concurrent[*]}"
     remaining_steps
 }
 
 remaining_steps() {  # the longest first, so that both lanes end at about the same time
-    once make test-rest ARGS="$(echo --ignore=tests/{cluster,train,programs,survive} "${programs[@]/#/--ignore=}" "${library[@]/#/--ignore=}")"
+    once make test TIERS=thorough ARGS="$(echo --ignore=tests/{cluster,train,programs,survive} "${programs[@]/#/--ignore=}" "${library[@]/#/--ignore=}")"
     once make test-gpu
-    once make test-rest TESTS="tests/programs tests/survive"
-    once make test-newest
-    once make test-numpy
+    once make test TIERS=thorough TESTS="tests/programs tests/survive"
+    once tests/ci/suite.sh newest
+    once tests/ci/suite.sh numpy
     once bash tests/ci/as_user.sh tests/testing tests/launch tests/jobs
 }
 
+unset PYTHONDONTWRITEBYTECODE  # or each start of ranks compiles all tests anew
 mkdir -p build
 export TEST_RECORD=$PWD/build/test-record  # each case, with its outcome, wall time and CPU time
 steps=$PWD/build/test-steps
@@ -82,7 +83,7 @@ compile_torch() {  # once, or else all ranks of the first training do so at the 
 newest_packages() { step bash tests/ci/newest.sh --prepare && compile_torch .venv-newest; }
 pinned_packages() { step make venv && compile_torch .venv; }
 emulators() { step env PYTHON=.venv/bin/python tests/gpu/run.sh true; }
-other_packages() { step make .venv-newest/.ready .venv-finetune/.ready; }
+other_packages() { step bash tests/ci/newest.sh && step bash tests/ci/finetune.sh .venv; }
 
 set_up() {  # everything is installed before the first test runs
     beside newest_packages pinned_packages

@@ -1,4 +1,4 @@
-"""Ranks on several hosts are killed, frozen and cut off in mid-run, and the others go on: `make cluster-test`."""
+"""Ranks on several hosts are killed, frozen and cut off in mid-run, and the others go on."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from benchmarks.techniques.survive_soak import run as survive_soak
 
 WANTED = os.environ.get("HPCDL_TEST_CLUSTER") == "1"
 pytestmark = [
-    pytest.mark.skipif(not WANTED, reason="make cluster-test runs these: a minute"),
+    pytest.mark.skipif(not WANTED, reason="tests/ci/suite.sh cluster runs these: a minute"),
     pytest.mark.skipif(WANTED and bool(missing()), reason=missing()),
     needs_ulfm,
     pytest.mark.usefixtures("open_mpi"),

@@ -1,4 +1,4 @@
-"""Ask pip whether the documented install lines for GPUs resolve: make check-extras. It needs PyPI, and no GPU.
+"""Ask pip whether the documented install lines for GPUs resolve: python tests/gpu/extras.py. It needs PyPI, and no GPU.
 
 Each extra is tried without torch, and beside the newest torch that PyPI has for its CUDA version. Nothing is installed
 but a recent pip, which reads the packages' metadata without downloading them.

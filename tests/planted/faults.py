@@ -1,4 +1,4 @@
-"""Slips of one line all over the package, each with the tests that should notice: `make planted` plants them."""
+"""Slips of one line all over the package, each with the tests that should notice: `run.py` plants them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every wait and event on the path of device arrays, removed: `make planted ARGS=--waits` plants them on the emulators.
+"""Every wait and event on the path of device arrays, removed: `run.py --waits` plants them on the emulators.
 
 Whoever adds a wait adds its entry. A word such as FAKECUDA_AWARE=1 among the tests is a variable for them.
 """
