@@ -5,13 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from benchmarks.speed.collectives.picture import text
-
 BLUE, ORANGE = "#2b7bba", "#e8590c"
 LEFT, TOP, PANEL, GAP, LINE = 256, 28, 160, 24, 22  # pixels
 TICKS = (0.5, 1, 2)
 LIMIT = 2.5
 """The logarithmic axis reaches from 1 / LIMIT to LIMIT; a longer bar is cut there."""
+
+
+def text(x: float, y: float, content: str, bold: bool = False, anchor: str = "") -> str:
+    """Return an SVG text element, centred unless it has another anchor."""
+    style = (' font-weight="bold"' if bold else "") + (f' text-anchor="{anchor}"' if anchor else "")
+    return f'<text x="{x:g}" y="{y:g}"{style}>{content}</text>'
 
 
 def svg(width: int, height: int, elements: Iterable[str]) -> str:

@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.bars import BLUE, ORANGE, bars, svg
+from benchmarks.bars import BLUE, ORANGE, bars, svg, text
 from benchmarks.reporting import SUMMARY_HEAD, congestion, show_mean, table
 from benchmarks.speed.collectives import report as speed
-from benchmarks.speed.collectives.picture import show_ratio, text
+from benchmarks.speed.collectives.picture import show_ratio
 from benchmarks.speed.collectives.report import Entry, of, sizes_of
 from benchmarks.speed.collectives.rows import LONG_BYTES
 from benchmarks.speed.standard.report import MPIS

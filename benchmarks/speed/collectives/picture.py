@@ -8,6 +8,7 @@ from pathlib import Path
 from statistics import geometric_mean
 from typing import Any
 
+from benchmarks.bars import text
 from hpcdl.tuning.units import show_bytes
 
 LEFT, TOP, WIDTH, HEIGHT, GAP = 156, 72, 37, 22, 12  # pixels; three panels fit a README unscaled
@@ -26,12 +27,6 @@ def colour(ratio: float) -> str:
     pale, deep = ((255, 205, 150), (240, 105, 60)) if ratio > 1 else ((232, 241, 250), (105, 170, 220))
     depth = min(1, abs(math.log(max(ratio, 0.25), 4)))
     return "#" + "".join(f"{round(a + depth * (b - a)):02x}" for a, b in zip(pale, deep, strict=True))
-
-
-def text(x: float, y: float, content: str, bold: bool = False, anchor: str = "") -> str:
-    """Return an SVG text element, centred unless it has another anchor."""
-    style = (' font-weight="bold"' if bold else "") + (f' text-anchor="{anchor}"' if anchor else "")
-    return f'<text x="{x:g}" y="{y:g}"{style}>{content}</text>'
 
 
 def panel(title: str, cells: Cells, rows: Sequence[str], sizes: Sequence[int], left: int) -> Iterator[str]:

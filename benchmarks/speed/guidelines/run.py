@@ -15,9 +15,8 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
-from benchmarks.bars import svg
+from benchmarks.bars import svg, text
 from benchmarks.reporting import commit, table
-from benchmarks.speed.collectives.picture import text
 from benchmarks.speed.guidelines.replay import COLLECTIVES, ITEMSIZE, SLACK, Layout, Times, ratios, times_on
 
 HERE = Path(__file__).parent
