@@ -41,7 +41,7 @@ HEAD = """\
 
 Written by `make bench NAME=frameworks` at commit {commit}, on {cores} cores with {versions}.
 
-Each run of [programs.py](../frameworks/programs.py) has 10 million parameters, and is started by
+Each run of [programs.py](../training/frameworks/programs.py) has 10 million parameters, and is started by
 `mpiexec -n N python -m hpcdl.run --backend gloo|hpcdl`. Nothing else is changed. Weights are compared after six
 steps; four ranks add in another order than gloo does. For times, see [under torchrun](torchrun.md).
 
