@@ -34,7 +34,7 @@ endif
 # Where it is set, each start of ranks compiles all tests anew: some 20 s of make test.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv run run-gpu check-gpu test test-gpu test-all check bench docs reference clean
+.PHONY: help venv run run-gpu check-gpu test test-gpu test-all planted check bench docs reference clean
 .PHONY: test-nvrtc test-rdma test-arm torch-suite guard scale
 .DEFAULT_GOAL := help
 
@@ -126,6 +126,9 @@ test-gpu: $(READY) ## test CuPy and torch on a GPU or, where there is none, on e
 
 test-all: ## everything: CI's steps, the exhaustive cases, Open MPI, the oldest versions, torch's own tests, verbs, cgroups and Arm: hours
 	bash tests/ci/all.sh $(PARTS)
+
+planted: $(READY) ## mutation testing: list the mutants that the tests miss: an hour
+	$(PYTHON) tests/planted/run.py $(ARGS)
 
 check: $(READY) ## check style, format and types, and compile the kernel with warnings as errors
 	$(PYTHON) -m ruff check .
