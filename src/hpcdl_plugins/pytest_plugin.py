@@ -21,6 +21,7 @@ from hpcdl_plugins.pytest_marks import (
     CONFTEST_TEXTS,
     FOLDER,
     HAS_RANKS,
+    HIDDEN,
     INITIAL_PATH,
     MARK,
     RANKS_PARAMETER,
@@ -115,6 +116,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize(RANKS_PARAMETER, counts, ids=[f"np{n}" for n in counts], indirect=True)
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> Generator[None, bool | None, bool | None]:
+    """Note what is ignored here. A conftest.py may decide that by the number of ranks."""
+    is_ignored = yield
+    if is_ignored and not collection_path.name.startswith((".", "__pycache__")):
+        config.stash.setdefault(HIDDEN, set()).add(collection_path)
+    return is_ignored
+
+
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
@@ -160,6 +169,8 @@ def pytest_make_collect_report(
         return report
     if type(collector) is pytest.Module and mentions_ranks(collector):
         report = role(config).discovery.note_file(collector, report, comm_users(collector, read(collector.path)))
+    elif type(collector) is pytest.Module and report.passed and not collected and private.is_imported(collector):
+        config.stash.setdefault(HIDDEN, set()).add(collector.path)
     if ROLE in config.stash:
         role(config).discovery.note_nodes([collector, *report.result])
     return report
@@ -199,9 +210,10 @@ def pytest_runtest_call(item: pytest.Item) -> None:
 
 
 if IS_SUPPORTED:
+    pytest.hookimpl(wrapper=True)(pytest_ignore_collect)
     pytest.hookimpl(wrapper=True)(pytest_make_collect_report)
 else:
-    del pytest_sessionstart, pytest_generate_tests, pytest_make_collect_report
+    del pytest_sessionstart, pytest_generate_tests, pytest_ignore_collect, pytest_make_collect_report
 
 
 class OutputBuffer:

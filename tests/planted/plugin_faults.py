@@ -64,7 +64,7 @@ PLUGIN = [Fault(*row) for row in [
      "local_cases[0].sets"),
     ("no job looks into files that show no sign of ranks",
      "testing/discovery.py", "testing/test_choices",
-     "roots if sees_all_files else paths",
+     "roots if hidden else paths",
      "paths"),
     ("a rank that skips a file does not start MPI",
      "../hpcdl_plugins/pytest_plugin.py", "testing/test_collection",

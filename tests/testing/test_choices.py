@@ -204,9 +204,10 @@ def test_a_file_that_skips_itself_on_one_process(tmp_path, monkeypatch, choice):
     compare(tmp_path, monkeypatch, {"test_it": SKIPS_ALONE, "test_other": ORDINARY}, *SKIPS_CHOICES[choice])
 
 
+IGNORING = "collect_ignore = ['test_it.py'] * (size == 1)"
 HIDDEN = {
     "imported": {"test_it": "if size > 1:\n    from cases import *", "cases": CLASS.format("")},
-    "ignored": {"test_it": CLASS.format(""), "ignoring": "collect_ignore = ['test_it.py'] * (size == 1)"},
+    "ignored": {"test_it": CLASS.format(""), "ignoring": IGNORING},
 }
 HIDDEN_CHOICES = {
     "suite": ("", 3),
@@ -231,16 +232,34 @@ def test_a_file_in_which_one_process_sees_no_sign_of_ranks(tmp_path, monkeypatch
     compare(tmp_path, monkeypatch, files, *HIDDEN_CHOICES[choice])
 
 
+@pytest.mark.exhaustive
+def test_the_job_of_each_number_of_ranks_looks_for_hidden_files(tmp_path):
+    conftest = "from mpi4py import MPI\ncollect_ignore = ['test_it.py'] * (MPI.COMM_WORLD.size < 3)"
+    write(tmp_path, conftest=conftest, test_it="def test_it(comm): pass", test_other="def test_other(comm): pass")
+    assert "test_it.py::test_it[np3]" in run(tmp_path, "--collect-only", "-q", "-o", "ranks=1 2 3").output
+
+
+@pytest.mark.exhaustive
+def test_an_error_in_a_file_that_only_the_ranks_import_fails_the_run(tmp_path):
+    write(tmp_path, conftest=HEAD + IGNORING, test_it="import absent", test_other="def test_it(comm): pass")
+    done = run_here(tmp_path)
+    assert done.status == pytest.ExitCode.INTERRUPTED and "No module named 'absent'" in done.output, done.output
+
+
 @pytest.mark.thorough
-def test_files_without_tests_for_a_job_cannot_fail_it(tmp_path):
+def test_the_ranks_import_no_file_of_ordinary_tests_and_none_that_is_ignored(tmp_path):
+    alone = "assert size == 1 or os._exit(1)\n"
     files = {
-        "test_alone": "assert size == 1\n" + ORDINARY,
+        "test_empty": "",
         "test_it": "@pytest.mark.ranks(2)\ndef test_it(): pass",
-        "test_one": "assert size == 1 or os._exit(1)\n@pytest.mark.ranks(7)\ndef test_one(): pass",
+        "test_alone": alone + ORDINARY,
+        "test_seven": alone + "@pytest.mark.ranks(7)\ndef test_seven(): pass",
+        "test_ignored": "os._exit(1)",
     }
     write(tmp_path, **{name: HEAD + text for name, text in files.items()})
-    done = run_here(tmp_path, "-x", "-k", "not np7")
-    assert (done.status, done.verdicts) == (0, {"test_ordinary": "passed", "test_it[np2]": "passed"}), done.output
+    write(tmp_path / "serial", conftest=HEAD + alone)
+    done = run_here(tmp_path, "--collect-only", "-q", "-k", "not np7", "--ignore=test_ignored.py")
+    assert done.status == 0 and "2/3 tests collected" in done.output and "warning" not in done.output, done.output
 
 
 RESIZED = """

@@ -1,9 +1,10 @@
 """Which cases of two processes run together. Two collections in this process stand in for both."""
 
 import random
+import re
 
 import pytest
-from testing.projects import collect, write
+from testing.projects import collect, run_here, write
 
 from hpcdl.testing.cases import Case, Label, by_function, describe
 from hpcdl.testing.pairing import AmbiguousOrderError, pair
@@ -74,9 +75,19 @@ def test_kinds(x): pass
 @each(list(CASES))
 def test_cases(x): pass
 def test_shared(shared): pass
-class TestOwn:
+import library
+@each(list(library.NAMES))
+def test_imported(x): pass
+@each([(word, n) for word in WORDS for n in (1, 2)], "x, y")
+def test_product(x, y): pass
+SIZES = turned(8, 16)
+COLLIDING = set(SIZES)
+@each(SIZES)
+def test_colliding(x): pass
+class Base:
     OWN = Set("j", "k")
-    @each(list(OWN))
+class TestOwn(Base):
+    @each(list(Base.OWN))
     def test_own(self, x): pass
 
 @each(list(Set(C, D)))
@@ -118,9 +129,9 @@ class TestB:
 """
 CONFTEST = """
 import os, pytest
-ORDER = "on" if int(os.environ["SIDE"]) else "no"
+RANK = int(os.environ["SIDE"])
 class Set(set):
-    def __iter__(self): return iter(ORDER)
+    def __iter__(self): return iter(sorted(set.__iter__(self), reverse=RANK))
 SHARED = Set("no")
 @pytest.fixture(params=SHARED)
 def shared(request): pass
@@ -131,35 +142,40 @@ def shared(request): pass
 def ranks(tmp_path_factory):
     """For two ranks, the cases of each function."""
     folder = tmp_path_factory.mktemp("pairing")
-    write(folder, test_it=TESTS, conftest=CONFTEST)
-    found = []
+    write(folder, test_it=TESTS, conftest=CONFTEST, library=CONFTEST + "NAMES = Set('pq')")
+    sessions = []  # both stay, so that their objects have different addresses
     for rank in range(2):
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("SIDE", str(rank))
-            groups = by_function(collect(folder).items)
-        found.append({"::".join(key[1:]): describe(items, rank) for key, items in groups.items()})
-    return found
+            sessions.append(collect(folder))
+    return [
+        {"::".join(key[1:]): describe(items, rank) for key, items in by_function(session.items).items()}
+        for rank, session in enumerate(sessions)
+    ]
 
 
 PAIRS = {
     **{name: [1, 0] for name in ("words", "frozen", "tuples", "objects", "classes", "opaque", "keywords")},
-    **{name: [0, 1] for name in ("numbers", "none", "lists", "arrays", "own_words")},
-    **{name: [1, 0] for name in ("listed", "fixture", "unpacked", "kinds", "cases", "shared")},
+    **{name: [0, 1] for name in ("numbers", "colliding", "none", "lists", "arrays", "own_words")},
+    **{name: [1, 0] for name in ("listed", "fixture", "unpacked", "kinds", "cases", "shared", "imported")},
     "words_and_drawn": [1, 0, 3, 2],
     "words_and_numbers": [1, 0, 3, 2],
+    "words_and_named": [1, 0, 3, 2],
+    "product": [2, 3, 0, 1],
     "TestOwn::test_own": [1, 0],
     "subset": [0, None, 1],
     "fewer": [0, 1, None],
 }
 FROM_SETS = ["vanished", "named", "dicts", "settings"]
-BY_RANK = ["roles", "against_the_set", "set_on_one_rank", "functions", "words_and_roles", "words_and_named"]
+BY_RANK = ["roles", "against_the_set", "set_on_one_rank", "functions", "words_and_roles"]
 
 
 def paired(ranks, name, *, has_one_seed=False):
     remote_cases, local_cases = (rank[name if "::" in name else f"test_{name}"] for rank in ranks)
     for case in *local_cases, *remote_cases:
         for column, label in case.labels.items():
-            if isinstance(column, int) or {*"abcdlm"} & {*label.text}:  # strings, hashed as by the rank's own process
+            # Strings are hashed as by the rank's own process.
+            if isinstance(column, int) or re.search(r"\b[a-z]\b", label.text):
                 case.labels[column] = label._replace(hash=hash((label.text, 0 if has_one_seed else case.rank)))
     return pair(local_cases, remote_cases)
 
@@ -177,6 +193,13 @@ def test_an_order_that_may_be_a_sets_or_the_ranks_is_refused(ranks, name):
 @pytest.mark.parametrize("name", ["roles", "against_the_set", "set_on_one_rank"])
 def test_under_one_seed_another_order_is_the_ranks(ranks, name):
     assert paired(ranks, name, has_one_seed=True) == [0, 1]
+
+
+def test_the_failures_that_are_left_of_a_set_still_have_its_order(tmp_path):
+    write(tmp_path, test_it="import pytest\n@pytest.mark.parametrize('x', {*'abc'})\ndef test_it(x): assert x == 'a'")
+    run_here(tmp_path)
+    cases = describe(collect(tmp_path, "--lf").items, 0)
+    assert len(cases) == 2 and "x" in cases[0].sets
 
 
 def test_methods_of_one_name_in_two_classes_are_kept_apart(ranks):

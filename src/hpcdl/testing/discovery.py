@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence, Set
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from hpcdl.testing.selection import Cases, Listing, ListRequest, RunRequest
 from hpcdl.testing.sizes import Argument, arguments_for, may_be_selected, options_allow, sizes_in_source
 from hpcdl.testing.stand_ins import ItemFactory, give_empty_module
 from hpcdl_plugins import pytest_private as private
-from hpcdl_plugins.pytest_marks import ranks_of
+from hpcdl_plugins.pytest_marks import HIDDEN, ranks_of
 
 
 class Discovery:
@@ -50,11 +50,9 @@ class Discovery:
         self, file: pytest.Module, report: pytest.CollectReport, fixtures: Collection[str]
     ) -> pytest.CollectReport:
         """Note a file that mentions tests on ranks. Return its report, or an empty one in place of an error or skip."""
-        if not self.asks_ranks:
+        if not self.asks_ranks or (report.passed and not private.is_imported(file)):
             return report
         path = self._note_path(file.path)
-        if report.passed and not private.is_imported(file):
-            return report
         self.sources[path] = file, fixtures
         if report.passed:
             return report
@@ -105,17 +103,15 @@ class Discovery:
         deaths = {}
         asked: set[tuple[str, int]] = set()
         wanted = set() if shows_fixtures(self.config) else {*self._wanted_sizes()}
-        has_seen_all_files = False
+        hidden = self._hidden_paths()
         while pending := wanted - asked:
             size = min(size for _, size in pending)
             paths = [path for path in self.arguments if (path, size) in pending]
             asked |= {(path, size) for path in paths}
-            sees_all_files = size > 1 and not has_seen_all_files
-            answer = self._request_listings(session, size, paths, sees_all_files=sees_all_files)
+            answer = self._request_listings(session, size, paths, hidden if size > 1 else set())
             if isinstance(answer, Death):
                 deaths[size] = answer
                 continue
-            has_seen_all_files |= sees_all_files
             self._note_listings(answer, paths)
             # A new test may name another number, or lie in a file that has none here.
             found = {(path, each) for listing in answer for path, each in listing.sizes}
@@ -141,14 +137,17 @@ class Discovery:
                 sizes |= sizes_in_source(file, items, fixtures)
             yield from ((path, size) for size in sizes)
 
-    def _request_listings(
-        self, session: pytest.Session, size: int, paths: Sequence[str], *, sees_all_files: bool
-    ) -> list[Listing] | Death:
-        """Let a job collect the files, and report its errors.
+    def _hidden_paths(self) -> set[Path]:
+        """Return the files and folders in which only ranks may see tests. A job finds them by the arguments."""
+        roots = {argument.path for argument in self.all_arguments}
+        if any(roots.intersection(root.parents) for root in roots):
+            return set()  # before version 9, pytest would collect some files twice
+        return {path for path in self.config.stash.get(HIDDEN, ()) if str(path) not in self.arguments}
 
-        With `sees_all_files` it collects all that pytest's arguments name, except the files that are known to be for
-        other numbers of ranks. So it finds tests on ranks of which one process sees no sign.
-        """
+    def _request_listings(
+        self, session: pytest.Session, size: int, paths: Sequence[str], hidden: Set[Path]
+    ) -> list[Listing] | Death:
+        """Let a job collect the files, and the hidden paths unless its ranks ignore them too. Report its errors."""
         try:
             require_launcher()
         except pytest.UsageError as error:
@@ -157,11 +156,9 @@ class Discovery:
             raise
         groups = by_function(item for path in paths for item in self.local_items[path].values())
         known_cases = {case.identity for group in groups.values() for case in describe(group, None)}
-        request = ListRequest(paths, self.all_arguments, known_cases)
-        other_files = self.arguments.keys() - paths
-        roots = [root for root in _outermost(self.all_arguments) if root not in other_files]
-        ignored = [*(self.config.option.ignore or ()), *other_files]
-        job = RankJob(self.config, size, roots if sees_all_files else paths, request, ignore=ignored, maxfail=0)
+        request = ListRequest(paths, hidden, self.all_arguments, known_cases)
+        roots = [str(argument.path) for argument in self.all_arguments if request.concerns(argument.path)]
+        job = RankJob(self.config, size, roots if hidden else paths, request)
         try:
             ranks, is_complete = job.next_step(list)
             events = [(kind, data) for kind, data in merge(ranks) if kind in ("report", "exit")]
@@ -289,12 +286,6 @@ def shows_fixtures(config: pytest.Config) -> bool:
 def only_lists(config: pytest.Config) -> bool:
     """Return whether pytest only lists tests or fixtures, and runs nothing."""
     return config.option.collectonly or shows_fixtures(config)
-
-
-def _outermost(arguments: Sequence[Argument]) -> list[str]:
-    """Return the arguments' files and folders, without those that another contains."""
-    paths = dict.fromkeys(argument.path for argument in arguments)
-    return [str(path) for path in paths if paths.keys().isdisjoint(path.parents)]
 
 
 def _has_marks_of(case: Case, item: Any) -> bool:

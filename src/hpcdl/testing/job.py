@@ -46,7 +46,7 @@ class RankJob:
         size: int,
         files: Iterable[str],
         request: ListRequest | RunRequest,
-        **options: object,
+        **options: int,
     ) -> None:
         """Start the ranks on these files. `options` override those of pytest."""
         self.size = size

@@ -30,26 +30,37 @@ def pair(local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> list[int 
         columns = [column for column in remote_cases[0].labels if _is_reordered(column, local_cases, remote_cases)]
         # One rank has the same cases in the job that has listed them and in one that runs them.
         if local_cases[0].rank != remote_cases[0].rank:
-            sets = local_cases[0].sets & remote_cases[0].sets
-            _refuse_ambiguous([column for column in columns if column not in sets], local_cases, remote_cases)
-            columns = [column for column in columns if column in sets]
+            columns = _ordered_by_sets(columns, local_cases, remote_cases)
         indices = _match(
             (_texts(case, columns) for case in local_cases), (_texts(case, columns) for case in remote_cases)
         )
     return indices or [index if index < len(local_cases) else None for index in range(len(remote_cases))]
 
 
-def _refuse_ambiguous(columns: Sequence[Column], local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> None:
-    """Accept reordered columns only if their hashes are equal, so that a set would have one order in both processes."""
+def _ordered_by_sets(
+    columns: Sequence[Column], local_cases: Sequence[Case], remote_cases: Sequence[Case]
+) -> list[Column]:
+    """Return those of the reordered columns that follow a set. The others must be ordered by rank, or are refused.
+
+    Where the hashes are equal, a set would have one order in both processes.
+    """
+
+    def has_other_hashes(column: Column) -> bool:
+        return _hashes(local_cases, column) != _hashes(remote_cases, column)
+
+    sets = local_cases[0].sets & remote_cases[0].sets
+    if not any(has_other_hashes(column) for column in sets if isinstance(column, str)):
+        sets = frozenset()
     names = [column for column in columns if isinstance(column, str)]
     for column in names or columns:  # the ids count only if no parameter explains them
-        if _hashes(local_cases, column) != _hashes(remote_cases, column):
+        if column not in sets and has_other_hashes(column):
             subject = f"values of {column}" if names else "ids"
             raise AmbiguousOrderError(
                 f"the {subject} are in another order than in another process, so it is unknown which cases belong "
                 "together. If they come from a set, sort them. If they are ordered by rank, choose by rank inside the "
                 "test. For strings, PYTHONHASHSEED=0 settles both."
             )
+    return [column for column in columns if column in sets]
 
 
 def _is_reordered(column: Column, local_cases: Sequence[Case], remote_cases: Sequence[Case]) -> bool:

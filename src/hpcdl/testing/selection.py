@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -20,18 +22,29 @@ if TYPE_CHECKING:
 Cases = dict[Function, list[Case]]
 
 
-class ListRequest(NamedTuple):
+@dataclass
+class ListRequest:
     """A starter's request to collect tests, and to run none."""
 
     paths: Sequence[str]
-    """The files whose cases it wants. Of any other that the job collects, it wants only the numbers of ranks."""
+    """The files whose cases it wants."""
+    hidden: Set[Path]
+    """Files and folders in which it has seen no tests. Of these it wants only the numbers of ranks."""
     arguments: Sequence[Argument]
     known_cases: Set[tuple[str, ...]]
     """The identities of the cases that the starter has collected."""
 
-    def concerns(self, path: str) -> bool:
-        """Return whether a file is wanted, or a folder contains one that is."""
-        return any(Path(each).is_relative_to(path) for each in self.paths)
+    def concerns(self, path: Path) -> bool:
+        """Return whether a file or a folder is one of the request's, contains one, or lies in one."""
+        return path in self._folders or not self._wanted.isdisjoint([path, *path.parents])
+
+    @cached_property
+    def _wanted(self) -> set[Path]:
+        return {*map(Path, self.paths), *self.hidden}
+
+    @cached_property
+    def _folders(self) -> set[Path]:
+        return {folder for path in self._wanted for folder in path.parents}
 
 
 class RunRequest(NamedTuple):
