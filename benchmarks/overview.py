@@ -64,7 +64,8 @@ cluster. `python benchmarks/overview.py` wrote this page.
 The pages [against MPI](speed.md), [under torchrun](torchrun.md), [training steps between hosts](steps.md) and
 [simulated racks](racks.md) give the releases, commands, hardware and methods, and their summaries have further means.
 
-- **Default** is [`auto`](../../docs/reference/auto.md). On one node it sums host arrays in shared memory, unless a
+- **Default** is [`auto`](../../docs/collectives/algorithms.md#how-auto-chooses).
+  On one node it sums host arrays in shared memory, unless a
   tuning table says otherwise. Ring, halving and binary blocks always send messages.
 - **`funneled`** is a thread level of MPI. mpi4py's default level turns off MPICH's shared-memory collectives, so
   [hpcdl's lead over MPICH](speed.md#summary) is smaller at `funneled`.

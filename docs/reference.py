@@ -15,14 +15,14 @@ HERE = Path(__file__).resolve().with_name("reference")
 PAGES = {
     "hpcdl": "Which collectives and messages can I use on NumPy, torch and CuPy arrays?",
     "hpcdl.torch": "What is there for a PyTorch loop of my own?",
-    "hpcdl.train": "What do I call to [train a task from Python](../../how-to/train-from-python.md)?",
-    "hpcdl.compress": "Which classes [compress gradients](../../how-to/compression.md)?",
-    "hpcdl.sgd": "Which classes implement the [other modes of training](../../how-to/beyond-synchronous.md)?",
-    "hpcdl.survive": "What do I call to [continue without failed ranks](../../how-to/fault-tolerance.md)?",
-    "hpcdl.collectives": "What do I use to [write, prove and time an algorithm](../../how-to/write-your-own.md)?",
-    "hpcdl.data": "How does [a loop of my own](../../how-to/large-batches.md) split its batches among the ranks?",
+    "hpcdl.train": "What do I call to [train a task from Python](../../trainer/from-python.md)?",
+    "hpcdl.compress": "Which classes [compress gradients](../../survey/compression.md)?",
+    "hpcdl.sgd": "Which classes implement the [other modes of training](../../survey/modes.md)?",
+    "hpcdl.survive": "What do I call to [continue without failed ranks](../../survey/failed-ranks.md)?",
+    "hpcdl.collectives": "What do I use to [write, prove and time an algorithm](../../collectives/your-own.md)?",
+    "hpcdl.data": "How does [a loop of my own](../../survey/large-batches.md) split its batches among the ranks?",
     "hpcdl.tasks": "How do I load the images that [the tutorial](../../tutorial/first-training.md) trains on?",
-    "hpcdl.testing": "How does [a test](../../how-to/test-your-own-mpi-code.md) start a program on ranks?",
+    "hpcdl.testing": "How does [a test](../../testing.md) start a program on ranks?",
 }
 MORE = {
     "hpcdl": ("runtime.plan.Plan", "runtime.plan.Work", "tuning.choice.Explanation"),

@@ -180,7 +180,7 @@ OPENING = """# Prediction against measurement
 
 Measured by `make bench NAME=calibrate`.
 For each node layout it measures the cost of a message, a byte sent and a byte added, as
-`hpcdl tune` does. From these [the cost model](../../docs/reference/auto.md#the-cost-model)
+`hpcdl tune` does. From these [the cost model](../../docs/collectives/algorithms.md#the-cost-model)
 predicts every all-reduce, and
 `auto` chooses one, except where a fixed rule takes `radix` or `stream`.
 The measured times are of float32 in place, in turns on the same ranks: the median over blocks on

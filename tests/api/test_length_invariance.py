@@ -1,4 +1,4 @@
-"""Where one-result.md promises it, an element's sum has the bits of a loop over the ranks, in any array."""
+"""Where reproducibility.md promises it, an element's sum has the bits of a loop over the ranks, in any array."""
 
 import random
 

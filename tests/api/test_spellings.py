@@ -18,7 +18,7 @@ from hpcdl.runtime.native import MPI_OPS
 pytestmark = pytest.mark.ranks(2)
 needs_kernel = pytest.mark.skipif(not kernel.NATIVE, reason="only the C kernel has a shortcut")
 
-GUIDE, MESSAGES = (ROOT / "docs/how-to/from-mpi4py.md").read_text().split("## Send and receive")
+GUIDE, MESSAGES = (ROOT / "docs/collectives/using.md").read_text().split("## Send and receive")
 ROW = re.compile(r"(?m)^\| `((?:np\.\w+\()?comm\.[^`]*)`[^|]*\| `(hpcdl\.[^`]*)`")
 ROWS = ROW.findall(GUIDE)
 LOWER_CASE = [row for row in ROWS if re.search(r"comm\.[a-z]", row[0])]

@@ -23,7 +23,7 @@ if [ "$(id -u)" = 0 ]; then  # the jobs' SLURM is brought up by root alone
     PATH=$PATH:/usr/sbin command -v slurmctld >/dev/null || debian+=(slurm-wlm)
     PATH=$PATH:/usr/sbin command -v munged >/dev/null || debian+=(munge)
     compgen -G '/usr/lib/*/pmix2/lib' >/dev/null || debian+=(libpmix2)  # srun --mpi=pmix
-    # A cluster's own MPI and its module command, for docs/how-to/your-cluster.md
+    # A cluster's own MPI and its module command, for docs/cluster/your-cluster.md
     command -v mpiexec.openmpi >/dev/null || debian+=(openmpi-bin)
     [ -e /usr/share/modules/init/bash ] || debian+=(environment-modules)
 fi

@@ -236,7 +236,7 @@ def test_what_cannot_begin_is_said_once_with_status_2(bench: Bench) -> None:
 @pytest.mark.ranks(3)
 def test_an_algorithm_of_ones_own_competes(bench: Bench, comm: MPI.Intracomm, folder: Path) -> None:
     if comm.rank == 0:
-        pages.save(pages.ROOT / "docs" / "how-to" / "write-your-own.md", folder)
+        pages.save(pages.ROOT / "docs" / "collectives" / "your-own.md", folder)
     comm.Barrier()
     done = bench("--max", "1KiB", "--format", "csv", "--algorithms", f"{folder}/star.py:star,ring")
     found = {row["algorithm"] for row in csv.DictReader(io.StringIO(done.stdout))}

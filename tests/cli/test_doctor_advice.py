@@ -20,7 +20,7 @@ def advice(seconds, wrong=None):
 
 
 def route_of(library, algorithm, routes, variables):
-    """The rules of docs/how-to/gpu.md, for a machine with these routes."""
+    """The rules of docs/collectives/gpu.md, for a machine with these routes."""
     if NCCL in routes and variables.get("NCCL", "1" if algorithm == "auto" else "0") == "1":
         return NCCL
     if library == "cupy" and variables.get("CUDA_IPC") == "1":

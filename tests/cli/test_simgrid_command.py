@@ -85,7 +85,7 @@ def test_ranks_of_one_node_use_its_own_link_and_share_its_cable(times: Times) ->
 @needs_simgrid
 @pytest.mark.thorough
 def test_a_reader_verifies_and_simulates_the_pages_algorithm(times: Times, capsys: pytest.CaptureFixture[str]) -> None:
-    pages.save(page := pages.ROOT / "docs" / "how-to" / "write-your-own.md", Path.cwd())
+    pages.save(page := pages.ROOT / "docs" / "collectives" / "your-own.md", Path.cwd())
     (shown,) = [block.text for block in pages.blocks(page) if "--simgrid" in block.text]
     for session in shown.split("$ hpcdl ")[1:]:
         command, *lines = session.splitlines()

@@ -183,7 +183,7 @@ def program(way):
     """Return the text of the program that stops in this way."""
     text = PRELUDE + PROGRAMS[way]
     if way == "lightning_as_in_the_manual":
-        (lines,) = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "jobs" / "README.md").read_text())
+        (lines,) = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs" / "cluster" / "jobs.md").read_text())
         text += lines.replace("Trainer(", "Trainer(**options, ").replace(", devices=2, num_nodes=2", "")
     return text
 

@@ -55,5 +55,5 @@ def test_a_cluster_with_a_module_of_its_own_mpi_and_no_internet(tmp_path: Path) 
         bare = pages.bare_environment()
         login = bare | {"SLURM_CONF": str(slurm.conf), "PATH": f"{tmp_path}/bin:{bare['PATH']}:{SBIN}"}
         profile = f". {MODULES}; module use {tmp_path}/modules\n"
-        page, folder = TUTORIAL.parent / "how-to" / "your-cluster.md", pages.copy_of_the_repository(tmp_path / "clone")
+        page, folder = TUTORIAL.parent / "cluster" / "your-cluster.md", pages.copy_of_the_repository(tmp_path / "clone")
         pages.copied(page, folder, login, on=lambda command: [*command[:-1], profile + command[-1]])

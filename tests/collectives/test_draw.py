@@ -216,7 +216,7 @@ def test_functions_of_ones_own_are_drawn_and_simulated(
 ) -> None:
     monkeypatch.setenv("HPCDL_DETECT", "0")
     monkeypatch.chdir(tmp_path)
-    page = pages.ROOT / "docs" / "how-to" / "write-your-own.md"
+    page = pages.ROOT / "docs" / "collectives" / "your-own.md"
     pages.save(page, tmp_path)
     for words in re.findall(r"^hpcdl (.+)", page.read_text(), re.MULTILINE):
         assert main(words.split()) == 0

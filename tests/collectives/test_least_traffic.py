@@ -65,7 +65,7 @@ def excess(collective, nodes, kind, counts=None, root=0):
 
 
 def allowed(collective, name, nodes, counts, kind):
-    """Return the limit of that ratio. docs/reference/auto.md gives the reason for each exception."""
+    """Return the limit of that ratio. docs/collectives/algorithms.md gives the reason for each exception."""
     sizes, count = [*map(len, nodes)], len(nodes)
     if collective == "broadcast" and kind == "device" and count > 2:
         return 2

@@ -27,6 +27,10 @@ from hpcdl.train.config import ConfigError
 from hpcdl.train.task.options import POSITIONAL_COUNTS, TaskOption
 
 DOCS = ROOT / "docs"
+SECTIONS = (
+    *("tutorial", "install.md", "collectives", "pytorch", "cluster", "testing.md", "trainer", "survey", "reference"),
+    *("architecture.md", "extending.md"),
+)
 
 LINK = re.compile(r"\]\((?![a-z]+:)([^)\s]+)\)")
 HEADING = re.compile(r"^#{1,6} +(.*?) *$", re.MULTILINE)
@@ -101,21 +105,22 @@ def test_every_page_lies_in_a_section_and_is_in_the_index() -> None:
     text, _, sidebar = (DOCS / "index.md").read_text().partition("```{toctree}")
     linked = set(LINK.findall(text))
     for page in {*DOCS.rglob("*.md")} - {DOCS / "index.md", *DOCS.glob("decisions/*")}:
-        assert page.relative_to(DOCS).parts[0] in ("tutorial", "how-to", "reference", "explanation"), page
+        assert page.relative_to(DOCS).parts[0] in SECTIONS, page
         assert str(page.relative_to(DOCS)) in linked, page
         name = str(page.relative_to(DOCS).with_suffix(""))
-        assert name.startswith("explanation/") or sidebar.split().count(name) == 1, f"one toctree must list {name}"
+        assert sidebar.split().count(name) == 1, f"one toctree must list {name}"
 
 
 def test_the_page_on_horovod_has_each_name() -> None:
     horovod = pytest.importorskip("hpcdl.horovod")
     names = {name for name, each in vars(horovod).items() if name[0] != "_" and not inspect.ismodule(each)}
-    assert names - {"WORLD"} <= {*re.findall(r"`(\w+)", (DOCS / "reference" / "horovod.md").read_text())}
+    assert names - {"WORLD"} <= {*re.findall(r"`(\w+)", (DOCS / "pytorch" / "horovod.md").read_text())}
 
 
 def test_the_page_on_environment_variables_has_each() -> None:
-    page = (DOCS / "reference" / "environment.md").read_text()
-    assert re.findall(r"^\| `(\w+)`", page, re.MULTILINE) == sorted(VARIABLES)
+    page = (DOCS / "reference" / "commands.md").read_text()
+    section = page.partition("\n## Environment variables\n")[2].partition("\n## ")[0]
+    assert re.findall(r"^\| `(\w+)`", section, re.MULTILINE) == sorted(VARIABLES)
 
 
 @pytest.mark.parametrize("page", [pytest.param(page, id=str(page.relative_to(ROOT))) for page in pages.pages()])
@@ -202,8 +207,9 @@ def test_every_command_that_a_docstring_shows_is_there(tmp_path, monkeypatch):
 def test_what_looks_as_if_it_were_run_is_run() -> None:
     copied = {
         *(DOCS / "tutorial").iterdir(),
-        *(DOCS / "how-to").glob("*-your-own*.md"),
-        DOCS / "how-to/your-cluster.md",
+        DOCS / "collectives/your-own.md",
+        DOCS / "cluster/your-cluster.md",
+        DOCS / "testing.md",
     }
     for page in pages.pages():
         for block in pages.blocks(page):

@@ -21,7 +21,8 @@ def planted(program: str, signal: str, when: str, before: str) -> str:
 @pytest.mark.thorough
 def test_the_stopped_loop_exits_with_75_and_resumes_with_its_optimiser(tmp_path: Path) -> None:
     pytest.importorskip("torch", reason="torch is not installed")
-    (program,) = (block.text for block in blocks(ROOT / "docs" / "how-to" / "train.md") if "preemption" in block.text)
+    page = ROOT / "docs" / "pytorch" / "checkpoints.md"
+    (program,) = (block.text for block in blocks(page) if "preemption" in block.text)
     signalled = planted(program, "SIGUSR1", "(step, comm.rank) == (12, 1)", before="optimizer.step()")
     stopped = run_ranks(2, "-c", signalled, cwd=tmp_path, timeout_s=HANG_S)
     assert stopped.returncode == 75, stopped

@@ -134,7 +134,7 @@ def test_a_program_that_loses_or_gains_ranks_runs(block: pages.Block, tmp_path: 
 
 
 def test_the_first_one_runs_for_a_reader_who_has_set_nothing(tmp_path: Path) -> None:
-    first = next(block for block in BLOCKS if block.page.name == "examples.md")
+    first = next(block for block in BLOCKS if block.page.name == "using.md")
     (tmp_path / "sum.py").write_text(first.text)
     tests = ("HPCDL_", "OMP_", "OMPI_MCA_", "PRTE_")
     readers = {name: value for name, value in environment().items() if not name.startswith(tests)}

@@ -251,7 +251,7 @@ def test_a_chat_file_is_trained_as_by_a_plain_loop_and_the_result_answers(comm, 
         plain(**batch).loss.backward()
         torch.optim.SGD(plain.parameters(), lr=0.5).step()
     monkeypatch.chdir(folder)
-    page = (ROOT / "docs" / "how-to" / "fine-tune.md").read_text("utf-8")
+    page = (ROOT / "docs" / "trainer" / "fine-tuning.md").read_text("utf-8")
     exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], reader := {})
     torch.testing.assert_close(reader["model"].state_dict(), plain.state_dict())
     assert reader["tokenizer"].chat_template == finetune.tokenizer(tiny).chat_template

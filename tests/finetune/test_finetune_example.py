@@ -144,7 +144,7 @@ print(model(line, labels=line).loss.item() / pretrained(line, labels=line).loss.
 @pytest.mark.ranks(2)
 def test_the_output_generates_text_without_hpcdl(comm, folder, command):
     """The second run writes into the first one's folder: the adapter must not be loaded instead of the new model."""
-    page = (ROOT / "docs" / "how-to" / "fine-tune.md").read_text("utf-8")
+    page = (ROOT / "docs" / "trainer" / "fine-tuning.md").read_text("utf-8")
     program, prompt = re.search(r"```python\n(.*?)```.*?the prompt is `(.*?)`", page, re.DOTALL).groups()
     program = re.sub("prompt = .*", f"prompt = {prompt}", program) + CHECK
     if comm.rank == 0:

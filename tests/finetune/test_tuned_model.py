@@ -71,7 +71,7 @@ def test_a_tuned_base_model_stops_and_its_predictions_are_its_answers(adapter, p
     schedule = "--lr", 0.003, "--max-steps", 200  # at 0.01 the adapter may diverge, depending on the CPU's rounding
     done = succeeded(command("train", *task, "--data", "train.jsonl", *schedule, "--output", "tuned"))
     assert done.stderr.count("answers end with <|im_end|>") == 1
-    page = (ROOT / "docs" / "how-to" / "fine-tune.md").read_text("utf-8")
+    page = (ROOT / "docs" / "trainer" / "fine-tuning.md").read_text("utf-8")
     exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], reader := {})
     assert reader["tokenizer"].decode(reader["tokens"][0]).endswith("assistant\nIn /scratch.<|im_end|>")
 

@@ -10,7 +10,7 @@ venv=$(dirname "$(dirname "$PYTHON")")
 if [ "$("$(dirname "$0")/vendor.sh")" = amd ]; then
   "$PYTHON" -c 'import cupy' 2>/dev/null && echo "$venv" >&3 && exit
   echo "This machine has AMD GPUs, and CuPy for ROCm is not installed for you. Load your site's, and name its Python and" \
-    "launcher: make ... PYTHON=python3 MPIEXEC=srun (docs/how-to/gpu.md). FAKECUDA_ORDER=late takes the emulators instead"
+    "launcher: make ... PYTHON=python3 MPIEXEC=srun (docs/collectives/gpu.md). FAKECUDA_ORDER=late takes the emulators instead"
   exit 1
 fi
 if "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 15))'; then

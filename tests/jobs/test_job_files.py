@@ -44,8 +44,9 @@ def test_a_template_fits_a_screen_and_hides_nothing(printed):
         assert ("\n#SBATCH --signal=B:USR1@1 " in text) == ("\nexec " in code and "--survive" not in code), text
 
 
-def test_the_readme_begins_with_the_whole_template():
-    assert re.search(r"(?s)```\w*\n(.*?)```", (JOBS / "README.md").read_text())[1] == (JOBS / "run.sbatch").read_text()
+def test_the_readme_lists_every_job_file():
+    listed = re.findall(r"\]\((\w+\.sbatch)\)", (JOBS / "README.md").read_text())
+    assert sorted(listed) == sorted(file.name for file in JOBS.glob("*.sbatch"))
 
 
 TRAIN = "-m hpcdl.run -m hpcdl train"

@@ -71,7 +71,7 @@ def written(site, words, folder, monkeypatch, capsys, device=("--device", "gpu")
 @pytest.mark.parametrize("name", SITES)
 def test_the_manuals_command_asks_for_what_the_site_gives(name, tmp_path, monkeypatch, capsys):
     site = SITES[name]
-    page = (ROOT / "docs/how-to/your-cluster.md").read_text()
+    page = (ROOT / "docs/cluster/your-cluster.md").read_text()
     words = re.search(rf"(?m)^\|[^|]*{name}.*?`hpcdl job ([^`]*)`", page)[1]
     status, options, said = written(site, words, tmp_path, monkeypatch, capsys, device=())
     assert status == 0 and "warning" not in said

@@ -390,7 +390,7 @@ def _slow_transfers():
 def _check_writes(run, results, is_broken_off):
     """Fail if rank 1 has got what rank 0 wrote after its interrupt, unless that broke off a transfer.
 
-    That exception is the limit in docs/how-to/failures.md. The explorer counts such runs, and `--strict` fails them.
+    That exception is the limit in docs/cluster/failures.md. The explorer counts such runs, and `--strict` fails them.
     """
     is_excused = from_rank_0(run.hit.is_set() and is_broken_off())
     if world.allreduce(any(np.isnan(np.asarray(each)).any() for each in results)):

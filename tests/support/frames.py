@@ -1,4 +1,4 @@
-"""The call stacks that docs/explanation/architecture.md lists, and those of a real call."""
+"""The call stacks that docs/architecture.md lists, and those of a real call."""
 
 import re
 import sys
@@ -14,7 +14,7 @@ ROW = re.compile(r"^\| `([\w/]+\.py)` \| (`[^|]+) \|", re.MULTILINE)
 
 def listed(title):
     """Return (file, function) for each frame of the page's table whose first column has this title."""
-    page = (ROOT / "docs" / "explanation" / "architecture.md").read_text()
+    page = (ROOT / "docs" / "architecture.md").read_text()
     table = page.partition(f"\n| {title} |")[2].partition("\n\n")[0]
     frames = [(file, name) for file, names in ROW.findall(table) for name in re.findall(r"`([\w.<>]+)`", names)]
     assert frames, f"the page has no table {title!r}"

@@ -266,7 +266,7 @@ def generate(seed, **fixed):
 
 
 def epoch_of(case, train, epoch):
-    """A DataLoader of the epoch. Data without one are shuffled as docs/reference/task-file.md says."""
+    """A DataLoader of the epoch. Data without one are shuffled as docs/trainer/task-files.md says."""
     dataset = train.datasets[0].dataset if case.container == "wrapped" else getattr(train, "dataset", train)
     if isinstance(dataset, Changing):
         dataset.set_epoch(epoch)

@@ -89,7 +89,7 @@ def test_a_users_function_is_proved_on_all_ranks_that_may_be_left() -> None:
 
 @loses_ranks
 def test_the_loop_on_the_page_goes_on_without_a_rank_that_is_killed_while_it_computes() -> None:
-    program = blocks(ROOT / "docs" / "how-to" / "fault-tolerance.md")[0].text
+    program = blocks(ROOT / "docs" / "survey" / "failed-ranks.md")[0].text
     kills = (
         "import os\n        if (step, survivors.rank) == (5, 1): os.kill(os.getpid(), 9)\n        survivors.allreduce("
     )

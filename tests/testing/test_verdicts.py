@@ -295,9 +295,9 @@ def test_coverage_measures_all_ranks(project, ranks):
     assert done.status == 0 and re.search(r"(?m)^covered\.py +6 +1 +4 +1 +80% +10$", done.output), done.output
 
 
-@pytest.mark.parametrize("page", ["test-your-own-mpi-code.md", "write-your-own.md"])
+@pytest.mark.parametrize("page", ["testing.md", "collectives/your-own.md"])
 @pytest.mark.exhaustive
 def test_the_commands_of_a_page_print_what_it_shows(page, tmp_path):
     here = {name: value for name, value in environment().items() if not name.startswith("HPCDL_")}
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    copied(ROOT / "docs" / "how-to" / page, tmp_path, here | {"PATH": path})
+    copied(ROOT / "docs" / page, tmp_path, here | {"PATH": path})

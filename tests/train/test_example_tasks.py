@@ -57,7 +57,7 @@ def test_the_defaults_learn_iris_and_the_manuals_program_predicts_with_the_outpu
     if comm.rank == 0:
         (folder / "new.csv").write_text("d,c,b,a\n0.2,1.5,3.4,5.0\n2.2,5.9,3.0,6.8\n1.3,4.2,,5.9\n")
         monkeypatch.chdir(folder)
-        exec(blocks(ROOT / "docs" / "reference" / "example-tasks.md")[0].text, program := {})
+        exec(blocks(ROOT / "docs" / "trainer" / "task-files.md")[-1].text, program := {})
         assert program["names"] == ["0", "2", "1"]
 
 

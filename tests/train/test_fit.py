@@ -348,7 +348,7 @@ def test_intervals_are_due_when_crossed_and_the_log_gets_its_end(comm, folder):
 def test_the_strategy_and_the_callback_of_the_manual_resume_and_export(comm, folder):
     from safetensors.torch import load_file
 
-    page = (Path(__file__).parents[2] / "docs/how-to/train-from-python.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/trainer/from-python.md").read_text()
     names = {
         "torch": torch,
         "Callback": Callback,

@@ -129,7 +129,7 @@ def test_the_other_entries_of_a_loss_dict_are_logged_as_means_over_the_global_ba
 )
 @pytest.mark.thorough
 def test_the_moving_average_of_the_manual_takes_the_options_of_synchronous_training(comm, folder, options):
-    block = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/train-from-python.md").read_text(), re.DOTALL)
+    block = re.findall(r"```python\n(.*?)```", (ROOT / "docs/trainer/from-python.md").read_text(), re.DOTALL)
     if comm.rank == 0:
         (folder / "ema.py").write_text("import torch\n" + next(each for each in block if "class Averaged" in each))
     comm.Barrier()

@@ -1,4 +1,4 @@
-"""Horovod's names for PyTorch: `import hpcdl.horovod as hvd`. examples/from_horovod.md says what differs."""
+"""Horovod's names for PyTorch: `import hpcdl.horovod as hvd`. docs/pytorch/horovod.md says what differs."""
 
 from hpcdl.horovod import elastic  # noqa: F401
 from hpcdl.horovod.functions import allgather_object, broadcast_object, broadcast_optimizer_state, broadcast_parameters  # noqa: F401

@@ -2,7 +2,7 @@
 
     mpiexec -n 2 hpcdl train finetune --data chats.jsonl --model NAME --output tuned [--lora 8]
 
-It needs the extra `finetune`. See docs/how-to/fine-tune.md.
+It needs the extra `finetune`. See docs/trainer/fine-tuning.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The format version that checkpoints and the state dicts of hpcdl carry. See docs/reference/formats.md."""
+"""The format version that checkpoints and the state dicts of hpcdl carry. See docs/pytorch/checkpoints.md."""
 
 from __future__ import annotations
 

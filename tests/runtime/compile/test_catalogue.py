@@ -71,7 +71,7 @@ def test_a_name_that_is_no_schedule_is_not_called_unknown():
 
 
 def test_the_manual_has_every_name_and_what_each_alias_runs():
-    page = (ROOT / "docs/how-to/choose-an-algorithm.md").read_text()
+    page = (ROOT / "docs/collectives/algorithms.md").read_text()
     assert {*re.findall(r"`(\w+)`", page)} >= ACCEPTED
     rows = re.findall(r"^\| \[`(\w+)`\]\(\S+\)([^|]*)", page, re.MULTILINE)
     assert {alias: name for name, others in rows for alias in re.findall(r"`(\w+)`", others)} == ALIASES
@@ -145,5 +145,5 @@ def test_the_manual_shows_the_reference_executor_whole():
             name.id = f"local{assigned.index(name.id)}" if name.id in assigned else name.id
         return ast.unparse(function)
 
-    (shown,) = (each.text for each in blocks(ROOT / "docs/explanation/schedules.md") if "def execute" in each.text)
+    (shown,) = (each.text for each in blocks(ROOT / "docs/collectives/your-own.md") if "def execute" in each.text)
     assert without_local_names(shown) == without_local_names((PACKAGE / "runtime/reference.py").read_text())

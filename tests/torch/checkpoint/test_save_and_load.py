@@ -102,7 +102,7 @@ def test_the_pages_loop_goes_on_to_the_same_bits_and_says_by_its_status_that_it_
     comm: MPI.Intracomm, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With dropout and torch's DataLoader, stopped in the midst of an epoch and at its end."""
-    page = pages.ROOT / "docs" / "how-to" / "train.md"
+    page = pages.ROOT / "docs" / "pytorch" / "checkpoints.md"
     (program,) = (block.text for block in pages.blocks(page) if "preemption" in block.text)
     ask = Preemption.__call__
 

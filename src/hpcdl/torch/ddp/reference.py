@@ -13,7 +13,7 @@ It requires what `DistributedDataParallel` does not:
 - `wait()` follows each backward pass, before anything reads or writes a gradient.
 - The gradients are dense, and the set of trainable parameters stays as it is.
 
-Buffers, such as running statistics, stay each rank's own. docs/explanation/architecture.md lists what the wrapper adds.
+Buffers, such as running statistics, stay each rank's own. docs/architecture.md lists what the wrapper adds.
 """
 
 from __future__ import annotations
