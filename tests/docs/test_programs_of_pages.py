@@ -22,13 +22,11 @@ BLOCKS = [block for page in pages.pages() for block in pages.blocks(page) if blo
 README = pages.ROOT / "README.md"
 README_PROGRAMS = [block for block in BLOCKS if block.page == README and block.start[0] > 1 and not block.why_not]
 
-FOR_TORCHS_GROUPS = [block for block in BLOCKS if "-m hpcdl.run" in block.text.partition("\n")[0]]
-
 
 def started_on(ranks: int) -> pytest.MarkDecorator:
     """The blocks whose own first line says so."""
     blocks = [block for block in BLOCKS if not block.why_not and block.start[0] == ranks]
-    blocks = [block for block in blocks if block not in FOR_TORCHS_GROUPS + README_PROGRAMS]
+    blocks = [block for block in blocks if block not in README_PROGRAMS]
     return pytest.mark.parametrize("block", blocks, ids=str)
 
 
@@ -100,15 +98,6 @@ def test_the_readmes_torchrun_line_prints_what_it_shows() -> None:
     pytest.importorskip("torch", reason="torch is not installed")
     line, shown = pages.readme_use("torchrun")
     pages.assert_printed(shown, typed(line, pages.ROOT))
-
-
-@pytest.mark.thorough
-@pytest.mark.parametrize("block", FOR_TORCHS_GROUPS, ids=str)
-def test_a_program_with_a_group_of_torchs_runs(block: pages.Block, tmp_path: Path) -> None:
-    ranks, name = block.start
-    (tmp_path / name).write_text(block.text)
-    done = run_ranks(ranks, "-m", "hpcdl.run", name, cwd=tmp_path, timeout_s=HANG_S)
-    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.ranks(2)
