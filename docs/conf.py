@@ -17,7 +17,14 @@ mpi4py.rc.initialize = False  # docstrings are read by one process
 
 project = "hpcdl"
 root_doc = "docs/index"
-include_patterns = ["*.md", "docs/**.md", "benchmarks/results/*.md", "jobs/*.md"]
+include_patterns = [
+    "*.md",
+    "docs/**.md",
+    "benchmarks/results/*.md",
+    "jobs/*.md",
+    "tests/README.md",
+    "tests/releases/*.md",
+]
 exclude_patterns = [".*", "site", "build", "dist"]
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_copybutton"]
 

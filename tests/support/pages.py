@@ -48,9 +48,10 @@ class Block(NamedTuple):
 
 
 def pages() -> list[Path]:
-    """All pages for readers: those of the root, of docs, examples, jobs and benchmarks."""
-    folders = ("docs", "benchmarks/results", "examples", "jobs")
-    return sorted([*ROOT.glob("*.md"), *(page for folder in folders for page in (ROOT / folder).rglob("*.md"))])
+    """All pages for readers: those of the root, of docs, examples, jobs and benchmarks, and two on the tests."""
+    folders = ("docs", "benchmarks/results", "examples", "jobs", "tests/releases")
+    single_pages = [*ROOT.glob("*.md"), ROOT / "tests/README.md"]
+    return sorted([*single_pages, *(page for folder in folders for page in (ROOT / folder).rglob("*.md"))])
 
 
 def blocks(page: Path) -> list[Block]:

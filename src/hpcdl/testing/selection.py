@@ -36,15 +36,15 @@ class ListRequest:
 
     def concerns(self, path: Path) -> bool:
         """Return whether a file or a folder is one of the request's, contains one, or lies in one."""
-        return path in self._folders or not self._wanted.isdisjoint([path, *path.parents])
+        return path in self._folders or not self._requested_paths.isdisjoint([path, *path.parents])
 
     @cached_property
-    def _wanted(self) -> set[Path]:
+    def _requested_paths(self) -> set[Path]:
         return {*map(Path, self.paths), *self.hidden}
 
     @cached_property
     def _folders(self) -> set[Path]:
-        return {folder for path in self._wanted for folder in path.parents}
+        return {folder for path in self._requested_paths for folder in path.parents}
 
 
 class RunRequest(NamedTuple):
