@@ -104,8 +104,12 @@ class Tables(nn.Module):
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("way", ["wrapper", "views", "overlap", "optimizer", "optimizer with views"])
 @pytest.mark.ranks(3)
-@pytest.mark.thorough(but="views-0")
-def test_gradients_have_the_values_and_layouts_of_one_process(comm: MPI.Intracomm, way: str, seed: int) -> None:
+@pytest.mark.thorough(but="views-1")
+def test_gradients_have_the_values_and_layouts_of_one_process(
+    comm: MPI.Intracomm, way: str, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if seed % 2:  # as long tables travel
+        monkeypatch.setattr("hpcdl.torch.ddp.sparse._is_faster_whole", lambda *_: False)
     model, alone = Tables(), Tables()
     options = {"comm": comm, "gradient_as_bucket_view": "views" in way, "bucket_cap_mb": 2e-4}
     optimizer = SGD(model.parameters())
@@ -127,6 +131,33 @@ def test_gradients_have_the_values_and_layouts_of_one_process(comm: MPI.Intracom
             if expected.grad is not None:
                 assert ours.grad.is_sparse == expected.grad.is_sparse
                 torch.testing.assert_close(ours.grad.to_dense(), expected.grad.to_dense())
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("ids", [3, 40_000], ids=["few", "most"])
+def test_short_and_long_tables_get_the_touched_rows_of_one_process(comm: MPI.Intracomm, dtype: Any, ids: int) -> None:
+    """A node sums the short table whole, and the long one only if some rank touches much of it."""
+    lengths = 9, 80_000
+
+    def lookup(rank: int, length: int) -> tuple[Tensor, Tensor]:
+        """Return the rows that a rank reads, and their gradients, some of which are zero."""
+        generator = torch.Generator().manual_seed(rank)
+        count = ids if rank and length > ids else 3
+        rows = torch.randint(length, (count,), generator=generator)
+        return rows, torch.randint(2, (count, 1), generator=generator).expand(count, 4).to(dtype)
+
+    tables = [nn.Embedding(length, 4, sparse=True, dtype=dtype) for length in lengths]
+    model = DistributedDataParallel(nn.ModuleList(tables), comm)
+    for _ in range(2):
+        model.zero_grad()
+        lookups = [lookup(comm.rank, length) for length in lengths]
+        outputs = [each(rows) for each, (rows, _) in zip(tables, lookups, strict=True)]
+        torch.autograd.backward(outputs, [gradient for _, gradient in lookups])
+    for each, length in zip(tables, lengths, strict=True):
+        rows, gradients = map(torch.cat, zip(*(lookup(rank, length) for rank in range(comm.size)), strict=True))
+        expected = torch.zeros(length, 4, dtype=dtype).index_add_(0, rows, gradients) / comm.size
+        assert each.weight.grad.indices()[0].equal(rows.unique())
+        assert each.weight.grad.values().equal(expected[rows.unique()])
 
 
 @pytest.mark.parametrize("way", ["wrapper", "optimizer"])

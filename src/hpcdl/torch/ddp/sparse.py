@@ -1,7 +1,8 @@
 """Sparse gradients: how they are reduced, and which layout an optimiser gets.
 
-A table is a parameter that has no place in a bucket, as its gradients are sparse: the ranks exchange their rows. A
-sparse gradient of any other parameter is made dense, and travels in its bucket.
+A table is a parameter that has no place in a bucket, as its gradients are sparse: the ranks exchange their rows, or
+sum it whole and keep the touched rows. A sparse gradient of any other parameter is made dense, and travels in its
+bucket.
 """
 
 from __future__ import annotations
@@ -24,6 +25,9 @@ from hpcdl.torch.sparse_rows import message_of, sum_into
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+SPARE_BYTES = 1 << 19
+"""Within a node, to sum this much of a table in vain takes about as long as the calls that exchange its rows."""
 
 
 class SparseGradients:
@@ -65,25 +69,36 @@ class SparseGradients:
 
     # ---- tables --------------------------------------------------------------------------------------------------
 
-    def is_dense(self, table: Tensor) -> bool:
+    def report_table(self, status: Status, table: Tensor) -> None:
+        """Add to the status what decides how this table travels."""
+        if self._is_dense(table):
+            status.dense_table = True
+        elif table.grad is not None:
+            status.table_rows = max(status.table_rows, table.grad._nnz())
+
+    def _is_dense(self, table: Tensor) -> bool:
         """Return whether this rank has a gradient of the table that cannot travel as its rows."""
         gradient = table.grad
         return gradient is not None and not (gradient.is_sparse and gradient.sparse_dim() == self.dimensions[table])
 
-    def reduce_tables(self, slots: Sequence[Slot], status: GlobalStatus, comm: MPI.Comm, op: str) -> list[Tensor]:
+    def reduce_tables(
+        self, slots: Sequence[Slot], status: GlobalStatus, comm: MPI.Comm, op: str, *, between_nodes: bool
+    ) -> list[Tensor]:
         """Reduce the gradients of these tables, the reducer's last parameters, and return them (a collective call).
 
         As in one process, the result is dense if any rank's gradient is, and None if no rank has one.
         """
         usage = status.usage[-len(slots) :]
         tables = [slot.parameter for slot, code in zip(slots, usage, strict=True) if code]
-        are_dense = np.array([*map(self.is_dense, tables)], np.uint8)
+        are_dense = np.array([*map(self._is_dense, tables)], np.uint8)
         if status.dense_table:
             hpcdl.allreduce(are_dense, comm, op="max")
         by_device: dict[torch.device, list[Tensor]] = {}
         for table, is_dense in zip(tables, are_dense.tolist(), strict=True):
             if is_dense:
                 table.grad = hpcdl.allreduce(_dense_gradient(table), comm, op=op)
+            elif not between_nodes and self.dimensions[table] == 1 and _is_faster_whole(table, status.table_rows):
+                table.grad = _reduced_whole(table, comm, op)
             else:
                 by_device.setdefault(table.device, []).append(table)
         for members in by_device.values():
@@ -184,6 +199,29 @@ class SparseGradients:
         if (touched := self._touched.get(parameter)) is not None:
             rows |= touched
         return _from_rows(rows.nonzero().t(), gradient[rows], gradient)
+
+
+def _is_faster_whole(table: Tensor, gradient_rows: int) -> bool:
+    """Return whether a node sums all of a table sooner than it sorts and merges gradients with this many rows.
+
+    To sort a row takes about as long as to sum two.
+    """
+    spare_rows = len(table) - 2 * gradient_rows
+    return table.is_cpu and spare_rows * table.nbytes < SPARE_BYTES * len(table)
+
+
+def _reduced_whole(table: Tensor, comm: MPI.Comm, op: str) -> Tensor:
+    """Return a table's reduced, sparse gradient, by one all-reduce of all its rows and of a mark for each."""
+    length = table.numel()
+    message = table.new_zeros(length + len(table))
+    rows = message[:length].view(table.shape)
+    marks = message[length:]
+    if table.grad is not None:
+        rows.add_(table.grad)
+        marks[table.grad._indices()] = 1
+    hpcdl.allreduce(message, comm, op=op)
+    touched = marks.nonzero().view(-1)
+    return _from_rows(touched[None], rows.index_select(0, touched), table)
 
 
 def _from_rows(indices: Tensor, values: Tensor, like: Tensor) -> Tensor:

@@ -71,6 +71,8 @@ class Status:
     """Whether a gradient in a bucket was sparse."""
     dense_table: int = False
     """Whether a gradient outside the buckets is dense."""
+    table_rows: int = 0
+    """The most rows in a sparse one, counting repeats."""
     buffers: int = 0
     """A checksum of the buffers' names, shapes and types; 0 if there are none."""
     written: int = ABSENT
