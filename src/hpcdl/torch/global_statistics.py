@@ -39,8 +39,7 @@ class _Statistics(NamedTuple):
     """The values of one channel."""
     mean: Tensor
     variance: Tensor
-    needs_gradient: bool
-    """Whether any rank needs the gradient of its input."""
+    inverse_deviation: Tensor
 
 
 @never_traced
@@ -59,23 +58,30 @@ def global_batch_norm(
         arguments = x, running_mean, running_var, weight, bias, momentum, eps, participant
         output: Tensor = handle_torch_function(global_batch_norm, (x,), *arguments)
         return output
-    statistics = _gather_statistics(x, participant)
-    count, mean, variance, needs_gradient = statistics
+    dtype = torch.promote_types(x.dtype, torch.float32)
+    count, moments, needs_gradient = _gather_moments(x, dtype, participant)
     if count == 1:
         raise ValueError(
             "training needs more than 1 value per channel, but the inputs of all ranks together hold 1: this "
             f"rank's is of shape {tuple(x.shape)}"
         )
+    momentum = float(momentum)  # torch also takes a tensor
+    # NumPy does the arithmetic of the channels: for a small layer each of torch's calls takes longer than the work.
+    with np.errstate(all="ignore"):
+        updates = moments * [[momentum], [momentum * count / (count - 1)]]
+        vectors = np.concatenate([moments, 1 / np.sqrt(moments[1:] + eps), updates])
+    mean, variance, inverse_deviation, mean_update, variance_update = _uploaded(vectors, x, dtype).unbind()
     if count and running_mean is not None and running_var is not None:
         # Through .data, as torch's kernel leaves the versions alone: a graph of evaluation mode may have saved them.
-        running_mean.data.mul_(1 - momentum).add_(mean, alpha=momentum)
-        running_var.data.mul_(1 - momentum).add_(variance, alpha=momentum * count / (count - 1))
-    weight = torch.ones_like(mean) if weight is None else weight.to(mean.dtype)
-    bias = None if bias is None else bias.to(mean.dtype)
+        for running, update in (running_mean.data, mean_update), (running_var.data, variance_update):
+            torch.add(update, running, alpha=1 - momentum, out=running)
+    weight = torch.ones_like(mean) if weight is None else _as_type(weight, dtype)
+    bias = None if bias is None else _as_type(bias, dtype)
     if not needs_gradient:
         return batch_norm(x, mean, variance, weight, bias, eps=eps)
     if not x.requires_grad:  # another rank waits for this one's backward pass
         x = x.detach().requires_grad_()
+    statistics = _Statistics(count, mean, variance, inverse_deviation)
     result: Tensor = _Normalise.apply(x, weight, bias, statistics, eps, participant)
     return result
 
@@ -85,27 +91,29 @@ def is_collective_node(node: object) -> bool:
     return hasattr(node, "participant")
 
 
-def _gather_statistics(x: Tensor, participant: Participant) -> _Statistics:
-    """Combine the ranks' means and variances. Sums of squares, which an all-reduce could add, cancel at large means."""
+def _gather_moments(x: Tensor, dtype: torch.dtype, participant: Participant) -> tuple[int, Any, bool]:
+    """Return the values of one channel, the means and variances as two rows, and whether any rank's x needs a gradient.
+
+    The ranks combine their own means and variances, as sums of squares cancel at large means.
+    """
     channels = x.shape[1]
-    dtype = torch.promote_types(x.dtype, torch.float32)
     local_count = x.numel() // max(1, channels) if participant.counts else 0
     local = np.zeros(3 + 2 * channels)
     local[:3] = _tag(participant), x.requires_grad and torch.is_grad_enabled(), local_count
     if local_count:
-        local[3:] = _downloaded(torch.batch_norm_update_stats(x.detach().to(dtype), None, None, 0.0))
-    table = np.empty((hpcdl.size(participant.comm), len(local)))
+        local[3:] = _downloaded(torch.batch_norm_update_stats(_as_type(x.detach(), dtype), None, None, 0.0))
+    table = np.empty((participant.comm.size, len(local)))
     hpcdl.allgather(local, participant.comm, out=table)
-    tags, need_gradients, counts = table[:, :3].T
-    _require_same_layer(participant, tags.mean())
+    tags, need_gradients, counts = table[:, :3].T.tolist()
+    _require_same_layer(participant, sum(tags))
+    count = int(sum(counts))
+    shares = table[:, 2:3] / max(count, 1)
     means, variances = table[:, 3 : 3 + channels], table[:, 3 + channels :]
-    count = int(counts.sum())
-    shares = counts[:, None] / max(count, 1)
+    moments = np.empty((2, channels))
     with np.errstate(all="ignore"):  # a diverged run is reported by its loss
-        mean = (shares * means).sum(0)
-        variance = (shares * (variances + (means - mean) ** 2)).sum(0)
-    both = _uploaded(np.array([mean, variance]), x, dtype)
-    return _Statistics(count, both[0], both[1], bool(need_gradients.any()))
+        np.add.reduce(shares * means, out=moments[0])
+        np.add.reduce(shares * (variances + np.square(means - moments[0])), out=moments[1])
+    return count, moments, any(need_gradients)
 
 
 class _Normalise(torch.autograd.Function):
@@ -130,33 +138,33 @@ class _Normalise(torch.autograd.Function):
         x, weight = ctx.saved_tensors
         gradients_of = _differentiable_gradients if torch.is_grad_enabled() else _fused_gradients
         # The input's gradient is a difference of two terms, which may cancel beyond the digits of a 16-bit type.
-        dy = gradients[0].to(weight.dtype)
-        dx, dweight, dbias = gradients_of(dy, x.to(weight.dtype), weight, ctx.statistics, ctx.eps, ctx.participant)
-        return dx.to(x.dtype), dweight, dbias if ctx.needs_input_grad[2] else None, None, None, None
+        dy, wide_x = _as_type(gradients[0], weight.dtype), _as_type(x, weight.dtype)
+        dx, dweight, dbias = gradients_of(dy, wide_x, weight, ctx.statistics, ctx.eps, ctx.participant)
+        return _as_type(dx, x.dtype), dweight, dbias if ctx.needs_input_grad[2] else None, None, None, None
 
 
 def _fused_gradients(
     dy: Tensor, x: Tensor, weight: Tensor, statistics: _Statistics, eps: float, participant: Participant
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the gradients of the input, the weight and the bias. The last two are this rank's terms."""
-    count, mean, variance, _ = statistics
-    inverse_deviation = (variance + eps).rsqrt()
+    count, mean, variance, inverse_deviation = statistics
     has_values = participant.counts and x.numel() > 0
     if has_values:  # as if the statistics were constants
-        dx, dweight, dbias = torch.ops.aten.native_batch_norm_backward(
+        dx, dweight, dbias = torch.ops.aten.native_batch_norm_backward.default(
             dy, x, weight, mean, variance, mean, inverse_deviation, False, eps, [True] * 3
         )
     else:
         dx = torch.zeros_like(x)
         dweight = torch.zeros_like(mean)
         dbias = torch.zeros_like(mean)
-    sums = np.empty(1 + 2 * len(mean))
+    sums = np.empty(1 + 2 * mean.numel())
     sums[0] = _tag(participant)
     sums[1:] = _downloaded([dweight, dbias])
     hpcdl.allreduce(sums, participant.comm)
-    _require_same_layer(participant, sums[0] / hpcdl.size(participant.comm))
+    _require_same_layer(participant, sums[0])
     if has_values:  # the gradient through the statistics is itself an affine function of the normalised input
-        slope, offset = _uploaded(sums[1:].reshape(2, -1) / count, x, mean.dtype) * (weight * inverse_deviation)
+        means = _uploaded(sums[1:].reshape(2, -1) / count, x, mean.dtype)
+        slope, offset = means.mul_(weight * inverse_deviation).unbind()
         dx.sub_(batch_norm(x, mean, variance, slope, offset, eps=eps))
     return dx, dweight, dbias
 
@@ -189,8 +197,8 @@ def _tag(participant: Participant) -> int:
     return crc32(participant.path.encode())
 
 
-def _require_same_layer(participant: Participant, mean_tag: float) -> None:
-    if mean_tag != _tag(participant):
+def _require_same_layer(participant: Participant, sum_of_tags: float) -> None:
+    if sum_of_tags != _tag(participant) * participant.comm.size:
         raise in_step(
             MismatchError(
                 f"this rank is in the batch norm {participant.path!r}, and another rank in another one: all ranks must "
@@ -199,14 +207,19 @@ def _require_same_layer(participant: Participant, mean_tag: float) -> None:
         )
 
 
+def _as_type(tensor: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return `tensor.to(dtype)`. A small layer would notice that call even where it does nothing."""
+    return tensor if tensor.dtype is dtype else tensor.to(dtype)
+
+
 def _downloaded(vectors: Sequence[Tensor]) -> Any:
     """Return the vectors as one NumPy array, with one wait for a GPU."""
-    return torch.cat([*vectors]).cpu().numpy()
+    return torch.cat([*vectors]).numpy(force=True)
 
 
 def _uploaded(values: Any, beside: Tensor, dtype: torch.dtype) -> Tensor:
     """Return a NumPy array as a tensor on another tensor's device, without a wait for a GPU."""
-    tensor = torch.from_numpy(values).to(dtype)
+    tensor = torch.from_numpy(values).type(dtype)
     if beside.is_cpu:
         return tensor
     device = device_of(beside)
