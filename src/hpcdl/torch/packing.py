@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 
 import torch
@@ -90,13 +91,23 @@ def room_for(batch: Sequence[Tensor]) -> Tensor:
 
 def unpack(vector: Tensor, tensors: Sequence[Tensor]) -> None:
     """Give tensors their elements, which lie one after the other in a vector of their type."""
-    if not (vector.is_cpu and all(map(is_plain, tensors))):
+    unpacker(tensors)(vector)
+
+
+def unpacker(tensors: Sequence[Tensor]) -> Callable[[Tensor], None]:
+    """Return `unpack` for these tensors, which must keep their memory. A rank can make it before the vector arrives."""
+    if not all(map(is_plain, tensors)):
+        return partial(_unpack_by_torch, tensors=tensors)
+    return partial(_unpack_plain, tensors=tensors, places=[(each.data_ptr(), each.nbytes) for each in tensors])
+
+
+def _unpack_plain(vector: Tensor, tensors: Sequence[Tensor], places: Iterable[tuple[int, int]]) -> None:
+    """Copy to the tensors' addresses, in a tenth of the time that torch's views and copies take."""
+    if not vector.is_cpu:
         _unpack_by_torch(vector, tensors)
         return
     address = vector.data_ptr()
-    for tensor in tensors:  # a tenth of the time that torch's views and copies take
-        target = tensor.data_ptr()
-        nbytes = tensor.nbytes
+    for target, nbytes in places:
         if target != address:
             ctypes.memmove(target, address, nbytes)
         address += nbytes
