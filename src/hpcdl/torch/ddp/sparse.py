@@ -26,7 +26,7 @@ from hpcdl.torch.sparse_rows import message_of, sum_into
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-SPARE_BYTES = 1 << 19
+WASTED_BYTES = 1 << 19
 """Within a node, to sum this much of a table in vain takes about as long as the calls that exchange its rows."""
 
 
@@ -207,7 +207,7 @@ def _is_faster_whole(table: Tensor, gradient_rows: int) -> bool:
     To sort a row takes about as long as to sum two.
     """
     spare_rows = len(table) - 2 * gradient_rows
-    return table.is_cpu and spare_rows * table.nbytes < SPARE_BYTES * len(table)
+    return table.is_cpu and spare_rows * table.nbytes < WASTED_BYTES * len(table)
 
 
 def _reduced_whole(table: Tensor, comm: MPI.Comm, op: str) -> Tensor:
