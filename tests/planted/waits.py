@@ -239,7 +239,7 @@ WAITS = [Fault(*row) for row in [
      ""),
     ("a gradient's stream is not noted",
      "torch/ddp/overlap.py", "gpu/test_ddp",
-     "self.sequential.note_stream(self._buckets[bucket_index])",
+     "filling.writers[current_stream_id(filling.gpu)] = filling.bucket.device.current_stream()",
      "pass"),
     ("the scaler checks a bucket before a side branch has filled it",
      "torch/ddp/reducer.py", "gpu/test_ddp",

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
+from dataclasses import dataclass
 from functools import partial
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
@@ -42,17 +44,16 @@ class SequentialHooks:
         self._handoffs: list[Handoff] = []
         self._has_failed = False
 
-    def note_stream(self, bucket: Bucket) -> None:
-        """Note that the current stream writes to the bucket. Autograd gives each gradient the stream of its forward."""
-        writers = self._writers.setdefault(bucket, {})
-        stream_id = current_stream_id(bucket.device.index)
-        if stream_id not in writers:
-            writers[stream_id] = bucket.device.current_stream()
+    def writers(self, bucket: Bucket) -> dict[object, Stream]:
+        """Return the dict in which to note the streams that write to the bucket, by their `current_stream_id`."""
+        return self._writers.setdefault(bucket, {})
 
     def wait_for_writers(self, bucket: Bucket) -> None:
         """Make the current stream wait for all streams that have written to the bucket."""
-        for stream in self._writers.pop(bucket, {}).values():
+        writers = self._writers.get(bucket, {})
+        for stream in writers.values():
             bucket.device.order(stream, bucket.device.current_stream())
+        writers.clear()
 
     def reduce(self, hook: Hook, bucket: Bucket) -> None:
         """Queue `hook(bucket)` after the earlier jobs, and return at once."""
@@ -84,6 +85,19 @@ class SequentialHooks:
             self._handoffs.pop().join()
 
 
+@dataclass(slots=True)
+class _Filling:
+    """A bucket while its gradients arrive."""
+
+    bucket: Bucket
+    indices: range
+    """Those of its parameters."""
+    gpu: int | None
+    writers: dict[object, Stream]
+    missing: int = 0
+    """The number of parameters that expect another gradient."""
+
+
 class BucketScheduler:
     """Counts each bucket's gradients during backward, and starts its reduction as soon as all have arrived.
 
@@ -100,59 +114,57 @@ class BucketScheduler:
         self._note_waiting = note_waiting
         self._buckets = buckets
         self.between_nodes = between_nodes
-        self._bucket_of = [bucket.index for bucket in buckets for _ in bucket.slots]
-        self._on_gpu = {bucket.index for bucket in buckets if not bucket.device.is_host}
-        self.can_divert = between_nodes and not self._on_gpu
+        self._fillings: list[_Filling] = []
+        spans = pairwise(accumulate((len(bucket.slots) for bucket in buckets), initial=0))
+        for bucket, span in zip(buckets, spans, strict=True):
+            gpu = None if bucket.device.is_host else bucket.device.index
+            self._fillings.append(_Filling(bucket, range(*span), gpu, self.sequential.writers(bucket)))
+        self._filling_of = [filling for filling in self._fillings for _ in filling.indices]
+        self.can_divert = between_nodes and all(bucket.device.is_host for bucket in buckets)
         """Whether a gradient may arrive after its bucket has started. It is then reduced by itself."""
-        self.expected = [0] * len(self._bucket_of)
+        self.expected = [0] * len(self._filling_of)
         """How many gradients each parameter gets before its bucket starts: several under reentrant checkpoints."""
-        self._calls: list[Chain] = []
+        self.calls: list[Chain] = []
+        """The non-blocking collectives in flight."""
         self.reset()
 
     def reset(self) -> None:
         """Clear the counts and the started buckets for the next backward pass."""
-        self.counts = [0] * len(self._bucket_of)
+        self.counts = [0] * len(self._filling_of)
         self.started: set[int] = set()
+        self.in_flight: set[int] = set()
+        """The parameters of the buckets that have started."""
         self.diverted: dict[int, Tensor | None] = {}
         """The gradients that were taken out of `.grad` after their bucket had started, so that more can arrive."""
-        self._missing = [len(bucket.slots) for bucket in self._buckets]
+        for filling in self._fillings:
+            filling.missing = len(filling.indices)
         self.full: list[Bucket] = []
         """The buckets that have got their last gradient since `ready_buckets` was called."""
 
-    def has_started(self, index: int) -> bool:
-        """Return whether the reduction of this parameter's bucket has started."""
-        return self._bucket_of[index] in self.started
-
-    def arrived_after_start(self, index: int) -> bool:
-        """Return whether this parameter's new gradient arrived after its bucket had started.
-
-        Raises RuntimeError if autograd has accumulated it into that bucket, whose sum is then corrupt.
-        """
-        has_started = self.has_started(index)
-        if has_started and index not in self.diverted:
+    def require_diverted(self, index: int) -> None:
+        """Raise RuntimeError if autograd has accumulated a gradient into a bucket in flight, whose sum is corrupt."""
+        if index not in self.diverted:
             name = [slot.name for bucket in self._buckets for slot in bucket.slots][index]
             raise RuntimeError(
                 f"{name} got another gradient in the same backward pass, more than in any pass before, when its "
                 "bucket was already being reduced: pass use_reentrant=False to checkpoints, or overlap=False here"
             )
-        return has_started
 
     def learn_counts(self) -> None:
         """From now on, expect at least as many gradients of each parameter as this pass had."""
         if self.counts != self.expected:
             self.expected = list(map(max, self.expected, self.counts))
 
-    def count_gradient(self, index: int) -> bool:
-        """Note that a parameter has got a gradient. Return whether there may be a bucket to start or to advance."""
-        bucket_index = self._bucket_of[index]
-        if bucket_index in self._on_gpu:
-            self.sequential.note_stream(self._buckets[bucket_index])
+    def count_gradient(self, index: int) -> None:
+        """Note that a parameter has got a gradient, and on which stream: autograd uses that of its forward pass."""
+        filling = self._filling_of[index]
+        if filling.gpu is not None and current_stream_id(filling.gpu) not in filling.writers:
+            filling.writers[current_stream_id(filling.gpu)] = filling.bucket.device.current_stream()
         self.counts[index] += 1
         if self.counts[index] == self.expected[index]:
-            self._missing[bucket_index] -= 1
-            if not self._missing[bucket_index]:
-                self.full.append(self._buckets[bucket_index])
-        return bool(self.full or self._calls)
+            filling.missing -= 1
+            if not filling.missing:
+                self.full.append(filling.bucket)
 
     def ready_buckets(self, hook: Hook) -> Iterator[Bucket]:
         """Yield the buckets that may start now. The caller starts each."""
@@ -167,7 +179,7 @@ class BucketScheduler:
             limit = len(self._buckets)
             if self.between_nodes and self._buckets[-1].device.is_host:
                 limit -= 1  # the last could overlap only the status exchange
-            while len(self.started) < limit and not self._missing[len(self.started)]:
+            while len(self.started) < limit and not self._fillings[len(self.started)].missing:
                 yield self._buckets[len(self.started)]
 
     def is_non_blocking(self, hook: Hook) -> bool:
@@ -179,22 +191,23 @@ class BucketScheduler:
         from hpcdl.runtime.chain import Chain
 
         self.started.add(bucket.index)
+        self.in_flight.update(self._fillings[bucket.index].indices)
         if self.is_non_blocking(hook):
             allreduce: AllReduce = hook  # type: ignore[assignment]
-            self._calls.append(Chain(allreduce.stages(bucket)))
+            self.calls.append(Chain(allreduce.stages(bucket)))
         else:
             self.sequential.reduce(hook, bucket)
 
     def poll(self) -> None:
         """Advance the non-blocking collectives. If gradient hooks are far apart, the progress thread takes over."""
-        if self._calls:
+        if self.calls:
             self._poll()
 
     def wait(self) -> None:
         """Wait until all started buckets are reduced."""
-        while self._calls:
+        while self.calls:
             self._note_waiting()
-            self._calls.pop(0).wait()
+            self.calls.pop(0).wait()
         self.sequential.wait()
 
 
