@@ -6,6 +6,7 @@ import signal
 import time
 import tracemalloc
 import zlib
+from hashlib import blake2b
 from itertools import count, islice
 from multiprocessing import active_children
 
@@ -21,6 +22,7 @@ from hpcdl.torch.random_states import generator_states  # noqa: E402
 from hpcdl.train.config import TrainConfig  # noqa: E402
 from hpcdl.train.data import Samples, make_batches  # noqa: E402
 from hpcdl.train.data.batches import split  # noqa: E402
+from hpcdl.train.data.randomness import sample_seeds  # noqa: E402
 from hpcdl.train.task.definition import Task  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -228,6 +230,13 @@ def test_a_generator_that_is_first_used_late_is_seeded_for_each_sample_too(draw)
     loaded = [samples.load(np.arange(start, start + 3), 7, start).tolist() for start in (0, 3)]
     assert generator_states() == states
     assert loaded[0] + loaded[1] == samples.seed_and_load(np.arange(6), 7, 0).tolist()
+
+
+def test_a_samples_seed_is_the_hash_of_its_position():
+    """A run that an earlier release began must go on with the same augmentation."""
+    positions = range(8, 12)
+    digests = [blake2b(f"77 sample {position}".encode(), digest_size=4).digest() for position in positions]
+    assert sample_seeds(77, positions) == [int.from_bytes(each, "little") for each in digests]
 
 
 def test_workers_outlive_a_schedulers_signal_and_end_with_their_batches():

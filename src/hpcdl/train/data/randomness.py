@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import random
+import struct
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -22,16 +23,22 @@ DEPTH, WIDTH = 6, 256
 
 def seed_of(*key: object) -> int:
     """Return a 32-bit seed for a key of numbers and strings."""
-    return _hashed(" ".join(map(str, key)))
+    return int.from_bytes(_hash_of(" ".join(map(str, key))).digest(), "little")
 
 
 def sample_seeds(seed: int, positions: range) -> list[int]:
     """Return `seed_of(seed, "sample", position)` for each position, in half the time."""
-    return [_hashed(f"{seed} sample {position}") for position in positions]
+    prefix = _hash_of(f"{seed} sample ")
+    digests = bytearray()
+    for position in positions:
+        whole = prefix.copy()
+        whole.update(b"%d" % position)
+        digests += whole.digest()
+    return [*struct.unpack(f"<{len(positions)}I", digests)]
 
 
-def _hashed(text: str) -> int:
-    return int.from_bytes(blake2b(text.encode(), digest_size=4).digest(), "little")
+def _hash_of(text: str) -> blake2b:
+    return blake2b(text.encode(), digest_size=4)
 
 
 def find_generators(*owners: Any) -> list[Any]:
