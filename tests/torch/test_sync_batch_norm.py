@@ -120,6 +120,17 @@ def test_a_16_bit_gradient_is_rounded_once(comm: MPI.Intracomm, kind: Any) -> No
     close(x.grad.float(), mine(whole.grad, comm), rtol=torch.finfo(kind).eps / 2)
 
 
+def test_a_16_bit_running_variance_takes_its_part_of_a_variance_beyond_its_range(comm: MPI.Intracomm) -> None:
+    plain, ours = pair(nn.BatchNorm2d(3), comm)
+    whole, _ = images(comm)
+    short = (whole.detach() * 400 / whole.detach().std()).half()
+    plain(short.float())
+    ours.half()(mine(short, comm))
+    assert short.float().var() > torch.finfo(torch.float16).max
+    close(ours.running_mean, plain.running_mean.half(), rtol=1e-3)
+    close(ours.running_var, plain.running_var.half(), rtol=1e-3)
+
+
 def test_ranks_with_images_of_other_sizes_and_layouts_count_by_value(comm: MPI.Intracomm) -> None:
     torch.manual_seed(0)
     both = [torch.randn(2, 3, 4, 4, dtype=torch.float64), 3 + torch.randn(3, 3, 2, 5, dtype=torch.float64)]
