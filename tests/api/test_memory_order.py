@@ -72,6 +72,32 @@ def test_equal_orders_are_neither_packed_nor_sent_as_messages(comm, monkeypatch)
         assert (call("allreduce", form, np.ones((5, 7), order="F"), comm) == 2).all()
 
 
+@pytest.mark.parametrize("nodes", ["2", "1+1"])
+def test_a_slice_gets_its_result_beside_any_layout_and_its_gaps_stay(comm, nodes):
+    """Each call is made twice, because the second takes the shortcut on a copy."""
+    values = np.arange(12.0).reshape(3, 4)
+    collectives = ["allreduce", "reduce", "broadcast", "scan", "exscan"]
+    with on_nodes(comm, nodes) as on:
+        for collective, other_order, _ in product(collectives, [None, "C", "F"], range(2)):
+            whole = np.full((3, 8), -1.0)
+            x = np.empty((3, 4), order=other_order) if comm.rank and other_order else whole[:, :4]
+            x[...] = values * (comm.rank + 1)
+            options = {"root": 1} if collective in ("reduce", "broadcast") else {}
+            result = call(collective, "plain", x, on, **options)
+            assert result is None or result is x
+            assert (None if result is None else x.tolist()) == expected(collective, values, comm.rank, comm.size)
+            assert (whole[:, 4:] == -1).all()
+
+
+@pytest.mark.parametrize("problem", ["share memory", "read-only"])
+def test_a_slice_that_cannot_hold_the_result_is_refused_although_its_plan_is_cached(comm, problem):
+    hpcdl.allreduce(np.ones((3, 4)), comm)
+    strides = (8, 8) if problem == "share memory" else (64, 8)
+    x = np.lib.stride_tricks.as_strided(np.ones(24), (3, 4), strides, writeable=problem != "read-only")
+    with pytest.raises(hpcdl.UnsupportedArrayError, match=problem):
+        hpcdl.allreduce(x, comm)
+
+
 def test_an_out_of_another_shape_gets_the_elements_in_c_order(comm):
     values = np.arange(6.0).reshape(2, 3)
     for _ in range(2):

@@ -233,8 +233,10 @@ def test_a_repeated_call_without_out_takes_the_shortcut_and_returns_its_own_resu
     for collective in expected:
         call(collective, "plain", values.copy(), comm)
     hpcdl.allreduce(torch.ones(1), comm)
+    hpcdl.allreduce(np.ones((4, 1)), comm)
     monkeypatch.setattr(fast_paths, "bind", None)
     monkeypatch.setattr(fast_paths, "run_blocking", None)
+    assert hpcdl.allreduce(values.copy()[:, :1], comm).tolist() == (2 * values[:, :1]).tolist()
     for collective, form, wrap in product(expected, ("plain", "i"), (np.array, torch.tensor)):
         x = wrap(values)
         result = call(collective, form, x, comm)

@@ -74,6 +74,13 @@ class Layout(NamedTuple):
         return all(outer == length * inner for (_, outer), (length, inner) in pairwise(axes))
 
 
+def is_writable_slice(x: Array) -> bool:
+    """Return whether x is a plain NumPy array that is not contiguous, and to which a result can be copied."""
+    if type(x) is not np.ndarray or x.flags.forc or not x.flags.writeable:
+        return False
+    return not _overlaps_itself(x.shape, x.strides, x.itemsize)
+
+
 @lru_cache(maxsize=256)
 def _overlaps_itself(shape: tuple[int, ...], strides: tuple[int, ...], itemsize: int) -> bool:
     # From the smallest stride up, each must step past the `extent` bytes that the smaller dimensions span.

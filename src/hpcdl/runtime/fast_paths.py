@@ -13,7 +13,7 @@ from typing import Any
 from mpi4py import MPI
 from numpy import ndarray
 
-from hpcdl.arrays.host import Array
+from hpcdl.arrays.host import Array, is_writable_slice
 from hpcdl.arrays.torch import PLAIN_TENSORS
 from hpcdl.comm.agreement import wait_for_check
 from hpcdl.comm.channel import Channel, last_lookup
@@ -36,12 +36,16 @@ from hpcdl.runtime.arguments import (
     with_counts,
 )
 from hpcdl.runtime.call import rejoin, run_barrier, run_blocking, start_bound, start_nonblocking
+from hpcdl.runtime.compile.signature import ELEMENTWISE
 from hpcdl.runtime.host.shortcut import COMPLETED, PendingCall, shortcut, shortcut_check
 from hpcdl.runtime.plan import BLOCKING, NO_WAIT_NS, NONBLOCKING, Steps, Work, finish
 from hpcdl.utils.locks import TryLock
 
 _ONE_ARRAY_ON_SOME_RANKS = frozenset(("reduce", "gather", "scatter", "exscan"))
 """Those ranks are all but the root; in an exclusive scan it is rank 0, which is passed as its root."""
+_IN_PLACE_ON_ALL_RANKS = ELEMENTWISE - _ONE_ARRAY_ON_SOME_RANKS
+COPIED_BYTES = 1 << 16
+"""Up to this length a slice takes the shortcut as a copy. Only the general path tells all ranks of a lack of memory."""
 NOT_YET = 0
 """In the flight recorder, the time of what has not happened."""
 
@@ -82,10 +86,23 @@ def run(
                 return shard_of(x, started)
             if started is not None:
                 return _wait_for_shortcut(channel, started, result, (x, out))
+            if out is None and _may_run_on_a_copy(collective, x):
+                copy = x.copy()
+                started = shortcut(
+                    channel.port, channel.cache, collective, copy, op, algorithm, None, root, KERNEL_WAIT_NS
+                )
+                if started is not None:
+                    x[...] = copy if started is COMPLETED else _wait_for_shortcut(channel, started, copy, (copy, None))
+                    return x
         except BaseException as error:
             channel.interrupt(error, x, out)  # mark the communicator unusable, unless all ranks raise
             raise
     return run_blocking(channel, collective, x, op, algorithm, out, root, counts)
+
+
+def _may_run_on_a_copy(collective: str, x: Array) -> bool:
+    """Return whether a call in place is on a short slice, such as `x[:, :k]`, which the shortcut cannot take itself."""
+    return is_writable_slice(x) and x.nbytes <= COPIED_BYTES and collective in _IN_PLACE_ON_ALL_RANKS
 
 
 def _try_new_out(channel: Channel, collective: str, x: Array, root: int) -> Array:
