@@ -138,7 +138,8 @@ class _Normalise(torch.autograd.Function):
         x, weight = ctx.saved_tensors
         gradients_of = _differentiable_gradients if torch.is_grad_enabled() else _fused_gradients
         # The input's gradient is a difference of two terms, which may cancel beyond the digits of a 16-bit type.
-        dy, wide_x = _as_type(gradients[0], weight.dtype), _as_type(x, weight.dtype)
+        dy = _as_type(gradients[0], weight.dtype)
+        wide_x = _as_type(x, weight.dtype)
         dx, dweight, dbias = gradients_of(dy, wide_x, weight, ctx.statistics, ctx.eps, ctx.participant)
         return _as_type(dx, x.dtype), dweight, dbias if ctx.needs_input_grad[2] else None, None, None, None
 
