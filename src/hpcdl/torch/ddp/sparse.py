@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.utils.weak import TensorWeakRef
 
 import hpcdl
+from hpcdl.arrays.torch import lent
 from hpcdl.torch.ddp.buckets import Slot
 from hpcdl.torch.ddp.status import DENSE, NEW_GRADIENT, GlobalStatus, Status, sparse_dims
 from hpcdl.torch.optim.joint import JointOptimizer
@@ -206,22 +207,21 @@ def _is_faster_whole(table: Tensor, gradient_rows: int) -> bool:
 
     To sort a row takes about as long as to sum two.
     """
-    spare_rows = len(table) - 2 * gradient_rows
-    return table.is_cpu and spare_rows * table.nbytes < WASTED_BYTES * len(table)
+    rows = table.shape[0]
+    wasted_rows = rows - 2 * gradient_rows
+    return table.is_cpu and wasted_rows * table.nbytes < WASTED_BYTES * rows
 
 
 def _reduced_whole(table: Tensor, comm: MPI.Comm, op: str) -> Tensor:
-    """Return a table's reduced, sparse gradient, by one all-reduce of all its rows and of a mark for each."""
-    length = table.numel()
-    message = table.new_zeros(length + len(table))
-    rows = message[:length].view(table.shape)
-    marks = message[length:]
+    """Return a table's reduced, sparse gradient, by all-reduces of all its rows and of a mask of the touched ones."""
+    is_touched = np.zeros(table.shape[0], bool)
     if table.grad is not None:
-        rows.add_(table.grad)
-        marks[table.grad._indices()] = 1
-    hpcdl.allreduce(message, comm, op=op)
-    touched = marks.nonzero().view(-1)
-    return _from_rows(touched[None], rows.index_select(0, touched), table)
+        is_touched[lent(table.grad._indices().contiguous())] = True
+    whole = hpcdl.allreduce(_dense_gradient(table), comm, op=op)
+    hpcdl.allreduce(is_touched, comm, op="lor")
+    (rows,) = is_touched.nonzero()
+    indices = torch.tensor(rows[None], device=table.device)
+    return _from_rows(indices, whole.index_select(0, indices[0]), table)
 
 
 def _from_rows(indices: Tensor, values: Tensor, like: Tensor) -> Tensor:
