@@ -58,6 +58,8 @@ class ChannelCounts:
     """If a wrapper's reductions begin on this communicator, the one that the program has given to the wrapper."""
     idle_steps = (0, 0)
     """The number of an operation, and how many optimiser steps without a reduction have followed it."""
+    local_updates: tuple[int, list[int]] | None = None
+    """The number of an operation, and checksums of the parameters that kept changing after it without a reduction."""
 
     def __init__(self) -> None:
         """Start with no pending messages, no persistent plans, and message counts of zero."""

@@ -7,17 +7,20 @@ from __future__ import annotations
 
 import time
 import traceback
+from collections.abc import Callable
 
-from hpcdl.diagnostics.client import Client
+from hpcdl.diagnostics.client import UNKNOWN, Client
 from hpcdl.diagnostics.counts import ChannelCounts, has_entered
 from hpcdl.diagnostics.deadlock import fail_all
 from hpcdl.diagnostics.record import ABOUT, ENDED, NUMBER, RUN, WAITS, Operation, in_flight, main_thread_frame
-from hpcdl.diagnostics.server import Answer
+from hpcdl.diagnostics.server import Answer, Peer
 
 MOST_ASKED = 8
 """How many of the next ranks an idle one asks."""
 PATIENCE_S = 30.0
 """How long it waits for them. They may never come, if it steps alone."""
+UPDATES_PATIENCE_S = 5.0
+"""The same for a rank with unreduced updates. One that comes later still finds its checksum, unless it has ended."""
 FIRST_NAP_S = 2e-4
 LAST_NAP_S = 0.1
 
@@ -33,8 +36,7 @@ def is_awaited(client: Client, channel: ChannelCounts) -> bool:
 
     It waits until one has, or until those that it asks have taken the step too.
     """
-    size = len(channel.peers)
-    undecided = [channel.peers[(channel.rank + distance) % size] for distance in range(1, min(size, MOST_ASKED + 1))]
+    undecided = _next_peers(channel)
     deadline = time.monotonic() + PATIENCE_S
     nap_s = FIRST_NAP_S
     while time.monotonic() < deadline:
@@ -53,12 +55,46 @@ def is_awaited(client: Client, channel: ChannelCounts) -> bool:
     return False
 
 
+def drifts_apart(client: Client, channel: ChannelCounts, checksum: int, has_left: Callable[[int], bool]) -> bool:
+    """Publish a checksum of parameters that keep changing unreduced, and return whether another rank's differs.
+
+    A rank that runs but cannot be reached counts as different. Only the first call waits for the others, since one
+    rank alone may examine the model after every epoch.
+    """
+    deadline = time.monotonic() + (0 if channel.local_updates else UPDATES_PATIENCE_S)
+    number = channel.last_number
+    earlier_number, earlier = channel.local_updates or (number, [])
+    checksums = [*earlier, checksum] if earlier_number == number else [checksum]
+    channel.local_updates = number, checksums
+    undecided = _next_peers(channel)
+    while True:
+        answers = client.query_all(undecided, "idle", comm=channel.key)
+        behind = {}
+        for peer, answer in zip(undecided, answers, strict=True):
+            updates = answer.get("updates") if isinstance(answer, dict) else None
+            if updates and updates[0] == number and len(updates[1]) >= len(checksums):
+                if checksum not in updates[1]:
+                    return True
+            elif not has_left(peer.rank):
+                behind[peer.rank] = answer
+        undecided = [peer for peer in undecided if peer.rank in behind]
+        if not undecided or time.monotonic() >= deadline:
+            return UNKNOWN in behind.values()
+        time.sleep(LAST_NAP_S)
+
+
+def _next_peers(channel: ChannelCounts) -> list[Peer]:
+    size = len(channel.peers)
+    return [channel.peers[(channel.rank + distance) % size] for distance in range(1, min(size, MOST_ASKED + 1))]
+
+
 def progress(channel: ChannelCounts) -> Answer:
     """Return this rank's idle steps and last collective, and the program's collective that its main thread waits in."""
     program = channel.program
     return {
         "number": channel.last_number,
         "steps": channel.idle_steps,
+        "updates": channel.local_updates,
         "blocked_in": _blocking_call(program) if program else None,
     }
 

@@ -3,9 +3,11 @@
 import copy
 import warnings
 from collections import OrderedDict
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
+from limits import HANG_S
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -14,7 +16,8 @@ from torch.optim import SGD, Optimizer  # noqa: E402
 from training import assert_follows, data, everything, flat, loss_of, network, same  # noqa: E402
 
 import hpcdl.horovod as hvd  # noqa: E402
-from hpcdl import HpcdlError, MismatchError  # noqa: E402
+from hpcdl import HpcdlError, MismatchError, allreduce  # noqa: E402
+from hpcdl.diagnostics import client, missed_reduction  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -23,7 +26,7 @@ pytestmark = pytest.mark.ranks(2)
 @pytest.fixture(params=["optimizer", "horovod"])
 def wrap(request, comm):
     hvd.init(comm)
-    yield hvd.DistributedOptimizer if request.param == "horovod" else lambda each: DistributedOptimizer(each, comm=comm)
+    yield hvd.DistributedOptimizer if request.param == "horovod" else partial(DistributedOptimizer, comm=comm)
     hvd.shutdown()
 
 
@@ -199,20 +202,73 @@ def test_a_closure_is_reduced_if_a_scheduler_holds_the_step_without_hooks(comm, 
     assert not messages()
 
 
-@pytest.mark.parametrize("synchronizes", [False, True])
-def test_half_steps_keep_the_ranks_equal_and_with_synchronize_follow_one_process(comm, wrap, messages, synchronizes):
-    def half_steps(optimizer, reduce):
-        return lambda backward: (reduce(), optimizer.first_step(), backward(), reduce(), optimizer.second_step())
+def sharp_step(optimizer, way, *, synchronizes=False):
+    """Return an `update` for `train`, by half steps or by a closure."""
+    reduce = optimizer.synchronize if synchronizes else tuple
+    if way == "closure":
+        return lambda backward: (reduce(), optimizer.step(backward))
+    return lambda backward: (reduce(), optimizer.first_step(), backward(), reduce(), optimizer.second_step())
 
+
+@pytest.mark.parametrize("way", ["half steps", "closure"])
+def test_sharpness_aware_training_with_synchronize_follows_one_process(comm, wrap, messages, way):
     ours, one = network(), network()
     optimizer = wrap(Sharp(ours.parameters()))
-    reduce = optimizer.synchronize if synchronizes else tuple
-    train(ours, lambda step: data(step, comm.rank), half_steps(optimizer, reduce))
-    train(one, lambda step: everything(step, comm.size), half_steps(Sharp(one.parameters()), tuple))
-    assert same(comm, flat(ours))
-    if synchronizes:
-        assert_follows(comm, ours, one)
-    assert {"call optimizer.synchronize()" in each for each in messages()} == (set() if synchronizes else {True})
+    train(ours, lambda step: data(step, comm.rank), sharp_step(optimizer, way, synchronizes=True))
+    alone = Sharp(one.parameters())
+    train(one, lambda step: everything(step, comm.size), alone.step)
+    assert_follows(comm, ours, one)
+    assert not messages()
+
+
+@pytest.mark.parametrize("way", ["half steps", "closure"])
+def test_weights_that_each_rank_perturbs_by_its_own_gradient_are_refused_before_the_update(comm, wrap, way):
+    model = network()
+    optimizer = wrap(Sharp(model.parameters()))
+    with pytest.raises(MismatchError, match=r"call synchronize\(\) first.*pass compare_parameters=False"):
+        train(model, lambda step: data(step, comm.rank), sharp_step(optimizer, way), steps=1)
+    before = [optimizer.state[each]["before"] for each in model.parameters()]
+    assert all(map(torch.equal, before, network().parameters()))
+    assert way == "closure" or torch.equal(flat(model), flat(network()))
+
+
+def test_half_steps_are_refused_also_if_the_first_parameter_has_no_gradient(comm, wrap):
+    model = network()
+    next(model.parameters()).register_hook(torch.zeros_like)
+    optimizer = wrap(Sharp(model.parameters()))
+    with pytest.raises(MismatchError, match="sharpness-aware"):
+        train(model, lambda step: data(step, comm.rank), sharp_step(optimizer, "half steps"), steps=2)
+
+
+@pytest.mark.parametrize("way", ["half steps", "closure"])
+def test_each_rank_may_perturb_its_own_weights_without_the_comparison(comm, wrap, messages, way):
+    model = network()
+    optimizer = wrap(Sharp(model.parameters()), compare_parameters=False)
+    train(model, lambda step: data(step, comm.rank), sharp_step(optimizer, way))
+    assert same(comm, flat(model)) and not messages()
+
+
+def test_an_inner_optimiser_that_steps_alone_follows_one_process(comm, wrap, messages):
+    ours, one = network(), network()
+    optimizer, alone = wrap(Sharp(ours.parameters())), SGD(one.parameters(), 0.05)
+    train(ours, lambda step: data(step, comm.rank), lambda backward: (backward(), optimizer.inner.step()))
+    train(one, lambda step: everything(step, comm.size), lambda backward: (backward(), alone.step()))
+    assert_follows(comm, ours, one)
+    assert not messages()
+
+
+def test_a_step_may_change_the_weights_before_its_closure_if_all_ranks_do_the_same(comm, wrap, messages):
+    class Decaying(SGD):
+        def step(self, closure):
+            for p in self.param_groups[0]["params"]:
+                p.data.mul_(0.9)
+            return super().step(closure)
+
+    ours, one = network(), network()
+    train(ours, lambda step: data(step, comm.rank), wrap(Decaying(ours.parameters(), 0.05)).step)
+    train(one, lambda step: everything(step, comm.size), Decaying(one.parameters(), 0.05).step)
+    assert_follows(comm, ours, one)
+    assert not messages()
 
 
 def test_a_half_step_raises_if_the_program_synchronizes_only_its_first_pass(comm, wrap):
@@ -230,20 +286,6 @@ def test_a_half_step_raises_if_the_program_synchronizes_only_its_first_pass(comm
     assert same(comm, flat(model))
 
 
-def test_a_step_that_uses_gradients_before_its_closure_warns_and_only_a_real_drift_raises(comm, wrap, messages):
-    model = network()
-    optimizer = wrap(Sharp(model.parameters()))
-    train(model, lambda step: data(step, comm.rank), lambda again: (optimizer.synchronize(), optimizer.step(again)))
-    assert not messages()
-    train(model, lambda step: data(step, comm.rank), optimizer.step, steps=1)
-    assert ["Sharp.step() has used this rank's unreduced gradients" in each for each in messages()] == [True]
-    assert same(comm, flat(model))
-    for p in model.parameters():
-        p.data += comm.rank
-    with pytest.raises(MismatchError, match="do not have the same parameters"):
-        train(model, lambda step: data(step, comm.rank), optimizer.step, steps=1)
-
-
 def test_a_step_that_ignores_its_closure_raises_unless_the_gradients_are_reduced(comm, wrap):
     model = network()
     optimizer = wrap(Deaf(model.parameters()))
@@ -255,7 +297,8 @@ def test_a_step_that_ignores_its_closure_raises_unless_the_gradients_are_reduced
 
 @pytest.mark.parametrize("steps_before", [0, 2])
 @pytest.mark.parametrize("update", ["by hand", "by hand on zeros", "second optimizer"])
-def test_updates_without_any_step_warn_unless_a_local_phase_begins(comm, wrap, messages, steps_before, update):
+def test_updates_without_any_step_raise_unless_a_local_phase_begins(comm, wrap, monkeypatch, steps_before, update):
+    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", HANG_S)
     model = network()
     optimizer = wrap(SGD(model.parameters(), 0.05))
     train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step(), steps_before)
@@ -270,9 +313,39 @@ def test_updates_without_any_step_warn_unless_a_local_phase_begins(comm, wrap, m
             for p in model.parameters():
                 p.data.sub_(0.05 * p.grad)
 
-    local_steps()
     is_local_phase = update == "second optimizer" and steps_before
-    assert ["were not reduced" in each for each in messages()] == ([] if is_local_phase else [True])
+    with nullcontext() if is_local_phase else pytest.raises(HpcdlError, match=r"drift apart.*skip_synchronize\(\)"):
+        local_steps()
+
+
+@pytest.mark.parametrize("change", ["averaged by hand", "scaled", "on rank 0 alone"])
+def test_changes_between_backward_passes_are_quiet_if_the_ranks_do_not_drift(comm, wrap, messages, monkeypatch, change):
+    is_alone = change == "on rank 0 alone"
+    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", 0 if is_alone else HANG_S)
+    model = network()
+    optimizer = wrap(SGD(model.parameters(), 0.05))
+
+    def update(_):
+        for p in model.parameters():
+            p.data -= 0.05 * (allreduce(p.grad, comm, op="mean") if change == "averaged by hand" else p.data)
+
+    train(model, lambda step: data(step, comm.rank), update, steps=0 if is_alone and comm.rank else 5)
+    model.load_state_dict(network().state_dict())
+    model.zero_grad()
+    optimizer.synchronize()
+    train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step())
+    assert same(comm, flat(model)) and not messages()
+
+
+def test_updates_without_any_step_raise_if_the_other_ranks_cannot_be_asked(comm, wrap, monkeypatch):
+    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", 0)
+    model = network()
+    optimizer = wrap(SGD(model.parameters(), 0.05))
+    local = SGD(model.parameters(), 0.05)
+    monkeypatch.setattr(client.Client, "query_all", lambda _, peers, *args, **fields: [client.UNKNOWN] * len(peers))
+    with pytest.raises(HpcdlError, match="drift apart"):
+        train(model, lambda step: data(step, comm.rank), lambda _: local.step())
+    del optimizer
 
 
 def test_backward_passes_on_many_loaded_checkpoints_are_quiet(comm, wrap, messages):

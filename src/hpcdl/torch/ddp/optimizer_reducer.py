@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
@@ -14,8 +15,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 import hpcdl
-from hpcdl.errors import MismatchError, in_step
-from hpcdl.torch.checksums import checksum
+from hpcdl.errors import HpcdlError, MismatchError, in_step
+from hpcdl.torch.checksums import checksum, read
 from hpcdl.torch.ddp.buckets import Bucket
 from hpcdl.torch.ddp.gradients import can_take_result
 from hpcdl.torch.ddp.guards import MOST_UPDATES, OnLoad, listen
@@ -25,7 +26,7 @@ from hpcdl.torch.ddp.status import GlobalStatus, Status
 from hpcdl.torch.gradients import stored_values
 from hpcdl.torch.instances import live_instances
 from hpcdl.torch.objects import NamedTensors
-from hpcdl.utils.logs import warn
+from hpcdl.torch.private import outside_modes
 from hpcdl.utils.uncompiled import never_compiled
 
 if TYPE_CHECKING:
@@ -101,10 +102,14 @@ class StepReducer(Reducer):
         watch.gradients += 1
         if watch.gradients > watch.limit:
             reducers = reducers_of(parameter)
-            if not all(each.sync.enabled for each in reducers):  # the program has asked for local steps
+            if all(each.sync.enabled for each in reducers):
+                self.status_exchange.sample_pass()
+            else:  # the program has asked for local steps
                 watch.forget()
             reductions = sum(each.reductions for each in reducers)
-            watch.check(name, parameter, per_pass=len(self._new_gradients or self.slots), reductions=reductions)
+            per_pass = len(self._new_gradients or self.slots)
+            if watch.keeps_changing(parameter, per_pass=per_pass, reductions=reductions):
+                self._refuse_drift(name)
         gradient = parameter.grad
         self.gradients.previous[index] = gradient
         if gradient is None or self.slots[index].holds_gradient():
@@ -116,6 +121,31 @@ class StepReducer(Reducer):
         if is_own and not stored_values(gradient).any():  # the program clears it in place
             self._arrivals[parameter_id] = 0
             self._summed.discard(parameter_id)
+
+    def _refuse_drift(self, name: str) -> None:
+        """Raise HpcdlError if another rank changes its parameters too, and to other values.
+
+        Backward is not a collective call here. All ranks may make the same changes, or one alone examine the model.
+        """
+        from hpcdl.comm.channel import channel
+        from hpcdl.diagnostics import missed_reduction, watch
+
+        with outside_modes():
+            values = hash(tuple(read([checksum(slot.parameter) for slot in self.slots])))
+        if missed_reduction.drifts_apart(watch.watch().client, channel(self.control_comm), values, watch.has_left):
+            raise HpcdlError(
+                f"{name} has changed {MOST_UPDATES} times between backward passes without a step() of its "
+                f"DistributedOptimizer, so the ranks' models drift apart: {SYNCHRONIZE}. If these are local steps, as "
+                "in Reptile, run them under `with optimizer.skip_synchronize():`"
+            )
+
+    @contextmanager
+    def comparing_last_pass(self) -> Iterator[None]:
+        """Have a reduction inside compare the parameters as a repeated backward pass had them, not as they are now."""
+        one_pass = len(self._new_gradients)
+        self.status_exchange.hold_pass_sample()
+        yield
+        self.watch.limit = min(self.watch.limit, one_pass or inf)  # so that the next step's second pass is sampled
 
     @staticmethod
     def _on_gradient(reference: weakref.ref[Any], parameter: Tensor) -> None:
@@ -226,11 +256,10 @@ class StepReducer(Reducer):
 
 
 class UpdateWatch:
-    """Warns once if backward passes, updates and cleared gradients alternate, but a DistributedOptimizer never reduces.
+    """Notices if backward passes, updates and cleared gradients alternate, but a DistributedOptimizer never reduces.
 
     It looks at one parameter per pass, and only once there are more passes than the last step had. Values are compared,
-    since fused optimisers and writes through `.data` leave the version counters alone. It does not raise, as the local
-    steps of Reptile look the same until their outer step.
+    since fused optimisers and writes through `.data` leave the version counters alone.
     """
 
     def __init__(self, parameters: int, *, is_on: bool) -> None:
@@ -238,7 +267,7 @@ class UpdateWatch:
         """How many have arrived since the last step."""
         self._gradients_per_step: float = parameters if is_on else inf
         self.limit = self._gradients_per_step
-        """The caller calls `check` when `gradients` exceeds this."""
+        """The caller calls `keeps_changing` when `gradients` exceeds this."""
         self._has_stepped = False
         self._sees_loads: set[int] = set()
         """The ids of the parameters whose modules report `load_state_dict`."""
@@ -258,12 +287,15 @@ class UpdateWatch:
         """Excuse the updates so far."""
         self._observations = {}
 
-    def check(self, name: str, parameter: Tensor, *, per_pass: int, reductions: int) -> None:
-        """Look at a parameter that is about to get a gradient. `reductions` counts those of other reducers too."""
+    def keeps_changing(self, parameter: Tensor, *, per_pass: int, reductions: int) -> bool:
+        """Return True, once between two steps, if a parameter that is about to get a gradient has had too many updates.
+
+        `reductions` counts those of other reducers too.
+        """
         self.limit = self.gradients + per_pass - 1
         gradient = parameter.grad
         if gradient is not None and stored_values(gradient).any():
-            return  # it accumulates
+            return False  # it accumulates
         value = int(checksum(parameter))
         old_value, reductions_before, updates = self._observations.get(id(parameter), (value, reductions, 0))
         updates = updates + (value != old_value) if reductions == reductions_before else 0
@@ -273,14 +305,8 @@ class UpdateWatch:
         if updates == 1 and id(parameter) not in self._sees_loads:
             self._watch_loads(parameter)
         if updates >= MOST_UPDATES:
-            self._gradients_per_step = inf
             self.limit = inf
-            warn(
-                f"{name} has changed {updates} times between backward passes without a step() of its "
-                "DistributedOptimizer, so the gradients of those passes were not reduced. If these are local steps, as "
-                "in Reptile, run them under `with optimizer.skip_synchronize():`. Otherwise the ranks' models drift "
-                f"apart: {SYNCHRONIZE}"
-            )
+        return updates >= MOST_UPDATES
 
     def before_update(self, _: Optimizer) -> None:
         """Another optimiser steps. As ours has worked before, that is a phase of local training, and no fault."""

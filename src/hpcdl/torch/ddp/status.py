@@ -124,14 +124,20 @@ class StatusExchange:
         self._version: int | None = None
         """The version counter of the parameter that is compared next, as it was at the last exchange."""
         self._early_sample: _EarlySample | None = None
+        self._pass_sample: Tensor | None = None
         self._held_sample: Tensor | None = None
 
-    def sample_now(self) -> None:
-        """Have the next exchange compare the parameters as they are now, whatever happens to them until then."""
+    def sample_pass(self) -> None:
+        """Copy the next sample as it is in this backward pass, in case `hold_pass_sample` follows."""
         if self._named_parameters:
             turn, index = divmod(self._count, len(self._named_parameters))
             _, parameter = self._named_parameters[index]
-            self._held_sample = _sample_of(parameter, turn).to("cpu", copy=True)
+            self._pass_sample = _sample_of(parameter, turn).clone()
+
+    def hold_pass_sample(self) -> None:
+        """Have the next exchange compare that copy, if there is one, whatever has happened to the parameter since."""
+        if self._pass_sample is not None:
+            self._held_sample = self._pass_sample.cpu()
 
     def sample_early(self) -> None:
         """Set aside the next sample if it lies on this thread's GPU. Call it as a backward pass that reduces begins.
@@ -158,7 +164,8 @@ class StatusExchange:
         if compare_parameters and self._named_parameters:
             self._sample(status, index, turn)
         self._early_sample = None
-        self._held_sample = None
+        held_sample = self._held_sample
+        self._held_sample = self._pass_sample = None
         # The maximum of the negated fields gives their minimum in the same all-reduce.
         scalars = _fields_of(status)
         negated = [ABSENT if each == ABSENT else -each for each in scalars]
@@ -174,7 +181,8 @@ class StatusExchange:
             raise in_step(MismatchError(problem))
         if global_status.sample > lowest.sample and global_status.reduces:
             name, parameter = self._named_parameters[index]
-            if self._still_differs(_sample_of(parameter, turn), abstains=status.sample == ABSENT):
+            sample = _sample_of(parameter, turn) if held_sample is None else held_sample
+            if self._still_differs(sample, abstains=status.sample == ABSENT):
                 raise in_step(MismatchError(_diverged(name, global_status.updated_by, global_status.kept_by)))
         return global_status
 
