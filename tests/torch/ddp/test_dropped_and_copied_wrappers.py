@@ -70,11 +70,11 @@ def test_a_dropped_wrapper_does_nothing_although_its_outputs_live(comm, kind):
     assert not module.weight._post_accumulate_grad_hooks
 
 
-def test_a_forward_pass_keeps_its_reduction_if_the_wrapper_is_dropped_and_says_so(comm):
+def test_a_forward_pass_keeps_its_reduction_if_the_wrapper_is_dropped(comm):
     module = nn.Linear(1, 1)
     unused = DistributedDataParallel(module, comm)(torch.ones(1))
     assert gradient(module, module, comm) == comm.rank + 1
-    with warned("deleted between its forward and backward"):
+    with warned():
         assert gradient(lambda x: DistributedDataParallel(module, comm, average=False)(x), module, comm) == 3
     with warned():
         unused.backward()
@@ -148,13 +148,16 @@ def test_a_copy_has_the_wrappers_class_attributes_and_hooks(comm, duplicate):
         assert gradient(twin, twin.module, comm) == 3 and model.module.weight.grad is None
 
 
-def test_an_attribute_that_cannot_be_copied_is_shared_or_left_out_with_a_warning(comm):
+def test_an_attribute_that_cannot_be_copied_is_shared_and_no_pickle_leaves_it_out(comm):
     model = DistributedDataParallel(nn.Linear(1, 1), comm)
-    model.lock, model.name = threading.Lock(), "kept"
+    model.lock = threading.Lock()
     assert copy.deepcopy(model).lock is model.lock
-    with warned("lacks lock"):
-        twin = repickled(model)
-    assert twin.name == "kept" and not hasattr(twin, "lock")
+    with pytest.raises(TypeError, match="cannot pickle"):  # as with torch's wrapper
+        repickled(model)
+    del model.lock
+    model.register_forward_hook(lambda module, inputs, output: 2 * output)
+    with pytest.raises(pickle.PicklingError, match="lambda"):
+        repickled(model)
 
 
 def test_the_pickle_of_an_earlier_release_loads_also_for_a_subclass(comm):

@@ -113,14 +113,6 @@ def deep_copies(state: dict[str, Any], memo: dict[int, Any]) -> dict[str, Any]:
     return copies
 
 
-def picklable(state: dict[str, Any], owner: object) -> dict[str, Any]:
-    """Return the attributes of a wrapper without those that cannot be pickled, and warn of these."""
-    lost = [name for name, value in state.items() if name not in ("_modules", "_options") and not _pickles(value)]
-    if lost:
-        warn(f"the pickle of this {type(owner).__name__} lacks {', '.join(lost)}, which cannot be pickled")
-    return {name: value for name, value in state.items() if name not in lost}
-
-
 def _pickles(value: object) -> bool:
     """Return whether the value can be pickled. Tensors and modules in it are assumed to, and are not written."""
 

@@ -20,7 +20,6 @@ from hpcdl.torch.ddp.parameter_changes import Wrapped
 from hpcdl.torch.ddp.reducer import UNREDUCED_STEP, Reducer, clock, reducers_of
 from hpcdl.torch.ddp.status import Status
 from hpcdl.torch.private import accumulates_into, in_transform, outside_modes, returns_gradient_of, running_steps
-from hpcdl.utils.logs import warn
 from hpcdl.utils.uncompiled import never_compiled, never_traced
 
 MOST_UPDATES = 2
@@ -102,15 +101,9 @@ class Link:
             self.watch.on_derivative(reducer)
             return
         self.watch.requested_at = 0
-        if reducer.is_dropped:
-            if not self._is_due(reducer):
-                self._reducer = None
-                return
-            warn(
-                "a DistributedDataParallel was deleted between its forward and backward pass. This pass is still "
-                "reduced, on all ranks, but torch's wrapper would leave it local: keep the wrapper until backward has "
-                "run, or call the bare module"
-            )
+        if reducer.is_dropped and not self._is_due(reducer):
+            self._reducer = None
+            return
         begin(reducer)
 
 
