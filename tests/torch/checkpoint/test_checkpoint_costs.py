@@ -201,13 +201,37 @@ def test_the_space_of_a_checkpoint_removed_in_the_background_is_free_before_the_
     assert events[:1] == ["freed"] * (comm.rank == 0)
 
 
-def test_a_checkpoint_that_nobody_waits_for_is_reported_and_removed_by_the_next(comm, folder, recwarn):
-    pending = start_checkpoint(folder, model=adapted(0), comm=comm)
-    while not pending.is_written():
-        pass
-    del pending
+@pytest.mark.parametrize("next_folder", ["first", "second"])
+def test_a_checkpoint_that_nobody_waits_for_is_completed_by_the_next_save(comm, folder, next_folder):
+    path = start_checkpoint(folder / "first", model=adapted(0), step=7, comm=comm).path
     gc.collect()
-    assert ["call wait()" in str(each.message) for each in recwarn] == [True] * (comm.rank == 0)
+    save_checkpoint(folder / next_folder, model=adapted(1), comm=comm)
+    model = adapted(2)
+    assert load_checkpoint(path, model=model, comm=comm).step == 7
+    assert_close(model.state_dict(), adapted(0).state_dict(), rtol=0, atol=0)
+
+
+def test_a_checkpoint_that_a_rank_still_holds_is_completed_only_after_it_has_dropped_it(comm, folder):
+    pending = start_checkpoint(folder / "first", model=adapted(0), comm=comm)
+    path = pending.path
+    for is_complete in False, True:
+        pending = pending if comm.rank and not is_complete else None
+        gc.collect()
+        save_checkpoint(folder / "second", model=adapted(0), comm=comm)
+        assert (path / "manifest.json").exists() == (is_complete or comm.size == 1)
+
+
+def test_a_dropped_checkpoint_does_not_displace_a_newer_one(comm, folder):
+    older = start_checkpoint(folder, model=adapted(0), step=1, comm=comm, keep=1)
+    save_checkpoint(folder, model=adapted(0), step=2, comm=comm, keep=1)
+    del older
+    gc.collect()
+    save_checkpoint(folder / "other", model=adapted(0), comm=comm)
+    assert load_checkpoint(folder, model=adapted(0), comm=comm).step == 2
+
+
+def test_a_checkpoint_that_was_closed_is_removed_by_the_next(comm, folder):
+    start_checkpoint(folder, model=adapted(0), comm=comm).close()
     path = save_checkpoint(folder, model=adapted(0), comm=comm)
     assert [*folder.iterdir()] == [path]
 

@@ -5,11 +5,11 @@ The thread only writes: all messages between ranks come from the thread that cal
 
 from __future__ import annotations
 
+import atexit
 import shutil
-import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -37,13 +37,20 @@ Entries = dict[str, Any]
 
 _warned_folders: set[Path] = set()
 """The folders for which this process has warned that other ranks name other ones."""
+_dropped: dict[str, PendingCheckpoint] = {}
+"""By their paths on rank 0, the checkpoints that the program has dropped without `wait` or `close`."""
+_open: set[str] = set()
+"""On rank 0, the paths of the checkpoints that have had neither call."""
 
 
 class PendingCheckpoint:
     """A checkpoint that `start_checkpoint` has begun. It is complete only after all ranks have called `wait`."""
 
+    _is_open = False
+
     def __init__(self, wire: MPI.Intracomm, folder: Path, keep: int, manifest: dict[str, Any]) -> None:
         """Remove surplus checkpoints, and create and lock the new one's directory (a collective call)."""
+        _complete_dropped(wire)
         self._wire = wire
         self._keep = keep
         self.manifest = manifest
@@ -64,10 +71,17 @@ class PendingCheckpoint:
                 number = create_next(folder, number)
                 self._lock.enter_context(locked(checkpoint_path(folder, number)))
                 (checkpoint_path(folder, number) / PARTIAL_MANIFEST).touch()
-        self._number = wire.bcast(number)
+        self._number, self._name = wire.bcast((number, str(checkpoint_path(folder.absolute(), number))))
         self.path = checkpoint_path(folder, self._number)
         """The checkpoint's directory."""
-        self._finalizer = weakref.finalize(self, _warn_incomplete, self.path if is_root else None, self._lock)
+        self._is_open = True
+        if is_root:
+            _open.add(self._name)
+
+    def __del__(self) -> None:
+        """Keep an open checkpoint for the next save, since completing it takes all ranks."""
+        if self._is_open:
+            _dropped[self._name] = self
 
     def is_written(self) -> bool:
         """Return whether all ranks have written their files, so that `wait` takes little time (a collective call)."""
@@ -100,7 +114,8 @@ class PendingCheckpoint:
 
         If it is incomplete, the next save removes it.
         """
-        self._finalizer.detach()
+        self._is_open = False
+        _open.discard(self._name)
         if self._writer:
             self._writer.exception()  # waits
         self._lock.close()
@@ -152,6 +167,18 @@ class PendingCheckpoint:
             raise CheckpointError(f"{wire.bcast(path)} does not read back as it was written: check the disk")
 
 
+def _complete_dropped(wire: MPI.Intracomm) -> None:
+    """Complete this communicator's checkpoints that all ranks have dropped (a collective call)."""
+    names = [name for name, pending in _dropped.copy().items() if pending._wire is wire]
+    names_by_rank = wire.allgather(names)
+    for name in sorted(set(names).intersection(*names_by_rank)):
+        pending = _dropped.pop(name)
+        if all(wire.allgather(pending.path.exists())):
+            pending.wait()
+        else:  # the program has removed it
+            pending.close()
+
+
 def _warn_of_other_folders(path: Path, reports: list[tuple[Path, Entries]]) -> None:
     """Warn once if a rank has written files into a folder of another name, given each rank's folder and files.
 
@@ -179,9 +206,8 @@ def _write_and_verify(write: Callable[[], Entries], snapshot: Snapshot, path: Pa
     return written
 
 
-def _warn_incomplete(path: Path | None, lock: ExitStack) -> None:
-    """Unlock a checkpoint that was dropped before `wait`, and warn on rank 0, which alone has a `path`."""
-    lock.close()
-    if path:
-        with suppress(Exception):  # a warning may have been made an error, which nobody could catch here
-            warn(f"{path} was never completed: call wait() of what start_checkpoint returns, on all ranks")
+@atexit.register
+def _warn_incomplete() -> None:
+    """Name the checkpoints that the program leaves open. Its status is fixed, and other ranks may have ended."""
+    for path in sorted(_open):
+        warn(f"{path} was never completed: call wait() of what start_checkpoint returns, on all ranks")
