@@ -82,16 +82,21 @@ def test_a_dtensor_that_only_some_ranks_save_is_refused(comm, folder, world):
         save_checkpoint(folder, model=model, extra=None if comm.rank else {"mean": model[0].weight}, comm=comm)
 
 
-def test_an_extra_by_rank_that_is_left_out_is_named(comm, folder):
+def test_an_extra_by_rank_is_left_out_only_on_request(comm, folder):
     path = save_checkpoint(folder, model=network(), extra=comm.rank, comm=comm)
     assert json.loads((path / "manifest.json").read_text())["version"] == 2
-    with pytest.warns(RuntimeWarning, match="each of 3 ranks saved its own extra"):
+    with pytest.raises(CheckpointError, match="per_rank=False"):
+        load_checkpoint(folder, model=network(), comm=MPI.COMM_SELF)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
         assert load_checkpoint(folder, model=network(), per_rank=None, comm=MPI.COMM_SELF).extra is None
+    assert not caught
 
 
-def train(comm, folder, steps, callback, mode=None):
+def train(comm, folder, steps, callback, mode=None, allow=None):
     task = Task("rows", network, train=(X, Y), test=None, optimizer=lambda each: torch.optim.SGD(each, lr=0.3))
     options = {"checkpoint": folder, "resume": True} if folder else {}
+    options["allow"] = allow
     config = TrainConfig(recipe=Recipe(max_steps=steps), batch_size=6, mode=mode or SyncConfig(), **options)
     result = fit(task, config, comm, callbacks=[callback])
     assert result.status == 0, result.problem
@@ -130,17 +135,14 @@ class OnMain(Holder, Callback):
         self.state["recorded"] += [run.progress.step] * run.is_main
 
 
-def test_each_rank_gets_its_callbacks_state_back_and_other_ranks_get_rank_0s_with_a_warning(comm, folder):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        if (two := comm.Split(comm.rank < 2)).size == 2:
-            train(two, folder, 1, Visits())
-            assert train(two, folder, 2, Visits()) == [comm.rank] * 2
-        assert not [each for each in caught if "Visits" in str(each.message)]
-        assert train(comm, folder, 3, Visits()) == [0, 0, comm.rank]
-    said = [str(each.message) for each in caught if "Visits" in str(each.message)]
-    assert len(said) == (comm.rank == 0)
-    assert all("each of 2 ranks" in each and "all 3 ranks continue from rank 0's" in each for each in said)
+def test_each_rank_gets_its_callbacks_state_back_and_other_ranks_get_rank_0s_only_on_request(comm, folder):
+    if (two := comm.Split(comm.rank < 2)).size == 2:
+        train(two, folder, 1, Visits())
+        assert train(two, folder, 2, Visits()) == [comm.rank] * 2
+    comm.Barrier()
+    with pytest.raises(CheckpointError, match=r"each of 2 ranks .* callback Visits.*--allow data"):
+        train(comm, folder, 3, Visits())
+    assert train(comm, folder, 3, Visits(), allow="data") == [0, 0, comm.rank]
 
 
 class CountingAverage(Average):
@@ -148,7 +150,6 @@ class CountingAverage(Average):
         return super().state_dict() | {"rank": MPI.COMM_WORLD.rank + 1}
 
 
-@pytest.mark.filterwarnings("ignore:.*continue from rank 0's")
 def test_the_dtensors_in_rank_0s_state_come_back_whole_on_other_ranks(comm, folder):
     expected = train(MPI.COMM_SELF, None, 2, Average())
     try:
@@ -156,7 +157,7 @@ def test_the_dtensors_in_rank_0s_state_come_back_whole_on_other_ranks(comm, fold
     finally:
         torch.distributed.is_initialized() and torch.distributed.destroy_process_group()
     if (two := comm.Split(comm.rank < 2)).size == 2:
-        torch.testing.assert_close(train(two, folder, 2, CountingAverage()), expected)
+        torch.testing.assert_close(train(two, folder, 2, CountingAverage(), allow="data"), expected)
 
 
 def test_a_rank_that_writes_alone_has_the_states_of_all(comm):

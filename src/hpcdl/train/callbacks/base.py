@@ -116,8 +116,8 @@ class Callback:
     def state_dict(self) -> dict[str, Any]:
         """Return the state to save in a checkpoint: tensors, DTensors, numbers, strings and their containers.
 
-        If it differs between ranks, each rank's is restored to that rank. When resuming on a different number of ranks,
-        all get rank 0's, with a warning unless only the main rank had any state.
+        If it differs between ranks, each rank's is restored to that rank. A resume on a different number of ranks is
+        then refused, unless only the main rank had any state. With `--allow data` or `--survive`, all get rank 0's.
         """
         return {}
 

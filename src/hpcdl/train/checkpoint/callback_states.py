@@ -11,15 +11,10 @@ from hpcdl.torch.checkpoint import CheckpointError
 from hpcdl.torch.checkpoint.extra_dtensors import DTensorTable
 from hpcdl.torch.checkpoint.loading import broadcast_state
 from hpcdl.torch.checkpoint.states import contents, digest, plain
-from hpcdl.utils.logs import warn
 
 if TYPE_CHECKING:
     from hpcdl.train.callbacks.base import Callback, RunState
     from hpcdl.train.ranks.group import Group
-
-
-class RankStateWarning(RuntimeWarning):
-    """A callback's state was saved per rank, and a run on other ranks has resumed from rank 0's."""
 
 
 class SplitStates(NamedTuple):
@@ -90,25 +85,35 @@ def _state_of_other_ranks(state: dict[str, Any], has_dtensors: bool, group: Grou
     )
 
 
-def adapt_to_world_size(run: RunState, saved: dict[str, Any], root_state: Any, path: object) -> dict[str, Any]:
+def require_all_states(run: RunState, saved: dict[str, Any], path: object) -> None:
+    """Raise CheckpointError if the run has a callback whose per-rank states do not fit these ranks."""
+    for name, entry in _saved_by_other_ranks(run, saved).items():
+        raise CheckpointError(
+            f"{path}: each of {entry['ranks']} ranks has saved its own state of the callback "
+            f"{name.rpartition(' ')[0]}, which these {run.strategy.group.size} ranks cannot restore. Resume on the "
+            "same ranks, or pass --allow data to give all of them rank 0's"
+        )
+
+
+def _saved_by_other_ranks(run: RunState, saved: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return, by the callback's name, the entries of which only rank 0's state can be restored."""
+    by_rank = saved.get("callbacks_by_rank", {})
+    entries = {name: by_rank[name] for name, _ in named_callbacks(run.callbacks) if name in by_rank}
+    return {
+        name: each for name, each in entries.items() if each["others"] is None and not _has_same_ranks(run, saved, each)
+    }
+
+
+def adapt_to_world_size(run: RunState, saved: dict[str, Any], root_state: Any) -> dict[str, Any]:
     """Return the trainer's state, with rank 0's callback states in place of per-rank ones that no longer fit.
 
-    A collective call, in which the main rank warns of each. `root_state` is the per-rank state that rank 0 saved.
+    A collective call. `root_state` is the per-rank state that rank 0 saved.
     """
     by_rank = dict(saved.get("callbacks_by_rank", {}))
     states = {}
-    for name, _ in named_callbacks(run.callbacks):
-        entry = by_rank.get(name)
-        if entry and entry["others"] is None and not _has_same_ranks(run, saved, entry):
-            del by_rank[name]
-            states[name] = entry["states"][0] if entry["states"] else root_state and root_state["callbacks"][name]
-            if run.comm.rank == 0:
-                warn(
-                    f"{path}: each of {entry['ranks']} ranks has saved its own state of the callback "
-                    f"{name.rpartition(' ')[0]}, and all {run.strategy.group.size} ranks continue from rank 0's. "
-                    f"Resume on {entry['ranks']} ranks to give each its own",
-                    RankStateWarning,
-                )
+    for name, entry in _saved_by_other_ranks(run, saved).items():
+        del by_rank[name]
+        states[name] = entry["states"][0] if entry["states"] else root_state and root_state["callbacks"][name]
     if not states:
         return saved
     states = broadcast_state(watched(run.comm), states)
