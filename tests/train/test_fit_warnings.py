@@ -10,6 +10,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
+from hpcdl.data import DataError  # noqa: E402
 from hpcdl.train import Task, fit  # noqa: E402
 from hpcdl.train.config.flat import from_options  # noqa: E402
 from hpcdl.utils.logs import logger  # noqa: E402
@@ -59,19 +60,35 @@ def printed(comm, monkeypatch):
     return run
 
 
-def test_a_warning_is_printed_once_with_or_without_the_programs_logging(printed):
+@pytest.fixture
+def unfinished(comm, tmp_path):
+    """Return the options of a resume from a new folder, in which a killed job has left a checkpoint unfinished."""
+    numbers = count()
+
+    def options():
+        folder = comm.bcast(tmp_path) / str(next(numbers))
+        (folder / "checkpoint-000001").mkdir(parents=True, exist_ok=True)
+        comm.Barrier()
+        return {"checkpoint": str(folder), "resume": True}
+
+    return options
+
+
+def test_a_warning_is_printed_once_with_or_without_the_programs_logging(printed, unfinished):
     assert printed() == []
-    (line,) = printed(Counting(), same_result=True)
-    assert line.startswith("[rank 0 on ") and "] hpcdl: warning: the dataset returns other values" in line
-    (line,) = printed(Counting(), same_result=True, handlers=lambda: [logging.StreamHandler()])
-    assert line.startswith("the dataset returns other values")
+    (line,) = printed(**unfinished())
+    assert line.startswith("[rank 0 on ") and "] hpcdl: warning: /" in line and "was never completed" in line
+    (line,) = printed(**unfinished(), handlers=lambda: [logging.StreamHandler()])
+    assert line.startswith("/") and "was never completed" in line
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("mode", ["sync", "pipeline"])
-def test_what_all_ranks_notice_is_printed_by_one(printed, mode):
-    lines = printed(Counting(), mode=mode, same_result=True)
-    assert len(lines) == 1 and "other values each time" in lines[0]
+@pytest.mark.thorough(only="pipeline")
+def test_samples_that_do_not_repeat_are_refused_under_same_result_unless_allowed(printed, mode):
+    with pytest.raises(DataError, match=r"other values each time.*--allow data"):
+        printed(Counting(), mode=mode, same_result=True)
+    assert printed(Counting(), mode=mode, same_result=True, allow="data") == []
+    assert printed(Counting(), mode=mode) == []
 
 
 def test_a_resume_does_not_print_another_librarys_warning_as_its_own(printed, comm, tmp_path):

@@ -63,14 +63,14 @@ def test_the_ranks_weighted_gradients_are_those_of_the_plain_loop(seed, said):
     assert not [each for each in said.records if each.levelno >= logging.WARNING]
 
 
-def checked(loss, model=None, data=None, same_result=False, **options):
+def checked(loss, model=None, data=None, **options):
     generator = torch.Generator().manual_seed(0)
     data = data or (torch.randn(16, 4, generator=generator), torch.arange(16) % 3)
     torch.manual_seed(0)
     model = nn.Linear(4, 3) if model is None else model
     task = Task("check", lambda: model, data, loss=loss)
     batches = make_batches(task, TrainConfig(batch_size=8, **options), 0, 2)
-    return check_task(task, model, batches, SingleRankGroup(), same_result=same_result), batches
+    return check_task(task, model, batches, SingleRankGroup()), batches
 
 
 @pytest.mark.parametrize(
@@ -167,12 +167,3 @@ def test_a_constant_for_a_micro_batch_without_labels_still_reaches_every_paramet
     loss, _ = checked(lambda m, b: cross_entropy(m(b[0]), b[1]) if (b[1] >= 0).any() else 0.0, model)
     loss.mean(model, (torch.ones(2, 4), torch.full((2,), -100)))[0].backward()
     assert not model.weight.grad.any() and not model.bias.grad.any()
-
-
-def test_a_dataset_that_cannot_be_repeated_is_reported_under_same_result(said):
-    class Entropy(list):
-        def __getitem__(self, index):
-            return torch.tensor(np.random.default_rng().normal(size=4)).float(), 0
-
-    checked(lambda m, b: cross_entropy(m(b[0]), b[1]), data=Entropy(range(16)), same_result=True)
-    assert "other values each time" in said.text

@@ -18,6 +18,7 @@ from hpcdl.train.data.fingerprint import digest
 from hpcdl.train.data.indexed import IndexedBatches
 from hpcdl.train.ranks.group import CommGroup
 from hpcdl.train.strategies.base import RunProgress, Strategy
+from hpcdl.utils.logs import logger
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -78,7 +79,10 @@ class DataGuard:
         return batches if is_watched and isinstance(batches, IndexedBatches) else None
 
     def check_start(self) -> None:
-        """Raise DataError on all ranks if their data differ, or if a DataLoader's own `__iter__` would be skipped."""
+        """Raise DataError on all ranks if their data differ, or if a DataLoader's own `__iter__` would be skipped.
+
+        A run that is to be reproducible also needs samples that repeat.
+        """
         run, strategy = self._run, self._run.strategy
         group = CommGroup(strategy.start_comm)
         self._has_user_code = any(group.gather(self._has_user_code))  # a callback may be on one rank only
@@ -91,6 +95,20 @@ class DataGuard:
                 require_plain_iter(run.task.test)
             require_same_data(
                 train, run.task.test, group, run.config.workers, allows_rank_data=strategy.allows_rank_data
+            )
+        if strategy.is_reproducible and isinstance(run.batches, IndexedBatches):
+            self._check_repeatable(run.batches, group)
+
+    def _check_repeatable(self, batches: IndexedBatches, group: CommGroup) -> None:
+        """Raise DataError on all ranks if loading the same samples twice gives different values."""
+        if batches.samples.generators:
+            logger.info(
+                "the dataset's own random generator is seeded again for each sample, to be the same on any rank"
+            )
+        if not self._is_allowed and not all(group.gather(batches.is_repeatable())):
+            raise DataError(
+                "the dataset returns other values each time a sample is loaded, so the result would not be "
+                f"reproducible: draw random numbers from the global generator of torch, NumPy or random. {OPT_IN}"
             )
 
     # ---- a resume ------------------------------------------------------------------------------------------------

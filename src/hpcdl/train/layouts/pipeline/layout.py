@@ -164,15 +164,7 @@ class PipelineLayout(Layout):
             if not self.pipeline.last:
                 self._try_loss(None)
         batches = self.strategy.batches  # first the checks that need no forward pass
-        check_task(
-            self.strategy.task,
-            self.model,
-            batches,
-            self._replicas,
-            same_result=self.strategy.is_reproducible,
-            run_model=False,
-            warns=self.pipeline.last,
-        )
+        check_task(self.strategy.task, self.model, batches, self._replicas, run_model=False)
 
         def checked_loss(full_model: nn.Module) -> Loss:
             loss = check_task(self.strategy.task, full_model, batches, self._replicas)
