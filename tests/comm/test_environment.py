@@ -131,15 +131,36 @@ def test_only_ranks_that_outnumber_the_cores_are_hinted_at_with_what_helps_their
     assert environment.YIELD_VARIABLE not in str(crowded(4, 2, "Open MPI", {environment.YIELD_VARIABLE: "1"}))
 
 
-def test_the_first_communicator_warns_once_of_ranks_that_are_alone() -> None:
-    script = "import numpy as np, hpcdl\nfor _ in range(2):\n    hpcdl.allreduce(np.ones(3))"
-    variables = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM", "PMI", "OMPI"))}
-    done = subprocess.run(
-        [sys.executable, "-c", script],
-        env=variables | {"SLURM_NTASKS": "4"},
-        capture_output=True,
-        text=True,
-        timeout=HANG_S,
+def run_alone(environ: dict[str, str], comm: str = "None") -> subprocess.CompletedProcess[str]:
+    """Run two collectives in a process that MPI takes for the only one."""
+    script = (
+        f"import numpy as np, hpcdl, mpi4py.MPI\nfor _ in range(2):\n    print(hpcdl.allreduce(np.ones(1), {comm}))"
     )
+    variables = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM", "PMI", "OMPI"))}
+    command = [sys.executable, "-c", script]
+    return subprocess.run(command, env=variables | environ, capture_output=True, text=True, timeout=HANG_S)
+
+
+def test_the_first_communicator_warns_once_of_ranks_that_are_alone() -> None:
+    done = run_alone({"SLURM_NTASKS": "4"})
     assert done.returncode == 0
     assert done.stderr.count("SLURM_NTASKS") == 1, done.stderr
+
+
+STEP_OF_FOUR = {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "4"}
+
+
+def test_processes_that_a_launcher_has_started_together_get_no_sum_of_their_own() -> None:
+    done = run_alone(STEP_OF_FOUR)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "MPI says this is rank 0 of 1" in done.stderr and "HPCDL_DETECT=0" in done.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("environ", "comm"),
+    [({"HPCDL_DETECT": "0"}, "None"), ({"SLURM_PTY_PORT": "1"}, "None"), ({}, "mpi4py.MPI.COMM_SELF")],
+)
+def test_a_process_may_work_alone_on_purpose_or_in_an_interactive_shell(environ: dict[str, str], comm: str) -> None:
+    done = run_alone(STEP_OF_FOUR | environ, comm)
+    assert (done.returncode, done.stdout) == (0, "[1.]\n[1.]\n"), done.stderr

@@ -29,7 +29,7 @@ from hpcdl.comm.coding import Coder
 from hpcdl.comm.creation import creation_steps
 from hpcdl.comm.descriptors import raise_open_file_limit
 from hpcdl.comm.duplicate import DuplicationSteps, duplicate
-from hpcdl.comm.launch import world_size_warning
+from hpcdl.comm.launch import is_interactive_step, singleton_error, world_size_warning
 from hpcdl.comm.memory import Place, lent, lent_ranges
 from hpcdl.comm.object_reductions import before_first_reduction
 from hpcdl.comm.peer_info import introduce, local_peer_info
@@ -469,6 +469,9 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True, is_call: bool = Fa
 
 def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
     """Return a communicator's channel, which is created unless another thread has done so."""
+    expects_peers = comm == MPI.COMM_WORLD and not is_interactive_step()
+    if expects_peers and (problem := singleton_error(comm.size, vendor=MPI.get_vendor()[0])):
+        raise HpcdlError(problem)
     set_up_process()
     with _attach_lock:
         attached: Any = comm.Get_attr(_keyval)

@@ -85,6 +85,11 @@ def under_launcher(environ: Mapping[str, str] = os.environ) -> bool:
     return classify(environ).by in LAUNCHERS
 
 
+def is_interactive_step(environ: Mapping[str, str] = os.environ) -> bool:
+    """Return whether this process runs under `srun --pty`, where only one of the step's tasks has the user's shell."""
+    return "SLURM_PTY_PORT" in environ
+
+
 def world_size_warning(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
     """Return a warning if MPI's world has one rank although the launcher announces several, else None."""
     name = next((name for name in SIZE_VARIABLES if environ.get(name, "").isdecimal()), None)
