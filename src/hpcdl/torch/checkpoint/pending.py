@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -77,6 +78,7 @@ class PendingCheckpoint:
         self._is_open = True
         if is_root:
             _open.add(self._name)
+            _watch_exit()
 
     def __del__(self) -> None:
         """Keep an open checkpoint for the next save, since completing it takes all ranks."""
@@ -206,7 +208,11 @@ def _write_and_verify(write: Callable[[], Entries], snapshot: Snapshot, path: Pa
     return written
 
 
-@atexit.register
+@cache
+def _watch_exit() -> None:
+    atexit.register(_warn_incomplete)
+
+
 def _warn_incomplete() -> None:
     """Name the checkpoints that the program leaves open. Its status is fixed, and other ranks may have ended."""
     for path in sorted(_open):
