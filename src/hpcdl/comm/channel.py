@@ -469,7 +469,8 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True, is_call: bool = Fa
 
 def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
     """Return a communicator's channel, which is created unless another thread has done so."""
-    expects_peers = comm == MPI.COMM_WORLD and not is_interactive_step()
+    # A program that puts COMM_SELF in the place of COMM_WORLD means to work alone.
+    expects_peers = comm == MPI.COMM_WORLD != MPI.COMM_SELF and not is_interactive_step()
     if expects_peers and (problem := singleton_error(comm.size, vendor=MPI.get_vendor()[0])):
         raise HpcdlError(problem)
     set_up_process()
