@@ -66,6 +66,8 @@ class ChannelCounts:
         self.messages: weakref.WeakSet[Any] = weakref.WeakSet()  # of PendingMessage
         self.sent, self.received = Counter[int](), Counter[int]()
         """The completed messages of a process group, by peer."""
+        self.peer_updates: dict[int, tuple[int, list[int]]] = {}
+        """The `local_updates` that other ranks have sent, by rank."""
         self.plans: weakref.WeakSet[Any] = weakref.WeakSet()
         self._closed: dict[int, int] = {}  # how often each closed plan has run, by its number
 

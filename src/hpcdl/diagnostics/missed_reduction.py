@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 import traceback
 from collections.abc import Callable
+from typing import Any
 
 from hpcdl.diagnostics.client import UNKNOWN, Client
 from hpcdl.diagnostics.counts import ChannelCounts, has_entered
@@ -20,7 +21,7 @@ MOST_ASKED = 8
 PATIENCE_S = 30.0
 """How long it waits for them. They may never come, if it steps alone."""
 UPDATES_PATIENCE_S = 5.0
-"""The same for a rank with unreduced updates. One that comes later still finds its checksum, unless it has ended."""
+"""The same for a rank with unreduced updates. One that comes later still finds its checksum."""
 FIRST_NAP_S = 2e-4
 LAST_NAP_S = 0.1
 
@@ -55,32 +56,52 @@ def is_awaited(client: Client, channel: ChannelCounts) -> bool:
     return False
 
 
-def drifts_apart(client: Client, channel: ChannelCounts, checksum: int, has_left: Callable[[int], bool]) -> bool:
+def drifts_apart(
+    client: Client, channel: ChannelCounts, program: ChannelCounts, checksum: int, has_left: Callable[[int], bool]
+) -> bool:
     """Publish a checksum of parameters that keep changing unreduced, and return whether another rank's differs.
 
     A rank that runs but cannot be reached counts as different. Only the first call waits for the others, since one
-    rank alone may examine the model after every epoch.
+    rank alone may examine the model after every epoch. It does not wait for a rank that has begun a later collective,
+    on `channel` or on the program's communicator.
     """
     deadline = time.monotonic() + (0 if channel.local_updates else UPDATES_PATIENCE_S)
     number = channel.last_number
     earlier_number, earlier = channel.local_updates or (number, [])
     checksums = [*earlier, checksum] if earlier_number == number else [checksum]
     channel.local_updates = number, checksums
+    question = {"comm": channel.key, "program": program.key, "rank": channel.rank, "updates": channel.local_updates}
+
+    def is_comparable(updates: Any) -> bool:
+        return bool(updates) and updates[0] == number and len(updates[1]) >= len(checksums)
+
+    # The ranks that have asked this one may have ended since.
+    if any(is_comparable(updates) and checksum not in updates[1] for updates in channel.peer_updates.copy().values()):
+        return True
     undecided = _next_peers(channel)
     while True:
-        answers = client.query_all(undecided, "idle", comm=channel.key)
+        answers = client.query_all(undecided, "updates", **question)
         behind = {}
         for peer, answer in zip(undecided, answers, strict=True):
-            updates = answer.get("updates") if isinstance(answer, dict) else None
-            if updates and updates[0] == number and len(updates[1]) >= len(checksums):
-                if checksum not in updates[1]:
+            state = answer if isinstance(answer, dict) else {}
+            has_gone_on = state.get("number", 0) > number or state.get("program_number", 0) > program.last_number
+            if is_comparable(state.get("updates")):
+                if checksum not in state["updates"][1]:
                     return True
-            elif not has_left(peer.rank):
+            elif not (has_gone_on or has_left(peer.rank)):
                 behind[peer.rank] = answer
         undecided = [peer for peer in undecided if peer.rank in behind]
         if not undecided or time.monotonic() >= deadline:
             return UNKNOWN in behind.values()
         time.sleep(LAST_NAP_S)
+
+
+def exchange_updates(channel: ChannelCounts, program: ChannelCounts | None, question: Answer) -> Answer:
+    """Keep the checksums of a rank in `drifts_apart`, and return this rank's, with its last collectives."""
+    channel.peer_updates[question["rank"]] = question["updates"]
+    # The numbers are read first: a rank that has gone on has published its checksums before.
+    numbers = {"number": channel.last_number, "program_number": program.last_number if program else 0}
+    return numbers | {"updates": channel.local_updates}
 
 
 def _next_peers(channel: ChannelCounts) -> list[Peer]:
@@ -94,7 +115,6 @@ def progress(channel: ChannelCounts) -> Answer:
     return {
         "number": channel.last_number,
         "steps": channel.idle_steps,
-        "updates": channel.local_updates,
         "blocked_in": _blocking_call(program) if program else None,
     }
 

@@ -5,6 +5,7 @@ import warnings
 from collections import OrderedDict
 from contextlib import nullcontext
 from functools import partial
+from math import inf
 
 import pytest
 from limits import HANG_S
@@ -16,8 +17,8 @@ from torch.optim import SGD, Optimizer  # noqa: E402
 from training import assert_follows, data, everything, flat, loss_of, network, same  # noqa: E402
 
 import hpcdl.horovod as hvd  # noqa: E402
-from hpcdl import HpcdlError, MismatchError, allreduce  # noqa: E402
-from hpcdl.diagnostics import client, missed_reduction  # noqa: E402
+from hpcdl import HpcdlError, MismatchError, allreduce, barrier  # noqa: E402
+from hpcdl.diagnostics import client, missed_reduction, watch  # noqa: E402
 from hpcdl.torch import DistributedDataParallel, DistributedOptimizer  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
@@ -335,6 +336,56 @@ def test_changes_between_backward_passes_are_quiet_if_the_ranks_do_not_drift(com
     optimizer.synchronize()
     train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step())
     assert same(comm, flat(model)) and not messages()
+
+
+def examine(model, seed=0):
+    """Take gradients at other weights, as for a plot of the loss, and restore the weights."""
+    before = [p.detach().clone() for p in model.parameters()]
+    for distance in range(5, -1, -1):
+        model.zero_grad()
+        loss_of(model, data(seed, 0)).backward()
+        for p, value in zip(model.parameters(), before, strict=True):
+            p.data.copy_(value + 0.1 * distance * (1 + seed))
+    model.zero_grad()
+
+
+@pytest.mark.parametrize("meets_in", ["step", "barrier"])
+def test_a_rank_that_examines_the_model_does_not_wait_for_one_that_has_gone_on(comm, monkeypatch, meets_in):
+    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", inf)
+    model = network()
+    optimizer = DistributedOptimizer(SGD(model.parameters(), 0.05), comm=comm)
+    if comm.rank == 0:
+        examine(model)
+    if meets_in == "barrier":
+        barrier(comm)
+    train(model, lambda step: data(step, comm.rank), lambda _: optimizer.step())
+    assert same(comm, flat(model))
+
+
+def test_an_inner_optimiser_may_step_after_one_rank_has_examined_the_model(comm, monkeypatch):
+    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", 0)
+    ours, one = network(), network()
+    optimizer, alone = DistributedOptimizer(Sharp(ours.parameters()), comm=comm), SGD(one.parameters(), 0.05)
+    if comm.rank == 0:
+        examine(ours)
+    train(ours, lambda step: data(step, comm.rank), lambda _: optimizer.inner.step())
+    train(one, lambda step: everything(step, comm.size), lambda _: alone.step())
+    assert_follows(comm, ours, one)
+
+
+def test_updates_without_any_step_raise_if_the_other_rank_has_made_its_own_and_ended(comm, monkeypatch):
+    monkeypatch.setattr(missed_reduction, "UPDATES_PATIENCE_S", 0)
+    model = network()
+    optimizer = DistributedOptimizer(SGD(model.parameters(), 0.05), comm=comm)
+    if comm.rank == 0:
+        examine(model)
+    comm.Barrier()
+    if comm.rank == 1:
+        monkeypatch.setattr(client.Client, "query_all", lambda _, peers, *args, **fields: [client.GONE] * len(peers))
+        monkeypatch.setattr(watch, "has_left", lambda _: True)
+        with pytest.raises(HpcdlError, match="drift apart"):
+            examine(model, seed=1)
+    del optimizer
 
 
 def test_updates_without_any_step_raise_if_the_other_ranks_cannot_be_asked(comm, wrap, monkeypatch):

@@ -53,6 +53,9 @@ class StepReducer(Reducer):
         compares_skips: bool = False,
         **options: Any,
     ) -> None:
+        from hpcdl.comm.channel import channel  # starts MPI
+
+        self._program_channel = channel(comm)
         self.passes = passes
         self.sums_once = sums_once
         self._arrivals = Counter[int]()
@@ -105,10 +108,12 @@ class StepReducer(Reducer):
             if all(each.sync.enabled for each in reducers):
                 self.status_exchange.sample_pass()
             else:  # the program has asked for local steps
+                self.status_exchange.drop_pass_sample()
                 watch.forget()
             reductions = sum(each.reductions for each in reducers)
             per_pass = len(self._new_gradients or self.slots)
             if watch.keeps_changing(parameter, per_pass=per_pass, reductions=reductions):
+                self.status_exchange.drop_pass_sample()  # no further pass is sampled, so it would be out of date
                 self._refuse_drift(name)
         gradient = parameter.grad
         self.gradients.previous[index] = gradient
@@ -132,7 +137,8 @@ class StepReducer(Reducer):
 
         with outside_modes():
             values = hash(tuple(read([checksum(slot.parameter) for slot in self.slots])))
-        if missed_reduction.drifts_apart(watch.watch().client, channel(self.control_comm), values, watch.has_left):
+        control = channel(self.control_comm)
+        if missed_reduction.drifts_apart(watch.watch().client, control, self._program_channel, values, watch.has_left):
             raise HpcdlError(
                 f"{name} has changed {MOST_UPDATES} times between backward passes without a step() of its "
                 f"DistributedOptimizer, so the ranks' models drift apart: {SYNCHRONIZE}. If these are local steps, as "

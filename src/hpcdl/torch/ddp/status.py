@@ -134,8 +134,12 @@ class StatusExchange:
             _, parameter = self._named_parameters[index]
             self._pass_sample = _sample_of(parameter, turn).clone()
 
+    def drop_pass_sample(self) -> None:
+        """Discard that copy, as it is not of the last pass before the step."""
+        self._pass_sample = None
+
     def hold_pass_sample(self) -> None:
-        """Have the next exchange compare that copy, if there is one, whatever has happened to the parameter since."""
+        """Have the next exchange compare the copy of a pass, if there is one, in place of the parameter."""
         if self._pass_sample is not None:
             self._held_sample = self._pass_sample.cpu()
 
