@@ -66,6 +66,38 @@ def test_where_rank_0_is_lost_another_one_prints_logs_and_saves(data: str, tmp_p
     assert json.loads((newest / "manifest.json").read_text())["step"] == lines(tmp_path / "log", "epoch")[-1]["step"]
 
 
+OWN_STATES = """
+import sys, torch
+from hpcdl.train import Callback, Recipe, Task, TrainConfig, fit
+from hpcdl.train.config import SurviveConfig
+
+class Own(Callback):
+    first_rank = None
+    def on_start(self, run):
+        self.first_rank = self.first_rank or run.strategy.group.rank + 1
+    def state_dict(self):
+        return {"first_rank": self.first_rank}
+    def load_state_dict(self, state):
+        self.first_rank = state["first_rank"]
+
+task = Task("own", lambda: torch.nn.Linear(3, 2), train=(torch.ones(12, 3), torch.arange(12) % 2), test=None)
+recipe = Recipe(max_steps=int(sys.argv[2]))
+config = TrainConfig(recipe=recipe, batch_size=6, mode=SurviveConfig(), checkpoint=sys.argv[1], resume=True)
+own = Own()
+fit(task, config, callbacks=[own])
+sys.stdout.write(f"first rank {own.first_rank}\\n")
+"""
+
+
+@loses_ranks
+@needs_torch
+def test_a_resume_on_other_ranks_continues_from_rank_0s_state_of_a_callback(tmp_path: Path) -> None:
+    for ranks, steps, expected in (2, "2", ["1", "2"]), (3, "4", ["1", "1", "1"]):
+        done = run_ranks(ranks, "-c", OWN_STATES, str(tmp_path), steps, options=ULFM, timeout_s=HANG_S)
+        assert done.returncode == 0, done.stderr
+        assert sorted(re.findall(r"first rank (\d)", done.stdout)) == expected
+
+
 @loses_ranks
 @needs_torch
 @pytest.mark.exhaustive

@@ -91,6 +91,12 @@ def test_samples_that_do_not_repeat_are_refused_under_same_result_unless_allowed
     assert printed(Counting(), mode=mode) == []
 
 
+def test_samples_that_repeat_on_some_ranks_only_are_refused_on_all(comm, printed, monkeypatch):
+    monkeypatch.setattr("hpcdl.train.data.indexed.IndexedBatches.is_repeatable", lambda *_: comm.rank == 0)
+    with pytest.raises(DataError, match="other values each time"):
+        printed(Counting(), same_result=True)
+
+
 def test_a_resume_does_not_print_another_librarys_warning_as_its_own(printed, comm, tmp_path):
     options = {"model": lambda: Noisy(4, 2), "checkpoint": comm.bcast(str(tmp_path)), "resume": True}
     assert printed(**options) == printed(epochs=2, **options) == []

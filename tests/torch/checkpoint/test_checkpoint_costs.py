@@ -230,6 +230,27 @@ def test_a_dropped_checkpoint_does_not_displace_a_newer_one(comm, folder):
     assert load_checkpoint(folder, model=adapted(0), comm=comm).step == 2
 
 
+def test_a_dropped_checkpoint_is_left_to_its_own_communicator(comm, folder):
+    path = start_checkpoint(folder / "first", model=adapted(0), comm=comm).path
+    gc.collect()
+    save_checkpoint(folder / f"of rank {comm.rank}", model=adapted(0), comm=MPI.COMM_SELF)
+    assert not (path / "manifest.json").exists()
+    save_checkpoint(folder / "second", model=adapted(0), comm=comm)
+    assert (path / "manifest.json").exists()
+
+
+def test_a_dropped_checkpoint_that_the_program_has_removed_does_not_fail_the_next_save(comm, folder):
+    pending = start_checkpoint(folder / "first", model=adapted(0), comm=comm)
+    while not pending.is_written():
+        time.sleep(0.01)
+    del pending
+    gc.collect()
+    if comm.rank == 0:
+        shutil.rmtree(folder / "first")
+    save_checkpoint(folder / "second", model=adapted(0), step=2, comm=comm)
+    assert load_checkpoint(folder / "second", model=adapted(0), comm=comm).step == 2
+
+
 def test_a_checkpoint_that_was_closed_is_removed_by_the_next(comm, folder):
     start_checkpoint(folder, model=adapted(0), comm=comm).close()
     path = save_checkpoint(folder, model=adapted(0), comm=comm)
