@@ -70,7 +70,7 @@ def drifts_apart(
     earlier_number, earlier = channel.local_updates or (number, [])
     checksums = [*earlier, checksum] if earlier_number == number else [checksum]
     channel.local_updates = number, checksums
-    question = {"comm": channel.key, "program": program.key, "rank": channel.rank, "updates": channel.local_updates}
+    question: Answer = {"comm": channel.key, "program": program.key, "rank": channel.rank}
 
     def is_comparable(updates: Any) -> bool:
         return bool(updates) and updates[0] == number and len(updates[1]) >= len(checksums)
@@ -80,7 +80,7 @@ def drifts_apart(
         return True
     undecided = _next_peers(channel)
     while True:
-        answers = client.query_all(undecided, "updates", **question)
+        answers = client.query_all(undecided, "updates", updates=channel.local_updates, **question)
         behind = {}
         for peer, answer in zip(undecided, answers, strict=True):
             state = answer if isinstance(answer, dict) else {}
