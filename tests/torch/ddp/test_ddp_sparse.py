@@ -17,6 +17,7 @@ import hpcdl  # noqa: E402
 import hpcdl.compress  # noqa: E402
 from hpcdl.torch import LARS, DistributedDataParallel, DistributedOptimizer, ShardedOptimizer  # noqa: E402
 from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
+from hpcdl.torch.ddp.sparse import _dense_gradient  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -158,6 +159,33 @@ def test_short_and_long_tables_get_the_touched_rows_of_one_process(comm: MPI.Int
         expected = torch.zeros(length, 4, dtype=dtype).index_add_(0, rows, gradients) / comm.size
         assert each.weight.grad.indices()[0].equal(rows.unique())
         assert each.weight.grad.values().equal(expected[rows.unique()])
+
+
+def tables_summed_whole(
+    comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch, lookups: dict[int, Tensor], **options: Any
+) -> list[int]:
+    """Read these rows from tables of these lengths, and return the lengths of those whose gradients were made dense."""
+    tables = [nn.Embedding(length, 4, sparse=True) for length in lookups]
+    model = DistributedDataParallel(nn.ModuleList(tables), comm, **options)
+    lengths = []
+
+    def noted(parameter: Tensor) -> Tensor:
+        lengths.append(len(parameter))
+        return _dense_gradient(parameter)
+
+    monkeypatch.setattr("hpcdl.torch.ddp.sparse._dense_gradient", noted)
+    sum(each(rows).sum() for each, rows in zip(model.module, lookups.values(), strict=True)).backward()
+    for each, rows in zip(tables, lookups.values(), strict=True):
+        assert each.weight.grad.to_dense()[:, 0].equal(rows.bincount(minlength=each.num_embeddings).float())
+    return sorted(lengths)
+
+
+def test_neither_repeats_nor_another_table_make_a_long_table_dense(
+    comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = torch.arange(40_000)
+    lookups = {9: ids % 9, 60_000: ids, 70_000: ids[:3], 80_000: ids % 50}
+    assert tables_summed_whole(comm, monkeypatch, lookups) == [9, 60_000]
 
 
 @pytest.mark.parametrize("way", ["wrapper", "optimizer"])

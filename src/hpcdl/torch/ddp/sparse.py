@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor, nn, optim
 from torch.optim import Optimizer
@@ -98,10 +99,14 @@ class SparseGradients:
         for table, is_dense in zip(tables, are_dense.tolist(), strict=True):
             if is_dense:
                 table.grad = hpcdl.allreduce(_dense_gradient(table), comm, op=op)
-            elif not between_nodes and self.dimensions[table] == 1 and _is_faster_whole(table, status.table_rows):
-                table.grad = _reduced_whole(table, comm, op)
-            else:
-                by_device.setdefault(table.device, []).append(table)
+                continue
+            # The status only bounds the touched rows: it counts repeats, and may be another table's.
+            if not between_nodes and self.dimensions[table] == 1 and _is_faster_whole(table, status.table_rows):
+                rows = _touched_rows(table, comm)
+                if _is_faster_whole(table, len(rows)):
+                    table.grad = _reduced_whole(table, rows, comm, op)
+                    continue
+            by_device.setdefault(table.device, []).append(table)
         for members in by_device.values():
             gradients = [*map(self._local_rows, members)]
             sum_into(gradients, hpcdl.allgatherv(message_of(gradients), comm), comm.size, is_mean=op == "mean")
@@ -212,14 +217,18 @@ def _is_faster_whole(table: Tensor, gradient_rows: int) -> bool:
     return table.is_cpu and wasted_rows * table.nbytes < WASTED_BYTES * rows
 
 
-def _reduced_whole(table: Tensor, comm: MPI.Comm, op: str) -> Tensor:
-    """Return a table's reduced, sparse gradient, by all-reduces of all its rows and of a mask of the touched ones."""
+def _touched_rows(table: Tensor, comm: MPI.Comm) -> npt.NDArray[np.intp]:
+    """Return the sorted rows of a host table that any rank's gradient has (a collective call)."""
     is_touched = np.zeros(table.shape[0], bool)
     if table.grad is not None:
         is_touched[lent(table.grad._indices().contiguous())] = True
-    whole = hpcdl.allreduce(_dense_gradient(table), comm, op=op)
     hpcdl.allreduce(is_touched, comm, op="lor")
-    (rows,) = is_touched.nonzero()
+    return is_touched.nonzero()[0]
+
+
+def _reduced_whole(table: Tensor, rows: npt.NDArray[np.intp], comm: MPI.Comm, op: str) -> Tensor:
+    """Return these rows of a table's reduced gradient as a sparse tensor, by an all-reduce of all its rows."""
+    whole = hpcdl.allreduce(_dense_gradient(table), comm, op=op)
     indices = torch.tensor(rows[None], device=table.device)
     return _from_rows(indices, whole.index_select(0, indices[0]), table)
 
