@@ -131,6 +131,16 @@ def test_a_16_bit_running_variance_takes_its_part_of_a_variance_beyond_its_range
     close(ours.running_var, plain.running_var.half(), rtol=1e-3)
 
 
+@pytest.mark.parametrize("number", [float, torch.tensor], ids=["float", "tensor"])
+def test_eps_and_momentum_reach_the_gradient_and_the_running_statistics(comm: MPI.Intracomm, number: Any) -> None:
+    plain, ours = pair(nn.BatchNorm2d(3, eps=number(0.5), momentum=number(0.25)).double(), comm)
+    whole, x = images(comm)
+    (plain(whole) ** 3).sum().backward()
+    (ours(x) ** 3).sum().backward()
+    close(x.grad, mine(whole.grad, comm))
+    close(ours.running_var, plain.running_var)
+
+
 def test_ranks_with_images_of_other_sizes_and_layouts_count_by_value(comm: MPI.Intracomm) -> None:
     torch.manual_seed(0)
     both = [torch.randn(2, 3, 4, 4, dtype=torch.float64), 3 + torch.randn(3, 3, 2, 5, dtype=torch.float64)]
