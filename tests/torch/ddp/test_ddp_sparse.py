@@ -10,6 +10,7 @@ from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
+from pretended import on_nodes  # noqa: E402
 from torch import Tensor, nn  # noqa: E402
 from training import SGD, assert_follows  # noqa: E402
 
@@ -186,6 +187,15 @@ def test_neither_repeats_nor_another_table_make_a_long_table_dense(
     ids = torch.arange(40_000)
     lookups = {9: ids % 9, 60_000: ids, 70_000: ids[:3], 80_000: ids % 50}
     assert tables_summed_whole(comm, monkeypatch, lookups) == [9, 60_000]
+
+
+@pytest.mark.parametrize(("nodes", "algorithm"), [("1+1", "auto"), ("2", "ring")])
+def test_a_short_table_travels_as_rows_between_nodes_and_with_a_named_algorithm(
+    comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch, nodes: str, algorithm: str
+) -> None:
+    """The bits of a named algorithm must not depend on what "auto" would choose."""
+    with on_nodes(comm, nodes) as on:
+        assert tables_summed_whole(on, monkeypatch, {9: torch.arange(3)}, algorithm=algorithm) == []
 
 
 @pytest.mark.parametrize("way", ["wrapper", "optimizer"])

@@ -84,7 +84,7 @@ class SparseGradients:
         return gradient is not None and not (gradient.is_sparse and gradient.sparse_dim() == self.dimensions[table])
 
     def reduce_tables(
-        self, slots: Sequence[Slot], status: GlobalStatus, comm: MPI.Comm, op: str, *, between_nodes: bool
+        self, slots: Sequence[Slot], status: GlobalStatus, comm: MPI.Comm, op: str, *, may_sum_whole: bool
     ) -> list[Tensor]:
         """Reduce the gradients of these tables, the reducer's last parameters, and return them (a collective call).
 
@@ -101,7 +101,7 @@ class SparseGradients:
                 table.grad = hpcdl.allreduce(_dense_gradient(table), comm, op=op)
                 continue
             # The status only bounds the touched rows: it counts repeats, and may be another table's.
-            if not between_nodes and self.dimensions[table] == 1 and _is_faster_whole(table, status.table_rows):
+            if may_sum_whole and self.dimensions[table] == 1 and _is_faster_whole(table, status.table_rows):
                 rows = _touched_rows(table, comm)
                 if _is_faster_whole(table, len(rows)):
                     table.grad = _reduced_whole(table, rows, comm, op)
