@@ -136,7 +136,7 @@ def test_gradients_have_the_values_and_layouts_of_one_process(
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16], ids=str)
-@pytest.mark.parametrize("ids", [3, 40_000], ids=["few", "most"])
+@pytest.mark.parametrize("ids", [3, 60_000], ids=["few", "most"])
 def test_short_and_long_tables_get_the_touched_rows_of_one_process(comm: MPI.Intracomm, dtype: Any, ids: int) -> None:
     """A node sums the short table whole, and the long one only if some rank touches much of it."""
     lengths = 9, 80_000

@@ -28,8 +28,8 @@ from hpcdl.torch.sparse_rows import message_of, sum_into
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-WASTED_BYTES = 1 << 19
-"""Within a node, to sum this much of a table in vain takes about as long as the calls that exchange its rows."""
+WASTED_BYTES = 1 << 18
+"""Within a node, to sum this much of a table in vain is faster than to exchange its rows, even among many tables."""
 
 
 class SparseGradients:
