@@ -65,7 +65,8 @@ def global_batch_norm(
             "training needs more than 1 value per channel, but the inputs of all ranks together hold 1: this "
             f"rank's is of shape {tuple(x.shape)}"
         )
-    momentum, eps = float(momentum), float(eps)  # torch also takes tensors
+    momentum = float(momentum)  # torch also takes tensors
+    eps = float(eps)
     # NumPy does the arithmetic of the channels: for a small layer each of torch's calls takes longer than the work.
     with np.errstate(all="ignore"):
         updates = moments * [[momentum], [momentum * count / (count - 1)]]
