@@ -214,6 +214,12 @@ def test_only_the_touched_rows_are_sent(comm: MPI.Intracomm, way: str) -> None:
     assert hpcdl.sent_bytes() - before < 10_000
 
 
+def test_a_short_table_gets_the_sum_if_the_wrapper_does_not_average(comm: MPI.Intracomm) -> None:
+    model = DistributedDataParallel(table(), comm, average=False)
+    model(torch.tensor([comm.rank, 2])).sum().backward()
+    assert model.module.weight.grad.values().tolist() == [[1, 1], [1, 1], [2, 2]]
+
+
 @pytest.mark.parametrize("name", ["SGD", "Adam"])
 @pytest.mark.parametrize("way", ["wrapper", "optimizer"])
 def test_a_sparse_sum_is_not_summed_again(comm: MPI.Intracomm, way: str, name: str) -> None:
