@@ -264,6 +264,19 @@ def test_a_gradient_that_is_supplied_after_some_steps_gets_the_result(comm, way,
                 step()
 
 
+@pytest.mark.parametrize("way", ["wrapper", "overlap"])
+def test_with_views_a_supplied_gradient_stays_and_gets_the_result(comm, way):
+    module = nn.Linear(1, 1)
+    supplied = module.weight.grad = torch.zeros(1, 1)
+    with reduced(way, module, comm, gradient_as_bucket_view=True) as (model, _):
+        for factor in 1, 2:
+            supplied.zero_()
+            module.bias.grad = None
+            model(torch.full((1, 1), factor * (comm.rank + 1.0))).sum().backward()
+            assert module.weight.grad is supplied
+            assert supplied == factor * 1.5
+
+
 @pytest.mark.thorough
 @pytest.mark.parametrize("passes", [1, 2])
 def test_exact_sums_reach_supplied_gradients_if_the_module_is_called_directly(comm, passes):
