@@ -10,6 +10,7 @@ from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
+from pretended import on_nodes  # noqa: E402
 from torch import Tensor, nn  # noqa: E402
 from training import SGD, assert_follows  # noqa: E402
 
@@ -17,6 +18,7 @@ import hpcdl  # noqa: E402
 import hpcdl.compress  # noqa: E402
 from hpcdl.torch import LARS, DistributedDataParallel, DistributedOptimizer, ShardedOptimizer  # noqa: E402
 from hpcdl.torch.ddp.hooks import allreduce_hook  # noqa: E402
+from hpcdl.torch.ddp.sparse import _dense_gradient  # noqa: E402
 
 pytestmark = pytest.mark.ranks(2)
 
@@ -134,7 +136,7 @@ def test_gradients_have_the_values_and_layouts_of_one_process(
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16], ids=str)
-@pytest.mark.parametrize("ids", [3, 40_000], ids=["few", "most"])
+@pytest.mark.parametrize("ids", [3, 60_000], ids=["few", "most"])
 def test_short_and_long_tables_get_the_touched_rows_of_one_process(comm: MPI.Intracomm, dtype: Any, ids: int) -> None:
     """A node sums the short table whole, and the long one only if some rank touches much of it."""
     lengths = 9, 80_000
@@ -160,6 +162,42 @@ def test_short_and_long_tables_get_the_touched_rows_of_one_process(comm: MPI.Int
         assert each.weight.grad.values().equal(expected[rows.unique()])
 
 
+def tables_summed_whole(
+    comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch, lookups: dict[int, Tensor], **options: Any
+) -> list[int]:
+    """Read these rows from tables of these lengths, and return the lengths of those whose gradients were made dense."""
+    tables = [nn.Embedding(length, 4, sparse=True) for length in lookups]
+    model = DistributedDataParallel(nn.ModuleList(tables), comm, **options)
+    lengths = []
+
+    def noted(parameter: Tensor) -> Tensor:
+        lengths.append(len(parameter))
+        return _dense_gradient(parameter)
+
+    monkeypatch.setattr("hpcdl.torch.ddp.sparse._dense_gradient", noted)
+    sum(each(rows).sum() for each, rows in zip(model.module, lookups.values(), strict=True)).backward()
+    for each, rows in zip(tables, lookups.values(), strict=True):
+        assert each.weight.grad.to_dense()[:, 0].equal(rows.bincount(minlength=each.num_embeddings).float())
+    return sorted(lengths)
+
+
+def test_neither_repeats_nor_another_table_make_a_long_table_dense(
+    comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = torch.arange(40_000)
+    lookups = {9: ids % 9, 60_000: ids, 70_000: ids[:3], 80_000: ids % 50}
+    assert tables_summed_whole(comm, monkeypatch, lookups) == [9, 60_000]
+
+
+@pytest.mark.parametrize(("nodes", "algorithm"), [("1+1", "auto"), ("2", "ring")])
+def test_a_short_table_travels_as_rows_between_nodes_and_with_a_named_algorithm(
+    comm: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch, nodes: str, algorithm: str
+) -> None:
+    """The bits of a named algorithm must not depend on what "auto" would choose."""
+    with on_nodes(comm, nodes) as on:
+        assert tables_summed_whole(on, monkeypatch, {9: torch.arange(3)}, algorithm=algorithm) == []
+
+
 @pytest.mark.parametrize("way", ["wrapper", "optimizer"])
 def test_only_the_touched_rows_are_sent(comm: MPI.Intracomm, way: str) -> None:
     model = nn.Embedding.from_pretrained(torch.zeros(100_000, 2), freeze=False, sparse=True)
@@ -174,6 +212,12 @@ def test_only_the_touched_rows_are_sent(comm: MPI.Intracomm, way: str) -> None:
         model(torch.tensor([comm.rank])).sum().backward()
         optimizer.step()
     assert hpcdl.sent_bytes() - before < 10_000
+
+
+def test_a_short_table_gets_the_sum_if_the_wrapper_does_not_average(comm: MPI.Intracomm) -> None:
+    model = DistributedDataParallel(table(), comm, average=False)
+    model(torch.tensor([comm.rank, 2])).sum().backward()
+    assert model.module.weight.grad.values().tolist() == [[1, 1], [1, 1], [2, 2]]
 
 
 @pytest.mark.parametrize("name", ["SGD", "Adam"])
