@@ -1,0 +1,172 @@
+"""Finds the gradients that still hold a method's earlier result, which must not go through the method again.
+
+Autograd adds to `.grad`, so without `zero_grad()` a reduction gets the last one's result too. That is harmless if the
+result estimates the sum, but not if it is a step or a vote. Such a gradient therefore bypasses the method, whose state
+stays as it was. It may still be cleared, as a GAN's discriminator is after the generator's pass, so only a step on it
+is refused. Where no optimiser has the parameter, no step can be checked, and the backward pass is refused instead.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle, unserializable_hook
+
+from hpcdl.arrays.device import HOST
+from hpcdl.errors import in_step
+from hpcdl.torch.checksums import read
+from hpcdl.torch.gradients import stored_values
+from hpcdl.torch.instances import live_instances
+from hpcdl.torch.optimizer_state import parameters_of
+from hpcdl.utils.uncompiled import never_compiled
+
+if TYPE_CHECKING:
+    from hpcdl.compress.wire import Wire
+    from hpcdl.torch.ddp.buckets import Slot
+
+CLEARED, UNCLEARED, WITHOUT_OPTIMIZER = range(3)
+"""What a rank says of a gradient. The largest of the ranks' answers holds."""
+
+awaiting_step: dict[int, bool] = {}
+"""The ids of the `UnclearedResults` that have a step to refuse. torch.compile can guard on a plain dict."""
+
+
+@never_compiled
+class UnclearedResults:
+    """Follows a method's results from their reduction until they are cleared."""
+
+    def __init__(self, method_name: str) -> None:
+        self._method_name = method_name
+        self._held: dict[Tensor, Tensor | None] = {}
+        """The parameters that may still hold a result, with the latest answer on its device, if there is one yet."""
+        self._bypassed: dict[Tensor, str] = {}
+        """The names of those whose last reduction has bypassed the method."""
+        self._has_new_gradients = False
+        """False on a rank that has joined, whose `.grad` takes no part."""
+        self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._handles: dict[int, RemovableHandle] = {}
+        weakref.finalize(self, _release, id(self), self._handles).atexit = False
+
+    def note_result(self, slots: Sequence[Slot]) -> None:
+        """Record that these parameters get a result that must be cleared."""
+        for _, parameter, gradient in slots:
+            if not gradient.numel():
+                continue
+            self._held[parameter] = None
+            if id(parameter) not in self._handles and parameter.requires_grad:
+                # A parameter owns its hooks in C++, where the garbage collector cannot see a cycle.
+                hook = partial(self._before_accumulation, weakref.ref(self), weakref.ref(parameter))
+                self._handles[id(parameter)] = parameter.register_hook(unserializable_hook(hook))  # type: ignore[no-untyped-call]
+
+    @staticmethod
+    def _before_accumulation(reference: weakref.ref[UnclearedResults], leaf: weakref.ref[Tensor], _: Tensor) -> None:
+        """Look whether a result was cleared, before autograd adds to it. That does not wait for a GPU."""
+        self = reference()
+        parameter = leaf()
+        if self is None or parameter is None:
+            return
+        self._has_new_gradients = True
+        if parameter.grad is None:
+            self._held.pop(parameter, None)
+        elif parameter in self._held:
+            self._held[parameter] = self._is_held(parameter, parameter.grad)
+
+    def _is_held(self, parameter: Tensor, gradient: Tensor) -> Tensor:
+        """Return on the device whether this gradient has been nonzero at every look since its result."""
+        is_nonzero = _is_nonzero(gradient)
+        earlier = self._held[parameter]
+        return is_nonzero if earlier is None else is_nonzero & earlier.to(is_nonzero.device)
+
+    def look(self, slots: Iterable[Slot], *, is_last: bool) -> dict[Tensor, Tensor]:
+        """Before a reduction, return on the device whether each doubtful parameter's slot includes an earlier result.
+
+        Call it once for each bucket; `is_last` ends the pass.
+        """
+        answers = {}
+        if self._has_new_gradients:
+            answers = {each: self._is_held(each, gradient) for _, each, gradient in slots if each in self._held}
+        if is_last:
+            self._has_new_gradients = False
+        return answers
+
+    def agree(self, slots: Sequence[Slot], uncleared: set[Tensor], wire: Wire) -> set[Tensor]:
+        """Return the parameters that some rank has not cleared (a collective call).
+
+        Raise RuntimeError on all ranks if no optimiser has one of them.
+        """
+        without_optimizer = self._without_optimizer(uncleared)
+        codes = [
+            WITHOUT_OPTIMIZER if parameter in without_optimizer else UNCLEARED if parameter in uncleared else CLEARED
+            for _, parameter, _ in slots
+        ]
+        codes = wire.max(torch.tensor(codes, dtype=torch.int32, device=HOST.name)).tolist()
+        if WITHOUT_OPTIMIZER in codes:
+            name = slots[codes.index(WITHOUT_OPTIMIZER)].name
+            raise self._refusal(name, ". No optimiser has this parameter: freeze it if it is not trained")
+        return {slot.parameter for slot, code in zip(slots, codes, strict=True) if code != CLEARED}
+
+    def _without_optimizer(self, parameters: set[Tensor]) -> set[Tensor]:
+        """Return those of the parameters that no optimiser has. Only then is the slow search for optimisers needed."""
+        missing = parameters.difference(*map(parameters_of, self._optimizers))
+        if missing:
+            self._optimizers.update(live_instances(Optimizer))
+        return missing.difference(*map(parameters_of, self._optimizers))
+
+    def note_bypass(self, slots: Iterable[Slot], bypassing: set[Tensor]) -> None:
+        """Record which of the gradients that are being reduced bypass the method."""
+        if not (bypassing or self._bypassed):
+            return
+        for name, parameter, _ in slots:
+            if parameter in bypassing:
+                self._bypassed[parameter] = name
+            else:
+                self._bypassed.pop(parameter, None)
+        if self._bypassed:
+            awaiting_step[id(self)] = True
+        else:
+            awaiting_step.pop(id(self), None)
+
+    def check(self, optimizer: Optimizer) -> None:
+        """Raise RuntimeError if the optimiser would apply a gradient that has bypassed the method."""
+        self._optimizers.add(optimizer)
+        if not self._bypassed:
+            return
+        gradients = [
+            (self._bypassed[parameter], parameter.grad)
+            for parameter in parameters_of(optimizer)
+            if parameter in self._bypassed and parameter.grad is not None
+        ]
+        are_nonzero = read([_is_nonzero(gradient) for _, gradient in gradients])
+        for (name, _), is_nonzero in zip(gradients, are_nonzero, strict=True):
+            if is_nonzero:
+                raise self._refusal(name)
+
+    def _refusal(self, name: str, advice: str = "") -> RuntimeError:
+        return in_step(
+            RuntimeError(
+                f"the gradient of {name} was reduced again without being cleared, but under {self._method_name} the "
+                "result of a reduction is not a gradient that more can be added to: run all backward passes of a step "
+                f"but the last under no_sync(), forward included, and call zero_grad() before the first{advice}"
+            )
+        )
+
+
+def _is_nonzero(gradient: Tensor) -> Tensor:
+    """Return on the device whether any element is not zero. On the host `any` takes several times as long."""
+    values = stored_values(gradient.detach())
+    if not values.numel():
+        return values.any()
+    lowest, highest = torch.aminmax(values)
+    return (lowest != 0) | (highest != 0)
+
+
+def _release(key: int, handles: dict[int, RemovableHandle]) -> None:
+    awaiting_step.pop(key, None)
+    for handle in handles.values():
+        handle.remove()
