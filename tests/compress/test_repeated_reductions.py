@@ -86,10 +86,25 @@ def test_a_manual_update_is_refused_in_backward(comm, wrap):
     model = wrap()
     compressed(model, comm, dgc())
     loss_of(model, comm).backward()
+    of_another_model = SGD(Branches().parameters())
+    of_another_model.step()
     model.zero_grad(set_to_none=False)
     loss_of(model, comm).backward()
     with pytest.raises(RuntimeError, match=REFUSAL):
         loss_of(model, comm).backward()
+
+
+def test_a_parameter_outside_the_optimiser_need_not_be_cleared(comm, wrap):
+    models = wrap(), wrap()
+    for model in models:
+        optimizer = HEAVY(model.module.a.parameters())
+        if model is models[0]:
+            compressed(model, comm, lossless(), optimizer=optimizer)
+        for step in range(3):
+            optimizer.zero_grad()
+            loss_of(model, comm, step).backward()
+            optimizer.step()
+    torch.testing.assert_close(*map(flat, models))
 
 
 def test_all_ranks_refuse_what_one_has_not_cleared_though_no_sync_came_between(comm, wrap):

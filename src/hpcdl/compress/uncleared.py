@@ -3,7 +3,7 @@
 Autograd adds to `.grad`, so without `zero_grad()` a reduction gets the last one's result too. That is harmless if the
 result estimates the sum, but not if it is a step or a vote. Such a gradient therefore bypasses the method, whose state
 stays as it was. It may still be cleared, as a GAN's discriminator is after the generator's pass, so only a step on it
-is refused. Where no optimiser has the parameter, no step can be checked, and the backward pass is refused instead.
+is refused. Where the model has no optimiser, no step can be checked, and the backward pass is refused instead.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ class UnclearedResults:
         """The names of those whose last reduction has bypassed the method."""
         self._has_new_gradients = False
         """False on a rank that has joined, whose `.grad` takes no part."""
-        self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._has_optimizer = False
+        """Whether an optimiser is known to train some of the model. The rest need never be updated or cleared."""
         self._handles: dict[int, RemovableHandle] = {}
         weakref.finalize(self, _release, id(self), self._handles).atexit = False
 
@@ -98,25 +99,20 @@ class UnclearedResults:
     def agree(self, slots: Sequence[Slot], uncleared: set[Tensor], wire: Wire) -> set[Tensor]:
         """Return the parameters that some rank has not cleared (a collective call).
 
-        Raise RuntimeError on all ranks if no optimiser has one of them.
+        Raise RuntimeError on all ranks if there is one, and the model has no optimiser.
         """
-        without_optimizer = self._without_optimizer(uncleared)
-        codes = [
-            WITHOUT_OPTIMIZER if parameter in without_optimizer else UNCLEARED if parameter in uncleared else CLEARED
-            for _, parameter, _ in slots
-        ]
+        if uncleared and not self._has_optimizer:
+            self._has_optimizer = any(map(self._trains_model, live_instances(Optimizer)))
+        code = UNCLEARED if self._has_optimizer else WITHOUT_OPTIMIZER
+        codes = [code if parameter in uncleared else CLEARED for _, parameter, _ in slots]
         codes = wire.max(torch.tensor(codes, dtype=torch.int32, device=HOST.name)).tolist()
         if WITHOUT_OPTIMIZER in codes:
             name = slots[codes.index(WITHOUT_OPTIMIZER)].name
-            raise self._refusal(name, ". No optimiser has this parameter: freeze it if it is not trained")
+            raise self._refusal(name, ". No optimiser has this model's parameters: freeze those that are not trained")
         return {slot.parameter for slot, code in zip(slots, codes, strict=True) if code != CLEARED}
 
-    def _without_optimizer(self, parameters: set[Tensor]) -> set[Tensor]:
-        """Return those of the parameters that no optimiser has. Only then is the slow search for optimisers needed."""
-        missing = parameters.difference(*map(parameters_of, self._optimizers))
-        if missing:
-            self._optimizers.update(live_instances(Optimizer))
-        return missing.difference(*map(parameters_of, self._optimizers))
+    def _trains_model(self, optimizer: Optimizer) -> bool:
+        return any(id(parameter) in self._handles for parameter in parameters_of(optimizer))
 
     def note_bypass(self, slots: Iterable[Slot], bypassing: set[Tensor]) -> None:
         """Record which of the gradients that are being reduced bypass the method."""
@@ -134,7 +130,7 @@ class UnclearedResults:
 
     def check(self, optimizer: Optimizer) -> None:
         """Raise RuntimeError if the optimiser would apply a gradient that has bypassed the method."""
-        self._optimizers.add(optimizer)
+        self._has_optimizer = self._has_optimizer or self._trains_model(optimizer)
         if not self._bypassed:
             return
         gradients = [
