@@ -1,5 +1,6 @@
 """An uncleared result goes through a method again only if that is harmless, and is otherwise never applied."""
 
+import warnings
 from contextlib import nullcontext
 from functools import partial
 
@@ -105,6 +106,21 @@ def test_a_parameter_outside_the_optimiser_need_not_be_cleared(comm, wrap):
             loss_of(model, comm, step).backward()
             optimizer.step()
     torch.testing.assert_close(*map(flat, models))
+
+
+@pytest.mark.parametrize("make_method", [SignSGD, dgc], ids=["signs", "dgc"])
+def test_an_uncleared_gradient_is_compressed_or_else_reported_once(comm, make_method):
+    model = DistributedDataParallel(Branches(), comm)
+    optimizer = SGD(model.module.a.parameters())
+    Compression(model, make_method())
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        for step in range(3):
+            optimizer.zero_grad()
+            loss_of(model, comm, step).backward()
+            optimizer.step()
+    reports = [each for each in caught if "sent without compression" in str(each.message)]
+    assert len(reports) == (make_method is dgc)
+    assert bool(model.module.b.weight.grad.abs().eq(1).all()) == (make_method is SignSGD)
 
 
 def test_all_ranks_refuse_what_one_has_not_cleared_though_no_sync_came_between(comm, wrap):

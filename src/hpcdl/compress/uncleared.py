@@ -4,6 +4,7 @@ Autograd adds to `.grad`, so without `zero_grad()` a reduction gets the last one
 result estimates the sum, but not if it is a step or a vote. Such a gradient therefore bypasses the method, whose state
 stays as it was. It may still be cleared, as a GAN's discriminator is after the generator's pass, so only a step on it
 is refused. Where the model has no optimiser, no step can be checked, and the backward pass is refused instead.
+A method that has no state and does not clip needs no bypass, and compresses the gradient as usual.
 """
 
 from __future__ import annotations
@@ -24,9 +25,11 @@ from hpcdl.torch.checksums import read
 from hpcdl.torch.gradients import stored_values
 from hpcdl.torch.instances import live_instances
 from hpcdl.torch.optimizer_state import parameters_of
+from hpcdl.utils.logs import warn
 from hpcdl.utils.uncompiled import never_compiled
 
 if TYPE_CHECKING:
+    from hpcdl.compress.method import Method
     from hpcdl.compress.wire import Wire
     from hpcdl.torch.ddp.buckets import Slot
 
@@ -41,12 +44,15 @@ awaiting_step: dict[int, bool] = {}
 class UnclearedResults:
     """Follows a method's results from their reduction until they are cleared."""
 
-    def __init__(self, method_name: str) -> None:
-        self._method_name = method_name
+    def __init__(self, method: Method) -> None:
+        self._method_name = type(method).__name__
+        self.needs_bypass = any(method.memories()) or method.clip_norm is not None
+        """Whether an uncleared gradient would get into the method's state, or change how the others are clipped."""
+        self._has_warned = False
         self._held: dict[Tensor, Tensor | None] = {}
         """The parameters that may still hold a result, with the latest answer on its device, if there is one yet."""
-        self._bypassed: dict[Tensor, str] = {}
-        """The names of those whose last reduction has bypassed the method."""
+        self._repeated: dict[Tensor, str] = {}
+        """The names of those whose last reduction included an earlier result."""
         self._has_new_gradients = False
         """False on a rank that has joined, whose `.grad` takes no part."""
         self._has_optimizer = False
@@ -114,34 +120,40 @@ class UnclearedResults:
     def _trains_model(self, optimizer: Optimizer) -> bool:
         return any(id(parameter) in self._handles for parameter in parameters_of(optimizer))
 
-    def note_bypass(self, slots: Iterable[Slot], bypassing: set[Tensor]) -> None:
-        """Record which of the gradients that are being reduced bypass the method."""
-        if not (bypassing or self._bypassed):
+    def note_reduction(self, slots: Iterable[Slot], uncleared: set[Tensor]) -> None:
+        """Record which of the gradients that are being reduced include an earlier result."""
+        if not (uncleared or self._repeated):
             return
         for name, parameter, _ in slots:
-            if parameter in bypassing:
-                self._bypassed[parameter] = name
+            if parameter in uncleared:
+                self._repeated[parameter] = name
             else:
-                self._bypassed.pop(parameter, None)
-        if self._bypassed:
+                self._repeated.pop(parameter, None)
+        if self._repeated:
             awaiting_step[id(self)] = True
         else:
             awaiting_step.pop(id(self), None)
 
     def check(self, optimizer: Optimizer) -> None:
-        """Raise RuntimeError if the optimiser would apply a gradient that has bypassed the method."""
+        """Raise RuntimeError if the optimiser would apply a gradient that was reduced again without being cleared."""
         self._has_optimizer = self._has_optimizer or self._trains_model(optimizer)
-        if not self._bypassed:
+        if not self._repeated:
             return
         gradients = [
-            (self._bypassed[parameter], parameter.grad)
+            (self._repeated[parameter], parameter.grad)
             for parameter in parameters_of(optimizer)
-            if parameter in self._bypassed and parameter.grad is not None
+            if parameter in self._repeated and parameter.grad is not None
         ]
         are_nonzero = read([_is_nonzero(gradient) for _, gradient in gradients])
         for (name, _), is_nonzero in zip(gradients, are_nonzero, strict=True):
             if is_nonzero:
                 raise self._refusal(name)
+        if self.needs_bypass and not self._has_warned:
+            self._has_warned = True
+            warn(
+                f"the gradient of {next(iter(self._repeated.values()))} is sent without compression, because it was "
+                "not cleared before the backward pass: clear it too, or freeze the parameter if it is not trained"
+            )
 
     def _refusal(self, name: str, advice: str = "") -> RuntimeError:
         return in_step(
