@@ -13,10 +13,11 @@ from torch import nn, optim  # noqa: E402
 from training import flat, same  # noqa: E402
 
 from hpcdl.compress import DGC, Compression, SignSGD, make  # noqa: E402
+from hpcdl.compress.uncleared import FEW_ELEMENTS  # noqa: E402
 from hpcdl.torch import LARS, DistributedDataParallel, GradScaler, ShardedOptimizer  # noqa: E402
 from hpcdl.torch.optim.fast_import import light  # noqa: E402
 
-pytestmark = pytest.mark.ranks(2)
+pytestmark = [pytest.mark.ranks(2), pytest.mark.filterwarnings("ignore:.*is sent without compression")]
 SGD = partial(light(optim.SGD), lr=0.02)
 HEAVY = partial(SGD, momentum=0.9)
 REFUSAL = r"\.(weight|bias) .*no_sync\(\).*zero_grad\(\)"
@@ -30,7 +31,7 @@ WRAPPERS = {
 }
 
 
-@pytest.fixture(params=WRAPPERS)
+@pytest.fixture(params=["plain", *(pytest.param(name, marks=pytest.mark.thorough) for name in ("overlap", "torch"))])
 def wrap(request, comm):
     if request.param == "torch":
         request.getfixturevalue("world")
@@ -175,6 +176,7 @@ def test_a_gradient_that_is_cleared_before_its_step_does_no_harm(comm, wrap, exc
     torch.testing.assert_close(*map(flat, models))
 
 
+@pytest.mark.thorough(but=["topk", "signsgd", "dgc"])
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -223,6 +225,7 @@ def test_a_compiled_step_is_refused_too(comm):
     assert flat(model).equal(before)
 
 
+@pytest.mark.thorough
 def test_a_sharded_optimiser_is_refused_too(comm):
     model = DistributedDataParallel(Branches(), comm)
     optimizer = ShardedOptimizer(HEAVY(model.parameters()), model, comm=comm)
@@ -276,4 +279,42 @@ def test_new_buckets_change_nothing(comm, is_cleared):
     model.reducer.resize(1e-4)
     loss_of(model, comm).backward()
     with nullcontext() if is_cleared else pytest.raises(RuntimeError, match=REFUSAL):
+        optimizer.step()
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_a_long_gradient_of_one_sign_and_zeros_is_not_taken_for_cleared(comm, sign):
+    model = DistributedDataParallel(nn.Linear(FEW_ELEMENTS + 1, 1, bias=False), comm)
+    optimizer = SGD(model.parameters())
+    Compression(model, lossless())
+    for _ in range(2):
+        model(sign * torch.eye(1, FEW_ELEMENTS + 1)).sum().backward()
+    with pytest.raises(RuntimeError, match="reduced again"):
+        optimizer.step()
+
+
+def test_an_uncleared_gradient_takes_no_share_of_the_clipped_norm(comm):
+    models = [DistributedDataParallel(Branches(), comm) for _ in range(2)]
+    for model, factor in zip(models, (1, 100), strict=True):
+        optimizer = SGD(model.module.a.parameters())
+        Compression(model, lossless(momentum=0, clip_norm=0.1))
+        loss_of(model, comm).backward()
+        optimizer.zero_grad()
+        model.module.b.weight.grad.mul_(factor)
+        loss_of(model, comm).backward()
+    torch.testing.assert_close(*(model.module.a.weight.grad for model in models))
+
+
+def test_a_third_reduction_is_refused_after_a_second_one_that_only_some_ranks_had_cleared(comm):
+    model = DistributedDataParallel(Branches(), comm)
+    optimizer = SGD(model.parameters())
+    Compression(model, dgc())
+    loss_of(model, comm).backward()
+    if comm.rank:
+        optimizer.zero_grad()
+    loss_of(model, comm).backward()
+    if not comm.rank:
+        optimizer.zero_grad()
+    loss_of(model, comm).backward()
+    with pytest.raises(RuntimeError, match="reduced again"):
         optimizer.step()

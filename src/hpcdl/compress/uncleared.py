@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 CLEARED, UNCLEARED, WITHOUT_OPTIMIZER = range(3)
 """What a rank says of a gradient. The largest of the ranks' answers holds."""
 
+FEW_ELEMENTS = 4096
+"""Up to this length one call of `any` is faster than finding and comparing the extremes."""
+
 awaiting_step: dict[int, bool] = {}
 """The ids of the `UnclearedResults` that have a step to refuse. torch.compile can guard on a plain dict."""
 
@@ -79,10 +82,14 @@ class UnclearedResults:
         if self is None or parameter is None:
             return
         self._has_new_gradients = True
-        if parameter.grad is None:
-            self._held.pop(parameter, None)
-        elif parameter in self._held:
-            self._held[parameter] = self._is_held(parameter, parameter.grad)
+        if parameter not in self._held:
+            return
+        gradient = parameter.grad
+        # On the host the answer is there at once, and a cleared gradient needs no second look.
+        if gradient is None or (gradient.is_cpu and not _is_nonzero(gradient)):
+            del self._held[parameter]
+        else:
+            self._held[parameter] = self._is_held(parameter, gradient)
 
     def _is_held(self, parameter: Tensor, gradient: Tensor) -> Tensor:
         """Return on the device whether this gradient has been nonzero at every look since its result."""
@@ -148,7 +155,7 @@ class UnclearedResults:
         for (name, _), is_nonzero in zip(gradients, are_nonzero, strict=True):
             if is_nonzero:
                 raise self._refusal(name)
-        if self.needs_bypass and not self._has_warned:
+        if self.needs_bypass and not self._has_warned and self._trains_model(optimizer):
             self._has_warned = True
             warn(
                 f"the gradient of {next(iter(self._repeated.values()))} is sent without compression, because it was "
@@ -166,9 +173,9 @@ class UnclearedResults:
 
 
 def _is_nonzero(gradient: Tensor) -> Tensor:
-    """Return on the device whether any element is not zero. On the host `any` takes several times as long."""
+    """Return on the device whether any element is not zero. On the host `any` is slow on long tensors."""
     values = stored_values(gradient.detach())
-    if not values.numel():
+    if values.numel() <= FEW_ELEMENTS:
         return values.any()
     lowest, highest = torch.aminmax(values)
     return (lowest != 0) | (highest != 0)
