@@ -13,8 +13,9 @@ from torch import nn, optim  # noqa: E402
 from training import flat, same  # noqa: E402
 
 from hpcdl.compress import DGC, Compression, SignSGD, make  # noqa: E402
-from hpcdl.compress.uncleared import FEW_ELEMENTS  # noqa: E402
+from hpcdl.compress.uncleared import UnclearedResults  # noqa: E402
 from hpcdl.torch import LARS, DistributedDataParallel, GradScaler, ShardedOptimizer  # noqa: E402
+from hpcdl.torch.ddp.buckets import Slot  # noqa: E402
 from hpcdl.torch.optim.fast_import import light  # noqa: E402
 
 pytestmark = [pytest.mark.ranks(2), pytest.mark.filterwarnings("ignore:.*is sent without compression")]
@@ -283,12 +284,12 @@ def test_new_buckets_change_nothing(comm, is_cleared):
 
 
 @pytest.mark.parametrize("sign", [1, -1])
-def test_a_long_gradient_of_one_sign_and_zeros_is_not_taken_for_cleared(comm, sign):
-    model = DistributedDataParallel(nn.Linear(FEW_ELEMENTS + 1, 1, bias=False), comm)
+def test_a_gradient_of_one_sign_and_zeros_is_not_taken_for_cleared(comm, sign):
+    model = DistributedDataParallel(nn.Linear(3, 1, bias=False), comm)
     optimizer = SGD(model.parameters())
     Compression(model, lossless())
     for _ in range(2):
-        model(sign * torch.eye(1, FEW_ELEMENTS + 1)).sum().backward()
+        model(sign * torch.eye(1, 3)).sum().backward()
     with pytest.raises(RuntimeError, match="reduced again"):
         optimizer.step()
 
@@ -318,3 +319,29 @@ def test_a_third_reduction_is_refused_after_a_second_one_that_only_some_ranks_ha
     loss_of(model, comm).backward()
     with pytest.raises(RuntimeError, match="reduced again"):
         optimizer.step()
+
+
+@pytest.mark.parametrize("is_cleared", [True, False])
+def test_an_answer_that_stays_on_the_device_outlasts_local_passes(monkeypatch, is_cleared):
+    monkeypatch.setattr(torch.Tensor, "is_cpu", False, raising=False)
+    parameter = nn.Parameter(torch.ones(3))
+    parameter.grad = torch.ones(3)
+    slots = [Slot("weight", parameter, parameter.grad)]
+    results = UnclearedResults(SignSGD())
+    results.note_result(slots)
+    if is_cleared:
+        parameter.grad.zero_()
+    for _ in range(2):
+        parameter.sum().backward()
+    assert bool(results.look(slots, is_last=True)[parameter]) != is_cleared
+
+
+def test_a_reduction_without_a_backward_pass_looks_at_nothing():
+    parameter = nn.Parameter(torch.ones(3))
+    slots = [Slot("weight", parameter, torch.ones(3))]
+    results = UnclearedResults(SignSGD())
+    results.note_result(slots)
+    parameter.sum().backward()
+    results.look(slots, is_last=True)
+    results.note_result(slots)
+    assert not results.look(slots, is_last=True)

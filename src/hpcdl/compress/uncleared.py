@@ -36,9 +36,6 @@ if TYPE_CHECKING:
 CLEARED, UNCLEARED, WITHOUT_OPTIMIZER = range(3)
 """What a rank says of a gradient. The largest of the ranks' answers holds."""
 
-FEW_ELEMENTS = 4096
-"""Up to this length one call of `any` is faster than finding and comparing the extremes."""
-
 awaiting_step: dict[int, bool] = {}
 """The ids of the `UnclearedResults` that have a step to refuse. torch.compile can guard on a plain dict."""
 
@@ -86,7 +83,7 @@ class UnclearedResults:
             return
         gradient = parameter.grad
         # On the host the answer is there at once, and a cleared gradient needs no second look.
-        if gradient is None or (gradient.is_cpu and not _is_nonzero(gradient)):
+        if gradient is None or (gradient.is_cpu and not any(_extremes(gradient))):
             del self._held[parameter]
         else:
             self._held[parameter] = self._is_held(parameter, gradient)
@@ -173,12 +170,15 @@ class UnclearedResults:
 
 
 def _is_nonzero(gradient: Tensor) -> Tensor:
-    """Return on the device whether any element is not zero. On the host `any` is slow on long tensors."""
-    values = stored_values(gradient.detach())
-    if values.numel() <= FEW_ELEMENTS:
-        return values.any()
-    lowest, highest = torch.aminmax(values)
+    """Return on the device whether any element is not zero."""
+    lowest, highest = _extremes(gradient.detach())
     return (lowest != 0) | (highest != 0)
+
+
+def _extremes(gradient: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the lowest and the highest element. On the host that is several times as fast as `Tensor.any`."""
+    values = stored_values(gradient)
+    return torch.aminmax(values if values.numel() else values.new_zeros(1))
 
 
 def _release(key: int, handles: dict[int, RemovableHandle]) -> None:
