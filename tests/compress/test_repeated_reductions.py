@@ -333,7 +333,7 @@ def test_an_answer_that_stays_on_the_device_outlasts_local_passes(monkeypatch, i
         parameter.grad.zero_()
     for _ in range(2):
         parameter.sum().backward()
-    assert bool(results.look(slots, is_last=True)[parameter]) != is_cleared
+    assert bool(results.find(slots, is_last=True)[parameter]) != is_cleared
 
 
 def test_a_reduction_without_a_backward_pass_looks_at_nothing():
@@ -342,6 +342,6 @@ def test_a_reduction_without_a_backward_pass_looks_at_nothing():
     results = UnclearedResults(SignSGD())
     results.note_result(slots)
     parameter.sum().backward()
-    results.look(slots, is_last=True)
+    results.find(slots, is_last=True)
     results.note_result(slots)
-    assert not results.look(slots, is_last=True)
+    assert not results.find(slots, is_last=True)

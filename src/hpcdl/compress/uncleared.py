@@ -49,7 +49,7 @@ class UnclearedResults:
         self.needs_bypass = any(method.memories()) or method.clip_norm is not None
         """Whether an uncleared gradient would get into the method's state, or change how the others are clipped."""
         self._has_warned = False
-        self._held: dict[Tensor, Tensor | None] = {}
+        self._answers: dict[Tensor, Tensor | None] = {}
         """The parameters that may still hold a result, with the latest answer on its device, if there is one yet."""
         self._repeated: dict[Tensor, str] = {}
         """The names of those whose last reduction included an earlier result."""
@@ -65,7 +65,7 @@ class UnclearedResults:
         for _, parameter, gradient in slots:
             if not gradient.numel():
                 continue
-            self._held[parameter] = None
+            self._answers[parameter] = None
             if id(parameter) not in self._handles and parameter.requires_grad:
                 # A parameter owns its hooks in C++, where the garbage collector cannot see a cycle.
                 hook = partial(self._before_accumulation, weakref.ref(self), weakref.ref(parameter))
@@ -79,29 +79,29 @@ class UnclearedResults:
         if self is None or parameter is None:
             return
         self._has_new_gradients = True
-        if parameter not in self._held:
+        if parameter not in self._answers:
             return
         gradient = parameter.grad
         # On the host the answer is there at once, and a cleared gradient needs no second look.
         if gradient is None or (gradient.is_cpu and not any(_extremes(gradient))):
-            del self._held[parameter]
+            del self._answers[parameter]
         else:
-            self._held[parameter] = self._is_held(parameter, gradient)
+            self._answers[parameter] = self._is_held(parameter, gradient)
 
     def _is_held(self, parameter: Tensor, gradient: Tensor) -> Tensor:
         """Return on the device whether this gradient has been nonzero at every look since its result."""
         is_nonzero = _is_nonzero(gradient)
-        earlier = self._held[parameter]
+        earlier = self._answers[parameter]
         return is_nonzero if earlier is None else is_nonzero & earlier.to(is_nonzero.device)
 
-    def look(self, slots: Iterable[Slot], *, is_last: bool) -> dict[Tensor, Tensor]:
+    def find(self, slots: Iterable[Slot], *, is_last: bool) -> dict[Tensor, Tensor]:
         """Before a reduction, return on the device whether each doubtful parameter's slot includes an earlier result.
 
         Call it once for each bucket; `is_last` ends the pass.
         """
         answers = {}
         if self._has_new_gradients:
-            answers = {each: self._is_held(each, gradient) for _, each, gradient in slots if each in self._held}
+            answers = {each: self._is_held(each, gradient) for _, each, gradient in slots if each in self._answers}
         if is_last:
             self._has_new_gradients = False
         return answers
