@@ -45,8 +45,9 @@ class Counting:
 
 
 @pytest.fixture
-def printed(comm, monkeypatch):
+def printed(comm, monkeypatch, caplog):
     """Run `fit` without pytest's log handlers, and return the lines that all ranks print on standard error."""
+    caplog.set_level(logging.NOTSET, logger.name)  # an earlier command may have turned the notes on
 
     def run(train=(X, Y), handlers=list, model=model, **options):
         task = Task("rows", model, train)
