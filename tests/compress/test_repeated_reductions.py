@@ -212,7 +212,8 @@ def test_unbiased_methods_may_reduce_twice(comm, name, tolerance):
 
 
 @pytest.mark.thorough
-def test_a_compiled_step_is_refused_too(comm):
+def test_a_compiled_step_is_refused_too(comm, request):
+    request.addfinalizer(torch.compiler.reset)  # after this graph break, torch would skip all optimisers' steps
     model = DistributedDataParallel(Branches(), comm)
     optimizer = optim.SGD(model.parameters(), lr=0.02)
     Compression(model, SignSGD())
@@ -224,6 +225,25 @@ def test_a_compiled_step_is_refused_too(comm):
     with pytest.raises(RuntimeError, match=REFUSAL):
         step()
     assert flat(model).equal(before)
+
+
+@pytest.mark.thorough
+def test_a_compiled_step_keeps_its_one_graph_beside_a_gradient_that_is_never_cleared(comm):
+    class Plain(optim.Optimizer):
+        def step(self):
+            for parameter in self.param_groups[0]["params"]:
+                parameter.detach().sub_(parameter.grad)
+
+    model = DistributedDataParallel(Branches(), comm)
+    optimizer = Plain(model.module.a.parameters(), {})
+    Compression(model, SignSGD())
+    step = torch.compile(optimizer.step, fullgraph=True, backend="eager")
+    for _ in range(3):
+        optimizer.zero_grad()
+        loss_of(model, comm).backward()
+        expected = model.module.a.weight.detach() - model.module.a.weight.grad
+        step()
+        assert model.module.a.weight.equal(expected)
 
 
 @pytest.mark.thorough

@@ -36,8 +36,15 @@ if TYPE_CHECKING:
 CLEARED, UNCLEARED, WITHOUT_OPTIMIZER = range(3)
 """What a rank says of a gradient. The largest of the ranks' answers holds."""
 
-awaiting_step: dict[int, bool] = {}
-"""The ids of the `UnclearedResults` that have a step to refuse. torch.compile can guard on a plain dict."""
+_repeated_ids: dict[int, bool] = {}
+"""The ids of the parameters on which a step may be refused. torch.compile can guard on a plain dict."""
+
+
+def may_refuse_step(optimizer: Optimizer) -> bool:
+    """Return whether one of the optimiser's gradients was reduced again uncleared. torch.compile can trace this."""
+    if not _repeated_ids:
+        return False
+    return any(id(parameter) in _repeated_ids for group in optimizer.param_groups for parameter in group["params"])
 
 
 @never_compiled
@@ -58,7 +65,7 @@ class UnclearedResults:
         self._has_optimizer = False
         """Whether an optimiser is known to train some of the model. The rest need never be updated or cleared."""
         self._handles: dict[int, RemovableHandle] = {}
-        weakref.finalize(self, _release, id(self), self._handles).atexit = False
+        weakref.finalize(self, _release, self._handles).atexit = False
 
     def note_result(self, slots: Sequence[Slot]) -> None:
         """Record that these parameters get a result that must be cleared."""
@@ -131,12 +138,10 @@ class UnclearedResults:
         for name, parameter, _ in slots:
             if parameter in uncleared:
                 self._repeated[parameter] = name
+                _repeated_ids[id(parameter)] = True
             else:
                 self._repeated.pop(parameter, None)
-        if self._repeated:
-            awaiting_step[id(self)] = True
-        else:
-            awaiting_step.pop(id(self), None)
+                _repeated_ids.pop(id(parameter), None)
 
     def check(self, optimizer: Optimizer) -> None:
         """Raise RuntimeError if the optimiser would apply a gradient that was reduced again without being cleared."""
@@ -181,7 +186,7 @@ def _extremes(gradient: Tensor) -> tuple[Tensor, Tensor]:
     return torch.aminmax(values if values.numel() else values.new_zeros(1))
 
 
-def _release(key: int, handles: dict[int, RemovableHandle]) -> None:
-    awaiting_step.pop(key, None)
-    for handle in handles.values():
+def _release(handles: dict[int, RemovableHandle]) -> None:
+    for parameter_id, handle in handles.items():
+        _repeated_ids.pop(parameter_id, None)
         handle.remove()
