@@ -32,6 +32,8 @@ UNKNOWN = "HPCDL_DETECT=0"
 RESERVED_STEP_IDS = range(0xFFFFFFF0, 1 << 32)
 """The step IDs that SLURM reserves for the batch script and salloc's shell, which no srun has started."""
 
+_is_own_world = False
+
 
 class Launch(NamedTuple):
     """This process's launcher, job size and rank, as far as the environment gives them."""
@@ -90,10 +92,18 @@ def is_interactive_step(environ: Mapping[str, str] = os.environ) -> bool:
     return "SLURM_PTY_PORT" in environ
 
 
+def note_own_world() -> None:
+    """Note that hpcdl has started MPI from torch's store. An outer launcher's variables then describe another job."""
+    global _is_own_world
+    _is_own_world = True
+
+
 def world_size_warning(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
     """Return a warning if MPI's world has one rank although the launcher announces several, else None."""
     name = next((name for name in SIZE_VARIABLES if environ.get(name, "").isdecimal()), None)
-    if not _may_detect(environ) or size > 1 or name is None or int(environ[name]) <= 1:
+    if _is_own_world or not _may_detect(environ):
+        return None
+    if size > 1 or name is None or int(environ[name]) <= 1:
         return None
     conflict = f"{name} says {environ[name]} processes, but MPI says this is rank 0 of 1"
     launcher = classify(environ).by

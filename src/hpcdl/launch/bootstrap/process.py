@@ -16,6 +16,7 @@ from multiprocessing import parent_process, util
 from typing import Any
 
 import hpcdl
+from hpcdl.comm.launch import note_own_world
 from hpcdl.comm.waits import counts_of, watched
 from hpcdl.diagnostics.job_abort import leave_ends_to_launcher
 from hpcdl.launch.bootstrap import guard, interface, pmi_server
@@ -96,6 +97,7 @@ def initialize(name: str, variables: Mapping[str, str], server: int | None = Non
         watched(MPI.COMM_WORLD).Barrier()  # after this, all ranks have opened the files that the guard removes
         _initializing_pid = os.getpid()
         _world_name = name
+        note_own_world()
         hpcdl.local_size()  # registers hpcdl's exit handler, which must run after ours: it makes waiting ranks raise
         from hpcdl.diagnostics.watch import watch  # which would have started MPI
 
