@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import compress, repeat
-from operator import attrgetter, is_, is_not, ne
+from operator import attrgetter, is_not, ne
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -179,7 +178,7 @@ class Gradients:
             torch._foreach_copy_(members.views, gradients)
             return
         if outside:
-            torch._foreach_copy_([*map(self._all.views.__getitem__, outside)], [*outside.values()])
+            torch._foreach_copy_([self._all.views[index] for index in outside], [*outside.values()])
             if self.as_views:
                 self._make_views(bucket, outside)
 
@@ -208,12 +207,11 @@ class Gradients:
             self._aliases[indices.start : indices.stop] = [view.detach() for view in views]
         if not bucket.device.is_host:  # autograd may have allocated them on another stream than that of the copy
             stream = bucket.device.current_stream()
-            _run(map(Tensor.record_stream, gradients.values(), repeat(stream)))
-        are_old = map(is_, gradients.values(), map(self.previous.get, gradients))
-        supplied = filter(self.is_supplied, compress(gradients, are_old))
-        replaced = gradients.keys() - supplied
-        parameters = map(self._parameters.__getitem__, replaced)
-        _run(map(setattr, parameters, repeat("grad"), map(self._aliases.__getitem__, replaced)))
+            for gradient in gradients.values():
+                gradient.record_stream(stream)
+        for index, gradient in gradients.items():
+            if gradient is not self.previous.get(index) or not self.is_supplied(index):
+                self._parameters[index].grad = self._aliases[index]
 
     def snapshot(self, bucket: Bucket) -> None:
         """Copy those gradients into the bucket that fit it as they are, and change no `.grad`."""
@@ -313,11 +311,6 @@ class Gradients:
         finally:
             for parameter, gradient in kept:
                 parameter.grad = gradient
-
-
-def _run(calls: Iterable[object]) -> None:
-    """Make the calls of a `map`, with no loop in Python."""
-    deque(calls, maxlen=0)
 
 
 def _exist(gradients: Iterable[Tensor | None]) -> Iterator[bool]:
