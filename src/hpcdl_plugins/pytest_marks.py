@@ -28,7 +28,7 @@ INITIAL_PATH: pytest.StashKey[list[str]] = _new_key()
 CONFTEST_TEXTS: pytest.StashKey[dict[Path, bytes]] = _new_key()
 """By folder, the text of the conftest files in and above it."""
 HIDDEN: pytest.StashKey[set[Path]] = _new_key()
-"""The files and folders that this process has ignored, and the files in which it has found nothing."""
+"""The files and folders that a conftest.py has ignored in this process, and the files in which it has found nothing."""
 ROLE: pytest.StashKey[Any] = _new_key()
 UNCOLLECTED: pytest.StashKey[dict[str, pytest.CollectReport]] = _new_key()
 """In a rank, by path, the reports of the files and folders that have failed or skipped."""

@@ -7,7 +7,7 @@ import inspect
 import os
 import re
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from contextlib import nullcontext
 from importlib.util import find_spec
 from io import StringIO
@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from hpcdl_plugins import pytest_private as private
+from hpcdl_plugins import pytest_signs as signs
 from hpcdl_plugins.pytest_marks import (
-    CONFTEST_TEXTS,
     FOLDER,
     HAS_RANKS,
     HIDDEN,
@@ -29,7 +29,6 @@ from hpcdl_plugins.pytest_marks import (
     SIZE_IN_ID,
     START_LIMIT_S,
     UNCOLLECTED,
-    is_ranks_decorator,
     ranks_mark,
     ranks_of,
 )
@@ -39,8 +38,6 @@ if TYPE_CHECKING:
 
 RANK_VARIABLES = ("PMI_RANK", "PMIX_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")
 """The variables in which launchers pass a process its rank. Not SLURM_PROCID, which a batch script has too."""
-OTHER_COMM = rb"def comm\(|(?<!usefixtures\()[\"'](\w+, *)*comm[\"',]|import .*\bcomm\b"
-"""A file's own `comm`: a fixture that it defines, a name that it parametrizes, or one that it imports."""
 IS_SUPPORTED = hasattr(pytest, "DoctestItem") and "wrapper" in inspect.signature(pytest.hookimpl).parameters
 """Whether pytest and pluggy are new enough. With older ones, only the tests that need ranks fail."""
 TOO_OLD = "tests on MPI ranks need pytest 7.4 and pluggy 1.2 or newer: pip install --upgrade pytest pluggy"
@@ -51,8 +48,8 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
     A plugin that is loaded later and defines the same names overrides these.
     """
-    if not others_provide_comm(pluginmanager):
-        pluginmanager.register(Fixtures(), "hpcdl-fixtures")
+    if not signs.others_provide_comm(pluginmanager):
+        pluginmanager.register(Fixtures(), signs.FIXTURES_PLUGIN)
     keys: list[tuple[str, str, Any, Any]] = [
         ("ranks", "numbers of ranks for tests that take comm and have no ranks mark, such as 1 2 3", None, "2"),
         ("ranks_ahead", "start the tests on ranks while the other tests are still running", "bool", False),
@@ -117,10 +114,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> Generator[None, bool | None, bool | None]:
-    """Note what is ignored here. A conftest.py may decide that by the number of ranks."""
+    """Note what a conftest.py ignores here. It may decide that by the number of ranks."""
     is_ignored = yield
-    if is_ignored and not collection_path.name.startswith((".", "__pycache__")):
+    if is_ignored and not is_rank() and not signs.is_excluded_by_options(collection_path, config):
         config.stash.setdefault(HIDDEN, set()).add(collection_path)
+        if signs.has_loaded_mpi():
+            paths = [collection_path] if collection_path.suffix == ".py" else collection_path.rglob("*.py")
+            for file in with_signs(config.pluginmanager.getplugin("session"), paths):
+                role(config).discovery.note_ignored(file)
     return is_ignored
 
 
@@ -131,19 +132,19 @@ def pytest_make_collect_report(
     config = collector.config
     # With --lf a rank skips files by its own cache, which other nodes may lack. All must start MPI, or none.
     skips_files = getattr(config.option, "lf", False) and isinstance(collector, pytest.Module)
-    if skips_files and is_rank() and may_use_ranks(collector) and find_spec("mpi4py"):
+    if skips_files and is_rank() and signs.may_use_ranks(collector) and find_spec("mpi4py"):
         role(config)
     try:
         report = yield
     except SystemExit:
-        if is_rank() and may_use_ranks(collector):
+        if is_rank() and signs.may_use_ranks(collector):
             role(config)
         raise
     if not report.passed and is_rank():
         config.stash.setdefault(UNCOLLECTED, {})[str(collector.path)] = report
         # Other ranks may have collected this file and be waiting in MPI_Init, so this one must call it too, as `role`
         # does. A skipped file counts only if mpi4py is installed: its absence may be why it skips.
-        if may_use_ranks(collector) and (report.failed or find_spec("mpi4py")):
+        if signs.may_use_ranks(collector) and (report.failed or find_spec("mpi4py")):
             role(config)
     if isinstance(collector, pytest.Session):  # it repeats the tests that are named in the arguments
         names_ranks = private.unmatched_arguments(collector) and any(
@@ -167,10 +168,8 @@ def pytest_make_collect_report(
     report.result = collected
     if is_rank():
         return report
-    if type(collector) is pytest.Module and mentions_ranks(collector):
-        report = role(config).discovery.note_file(collector, report, comm_users(collector, read(collector.path)))
-    elif type(collector) is pytest.Module and report.passed and not collected and private.is_imported(collector):
-        config.stash.setdefault(HIDDEN, set()).add(collector.path)
+    if type(collector) is pytest.Module:
+        report = note_file(collector, report)
     if ROLE in config.stash:
         role(config).discovery.note_nodes([collector, *report.result])
     return report
@@ -250,64 +249,22 @@ class OutputBuffer:
         self.release()
 
 
-def others_provide_comm(plugins: pytest.PytestPluginManager) -> bool:
-    """Return whether another plugin or a conftest.py defines a fixture `comm`."""
-    for plugin in plugins.get_plugins():
-        if plugin is None or isinstance(plugin, Fixtures):
-            continue
-        for name, value in [*vars(type(plugin)).items(), *getattr(plugin, "__dict__", {}).items()]:
-            if private.fixture_name(value, name) == "comm":
-                return True
-    return False
+def note_file(file: pytest.Module, report: pytest.CollectReport) -> pytest.CollectReport:
+    """Tell the starter of a file that mentions tests on ranks, or may import some. Return the report to use."""
+    sources = [file] if signs.mentions_ranks(file) else []
+    if signs.has_loaded_mpi():
+        sources += with_signs(file.session, signs.conditional_imports(file))
+    if sources:
+        report = role(file.config).discovery.note_file(file, report, sources)
+    elif report.passed and not report.result and private.is_imported(file):
+        file.config.stash.setdefault(HIDDEN, set()).add(file.path)
+    return report
 
 
-def may_use_ranks(collector: pytest.Collector) -> bool:
-    """Return whether a file that failed to collect, or a conftest.py above it, seems to have tests on MPI ranks.
-
-    Its text is searched for the mark `ranks`, and for an argument `comm` unless that is another plugin's fixture.
-    """
-    is_ours = not others_provide_comm(collector.config.pluginmanager)
-    pattern = rb"mark\.ranks\b" + (rb"|def \w+\([^)]*\bcomm\b" if is_ours else b"")
-    path = collector.path
-    files = [*(path.rglob("*.py") if path.is_dir() else [path]), *(each / "conftest.py" for each in path.parents)]
-    return any(re.search(pattern, read(file)) for file in files)
-
-
-def mentions_ranks(file: pytest.Module) -> bool:
-    """Return whether a file has the mark `ranks`, or a test that takes our `comm`, also through a fixture.
-
-    Ranks may collect tests from such a file even if this process finds none in it.
-    """
-    text = read(file.path)
-    imports_mark = private.is_imported(file) and any(map(is_ranks_decorator, vars(file.obj).values()))
-    return bool((imports_mark or re.search(rb"mark\.ranks\b", text) or comm_users(file, text)) and find_spec("mpi4py"))
-
-
-def comm_users(file: pytest.Module, text: bytes) -> set[str]:
-    """If a file's text has a test that takes our `comm`, return that name and the functions that pass it on."""
-    conftests = conftest_text(file.config, file.path.parent)
-    if not re.search(rb"comm\b", text + conftests) or re.search(OTHER_COMM, text):
-        return set()
-    signatures = re.findall(rb"def (\w+)\(([^)]*)", text + conftests)
-    functions = [(name.decode(), {*re.findall(r"\w+", each.decode(errors="replace"))}) for name, each in signatures]
-    names = {"comm"}
-    while users := {name for name, parameters in functions if parameters & names} - names:
-        names |= users
-    has_test = any(name.startswith("test") or file.funcnamefilter(name) for name in names)
-    return names if has_test and not others_provide_comm(file.config.pluginmanager) else set()
-
-
-def conftest_text(config: pytest.Config, folder: Path) -> bytes:
-    """Return the text of the conftest files in and above a folder."""
-    texts = config.stash.setdefault(CONFTEST_TEXTS, {})
-    if folder not in texts:
-        texts[folder] = b"\n".join(read(each / "conftest.py") for each in (folder, *folder.parents))
-    return texts[folder]
-
-
-def read(path: Path) -> bytes:
-    """Return a file's contents, or nothing if it cannot be read."""
-    return path.read_bytes() if os.access(path, os.R_OK) else b""
+def with_signs(session: Any, paths: Iterable[Path]) -> list[pytest.Module]:
+    """Return the files that mention tests on ranks, without importing them."""
+    files = [pytest.Module.from_parent(session, path=path) for path in paths]
+    return [*filter(signs.mentions_ranks, files)]
 
 
 def is_rank() -> bool:

@@ -207,12 +207,17 @@ def test_a_file_that_skips_itself_on_one_process(tmp_path, monkeypatch, choice):
 IGNORING = "collect_ignore = ['test_it.py'] * (size == 1)"
 HIDDEN = {
     "imported": {"test_it": "if size > 1:\n    from cases import *", "cases": CLASS.format("")},
+    "imported beside an ordinary test": {
+        "test_it": f"{ORDINARY}if size > 1:\n    globals().update(TestIt=__import__('cases').TestIt)",
+        "cases": CLASS.format(""),
+    },
     "ignored": {"test_it": CLASS.format(""), "ignoring": IGNORING},
 }
+HIDDEN_IN_CI = [("ignored", "list"), ("imported", "id"), ("imported beside an ordinary test", "k")]
 HIDDEN_CHOICES = {
-    "suite": ("", 3),
-    "list": ("--collect-only", 2),
-    "k": ("-x -k wrong", 3),
+    "suite": ("", 2),
+    "list": ("--collect-only", 1),
+    "k": ("-x -k wrong", 2),
     "id": ("test_it.py::TestIt::test_wrong[np2]", 2),
     "wrong_id": ("test_it.py::TestIt::test_mistyped[np2]", 1),
     "other_file": ("test_other.py", 2),
@@ -222,7 +227,7 @@ HIDDEN_CHOICES = {
 @pytest.mark.parametrize(
     ("kind", "choice"),
     [
-        cell(kind, choice, jobs=jobs, is_in_ci=(kind, choice) in [("ignored", "list"), ("imported", "id")])
+        cell(kind, choice, jobs=jobs, is_in_ci=(kind, choice) in HIDDEN_IN_CI)
         for kind in HIDDEN
         for choice, (_, jobs) in HIDDEN_CHOICES.items()
     ],
@@ -247,19 +252,63 @@ def test_an_error_in_a_file_that_only_the_ranks_import_fails_the_run(tmp_path):
 
 
 @pytest.mark.thorough
-def test_the_ranks_import_no_file_of_ordinary_tests_and_none_that_is_ignored(tmp_path):
-    alone = "assert size == 1 or os._exit(1)\n"
+def test_the_ranks_pass_over_the_files_of_others_that_they_cannot_import_and_those_that_are_ignored(tmp_path):
     files = {
         "test_empty": "",
         "test_it": "@pytest.mark.ranks(2)\ndef test_it(): pass",
-        "test_alone": alone + ORDINARY,
-        "test_seven": alone + "@pytest.mark.ranks(7)\ndef test_seven(): pass",
+        "test_alone": f"assert size == 1\n{ORDINARY}",
+        "test_exits": f"if size > 1: raise SystemExit\n{ORDINARY}",
+        "test_ends": f"if size > 1: pytest.exit('alone')\n{ORDINARY}",
+        "test_seven": "assert size == 1\n@pytest.mark.ranks(7)\ndef test_seven(): pass",
         "test_ignored": "os._exit(1)",
     }
     write(tmp_path, **{name: HEAD + text for name, text in files.items()})
-    write(tmp_path / "serial", conftest=HEAD + alone)
-    done = run_here(tmp_path, "--collect-only", "-q", "-k", "not np7", "--ignore=test_ignored.py")
-    assert done.status == 0 and "2/3 tests collected" in done.output and "warning" not in done.output, done.output
+    write(tmp_path / "serial", conftest=f"{HEAD}assert size == 1")
+    done = run_here(tmp_path, "--collect-only", "-qx", "-k", "not np7", "--ignore=test_ignored.py")
+    assert done.status == 0 and "4/5 tests collected" in done.output and "warning" not in done.output, done.output
+
+
+WORLD = "from mpi4py import MPI\nsize = MPI.COMM_WORLD.size\n"
+FAILS_ON_3 = "import pytest\n@pytest.mark.ranks(3)\ndef test_it(comm): assert comm.rank < 2"
+UNSEEN = {
+    "imported": {"test_a": f"{WORLD}{ORDINARY}if size > 1:\n    from cases import *", "cases": FAILS_ON_3},
+    "file": {"conftest": f"{WORLD}collect_ignore = ['test_a.py'] * (size == 1)", "test_a": FAILS_ON_3},
+    "folder": {"conftest": f"{WORLD}collect_ignore = ['mpi'] * (size == 1)", "mpi/test_a": FAILS_ON_3},
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.exhaustive(but="imported")
+@pytest.mark.parametrize("way", UNSEEN)
+def test_tests_on_ranks_run_although_one_process_collects_no_file_with_the_mark(tmp_path, way):
+    (tmp_path / "mpi").mkdir()
+    write(tmp_path, **UNSEEN[way])
+    done = run(tmp_path)
+    assert (done.status, done.verdicts.get("test_it[np3]")) == (1, "failed"), done.output
+
+
+@pytest.mark.exhaustive
+def test_an_error_in_a_module_of_tests_that_only_the_ranks_import_fails_the_run(tmp_path):
+    write(tmp_path, **UNSEEN["imported"] | {"cases": f"import absent\n{FAILS_ON_3}"})
+    done = run(tmp_path)
+    assert done.status == pytest.ExitCode.INTERRUPTED and "No module named 'absent'" in done.output, done.output
+
+
+REGISTRY = {
+    "library": "SCALES = {'ring': 1}",
+    "test_a": f"import library\nlibrary.SCALES['tree'] = 5\n{ORDINARY}",
+    "test_b": """
+from library import SCALES
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("name", sorted(SCALES))
+def test_scale(name): assert SCALES[name] == 1
+""",
+}
+
+
+@pytest.mark.thorough
+def test_a_case_that_exists_because_another_file_was_imported_runs(tmp_path, monkeypatch):
+    compare(tmp_path, monkeypatch, REGISTRY, "", jobs=3)
 
 
 RESIZED = """

@@ -8,7 +8,7 @@ import pytest
 from testing.projects import UNASKED, collect, run, run_here, use_launcher, write
 
 from hpcdl.testing.requirements import counts, time_limit_s
-from hpcdl_plugins import pytest_plugin
+from hpcdl_plugins import pytest_plugin, pytest_signs
 from hpcdl_plugins.pytest_marks import FOLDER, ranks_of
 
 YEAR_S = 365 * 24 * 3600
@@ -430,3 +430,39 @@ def test_each_number_of_ranks_that_may_have_selected_tests_is_asked_once_for_all
     use_launcher(tmp_path, monkeypatch, 'echo "$2" >> asked')
     done = run_here(tmp_path, "--collect-only", *words)
     assert (tmp_path / "asked").read_text().split() == sizes.split(), done.output
+
+
+MARKED = "import pytest\n@pytest.mark.ranks(3)\ndef test_it(): pass"
+IMPORTS = "def test_plain(): pass\nif False:\n    {}"
+UNSEEN = {
+    # The files, the arguments, and the numbers of ranks that are asked.
+    "names of a module": ({"test_a": IMPORTS.format("from cases import *"), "cases": MARKED}, [], "3"),
+    "a module": ({"test_a": IMPORTS.format("import sub.cases"), "sub/cases": MARKED}, ["test_a.py"], "3"),
+    "relative": (
+        {"sub/test_a": IMPORTS.format("from . import cases"), "sub/cases": "def test_it(comm): pass"},
+        [],
+        "2",
+    ),
+    "no tests": ({"test_a": IMPORTS.format("import cases"), "cases": "def total(comm): pass"}, [], ""),
+    "not ranks": ({"test_a": IMPORTS.format("import cases"), "cases": MARKED}, ["-m", "not ranks"], ""),
+    "ignored": ({"conftest": "collect_ignore = ['sub']", "sub/test_a": MARKED}, [], "3"),
+    "not named": ({"conftest": "collect_ignore = ['sub']", "sub/test_a": MARKED, "test_b": ""}, ["test_b.py"], ""),
+    "by an option": ({"sub/test_a": MARKED}, ["--ignore=sub/"], ""),
+    "by a pattern": ({"sub/test_a": MARKED}, ["--ignore-glob=*_a.py"], ""),
+    "by a setting": ({"sub/test_a": MARKED}, ["-o", "norecursedirs=s*"], ""),
+}
+
+
+@pytest.mark.parametrize("has_loaded_mpi", [False, True])
+@pytest.mark.parametrize("case", UNSEEN)
+def test_a_project_that_has_loaded_mpi_is_asked_for_the_tests_that_it_hides(
+    tmp_path, monkeypatch, case, has_loaded_mpi
+):
+    files, words, sizes = UNSEEN[case]
+    (tmp_path / "sub").mkdir()
+    write(tmp_path, **files)
+    (tmp_path / "asked").touch()
+    use_launcher(tmp_path, monkeypatch, 'echo "$2" >> asked')
+    monkeypatch.setattr(pytest_signs, "has_loaded_mpi", lambda: has_loaded_mpi)
+    done = run_here(tmp_path, "--collect-only", *words)
+    assert (tmp_path / "asked").read_text().split() == sizes.split() * has_loaded_mpi, done.output

@@ -16,7 +16,7 @@ from testing.projects import UNASKED, run_here, use_launcher, write
 from hpcdl.testing import job as rank_job
 from hpcdl.testing import rank_main, starter
 from hpcdl.testing.requirements import all_stacks
-from hpcdl.testing.selection import RunRequest
+from hpcdl.testing.selection import Required, RunRequest
 from hpcdl_plugins import pytest_marks
 
 TESTS = """
@@ -208,7 +208,7 @@ def test_events_arrive_whole_when_their_file_grows_during_a_read(pytestconfig, m
 
     monkeypatch.setattr(rank_job, "open", lambda path, mode: io.BufferedReader(GrowingFile(path, "a+")), raising=False)
     monkeypatch.setattr(rank_job, "Job", Mock())
-    job = rank_job.RankJob(pytestconfig, 1, [], RunRequest([], [], set()))
+    job = rank_job.RankJob(pytestconfig, 1, [], RunRequest(Required([]), [], [], set(), is_part=False))
     while unwritten.tell() < len(unwritten.getvalue()):
         job.read()
     job.read()

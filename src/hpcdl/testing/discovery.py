@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,7 @@ from hpcdl.testing.events import replay
 from hpcdl.testing.job import Death, RankJob
 from hpcdl.testing.merge import Event, merge
 from hpcdl.testing.requirements import require_launcher
-from hpcdl.testing.selection import Cases, Listing, ListRequest, RunRequest
+from hpcdl.testing.selection import Cases, Listing, ListRequest, Required, RunRequest
 from hpcdl.testing.sizes import Argument, arguments_for, may_be_selected, options_allow, sizes_in_source
 from hpcdl.testing.stand_ins import ItemFactory, give_empty_module
 from hpcdl_plugins import pytest_private as private
@@ -31,12 +31,14 @@ class Discovery:
         self.factory = ItemFactory()
         self.arguments: dict[str, list[Argument]] = {}
         """By path, the files that have or mention tests on ranks, with the arguments that concern each."""
-        self.sources: dict[str, tuple[pytest.Module, Collection[str]]] = {}
-        """The files that mention such tests, each with the fixtures that need ranks there."""
+        self.sources: dict[str, Sequence[pytest.Module]] = {}
+        """For each file that mentions such tests, itself or the modules from which it may import them."""
         self.local_items: dict[str, dict[tuple[Function, int, int], pytest.Item]] = defaultdict(dict)
         """By path, and then by function, number of ranks and position."""
         self.unimported: dict[str, pytest.CollectReport] = {}
         """The reports of the files that have skipped themselves or failed here. The ranks may yet import them."""
+        self.needs_all_files = False
+        """Whether a job has found other cases in its own files than the listing job did among all."""
         self.files_with_missing_names: set[str] = set()
         self.cases_by_file: dict[tuple[str, int], list[Cases]] = {}
         """By file and number of ranks, the cases of each rank."""
@@ -47,18 +49,23 @@ class Discovery:
     # While this process collects
 
     def note_file(
-        self, file: pytest.Module, report: pytest.CollectReport, fixtures: Collection[str]
+        self, file: pytest.Module, report: pytest.CollectReport, sources: Sequence[pytest.Module]
     ) -> pytest.CollectReport:
         """Note a file that mentions tests on ranks. Return its report, or an empty one in place of an error or skip."""
         if not self.asks_ranks or (report.passed and not private.is_imported(file)):
             return report
         path = self._note_path(file.path)
-        self.sources[path] = file, fixtures
+        self.sources[path] = sources
         if report.passed:
             return report
         self.unimported[path] = report
         give_empty_module(file)
         return pytest.CollectReport(report.nodeid, "passed", None, [])
+
+    def note_ignored(self, file: pytest.Module) -> None:
+        """Note a file that mentions tests on ranks, and that a conftest.py ignores here."""
+        if self.asks_ranks:
+            self.sources[self._note_path(file.path)] = [file]
 
     def note_nodes(self, nodes: Sequence[pytest.Item | pytest.Collector]) -> None:
         """Note a collector and its contents, before the arguments or `--lf` leave any out."""
@@ -103,20 +110,21 @@ class Discovery:
         deaths = {}
         asked: set[tuple[str, int]] = set()
         wanted = set() if shows_fixtures(self.config) else {*self._wanted_sizes()}
-        hidden = self._hidden_paths()
         while pending := wanted - asked:
             size = min(size for _, size in pending)
             paths = [path for path in self.arguments if (path, size) in pending]
             asked |= {(path, size) for path in paths}
-            answer = self._request_listings(session, size, paths, hidden if size > 1 else set())
+            answer = self._request_listings(session, size, paths)
             if isinstance(answer, Death):
                 deaths[size] = answer
                 continue
-            self._note_listings(answer, paths)
             # A new test may name another number, or lie in a file that has none here.
             found = {(path, each) for listing in answer for path, each in listing.sizes}
             for path, _ in sorted(found):
                 self._note_path(Path(path))
+            paths += sorted(path for path, each in found - asked if each == size)
+            self._note_listings(answer, paths)
+            asked |= {(path, size) for path in paths}
             wanted |= found
         self._replace_items(session, items)
         if not deaths and not session.testsfailed:
@@ -133,21 +141,12 @@ class Discovery:
             others = [each for each in arguments if tuple(name.partition("[")[0] for name in each.names) not in names]
             sizes |= {each.size for each in others if each.size and options_allow(self.config, each.size, ["ranks"])}
             if path in self.sources and not all(each.size for each in others):
-                file, fixtures = self.sources[path]
-                sizes |= sizes_in_source(file, items, fixtures)
+                for file in self.sources[path]:
+                    sizes |= sizes_in_source(file, items if str(file.path) == path else [])
             yield from ((path, size) for size in sizes)
 
-    def _hidden_paths(self) -> set[Path]:
-        """Return the files and folders in which only ranks may see tests. A job finds them by the arguments."""
-        roots = {argument.path for argument in self.all_arguments}
-        if any(roots.intersection(root.parents) for root in roots):
-            return set()  # before version 9, pytest would collect some files twice
-        return {path for path in self.config.stash.get(HIDDEN, ()) if str(path) not in self.arguments}
-
-    def _request_listings(
-        self, session: pytest.Session, size: int, paths: Sequence[str], hidden: Set[Path]
-    ) -> list[Listing] | Death:
-        """Let a job collect the files, and the hidden paths unless its ranks ignore them too. Report its errors."""
+    def _request_listings(self, session: pytest.Session, size: int, paths: Sequence[str]) -> list[Listing] | Death:
+        """Let a job collect all files. Report the errors of these, and of those that are hidden from this process."""
         try:
             require_launcher()
         except pytest.UsageError as error:
@@ -156,9 +155,9 @@ class Discovery:
             raise
         groups = by_function(item for path in paths for item in self.local_items[path].values())
         known_cases = {case.identity for group in groups.values() for case in describe(group, None)}
-        request = ListRequest(paths, hidden, self.all_arguments, known_cases)
-        roots = [str(argument.path) for argument in self.all_arguments if request.concerns(argument.path)]
-        job = RankJob(self.config, size, roots if hidden else paths, request)
+        hidden = {path for path in self.config.stash.get(HIDDEN, ()) if str(path) not in self.arguments}
+        request = ListRequest(Required([*paths, *hidden]), paths, self.all_arguments, known_cases)
+        job = RankJob(self.config, size, self._roots(), request)
         try:
             ranks, is_complete = job.next_step(list)
             events = [(kind, data) for kind, data in merge(ranks) if kind in ("report", "exit")]
@@ -170,6 +169,10 @@ class Discovery:
             return job.listings()
         finally:
             job.end()
+
+    def _roots(self) -> list[str]:
+        """Return the arguments with which a job collects all files. Its conftest files decide what it ignores."""
+        return [str(argument.path) for argument in self.all_arguments]
 
     def without_reported(self, events: Iterable[Event]) -> Iterator[Event]:
         """Yield the events of a job's collection, but for the errors of files that an earlier job has reported."""
@@ -236,7 +239,7 @@ class Discovery:
         listed = [ranks[0] for (each, size), ranks in self.cases_by_file.items() if each == path]
         if not any(case.size for cases in listed for group in cases.values() for case in group):
             if report.nodeid not in self.reported_errors:
-                self.sources[path][0].ihook.pytest_collectreport(report=report)
+                session.gethookproxy(Path(path)).pytest_collectreport(report=report)
             return
         longrepr: Any = report.longrepr
         problem = longrepr[2].removeprefix("Skipped: ") if report.skipped else report.longreprtext
@@ -260,18 +263,22 @@ class Discovery:
 
     # Running
 
-    def request(self, items: Sequence[pytest.Item]) -> RunRequest:
-        """Return the request for a job that runs these tests, all of which need the same number of ranks."""
+    def request(self, items: Sequence[pytest.Item]) -> tuple[list[str], RunRequest]:
+        """Return the files and the request for a job that runs these tests, which need the same number of ranks."""
         size = ranks_of(items[0])
+        paths = [*dict.fromkeys(str(item.path) for item in items)]
         ranks: list[Cases] = [{} for _ in range(size)]
         whole_files = set()
-        for path in dict.fromkeys(str(item.path) for item in items):
+        for path in paths:
             listed = self.cases_by_file.get((path, size))
             for cases, file_cases in zip(ranks, listed or [self._local_cases(path, size)] * size, strict=True):
                 cases.update(file_cases)
             if listed or not all(argument.names for argument in self.arguments[path]):
                 whole_files.add(path)
-        return RunRequest([item.stash[KEY] for item in items], ranks, whole_files)
+        keys = [item.stash[KEY] for item in items]
+        is_part = self.asks_ranks and not self.needs_all_files and {*paths} != {*self._roots()}
+        request = RunRequest(Required(paths), keys, ranks, whole_files, is_part)
+        return self._roots() if self.needs_all_files else paths, request
 
     def _local_cases(self, path: str, size: int) -> Cases:
         groups = by_function(item for item in self.local_items[path].values() if ranks_of(item) == size)

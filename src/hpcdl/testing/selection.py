@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Set
-from dataclasses import dataclass
-from functools import cached_property
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence, Set
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
 
-from hpcdl.testing.cases import Case, Function, Key, by_function, describe, with_details
+from hpcdl.testing.cases import Case, Function, Key, by_function, describe, function_of, with_details
 from hpcdl.testing.pairing import AmbiguousOrderError, pair
 from hpcdl.testing.sizes import Argument, arguments_for, may_be_selected
 from hpcdl.testing.stand_ins import ItemFactory
@@ -22,39 +21,40 @@ if TYPE_CHECKING:
 Cases = dict[Function, list[Case]]
 
 
-@dataclass
-class ListRequest:
+class Required:
+    """The files and folders that a job must be able to collect. Others may be for one process, or for other ranks."""
+
+    def __init__(self, paths: Iterable[str | Path]) -> None:
+        self._paths = {*map(Path, paths)}
+        self._folders = {folder for path in self._paths for folder in path.parents}
+
+    def __contains__(self, path: Path) -> bool:
+        """Return whether a file or a folder is one of them, contains one, or lies in one."""
+        return path in self._folders or not self._paths.isdisjoint([path, *path.parents])
+
+
+class ListRequest(NamedTuple):
     """A starter's request to collect tests, and to run none."""
 
+    required: Required
     paths: Sequence[str]
-    """The files whose cases it wants."""
-    hidden: Set[Path]
-    """Files and folders in which it has seen no tests. Of these it wants only the numbers of ranks."""
+    """The files of which it also wants the ordinary cases."""
     arguments: Sequence[Argument]
     known_cases: Set[tuple[str, ...]]
     """The identities of the cases that the starter has collected."""
-
-    def concerns(self, path: Path) -> bool:
-        """Return whether a file or a folder is one of the request's, contains one, or lies in one."""
-        return path in self._folders or not self._requested_paths.isdisjoint([path, *path.parents])
-
-    @cached_property
-    def _requested_paths(self) -> set[Path]:
-        return {*map(Path, self.paths), *self.hidden}
-
-    @cached_property
-    def _folders(self) -> set[Path]:
-        return {folder for path in self._requested_paths for folder in path.parents}
 
 
 class RunRequest(NamedTuple):
     """A starter's request to run tests."""
 
+    required: Required
     keys: Sequence[Key]
     cases: Sequence[Cases]
     """For each rank, the cases that the starter knows in these tests' files, selected or not."""
     whole_files: Set[str]
     """The files of which it knows all functions."""
+    is_part: bool
+    """Whether the job collects fewer files than the one that has listed the cases."""
 
 
 class Listing(NamedTuple):
@@ -71,7 +71,8 @@ class Listing(NamedTuple):
 def list_cases(link: Link, items: Sequence[pytest.Item], request: ListRequest, notes: Mapping[str, Any]) -> Listing:
     """Describe this rank's tests, in an order in which those at one position run together (collective)."""
     paths = {*request.paths}
-    groups = by_function(item for item in items if ranks_of(item) in (0, link.size) and str(item.path) in paths)
+    ordinary = [item for item in items if not ranks_of(item) and str(item.path) in paths]
+    groups = by_function([*ordinary, *(item for item in items if ranks_of(item) == link.size)])
     cases = _cases_of_all_ranks(link, groups)
     own_cases = {
         item: case for group in groups.values() for item, case in zip(group, describe(group, link.rank), strict=True)
@@ -139,6 +140,25 @@ def unlisted_cases(items: Sequence[pytest.Item], request: RunRequest, rank: int)
             file_id = group[0].nodeid.partition("::")[0]
             errors[function[0]] = pytest.CollectReport(file_id, "failed", f"{text} {remedy}", None)
     return errors
+
+
+def differs_from_listing(items: Sequence[pytest.Item], request: RunRequest, rank: int) -> bool:
+    """Return whether this rank has another number of cases of any function than it had in the listing job."""
+    size = len(request.cases)
+    listed = [case for cases in request.cases[rank].values() for case in cases]
+    listed_functions = Counter(case.function for case in listed if (case.size, case.rank) == (size, rank))
+    return listed_functions != Counter(function_of(item) for item in items if ranks_of(item) == size)
+
+
+def without_repeats(items: Iterable[pytest.Item]) -> list[pytest.Item]:
+    """Return each test once. Before version 9, pytest collects a file again if two arguments include it."""
+    first_files: dict[tuple[Path, type], object] = {}
+    unique_items = {}
+    for item in items:
+        file = item.getparent(pytest.File)
+        if first_files.setdefault((item.path, type(file)), file) is file:
+            unique_items[item] = None
+    return [*unique_items]
 
 
 def _cases_of_all_ranks(link: Link, groups: Mapping[Function, Sequence[pytest.Item]]) -> Cases:

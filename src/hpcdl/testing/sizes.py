@@ -17,6 +17,7 @@ from hpcdl.testing.cases import Function, function_of
 from hpcdl.testing.requirements import counts
 from hpcdl_plugins import pytest_private as private
 from hpcdl_plugins.pytest_marks import SIZE_IN_ID, has_other_ranks_mark, is_ranks_decorator, ranks_mark, ranks_of
+from hpcdl_plugins.pytest_signs import comm_users
 
 MAX_OPEN_WORDS = 8  # of an expression, since all their combinations are tried
 Test = ast.FunctionDef | ast.AsyncFunctionDef
@@ -84,11 +85,8 @@ def options_allow(config: pytest.Config, size: int, marks: Collection[str], name
     return _can_hold(keyword, keywords) and ("=" in markexpr or _can_hold(markexpr, dict.fromkeys(marks, True)))
 
 
-def sizes_in_source(file: pytest.Module, items: Sequence[pytest.Item], fixtures: Collection[str]) -> set[int]:
-    """Return the numbers of ranks of the tests that a file's source has beyond these, as under `if size > 1:`.
-
-    `fixtures` are those that need ranks.
-    """
+def sizes_in_source(file: pytest.Module, items: Sequence[pytest.Item]) -> set[int]:
+    """Return the numbers of ranks of the tests that a file's source has beyond these, as under `if size > 1:`."""
     try:
         tree = ast.parse(file.path.read_bytes())
     except SyntaxError, ValueError:
@@ -102,6 +100,7 @@ def sizes_in_source(file: pytest.Module, items: Sequence[pytest.Item], fixtures:
     if marks and not has_other_ranks_mark(file.config):
         marked_sizes = marked_sizes or {*counts(file.config, None)}
     sizes = marked_sizes - collected_sizes
+    fixtures = comm_users(file)
     for node in _uncollected_tests(file, tree, items):
         own_marks = _ranks_marks(node.decorator_list, variables)
         own_sizes = _numbers(own_marks)
@@ -132,13 +131,13 @@ def _uncollected_tests(file: pytest.Module, tree: ast.Module, items: Sequence[py
 
 
 def _variables(file: pytest.Module, tree: ast.Module) -> dict[str, Any]:
-    """Return a file's globals. One that has skipped itself has only the literals that it assigns."""
+    """Return a file's globals. One that this process has not imported has only the literals that it assigns."""
     literals = {}
     for node in ast.walk(tree):
         if isinstance(node, ast.Assign):
             with suppress(ValueError, TypeError):
                 literals[ast.unparse(node.targets[0])] = ast.literal_eval(node.value)
-    return {**literals, **vars(file.obj)}
+    return {**literals, **vars(file.obj)} if private.is_imported(file) else literals
 
 
 def _ranks_marks(nodes: Iterable[ast.AST], variables: dict[str, Any]) -> list[Sequence[object]]:
