@@ -153,9 +153,9 @@ def differs_from_listing(items: Sequence[pytest.Item], request: RunRequest, rank
 def without_repeats(items: Iterable[pytest.Item]) -> list[pytest.Item]:
     """Return each test once. Before version 9, pytest collects a file again if two arguments include it."""
     first_files: dict[tuple[Path, type], object] = {}
-    unique_items = {}
+    unique_items: dict[pytest.Item, None] = {}
     for item in items:
-        file = item.getparent(pytest.File)
+        file = item.getparent(pytest.File)  # type: ignore[type-abstract]
         if first_files.setdefault((item.path, type(file)), file) is file:
             unique_items[item] = None
     return [*unique_items]
