@@ -28,6 +28,7 @@ from hpcdl.arrays.vector import check_op
 from hpcdl.errors import UnsupportedArrayError
 
 ARRAY, INDEXER, SCALAR = 1, 2, 3  # the kinds of CuPy's kernel arguments
+WIDENS_DIVISOR = "cvt.ftz.f64.f32"  # the only float32 in a kernel of float64, and a number of ranks
 warnings.simplefilter("ignore")
 
 
@@ -104,7 +105,8 @@ def check_for_nvidia(name, arch):
         widest = max(widest, 8 + sum(map(int, re.findall(r"_param_\d+\[(\d+)\]", text))))
         if re.search(r"fma\.|div\.(approx|full)", text):
             fused.add(kernel.split("_")[1])
-    flushing = sorted(set(re.findall(r"\b(?:add|sub|mul|div|rcp|min|max|cvt|setp?\.[lg][te]\b)\S*\.ftz\S*", ptx)))
+    instructions = re.findall(r"\b(?:add|sub|mul|div|rcp|min|max|cvt|setp?\.[lg][te]\b)\S*\.ftz\S*", ptx)
+    flushing = sorted({*instructions} - {WIDENS_DIVISOR})
     found = f"parameters {widest} bytes, fused: {sorted(fused)}, flushing: {flushing}"
     print(f"{name}, sm_{arch}: {count} kernels, {found}", flush=True)
     return count, widest <= 4096 and not flushing and not fused - ({"mean"} if name == "complex128" else set())

@@ -11,5 +11,7 @@ fi
 [ "$TORCHDEVICE_LIBRARY" ] || { echo "Posing as GPUs needs torch" >&2; exit 1; }
 shift
 export PYTHONPATH="$here:$FAKECUDA_BUILT/python:$FAKENCCL_BUILT/python${POSING_PATH:+:$POSING_PATH}" PATH="$here:$PATH"
-unset FAKECUDA_BUILT FAKECUDA_ORDER FAKENCCL_BUILT TORCHDEVICE_LIBRARY POSING_PATH PYTHON
+unset FAKECUDA_BUILT FAKECUDA_ORDER FAKENCCL_BUILT TORCHDEVICE_LIBRARY POSING_PATH
+# PYTHON stays set: make would install another torch for this driver, and the emulator is built for that Python's.
+export MPIEXEC="${MPIEXEC:-$(dirname "$PYTHON")/mpiexec}"
 exec "$@"
