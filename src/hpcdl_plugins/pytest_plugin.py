@@ -253,7 +253,7 @@ def note_file(file: pytest.Module, report: pytest.CollectReport) -> pytest.Colle
     """Tell the starter of a file that mentions tests on ranks, or may import some. Return the report to use."""
     sources = [file] if signs.mentions_ranks(file) else []
     if signs.has_loaded_mpi():
-        sources += with_signs(file.session, signs.conditional_imports(file))
+        sources += with_signs(file.session, signs.imported_tests(file))
     if sources:
         report = role(file.config).discovery.note_file(file, report, sources)
     elif report.passed and not report.result and private.is_imported(file):

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from importlib.util import find_spec
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -60,7 +61,7 @@ def comm_users(file: pytest.Module) -> set[str]:
     """If a file's text has a test that takes our `comm`, return that name and the functions that pass it on."""
     text = _read(file.path)
     conftests = _conftest_text(file.config, file.path.parent)
-    if not re.search(rb"comm\b", text + conftests) or re.search(OTHER_COMM, text):
+    if not re.search(rb"comm\b", text + conftests) or re.search(OTHER_COMM, text) or b"def comm(" in conftests:
         return set()
     signatures = re.findall(rb"def (\w+)\(([^)]*)", text + conftests)
     functions = [(name.decode(), {*re.findall(r"\w+", each.decode(errors="replace"))}) for name, each in signatures]
@@ -76,14 +77,16 @@ def has_loaded_mpi() -> bool:
     return "mpi4py.MPI" in sys.modules
 
 
-def conditional_imports(file: pytest.Module) -> Iterator[Path]:
-    """Yield the project's modules that a file imports in an indented statement, as under `if size > 1:`."""
-    statements = re.findall(rb"(?m)^[ \t]+(?:from +\.*([\w.]*) +)?import +\(?\s*([\w.]*)", _read(file.path))
-    for package, name in dict.fromkeys(statements):
-        for module in filter(None, [package, b".".join([package, name]).strip(b".")]):
-            for folder in dict.fromkeys([file.path.parent, file.config.rootpath]):
-                if (path := folder.joinpath(*module.decode().split(".")).with_suffix(".py")).is_file():
-                    yield path
+def imported_tests(file: pytest.Module) -> Iterator[Path]:
+    """Yield the modules from which a file may get tests that no single process sees: under an `if`, or by `*`."""
+    text = _read(file.path)
+    lines = b"\n".join(re.findall(rb"(?m)^(?:if|elif|else)\b.*(?:\n(?:[ \t#\r].*)?$)*|^from .* import \*", text))
+    for dots, package, name in {*re.findall(rb"(?:from +(\.*)([\w.]*) +)?import +\(?\s*([\w.]*)", lines)}:
+        folders = file.path.parents[len(dots) - 1 : len(dots)] if dots else [file.path.parent, *sys.path]
+        for module in package, b".".join([package, name]):
+            for folder, ending in product(folders, [".py", "/__init__.py"]):
+                if os.path.isfile(path := os.path.join(folder, *module.decode().split(".")) + ending):
+                    yield Path(path)
 
 
 def is_excluded_by_options(path: Path, config: pytest.Config) -> bool:

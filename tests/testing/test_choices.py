@@ -294,21 +294,59 @@ def test_an_error_in_a_module_of_tests_that_only_the_ranks_import_fails_the_run(
     assert done.status == pytest.ExitCode.INTERRUPTED and "No module named 'absent'" in done.output, done.output
 
 
-REGISTRY = {
-    "library": "SCALES = {'ring': 1}",
-    "test_a": f"import library\nlibrary.SCALES['tree'] = 5\n{ORDINARY}",
-    "test_b": """
-from library import SCALES
+SCALED = """
+import library
 @pytest.mark.ranks(2)
-@pytest.mark.parametrize("name", sorted(SCALES))
-def test_scale(name): assert SCALES[name] == 1
-""",
+@pytest.mark.parametrize("name", sorted(library.SCALES))
+def test_scale(name): assert library.SCALES[name] == 1
+"""
+REGISTRIES = {
+    # What test_a does to the library, and the arguments.
+    "adds": ("SCALES['tree'] = 5", ""),
+    "replaces": ("SCALES = {'tree': 5}", ""),
+    "is named last": ("SCALES['tree'] = 5", "test_b.py test_a.py::test_ordinary"),
 }
 
 
 @pytest.mark.thorough
-def test_a_case_that_exists_because_another_file_was_imported_runs(tmp_path, monkeypatch):
-    compare(tmp_path, monkeypatch, REGISTRY, "", jobs=3)
+@pytest.mark.exhaustive(but="replaces")
+@pytest.mark.parametrize("way", REGISTRIES)
+def test_a_case_that_exists_because_another_file_was_imported_runs(tmp_path, monkeypatch, way):
+    change, arguments = REGISTRIES[way]
+    files = {"library": "SCALES = {'ring': 1}", "test_a": f"import library\nlibrary.{change}\n{ORDINARY}"}
+    compare(tmp_path, monkeypatch, files | {"test_b": SCALED}, arguments, jobs=3)
+
+
+@pytest.mark.thorough
+def test_all_ranks_import_the_other_files_if_one_of_them_needs_those(tmp_path):
+    needs = f"{WORLD}import sys\nassert MPI.COMM_WORLD.rank == 0 or 'test_a' in sys.modules\ndef test_it(comm): pass"
+    write(tmp_path, test_a=ORDINARY, test_b=needs)
+    done = run(tmp_path)
+    assert done.verdicts == {"test_ordinary": "passed", "test_it[np2]": "passed"}, done.output
+
+
+ONLY_ON_RANKS = f"{HEAD}if size > 1:\n    import absent"
+BROKEN = {
+    "conftest": {"sub/conftest": ONLY_ON_RANKS, "sub/test_a": f"{ORDINARY}if False:\n    def test_it(comm): pass"},
+    "file without tests": {"test_a": ONLY_ON_RANKS, "test_b": "def test_it(comm): pass"},
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("place", BROKEN)
+def test_an_error_of_the_ranks_fails_the_listing_where_it_may_hide_their_tests(tmp_path, place):
+    (tmp_path / "sub").mkdir()
+    write(tmp_path, **BROKEN[place])
+    done = run_here(tmp_path, "--collect-only")
+    assert done.status == pytest.ExitCode.INTERRUPTED and "No module named 'absent'" in done.output, done.output
+
+
+@pytest.mark.thorough
+def test_a_file_that_two_arguments_include_is_listed_once(tmp_path):
+    """This is for `suite.sh oldest`: from version 9 on, pytest sees to it itself."""
+    write(tmp_path, test_it="def test_it(comm): pass")
+    done = run_here(tmp_path, "--collect-only", "-q", ".", "test_it.py")
+    assert done.output.count("test_it.py::test_it[np2]") == 1, done.output
 
 
 RESIZED = """

@@ -142,7 +142,7 @@ class Discovery:
             sizes |= {each.size for each in others if each.size and options_allow(self.config, each.size, ["ranks"])}
             if path in self.sources and not all(each.size for each in others):
                 for file in self.sources[path]:
-                    sizes |= sizes_in_source(file, items if str(file.path) == path else [])
+                    sizes |= sizes_in_source(file, items)
             yield from ((path, size) for size in sizes)
 
     def _request_listings(self, session: pytest.Session, size: int, paths: Sequence[str]) -> list[Listing] | Death:
@@ -172,7 +172,8 @@ class Discovery:
 
     def _roots(self) -> list[str]:
         """Return the arguments with which a job collects all files. Its conftest files decide what it ignores."""
-        return [str(argument.path) for argument in self.all_arguments]
+        arguments = sorted(self.all_arguments, key=lambda each: not each.names)  # pytest imports those with names first
+        return [str(argument.path) for argument in arguments]
 
     def without_reported(self, events: Iterable[Event]) -> Iterator[Event]:
         """Yield the events of a job's collection, but for the errors of files that an earlier job has reported."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
 
-from hpcdl.testing.cases import Case, Function, Key, by_function, describe, function_of, with_details
+from hpcdl.testing.cases import Case, Function, Key, by_function, describe, with_details
 from hpcdl.testing.pairing import AmbiguousOrderError, pair
 from hpcdl.testing.sizes import Argument, arguments_for, may_be_selected
 from hpcdl.testing.stand_ins import ItemFactory
@@ -143,11 +143,19 @@ def unlisted_cases(items: Sequence[pytest.Item], request: RunRequest, rank: int)
 
 
 def differs_from_listing(items: Sequence[pytest.Item], request: RunRequest, rank: int) -> bool:
-    """Return whether this rank has another number of cases of any function than it had in the listing job."""
+    """Return whether this rank has other names or values of cases than it had in the listing job, in any order."""
+
+    def summary(groups: Iterable[list[Case]]) -> Counter[object]:
+        counts = Counter[object]()
+        for case in (case for group in groups for case in group if (case.size, case.rank) == (size, rank)):
+            values = [label.text for column, label in case.labels.items() if isinstance(column, str)]
+            counts[case.function, case.name] += 1
+            counts[case.function, tuple(values)] += 1
+        return counts
+
     size = len(request.cases)
-    listed = [case for cases in request.cases[rank].values() for case in cases]
-    listed_functions = Counter(case.function for case in listed if (case.size, case.rank) == (size, rank))
-    return listed_functions != Counter(function_of(item) for item in items if ranks_of(item) == size)
+    collected = [describe(group, rank) for group in by_function(items).values()]
+    return summary(collected) != summary(request.cases[rank].values())
 
 
 def without_repeats(items: Iterable[pytest.Item]) -> list[pytest.Item]:
