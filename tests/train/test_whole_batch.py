@@ -110,14 +110,21 @@ def test_a_layer_makes_two_calls_in_a_step_and_a_frozen_one_none(comm, monkeypat
     assert len(made) == calls
 
 
+def norm_with_bound_forward():
+    layer = nn.BatchNorm1d(6)
+    layer.forward = layer.forward
+    return layer
+
+
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
         ({"same_result": True, "batch_size": 16}, "--same-result cuts"),
         (LAYOUTS["stages"], "--mode pipeline cuts"),
         ({"make": lambda: network(lambda: nn.BatchNorm1d(6, track_running_stats=False))}, "running statistics"),
+        ({"make": lambda: network(norm_with_bound_forward)}, "forward was replaced"),
     ],
-    ids=["exact", "stages", "no statistics"],
+    ids=["exact", "stages", "no statistics", "replaced forward"],
 )
 @pytest.mark.thorough(but="exact")
 def test_a_batch_norm_that_cannot_see_the_global_batch_is_refused_unless_allowed(comm, options, reason):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
@@ -24,15 +25,24 @@ EXITS = {"item", "tolist", "numpy", "__array__", "__float__", "__int__", "__bool
 """Functions whose result is no tensor, and so cannot be followed."""
 CONSTRUCTORS = {"new_full", "new_zeros", "new_ones", "new_empty", "new_tensor"}
 """Methods that do not read their tensor."""
+CHECKS = {"isfinite", "isinf", "isnan"}
+"""Functions whose result serves assertions, and is not followed."""
+RESHAPES = {"view", "view_as", "reshape", "reshape_as", "flatten", "unflatten"}
+"""Functions that keep the order of the elements."""
+PERMUTATIONS = {"permute", "transpose", "t", "T", "mT", "movedim", "moveaxis", "swapaxes", "swapdims"}
+ANY_LAYOUT = {"contiguous", "clone", "to", "float", "batch_norm"}
+"""Functions that keep the shape, and are right wherever the samples' dimension is."""
 
 
 class Origin(NamedTuple):
-    """The names of two functions on the way from the inputs to a tensor, where there are such."""
+    """The names of two functions on the way from the inputs to a tensor, if any, and where its samples are."""
 
     statistic: str | None = None
     """One that has combined samples."""
     doubt: str | None = None
-    """One after which the first dimension may not be that of the samples."""
+    """One that may have combined samples, or after which their dimension is unknown."""
+    sample_dim: int = 0
+    """Without doubt, each index of this dimension belongs to one sample."""
 
 
 class LocalStatistics:
@@ -57,7 +67,7 @@ class LocalStatistics:
         operands = [tensor for tensor in tensors_in((args, kwargs)) if tensor in self._origins]
         origins = [self._origins[operand] for operand in operands]
         origins += [origin for number, origin in self._numbers if any(number is argument for argument in args)]
-        if not origins or name in CONSTRUCTORS:
+        if not origins or name in CONSTRUCTORS or name in CHECKS:
             return
         inherited = _joined(origins)
         if name in EXITS:
@@ -67,8 +77,8 @@ class LocalStatistics:
         if operands and name in DIM_POSITIONS and self._mixes_samples(operands[0], args[DIM_POSITIONS[name] :], kwargs):
             inherited = inherited._replace(statistic=name)
         for tensor in tensors_in(args[0] if name == "__setitem__" else result):
-            own = self._origin_by_shape(name, tensor, operands)
-            self._origins[tensor] = _joined([inherited, own])
+            own = self._origin_by_layout(name, tensor, args) or self._origin_by_shape(name, tensor, operands)
+            self._origins[tensor] = _joined([inherited, own])._replace(sample_dim=own.sample_dim)
 
     def origin_of(self, tensors: Iterable[Tensor]) -> Origin:
         """Return the origin of all these tensors together."""
@@ -83,8 +93,28 @@ class LocalStatistics:
             return True
         dims = [dims] if isinstance(dims, int) else dims
         reduces_first = not dims or any(dim % operand.dim() == 0 for dim in dims)
-        has_channels_first = bool(self._origins[operand].doubt) and len(operand) == self._channels
+        origin = self._origins[operand]
+        has_channels_first = bool(origin.doubt or origin.sample_dim) and len(operand) == self._channels
         return reduces_first or has_channels_first
+
+    def _origin_by_layout(self, name: str, result: Tensor, args: Sequence[Any]) -> Origin | None:
+        """Return the result's origin if the function is known to keep the samples of its first argument apart."""
+        operand = args[0] if args else None
+        if not isinstance(operand, Tensor) or operand not in self._origins or not (operand.dim() and result.dim()):
+            return None
+        dim = self._origins[operand].sample_dim
+        if name in ANY_LAYOUT:
+            return Origin(sample_dim=dim)
+        if name in PERMUTATIONS:
+            dims = [*zip(result.shape, result.stride(), strict=True)]
+            return Origin(sample_dim=dims.index((operand.size(dim), operand.stride(dim))))
+        if dim:
+            return None
+        if name in RESHAPES:
+            has_rows_within_samples = any(size == 0 or len(result) % size == 0 for size in self._batch_sizes)
+            return Origin() if has_rows_within_samples else None
+        is_masked = name == "__getitem__" and isinstance(args[1], Tensor) and args[1].dtype == torch.bool
+        return Origin() if is_masked else None
 
     def _origin_by_shape(self, name: str, result: Tensor, operands: Sequence[Tensor]) -> Origin:
         """Return what a result's shape and strides say about the function that has made it."""
@@ -92,8 +122,11 @@ class LocalStatistics:
         if name in PRODUCTS:
             is_per_channel = not has_batch_size and {*result.shape} <= {1, self._channels}
             return Origin(name if is_per_channel else None, name)
-        is_moved = has_batch_size and any(_is_transposed(result, operand) for operand in operands)
-        return Origin(doubt=name if name in OPAQUE or is_moved or not has_batch_size else None)
+        keeps_rows = has_batch_size or any(result.dim() and result.shape[:1] == each.shape[:1] for each in operands)
+        if not keeps_rows or name in OPAQUE:
+            return Origin(doubt=name)
+        is_moved = any(self._origins[operand].sample_dim or _is_transposed(result, operand) for operand in operands)
+        return Origin(doubt=name if is_moved else None)
 
 
 def _is_transposed(result: Tensor, operand: Tensor) -> bool:

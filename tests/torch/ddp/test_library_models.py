@@ -3,9 +3,9 @@
 import copy
 import pickle
 import threading
-import warnings
 
 import pytest
+from mpi4py import MPI
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
@@ -125,6 +125,41 @@ class Grouped(nn.BatchNorm2d):
         return super().forward((groups - groups.mean(1, keepdim=True)).view_as(x))
 
 
+class Flattened(nn.BatchNorm2d):
+    def forward(self, x):
+        pixels = x.movedim(1, -1)
+        rows = super().forward(pixels.reshape(-1, 4, 1, 1)).relu()
+        return x + rows.view_as(pixels).movedim(-1, 1)
+
+
+class Masked(nn.BatchNorm2d):
+    def forward(self, x):
+        assert x.isfinite().all()
+        pixels = x.movedim(1, -1)
+        mask = pixels[..., 0] > pixels[..., 1]
+        output = torch.zeros_like(pixels)
+        output[mask] = super().forward(pixels[mask][..., None, None]).flatten(1)
+        return output.movedim(-1, 1)
+
+
+class Permuted(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x.transpose(0, 3).contiguous()).permute(3, 1, 2, 0).relu()
+
+
+class Declared(nn.BatchNorm2d):
+    keeps_samples_apart = True
+
+    def forward(self, x):
+        self.largest = x.max().item()
+        return super().forward(torch.stack([sample.sin() for sample in x]))
+
+
+class InHalves(nn.BatchNorm2d):
+    def forward(self, x):
+        return torch.cat([nn.BatchNorm2d.forward(self, half) for half in x.chunk(2)])
+
+
 class FrozenByHand(nn.BatchNorm2d):
     def forward(self, x):
         scale = self.weight * (self.running_var + self.eps).rsqrt()
@@ -196,20 +231,25 @@ def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
     assert_trains_as_one_process(model, plain, comm)
 
 
-@pytest.mark.parametrize("kind", [ByNumbers, ByLoop, ByInstanceNorm, ByEinsum, Grouped])
-def test_a_subclass_whose_samples_cannot_be_followed_gets_a_warning(comm, kind):
+@pytest.mark.parametrize("kind", [ByNumbers, ByLoop, ByInstanceNorm, ByEinsum, InHalves])
+def test_a_subclass_whose_samples_cannot_be_followed_is_refused(comm, kind):
     model = convert_sync_batchnorm(network(kind), comm)
-    with pytest.warns(RuntimeWarning, match=f"{kind.__name__} overrides BatchNorm's forward"):
+    with pytest.raises(ValueError, match=rf"{kind.__name__}\) cannot be synchronised.*keeps_samples_apart"):
         model(batch(0, comm)[1])  # as many samples as channels
 
 
-@pytest.mark.parametrize("kind", [Activated, Pasted, Native, Nested, FrozenByHand, Logging])
-def test_a_subclass_that_keeps_its_samples_apart_gets_no_warning(comm, kind):
-    model = convert_sync_batchnorm(network(kind), comm)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        model(batch(0, comm)[0][:3])
-    assert not [str(each.message) for each in caught]
+def test_one_rank_may_use_a_subclass_whose_samples_cannot_be_followed(comm):
+    x = batch(0, comm)[0]
+    torch.testing.assert_close(convert_sync_batchnorm(network(ByLoop), MPI.COMM_SELF)(x), network(ByLoop)(x))
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.parametrize("kind", [Grouped, Flattened, Masked, Permuted, Declared])
+def test_a_subclass_that_keeps_its_rearranged_samples_apart_trains_as_one_process(comm, kind, caplog):
+    plain = network(kind)
+    model = DistributedDataParallel(convert_sync_batchnorm(copy.deepcopy(plain), comm), comm)
+    assert_trains_as_one_process(model, plain, comm)
+    assert not caplog.text
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from hpcdl.errors import MismatchError, in_step
 from hpcdl.torch.global_statistics import is_collective_node
 from hpcdl.torch.norm import SyncBatchNorm, synchronised
 from hpcdl.torch.private import nodes_since
+from hpcdl.train.task.forward import has_replaced_forward
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -53,6 +54,8 @@ def norm_problem(layers: Mapping[str, nn.Module], cut_by: str | None) -> str | N
             reason = "it is TorchScript: script the model after training"
         elif any(map(nn.parameter.is_lazy, layer.buffers())):
             reason = "it is lazy: run one batch through the model first"
+        elif has_replaced_forward(layer):
+            reason = "its forward was replaced on the instance: override it in a subclass"
         elif not has_statistics:
             reason = "without running statistics it uses each rank's batch in evaluation: set track_running_stats=True"
         else:

@@ -91,6 +91,12 @@ class _Forward:
         return partial(_compiled(function) if compiled else function, bound)
 
 
+def has_replaced_forward(module: nn.Module) -> bool:
+    """Return whether the program has set `forward` on this instance, which hides that of its class."""
+    forward = vars(module).get("forward")
+    return (forward.own if isinstance(forward, _Forward) else forward) is not None
+
+
 def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     return function(*args, **kwargs)
 
