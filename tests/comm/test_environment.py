@@ -150,8 +150,18 @@ def test_the_first_communicator_warns_once_of_ranks_that_are_alone() -> None:
 STEP_OF_FOUR = {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "4"}
 
 
-def test_processes_that_a_launcher_has_started_together_get_no_sum_of_their_own() -> None:
-    done = run_alone(STEP_OF_FOUR)
+@pytest.mark.parametrize(
+    "comm",
+    [
+        "None",
+        "mpi4py.MPI.COMM_WORLD.Dup()",
+        "hpcdl.barrier(mpi4py.MPI.COMM_SELF) or mpi4py.MPI.COMM_WORLD.Split(0)",
+    ],
+    ids=["world", "duplicate", "part"],
+)
+@pytest.mark.thorough(only="part")
+def test_processes_that_a_launcher_has_started_together_get_no_sum_of_their_own(comm: str) -> None:
+    done = run_alone(STEP_OF_FOUR, comm)
     assert (done.returncode, done.stdout) == (1, "")
     assert "MPI says this is rank 0 of 1" in done.stderr and "HPCDL_DETECT=0" in done.stderr
 
@@ -159,8 +169,29 @@ def test_processes_that_a_launcher_has_started_together_get_no_sum_of_their_own(
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("environ", "comm"),
-    [({"HPCDL_DETECT": "0"}, "None"), ({"SLURM_PTY_PORT": "1"}, "None"), ({}, "mpi4py.MPI.COMM_SELF")],
+    [
+        ({"HPCDL_DETECT": "0"}, "None"),
+        ({"SLURM_PTY_PORT": "1"}, "None"),
+        ({}, "mpi4py.MPI.COMM_SELF"),
+        ({}, "hpcdl.barrier(mpi4py.MPI.COMM_SELF) or mpi4py.MPI.COMM_SELF.Dup()"),
+        ({}, "__import__('hpcdl.comm.communicators').comm.communicators.own_communicator(mpi4py.MPI.COMM_SELF)"),
+    ],
 )
 def test_a_process_may_work_alone_on_purpose_or_in_an_interactive_shell(environ: dict[str, str], comm: str) -> None:
     done = run_alone(STEP_OF_FOUR | environ, comm)
     assert (done.returncode, done.stdout) == (0, "[1.]\n[1.]\n"), done.stderr
+    assert "trains alone" not in done.stderr
+
+
+@pytest.mark.thorough
+def test_a_process_group_of_one_may_work_alone() -> None:
+    pytest.importorskip("torch", reason="torch is not installed")
+    script = """
+import torch, torch.distributed as dist, hpcdl.torch
+dist.init_process_group("hpcdl", store=dist.HashStore(), rank=0, world_size=1)
+dist.all_reduce(torch.ones(1))
+"""
+    variables = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM", "PMI", "OMPI"))}
+    command = [sys.executable, "-c", script]
+    done = subprocess.run(command, env=variables | STEP_OF_FOUR, capture_output=True, text=True, timeout=HANG_S)
+    assert done.returncode == 0, done.stderr

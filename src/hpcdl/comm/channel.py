@@ -25,11 +25,12 @@ from hpcdl.arrays.device_errors import suppress_lasting_errors
 from hpcdl.arrays.pinned import Pool
 from hpcdl.comm import flush, libfabric, queues, start_and_wait
 from hpcdl.comm.absence import Ends, known_ends, require_members, require_ranks
+from hpcdl.comm.alone import allow_alone, require_peers
 from hpcdl.comm.coding import Coder
 from hpcdl.comm.creation import creation_steps
 from hpcdl.comm.descriptors import raise_open_file_limit
 from hpcdl.comm.duplicate import DuplicationSteps, duplicate
-from hpcdl.comm.launch import is_interactive_step, singleton_error, world_size_warning
+from hpcdl.comm.launch import under_launcher, world_size_warning
 from hpcdl.comm.memory import Place, lent, lent_ranges
 from hpcdl.comm.object_reductions import before_first_reduction
 from hpcdl.comm.peer_info import introduce, local_peer_info
@@ -138,6 +139,7 @@ class Channel(watch.ChannelCounts):
     def _setup_steps(self, duplicating: DuplicationSteps, peer_info: str) -> Generator[Any]:
         """Duplicate the communicator, exchange the ranks' peer information, and create the queues and the port."""
         self.wire = watched((yield from duplicating))
+        allow_alone(self.wire)
         introduction = yield from introduce(self.wire, peer_info, wants_queues=not self.no_memory)
         self.members, self.peers, self.nodes, self.table = (
             introduction.members,
@@ -318,6 +320,7 @@ class Channel(watch.ChannelCounts):
         if name not in self._extra_comms:
             with waiting(self.wire, f"making a communicator for {name}") if make else nullcontext():
                 self._extra_comms[name] = watched((make or self.wire.Dup)())
+            allow_alone(self._extra_comms[name])
         return self._extra_comms[name]
 
     def other_steps(self, name: str) -> Generator[Any, None, MPI.Intracomm]:
@@ -469,10 +472,7 @@ def channel(comm: MPI.Comm | None = None, waits: bool = True, is_call: bool = Fa
 
 def attach_channel(comm: MPI.Intracomm, *, blocking: bool) -> Channel:
     """Return a communicator's channel, which is created unless another thread has done so."""
-    # A program that puts COMM_SELF in the place of COMM_WORLD means to work alone.
-    expects_peers = comm == MPI.COMM_WORLD != MPI.COMM_SELF and not is_interactive_step()
-    if expects_peers and (problem := singleton_error(comm.size, vendor=MPI.get_vendor()[0])):
-        raise HpcdlError(problem)
+    require_peers(comm)
     set_up_process()
     with _attach_lock:
         attached: Any = comm.Get_attr(_keyval)
@@ -514,7 +514,7 @@ def _set_up_process() -> None:
     atexit.register(_ExitHandler())
     if MPI.COMM_WORLD.rank == 0:
         raise_open_file_limit(MPI.COMM_WORLD.size)
-    if warning := world_size_warning(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0]):
+    if not under_launcher() and (warning := world_size_warning(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0])):
         warn(warning)
 
 

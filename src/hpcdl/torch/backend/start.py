@@ -14,6 +14,7 @@ import torch
 from mpi4py import MPI
 from torch import distributed as dist
 
+from hpcdl.comm.alone import allow_alone
 from hpcdl.comm.channel import attach_channel
 from hpcdl.comm.launch import launcher_advice, under_launcher
 from hpcdl.comm.progress import wait, without_blocking
@@ -40,6 +41,7 @@ def check_torch() -> None:
     """Try the backend on this rank alone, so that a torch that it does not fit fails now, not during training."""
     check_backend_names()
     frame_skipper()
+    allow_alone(MPI.COMM_SELF)
     group: Any = ProcessGroupHpcdl(watched(MPI.COMM_SELF).Dup(), "auto", math.inf, None)
     with without_dispatch_modes():
         x, out = (torch.ones(1, dtype=torch.float32, device="cpu") for _ in range(2))
@@ -109,6 +111,7 @@ def _open_communicator(name: str, members: list[int], limit_s: float) -> MPI.Int
         # Create_group involves only the members, and has no non-blocking form. After an error, its thread stays in it.
         comm = finish(without_blocking(partial(MPI.COMM_WORLD.Create_group, group, tag), check_errors))
         group.Free()
+        allow_alone(comm)  # a group of one was asked for as such
         channel = attach_channel(comm, blocking=True)
         if (opening := channel.opening) is not None:
             try:

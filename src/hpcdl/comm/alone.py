@@ -1,0 +1,37 @@
+"""Refuse to work in a process that a launcher has started with others, and that MPI takes for the only one.
+
+A program that passes COMM_SELF means to work alone. MPI cannot tell a duplicate of that from one of a world of one, so
+an attribute, which duplicates inherit, marks what derives from it.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+
+from mpi4py import MPI
+
+from hpcdl.comm.launch import is_interactive_step, singleton_error
+from hpcdl.errors import HpcdlError
+
+
+def require_peers(comm: MPI.Comm) -> None:
+    """Raise HpcdlError if the launcher's other processes are missing from a communicator that should have them."""
+    if comm == MPI.COMM_SELF:
+        allow_alone(comm)
+    elif (problem := _problem()) and not comm.Get_attr(_keyval()):
+        raise HpcdlError(problem)
+
+
+def allow_alone(comm: MPI.Comm) -> None:
+    """Have `require_peers` accept this communicator and its duplicates."""
+    if _problem():
+        comm.Set_attr(_keyval(), True)
+
+
+def _problem() -> str | None:
+    return None if is_interactive_step() else singleton_error(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0])
+
+
+@cache
+def _keyval() -> int:
+    return MPI.Comm.Create_keyval(copy_fn=lambda comm, keyval, value: value)
