@@ -104,9 +104,7 @@ def train(comm, command, folder, gpu, monkeypatch):
         comm.Barrier()
         return command("train", folder / "task.py", "--epochs", 1, "--batch-size", 16, *words.split())
 
-    yield run
-    if torch.are_deterministic_algorithms_enabled():
-        torch.use_deterministic_algorithms(False)
+    return run
 
 
 def losses(done):
@@ -234,10 +232,28 @@ def test_the_command_resumes_on_another_device(train, folder):
 
 def test_same_result_has_one_hash_on_any_number_of_gpus(comm, train, monkeypatch):
     hashes = [train("--same-result --device cuda").stdout.splitlines()[-1]]
-    assert torch.are_deterministic_algorithms_enabled()
     monkeypatch.setattr(MPI, "COMM_WORLD", MPI.COMM_SELF)
     hashes.append(train("--same-result --device cuda").stdout.splitlines()[-1])
     assert hashes[0] == hashes[1] and hashes[0].startswith("sha256")
+
+
+def test_same_result_refuses_an_operation_without_a_deterministic_kernel_unless_the_program_allows_it(comm, gpu):
+    def loss(model, batch):
+        torch.zeros(1).put_(torch.tensor([0, 0]), torch.ones(2))  # which has none on any device
+        return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    def fit():
+        make_run(task(loss=loss), comm, batch_size=8, device="cuda", **WAYS["same result"]()).fit()
+
+    with pytest.raises(ValueError, match="does not have a deterministic implementation"):
+        fit()
+    assert not torch.are_deterministic_algorithms_enabled()
+    torch.use_deterministic_algorithms(True, warn_only=True)
+    try:
+        with pytest.warns(UserWarning, match="does not have a deterministic implementation"):
+            fit()
+    finally:
+        torch.use_deterministic_algorithms(False)
 
 
 def test_compare_times_steps_to_the_end_of_their_kernels(train, gpu, torchdevice, monkeypatch):

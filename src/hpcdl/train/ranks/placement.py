@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import fields, is_dataclass, replace
 from functools import partial
@@ -79,13 +80,27 @@ def describe(device: Device) -> str:
     return device.name if device.is_host else f"{device.name} ({torch.cuda.get_device_name(device.name)})"
 
 
-def use_deterministic_kernels(device: Device) -> None:
-    """On a GPU, select deterministic kernels, and have torch warn of operations that have none."""
+def configure_deterministic_libraries(device: Device) -> None:
+    """On a GPU, have cuBLAS and cuDNN choose the same kernels in each run."""
     if not device.is_host:
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
         torch.backends.cudnn.benchmark = False
-        if not torch.are_deterministic_algorithms_enabled():
-            torch.use_deterministic_algorithms(True, warn_only=True)
+
+
+@contextmanager
+def deterministic_kernels(device: Device) -> Iterator[None]:
+    """Inside, on a GPU, torch raises for an operation without a deterministic kernel, unless the program has chosen.
+
+    With `warn_only`, attention would keep its nondeterministic backward pass, although it has another.
+    """
+    if device.is_host or torch.are_deterministic_algorithms_enabled():
+        yield
+        return
+    torch.use_deterministic_algorithms(True)
+    try:
+        yield
+    finally:
+        torch.use_deterministic_algorithms(False)
 
 
 # ---- the model and its batches ---------------------------------------------------------------------------------------
