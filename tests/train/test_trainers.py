@@ -1,5 +1,7 @@
 """`Trainer` and its subclasses are `fit` with keywords."""
 
+from itertools import islice
+
 import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -101,12 +103,26 @@ def test_a_subclass_may_extend_the_settings(comm, folder):
         trainer.resume(folder)
 
 
-def test_train_warns_if_it_is_never_iterated(comm, recwarn):
+def test_the_model_is_refused_after_a_train_that_was_never_iterated(comm, folder):
     trainer = ht.Synchronous(task(), comm)
-    with pytest.warns(RuntimeWarning, match="took no step"):
+    for use in (lambda: trainer.model), (lambda: trainer.save(folder)), (lambda: trainer.export(folder)):
         trainer.train()
-    next(trainer.train())
-    assert not recwarn
+        with pytest.raises(RuntimeError, match=r"took no step.*call fit\(\)"):
+            use()
+    assert not [*folder.iterdir()]
+    assert len(trainer.fit().history) == 2
+
+
+def test_train_may_be_kept_for_later_closed_or_iterated_for_no_epoch(comm):
+    trainer = ht.Synchronous(task(), comm)
+    model = trainer.model
+    trainer.train().close()
+    assert not [*islice(trainer.train(), 0)]
+    epochs = trainer.train()
+    assert trainer.model is model
+    assert next(epochs).number == 1
+    del epochs
+    assert trainer.model is model
 
 
 class InterruptAt7(ht.Callback):

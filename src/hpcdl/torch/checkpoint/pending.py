@@ -6,15 +6,19 @@ The thread only writes: all messages between ranks come from the thread that cal
 from __future__ import annotations
 
 import atexit
+import os
 import shutil
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
 
 from hpcdl.comm.errors import raise_on_all_ranks
+from hpcdl.diagnostics.job_abort import report
 from hpcdl.torch.checkpoint import files
 from hpcdl.torch.checkpoint.files import CheckpointError
 from hpcdl.torch.checkpoint.folder import (
@@ -28,6 +32,7 @@ from hpcdl.torch.checkpoint.folder import (
 from hpcdl.torch.checkpoint.integrity import is_intact, verify_file
 from hpcdl.torch.checkpoint.retention import prune
 from hpcdl.torch.checkpoint.snapshot import Snapshot
+from hpcdl.utils.exit_status import fail_after_exit
 from hpcdl.utils.logs import warn
 
 if TYPE_CHECKING:
@@ -36,16 +41,19 @@ if TYPE_CHECKING:
 Entries = dict[str, Any]
 """The manifest's entries for the files that one rank has written."""
 
+EXIT_PATIENCE_S = 30.0
+"""How long rank 0 waits at exit for another rank's file, while nothing is written to the checkpoint."""
+
 _warned_folders: set[Path] = set()
 """The folders for which this process has warned that other ranks name other ones."""
 _dropped: dict[str, PendingCheckpoint] = {}
 """By their paths on rank 0, the checkpoints that the program has dropped without `wait` or `close`."""
-_open: set[str] = set()
-"""On rank 0, the paths of the checkpoints that have had neither call."""
+_referenced_checkpoints: WeakSet[PendingCheckpoint] = WeakSet()
+"""On rank 0, the checkpoints that were begun in the background, and that the program still refers to."""
 
 
 class PendingCheckpoint:
-    """A checkpoint that `start_checkpoint` has begun. It is complete only after all ranks have called `wait`."""
+    """A checkpoint that `start_checkpoint` has begun. It is complete once all ranks have called `wait`."""
 
     _is_open = False
 
@@ -58,9 +66,11 @@ class PendingCheckpoint:
         self.written: Entries = {}
         self._writer: Future[Entries] | None = None
         self._lock = ExitStack()
+        self._files_of_others: list[str] = []
+        """On rank 0, the names of the files that the other ranks' threads write."""
         self._error = ""
         self._is_complete = False
-        is_root = wire.rank == 0
+        self._is_root = is_root = wire.rank == 0
         self._owns_directory = is_root
         """True on one rank of each disk: the one that creates the directory there, and removes it after an error."""
         with raise_on_all_ranks(wire, CheckpointError):
@@ -76,9 +86,6 @@ class PendingCheckpoint:
         self.path = checkpoint_path(folder, self._number)
         """The checkpoint's directory."""
         self._is_open = True
-        if is_root:
-            _open.add(self._name)
-            _watch_exit()
 
     def __del__(self) -> None:
         """Keep an open checkpoint for the next save, since completing it takes all ranks."""
@@ -117,7 +124,6 @@ class PendingCheckpoint:
         If it is incomplete, the next save removes it.
         """
         self._is_open = False
-        _open.discard(self._name)
         if self._writer:
             self._writer.exception()  # waits
         self._lock.close()
@@ -137,6 +143,18 @@ class PendingCheckpoint:
         pool = ThreadPoolExecutor(1, "hpcdl-checkpoint")
         self._writer = pool.submit(_write_and_verify, write, snapshot, self.path)
         pool.shutdown(wait=False)
+
+    def complete_at_exit(self, names: list[str]) -> None:
+        """Tell rank 0 what it needs to complete the checkpoint alone, as other ranks may end first (a collective call).
+
+        `names` are the files that this rank's thread writes.
+        """
+        for written, unwritten in (self._wire.gather((self.written, names)) or [])[1:]:
+            self.written |= written
+            self._files_of_others += unwritten
+        if self._is_root:
+            _referenced_checkpoints.add(self)
+            _watch_exit()
 
     @contextmanager
     def removed_on_error(self) -> Iterator[None]:
@@ -167,6 +185,15 @@ class PendingCheckpoint:
         # Verify it now: by the next save it would be the only checkpoint.
         if self._keep == 1 and not is_intact(wire, path):
             raise CheckpointError(f"{wire.bcast(path)} does not read back as it was written: check the disk")
+
+    def _complete_alone(self) -> None:
+        """On rank 0, wait for all ranks' files and write the manifest, without communicating."""
+        path = Path(self._name)
+        entries = self.written | (self._writer.result() if self._writer else {})
+        for name in self._files_of_others:
+            _wait_for_file(path / name)
+            entries[name] = files.entry_of(path / name)
+        files.write_manifest(path, {**self.manifest, "files": entries})
 
 
 def _complete_dropped(wire: MPI.Intracomm) -> None:
@@ -208,12 +235,37 @@ def _write_and_verify(write: Callable[[], Entries], snapshot: Snapshot, path: Pa
     return written
 
 
+def _wait_for_file(file: Path) -> None:
+    """Wait until another rank has renamed its finished file to this. Raise CheckpointError if the writing stalls."""
+    sizes: list[int] = []
+    deadline = 0.0
+    while not file.exists():
+        previous_sizes = sizes
+        with suppress(FileNotFoundError):  # a file was renamed meanwhile
+            sizes = sorted(each.stat().st_size for each in file.parent.iterdir())
+        if sizes != previous_sizes or not deadline:
+            deadline = time.monotonic() + EXIT_PATIENCE_S
+        elif time.monotonic() > deadline:
+            raise CheckpointError(f"another rank has not written {file.name}, or has a disk of its own")
+        time.sleep(0.05)
+
+
 @cache
 def _watch_exit() -> None:
-    atexit.register(_warn_incomplete)
+    atexit.register(_complete_open, os.getpid())
 
 
-def _warn_incomplete() -> None:
-    """Name the checkpoints that the program leaves open. Its status is fixed, and other ranks may have ended."""
-    for path in sorted(_open):
-        warn(f"{path} was never completed: call wait() of what start_checkpoint returns, on all ranks")
+def _complete_open(pid: int) -> None:
+    """On rank 0, complete the checkpoints that the program leaves open and has not removed, or fail the program."""
+    if os.getpid() != pid:  # a forked child
+        return
+    for pending in {*_referenced_checkpoints, *_dropped.values()}:
+        if pending._is_open and pending._is_root and Path(pending._name).exists():
+            try:
+                pending._complete_alone()
+            except Exception as error:
+                report(
+                    f"hpcdl: {pending._name} was still open at exit, and could not be completed: {error}. On all "
+                    "ranks, call wait() of what start_checkpoint returns, or finish_saving() of the run\n"
+                )
+                fail_after_exit()

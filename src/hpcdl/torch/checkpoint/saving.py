@@ -115,10 +115,10 @@ def start_checkpoint(
     """Like `save_checkpoint`, but copy the state and return while a thread writes it; a collective call.
 
     Training may continue immediately. All ranks must later call `wait()` on the result, which completes the checkpoint.
-    If they drop the result instead, the next save on that communicator completes it. If the job ends before either,
-    the earlier checkpoints are unchanged. Each rank needs host memory for the data that it writes, and keeps that
-    memory for the next such save as long as the model exists. Shared frozen weights and the DTensors of `fully_shard`
-    are saved before this returns.
+    If they drop the result instead, the next save on that communicator completes it, or else rank 0 does at exit. If
+    the job is killed before, the earlier checkpoints are unchanged. Each rank needs host memory for the data that it
+    writes, and keeps that memory for the next such save as long as the model exists. Shared frozen weights and the
+    DTensors of `fully_shard` are saved before this returns.
     """
     objects = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
     user_state = {"sampler": sampler, "extra": extra}
@@ -209,6 +209,8 @@ def _start_saving(
                 with verifying_kept(pending.path.parent, keep) if is_root else nullcontext():
                     pending.written |= _write_rank_files(pending.path, contents, shards)
         pending.written |= shards.collect_model(pending.path)
+        if background:
+            pending.complete_at_exit([*contents, *shards.file_names])
     return pending
 
 

@@ -102,6 +102,11 @@ class ShardWriter:
                 self.states = self._merged(all_described, ())
         self._to_write = wire.scatter(self._numbers_by_rank)
 
+    @property
+    def file_names(self) -> list[str]:
+        """The name of this rank's shard file, if it has one."""
+        return [shard_file(self._wire.rank)] if self._to_write else []
+
     def copy_shards(self, copied: Callable[[Tensor], Tensor]) -> None:
         """Keep copies of the shards that this rank is to write, so that training may change the originals."""
         for number in self._to_write:
@@ -115,8 +120,7 @@ class ShardWriter:
                 for data in _byte_chunks(self._tensors[number]):
                     file.write(data.data)
 
-        name = shard_file(self._wire.rank)
-        return {name: files.write(path / name, fill)} if self._to_write else {}
+        return {name: files.write(path / name, fill) for name in self.file_names}
 
     def collect_model(self, path: Path) -> dict[str, Any]:
         """Write the model's shards over their placeholders in its file, collectively. Return the manifest's entries."""
