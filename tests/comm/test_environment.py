@@ -14,6 +14,7 @@ from hpcdl.comm.launch import (
     INTEL,
     NOBODY,
     OPEN_MPI,
+    OWN_RUN_ID,
     SHELL,
     SRUN,
     TORCHRUN,
@@ -21,6 +22,7 @@ from hpcdl.comm.launch import (
     classify,
     crowded,
     rank_variable_warning,
+    singleton_error,
     under_launcher,
     world_size_warning,
 )
@@ -164,6 +166,21 @@ def test_processes_that_a_launcher_has_started_together_get_no_sum_of_their_own(
     done = run_alone(STEP_OF_FOUR, comm)
     assert (done.returncode, done.stdout) == (1, "")
     assert "MPI says this is rank 0 of 1" in done.stderr and "HPCDL_DETECT=0" in done.stderr
+
+
+WORKER_OF_TWO = {"TORCHELASTIC_RUN_ID": "job", "RANK": "0", "WORLD_SIZE": "2"}
+
+
+@pytest.mark.thorough
+def test_the_workers_of_torchrun_get_no_sum_of_their_own_before_the_backend_has_connected_them() -> None:
+    done = run_alone(WORKER_OF_TWO)
+    assert (done.returncode, done.stdout) == (1, "") and 'init_process_group("hpcdl") first' in done.stderr
+
+
+@pytest.mark.parametrize("change", [{"WORLD_SIZE": "1"}, {"HPCDL_DETECT": "0"}, {OWN_RUN_ID: "job"}])
+def test_a_single_worker_of_torchrun_and_a_subprocess_of_hpcdl_run_may_work_alone(change: dict[str, str]) -> None:
+    assert singleton_error(1, WORKER_OF_TWO) and not singleton_error(2, WORKER_OF_TWO)
+    assert singleton_error(1, WORKER_OF_TWO | change) is None
 
 
 @pytest.mark.thorough

@@ -114,8 +114,22 @@ def world_size_warning(size: int, environ: Mapping[str, str] = os.environ, vendo
 
 def singleton_error(size: int, environ: Mapping[str, str] = os.environ, vendor: str = "") -> str | None:
     """Return an error if a launcher has started several processes and MPI knows of this one alone, else None."""
-    warning = world_size_warning(size, environ, vendor) if under_launcher(environ) else None
-    return warning and f"{warning}. If they are meant to be independent, set HPCDL_DETECT=0"
+    launch = classify(environ)
+    problem = world_size_warning(size, environ, vendor) if launch.by in LAUNCHERS else None
+    if launch.by == TORCHRUN and not _is_own_world:
+        problem = unconnected_workers(size, environ)
+    return problem and f"{problem}. If they are meant to be independent, set HPCDL_DETECT=0"
+
+
+def unconnected_workers(size: int, environ: Mapping[str, str] = os.environ) -> str | None:
+    """Return an error if torch's variables announce several processes and MPI knows of this one alone, else None."""
+    world = environ.get("WORLD_SIZE", "")
+    if size > 1 or not world.isdecimal() or int(world) <= 1:
+        return None
+    return (
+        f"{world} processes (WORLD_SIZE), each MPI rank 0 of 1: torchrun starts no MPI, so each would train alone. "
+        f'Call init_process_group("hpcdl") first, or start them by mpiexec -n {world} python ..., or by srun'
+    )
 
 
 def launcher_advice(vendor: str = "") -> str:

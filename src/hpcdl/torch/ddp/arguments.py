@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +10,7 @@ from torch import nn
 
 from hpcdl.arrays.device import device_of
 from hpcdl.comm.errors import raise_on_all_ranks, require_equal
-from hpcdl.comm.launch import under_launcher
+from hpcdl.comm.launch import unconnected_workers, under_launcher
 from hpcdl.errors import HpcdlError
 from hpcdl.torch.objects import NamedTensors
 from hpcdl.torch.optim.scaler import GradScaler
@@ -154,9 +153,5 @@ def _check_launch() -> None:
     """torchrun tells processes who they are by variables, and starts no MPI."""
     from mpi4py import MPI
 
-    world = os.environ.get("WORLD_SIZE", "")
-    if world.isdecimal() and int(world) > MPI.COMM_WORLD.size == 1 and not under_launcher():
-        raise HpcdlError(
-            f"{world} processes (WORLD_SIZE), each MPI rank 0 of 1: torchrun starts no MPI, so each would train alone. "
-            f'Call init_process_group("hpcdl") first, or start them by mpiexec -n {world} python ..., or by srun'
-        )
+    if not under_launcher() and (problem := unconnected_workers(MPI.COMM_WORLD.size)):
+        raise HpcdlError(problem)
