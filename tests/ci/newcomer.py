@@ -9,6 +9,7 @@ import platform
 import pwd
 import re
 import shutil
+import stat
 import subprocess
 import sys
 import tempfile
@@ -74,6 +75,14 @@ def clone_with_changes(folder):
     pages.copy_of_the_repository(folder)
 
 
+def provide_python(user):
+    """Give the user the project's version of Python, where the machine's lies in a folder that only root can read."""
+    if os.getuid() == 0 and not all(each.stat().st_mode & stat.S_IXOTH for each in Path(sys.base_prefix).parents):
+        version = (ROOT / ".python-version").read_text().strip()
+        user.type(f"micromamba create -qy --prefix ~/python --override-channels -c conda-forge python={version}")
+        user.variables["PATH"] = f"{user.home}/python/bin{os.pathsep}{user.variables['PATH']}"
+
+
 def in_the_clone(user):
     """The README's commands for make. With ===, pip takes no local build of torch, such as 2.13.0+cpu."""
     version = re.search(r"(?m)^torch==(\S+)", (ROOT / "constraints.txt").read_text())[1]
@@ -118,6 +127,7 @@ def outside_the_clone(user, activate, archive, extras):
 def main():
     with tempfile.TemporaryDirectory(prefix="hpcdl-newcomer-") as home:
         user = Newcomer(Path(home))
+        provide_python(user)
         in_the_clone(user)
         user.type(".venv/bin/pip install --quiet build && .venv/bin/python -m build >/dev/null && rm -r .venv")
 
