@@ -256,6 +256,20 @@ def test_same_result_refuses_an_operation_without_a_deterministic_kernel_unless_
         torch.use_deterministic_algorithms(False)
 
 
+def test_same_result_has_deterministic_kernels_in_each_epoch_of_train_and_not_between(comm, gpu):
+    seen = []
+
+    def loss(model, batch):
+        seen.append(torch.are_deterministic_algorithms_enabled())
+        return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    run = make_run(task(loss=loss), comm, batch_size=8, device="cuda", **WAYS["same result"]())
+    seen.clear()
+    for _ in run.train():
+        assert not torch.are_deterministic_algorithms_enabled()
+    assert all(seen) and comm.allreduce(len(seen))
+
+
 def test_compare_times_steps_to_the_end_of_their_kernels(train, gpu, torchdevice, monkeypatch):
     pending = []
 

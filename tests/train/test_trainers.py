@@ -1,7 +1,5 @@
 """`Trainer` and its subclasses are `fit` with keywords."""
 
-from itertools import islice
-
 import pytest
 
 torch = pytest.importorskip("torch", reason="torch is not installed")
@@ -106,23 +104,27 @@ def test_a_subclass_may_extend_the_settings(comm, folder):
 def test_the_model_is_refused_after_a_train_that_was_never_iterated(comm, folder):
     trainer = ht.Synchronous(task(), comm)
     for use in (lambda: trainer.model), (lambda: trainer.save(folder)), (lambda: trainer.export(folder)):
-        trainer.train()
+        with pytest.warns(RuntimeWarning, match="took no step"):
+            trainer.train()
         with pytest.raises(RuntimeError, match=r"took no step.*call fit\(\)"):
             use()
-    assert not [*folder.iterdir()]
-    assert len(trainer.fit().history) == 2
+    history = trainer.train()
+    with pytest.raises(RuntimeError, match="took no step"):
+        trainer.export(folder)
+    assert not [*folder.iterdir()] and len([*history]) == 2
 
 
-def test_train_may_be_kept_for_later_closed_or_iterated_for_no_epoch(comm):
+def test_train_may_be_kept_for_later_or_be_followed_by_fit(comm, folder, recwarn):
     trainer = ht.Synchronous(task(), comm)
     model = trainer.model
-    trainer.train().close()
-    assert not [*islice(trainer.train(), 0)]
     epochs = trainer.train()
     assert trainer.model is model
     assert next(epochs).number == 1
+    epochs.close()
+    epochs = trainer.train()
+    trainer.fit()
     del epochs
-    assert trainer.model is model
+    assert trainer.save(folder).exists() and not recwarn
 
 
 class InterruptAt7(ht.Callback):

@@ -29,7 +29,9 @@ def allow_alone(comm: MPI.Comm) -> None:
 
 
 def _problem() -> str | None:
-    return None if is_interactive_step() else singleton_error(MPI.COMM_WORLD.size, vendor=MPI.get_vendor()[0])
+    if MPI.COMM_WORLD.size > 1 or is_interactive_step():
+        return None
+    return singleton_error(1, vendor=MPI.get_vendor()[0])
 
 
 @cache

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
@@ -26,12 +25,14 @@ EXITS = {"item", "tolist", "numpy", "__array__", "__float__", "__int__", "__bool
 CONSTRUCTORS = {"new_full", "new_zeros", "new_ones", "new_empty", "new_tensor"}
 """Methods that do not read their tensor."""
 CHECKS = {"isfinite", "isinf", "isnan"}
-"""Functions whose result serves assertions, and is not followed."""
+"""Functions of whose result `all` and `any` serve assertions, and are not followed."""
 RESHAPES = {"view", "view_as", "reshape", "reshape_as", "flatten", "unflatten"}
 """Functions that keep the order of the elements."""
 PERMUTATIONS = {"permute", "transpose", "t", "T", "mT", "movedim", "moveaxis", "swapaxes", "swapdims"}
 ANY_LAYOUT = {"contiguous", "clone", "to", "float", "batch_norm"}
 """Functions that keep the shape, and are right wherever the samples' dimension is."""
+ROW_WISE = {*DIM_POSITIONS, "add", "sub", "mul", "div", "relu", "leaky_relu", "gelu", "silu", "sigmoid", "tanh"}
+"""The only other functions that are followed while a sample has several rows."""
 
 
 class Origin(NamedTuple):
@@ -54,6 +55,7 @@ class LocalStatistics:
         self._origins = WeakTensorKeyDictionary()
         for tensor in inputs:
             self._origins[tensor] = Origin()
+        self._checks = WeakTensorKeyDictionary()
         self._numbers: list[tuple[float, Origin]] = []
         """The Python numbers that were read from statistics."""
         self.left_torch_by: str | None = None
@@ -67,8 +69,11 @@ class LocalStatistics:
         operands = [tensor for tensor in tensors_in((args, kwargs)) if tensor in self._origins]
         origins = [self._origins[operand] for operand in operands]
         origins += [origin for number, origin in self._numbers if any(number is argument for argument in args)]
-        if not origins or name in CONSTRUCTORS or name in CHECKS:
+        is_assertion = name in ("all", "any") and all(each in self._checks for each in operands) and not result.dim()
+        if not origins or name in CONSTRUCTORS or is_assertion:
             return
+        if name in CHECKS:
+            self._checks[result] = True
         inherited = _joined(origins)
         if name in EXITS:
             self.left_torch_by = name
@@ -108,13 +113,10 @@ class LocalStatistics:
         if name in PERMUTATIONS:
             dims = [*zip(result.shape, result.stride(), strict=True)]
             return Origin(sample_dim=dims.index((operand.size(dim), operand.stride(dim))))
-        if dim:
-            return None
-        if name in RESHAPES:
+        if name in RESHAPES and not dim:
             has_rows_within_samples = any(size == 0 or len(result) % size == 0 for size in self._batch_sizes)
             return Origin() if has_rows_within_samples else None
-        is_masked = name == "__getitem__" and isinstance(args[1], Tensor) and args[1].dtype == torch.bool
-        return Origin() if is_masked else None
+        return None
 
     def _origin_by_shape(self, name: str, result: Tensor, operands: Sequence[Tensor]) -> Origin:
         """Return what a result's shape and strides say about the function that has made it."""
@@ -122,7 +124,9 @@ class LocalStatistics:
         if name in PRODUCTS:
             is_per_channel = not has_batch_size and {*result.shape} <= {1, self._channels}
             return Origin(name if is_per_channel else None, name)
-        keeps_rows = has_batch_size or any(result.dim() and result.shape[:1] == each.shape[:1] for each in operands)
+        keeps_rows = has_batch_size
+        if other_rows := {len(each) for each in operands if each.dim()} - self._batch_sizes:
+            keeps_rows = name in ROW_WISE and other_rows == {*result.shape[:1]}
         if not keeps_rows or name in OPAQUE:
             return Origin(doubt=name)
         is_moved = any(self._origins[operand].sample_dim or _is_transposed(result, operand) for operand in operands)

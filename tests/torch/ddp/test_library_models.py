@@ -119,6 +119,12 @@ class ByInstanceNorm(nn.BatchNorm2d):
         return functional.group_norm(x.transpose(0, 1), 1).transpose(0, 1)
 
 
+class InPairs(nn.BatchNorm2d):
+    def forward(self, x):
+        pairs = x.reshape(len(x) // 2, -1)
+        return super().forward((pairs - pairs.mean(1, keepdim=True)).view_as(x))
+
+
 class Grouped(nn.BatchNorm2d):
     def forward(self, x):
         groups = x.reshape(2 * len(x), -1)
@@ -132,14 +138,25 @@ class Flattened(nn.BatchNorm2d):
         return x + rows.view_as(pixels).movedim(-1, 1)
 
 
-class Masked(nn.BatchNorm2d):
+class Asserting(nn.BatchNorm2d):
     def forward(self, x):
         assert x.isfinite().all()
-        pixels = x.movedim(1, -1)
-        mask = pixels[..., 0] > pixels[..., 1]
-        output = torch.zeros_like(pixels)
-        output[mask] = super().forward(pixels[mask][..., None, None]).flatten(1)
-        return output.movedim(-1, 1)
+        return super().forward(x)
+
+
+class ByFiniteShare(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x) / x.isfinite().to(x.dtype).mean((0, 2, 3), keepdim=True)
+
+
+class ByLayerNorm(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(functional.layer_norm(x.reshape(-1), (x.numel(),)).view_as(x))
+
+
+class ByLargest(nn.BatchNorm2d):
+    def forward(self, x):
+        return super().forward(x) / x.flatten().topk(len(x)).values[:, None, None, None]
 
 
 class Permuted(nn.BatchNorm2d):
@@ -231,11 +248,18 @@ def test_a_converted_layer_may_be_the_root_and_hold_others(comm):
     assert_trains_as_one_process(model, plain, comm)
 
 
-@pytest.mark.parametrize("kind", [ByNumbers, ByLoop, ByInstanceNorm, ByEinsum, InHalves])
+@pytest.mark.parametrize(
+    "kind", [ByNumbers, ByLoop, ByInstanceNorm, ByEinsum, InHalves, InPairs, ByLayerNorm, ByLargest]
+)
 def test_a_subclass_whose_samples_cannot_be_followed_is_refused(comm, kind):
     model = convert_sync_batchnorm(network(kind), comm)
     with pytest.raises(ValueError, match=rf"{kind.__name__}\) cannot be synchronised.*keeps_samples_apart"):
         model(batch(0, comm)[1])  # as many samples as channels
+
+
+def test_a_statistic_of_a_check_for_finite_values_is_refused_as_any_other(comm):
+    with pytest.raises(ValueError, match=r"uses the mean\(\) of this rank's batch"):
+        convert_sync_batchnorm(network(ByFiniteShare), comm)(batch(0, comm)[1])
 
 
 def test_one_rank_may_use_a_subclass_whose_samples_cannot_be_followed(comm):
@@ -244,7 +268,7 @@ def test_one_rank_may_use_a_subclass_whose_samples_cannot_be_followed(comm):
 
 
 @pytest.mark.filterwarnings("error::RuntimeWarning")
-@pytest.mark.parametrize("kind", [Grouped, Flattened, Masked, Permuted, Declared])
+@pytest.mark.parametrize("kind", [Grouped, Flattened, Asserting, Permuted, Declared])
 def test_a_subclass_that_keeps_its_rearranged_samples_apart_trains_as_one_process(comm, kind, caplog):
     plain = network(kind)
     model = DistributedDataParallel(convert_sync_batchnorm(copy.deepcopy(plain), comm), comm)

@@ -1,4 +1,4 @@
-"""A program that exits with an open checkpoint, or without the training that it has asked for."""
+"""A program that exits with an open checkpoint."""
 
 import subprocess
 import sys
@@ -43,12 +43,6 @@ for folder in "held", "dropped":
     torch.testing.assert_close(model.state_dict(), torch.load("expected-0.pt"), rtol=0, atol=0)
     torch.testing.assert_close(optimizer.state[model.weight]["exp_avg"], torch.full((2, 300), 0.1))
 """
-TRAINER = """
-import torch, hpcdl.train as ht
-
-data = torch.ones(8, 4), torch.zeros(8, dtype=torch.long)
-trainer = ht.Synchronous(ht.Task("rows", lambda: torch.nn.Linear(4, 2), data, epochs=1), batch_size=8)
-"""
 
 
 def run(folder, code, ranks=2):
@@ -86,7 +80,14 @@ start_checkpoint("saved", model=model, optimizer=optimizer)
     assert (tmp_path / "log-0").read_text() == "kept"
 
 
-@pytest.mark.parametrize(("code", "status"), [("result = trainer.train()", 1), ("trainer.train(); trainer.fit()", 0)])
-def test_a_program_fails_if_it_has_called_train_and_never_trained(tmp_path, code, status):
-    done = run(tmp_path, TRAINER + code)
-    assert (done.returncode, done.stderr.count("took no step")) == (status, status), done.stderr
+def test_an_open_checkpoint_whose_folder_was_removed_does_not_fail_the_program(tmp_path):
+    code = """
+import shutil
+
+held = start_checkpoint("saved", model=model, optimizer=optimizer)
+while not held.is_written():
+    time.sleep(0.01)
+shutil.rmtree("saved")
+"""
+    done = run(tmp_path, SAVING + code, ranks=1)
+    assert done.returncode == 0, done.stderr
