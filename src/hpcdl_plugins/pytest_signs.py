@@ -78,15 +78,16 @@ def has_loaded_mpi() -> bool:
 
 
 def imported_tests(file: pytest.Module) -> Iterator[Path]:
-    """Yield the modules from which a file may get tests that no single process sees: under an `if`, or by `*`."""
-    text = _read(file.path)
-    lines = b"\n".join(re.findall(rb"(?m)^(?:if|elif|else)\b.*(?:\n(?:[ \t#\r].*)?$)*|^from .* import \*", text))
-    for dots, package, name in {*re.findall(rb"(?:from +(\.*)([\w.]*) +)?import +\(?\s*([\w.]*)", lines)}:
-        folders = file.path.parents[len(dots) - 1 : len(dots)] if dots else [file.path.parent, *sys.path]
-        for module in package, b".".join([package, name]):
-            for folder, ending in product(folders, [".py", "/__init__.py"]):
-                if os.path.isfile(path := os.path.join(folder, *module.decode().split(".")) + ending):
-                    yield Path(path)
+    """Yield the modules from which a file may get tests that no single process sees.
+
+    It imports them under an `if`, or by `*` while they have an `if` themselves.
+    """
+    yield from _imported_files(
+        file.path, re.findall(rb"(?m)^[ \t]+(?:from|import) [^(\n]*(?:\(\s*\w*)?", _conditional(file.path))
+    )
+    for path in _imported_files(file.path, re.findall(rb"(?m)^from .* import \*", _read(file.path))):
+        if re.search(rb"\b(def|import|ranks)\b", _conditional(path)):
+            yield path
 
 
 def is_excluded_by_options(path: Path, config: pytest.Config) -> bool:
@@ -97,6 +98,24 @@ def is_excluded_by_options(path: Path, config: pytest.Config) -> bool:
     folders = [*config.getini("norecursedirs"), "__pycache__"]
     is_environment = any(os.path.exists(path / name) for name in ("pyvenv.cfg", "conda-meta"))
     return is_environment or any(path.match(pattern) for pattern in folders)
+
+
+def _conditional(path: Path) -> bytes:
+    """Return a file's text from its first `if` on, without the bodies of its functions."""
+    text = re.sub(rb"(?m)^([ \t]*)(?:async )?def .*(?:\n(?:\1[ \t)].*|[ \t\r]*)$)*", rb"\1def", _read(path))
+    first_if = re.search(rb"(?m)^[ \t]*if\b", text)
+    return text[first_if.start() :] if first_if else b""
+
+
+def _imported_files(importer: Path, statements: list[bytes]) -> Iterator[Path]:
+    """Yield the files that these import statements may name, without importing their packages."""
+    pattern = rb"(?:from +(\.*)([\w.]*) +)?import +\(?\s*([\w.]*)"
+    for dots, package, name in {*re.findall(pattern, b"\n".join(statements))}:
+        folders = importer.parents[len(dots) - 1 : len(dots)] if dots else [importer.parent, *sys.path]
+        for module in package, b".".join([package, name]):
+            for folder, ending in product(folders, [".py", "/__init__.py"]):
+                if os.path.isfile(path := os.path.join(folder, *module.decode().split(".")) + ending):
+                    yield Path(path)
 
 
 def _conftest_text(config: pytest.Config, folder: Path) -> bytes:

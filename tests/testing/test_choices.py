@@ -317,6 +317,22 @@ def test_a_case_that_exists_because_another_file_was_imported_runs(tmp_path, mon
     compare(tmp_path, monkeypatch, files | {"test_b": SCALED}, arguments, jobs=3)
 
 
+HALF_CHANGED = {
+    # The arguments of parametrize, of which test_a changes only the value or only the id.
+    "value": '[*library.SCALES.values()], ids=["first"]',
+    "id": "[1], ids=[*library.SCALES]",
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("part", HALF_CHANGED)
+def test_a_case_runs_with_the_value_and_the_id_that_another_file_has_given_it(tmp_path, monkeypatch, part):
+    marks = f'@pytest.mark.ranks(2)\n@pytest.mark.parametrize("scale", {HALF_CHANGED[part]})'
+    test = 'def test_scale(scale, request): assert scale == 1 and "tree" not in request.node.name'
+    files = {"library": "SCALES = {'ring': 1}", "test_a": f"import library\nlibrary.SCALES = {{'tree': 5}}\n{ORDINARY}"}
+    compare(tmp_path, monkeypatch, files | {"test_b": f"import library\n{marks}\n{test}"}, "", jobs=3)
+
+
 @pytest.mark.thorough
 def test_all_ranks_import_the_other_files_if_one_of_them_needs_those(tmp_path):
     needs = f"{WORLD}import sys\nassert MPI.COMM_WORLD.rank == 0 or 'test_a' in sys.modules\ndef test_it(comm): pass"

@@ -446,6 +446,16 @@ UNSEEN = {
     "a parent's": ({"sub/test_a": IMPORTS.format("from ..cases import *"), "cases": MARKED}, [], "3"),
     "on the path": ({"sub/test_a": IMPORTS.format("from cases import test_it"), "cases": MARKED}, [], "3"),
     "a package": ({"test_a": IMPORTS.format("pass\n\n    from sub import *"), "sub/__init__": MARKED}, [], "3"),
+    "a long if": ({"test_a": "if (\n    False\n):\n    from cases import *", "cases": MARKED}, [], "3"),
+    "in a class": (
+        {"test_a": "class TestA:\n  def test_a(self): 0\n  if False:\n    from cases import test_it", "cases": MARKED},
+        [],
+        "3",
+    ),
+    "not exported": ({"test_a": "from cases import *", "cases": "__all__ = []\ndef test_it(comm): pass"}, [], ""),
+    "under elif": ({"test_a": "if True: pass\nelif True:\n    from cases import *", "cases": MARKED}, [], "3"),
+    "under else": ({"test_a": "if True: pass\nelse:\n    from cases import *", "cases": MARKED}, [], "3"),
+    "imported here": ({"test_a": "from cases import *", "cases": MARKED}, ["-k", "not test_it"], ""),
     "by a star": ({"test_a": "from cases import *", "cases": IMPORTS.format("def test_it(comm): pass")}, [], "2"),
     "in a function": ({"test_a": "if False: pass\ndef test_a():\n    import cases", "cases": MARKED}, [], ""),
     "their comm": (
