@@ -184,6 +184,31 @@ def test_a_single_worker_of_torchrun_and_a_subprocess_of_hpcdl_run_may_work_alon
 
 
 @pytest.mark.thorough
+def test_a_worker_of_torchrun_with_gloo_may_use_what_is_right_alone_but_no_sampler(tmp_path) -> None:
+    pytest.importorskip("torch", reason="torch is not installed")
+    script = """
+import pytest, torch, hpcdl, hpcdl.torch as ht
+model = torch.nn.Linear(2, 1)
+optimizer, scaler = torch.optim.SGD(model.parameters()), ht.GradScaler()
+scaler.scale(model(ht.zeros(2))).backward()
+scaler.step(optimizer), scaler.update()
+ht.save_checkpoint("saved", model=model, step=7)
+assert ht.load_checkpoint("saved", model=model).step == 7
+with pytest.raises(hpcdl.HpcdlError, match="torchrun starts no MPI"):
+    ht.ExactSampler(5)
+"""
+    variables = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM", "PMI", "OMPI"))}
+    command = [sys.executable, "-c", script]
+    done = subprocess.run(command, cwd=tmp_path, env=variables | WORKER_OF_TWO, capture_output=True, timeout=HANG_S)
+    assert done.returncode == 0, done.stderr.decode()
+
+
+def test_a_worker_of_torchrun_that_has_asked_for_a_world_of_one_may_work_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpcdl.comm.launch._is_own_world", True)
+    assert singleton_error(1, WORKER_OF_TWO) is None
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("environ", "comm"),
     [

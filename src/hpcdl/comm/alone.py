@@ -10,7 +10,7 @@ from functools import cache
 
 from mpi4py import MPI
 
-from hpcdl.comm.launch import is_interactive_step, singleton_error
+from hpcdl.comm.launch import TORCHRUN, classify, is_interactive_step, singleton_error
 from hpcdl.errors import HpcdlError
 
 
@@ -26,6 +26,11 @@ def allow_alone(comm: MPI.Comm) -> None:
     """Have `require_peers` accept this communicator and its duplicates."""
     if _problem():
         comm.Set_attr(_keyval(), True)
+
+
+def self_if_unconnected(comm: MPI.Comm | None) -> MPI.Comm | None:
+    """Return COMM_SELF for the default in a worker of torchrun that uses gloo, for a call that is right alone too."""
+    return MPI.COMM_SELF if comm is None and _problem() and classify().by == TORCHRUN else comm
 
 
 def _problem() -> str | None:

@@ -17,10 +17,11 @@ if TYPE_CHECKING:
 def empty(shape: int | Sequence[int], dtype: torch.dtype | None = None, comm: MPI.Comm | None = None) -> torch.Tensor:
     """Return a CPU tensor in node-shared memory, like `hpcdl.empty`. The default type is torch's."""
     # Importing it starts MPI, which a data loader's worker must not.
+    from hpcdl.comm.alone import self_if_unconnected
     from hpcdl.runtime.host.shared_arrays import room_for
 
     kind = torch.get_default_dtype() if dtype is None else dtype
-    lengths, memory, place = room_for(shape, lambda: str(kind).removeprefix("torch."), comm)
+    lengths, memory, place = room_for(shape, lambda: str(kind).removeprefix("torch."), self_if_unconnected(comm))
     size = math.prod(lengths)
     # frombuffer refuses to make a tensor of nothing.
     return torch.frombuffer(memory, dtype=kind, count=max(size, 1), offset=place)[:size].view(lengths)

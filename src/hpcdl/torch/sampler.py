@@ -43,7 +43,10 @@ class ExactSampler(Sampler[int]):
                 # Importing it starts MPI, which a data loader's worker must not.
                 from mpi4py import MPI
 
+                from hpcdl.comm.alone import require_peers
+
                 comm = MPI.COMM_WORLD
+                require_peers(comm)
             rank, size = comm.rank, comm.size
         if not 0 <= rank < size:
             raise ValueError(f"rank must be from 0 to size - 1, got rank {rank} and size {size}")

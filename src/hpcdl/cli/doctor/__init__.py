@@ -243,6 +243,7 @@ def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) ->
     Return two messages, each "" if there is no problem: why shared memory failed, and which hosts have ranks that
     cannot see each other's memory. If HPCDL_NODES is invalid, add an error to `findings` and return None.
     """
+    from hpcdl.comm.alone import allow_alone
     from hpcdl.comm.channel import channel
     from hpcdl.settings import NODES
 
@@ -260,6 +261,7 @@ def shares_memory(comm: MPI.Intracomm, nodes: Nodes, findings: list[Finding]) ->
     hosts = [host for host, _ in set(watched(comm).allgather((platform.node(), node_ranks)))]
     split_hosts = sorted({host for host in hosts if hosts.count(host) > 1})
     node_comm = watched(comm).Split(node_ranks[0], comm.rank)
+    allow_alone(node_comm)  # a wrong launcher has its own finding
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         # Open a channel for this node's ranks, and read why they have no shared memory, if so.

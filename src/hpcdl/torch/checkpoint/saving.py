@@ -139,9 +139,10 @@ def _start_saving(
     background: bool,
 ) -> PendingCheckpoint:
     """Write all of a checkpoint but its manifest (a collective call). With `background`, a thread does the writing."""
-    from hpcdl.comm.channel import channel  # starts MPI
+    from hpcdl.comm.alone import self_if_unconnected  # starts MPI
+    from hpcdl.comm.channel import channel
 
-    wire = channel(comm).wire
+    wire = channel(self_if_unconnected(comm)).wire
     table = DTensorTable()
     is_root = wire.rank == 0
     model = parts["model"]
