@@ -4,13 +4,18 @@ import csv
 import re
 import shutil
 
+import own_algorithms
 import pytest
-from own_algorithms import named
 
 from hpcdl.cli.main import main
 
 LINKS = "--latency 1us --bandwidth 1GB/s"
 MODEL = "--speed 1000 --model layers.csv"
+
+
+def named(function):
+    """The file's path may have spaces, so `told` puts it in once it has split the command."""
+    return f"FILE:{function}"
 
 
 @pytest.fixture
@@ -19,7 +24,12 @@ def told(capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HPCDL_DETECT", "0")
     (tmp_path / "layers.csv").write_text("layer,parameters,work\nall,16384,1\n")
-    return lambda words: (main(words.split()), *capsys.readouterr())
+
+    def run(command):
+        words = [word.replace("FILE", own_algorithms.__file__) for word in command.split()]
+        return main(words), *capsys.readouterr()
+
+    return run
 
 
 @pytest.mark.parametrize("function", ["one_chunk_short", "forgets_the_rest"])
