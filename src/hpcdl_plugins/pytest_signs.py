@@ -82,9 +82,8 @@ def imported_tests(file: pytest.Module) -> Iterator[Path]:
 
     It imports them under an `if`, or by `*` while they have an `if` themselves.
     """
-    yield from _imported_files(
-        file.path, re.findall(rb"(?m)^[ \t]+(?:from|import) [^(\n]*(?:\(\s*\w*)?", _conditional(file.path))
-    )
+    indented = re.findall(rb"(?m)^[ \t]+(?:from|import) [^(\n]*(?:\(\s*\w*)?", _conditional(file.path))
+    yield from _imported_files(file.path, indented)
     for path in _imported_files(file.path, re.findall(rb"(?m)^from .* import \*", _read(file.path))):
         if re.search(rb"\b(def|import|ranks)\b", _conditional(path)):
             yield path
