@@ -215,6 +215,7 @@ def test_a_worker_of_torchrun_that_has_asked_for_a_world_of_one_may_work_alone(m
         ({"HPCDL_DETECT": "0"}, "None"),
         ({"SLURM_PTY_PORT": "1"}, "None"),
         ({}, "mpi4py.MPI.COMM_SELF"),
+        ({}, "setattr(mpi4py.MPI, 'COMM_WORLD', mpi4py.MPI.COMM_SELF) or mpi4py.MPI.COMM_WORLD.Dup()"),
         ({}, "hpcdl.barrier(mpi4py.MPI.COMM_SELF) or mpi4py.MPI.COMM_SELF.Dup()"),
         ({}, "__import__('hpcdl.comm.communicators').comm.communicators.own_communicator(mpi4py.MPI.COMM_SELF)"),
     ],

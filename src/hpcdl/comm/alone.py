@@ -34,7 +34,8 @@ def self_if_unconnected(comm: MPI.Comm | None) -> MPI.Comm | None:
 
 
 def _problem() -> str | None:
-    if MPI.COMM_WORLD.size > 1 or is_interactive_step():
+    # A program that puts COMM_SELF in the place of COMM_WORLD means to work alone.
+    if MPI.COMM_WORLD.size > 1 or MPI.COMM_WORLD == MPI.COMM_SELF or is_interactive_step():
         return None
     return singleton_error(1, vendor=MPI.get_vendor()[0])
 
