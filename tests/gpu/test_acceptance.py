@@ -63,7 +63,8 @@ def test_every_algorithm_is_checked_on_every_route_beside_nccl_mpi_and_torch(acc
     assert ("left out: device pointers: MPI does not read" in report) != mpi_reads_devices()
     verdict, advice, _ = report.splitlines()[-3:]
     assert verdict.startswith("Verdict: PASSED ON EMULATORS: " if emulators.cupy else "Verdict: PASSED: ")
-    assert advice.startswith("Settings: export HPCDL_NCCL=")
+    may_need_none = not emulators.cupy  # the measured times decide
+    assert advice.startswith("Settings: export HPCDL_NCCL=") or (may_need_none and "each route is slower" in advice)
     assert bool(re.search(r"GB/s|\d [um]?s\b", report)) != bool(emulators.cupy)
 
 
