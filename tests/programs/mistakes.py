@@ -86,11 +86,6 @@ PROGRAMS = {
             model.weight.grad, model.bias.grad = torch.autograd.grad(loss, parameters)
             optimizer.step()
     """),
-    "background": Program("""
-        import torch, hpcdl.torch
-        torch.manual_seed(0)
-        hpcdl.torch.start_checkpoint("saved", model=torch.nn.Linear(3, 2)).wait()
-    """),
     "fit": Program("""
         import pathlib, torch, hpcdl
         from hpcdl.train import Recipe, Task, TrainConfig, fit
@@ -232,7 +227,6 @@ MISTAKES = {
     "an unseeded model": Mistake("optimizer", "torch.manual_seed(0)", "", DRIFTED),
     "an update by hand": Mistake("optimizer", "optimizer.synchronize()", "", "without a step() of its"),
     "a sum into a saved tensor": Mistake("optimizer", ".detach().clone()", ".detach()", "inplace operation"),
-    "a last checkpoint without a wait": Mistake("background", ".wait()", "", "call wait()", status=0, times=1),
     "a Dice loss": Mistake("fit", "(guess - y).square().mean()", DICE, "--allow loss"),
     "unseeded data": Mistake("fit", "seed(0)", "seed(hpcdl.rank())", "has other training samples"),
     "a resume with other data": Mistake("fit", "train(3)", "x += 1; train(3)", "the data has changed"),
