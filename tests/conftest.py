@@ -168,6 +168,7 @@ def command(comm: MPI.Intracomm) -> Iterator[Callable[..., CompletedProcess[str]
     loggers = [(one, one.handlers[:], one.level, one.propagate) for one in map(getLogger, ("hpcdl", "py.warnings"))]
 
     def run(*words: object) -> CompletedProcess[str]:
+        comm.Barrier()  # a slower rank may still be looking at the files of the last command
         out, err = StringIO(), StringIO()
         with redirect_stdout(out), redirect_stderr(err):
             try:
