@@ -91,13 +91,13 @@ def test_a_plan_is_right_again_and_again(comm: MPI.Intracomm) -> None:
 # ---- pieces --------------------------------------------------------------------------------------------------------
 
 PIECES = {
-    "running.messages.SEGMENT_BYTES": 1024,
-    "running.messages.PIPELINED_BYTES": 256,
-    "running.messages.FORWARDED_BYTES": 256,
-    "running.in_memory.CHUNK_BYTES": 1024,
-    "running.in_memory.TILE_BYTES": 1024,
-    "running.in_memory.WHOLE_BYTES": 64,
-    "running.compiled.WHOLE_BYTES": 64,
+    "runtime.compile.messages.SEGMENT_BYTES": 1024,
+    "runtime.compile.messages.PIPELINED_BYTES": 256,
+    "runtime.compile.messages.FORWARDED_BYTES": 256,
+    "runtime.compile.in_memory.CHUNK_BYTES": 1024,
+    "runtime.compile.in_memory.TILE_BYTES": 1024,
+    "runtime.compile.in_memory.WHOLE_BYTES": 64,
+    "runtime.compiled.WHOLE_BYTES": 64,
 }
 
 
